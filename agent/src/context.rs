@@ -12,6 +12,10 @@ use crate::error::Result;
 use crate::jobs::Jobs;
 use crate::report::Reporter;
 
+/// Operation name under which rehearsals run. No real operation has this name, since theirs end in a random
+/// part.
+pub(crate) const REHEARSAL: &str = "rehearsal";
+
 /// The argument of every probe, act, verify and undo.
 #[derive(Clone, Debug)]
 pub struct Context {

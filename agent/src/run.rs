@@ -24,16 +24,12 @@ use tokio::task::AbortHandle;
 use tracing::Instrument as _;
 
 use crate::config::AgentConfig;
-use crate::context::Context;
+use crate::context::{Context, REHEARSAL};
 use crate::jobs::Jobs;
 use crate::journal::{Accepted, Journal, JournalError, Start, is_undo};
 use crate::program::in_flight::InFlight;
 use crate::report::Reporter;
 use crate::step::Step;
-
-/// Operation name under which rehearsals run. No real operation has this name, since theirs end in a random
-/// part.
-const REHEARSAL: &str = "rehearsal";
 
 /// Finds the step that performs an action: [`crate::step::of`], or a fake in tests.
 pub type StepTable = Arc<dyn Fn(Action) -> Option<Box<dyn Step>> + Send + Sync>;

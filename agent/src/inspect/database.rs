@@ -308,7 +308,7 @@ const ATTRIBUTE_OPTIONS: &str = "\
 SELECT format('%I.%I.%I (%s)', n.nspname, c.relname, a.attname, o) FROM pg_catalog.pg_attribute a
 JOIN pg_catalog.pg_class c ON c.oid = a.attrelid JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace,
 unnest(a.attoptions) o
-WHERE a.attnum > 0 AND NOT a.attisdropped AND c.relkind IN ('r', 'p', 'm')
+WHERE a.attoptions IS NOT NULL AND a.attnum > 0 AND NOT a.attisdropped AND c.relkind IN ('r', 'p', 'm')
   AND n.nspname NOT IN ('pg_catalog', 'information_schema')
   AND split_part(o, '=', 1) NOT IN ('n_distinct', 'n_distinct_inherited') ORDER BY 1";
 

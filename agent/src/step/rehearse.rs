@@ -18,6 +18,7 @@
 //! The rehearsal changes nothing on the old cluster and leaves nothing on this host. It returns a fingerprint
 //! of what it rehearsed, so that a later step need not rehearse the same schema again.
 
+use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
 use async_trait::async_trait;
@@ -26,7 +27,7 @@ use pgleap_proto::node::{Conninfo, Node};
 use pgleap_proto::step::{Output, Rehearse, RehearsedOutput, output};
 
 use super::{Probe, Step};
-use crate::context::Context;
+use crate::context::{Context, REHEARSAL};
 use crate::error::required;
 use crate::error::{Result, StepError, WithContext};
 use crate::pg::{conninfo, program, sql};
@@ -42,6 +43,9 @@ const DUMP_ATTEMPTS: u32 = 3;
 
 /// Databases that are dumped or restored at the same time, on a host with so many processors.
 const MOST_AT_ONCE: usize = 4;
+
+/// Objects in one transaction of the restore. Much larger transactions are slower again.
+const TRANSACTION_SIZE: usize = 50;
 
 /// The step that the module describes.
 pub struct RehearseStep {
@@ -104,9 +108,13 @@ pub async fn rehearse(cx: &Context, params: &Rehearse, rehearsed: &str) -> Resul
 /// As [`fingerprint::of`]. If the fingerprint cannot be computed, the rehearsal goes on, since the schema may
 /// still be fine.
 async fn fingerprint(cx: &Context, node: &Node, upstream: &Conninfo, old: &Old) -> String {
+    // `check` belongs to no operation, so no later step asks.
+    if cx.operation == REHEARSAL {
+        return String::new();
+    }
     let libraries = old.libraries.as_deref().unwrap_or_default();
     let subject = fingerprint::Subject { node, upstream, databases: &old.databases, libraries };
-    match fingerprint::of(subject).await {
+    match fingerprint::of(subject, at_once()).await {
         Ok(found) => found.unwrap_or_default(),
         Err(error) => {
             cx.report.log("pgleap", format!("whether the schema changes later cannot be told: {error}"));
@@ -157,6 +165,7 @@ async fn look(node: &Node, upstream: &Conninfo, wanted: &[String]) -> Result<Old
 }
 
 /// A dump, and the command that restores it.
+#[derive(Clone)]
 struct Dump {
     job: String,
     /// What the dump contains, in words.
@@ -182,12 +191,24 @@ async fn restore(
         dump(cx, node, upstream, old, scratch).await.map(|dumps| (fingerprint, dumps))
     };
     let ((), (fingerprint, dumps)) = tokio::try_join!(make(cx, upstream, old, scratch), dumped)?;
-    let (failures, place) = restore_dumps(cx, old, dumps).await?;
+    // Transactions of many objects are quicker, as in pg_upgrade, but they end at the first error.
+    let batched = node.major >= 17;
+    let mut restored = restore_dumps(cx, old, dumps.clone(), batched).await;
+    if batched && !restored.as_ref().is_ok_and(|(failures, _)| failures.count == 0) {
+        scratch.empty(cx).await?;
+        make(cx, upstream, old, scratch).await?;
+        restored = restore_dumps(cx, old, dumps, false).await;
+    }
+    let (failures, place) = restored?;
     verdict(node, upstream, old, &failures, &place)?;
     let mut failing = Vec::new();
-    for (done, database) in (0..).zip(&old.databases) {
-        cx.report.progress(done, old.databases.len() as u64, "databases tried with real rows", database);
-        let found = sample_rows::failures(cx, (node, upstream), scratch, database).await?;
+    let tries = old.databases.iter().cloned().map(|database| async move {
+        sample_rows::failures(cx, (node, upstream), scratch, &database).await.map(|found| (database, found))
+    });
+    let (mut tries, mut done) = (futures::stream::iter(tries).buffered(at_once()), 0);
+    while let Some((database, found)) = tries.try_next().await? {
+        done += 1;
+        cx.report.progress(done, old.databases.len() as u64, "databases tried with real rows", &database);
         failing.extend(found.into_iter().map(|failure| format!("{failure} (database \"{database}\")")));
     }
     meets_rows(node, &failing).map(|()| fingerprint)
@@ -195,7 +216,12 @@ async fn restore(
 
 /// Restores the dumps, several at the same time where possible. Returns the errors of all statements, and the place
 /// of the first one.
-async fn restore_dumps(cx: &Context, old: &Old, dumps: Vec<Dump>) -> Result<(Failures, String)> {
+async fn restore_dumps(
+    cx: &Context,
+    old: &Old,
+    dumps: Vec<Dump>,
+    batched: bool,
+) -> Result<(Failures, String)> {
     let mut failures = Failures::expecting(format!("role \"{}\" already exists", old.install_user));
     let mut place = None;
     let total = dumps.len() as u64;
@@ -209,15 +235,20 @@ async fn restore_dumps(cx: &Context, old: &Old, dumps: Vec<Dump>) -> Result<(Fai
             place = Some(dump.place.clone());
         }
     }
-    let restores = together.into_iter().map(|dump| async move {
+    let restores = together.into_iter().map(|mut dump| async move {
+        if batched {
+            dump.restore = dump.restore.arg(format!("--transaction-size={TRANSACTION_SIZE}"));
+        }
         let found = run_restore(cx, &dump, Failures::default()).await?;
         Ok::<_, StepError>((dump.place, found))
     });
-    let mut restores = futures::stream::iter(restores).buffered(at_once());
-    let mut done = alone.len() as u64;
+    let mut restores = futures::stream::iter(restores).buffer_unordered(at_once());
+    let mut all = BTreeMap::new();
     while let Some((restored, found)) = restores.try_next().await? {
-        done += 1;
-        cx.report.progress(done, total, "databases restored", &restored);
+        cx.report.progress((alone.len() + all.len() + 1) as u64, total, "databases restored", &restored);
+        all.insert(restored, found);
+    }
+    for (restored, found) in all {
         if found.count > 0 && place.is_none() {
             place = Some(restored);
         }

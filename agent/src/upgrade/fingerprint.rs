@@ -7,6 +7,7 @@
 //! vacuum updates `pg_class` in place). So equal fingerprints mean equal schemas. Different ones prove
 //! nothing, and the rehearsal runs again.
 
+use futures::{StreamExt as _, TryStreamExt as _};
 use pgleap_proto::node::{Conninfo, Node};
 
 use crate::error::{Result, WithContext};
@@ -51,7 +52,7 @@ pub struct Subject<'a> {
 ///
 /// # Errors
 /// When the server does not answer. Always before 11, which has no `hashtextextended`.
-pub async fn of(subject: Subject<'_>) -> Result<Option<String>> {
+pub async fn of(subject: Subject<'_>, at_once: usize) -> Result<Option<String>> {
     let Subject { node, upstream, databases, libraries } = subject;
     let version = program(node, "postgres").arg("--version").run().await?.stdout;
     let mut hash = blake3::Hasher::new();
@@ -59,15 +60,18 @@ pub async fn of(subject: Subject<'_>) -> Result<Option<String>> {
         hash.update(&(text.len() as u64).to_le_bytes()).update(text.as_bytes());
     };
     [version.as_str(), &node.bin_dir, libraries].into_iter().for_each(&mut add);
-    for database in databases {
-        let target = conninfo(upstream, Some(database), "pgleap");
+    let asked = databases.iter().cloned().map(|database| async move {
+        let target = conninfo(upstream, Some(&database), "pgleap");
         let psql = program(node, "psql").args(["-X", "-A", "-t", "-q", "-d", &target, "-c", CATALOGS]);
-        let printed = psql.env("PGCLIENTENCODING", "UTF8").run().await?.stdout;
+        psql.env("PGCLIENTENCODING", "UTF8").run().await.map(|printed| (database, printed.stdout))
+    });
+    let mut asked = futures::stream::iter(asked).buffered(at_once);
+    while let Some((database, printed)) = asked.try_next().await? {
         let found: Catalogs = serde_json::from_str(printed.trim()).with_context(|| "reading the catalogs")?;
         if found.hidden {
             return Ok(None);
         }
-        add(database);
+        add(&database);
         add(&found.rows);
     }
     Ok(Some(hash.finalize().to_hex().to_string()))

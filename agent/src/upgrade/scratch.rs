@@ -74,6 +74,7 @@ impl Scratch {
         let initdb = program(&self.node, "initdb").args(["-D", &self.node.data_dir]);
         let initdb = initdb.arg(format!("--username={}", self.node.superuser));
         let initdb = initdb.args(["--no-locale", "--encoding=UTF8", "--no-sync", "--auth=trust"]);
+        let initdb = initdb.args((self.node.major >= 18).then_some("--no-data-checksums"));
         // Runs as a job: if it outlives its agent, it has to be ended before its directory is created again.
         cx.jobs.run("initdb", &initdb).await
     }
@@ -94,7 +95,11 @@ impl Scratch {
             ("fsync", "off"),
             ("synchronous_commit", "off"),
             ("full_page_writes", "off"),
-            ("max_wal_size", "64MB"),
+            ("max_wal_size", "128MB"),
+            ("wal_init_zero", "off"),
+            ("track_counts", "off"),
+            ("track_activities", "off"),
+            ("update_process_title", "off"),
             ("shared_preload_libraries", libraries),
             ("cron.launch_active_jobs", "off"),
         ];
@@ -104,6 +109,8 @@ impl Scratch {
         }
         let start = program(&self.node, "pg_ctl").args(["start", "-w", "-s", "-D", &self.node.data_dir]);
         let start = start.args(["-l", &log.to_string_lossy(), "-o", &options]);
+        // Else glibc gives memory back to the kernel after one statement, and asks for it again in the next.
+        let start = start.env("MALLOC_TOP_PAD_", "16777216");
         start.run().await.map_err(|error| {
             let said = std::fs::read_to_string(&log).unwrap_or_default();
             error.with_evidence(said.lines())
@@ -130,11 +137,20 @@ impl Scratch {
     /// # Errors
     /// When the cluster cannot be stopped or removed.
     pub async fn remove(&self, cx: &Context) -> Result<()> {
-        cx.jobs.stop_all().await?;
-        ctl::manager(&self.node).stop(StopMode::Immediate).await?;
+        self.empty(cx).await?;
         new_dir::remove_tree(&self.directory)?;
         socket_dir::remove(cx, SOCKETS);
         Ok(())
+    }
+
+    /// As [`Scratch::remove`], but keeps the dumps, so that the cluster can be made again.
+    ///
+    /// # Errors
+    /// As [`Scratch::remove`].
+    pub async fn empty(&self, cx: &Context) -> Result<()> {
+        cx.jobs.stop_all().await?;
+        ctl::manager(&self.node).stop(StopMode::Immediate).await?;
+        new_dir::remove_tree(self.data_dir())
     }
 
     fn data_dir(&self) -> &std::path::Path {
