@@ -2,9 +2,6 @@
 //! request it writes a tiny transactional message, so that the slots of an idle primary move on. It writes
 //! nothing else.
 
-use std::collections::BTreeSet;
-
-use futures::future::try_join_all;
 use pgleap_proto::agent::{SlotPosition, SlotPositionsReply, SlotPositionsRequest};
 use pgleap_proto::node::Node;
 
@@ -15,8 +12,8 @@ use crate::pg::sql;
 /// Answers one request. The reply lacks slots that do not exist. With `databases`, it also lacks slots of
 /// other databases.
 ///
-/// With `nudge`, it commits a message in the database of each requested slot. Without that, the walsender of
-/// an idle database has nothing to confirm, and stays behind a mark taken at the insert position.
+/// With `nudge`, it commits a message in the database of one requested slot: every walsender reads all WAL. Without
+/// that, those of an idle server have nothing to confirm, and stay behind a mark taken at the insert position.
 ///
 /// # Errors
 /// When the node cannot be reached, is in recovery and should write a message, or refuses.
@@ -51,9 +48,9 @@ pub async fn slot_positions(
             )));
         }
         let rows = lease.fetch(SLOTS, &[&request.slots, &databases]).await.with_context(doing)?;
-        let databases: BTreeSet<String> =
-            rows.iter().map(|row| row.try_get("database")).collect::<Result<_, _>>().with_context(doing)?;
-        try_join_all(databases.iter().map(|database| nudge(&node, database))).await?;
+        if let Some(row) = rows.first() {
+            nudge(&node, row.try_get("database").with_context(doing)?).await?;
+        }
     }
     let position = if in_recovery {
         "SELECT pg_catalog.pg_last_wal_replay_lsn()::text AS lsn"

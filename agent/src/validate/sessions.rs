@@ -82,8 +82,9 @@ pub async fn lease(node: &Node, database: &str) -> Result<Lease> {
 fn take(place: &DatabaseAddress) -> Option<Session> {
     let mut idle = IDLE.lock().unwrap_or_else(PoisonError::into_inner);
     idle.retain(|i| i.since.elapsed() < KEEP && !i.session.is_closed());
-    let at = idle.iter().position(|i| i.place == *place)?;
-    Some(idle.swap_remove(at).session)
+    // The newest, so that those of a busy moment grow old.
+    let at = idle.iter().rposition(|i| i.place == *place)?;
+    Some(idle.remove(at).session)
 }
 
 impl Lease {
