@@ -69,10 +69,11 @@ pub fn was_run_as_ordinary_user(test: &str) -> bool {
     assert!(user.is_some(), "there is no user {USER} to run PostgreSQL as: run tests/setup/all.sh");
     let program = std::env::current_exe().unwrap();
     // A name that no test has is no failure to the program.
-    let listed = Command::new(&program).args(["--exact", test, "--list"]).output().unwrap();
+    let listed =
+        Command::new(&program).args(["--exact", "--include-ignored", test, "--list"]).output().unwrap();
     assert!(String::from_utf8_lossy(&listed.stdout).contains("1 test,"), "there is no test {test}");
     let status = as_ordinary_user(program)
-        .args(["--exact", test, "--nocapture", "--test-threads", "1"])
+        .args(["--exact", "--include-ignored", test, "--nocapture", "--test-threads", "1"])
         .current_dir("/")
         .env("HOME", "/")
         .status()
