@@ -304,7 +304,10 @@ async fn lead_or_follow(kept: Arc<MonitoredNode>) {
                     (problem, writing) = (error.message, false);
                 }
             }
-            Ok(Found::Fenced) if advanced.is_none_or(|at| at.elapsed() >= IDLE) => {
+            Ok(Found::Fenced)
+                if advanced.is_none_or(|at| at.elapsed() >= IDLE)
+                    && crate::switchover::rush::end(&node).is_none() =>
+            {
                 let moved = crate::switchover::advance_idle(&cluster, &node, kept.side.into()).await;
                 let moved = moved.map(|idle| kept.found(idle.strays));
                 let asked = see_to_workers(&node, name, &mut launcher).await;

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::prepare::{Target, confirmed};
 use super::sessions::{Watch, make_durable};
-use super::{own_subscriptions, slots};
+use super::{own_subscriptions, sequences, slots};
 use crate::error::{Result, StepError, WithContext};
 use crate::wait::Wait;
 
@@ -49,6 +49,8 @@ pub(super) async fn run(target: &Target, request: SettleRequest) -> Result<Settl
 /// and after a `TRUNCATE … RESTART IDENTITY`, which sets sequences back here, too.
 async fn follow_to_mark(target: &Target, request: &SettleRequest, limit: Wait) -> Result<()> {
     let (row, mark) = (target.view.other_row(), request.mark);
+    let positions =
+        &sequences::positions(&target.sequences, &request.sequences, request.sequence_positions.as_ref())?;
     let databases = target.sessions.0.iter().zip(&target.marks).zip(&target.writers);
     let wait = databases.map(|((database, statement), writer)| async move {
         let name = &database.facts.database;
@@ -56,7 +58,7 @@ async fn follow_to_mark(target: &Target, request: &SettleRequest, limit: Wait) -
             let found = database.session.query_one(statement, &[&row]).await;
             let found: i64 = found.with_context(|| format!("waiting for the mark in database \"{name}\""))?.get(0);
             if found == mark {
-                return writer.set(database, &request.sequences).await;
+                return writer.set(database, positions).await;
             }
             if !limit.again().await {
                 return Err(StepError::late(format!(

@@ -8,7 +8,7 @@ use futures::future::{try_join_all, try_join3};
 use pgleap_common::statements::ddl;
 use pgleap_proto::Lsn;
 use pgleap_proto::node::Node;
-use pgleap_proto::traffic::{FenceReply, FenceRequest, SequenceState};
+use pgleap_proto::traffic::{FenceReply, FenceRequest, SequencePositions};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::lockout_record::{Record, Records};
@@ -76,13 +76,22 @@ async fn fenced(source: &Source, request: &FenceRequest, watch: &mut Watch) -> R
     // Nobody can write, draw or create anything now, so the order of these three does not matter.
     let node = &source.view.node().name;
     let same = tables::check_same(node, &source.sessions, &source.tables, &source.readers);
-    let (lsn, sequences, ()) = try_join3(marked(source, mark), sequences(source), same).await?;
+    let read = source.sessions.0.iter().zip(&source.readers).map(|(database, reader)| reader.read(database));
+    let (lsn, positions, ()) = try_join3(marked(source, mark), try_join_all(read), same).await?;
     watch.lap("mark");
     pgleap_common::failpoint::reach("side.marked").await.with_context(|| "fencing")?;
     for note in applied.notes {
         tracing::warn!(node = source.view.node().name, "{note}");
     }
-    Ok(FenceReply { lsn: lsn.0, mark, sequences, terminated: applied.terminated, timings: Vec::new() })
+    let mut reply = FenceReply { lsn: lsn.0, mark, terminated: applied.terminated, ..FenceReply::default() };
+    if request.positions_only {
+        let (last_values, called) = positions.into_iter().flatten().unzip();
+        reply.sequence_positions = Some(SequencePositions { last_values, called });
+    } else {
+        reply.sequences =
+            source.readers.iter().zip(&positions).flat_map(|(reader, at)| reader.states(at)).collect();
+    }
+    Ok(reply)
 }
 
 /// Writes this side's row in every database. Returns a position that is on the disk and after all of these
@@ -103,11 +112,6 @@ async fn marked(source: &Source, mark: i64) -> Result<Lsn> {
     });
     try_join_all(write).await?;
     make_durable(source.sessions.any()?, "marked").await
-}
-
-async fn sequences(source: &Source) -> Result<Vec<SequenceState>> {
-    let read = source.sessions.0.iter().zip(&source.readers).map(|(database, reader)| reader.read(database));
-    Ok(try_join_all(read).await?.into_iter().flatten().collect())
 }
 
 /// Lifts the fence of this fencing token at its deadline, unless it was sealed or removed by then. Repeats

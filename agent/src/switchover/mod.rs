@@ -3,7 +3,7 @@
 //!
 //! | file | call |
 //! | --- | --- |
-//! | `prepare.rs` | ArmSource, ArmTarget: everything that can be done before clients wait |
+//! | `prepare.rs`, `refresh_sequences.rs` | ArmSource, ArmTarget: everything that can be done before clients wait |
 //! | `lock_out.rs`, `lockout_record.rs`, `memory.rs` | Fence, and lifting it if no Seal follows |
 //! | `catch_up.rs` | Settle, on the target |
 //! | `confirm_lockout.rs` | Seal, on the source: the last call before the decision |
@@ -12,6 +12,7 @@
 //! | `blockers.rs`, `leadership.rs` | answers to coordinators and to agents of other hosts |
 //! | `slots.rs`, `strays.rs` | between switchovers: move idle slots on, unless somebody wrote on the side that follows |
 //! | `carry/` | carries rows that somebody wrote there over to the side that takes the writes |
+//! | `rush.rs` | lets periodic work stand back while clients wait |
 //! | `standbys.rs` | waits for the standbys without which the server does not move a slot |
 //!
 //! The agent keeps the armed source and target in memory, under the fencing token that armed them. Lead,
@@ -30,8 +31,10 @@ mod memory;
 mod open;
 mod own_subscriptions;
 mod prepare;
+mod refresh_sequences;
 mod reverse_replication;
 mod running_transactions;
+pub(crate) mod rush;
 mod sequences;
 mod sessions;
 mod slots;
@@ -230,6 +233,7 @@ impl SwitchoverService {
             let mut held = call.source().await?;
             *held = None;
             let (source, reply) = prepare::source(&call, request).await?;
+            rush::begin(source.view.node());
             *held = Some(source);
             Ok(reply)
         })
@@ -244,6 +248,7 @@ impl SwitchoverService {
             let mut held = call.target().await?;
             *held = None;
             let (target, reply) = prepare::target(&call, request).await?;
+            rush::begin(target.view.node());
             *held = Some(target);
             Ok(reply)
         })
@@ -257,6 +262,7 @@ impl SwitchoverService {
             let mut held = call.source().await?;
             match held.as_mut() {
                 Some(source) if source.token == call.token => {
+                    rush::begin(source.view.node());
                     let fenced = lock_out::run(&call, source, request).await;
                     if fenced.is_err() {
                         *held = None;
@@ -274,7 +280,10 @@ impl SwitchoverService {
     pub async fn settle(&self, token: FencingToken, request: SettleRequest) -> Result<SettleReply> {
         self.run(token, |call| async move {
             match call.target().await?.as_ref() {
-                Some(target) if target.token == call.token => catch_up::run(target, request).await,
+                Some(target) if target.token == call.token => {
+                    rush::begin(target.view.node());
+                    catch_up::run(target, request).await
+                }
                 other => call.not_armed("leader that follows", other.map(|target| &target.token)),
             }
         })

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::future::try_join3;
 use pgleap_proto::traffic::{LeadReply, LeadRequest};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::prepare::{Target, take_over_settings};
 use super::sessions::{Sessions, Watch};
@@ -20,6 +20,8 @@ const STOP: Duration = Duration::from_secs(10);
 /// How long clients wait for settings that `ALTER SYSTEM` has changed on the source in the last moment. What is
 /// left then follows within seconds.
 const SETTINGS: Duration = Duration::from_millis(250);
+/// The sessions of the try end so much later, because their end would take the processors from clients who log in.
+const LINGER: Duration = Duration::from_millis(500);
 
 /// `armed` saves new connections if this try is still in memory.
 pub(super) async fn run(call: &Call, armed: Option<Target>, request: LeadRequest) -> Result<LeadReply> {
@@ -54,6 +56,10 @@ pub(super) async fn run(call: &Call, armed: Option<Target>, request: LeadRequest
         }
     }
     watch.lap("open");
+    tokio::spawn(async move {
+        sleep(LINGER).await;
+        drop(armed);
+    });
     pgleap_common::failpoint::reach("side.led").await.with_context(|| "leading")?;
     Ok(LeadReply { timings: watch.timings() })
 }

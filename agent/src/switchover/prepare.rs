@@ -19,7 +19,10 @@ use super::sequences::{Reader, Writer, differences};
 use super::sessions::{Database, EMIT, FLUSHED, Sessions, check_none_prepared, check_primary, flushed};
 use super::tables::Tables;
 use super::view::View;
-use super::{Call, confirm_lockout, own_subscriptions, running_transactions, slots, standbys, tables};
+use super::{
+    Call, confirm_lockout, own_subscriptions, refresh_sequences, running_transactions, slots, standbys,
+    tables,
+};
 use crate::definitions;
 use crate::error::{Result, StepError, WithContext};
 use crate::fence::{self, Fence, schedulers};
@@ -59,6 +62,8 @@ pub(super) struct Target {
     pub sessions: Sessions,
     pub fence: Fence,
     pub writers: Vec<Writer>,
+    /// The sequences as the source has listed them.
+    pub sequences: Vec<SequenceState>,
     pub marks: Vec<Statement>,
     /// Finds what `ALTER SYSTEM` has changed on the source. None: the operation does not carry that.
     pub altered: Option<Statement>,
@@ -120,8 +125,9 @@ pub(super) async fn source(call: &Call, request: ArmSourceRequest) -> Result<(So
     let readers = sessions.0.iter().map(|database| Reader::prepare(database, node.major, &tag));
     let readers = try_join_all(readers).await?;
     let read = sessions.0.iter().zip(&readers).map(|(database, reader)| reader.read(database));
-    let (sequences, reading) = timed(try_join_all(read)).await?;
-    let sequences: Vec<SequenceState> = sequences.into_iter().flatten().collect();
+    let (positions, reading) = timed(try_join_all(read)).await?;
+    let sequences: Vec<SequenceState> =
+        readers.iter().zip(&positions).flat_map(|(reader, at)| reader.states(at)).collect();
     let notes = notes(&view, session, &fence).await?;
     // Prepares the statements that run while clients wait, so that they run quickly then.
     try_join(fence.ready(session), sessions.ready(&[FLUSHED, EMIT, confirm_lockout::LEFT])).await?;
@@ -271,6 +277,7 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
     notes.extend(cure(&view, &sessions).await?);
     own_subscriptions::wait_running(&view, &sessions, Wait::quick(Duration::from_millis(request.wait_ms)))
         .await?;
+    try_join_all(sessions.0.iter().map(|database| refresh_sequences::run(&view, database))).await?;
     let writers = sessions.0.iter().map(|database| Writer::prepare(database, node.major, &tag));
     let mut target = Target {
         token: call.token.clone(),
@@ -281,6 +288,7 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
         )
         .await?,
         writers: try_join_all(writers).await?,
+        sequences: request.sequences,
         view,
         altered: None,
         sessions,
@@ -288,9 +296,9 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
         peer,
     };
     check_tables(&mut target, Duration::from_millis(request.wait_ms)).await?;
-    check_sequences(&target, &request.sequences)?;
-    let writers = target.sessions.0.iter().zip(&target.writers);
-    try_join_all(writers.map(|(database, writer)| writer.set_ahead(database, &request.sequences))).await?;
+    check_sequences(&target, &target.sequences)?;
+    let writers = target.sessions.0.iter().zip(&mut target.writers);
+    try_join_all(writers.map(|(database, writer)| writer.set_ahead(database, &target.sequences))).await?;
     target
         .sessions
         .ready(&[FLUSHED, EMIT, own_subscriptions::WORKERS, own_subscriptions::ABLE, sql::TERMINATE])
@@ -310,6 +318,7 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
         system_identifier: place.system_identifier,
         notes,
         trial_us,
+        takes_positions: true,
     };
     Ok((target, reply))
 }

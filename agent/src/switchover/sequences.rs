@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
 use futures::future::try_join_all;
-use pgleap_proto::traffic::SequenceState;
+use pgleap_proto::traffic::{SequencePositions, SequenceState};
 use tokio_postgres::Statement;
 
 use super::sessions::Database;
@@ -113,8 +113,19 @@ impl Reader {
         )))
     }
 
+    /// The sequences that were listed, at these positions.
+    pub fn states(&self, positions: &[Position]) -> Vec<SequenceState> {
+        let both = self.sequences.iter().zip(positions);
+        both.map(|((_, sequence), &(last_value, is_called))| SequenceState {
+            last_value,
+            is_called,
+            ..sequence.clone()
+        })
+        .collect()
+    }
+
     /// Reads the present positions of the sequences that were listed.
-    pub async fn read(&self, database: &Database) -> Result<Vec<SequenceState>> {
+    pub async fn read(&self, database: &Database) -> Result<Vec<Position>> {
         let doing = || format!("reading the sequences of database \"{}\"", database.facts.database);
         let batches = match &self.statements {
             Statements::Batches(statements) => {
@@ -126,26 +137,40 @@ impl Reader {
             }
         };
         let batches = batches.with_context(doing)?;
-        let mut states: Vec<SequenceState> =
-            self.sequences.iter().map(|(_, sequence)| sequence.clone()).collect();
-        let mut read = 0;
+        let mut positions = vec![None; self.sequences.len()];
         for row in batches.iter().flatten() {
             let at = usize::try_from(row.get::<_, i64>(0)).unwrap_or(usize::MAX);
-            let state = states.get_mut(at).ok_or_else(|| StepError::new(doing()))?;
-            (state.last_value, state.is_called) = (row.get(1), row.get(2));
-            read += 1;
+            *positions.get_mut(at).ok_or_else(|| StepError::new(doing()))? = Some((row.get(1), row.get(2)));
         }
-        if read == states.len() {
-            Ok(states)
-        } else {
-            Err(StepError::new(format!("{}: some are missing", doing())))
-        }
+        positions
+            .into_iter()
+            .collect::<Option<_>>()
+            .ok_or_else(|| StepError::new(format!("{}: some are missing", doing())))
     }
 }
+
+/// The positions of the source's sequences after its fence, in the order in which it had `listed` them. An older agent or
+/// coordinator sends `named` instead of `packed`.
+pub(super) fn positions(
+    listed: &[SequenceState],
+    named: &[SequenceState],
+    packed: Option<&SequencePositions>,
+) -> Result<Vec<Position>> {
+    let positions: Vec<Position> = match packed {
+        Some(packed) => packed.last_values.iter().copied().zip(packed.called.iter().copied()).collect(),
+        None if named.iter().map(key).eq(listed.iter().map(key)) => named.iter().map(position).collect(),
+        None => return Err(StepError::new(OTHERS)),
+    };
+    if positions.len() == listed.len() { Ok(positions) } else { Err(StepError::new(OTHERS)) }
+}
+
+const OTHERS: &str = "the positions are not those of the sequences that the source had listed; try again";
 
 /// Sets the positions of a database's sequences in one round trip, as far as they differ.
 pub(super) struct Writer {
     known: BTreeMap<Key, u32>,
+    /// Each sequence's place in the source's list, and its oid here.
+    places: Vec<(usize, u32)>,
     definitions: Vec<SequenceState>,
     statement: Statement,
     /// Where they stand, by this agent's own doing or since it looked. What triggers of the apply workers draw
@@ -158,7 +183,7 @@ pub(super) struct Writer {
 }
 
 /// `last_value` and `is_called`.
-type Position = (i64, bool);
+pub(super) type Position = (i64, bool);
 
 fn position(sequence: &SequenceState) -> Position {
     (sequence.last_value, sequence.is_called)
@@ -182,24 +207,37 @@ impl Writer {
                          WHERE c.relfilenode <> k.file";
         let restarted = database.session.prepare(restarted).await.with_context(doing)?;
         let known = listed.iter().map(|(oid, sequence)| (key(sequence), *oid)).collect();
-        let positions =
-            listed.iter().zip(&present).map(|((oid, _), state)| (*oid, position(state))).collect();
+        let positions = listed.iter().zip(&present).map(|((oid, _), position)| (*oid, *position)).collect();
         let definitions = listed.into_iter().map(|(_, sequence)| sequence).collect();
-        Ok(Writer { known, definitions, statement, positions: Mutex::new(positions), files, restarted })
+        Ok(Writer {
+            known,
+            places: Vec::new(),
+            definitions,
+            statement,
+            positions: Mutex::new(positions),
+            files,
+            restarted,
+        })
     }
 
     fn positions(&self) -> std::sync::MutexGuard<'_, BTreeMap<u32, Position>> {
         self.positions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sets those that the source has drawn from [well ahead](HEADROOM).
-    pub async fn set_ahead(&self, database: &Database, states: &[SequenceState]) -> Result<()> {
-        let stands = |state: &SequenceState| {
-            let oid = self.known.get(&key(state));
-            oid.is_some_and(|oid| self.positions().get(oid) == Some(&position(state)))
-        };
-        let wanted = states.iter().map(|state| if stands(state) { state.clone() } else { ahead(state) });
-        let wanted: Vec<SequenceState> = wanted.collect();
+    /// Finds this database's sequences in the source's list, and sets those that the source has drawn from [well ahead](HEADROOM).
+    pub async fn set_ahead(&mut self, database: &Database, listed: &[SequenceState]) -> Result<()> {
+        let mut wanted: Vec<Position> = listed.iter().map(position).collect();
+        for (at, (state, wanted)) in listed.iter().zip(&mut wanted).enumerate() {
+            if state.database != database.facts.database {
+                continue;
+            }
+            let missing = || StepError::new(format!("there is no sequence {} to be set", place(state)));
+            let oid = *self.known.get(&key(state)).ok_or_else(missing)?;
+            self.places.push((at, oid));
+            if self.positions().get(&oid) != Some(wanted) {
+                *wanted = position(&ahead(state));
+            }
+        }
         self.set(database, &wanted).await
     }
 
@@ -208,22 +246,14 @@ impl Writer {
         &self.definitions
     }
 
-    /// Sets the given positions of this database. Every sequence of the database must have one.
-    pub async fn set(&self, database: &Database, states: &[SequenceState]) -> Result<()> {
-        let mine: Vec<&SequenceState> =
-            states.iter().filter(|state| state.database == database.facts.database).collect();
-        let mut oids = Vec::with_capacity(mine.len());
-        for state in &mine {
-            oids.push(
-                *self.known.get(&key(state)).ok_or_else(|| {
-                    StepError::new(format!("there is no sequence {} to be set", place(state)))
-                })?,
-            );
-        }
-        if oids.len() != self.known.len() {
+    /// Sets this database's share of the positions, which are in the order of the source's list.
+    pub async fn set(&self, database: &Database, positions: &[Position]) -> Result<()> {
+        let mine: Vec<(u32, Position)> =
+            self.places.iter().filter_map(|(at, oid)| Some((*oid, *positions.get(*at)?))).collect();
+        if mine.len() != self.known.len() {
             return Err(StepError::new(format!(
                 "{} positions were given for {} sequences of database \"{}\"",
-                oids.len(),
+                mine.len(),
                 self.known.len(),
                 database.facts.database
             )));
@@ -234,11 +264,11 @@ impl Writer {
             self.positions().remove(&row.get::<_, u32>(0));
         }
         let (mut moved, mut values, mut called) = (Vec::new(), Vec::new(), Vec::new());
-        for (oid, state) in oids.into_iter().zip(mine) {
-            if self.positions().get(&oid) != Some(&position(state)) {
+        for (oid, position) in mine {
+            if self.positions().get(&oid) != Some(&position) {
                 moved.push(oid);
-                values.push(state.last_value);
-                called.push(state.is_called);
+                values.push(position.0);
+                called.push(position.1);
             }
         }
         if moved.is_empty() {
@@ -341,6 +371,16 @@ mod tests {
         assert!(other[0].contains("increment 2") && other[0].contains("instead of increment 1"), "{other:?}");
         assert!(differences(std::slice::from_ref(&one), &[])[0].contains("is missing"));
         assert!(differences(&[], &[one])[0].contains("only on"));
+    }
+
+    #[test]
+    fn positions_come_with_names_or_without_and_are_those_of_the_list() {
+        let (listed, named) = ([sequence(1, 1, 9, 5)], [sequence(1, 1, 9, 7)]);
+        let packed = SequencePositions { last_values: vec![8], called: vec![true] };
+        assert_eq!(positions(&listed, &named, None).unwrap(), [(7, false)]);
+        assert_eq!(positions(&listed, &[], Some(&packed)).unwrap(), [(8, true)]);
+        assert!(positions(&listed, &[SequenceState::default()], None).is_err());
+        assert!(positions(&listed, &[], None).is_err() && positions(&[], &[], Some(&packed)).is_err());
     }
 
     proptest! {

@@ -293,7 +293,7 @@ impl Pair {
     }
 
     pub async fn fence(&self, token: &FencingToken, hold_ms: u64) -> Result<FenceReply> {
-        let request = FenceRequest { token: None, timeout_ms: 10_000, hold_ms };
+        let request = FenceRequest { token: None, timeout_ms: 10_000, hold_ms, positions_only: true };
         self.sides.fence(token.clone(), request).await
     }
 
@@ -303,6 +303,7 @@ impl Pair {
             mark: fenced.mark,
             lsn: fenced.lsn,
             sequences: fenced.sequences.clone(),
+            sequence_positions: fenced.sequence_positions.clone(),
             timeout_ms: 20_000,
         };
         self.sides.settle(token.clone(), request).await

@@ -113,3 +113,32 @@ fn sequence_restarted_right_before_switchover_goes_on_exactly() {
         assert_eq!(pair.new.sql("app", "SELECT last_value, is_called FROM t_id_seq").trim(), "7|t");
     });
 }
+
+#[test]
+fn from_19_on_the_server_copies_sequences_before_the_pause() {
+    scenario("sequences::from_19_on_the_server_copies_sequences_before_the_pause", async || {
+        let pair = Pair::new(19, 19).await;
+        // In the other database the copy fails.
+        pair.old.sql(DATABASES[0], "SET pgleap.local = on; GRANT USAGE ON SCHEMA \"Od d\" TO follower, other; GRANT SELECT ON ALL SEQUENCES IN SCHEMA public, \"Od d\" TO follower, other");
+        for database in DATABASES {
+            pair.old.sql(database, DRAWS);
+        }
+        pair.arm(&pair.token(), Side::Old).await.unwrap();
+        let (copied, expected) = (positions(&pair, Side::New), positions(&pair, Side::Old));
+        assert_eq!(copied[0], expected[0]);
+        assert_ne!(copied[1], expected[1], "set ahead by the agent");
+        for database in DATABASES {
+            assert_eq!(
+                pair.new.sql(
+                    database,
+                    "SELECT count(*) FROM pg_subscription_rel JOIN pg_sequence ON seqrelid = srrelid"
+                ),
+                "0\n"
+            );
+        }
+        pair.old.sql(DATABASES[0], NEXT);
+        let expected = positions(&pair, Side::Old);
+        pair.switch(Side::Old).await;
+        assert_eq!(positions(&pair, Side::New), expected);
+    });
+}

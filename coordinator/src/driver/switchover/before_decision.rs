@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::future::{join_all, try_join};
 use pgleap_proto::traffic::{
     Blocker, BlockersRequest, FenceRequest, ObserveReply, ObserveRequest, PauseReply, PauseRequest, Pooler,
-    SealRequest, SequenceState, SettleRequest, SlotAt, pooler,
+    SealRequest, SequencePositions, SequenceState, SettleRequest, SlotAt, pooler,
 };
 use tokio::time::Instant;
 
@@ -35,6 +35,7 @@ pub(super) struct Lockout {
     mark: i64,
     lsn: u64,
     sequences: Vec<SequenceState>,
+    sequence_positions: Option<SequencePositions>,
 }
 
 impl Attempt<'_> {
@@ -68,6 +69,7 @@ impl Attempt<'_> {
             token: Some(self.token.clone()),
             timeout_ms: agent_timeout_ms(window.until)?,
             hold_ms: ms_until(window.give_way)?,
+            positions_only: participants.positions_only,
         };
         let source = &participants.source;
         let mut client = source.client.clone();
@@ -75,7 +77,12 @@ impl Attempt<'_> {
         measured.add("fence", began);
         measured.extend("fence", fenced.timings);
         checkpoint("switchover.fenced").await?;
-        Ok(Lockout { mark: fenced.mark, lsn: fenced.lsn, sequences: fenced.sequences })
+        Ok(Lockout {
+            mark: fenced.mark,
+            lsn: fenced.lsn,
+            sequences: fenced.sequences,
+            sequence_positions: fenced.sequence_positions,
+        })
     }
 
     /// Waits until the target has applied everything written before the lockout. Returns the positions of the
@@ -93,6 +100,7 @@ impl Attempt<'_> {
             mark: lockout.mark,
             lsn: lockout.lsn,
             sequences: lockout.sequences.clone(),
+            sequence_positions: lockout.sequence_positions.clone(),
             timeout_ms: agent_timeout_ms(window.until)?,
         };
         let target = &participants.target;

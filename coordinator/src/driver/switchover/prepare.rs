@@ -36,25 +36,27 @@ pub(super) struct Participants {
     pub(super) target: AgentConnection,
     /// In the order of the plan.
     pub(super) poolers: Vec<AgentConnection>,
+    /// The target needs only the positions of the sequences; an older agent needs their names again.
+    pub(super) positions_only: bool,
 }
 
 /// What the agents say when they have prepared.
 pub(super) struct Prepared {
     pub(super) notes: Vec<String>,
-    /// How long both leaders took for work that resembles theirs in the pause. None: an agent does not tell.
+    /// How long source and target took for work that resembles theirs in the pause. None: an agent does not tell.
     pub(super) trial: Option<Duration>,
 }
 
 impl Attempt<'_> {
     pub(super) async fn prepare(&self) -> Result<Participants, Failure> {
         let began = Instant::now();
-        let participants = self.connect_all().await?;
+        let mut participants = self.connect_all().await?;
         self.offer().await?;
         // Check this before moving reads and before waiting for the target: a change that the target cannot
         // apply keeps it behind for good.
         self.applies().await?;
         self.move_reads().await?;
-        let prepared = self.arm(&participants).await?;
+        let prepared = self.arm(&mut participants).await?;
         self.note(prepared.notes).await?;
         self.has_applied_since(began).await?;
         Ok(participants)
@@ -63,10 +65,10 @@ impl Attempt<'_> {
     /// As [`Attempt::prepare`], but leaves the reads where they are and records nothing in the log.
     pub(super) async fn prepare_only(&self) -> Result<(Participants, Prepared), Failure> {
         let began = Instant::now();
-        let participants = self.connect_all().await?;
+        let mut participants = self.connect_all().await?;
         self.offer().await?;
         self.applies().await?;
-        let prepared = self.arm(&participants).await?;
+        let prepared = self.arm(&mut participants).await?;
         self.has_applied_since(began).await?;
         Ok((participants, prepared))
     }
@@ -77,11 +79,11 @@ impl Attempt<'_> {
         let target = self.connect(self.topology.leader(to), format!("the {to} leader"));
         let poolers = self.poolers().map(|at| self.connect(at, format!("pooler {}", at.what.name)));
         let (source, target, poolers) = tokio::try_join!(source, target, try_join_all(poolers))?;
-        Ok(Participants { source, target, poolers })
+        Ok(Participants { source, target, poolers, positions_only: false })
     }
 
     /// Prepares the poolers and both leaders.
-    async fn arm(&self, participants: &Participants) -> Result<Prepared, Failure> {
+    async fn arm(&self, participants: &mut Participants) -> Result<Prepared, Failure> {
         let (mut notes, source) =
             tokio::try_join!(self.arm_poolers(participants), self.arm_source(participants))?;
         notes.extend(participants.source.notes(source.notes));
@@ -98,6 +100,7 @@ impl Attempt<'_> {
         match participants.target.answer(until, "get ready to lead", client.arm_target(request)).await {
             Ok(reply) => {
                 notes.extend(participants.target.notes(reply.notes));
+                participants.positions_only = reply.takes_positions;
                 let both = [source.trial_us, reply.trial_us];
                 let trial = (!both.contains(&0)).then(|| both.into_iter().map(Duration::from_micros).sum());
                 Ok(Prepared { notes, trial })
