@@ -147,9 +147,11 @@ enum LogFormat {
 
 fn main() -> ExitCode {
     match Arguments::parse().command {
-        Command::Run { config, log_format, log } => ended(run(&config, log_format, &log)),
-        Command::Check { config } => ended(check(&config)),
-        Command::ForgetGroup { config, abandon_steps } => ended(forget_group(&config, abandon_steps)),
+        Command::Run { config, log_format, log } => ended(run(&config, log_format, &log), CANNOT_START),
+        Command::Check { config } => ended(check(&config), CANNOT_START),
+        Command::ForgetGroup { config, abandon_steps } => {
+            ended(forget_group(&config, abandon_steps), REFUSED)
+        }
         // Both run without a runtime, because they must stay single-threaded.
         Command::ExecJob { directory, parent: None } => pgleap_agent::jobs::supervise(directory),
         Command::ExecJob { directory, parent: Some(pid) } => {
@@ -160,11 +162,15 @@ fn main() -> ExitCode {
     }
 }
 
-fn ended(result: anyhow::Result<()>) -> ExitCode {
+/// Codes of the runbook.
+const CANNOT_START: &str = "PGL-6203";
+const REFUSED: &str = "PGL-8016";
+
+fn ended(result: anyhow::Result<()>, code: &str) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            let _ = writeln!(io::stderr(), "pgleap-agent: {}", format_error(&error));
+            let _ = writeln!(io::stderr(), "pgleap-agent: {}  [{code}]", format_error(&error));
             ExitCode::FAILURE
         }
     }

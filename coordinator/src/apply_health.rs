@@ -9,6 +9,7 @@ use pgleap_proto::fleet::FollowerProblem;
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{ApplyState, LeftDdl, ObserveReply};
 
+use crate::codes::{Occasion, code};
 use crate::fleet::TrafficSpec;
 use crate::plan::Side;
 
@@ -120,6 +121,7 @@ impl Problem {
         FollowerProblem {
             kind: self.kind.name().to_owned(),
             needs_attention: self.needs_attention(),
+            code: code(Occasion::Operation, &self.message),
             database: self.database,
             table: self.table,
             message: self.message,

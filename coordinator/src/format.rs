@@ -1,6 +1,6 @@
 //! PURE: numbers in a form that people read easily.
 
-use pgleap_proto::fleet::WalStatus;
+use pgleap_proto::fleet::{HeldClients, WalStatus};
 
 /// A disk that lasts for so many seconds (60 days) is not worth a word.
 const FAR_AWAY: u64 = 60 * 86_400;
@@ -53,6 +53,12 @@ pub fn kept_wal(wal: &WalStatus) -> String {
         text.push_str(&format!(", full in {} at this rate", self::seconds(seconds as f64)));
     }
     text
+}
+
+/// How many clients wait, and at which poolers. None: no pooler tells.
+pub fn held_clients(held: &[HeldClients]) -> Option<String> {
+    let each: Vec<String> = held.iter().map(|one| format!("{} at {}", one.waiting, one.pooler)).collect();
+    (!each.is_empty()).then(|| format!("waiting now: {}", each.join(", ")))
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ mod apply_health;
 pub mod check;
 pub mod cli;
 pub mod clock;
+mod codes;
 pub mod definitions;
 pub mod driver;
 mod explain;
@@ -30,8 +31,6 @@ pub mod web;
 
 #[cfg(test)]
 mod golden;
-#[cfg(test)]
-mod runbook;
 #[cfg(test)]
 mod simulation;
 #[cfg(test)]

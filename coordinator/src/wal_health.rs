@@ -5,6 +5,7 @@ use pgleap_proto::fleet::FollowerProblem;
 use pgleap_proto::traffic::{KeptWal, ReleasedSlots};
 
 use crate::check::bytes;
+use crate::codes::{Occasion, code};
 use crate::fleet::GuardSpec;
 use crate::plan::Side;
 
@@ -53,6 +54,7 @@ pub fn next(cluster: &str, writer: Side) -> String {
 pub fn problems(cluster: &str, writer: Side, guard: &GuardSpec, kept: &KeptWal) -> Vec<FollowerProblem> {
     let problem = |kind: &str, message: String, cure: String| FollowerProblem {
         kind: kind.to_owned(),
+        code: code(Occasion::Operation, &message),
         message,
         cure,
         needs_attention: true,

@@ -41,7 +41,7 @@ pub async fn subscribed(session: &Session, subscription: &str) -> Result<Subscri
     let sql = "SELECT n.nspname::text, c.relname::text, r.srsubstate::text FROM pg_subscription_rel r \
                JOIN pg_subscription s ON s.oid = r.srsubid JOIN pg_class c ON c.oid = r.srrelid \
                JOIN pg_namespace n ON n.oid = c.relnamespace JOIN pg_database d ON d.oid = s.subdbid \
-               WHERE s.subname::text = $1 AND d.datname = current_database()";
+               WHERE s.subname::text = $1 AND d.datname = current_database() AND c.relkind <> 'S'";
     let rows = session.query(sql, &[&subscription]).await;
     let rows = rows.with_context(|| format!("reading the tables of subscription {subscription}"))?;
     Ok(rows.iter().map(|row| ((row.get(0), row.get(1)), row.get(2))).collect())

@@ -142,6 +142,11 @@ impl Absent {
 /// One pooler. The agent makes one call at a time, and never cuts a call off.
 #[async_trait]
 pub trait Driver: Send + std::fmt::Debug {
+    /// How many clients wait for a server. Changes nothing.
+    async fn waiting(&mut self) -> Result<u32> {
+        Err(StepError::new("this kind of pooler does not tell who waits"))
+    }
+
     /// Checks whether the pooler could be moved, and leaves nothing behind. Returns what its clients would notice
     /// all the same, there or on the way back.
     async fn look(&mut self, _ends: &Ends, _sessions: SessionPools) -> Result<Vec<String>> {

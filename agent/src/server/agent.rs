@@ -7,9 +7,10 @@ use pgleap_proto::agent::agent_server::Agent;
 use pgleap_proto::agent::{
     CompareRequest, DefinitionsReply, DefinitionsRequest, EvidenceReply, EvidenceRequest, ForgetReply,
     ForgetRequest, HelloReply, HelloRequest, InspectReply, InspectRequest, LagReply, LagRequest, OfferReply,
-    OfferRequest, StatementsReply, StatementsRequest, StepEvent, StepRequest,
+    OfferRequest, StatementsReply, StatementsRequest, StepEvent, StepRequest, WaitingReply,
 };
 use pgleap_proto::step::Rehearse;
+use pgleap_proto::traffic::Pooler;
 use tonic::{Request, Response, Status};
 
 use super::callers::Callers;
@@ -83,6 +84,13 @@ impl Agent for AgentService {
     async fn lag(&self, request: Request<LagRequest>) -> Result<Response<LagReply>, Status> {
         self.callers.reads(&request, "read replication figures")?;
         facts::lag(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn waiting(&self, request: Request<Pooler>) -> Result<Response<WaitingReply>, Status> {
+        self.callers.reads(&request, "count waiting clients")?;
+        let counted = async { crate::pooler::of(&self.host.config, "", request.get_ref())?.waiting().await };
+        let clients = counted.await.map_err(|error| Status::failed_precondition(error.message))?;
+        Ok(Response::new(WaitingReply { clients }))
     }
 
     async fn forget(&self, request: Request<ForgetRequest>) -> Result<Response<ForgetReply>, Status> {

@@ -22,7 +22,7 @@ pub const COORDINATOR: &[Metric] = &[
     ("pgleap_raft_member_silent_seconds", "member", "How long the leader has not heard from this member"),
     (
         "pgleap_operation_info",
-        "cluster, operation, old_major, new_major, phase",
+        "cluster, operation, old_major, new_major, phase, scope",
         "1 for the newest operation of each cluster",
     ),
     (
@@ -34,6 +34,11 @@ pub const COORDINATOR: &[Metric] = &[
         "pgleap_operation_needs_attention",
         "cluster",
         "Whether a person has to look: the operation stopped, or one side does not follow the other",
+    ),
+    (
+        "pgleap_operation_code",
+        "cluster, code",
+        "1 for the code of each thing that is in the operation's way; `pgleap explain` knows it",
     ),
     ("pgleap_operation_start_timestamp_seconds", "cluster", "When the operation was started"),
     ("pgleap_operation_step", "cluster, step, state", "1 for each step that is under way or has failed"),
@@ -54,6 +59,11 @@ pub const COORDINATOR: &[Metric] = &[
     ("pgleap_switchovers", "cluster", "How often the writes of the operation have moved"),
     ("pgleap_switchover_stage", "cluster, stage", "1 while writes move: waiting, trying, undoing, decided"),
     (
+        "pgleap_pooler_waiting_clients",
+        "cluster, pooler",
+        "While writes move: clients whom the pooler holds. Absent: unknown, as behind a hook",
+    ),
+    (
         "pgleap_switchover_last_pause_seconds",
         "cluster",
         "How long clients waited in the last switchover, all tries together",
@@ -66,21 +76,25 @@ pub const COORDINATOR: &[Metric] = &[
     ("pgleap_switchover_last_part_seconds", "cluster, part", "How long each part of the last pause took"),
     (
         "pgleap_node_lag_bytes",
-        "cluster, node, side",
+        "cluster, node, side, scope",
         "WAL of the write owner that the node does not have yet. Absent: unknown",
     ),
     (
         "pgleap_node_lag_seconds",
-        "cluster, node, side",
+        "cluster, node, side, scope",
         "Everything older than this has arrived on the node. Absent: unknown",
     ),
     (
         "pgleap_node_role",
-        "cluster, node, side, role",
+        "cluster, node, side, scope, role",
         "1 for what the node is: leader, standby, stopped, unknown",
     ),
-    ("pgleap_node_closed", "cluster, node, side", "Whether the node is closed to clients"),
-    ("pgleap_node_has_strays", "cluster, node, side", "Whether somebody wrote on the node while it followed"),
+    ("pgleap_node_closed", "cluster, node, side, scope", "Whether the node is closed to clients"),
+    (
+        "pgleap_node_has_strays",
+        "cluster, node, side, scope",
+        "Whether somebody wrote on the node while it followed",
+    ),
     ("pgleap_balancer_is_fine", "cluster, balancer", "Whether the balancer sends reads as it should"),
     ("pgleap_comparison_age_seconds", "cluster", "Time since rows of both sides were last compared"),
     ("pgleap_comparison_differing_tables", "cluster", "Tables that differed then"),

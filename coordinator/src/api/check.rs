@@ -17,6 +17,7 @@ use super::operation_check::{Seen, judge};
 use super::{Api, Events};
 use crate::check::owners::Owners;
 use crate::check::{Facts, rehearsal, run};
+use crate::codes::{Occasion, code};
 use crate::explain::explain_status;
 use crate::fleet::ClusterSpec;
 use crate::state::{Operation, Status as Stands};
@@ -163,7 +164,10 @@ impl Run {
         .await
     }
 
-    async fn finding(&mut self, finding: Finding) -> Option<()> {
+    async fn finding(&mut self, mut finding: Finding) -> Option<()> {
+        if finding.severity() != Severity::Ok {
+            finding.code = code(Occasion::Check(&finding.check), &finding.message);
+        }
         let CheckSummary { ok, notes, warnings, errors, .. } = &mut self.summary;
         *match finding.severity() {
             Severity::Ok => ok,

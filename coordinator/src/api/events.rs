@@ -136,6 +136,7 @@ fn from_event(event: &Event, operation: &Operation) -> OperationEvent {
         kind: event.kind.clone(),
         message: event.message.clone(),
         by: event.by.clone(),
+        code: operation.events.code(event),
     }
 }
 
@@ -150,6 +151,7 @@ fn from_line(line: &LiveLine, state: &State) -> OperationEvent {
         kind: "log".to_owned(),
         message: format!("{}: {}", line.log.source, line.log.line),
         by: String::new(),
+        code: String::new(),
     }
 }
 

@@ -44,11 +44,16 @@ fn add_operation(page: &mut Page, operation: &OperationStatus, now: Timestamp) {
         ("old_major", &old),
         ("new_major", &new),
         ("phase", &operation.phase),
+        ("scope", &operation.scope),
     ];
     page.set("pgleap_operation_info", &info, 1.0);
     page.set("pgleap_operation_state", &[cluster, ("state", &operation.state)], 1.0);
     let attention = operation.needs_attention || operation.state == "stopped";
     page.set("pgleap_operation_needs_attention", &[cluster], yes(attention));
+    let codes = operation.problems.iter().map(|problem| &problem.code).chain([&operation.code]);
+    for code in codes.filter(|code| !code.is_empty()) {
+        page.set("pgleap_operation_code", &[cluster, ("code", code)], 1.0);
+    }
     if let Some(began) = timestamp(&operation.started_at) {
         page.set("pgleap_operation_start_timestamp_seconds", &[cluster], began.min(now.as_second() as f64));
     }
@@ -92,6 +97,13 @@ fn add_traffic(page: &mut Page, cluster: (&str, &str), traffic: &TrafficStatus) 
     page.set("pgleap_switchovers", &[cluster], traffic.switchovers as f64);
     if let Some(switchover) = &traffic.switchover {
         page.set("pgleap_switchover_stage", &[cluster, ("stage", &switchover.stage)], 1.0);
+        for held in &switchover.clients {
+            page.set(
+                "pgleap_pooler_waiting_clients",
+                &[cluster, ("pooler", &held.pooler)],
+                f64::from(held.waiting),
+            );
+        }
     }
     if let Some(last) = traffic.last.as_ref().filter(|last| last.pause_ms >= 0.0) {
         page.set("pgleap_switchover_last_pause_seconds", &[cluster], last.pause_ms / 1000.0);
@@ -101,14 +113,19 @@ fn add_traffic(page: &mut Page, cluster: (&str, &str), traffic: &TrafficStatus) 
         }
     }
     for node in &traffic.nodes {
-        let labels = [cluster, ("node", node.name.as_str()), ("side", node.side.as_str())];
+        let labels =
+            [cluster, ("node", node.name.as_str()), ("side", node.side.as_str()), ("scope", &node.scope)];
         if node.lag_bytes >= 0 {
             page.set("pgleap_node_lag_bytes", &labels, node.lag_bytes as f64);
         }
         if node.lag_ms >= 0 {
             page.set("pgleap_node_lag_seconds", &labels, node.lag_ms as f64 / 1000.0);
         }
-        page.set("pgleap_node_role", &[labels[0], labels[1], labels[2], ("role", &node.role)], 1.0);
+        page.set(
+            "pgleap_node_role",
+            &[labels[0], labels[1], labels[2], labels[3], ("role", &node.role)],
+            1.0,
+        );
         page.set("pgleap_node_closed", &labels, yes(node.fenced));
         page.set("pgleap_node_has_strays", &labels, yes(!node.strays.is_empty()));
     }
@@ -138,7 +155,8 @@ fn timestamp(text: &str) -> Option<f64> {
 mod tests {
     use pgleap_common::metrics::{AGENT, COORDINATOR};
     use pgleap_proto::fleet::{
-        FollowerProblem, LastSwitchover, NodeStatus, PhaseTime, StepStatus, WalStatus,
+        FollowerProblem, HeldClients, LastSwitchover, NodeStatus, PhaseTime, StepStatus, SwitchoverStatus,
+        WalStatus,
     };
     use pgleap_proto::raft::MemberStatus;
     use pgleap_proto::traffic::{KeptWal, Timing};
@@ -152,6 +170,7 @@ mod tests {
             side: "new".into(),
             role: "leader".into(),
             fenced: true,
+            scope: "ledger18".into(),
             lag_bytes,
             lag_ms: lag_bytes,
             ..NodeStatus::default()
@@ -160,6 +179,10 @@ mod tests {
             writer: "old".into(),
             switchovers: 2,
             reads: 25,
+            switchover: Some(SwitchoverStatus {
+                clients: vec![HeldClients { pooler: "p1".into(), waiting: 9 }],
+                ..SwitchoverStatus::default()
+            }),
             last: Some(LastSwitchover {
                 pause_ms: 118.5,
                 timings: vec![Timing { name: "settle.mark".into(), us: 2500 }],
@@ -176,6 +199,7 @@ mod tests {
             old_major: 15,
             new_major: 18,
             state: "stopped".into(),
+            code: "PGL-2302".into(),
             phases: vec![PhaseTime { name: "seed".into(), seconds: 1.5, complete: true }],
             problems: vec![FollowerProblem { kind: "disk".into(), ..FollowerProblem::default() }; 2],
             steps: vec![StepStatus {
@@ -200,6 +224,8 @@ mod tests {
             StatusReply { coordinator: Some(coordinator), operations: vec![operation], summary: None };
         let text = page(&status, Timestamp::UNIX_EPOCH).print();
         for line in [
+            "pgleap_operation_code{cluster=\"led\\\"ger\",code=\"PGL-2302\"} 1.0",
+            "pgleap_pooler_waiting_clients{cluster=\"led\\\"ger\",pooler=\"p1\"} 9.0",
             "pgleap_raft_is_leader{member=\"1\"} 1.0",
             "pgleap_raft_member_silent_seconds{member=\"2\"} 0.5",
             "pgleap_coordinator_certificate_expiry_timestamp_seconds{member=\"1\"} 1798761600.0",
@@ -209,7 +235,7 @@ mod tests {
             "pgleap_reads_new_side_ratio{cluster=\"led\\\"ger\"} 0.25",
             "pgleap_switchover_last_pause_seconds{cluster=\"led\\\"ger\"} 0.1185",
             "pgleap_switchover_last_part_seconds{cluster=\"led\\\"ger\",part=\"settle.mark\"} 0.0025",
-            "pgleap_node_lag_seconds{cluster=\"led\\\"ger\",node=\"n1\",side=\"new\"} 4.096",
+            "pgleap_node_lag_seconds{cluster=\"led\\\"ger\",node=\"n1\",side=\"new\",scope=\"ledger18\"} 4.096",
             "pgleap_wal_disk_full_seconds{cluster=\"led\\\"ger\",node=\"o1\"} 3600.0",
         ] {
             assert!(text.lines().any(|one| one == line), "{line} is not in\n{text}");
@@ -229,7 +255,8 @@ mod tests {
              `http://HOST:7431/metrics`. It is plain HTTP: let only Prometheus reach the port. It has names of clusters, hosts' nodes\n\
              and figures, and nothing of your data.\n\n\
              Name all coordinators as targets. Only the leading one shows operations, so no series comes twice.\n\
-             Agents serve `pgleap_agent_…` at `/metrics` of `health_listen` in `agent.toml`, also while no coordinator leads.\n\n\
+             Agents serve `pgleap_agent_…` at `/metrics` of `health_listen` in `agent.toml`, also while no coordinator leads.\n\
+             `scope` is Patroni's name for a cluster, as in Patroni's own metrics; that of an operation is the write owner's.\n\n\
              ```\n\
              scrape_configs:\n  - job_name: pgleap\n    static_configs:\n      - targets: [coord1:7431, coord2:7431, coord3:7431]\n\
              rule_files:\n  - /usr/share/pgleap/prometheus-rules.yml\n\

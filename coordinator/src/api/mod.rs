@@ -14,6 +14,7 @@ mod fleet;
 mod fleet_status;
 mod follower_status;
 mod forecast;
+mod held_clients;
 mod hold;
 mod lag;
 mod members;
@@ -58,9 +59,9 @@ use pgleap_proto::fleet::fleet_server::Fleet;
 use pgleap_proto::fleet::{
     AbandonReply, AbandonRequest, ApplyFleetReply, ApplyFleetRequest, AuditReply, AuditRequest, CancelReply,
     CancelRequest, CheckEvent, CheckRequest, CompareStatementsReply, CompareStatementsRequest, DiffReply,
-    DiffRequest, EventsRequest, EvidenceReply, EvidenceRequest, FinishReply, FinishRequest, HoldReply,
-    HoldRequest, LagStatus, OperationEvent, PlanReply, PlanRequest, ProceedReply, ProceedRequest, RetryReply,
-    RetryRequest, ShowFleetReply, ShowFleetRequest, StartReply, StartRequest, StartRolloutReply,
+    DiffRequest, EventsRequest, EvidenceReply, EvidenceRequest, FinishReply, FinishRequest, HeldClients,
+    HoldReply, HoldRequest, LagStatus, OperationEvent, PlanReply, PlanRequest, ProceedReply, ProceedRequest,
+    RetryReply, RetryRequest, ShowFleetReply, ShowFleetRequest, StartReply, StartRequest, StartRolloutReply,
     StartRolloutRequest, StatusReply, StatusRequest, SwitchReadsReply, SwitchReadsRequest, SwitchoverReply,
     SwitchoverRequest, TrySwitchoverReply, TrySwitchoverRequest, ValidateEvent, ValidateRequest,
 };
@@ -81,6 +82,7 @@ pub struct Api {
     agents: Arc<Agents>,
     live: Arc<Live>,
     lag: Arc<Recent<Vec<LagStatus>>>,
+    held: Arc<Recent<Vec<HeldClients>>>,
     reminders: Arc<Reminders>,
     /// Ends the streams when the coordinator stops.
     stop: CancellationToken,
@@ -97,7 +99,8 @@ impl Api {
     ) -> Api {
         let lag = Arc::new(Recent::new(lag::KEEP));
         let reminders = Arc::default();
-        Api { raft, audit, agents, live, lag, reminders, stop }
+        let held = Arc::new(Recent::new(held_clients::KEEP));
+        Api { raft, audit, agents, live, lag, held, reminders, stop }
     }
 }
 

@@ -13,11 +13,12 @@ use tonic::Status;
 use super::error::{find, refused};
 use super::over::over;
 use super::{Api, fleet_status, follower_status, forecast, traffic_status, wal_status};
-use crate::driver::LiveStatus;
+use crate::codes::{Occasion, code, known_code};
+use crate::driver::{LiveStatus, TrafficNow};
 use crate::plan::PlannedStep;
 use crate::raft::View;
 use crate::state::operation::StepRecord;
-use crate::state::{Admission, Operation, Side, State, Status as Stands, StepState, Verb};
+use crate::state::{Admission, Operation, Side, Stage, State, Status as Stands, StepState, Verb};
 
 /// How long a coordinator may take to find out whether it leads, before Prometheus gives up.
 const PATIENCE: Duration = Duration::from_secs(3);
@@ -27,7 +28,7 @@ const PATIENCE: Duration = Duration::from_secs(3);
 pub(crate) enum Extent {
     /// A line for each operation.
     Brief,
-    /// What this coordinator knows, without asking an agent.
+    /// What this coordinator knows, and how many clients wait in a switchover.
     Known,
     /// Everything.
     Whole,
@@ -81,6 +82,7 @@ impl Api {
             wal_status::add(&mut status, operation, &traffic);
             let about = (self.live.status(&operation.id, ""), now);
             fleet_status::place(&mut status, &view.state, operation, &admission, about);
+            status.code = code_of(operation, &status, &traffic);
             if extent == Extent::Brief {
                 (status.steps, status.phases) = (Vec::new(), Vec::new());
             } else {
@@ -88,10 +90,20 @@ impl Api {
                     status.last_time = forecast::last_time(&view.state, operation);
                 }
                 status.traffic = traffic_status::present(operation, &traffic, now);
+                if let Some(topology) = operation.plan.traffic_topology() {
+                    status.scope = traffic_status::scope(&topology.leader(operation.traffic.writer).what);
+                }
             }
             status
         });
-        let operations: Vec<OperationStatus> = operations.collect();
+        let mut operations: Vec<OperationStatus> = operations.collect();
+        join_all(
+            operations
+                .iter_mut()
+                .zip(&shown)
+                .map(|(status, operation)| self.add_held_clients(status, operation)),
+        )
+        .await;
         let members = self.raft.members().await.map_err(refused)?;
         Ok(StatusReply {
             coordinator: Some(self.coordinator(&view, members)),
@@ -243,6 +255,30 @@ fn reason(operation: &Operation, steps: &[StepStatus]) -> (String, Vec<String>) 
             (blocked.map(|step| format!("{}: {}", step.id, step.message)).unwrap_or_default(), Vec::new())
         }
         Stands::Queued | Stands::Cancelled | Stands::Finished => (String::new(), Vec::new()),
+    }
+}
+
+/// The code of what is in the operation's way.
+fn code_of(operation: &Operation, status: &OperationStatus, traffic: &TrafficNow) -> String {
+    let blocked =
+        status.steps.iter().find(|step| step.state == "blocked" && status.reason.ends_with(&step.message));
+    match (&operation.status, &operation.traffic.switchover, blocked) {
+        (Stands::Stopped(stop), ..) if stop.cancelling || stop.finishing => {
+            code(Occasion::Ending, &stop.reason)
+        }
+        (Stands::Stopped(stop), ..) => {
+            code(stop.step.as_deref().map_or(Occasion::Operation, Occasion::Step), &stop.reason)
+        }
+        (Stands::Switching, Some(switchover), _) => match (switchover.stage, traffic.waiting.values().next())
+        {
+            (Stage::Undoing, Some(wait)) => code(Occasion::Undoing, &wait.why),
+            (Stage::Decided, wait) => code(Occasion::Decided, wait.map_or("", |wait| &wait.why)),
+            _ => code(Occasion::Try, &switchover.reason),
+        },
+        (Stands::Running, _, Some(step)) => known_code(Occasion::Step(&step.id), &step.message),
+        (Stands::Cancelling | Stands::Finishing, ..) => known_code(Occasion::Ending, &status.reason),
+        (Stands::AtGate, ..) if !status.needs_attention && status.held.is_empty() => String::new(),
+        _ => known_code(Occasion::Operation, &status.reason),
     }
 }
 

@@ -17,6 +17,7 @@ use super::propose::Target;
 use super::{Api, consents};
 use crate::apply_health::{CONFLICTS, DDL, LAG, refusal};
 use crate::check;
+use crate::codes::{Occasion, code};
 use crate::definitions::missing;
 use crate::driver::{DryRun, dry_run, wait_until_applied};
 use crate::explain::explain_status;
@@ -194,7 +195,9 @@ impl Api {
         let DryRun { reason, evidence, in_the_way, notes, expected } =
             tried.await.map_err(|error| Status::internal(error.to_string()))?.map_err(refused)?;
         (reply.reason, reply.evidence, reply.in_the_way, reply.notes) = (reason, evidence, in_the_way, notes);
-        reply.expected_ms = expected.map(|pause| pause.as_secs_f64() * 1000.0);
+        reply.code = code(Occasion::Try, &reply.reason);
+        reply.expected_ms = expected.iter().map(|part| part.us as f64 / 1000.0).reduce(|sum, ms| sum + ms);
+        reply.expected_parts = expected;
         Ok(reply)
     }
 

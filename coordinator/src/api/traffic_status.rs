@@ -2,8 +2,10 @@
 
 use jiff::{SignedDuration, Timestamp};
 use pgleap_proto::fleet::{BalancerStatus, LastSwitchover, NodeStatus, SwitchoverStatus, TrafficStatus};
+use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{Comparison, ObserveReply, RouteReadsReply};
 
+use crate::codes::{Occasion, code};
 use crate::driver::{TrafficNow, strays};
 use crate::plan::{Phase, Side, TrafficTopology};
 use crate::state::{Operation, Status as Stands, StepState, Traffic};
@@ -75,6 +77,7 @@ fn switchover(operation: &Operation, now: &TrafficNow) -> Option<SwitchoverStatu
         by: known.by.clone(),
         reason: known.reason.clone(),
         evidence: known.evidence.clone(),
+        clients: Vec::new(),
         waiting: now.waiting.values().map(|waiting| waiting.why.clone()).collect(),
     })
 }
@@ -89,6 +92,7 @@ fn last(known: &crate::state::traffic::LastSwitchover) -> LastSwitchover {
         reason: known.reason.clone(),
         evidence: known.evidence.clone(),
         pause_ms: known.pause_us.map_or(-1.0, |us| us as f64 / 1000.0),
+        code: code(Occasion::Try, &known.reason),
         timings: known.timings.clone(),
         longest_wait_ms: known.longest_us.map(|us| us as f64 / 1000.0),
     }
@@ -125,7 +129,8 @@ fn comparisons(now: &TrafficNow) -> Vec<Comparison> {
 }
 
 fn nodes(topology: &TrafficTopology, now: &TrafficNow, settled: bool) -> Vec<NodeStatus> {
-    let one = |side: Side, name: &str| {
+    let one = |side: Side, node: &Node| {
+        let (name, scope) = (&node.name, scope(node));
         let unknown = |reason: &str| NodeStatus {
             name: name.to_owned(),
             side: side.to_string(),
@@ -136,6 +141,7 @@ fn nodes(topology: &TrafficTopology, now: &TrafficNow, settled: bool) -> Vec<Nod
             reason: reason.to_owned(),
             being_looked_at: false,
             strays: String::new(),
+            scope: scope.clone(),
         };
         match now.nodes.get(name) {
             None => NodeStatus { being_looked_at: true, ..unknown("not asked yet") },
@@ -151,9 +157,25 @@ fn nodes(topology: &TrafficTopology, now: &TrafficNow, settled: bool) -> Vec<Nod
                 };
                 let (name, side, role) = (name.to_owned(), side.to_string(), role.to_owned());
                 let being_looked_at = !settled && running && lag_bytes < 0;
-                NodeStatus { name, side, role, fenced, lag_bytes, lag_ms, reason, being_looked_at, strays }
+                NodeStatus {
+                    name,
+                    side,
+                    role,
+                    fenced,
+                    lag_bytes,
+                    lag_ms,
+                    reason,
+                    being_looked_at,
+                    strays,
+                    scope,
+                }
             }
         }
     };
-    topology.nodes.iter().map(|(side, at)| one(*side, &at.what.name)).collect()
+    topology.nodes.iter().map(|(side, at)| one(*side, &at.what)).collect()
+}
+
+/// Patroni's name for the cluster of a node. Empty: no Patroni runs it.
+pub(super) fn scope(node: &Node) -> String {
+    node.patroni.as_ref().map(|patroni| patroni.scope.clone()).unwrap_or_default()
 }

@@ -167,6 +167,7 @@ fn finding(check: &str, why: &str, problem: Problem) -> Finding {
         cure,
         items,
         database,
+        ..Finding::default()
     }
 }
 

@@ -146,7 +146,7 @@ fn render(out: &Out, finding: &Finding) -> String {
         message.extend(finding.items.iter().map(|item| format!("\n           {}", item.name)));
     }
     let mut text = format!("{label}  {}: {}: {message}", finding.check, finding.subject);
-    for (name, value) in [("why", &finding.why), ("cure", &finding.cure)] {
+    for (name, value) in [("why", &finding.why), ("cure", &finding.cure), ("code", &finding.code)] {
         if !value.is_empty() && finding.severity() != Severity::Ok {
             // Start a new line for each statement that a person has to type.
             let value = value.replace('\n', "\n           ");

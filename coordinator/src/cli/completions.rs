@@ -51,6 +51,12 @@ fn with_values(argument: Arg) -> Arg {
         "host" => || declared().hosts.into_iter().map(|host| host.name).collect(),
         "accept" => || crate::api::acceptable().into_iter().map(str::to_owned).collect(),
         "at" => || ["seed", "convert", "upgrade", "replicate", "route"].map(str::to_owned).into(),
+        "code" => || {
+            crate::codes::entries()
+                .map(|(_, entry)| entry.code.clone())
+                .chain(super::explain::steps())
+                .collect()
+        },
         _ => return argument,
     };
     argument

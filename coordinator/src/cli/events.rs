@@ -5,6 +5,7 @@ use pgleap_proto::fleet::{EventsRequest, OperationEvent};
 
 use super::output::{Out, Tone};
 use super::{Connection, Outcome};
+use crate::codes::with_code;
 
 #[derive(Debug, Args)]
 pub struct Events {
@@ -46,7 +47,7 @@ fn render(out: &Out, event: &OperationEvent) -> String {
         _ => Tone::Dim,
     };
     let at = event.at.split('.').next().unwrap_or(&event.at);
-    let what = [event.step.as_str(), event.host.as_str(), event.message.as_str()];
+    let what = [event.step.as_str(), event.host.as_str(), &with_code(&event.message, &event.code)];
     let what = what.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("  ");
     let by = if event.by.is_empty() { String::new() } else { format!("  (by {})", event.by) };
     format!(

@@ -1,7 +1,7 @@
 //! The operator's command line, with one file for each verb.
 //!
 //! Data goes to stdout, everything else to stderr (`output`). The command line decides nothing: every verb
-//! sends a request to the coordinator, except `serve`, `pki` and `fleet import`.
+//! sends a request to the coordinator, except `serve`, `pki`, `explain` and `fleet import`.
 
 mod abandon;
 mod audit;
@@ -13,6 +13,7 @@ mod context;
 mod diff;
 mod events;
 mod evidence;
+mod explain;
 mod finish;
 mod fleet;
 mod hold;
@@ -46,8 +47,9 @@ mod tests;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 
+use crate::codes::{Occasion, code};
 use crate::format;
 use context::Environment;
 use output::Out;
@@ -111,7 +113,7 @@ To begin: `pgleap fleet import` describes a cluster that Patroni runs, `pgleap f
 
 Exit codes:
   0  done
-  1  refused or failed; stderr says what, where, why and what to do
+  1  refused or failed; stderr says what, where, why and what to do, with a code for `pgleap explain`
   2  wrong usage
   3  `check` found errors
   4  no coordinator could be reached
@@ -182,6 +184,8 @@ enum Verb {
     Watch(watch::Watch),
     /// Print a link that logs one browser in to the web page
     Web(web::Web),
+    /// Say what a code such as PGL-2302 means, what to look at and what to type; asks no coordinator
+    Explain(explain::Explain),
     /// List what happened, by whom
     Events(events::Events),
     /// Show what messages leave out because rows hold it: keys that differ, rows that could not be applied. For operators; it is noted
@@ -225,17 +229,19 @@ enum Verb {
 /// Parses the command line and runs the verb.
 pub fn main() -> ExitCode {
     completions::answer_shell();
-    carry_out(Cli::parse())
+    let typed = Cli::command().get_matches();
+    let cli = Cli::from_arg_matches(&typed).unwrap_or_else(|error| error.exit());
+    carry_out(cli, typed.subcommand_name().unwrap_or_default())
 }
 
 #[tokio::main]
-async fn carry_out(cli: Cli) -> ExitCode {
+async fn carry_out(cli: Cli, verb: &str) -> ExitCode {
     let mut out = Out::new(cli.json);
     let environment = Environment::read();
     let connection = match &cli.verb {
         Verb::Serve(_) => Ok(cli.connection.of_service(environment)),
         // They ask no coordinator.
-        Verb::Pki(_) | Verb::Completions(_) | Verb::Manual(_) => Ok(cli.connection),
+        Verb::Pki(_) | Verb::Explain(_) | Verb::Completions(_) | Verb::Manual(_) => Ok(cli.connection),
         _ => cli.connection.resolved(environment),
     };
     let outcome = match connection {
@@ -246,7 +252,7 @@ async fn carry_out(cli: Cli) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             if let Failure::Refused(message) | Failure::Unreachable(message) = &failure {
-                out.error(message);
+                out.error(message, &code(Occasion::Command(verb), message));
             }
             ExitCode::from(failure.code())
         }
@@ -265,6 +271,7 @@ async fn run(verb: Verb, connection: &Connection, out: &mut Out) -> Outcome {
         Verb::Status(verb) => verb.run(connection, out).await,
         Verb::Watch(verb) => verb.run(connection, out).await,
         Verb::Web(verb) => verb.run(connection, out).await,
+        Verb::Explain(verb) => verb.run(out),
         Verb::Events(verb) => verb.run(connection, out).await,
         Verb::Evidence(verb) => verb.run(connection, out).await,
         Verb::Diff(verb) => verb.run(connection, out).await,

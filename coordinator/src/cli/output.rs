@@ -132,9 +132,13 @@ impl Out {
     }
 
     /// Prints why the verb failed.
-    pub fn error(&self, message: &str) {
+    pub fn error(&mut self, message: &str, code: &str) {
+        if self.json {
+            // The verb has failed already.
+            let _ = self.value(&serde_json::json!({ "error": { "code": code, "message": message } }));
+        }
         let label = if io::stderr().is_terminal() && self.color { "\x1b[31merror:\x1b[0m" } else { "error:" };
-        self.talk(&format!("{label} {message}"));
+        self.talk(&format!("{label} {message}\nmore: pgleap explain {code}"));
     }
 
     /// Prints lines for people, on a terminal broken between words.

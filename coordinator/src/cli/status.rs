@@ -9,6 +9,7 @@ use pgleap_proto::fleet::{CoordinatorStatus, OperationStatus, StatusReply, Statu
 use super::format;
 use super::output::{Out, Tone};
 use super::{Connection, Failure, Outcome, members, summary, traffic};
+use crate::codes::with_code;
 use crate::leading::Leading;
 
 #[derive(Debug, Args)]
@@ -165,13 +166,21 @@ fn render_operation(out: &Out, operation: &OperationStatus, all_steps: bool, lin
     }
     if !operation.reason.is_empty() {
         let name = if operation.state == "stopped" { "stopped" } else { "waits" };
-        lines.push(format!("  {} {}", label(out, name), out.paint(tone, &operation.reason)));
+        lines.push(format!(
+            "  {} {}",
+            label(out, name),
+            out.paint(tone, &with_code(&operation.reason, &operation.code))
+        ));
     }
     lines.extend(operation.evidence.iter().map(|line| format!("           {}", out.paint(Tone::Dim, line))));
     // The first problem that needs attention is already shown as the reason.
     let others = operation.problems.iter().filter(|problem| !operation.reason.starts_with(&problem.message));
     for problem in others {
-        lines.push(format!("  {} {}", label(out, "also"), out.paint(Tone::Warn, &problem.message)));
+        lines.push(format!(
+            "  {} {}",
+            label(out, "also"),
+            out.paint(Tone::Warn, &with_code(&problem.message, &problem.code))
+        ));
         let more = problem.evidence.iter().cloned().chain([format!("cure: {}", problem.cure)]);
         lines.extend(more.map(|line| format!("           {}", out.paint(Tone::Dim, &line))));
     }

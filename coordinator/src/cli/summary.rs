@@ -5,6 +5,7 @@ use pgleap_proto::fleet::{FleetSummary, OperationStatus, RolloutStatus, StateCou
 
 use super::output::{Out, Tone};
 use super::status::label;
+use crate::codes::with_code;
 
 /// Up to this many operations are shown in full.
 pub(super) const FEW: usize = 4;
@@ -68,7 +69,7 @@ fn line(out: &Out, operation: &OperationStatus) -> String {
     let mut text =
         format!("  {:<24} {state} {:<10} {steps:<7} {wave:<8}", operation.cluster, operation.phase);
     if (operation.state != "waiting" || operation.needs_attention) && !operation.reason.is_empty() {
-        text.push_str(&format!(" {}", operation.reason));
+        text.push_str(&format!(" {}", with_code(&operation.reason, &operation.code)));
     } else if !operation.held.is_empty() {
         text.push_str(&format!(" {}", operation.held));
     }

@@ -10,6 +10,7 @@ use pgleap_proto::traffic::Side;
 use super::client::request_id;
 use super::output::{Out, Tone};
 use super::{Connection, Failure, Outcome, watch};
+use crate::codes::with_code;
 
 #[derive(Debug, Args)]
 pub struct Switchover {
@@ -127,7 +128,8 @@ fn waited(last: &LastSwitchover) -> String {
 /// The result of a dry run, for people.
 pub(super) fn render_dry_run(out: &Out, reply: &TrySwitchoverReply) -> String {
     if !reply.reason.is_empty() {
-        let mut text = out.paint(Tone::Bad, &format!("would be taken back: {}", reply.reason));
+        let mut text =
+            out.paint(Tone::Bad, &format!("would be taken back: {}", with_code(&reply.reason, &reply.code)));
         text.extend(reply.evidence.iter().chain(&reply.notes).map(|line| format!("\n    {line}")));
         return text;
     }
@@ -152,7 +154,8 @@ pub(super) fn render_dry_run(out: &Out, reply: &TrySwitchoverReply) -> String {
 pub(super) fn render_result(out: &Out, last: &LastSwitchover) -> String {
     let tries = if last.tries == 1 { "1 try".to_owned() } else { format!("{} tries", last.tries) };
     if !last.decided {
-        let mut text = out.paint(Tone::Bad, &format!("taken back after {tries}: {}", last.reason));
+        let mut text = out
+            .paint(Tone::Bad, &format!("taken back after {tries}: {}", with_code(&last.reason, &last.code)));
         text.extend(last.evidence.iter().map(|line| format!("\n    {line}")));
         if last.pause_ms > 0.0 {
             text.push_str(&format!("\n    {}", waited(last)));

@@ -299,6 +299,7 @@ fn the_status_screen() {
         ..operation("shop", "stopped", "upgrade", "pgleap retry shop   (or take it back: pgleap cancel shop)")
     };
     let node = |name: &str, side: &str, fenced, lag_bytes, lag_ms| NodeStatus {
+        scope: String::new(),
         name: name.into(),
         side: side.into(),
         role: "leader".into(),

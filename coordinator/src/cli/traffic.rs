@@ -27,6 +27,9 @@ pub(super) fn render(out: &Out, traffic: &TrafficStatus, lines: &mut Vec<String>
         let text = format!("to {} by {}: try {} of {}, {}", now.to, now.by, now.tries, now.most, now.stage);
         lines.push(format!("  {} {}", label(out, "switch"), out.paint(Tone::Warn, &text)));
         lines.extend(now.waiting.iter().map(|who| format!("           {}", out.paint(Tone::Warn, who))));
+        lines.extend(
+            format::held_clients(&now.clients).map(|text| format!("  {} {text}", label(out, "clients"))),
+        );
     }
     if let Some(last) = &traffic.last {
         let at = last.at.split('.').next().unwrap_or_default();

@@ -10,6 +10,7 @@ use pgleap_proto::fleet::{OperationStatus, StatusReply, StatusRequest};
 use super::output::{Out, Tone};
 use super::screen::Screen;
 use super::{Connection, Failure, Outcome, format, status};
+use crate::codes::with_code;
 
 /// Time between two requests for the status.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -199,8 +200,11 @@ impl View {
         }
         let state = format!("{} {}", operation.state, operation.reason);
         if self.states.insert(operation.operation.clone(), state.clone()) != Some(state) {
-            let reason =
-                if operation.reason.is_empty() { String::new() } else { format!(": {}", operation.reason) };
+            let reason = if operation.reason.is_empty() {
+                String::new()
+            } else {
+                format!(": {}", with_code(&operation.reason, &operation.code))
+            };
             out.line(&format!("{}  {}{reason}", operation.cluster, operation.state))?;
             for line in &operation.evidence {
                 out.line(&format!("    {line}"))?;

@@ -5,6 +5,7 @@ use pgleap_common::tls::ENDS_SOON;
 use pgleap_proto::fleet::StatusReply;
 use serde::Serialize;
 
+use crate::codes::{Occasion, code, with_code};
 use crate::state::{Sent, State};
 
 /// Older events are not worth a notification any more.
@@ -22,6 +23,8 @@ pub(super) struct Notification {
     pub cluster: String,
     pub operation: String,
     pub at: Timestamp,
+    /// For `pgleap explain`. Empty: nothing is wrong.
+    pub code: String,
     /// For people.
     pub text: String,
     /// The next command to type, where a person is needed.
@@ -61,6 +64,7 @@ pub(super) fn events(fleet: &str, state: &State, after: u64, now: Timestamp) -> 
                 "finished" => "finished",
                 _ => continue,
             };
+            let code = operation.events.code(one);
             due.push(Notification {
                 id: format!("{}/{}", operation.id, one.index),
                 event,
@@ -68,7 +72,8 @@ pub(super) fn events(fleet: &str, state: &State, after: u64, now: Timestamp) -> 
                 cluster: operation.plan.cluster.clone(),
                 operation: operation.id.clone(),
                 at: one.at,
-                text: format!("{}: {event}: {}", operation.plan.cluster, one.message),
+                text: format!("{}: {event}: {}", operation.plan.cluster, with_code(&one.message, &code)),
+                code,
                 next: String::new(),
                 index: Some(one.index),
             });
@@ -88,7 +93,7 @@ pub(super) fn conditions(
     let plain = Notification { fleet: fleet.to_owned(), at: now, ..Notification::default() };
     let mut lasting = Vec::new();
     for operation in &status.operations {
-        let mut add = |event, which: &str, message: &str| {
+        let mut add = |event, which: &str, message: &str, code: &str| {
             let id = format!("{}/{which}", operation.operation);
             if lasting.iter().all(|known: &Notification| known.id != id) {
                 lasting.push(Notification {
@@ -96,7 +101,8 @@ pub(super) fn conditions(
                     event,
                     cluster: operation.cluster.clone(),
                     operation: operation.operation.clone(),
-                    text: format!("{}: {event}: {message}", operation.cluster),
+                    text: format!("{}: {event}: {}", operation.cluster, with_code(message, code)),
+                    code: code.to_owned(),
                     next: operation.next.clone(),
                     ..plain.clone()
                 });
@@ -105,14 +111,21 @@ pub(super) fn conditions(
         let known =
             state.operations.get(&operation.operation).filter(|known| known.status_name() == operation.state);
         if let Some(known) = known.filter(|_| operation.state == "stopped") {
-            add("stopped", &format!("stopped-{}", known.status_since.as_millisecond()), &operation.reason);
+            add(
+                "stopped",
+                &format!("stopped-{}", known.status_since.as_millisecond()),
+                &operation.reason,
+                &operation.code,
+            );
         }
         let level = operation.wal.as_ref().and_then(|wal| wal.kept.as_ref()).map_or("", |kept| &kept.level);
         for problem in &operation.problems {
             match problem.kind.as_str() {
-                "disk" => add("disk-in-danger", &format!("disk-{level}"), &problem.message),
-                "slots-released" => add("disk-in-danger", &problem.kind, &problem.message),
-                kind if problem.needs_attention => add("needs-attention", kind, &problem.message),
+                "disk" => add("disk-in-danger", &format!("disk-{level}"), &problem.message, &problem.code),
+                "slots-released" => add("disk-in-danger", &problem.kind, &problem.message, &problem.code),
+                kind if problem.needs_attention => {
+                    add("needs-attention", kind, &problem.message, &problem.code)
+                }
                 _ => {}
             }
         }
@@ -126,7 +139,15 @@ pub(super) fn conditions(
             own.member
         );
         let (id, next) = (format!("{CERTIFICATE}{}", ends.as_second()), "pgleap pki issue".to_owned());
-        lasting.push(Notification { id, event: "certificate-ending", text, next, ..plain });
+        let code = code(Occasion::Operation, &text);
+        lasting.push(Notification {
+            id,
+            event: "certificate-ending",
+            text: with_code(&text, &code),
+            code,
+            next,
+            ..plain
+        });
     }
     lasting
 }

@@ -6,8 +6,6 @@ use pgleap_proto::step::Action;
 use super::subject::Make;
 use super::types::{Finish, Phase};
 
-#[cfg(test)]
-mod asked;
 mod check;
 mod convert;
 mod replicate;
@@ -15,9 +13,6 @@ mod retire;
 mod route;
 mod seed;
 mod upgrade;
-
-#[cfg(test)]
-pub use asked::{ASKED, Asked, asked};
 
 /// One kind of step.
 pub struct Row {

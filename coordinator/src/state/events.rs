@@ -7,6 +7,8 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use crate::codes::{Occasion, code, known_code};
+
 /// Events kept for one operation.
 pub const EVENTS_KEPT: usize = 2000;
 
@@ -39,6 +41,26 @@ impl Events {
             self.0.pop_front();
         }
         self.0.push_back(Arc::new(event));
+    }
+
+    /// The code of one of these events. Empty: it tells of no trouble.
+    pub(crate) fn code(&self, event: &Event) -> String {
+        let step = || {
+            let ends = |one: &Event| {
+                one.index < event.index && matches!(one.kind.as_str(), "cancelling" | "finishing")
+            };
+            if self.iter().any(ends) { Occasion::Ending } else { Occasion::Step(&event.step) }
+        };
+        let occasion = match event.kind.as_str() {
+            "blocked" => return known_code(step(), &event.message),
+            "failed" => step(),
+            "try-failed" | "switchover-undone" => Occasion::Try,
+            "disturbed" | "not-ready" | "journal-lost" | "agent-forked" | "decision-taken-back" => {
+                Occasion::Operation
+            }
+            _ => return String::new(),
+        };
+        code(occasion, &event.message)
     }
 
     /// All events, oldest first.

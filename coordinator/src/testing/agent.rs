@@ -13,7 +13,7 @@ use pgleap_proto::agent::{
     EvidenceReply, EvidenceRequest, Failed, FencingToken, Finished, ForgetReply, ForgetRequest, HelloReply,
     HelloRequest, InspectReply, InspectRequest, LagReply, LagRequest, LogLine, NodeFacts, OfferReply,
     OfferRequest, Progress, SlotPosition, StatementsReply, StatementsRequest, StepEvent, StepRequest, Verb,
-    definitions_request, finished, step_event,
+    WaitingReply, definitions_request, finished, step_event,
 };
 use pgleap_proto::caller::{Caller, Meant, NOT_MEANT};
 use pgleap_proto::node::ControlData;
@@ -427,6 +427,13 @@ impl Agent for FakeAgent {
         let progress = Progress { done: 50, total: 90, unit: "rows".into(), message: String::new() };
         let kinds = [step_event::Kind::Progress(progress), step_event::Kind::Finished(Finished { outcome })];
         Ok(Response::new(Box::pin(futures::stream::iter(kinds.map(|kind| Ok(event(kind)))))))
+    }
+
+    async fn waiting(
+        &self,
+        _: Request<pgleap_proto::traffic::Pooler>,
+    ) -> Result<Response<WaitingReply>, Status> {
+        Err(Status::unimplemented("there are no clients here"))
     }
 
     async fn lag(&self, _: Request<LagRequest>) -> Result<Response<LagReply>, Status> {

@@ -234,7 +234,9 @@ impl Fleet {
     /// # Errors
     /// When it has not stopped within `limit`.
     pub async fn wait_stopped(&self, what: &str, limit: Duration) -> Result<OperationStatus> {
-        self.wait_for(what, limit, |status| status.state == "stopped").await
+        let stopped = self.wait_every(UNHURRIED, what, limit, |status| status.state == "stopped").await?;
+        ensure!(!stopped.code.is_empty(), "a stop without a code: {}", stopped.reason);
+        Ok(stopped)
     }
 
     /// Waits until every step is done.

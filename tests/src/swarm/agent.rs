@@ -17,7 +17,7 @@ use pgleap_proto::agent::{
     AgentIdentity, CompareRequest, DefinitionsReply, DefinitionsRequest, EvidenceReply, EvidenceRequest,
     FencingToken, Finished, ForgetReply, ForgetRequest, HelloReply, HelloRequest, InspectReply,
     InspectRequest, LagReply, LagRequest, LogLine, OfferReply, OfferRequest, Progress, SlotPosition,
-    StatementsReply, StatementsRequest, StepEvent, StepRequest, Verb, step_event,
+    StatementsReply, StatementsRequest, StepEvent, StepRequest, Verb, WaitingReply, step_event,
 };
 use pgleap_proto::step::{Action, DatabaseSlot, Rehearse, action};
 use rand::Rng;
@@ -227,6 +227,13 @@ impl Agent for SwarmAgent {
 
     async fn compare(&self, _: Request<CompareRequest>) -> Result<Response<Events>, Status> {
         Err(Status::unimplemented("nobody asks for it here"))
+    }
+
+    async fn waiting(
+        &self,
+        _: Request<pgleap_proto::traffic::Pooler>,
+    ) -> Result<Response<WaitingReply>, Status> {
+        Err(Status::unimplemented("there are no clients here"))
     }
 
     async fn lag(&self, _: Request<LagRequest>) -> Result<Response<LagReply>, Status> {

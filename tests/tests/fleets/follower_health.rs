@@ -92,6 +92,7 @@ async fn added_column(scenario: &Scenario) -> Result<Window> {
     let (status, problem) = known(scenario, "apply-failing").await?;
     ensure!(problem.table == "shop.coupon" && problem.database == DATABASE, "{problem:?}");
     ensure!(problem.message.contains("is missing replicated column: \"note\""), "{problem:?}");
+    ensure!(status.code == "PGL-3101" && problem.code == status.code, "{status:?}");
     ensure!(status.needs_attention && status.state == "waiting", "{status:?}");
     let shown = scenario.fleet.pgleap(&["status", &scenario.fleet.name]).await?;
     ensure!(shown.code == 0 && shown.stdout.contains("needs attention"), "{}", shown.text());

@@ -129,7 +129,9 @@ async fn scrape(address: &str) -> Result<String> {
 /// The pages and the rules that come with the package, by Prometheus' own tool.
 async fn metrics_are_taken_by_prometheus(scenario: &Scenario) -> Result<()> {
     /// A sound operation at its gate has none of these.
-    const PASSING: [&str; 4] = [
+    const PASSING: [&str; 6] = [
+        "pgleap_operation_code",
+        "pgleap_pooler_waiting_clients",
         "pgleap_operation_step",
         "pgleap_operation_problems",
         "pgleap_switchover_stage",
@@ -164,7 +166,22 @@ async fn metrics_are_taken_by_prometheus(scenario: &Scenario) -> Result<()> {
     }
     let rules = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/coordinator/prometheus-rules.yml");
     base.user.write(&base.join("rules.yml"), &std::fs::read_to_string(rules)?, 0o644)?;
-    base.run("promtool", &["check", "rules", "rules.yml"]).await.map(drop)
+    // The dashboard's queries, as rules.
+    let dashboard: serde_json::Value =
+        serde_json::from_str(include_str!("../../../packaging/coordinator/grafana-dashboard.json"))?;
+    let targets = dashboard["panels"]
+        .as_array()
+        .context("no panels")?
+        .iter()
+        .filter_map(|panel| panel["targets"].as_array())
+        .flatten();
+    let queries: Vec<_> = targets
+        .enumerate()
+        .map(|(at, target)| serde_json::json!({ "record": format!("q{at}"), "expr": target["expr"] }))
+        .collect();
+    let queries = serde_json::json!({ "groups": [{ "name": "dashboard", "rules": queries }] });
+    base.user.write(&base.join("queries.yml"), &queries.to_string(), 0o644)?;
+    base.run("promtool", &["check", "rules", "rules.yml", "queries.yml"]).await.map(drop)
 }
 
 /// What the next switchover will ask stands in `status` long before anybody types it.

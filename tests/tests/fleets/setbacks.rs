@@ -77,6 +77,8 @@ async fn operation_goes_on_after_full_disk_dead_server_and_late_fault() -> Resul
     new.kill().await?;
     let stopped = fleet.wait_stopped("the dead server to be told", NOTICED).await?;
     ensure!(stopped.reason.contains("node n1 on host n1 has ended"), "{}", stopped.reason);
+    ensure!(stopped.code == "PGL-2120", "{stopped:?}");
+    ensure!(fleet.events().await?.iter().any(|event| event.code == stopped.code), "no event has the code");
     fleet.release("n1", &analyzing)?;
     fleet.pgleap_ok(&["retry", &name]).await?;
     fleet.wait_done(LIMIT).await?;

@@ -76,6 +76,7 @@ async fn upgrade_is_driven_in_a_browser_and_notified_once() -> Result<()> {
     are_signed(&scenario.fleet, &receiver).await?;
     let kept = std::fs::read_to_string(scenario.fleet.base.join("notify/kept"))?;
     ensure!(kept.lines().count() == 1 && kept.contains("pgleap retry"), "the program got: {kept}");
+    ensure!(kept.contains(r#""code":"PGL-2129""#), "{kept}");
     scenario.stop_load().await?.iter().try_for_each(Record::none_failed)?;
     scenario.fleet.passed();
     Ok(())
@@ -95,6 +96,7 @@ async fn to_the_gate(fleet: &Fleet, browser: &Browser, receiver: &Receiver) -> R
     ask_and_accept(browser, start, "warnings").await?;
     browser.press(start).await?;
     browser.shows("pgleap retry ledger").await?;
+    browser.shows("[PGL-2129]").await?;
     picture(fleet, browser, "stopped", (1280, 800), "dark").await?;
     browser.press("Retry").await?;
     browser.shows("Retry?").await?;
@@ -120,10 +122,21 @@ async fn there_and_back(scenario: &Scenario, browser: &Browser, page: &str) -> R
 
     ask_and_accept(browser, BACK, "large-objects").await?;
     browser.press("Dry run").await?;
-    browser.shows("Expected: about").await?;
+    let shown = browser.shows("Expected: about").await?;
+    ensure!(
+        shown.matches("lock clients out").count() >= 2,
+        "expected and measured, with their parts: {shown}"
+    );
     ensure!(scenario.open_sides().await == [Side::New], "a dry run has moved the writes");
     picture(fleet, browser, "dry-run", (1280, 760), "dark").await?;
+    fleet.hold(COORDINATOR, "switchover.decided")?;
     browser.press(BACK).await?;
+    eventually("the page to count waiting clients", SWITCH_LIMIT, || async {
+        Ok((!browser.shows("Clients waiting now: ").await?.contains("waiting now: 0")).then_some(()))
+    })
+    .await?;
+    fleet.held(COORDINATOR, "switchover.decided", SWITCH_LIMIT).await?;
+    fleet.release(COORDINATOR, "switchover.decided")?;
     let shown = browser.shows("pgleap switchover ledger").await?;
     ensure!(shown.matches("lock clients out").count() == 2, "both pauses with their parts: {shown}");
     ensure!(scenario.open_sides().await == [Side::Old], "the writes have not come back");

@@ -128,6 +128,18 @@ pub async fn server_pids(console: &Console) -> Result<Vec<i32>> {
     Ok(pids.filter(|pid| *pid != 0).collect())
 }
 
+/// How many clients wait in databases that are paused.
+///
+/// # Errors
+/// As [`databases`].
+pub async fn held(console: &Console) -> Result<u32> {
+    let (databases, pools) = (databases(console).await?, console.ask("SHOW POOLS").await?);
+    let paused = pools
+        .iter()
+        .filter(|row| databases.iter().any(|one| one.paused && column(row, "database") == Some(&one.name)));
+    Ok(paused.filter_map(|row| column(row, "cl_waiting")?.parse::<u32>().ok()).sum())
+}
+
 /// Server processes of these databases that are in use.
 ///
 /// # Errors

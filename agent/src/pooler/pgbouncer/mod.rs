@@ -272,6 +272,10 @@ pub async fn server_pids(definition: &PgBouncer) -> Result<Vec<i32>> {
 
 #[async_trait]
 impl Driver for PgBouncerDriver {
+    async fn waiting(&mut self) -> Result<u32> {
+        look::held(self.control().await?).await
+    }
+
     async fn look(&mut self, ends: &Ends, sessions: SessionPools) -> Result<Vec<String>> {
         let (files, _) = self.looked(ends, sessions).await?;
         let (from, to) = (self.place(&ends.from), self.place(&ends.to));

@@ -209,6 +209,11 @@ impl PgCatDriver {
 
 #[async_trait]
 impl Driver for PgCatDriver {
+    async fn waiting(&mut self) -> Result<u32> {
+        let pools = self.control().await?.ask("SHOW POOLS").await?;
+        Ok(pools.iter().filter_map(|row| column(row, "cl_waiting")?.parse::<u32>().ok()).sum())
+    }
+
     async fn look(&mut self, ends: &Ends, _sessions: SessionPools) -> Result<Vec<String>> {
         let (file, _) = self.looked(ends).await?;
         self.own.can_move(&file, &ends.to).await.map(|()| Vec::new())

@@ -176,6 +176,12 @@ impl PgDogDriver {
 
 #[async_trait]
 impl Driver for PgDogDriver {
+    async fn waiting(&mut self) -> Result<u32> {
+        // Those whom maintenance holds are not among `cl_waiting` of the pools.
+        let clients = self.ask("SHOW CLIENTS").await?;
+        Ok(clients.iter().map(|row| u32::from(column(row, "state") == Some("waiting"))).sum())
+    }
+
     async fn look(&mut self, ends: &Ends, _sessions: SessionPools) -> Result<Vec<String>> {
         let (file, _) = self.looked(ends).await?;
         self.own.can_move(&file, &ends.to).await.map(|()| Vec::new())

@@ -13,7 +13,7 @@ use super::super::live::Live;
 use super::super::task::{self, TaskContext};
 use super::before_decision::describe_blocker;
 use super::prepare::Prepared;
-use super::{Attempt, BUSY, Failure, SwitchoverTask};
+use super::{Attempt, BUSY, Failure, SwitchoverTask, timing};
 use crate::plan::Side;
 use crate::raft::{ProposeError, Raft};
 use crate::state::traffic::{FencingToken, Switchover};
@@ -29,8 +29,8 @@ pub(crate) struct DryRun {
     pub(crate) in_the_way: Vec<String>,
     /// What the agents noted while they prepared.
     pub(crate) notes: Vec<String>,
-    /// About how long clients would wait. None: unknown.
-    pub(crate) expected: Option<Duration>,
+    /// About how long clients would wait, part by part. Empty: unknown.
+    pub(crate) expected: Vec<traffic::Timing>,
 }
 
 impl DryRun {
@@ -122,8 +122,9 @@ impl Attempt<'_> {
             notes.push(format!("who is in the way is not known: {}", failure.reason));
             Vec::new()
         });
-        // The pause has two entries of the log and six rounds of calls; the look for transactions has two rounds.
-        let expected = trial.map(|trial| trial + 2 * commit + 3 * asked.elapsed());
+        // The look for transactions has two rounds of calls.
+        let expected =
+            trial.map(|trial| expected_parts(trial, asked.elapsed() / 2, commit)).unwrap_or_default();
         Ok(DryRun {
             notes,
             expected,
@@ -131,4 +132,21 @@ impl Attempt<'_> {
             ..DryRun::default()
         })
     }
+}
+
+/// PURE: each part of a pause is a round of calls or an entry of the log, or both, and some have work in every database of a leader.
+fn expected_parts(
+    [source, target]: [Duration; 2],
+    round: Duration,
+    commit: Duration,
+) -> Vec<traffic::Timing> {
+    vec![
+        timing("pause", round),
+        timing("fence", round + source * 2 / 3),
+        timing("settle", round + target),
+        timing("seal", round + source / 3),
+        timing("decide", commit),
+        timing("lead", round + commit),
+        timing("resume", round),
+    ]
 }

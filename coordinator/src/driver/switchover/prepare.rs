@@ -44,7 +44,7 @@ pub(super) struct Participants {
 pub(super) struct Prepared {
     pub(super) notes: Vec<String>,
     /// How long source and target took for work that resembles theirs in the pause. None: an agent does not tell.
-    pub(super) trial: Option<Duration>,
+    pub(super) trial: Option<[Duration; 2]>,
 }
 
 impl Attempt<'_> {
@@ -102,7 +102,7 @@ impl Attempt<'_> {
                 notes.extend(participants.target.notes(reply.notes));
                 participants.positions_only = reply.takes_positions;
                 let both = [source.trial_us, reply.trial_us];
-                let trial = (!both.contains(&0)).then(|| both.into_iter().map(Duration::from_micros).sum());
+                let trial = (!both.contains(&0)).then(|| both.map(Duration::from_micros));
                 Ok(Prepared { notes, trial })
             }
             Err(failure) => Err(self.retry_if_lagging(participants, failure).await),

@@ -1,11 +1,7 @@
 //! The documents generated from the step table.
 
 use super::*;
-use std::collections::BTreeSet;
-
-use crate::api::REHEARSAL;
-use crate::check::TABLE as CHECKS;
-use crate::plan::table::{ASKED, After, Asked, At, Each, asked, rows};
+use crate::plan::table::{After, At, Each, rows};
 
 #[test]
 fn the_documentation_is_the_table() {
@@ -17,7 +13,7 @@ fn the_documentation_is_the_table() {
          every started step, the last one first; where nothing is said, the step leaves nothing to take back. `finish` takes back\n\
          only what was needed while there were two sides. A *move* keeps its major: what follows a step that is not in it follows\n\
          what that one would have followed.\n\n\
-         *Asked by* names the checks that ask beforehand what the step would refuse.\n",
+         The [runbook](runbook.md#a-step-failed) has what each step may refuse, and which check asks that beforehand.\n",
     );
     let mut phase = None;
     for row in rows() {
@@ -28,8 +24,8 @@ fn the_documentation_is_the_table() {
                 names => format!("Before it begins, these checks run again: {}.\n\n", names.join(", ")),
             };
             text.push_str(&format!(
-                "\n## {}\n\n{again}| step | for | runs on | what | follows | may wait for | asked by | taken back by | by `finish` too | in a move |\n\
-                 | --- | --- | --- | --- | --- | --- | --- | --- | --- | --- |\n",
+                "\n## {}\n\n{again}| step | for | runs on | what | follows | may wait for | taken back by | by `finish` too | in a move |\n\
+                 | --- | --- | --- | --- | --- | --- | --- | --- | --- |\n",
                 row.phase
             ));
         }
@@ -83,16 +79,11 @@ fn the_documentation_is_the_table() {
             })
             .collect();
         text.push_str(&format!(
-            "| `{}` | {each} | {at} | {} | {} | {} | {} | {} | {finish} | {} |\n",
+            "| `{}` | {each} | {at} | {} | {} | {} | {} | {finish} | {} |\n",
             row.name,
             words(row.title),
             follows.join(", "),
             row.waits_for.map(words).unwrap_or_default(),
-            match asked(&format!("{}.{}", row.phase, row.name)) {
-                Some(Asked::By(checks)) => checks.join(", "),
-                Some(Asked::Never(why)) => format!("({why})"),
-                None => String::new(),
-            },
             row.undo.unwrap_or_default(),
             if row.in_moves { "yes" } else { "" },
         ));
@@ -105,48 +96,4 @@ fn the_documentation_is_the_table() {
 ",
     );
     crate::golden::check("docs/steps.md", &text);
-}
-
-/// These tell what a person should know. No step refuses anything because of them.
-const ONLY_TOLD: [&str; 17] = [
-    "agents",
-    "archiving",
-    "certificates",
-    "collations",
-    "direct-clients",
-    "event-triggers",
-    "failover-slots",
-    "large-objects",
-    "latest-minor",
-    "materialized-views",
-    "minor-faults",
-    "other-replication",
-    "reindex",
-    "replica-triggers",
-    "sequences",
-    "synchronous",
-    "unlogged-tables",
-];
-
-#[test]
-fn every_step_says_who_asks_beforehand() {
-    let steps: BTreeSet<String> = rows().map(|row| format!("{}.{}", row.phase, row.name)).collect();
-    let told: BTreeSet<String> = ASKED.iter().map(|(step, _)| (*step).to_owned()).collect();
-    assert_eq!(steps, told);
-    assert_eq!(ASKED.len(), told.len(), "a step is there twice");
-
-    let known: BTreeSet<&str> = CHECKS.iter().map(|check| check.name).chain([REHEARSAL]).collect();
-    let by = |asked: &Asked| match asked {
-        Asked::By(checks) => checks.to_vec(),
-        Asked::Never(_) => Vec::new(),
-    };
-    let asking: BTreeSet<&str> = ASKED.iter().flat_map(|(_, asked)| by(asked)).collect();
-    assert!(rows().flat_map(|row| row.phase.checked_again()).all(|name| asking.contains(name)));
-    let told: BTreeSet<&str> = ONLY_TOLD.into_iter().collect();
-    assert!(asking.is_disjoint(&told), "{:?}", asking.intersection(&told));
-    assert_eq!(
-        asking.union(&told).copied().collect::<BTreeSet<_>>(),
-        known,
-        "a check without a step, or a name that is none"
-    );
 }

@@ -7,7 +7,8 @@ use pgleap_proto::agent::agent_server::Agent;
 use pgleap_proto::agent::{
     CompareRequest, DefinitionsReply, DefinitionsRequest, EvidenceReply, EvidenceRequest, ForgetReply,
     ForgetRequest, HelloReply, HelloRequest, InspectReply, InspectRequest, LagReply, LagRequest, LogLine,
-    OfferReply, OfferRequest, StatementsReply, StatementsRequest, StepEvent, StepRequest, step_event,
+    OfferReply, OfferRequest, StatementsReply, StatementsRequest, StepEvent, StepRequest, WaitingReply,
+    step_event,
 };
 use pgleap_proto::caller::{Caller, Meant, NOT_MEANT};
 use pgleap_proto::step::Rehearse;
@@ -92,6 +93,13 @@ impl Agent for AgentModel {
 
     async fn compare(&self, _: Request<CompareRequest>) -> Result<Response<Events>, Status> {
         Err(Status::unimplemented("nobody asks for it here"))
+    }
+
+    async fn waiting(
+        &self,
+        _: Request<pgleap_proto::traffic::Pooler>,
+    ) -> Result<Response<WaitingReply>, Status> {
+        Err(Status::unimplemented("there are no clients here"))
     }
 
     async fn lag(&self, _: Request<LagRequest>) -> Result<Response<LagReply>, Status> {

@@ -5,6 +5,7 @@ use pgleap_proto::fleet::{OperationStatus, PageReply, RolloutStatus, StateCount,
 
 use super::{Refresh, badge, needs_attention, page, path, prose};
 use crate::api::seconds_left;
+use crate::codes::with_code;
 use crate::format;
 use crate::web::actions::{has_moved, majors};
 use crate::web::login::Visitor;
@@ -54,7 +55,7 @@ fn tile(status: &OperationStatus) -> Markup {
                     @if let Some(left) = seconds_left(status) { ", at its gate in about " (format::seconds(left)) }
                 }
             }
-            p class="why" { (prose(&status.reason)) (status.over) }
+            p class="why" { (prose(&with_code(&status.reason, &status.code))) (status.over) }
         }
     }
 }

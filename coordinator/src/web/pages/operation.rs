@@ -7,6 +7,7 @@ use pgleap_proto::fleet::{NodeStatus, OperationStatus, PageReply, StepStatus};
 use super::pauses::pauses;
 use super::{Refresh, badge, lines, needs_attention, page, path, prose, time};
 use crate::api::seconds_left;
+use crate::codes::with_code;
 use crate::format;
 use crate::state::events::Events;
 use crate::web::actions::{Action, has_moved};
@@ -34,7 +35,8 @@ pub(in crate::web) fn operation(
                 ul class="rows" {
                     @for event in events.iter().rev().take(EVENTS) {
                         li {
-                            (time(&event.at.to_string())) " " strong { (event.kind) } " " (event.step) " " (event.message) " "
+                            (time(&event.at.to_string())) " " strong { (event.kind) } " " (event.step) " "
+                            (with_code(&event.message, &events.code(event))) " "
                             span class="dim" { (event.by) }
                         }
                     }
@@ -50,11 +52,14 @@ fn next(visitor: &Visitor, status: &OperationStatus) -> Markup {
     html! {
         section.attention[needs_attention(status)] {
             div {
-                p { (prose(&status.reason)) (status.over) }
+                p { (prose(&with_code(&status.reason, &status.code))) (status.over) }
                 (lines(&status.evidence))
-                @if let Some(switchover) = switchover { (lines(&switchover.waiting)) }
+                @if let Some(switchover) = switchover {
+                    (lines(&switchover.waiting))
+                    @if let Some(held) = format::held_clients(&switchover.clients) { p { strong { "Clients " (held) } } }
+                }
                 @for problem in status.problems.iter().filter(|problem| !status.reason.starts_with(&problem.message)) {
-                    p { strong { "Also: " } (problem.message) " " span class="dim" { (prose(&problem.cure)) } }
+                    p { strong { "Also: " } (with_code(&problem.message, &problem.code)) " " span class="dim" { (prose(&problem.cure)) } }
                 }
                 @for left in status.reminders.iter().map(|reminder| &reminder.message).chain(&status.left) {
                     p { strong { "To do: " } (prose(left)) }

@@ -1,9 +1,11 @@
 //! The pauses of an operation's switchovers as bars on one scale of time.
 
 use maud::{Markup, html};
-use pgleap_proto::fleet::{LastSwitchover, OperationStatus};
+use pgleap_proto::fleet::{LastSwitchover, OperationStatus, TrySwitchoverReply};
+use pgleap_proto::traffic::Timing;
 
 use super::time;
+use crate::codes::with_code;
 use crate::format;
 
 /// The parts of a pause, in their order: the name of the timing, and the words for it.
@@ -18,33 +20,39 @@ const PARTS: [(&str, &str); 7] = [
 ];
 
 /// Draws the expected pause above the measured ones. Nothing, if there is neither.
-pub(super) fn pauses(status: &OperationStatus, expected_ms: Option<f64>) -> Markup {
+pub(super) fn pauses(status: &OperationStatus, tried: Option<&TrySwitchoverReply>) -> Markup {
+    let expected_ms = tried.and_then(|tried| tried.expected_ms);
     let all: Vec<&LastSwitchover> =
         status.traffic.iter().flat_map(|traffic| traffic.last.iter().chain(&traffic.earlier)).collect();
-    let lengths = all.iter().map(|one| one.pause_ms.max(parts(one).map(|part| part.ms).sum()));
+    let lengths = all.iter().map(|one| one.pause_ms.max(parts(&one.timings).map(|part| part.ms).sum()));
     let Some(longest) = lengths.chain(expected_ms).reduce(f64::max).map(|ms| ms.max(1.0)) else {
         return html! {};
     };
     let share = |ms: f64| format!("{:.2}%", ms.max(0.0) * 100.0 / longest);
+    let bar = |ms: f64, timings: &[Timing]| {
+        html! {
+            svg class="bar" aria-hidden="true" {
+                rect width=(share(ms)) height="100%" {}
+                @for part in parts(timings) { rect class=(part.name) x=(share(part.from)) width=(share(part.ms)) height="100%" {} }
+            }
+            ul class="legend" { @for part in parts(timings) { li class=(part.name) { (part.words) " " (words(part.ms)) } } }
+        }
+    };
     html! {
         h2 { "Pauses" }
-        @if let Some(ms) = expected_ms {
+        @if let Some((ms, tried)) = expected_ms.zip(tried) {
             p { strong { "Expected: about " (words(ms)) } }
-            svg class="bar" aria-hidden="true" { rect width=(share(ms)) height="100%" {} }
+            (bar(ms, &tried.expected_parts))
         }
         @for one in all {
             p.bad[!one.decided] {
                 (time(&one.at)) " to PostgreSQL " (if one.to == "new" { status.new_major } else { status.old_major })
                 @if one.pause_ms >= 0.0 { ": " strong { "clients waited " (words(one.pause_ms)) } }
                 @if one.tries > 1 { ", " (one.tries) " tries" }
-                @if !one.decided { ", taken back: " (one.reason) }
+                @if !one.decided { ", taken back: " (with_code(&one.reason, &one.code)) }
                 " " span class="dim" { (one.by) }
             }
-            svg class="bar" aria-hidden="true" {
-                rect width=(share(one.pause_ms)) height="100%" {}
-                @for part in parts(one) { rect class=(part.name) x=(share(part.from)) width=(share(part.ms)) height="100%" {} }
-            }
-            ul class="legend" { @for part in parts(one) { li class=(part.name) { (part.words) " " (words(part.ms)) } } }
+            (bar(one.pause_ms, &one.timings))
         }
     }
 }
@@ -56,10 +64,10 @@ struct Part {
     ms: f64,
 }
 
-fn parts(switchover: &LastSwitchover) -> impl Iterator<Item = Part> {
+fn parts(timings: &[Timing]) -> impl Iterator<Item = Part> {
     let mut end = 0.0;
     PARTS.into_iter().filter_map(move |(name, words)| {
-        let ms = switchover.timings.iter().find(|timing| timing.name == name)?.us as f64 / 1000.0;
+        let ms = timings.iter().find(|timing| timing.name == name)?.us as f64 / 1000.0;
         end += ms;
         Some(Part { name, words, from: end - ms, ms })
     })

@@ -8,6 +8,7 @@ use tonic::Status;
 
 use super::pauses::pauses;
 use super::{Refresh, lines, page, path};
+use crate::codes::{Occasion, code, with_code};
 use crate::web::actions::{Action, acceptable, situation};
 use crate::web::login::Visitor;
 
@@ -22,12 +23,14 @@ pub(in crate::web) fn question(
     let tried = outcome.as_ref().ok().and_then(Option::as_ref);
     let refusal = outcome.as_ref().map_or_else(Status::message, |_| tried.map_or("", |tried| &tried.reason));
     let offered: BTreeSet<&str> = acceptable(refusal).chain(accepted.iter().map(String::as_str)).collect();
+    let code =
+        tried.map_or_else(|| code(Occasion::Command(&action.verb()), refusal), |tried| tried.code.clone());
     let moves = matches!(action, Action::Switchover | Action::Reverse);
     let main = html! {
         h1 { (status.cluster) ": " (label) "?" }
         @if !refusal.is_empty() {
             section class="attention" role="alert" {
-                pre { (refusal) }
+                pre { (with_code(refusal, &code)) }
                 @if let Some(tried) = tried { (lines(&tried.evidence)) }
             }
         }
@@ -56,7 +59,7 @@ pub(in crate::web) fn question(
                 (lines(&tried.notes))
             }
         }
-        @if moves { section { (pauses(status, tried.and_then(|tried| tried.expected_ms))) } }
+        @if moves { section { (pauses(status, tried)) } }
     };
     page(&label, Some(visitor), Refresh::Never, main)
 }

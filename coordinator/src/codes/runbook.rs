@@ -1,0 +1,111 @@
+//! Generates the tables of `docs/runbook.md` from the catalogue, and tests the text around them.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use super::{CATALOGUE, Entry, Table, anchor};
+use crate::plan::table;
+
+const FILE: &str = "docs/runbook.md";
+
+fn runbook() -> String {
+    std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(FILE)).unwrap()
+}
+
+/// All texts in backticks, outside of code blocks.
+fn quoted(text: &str) -> BTreeSet<&str> {
+    let prose = text.split("\n```").step_by(2);
+    prose.flat_map(|part| part.lines().flat_map(|line| line.split('`').skip(1).step_by(2))).collect()
+}
+
+fn ticked(texts: impl Iterator<Item = String>) -> String {
+    texts.map(|text| format!("`{text}`")).collect::<Vec<_>>().join(", ")
+}
+
+fn cells(entry: &Entry) -> [(&'static str, String); 8] {
+    let text = match (entry.texts.is_empty() && entry.checks.is_empty(), entry.verbs.first()) {
+        (true, Some(verb)) => format!("any other of `pgleap {verb}`"),
+        (true, None) => "any other".to_owned(),
+        (false, _) => ticked(entry.texts()),
+    };
+    [
+        ("code", entry.code.clone()),
+        ("findings", ticked(entry.checks.iter().cloned())),
+        ("step", ticked(entry.steps.iter().filter(|step| *step != "*").cloned())),
+        ("text", text),
+        ("why", entry.why.clone()),
+        ("clients", entry.clients.clone()),
+        ("do", entry.cure.clone()),
+        (
+            "asked by",
+            if entry.unasked.is_empty() { entry.asked.join(", ") } else { format!("({})", entry.unasked) },
+        ),
+    ]
+}
+
+/// Without the columns that no entry fills.
+fn rendered(table: &Table) -> String {
+    let rows: Vec<_> = table.entry.iter().map(cells).collect();
+    let line = |cell: &dyn Fn(usize) -> String| {
+        let filled = (0..rows[0].len()).filter(|at| rows.iter().any(|row| !row[*at].1.is_empty()));
+        format!("| {} |", filled.map(cell).collect::<Vec<_>>().join(" | "))
+    };
+    let mut lines = vec![line(&|at| rows[0][at].0.to_owned()), line(&|_| "---".to_owned())];
+    lines.extend(rows.iter().map(|row| line(&|at| row[at].1.clone())));
+    lines.join("\n")
+}
+
+#[test]
+fn the_documentation_is_the_catalogue() {
+    let (text, mut tables, mut section) = (runbook(), CATALOGUE.table.iter(), "");
+    let mut paragraphs = Vec::new();
+    for paragraph in text.split("\n\n") {
+        if paragraph.starts_with('#') {
+            section = paragraph.lines().next().unwrap().trim_start_matches(['#', ' ']);
+        }
+        paragraphs.push(if paragraph.starts_with("| code |") {
+            let table = tables.next().unwrap();
+            assert_eq!(table.section, section);
+            rendered(table)
+        } else {
+            paragraph.to_owned()
+        });
+    }
+    assert!(tables.next().is_none(), "{FILE} needs a paragraph `| code |` for each table");
+    crate::golden::check(FILE, &paragraphs.join("\n\n"));
+}
+
+/// `status` prints a step's name at the beginning of the reason. A step without a row would leave the reader
+/// with nothing to look for.
+#[test]
+fn every_step_is_in_the_runbook_and_no_other() {
+    let text = runbook();
+    let quoted = quoted(&text);
+    let names: BTreeSet<String> = table::rows().map(|row| format!("{}.{}", row.phase, row.name)).collect();
+    let missing: Vec<_> = names.iter().filter(|name| !quoted.contains(name.as_str())).cloned().collect();
+    assert!(
+        missing.is_empty(),
+        "{FILE}: say under \"A step failed\" what to do at `{}`",
+        missing.join("`, `")
+    );
+
+    let phases: BTreeSet<String> = table::rows().map(|row| row.phase.to_string()).collect();
+    let of_a_phase = |name: &&&str| name.split_once('.').is_some_and(|(phase, _)| phases.contains(phase));
+    // Of a text that is quoted, the name at its head.
+    let known = |text: &str| text.split(['/', ':']).next().is_some_and(|name| names.contains(name));
+    let gone: Vec<_> = quoted.iter().filter(of_a_phase).filter(|text| !known(text)).collect();
+    assert!(gone.is_empty(), "{FILE} speaks of steps that are not in the step table: {gone:?}");
+}
+
+#[test]
+fn every_link_within_the_runbook_leads_to_a_heading() {
+    let text = runbook();
+    let headings: BTreeSet<String> = text
+        .lines()
+        .filter(|line| line.starts_with('#'))
+        .map(|line| anchor(line.trim_start_matches(['#', ' '])))
+        .collect();
+    let links = text.split("](#").skip(1).filter_map(|rest| rest.split_once(')')).map(|(link, _)| link);
+    let broken: Vec<_> = links.filter(|link| !headings.contains(*link)).collect();
+    assert!(broken.is_empty(), "{FILE}: no such heading: {broken:?}");
+}
