@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use super::base::Base;
 use super::patroni::{Patroni, PatroniOptions, hba};
 use super::ports::Port;
-use super::postgres::{APP, PASSWORD, REPLICATOR, SUPERUSER, Server, ident, literal};
+use super::postgres::{APP, PASSWORD, REPLICATOR, ROLE_PASSWORD, SUPERUSER, Server, ident, literal};
 
 /// Options of the cluster.
 #[derive(Debug, Clone)]
@@ -124,7 +124,8 @@ impl Cluster {
         primary.start(base).await?;
 
         // The replication role can stream, publish to subscriptions and dump schemas, and nothing else.
-        let replicator = format!("CREATE ROLE {REPLICATOR} LOGIN REPLICATION PASSWORD {}", literal(PASSWORD));
+        let replicator =
+            format!("CREATE ROLE {REPLICATOR} LOGIN REPLICATION PASSWORD {}", literal(ROLE_PASSWORD));
         primary.execute("postgres", &replicator).await?;
         self.make_roles().await?;
         for space in &self.options.tablespaces {
@@ -145,7 +146,7 @@ impl Cluster {
             "13" => format!("ALTER ROLE {REPLICATOR} SUPERUSER"),
             _ => format!("GRANT pg_read_all_data TO {REPLICATOR}"),
         };
-        let roles = format!("{reads}; CREATE ROLE {APP} LOGIN PASSWORD {}", literal(PASSWORD));
+        let roles = format!("{reads}; CREATE ROLE {APP} LOGIN PASSWORD {}", literal(ROLE_PASSWORD));
         self.primary().execute("postgres", &roles).await
     }
 

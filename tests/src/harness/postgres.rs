@@ -21,6 +21,13 @@ pub const APP: &str = "app";
 pub const REPLICATOR: &str = "replicator";
 /// Password of the roles. It is valid only while a test runs, and only inside the fleet's network.
 pub const PASSWORD: &str = "s3cret, with \\ and '";
+/// [`PASSWORD`] for `CREATE ROLE`. Tests log in all the time, so theirs is hashed with 16 rounds. Benchmarks, which are
+/// optimised, have the usual 4096.
+pub(super) const ROLE_PASSWORD: &str = if cfg!(debug_assertions) {
+    "SCRAM-SHA-256$16:cGdsZWFwLXRlc3RzLTAwMA==$BiDXU1k44h6SwNV+MVvpQE7KgZ7j3TDy9/kip4vecJA=:+pQE6U+sfHqhq344EHp7HLnO3M8/Jf638fN9gNpjhkU="
+} else {
+    PASSWORD
+};
 
 /// A data directory, and how to connect to its server. `pg_ctl` of the server's own binaries starts and stops
 /// it.

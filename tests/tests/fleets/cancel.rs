@@ -11,7 +11,7 @@ const PHASES: [&str; 5] = ["check", "seed", "convert", "upgrade", "replicate"];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cancel_in_every_phase_restores_old_cluster() -> Result<()> {
-    let mut scenario = Scenario::begin(Options::default()).await?;
+    let mut scenario = Scenario::begin(Options { rate: 15.0, ..Options::default() }).await?;
     let before = scenario.old_cluster().await?;
     for phase in PHASES {
         let failpoint = scenario.fleet.hold_phase(phase).await?;
