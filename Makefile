@@ -111,6 +111,8 @@ bench: setup
 	$(CARGO) build --release --workspace --bins
 	$(CARGO) run --release -p pgleap-tests --bin bench
 	$(CARGO) run --release -p pgleap-tests --bin bench_tables
+	$(CARGO) build --workspace --bins --test fleets
+	$(CARGO) test --workspace --test fleets --test side -- clients:: large:: --include-ignored --nocapture
 
 bench-group: setup
 	$(CARGO) build --release -p pgleap -p pgleap-tests --bins

@@ -55,7 +55,7 @@ pub struct Balancer {
 
 impl Balancer {
     /// Writes the configuration and starts HAProxy. The configuration also names servers that do not run yet. Where Patroni runs
-    /// the old side, HAProxy asks it who leads there.
+    /// a side, HAProxy asks it who leads there.
     ///
     /// # Errors
     /// When HAProxy is missing or does not start.
@@ -64,7 +64,7 @@ impl Balancer {
         host: &str,
         replicas: &[BalancedServer],
         leaders: &[BalancedServer],
-        patroni: Option<&Patroni>,
+        patronis: [Option<&Patroni>; 2],
     ) -> Result<Balancer> {
         let directory = base.make_dir(format!("{host}/haproxy"))?;
         let (port, writes, address) = (Port::reserve()?, Port::reserve()?, base.network.address(host));
@@ -76,9 +76,9 @@ impl Balancer {
             lines.push_str(&backend(WRITES, "primary", &format!("{address}:{}", writes.number), leaders));
         }
         let sides = [Port::reserve()?, Port::reserve()?];
-        for (index, (side, leader)) in sides.iter().zip(leaders).enumerate() {
+        for ((side, leader), patroni) in sides.iter().zip(leaders).zip(patronis) {
             lines.push_str(&format!("\nlisten leader-{}\n    bind {address}:{}\n", leader.node, side.number));
-            match patroni.filter(|_| index == 0) {
+            match patroni {
                 Some(patroni) => lines.push_str(&of_patroni(patroni)),
                 None => lines.push_str(&format!("    server leader {}:{}\n", leader.address, leader.port)),
             }

@@ -58,9 +58,10 @@ impl Fleet {
         };
         let replicas: Vec<BalancedServer> = replicas.map(balanced).collect::<Result<_>>()?;
         let leaders = [balanced(self.old.primary())?, balanced(self.new_leader())?];
-        let patroni = self.old.patroni.as_ref();
+        let asks_new = !options.behind_haproxy.is_empty();
+        let patronis = [self.old.patroni.as_ref(), self.new_patroni.as_ref().filter(|_| asks_new)];
         let balancer =
-            Balancer::make(&self.base, &options.balancer_host, &replicas, &leaders, patroni).await?;
+            Balancer::make(&self.base, &options.balancer_host, &replicas, &leaders, patronis).await?;
         for (index, host) in options.pooler_hosts.iter().enumerate() {
             // On every other host, the processes include one shared file of entries. On the remaining hosts,
             // each process has its own entries.

@@ -1,5 +1,5 @@
 //! Clients that others wrote write through poolers while the writes move there, back and there again: pgbench in each of its ways to
-//! send a statement, and psycopg2 with its pool of connections; through PgBouncer, old and new, and HAProxy. With `PGLEAP_PGCAT`,
+//! send a statement and with a list of hosts, and psycopg2 with its pool of connections; through PgBouncer, old and new, and HAProxy. With `PGLEAP_PGCAT`,
 //! through that PgCat, too.
 //!
 //! Claims: none of them gets an error, and each transaction that they count is there exactly once. The newest PgBouncer closes
@@ -203,6 +203,37 @@ async fn go_on(scenario: &Scenario, side: Side, names: &[String]) -> Result<()> 
     Ok(())
 }
 
+fn host_list([first, second]: [u16; 2]) -> String {
+    format!("host=127.0.0.1,127.0.0.1 port={first},{second} target_session_attrs=read-write")
+}
+
+/// libpq gives up at a closed leader, so nobody is paused before a person knows of such a client.
+async fn list_of_leaders_is_refused(scenario: &Scenario) -> Result<()> {
+    let ports = [Side::Old, Side::New].map(|side| scenario.leader(side).port);
+    let mut psql = scenario.fleet.base.command(scenario.leader(Side::Old).bin_dir.join("psql"));
+    way(&mut psql, "127.0.0.1", ports[0], "shop");
+    psql.args(["-X", &host_list(ports)]).env("PGAPPNAME", "listing").stdin(Stdio::piped());
+    let mut psql = tokio::process::Command::from(psql).kill_on_drop(true).spawn()?;
+    let sessions = async |count: &str| {
+        let sql = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'listing'";
+        Ok(scenario.leader(Side::Old).value("shop", sql).await?.filter(|found| found == count))
+    };
+    eventually("psql to come", Duration::from_secs(60), || sessions("1")).await?;
+    let ran = scenario.fleet.pgleap(&["switchover", &scenario.fleet.name, "--json"]).await?;
+    ensure!(
+        ran.code == 1 && ran.stderr.contains("listing") && ran.stderr.contains("pgleap explain PGL-4003"),
+        "{}",
+        ran.text()
+    );
+    ensure!(
+        serde_json::from_str::<serde_json::Value>(&ran.stdout)?["error"]["code"] == "PGL-4003",
+        "{}",
+        ran.stdout
+    );
+    psql.wait().await?;
+    eventually("psql to leave", Duration::from_secs(60), || sessions("0")).await.map(drop)
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_that_others_wrote_notice_only_a_wait() -> Result<()> {
     let mut options = switching::options(&[]);
@@ -223,10 +254,13 @@ async fn clients_that_others_wrote_notice_only_a_wait() -> Result<()> {
 
     let ports: Vec<u16> = scenario.fleet.pooler_processes().map(|pooler| pooler.port).collect();
     let (plain, newest) = (("127.0.0.1", ports[0]), ("127.0.0.1", ports[ports.len() - 1]));
+    list_of_leaders_is_refused(&scenario).await?;
+    let nobody = Port::reserve()?;
     let mut clients = vec![
         pgbench(&scenario, "simple", &["-M", "simple", "-R", "100"], plain)?,
         pgbench(&scenario, "connecting", &["-C", "-R", "20"], plain)?,
         psycopg(&scenario, plain)?,
+        pgbench(&scenario, "host-list", &["-R", "20", &host_list([nobody.number, plain.1])], plain)?,
     ];
     if let Some((_, port)) = &cat {
         clients.push(pgbench(

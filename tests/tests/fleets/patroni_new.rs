@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use pgleap_common::failpoint::STEP_FAILPOINTS;
 use pgleap_proto::fleet::PlanReply;
+use pgleap_tests::harness::eventually;
 use pgleap_tests::harness::patroni::{Hba, PatroniOptions};
 use pgleap_tests::ledger::{self, Record};
 use pgleap_tests::patroni_fleets;
@@ -79,6 +80,37 @@ async fn new_cluster_under_patroni_keeps_fence_and_slots_until_finish() -> Resul
     let new: Vec<_> = scenario.fleet.new.iter().collect();
     scenario.prove_on(&new, &records).await?;
     ensure!(switching::takes_writes(&new[1].direct(&scenario.databases[0])).await, "clients cannot write");
+    scenario.fleet.passed();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "make patroni: a second whole upgrade"]
+async fn clients_behind_endpoint_follow_failover_of_new_side() -> Result<()> {
+    let mut options = options();
+    options.fleet.old.nodes.truncate(2);
+    options.fleet.new_nodes.truncate(2);
+    if let Some(traffic) = &mut options.fleet.traffic {
+        traffic.behind_haproxy.clone_from(&traffic.pooler_hosts);
+    }
+    let mut scenario = Scenario::begin(options).await?;
+    scenario.to_the_gate().await?;
+    healthy(&mut scenario).await?;
+    scenario.switch().await?;
+    scenario.patroni_mut(Side::New)?.switch_over(0, 1).await?;
+    let stopped = scenario.fleet.wait_stopped("the failover to be told", patroni_fleets::NOTICED).await?;
+    ensure!(stopped.code == "PGL-3005" && stopped.scope == "ledger18", "{stopped:?}");
+    for way in scenario.fleet.pooled(&scenario.databases[0]) {
+        eventually("clients to be served", LIMIT, || async {
+            Ok(switching::takes_writes(&way).await.then_some(()))
+        })
+        .await?;
+    }
+    scenario.load(ledger::Options::light(40.0)).await?;
+    scenario.finish().await?;
+    scenario.write_more(50).await?;
+    let records = scenario.stop_load().await?;
+    scenario.prove_on(&[&scenario.fleet.new[1]], &records).await?;
     scenario.fleet.passed();
     Ok(())
 }

@@ -114,7 +114,7 @@ async fn readers_behind_haproxy_measure_replica_lag() -> Result<()> {
     });
     let _endpoint = health(ports[1].number, "/o2/replica").await?;
     let wrong = health(ports[0].number, "/o2/replica").await?;
-    let mut balancer = Balancer::make(&base, "lb1", &servers, &[], None).await?;
+    let mut balancer = Balancer::make(&base, "lb1", &servers, &[], [None; 2]).await?;
     let up = async |balancer: &Balancer, wanted: [bool; 2]| {
         eventually("the balancer's states", Duration::from_secs(20), || async {
             let states = balancer.servers().await?;
