@@ -1,5 +1,7 @@
 //! `pgleap explain`: what a code means, what to look at, and what to type.
 
+use std::collections::BTreeSet;
+
 use clap::Args;
 use serde_json::json;
 
@@ -40,7 +42,7 @@ impl Explain {
 
 /// The names of all steps.
 pub(super) fn steps() -> impl Iterator<Item = String> {
-    rows().map(|row| format!("{}.{}", row.phase, row.name))
+    rows().map(|row| format!("{}.{}", row.phase, row.name)).collect::<BTreeSet<_>>().into_iter()
 }
 
 fn meant(typed: &str) -> Vec<(&'static Table, &'static Entry)> {
