@@ -92,7 +92,8 @@ fn pgbench(scenario: &Scenario, name: &str, arguments: &[&str], to: (&str, u16))
         let mut command = scenario.fleet.base.command(&program);
         way(&mut command, to.0, to.1, "shop");
         let log = format!("--log-prefix={}/{seed}", directory.display());
-        command.args(["-n", "-c", "4", "-T", "5", "-l", &log, "-f"]).arg(&script).args(arguments);
+        // A thread for each client: one that waits to prepare a statement would leave the transactions of its others open.
+        command.args(["-n", "-c", "4", "-j", "4", "-T", "5", "-l", &log, "-f"]).arg(&script).args(arguments);
         command.stdin(Stdio::null());
         command
     };
@@ -294,6 +295,9 @@ async fn clients_that_others_wrote_notice_only_a_wait() -> Result<()> {
     }
     for client in clients {
         println!("{}", client.end(&scenario).await?);
+    }
+    for event in scenario.fleet.events().await?.iter().filter(|event| event.kind == "try-failed") {
+        println!("a try was taken back: {}", event.message);
     }
     scenario.finish().await?;
     scenario.nothing_is_left(Side::New).await?;
