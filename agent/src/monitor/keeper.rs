@@ -306,7 +306,7 @@ async fn lead_or_follow(kept: Arc<MonitoredNode>) {
             }
             Ok(Found::Fenced)
                 if advanced.is_none_or(|at| at.elapsed() >= IDLE)
-                    && crate::switchover::rush::end(&node).is_none() =>
+                    && !crate::switchover::rush::lasts(&node) =>
             {
                 let moved = crate::switchover::advance_idle(&cluster, &node, kept.side.into()).await;
                 let moved = moved.map(|idle| kept.found(idle.strays));

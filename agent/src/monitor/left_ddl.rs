@@ -14,7 +14,6 @@ use crate::error::{Result, WithContext};
 use crate::pg::sql::{self, Session, ident};
 use crate::pg::{identities, shared};
 use crate::redact::redacted;
-use crate::switchover::rush;
 use crate::upgrade::altered_settings::{self, Here};
 
 /// Time between two looks.
@@ -34,7 +33,6 @@ pub(super) async fn watch(kept: Arc<MonitoredNode>) {
     let databases: Vec<String> = cluster.databases.iter().map(|database| database.database.clone()).collect();
     let (mut running, mut altered) = (tokio::task::JoinSet::new(), HashSet::new());
     loop {
-        rush::stand_back(&node).await;
         let here = Here { node: &node, side: kept.side.name(), schema: &cluster.tag, follows: false };
         if let Err(error) = take_over_settings(here, subscription, &databases, &mut altered).await {
             tracing::debug!(reason = error.message, "changes by ALTER SYSTEM are unknown");
@@ -86,7 +84,6 @@ async fn list(
 ) -> Result<Vec<LeftDdl>> {
     let mut left = Vec::new();
     for database in databases {
-        rush::stand_back(node).await;
         let session = sql::connect(node, database).await?;
         let doing = || format!("listing DDL that did not run in database \"{database}\"");
         let table = format!("{}.ddl", ident(schema));

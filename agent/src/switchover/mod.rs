@@ -12,7 +12,7 @@
 //! | `blockers.rs`, `leadership.rs` | answers to coordinators and to agents of other hosts |
 //! | `slots.rs`, `strays.rs` | between switchovers: move idle slots on, unless somebody wrote on the side that follows |
 //! | `carry/` | carries rows that somebody wrote there over to the side that takes the writes |
-//! | `rush.rs` | lets periodic work stand back while clients wait |
+//! | `rush.rs` | keeps idle slots from being moved while clients wait |
 //! | `standbys.rs` | waits for the standbys without which the server does not move a slot |
 //!
 //! The agent keeps the armed source and target in memory, under the fencing token that armed them. Lead,

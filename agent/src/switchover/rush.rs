@@ -1,5 +1,5 @@
-//! Lets a leader's periodic work stand back while clients wait for that leader. Such work connects to every database,
-//! and may hold the node's lock. Only the length of the pause depends on this, and no guarantee.
+//! Keeps a leader's idle slots from being moved while clients wait for that leader. Moving them connects to every
+//! database and holds the node's lock. A switchover looks for stray rows itself.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -19,19 +19,8 @@ pub(super) fn begin(node: &Node) {
     ENDS.lock().unwrap_or_else(PoisonError::into_inner).insert(node.data_dir.clone(), Instant::now() + LASTS);
 }
 
-/// When periodic work may go on. None: now.
-pub(crate) fn end(node: &Node) -> Option<Instant> {
-    ENDS.lock()
-        .unwrap_or_else(PoisonError::into_inner)
-        .get(&node.data_dir)
-        .copied()
-        .filter(|end| *end > Instant::now())
-}
-
-/// Waits until periodic work may go on, and not for ever if one switchover follows another.
-pub(crate) async fn stand_back(node: &Node) {
-    for _ in 0..2 {
-        let Some(end) = end(node) else { return };
-        tokio::time::sleep_until(end).await;
-    }
+/// Whether the slots have to wait.
+pub(crate) fn lasts(node: &Node) -> bool {
+    let ends = ENDS.lock().unwrap_or_else(PoisonError::into_inner);
+    ends.get(&node.data_dir).is_some_and(|end| *end > Instant::now())
 }
