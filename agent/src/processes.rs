@@ -1,5 +1,8 @@
 //! Reads the processes of this host from /proc.
 
+use std::fs::File;
+use std::io::Read;
+
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -45,14 +48,18 @@ struct Stat {
 }
 
 fn stat(pid: i32) -> Option<Stat> {
-    parse_stat(&std::fs::read(format!("/proc/{pid}/stat")).ok()?)
+    // One read gives the line, as far as it is needed. A fence reads that of every process while clients wait.
+    let mut line = [0; 1024];
+    let length = File::open(format!("/proc/{pid}/stat")).ok()?.read(&mut line).ok()?;
+    parse_stat(line.get(..length)?)
 }
 
 /// proc(5): the name in parentheses may contain anything. Then follow the state, the parent, the flags as the
 /// 7th field from there, and the start time as the 20th.
 fn parse_stat(bytes: &[u8]) -> Option<Stat> {
     let after = bytes.iter().rposition(|byte| *byte == b')')? + 1;
-    let fields: Vec<&str> = std::str::from_utf8(bytes.get(after..)?).ok()?.split_whitespace().collect();
+    let fields: Vec<&str> =
+        std::str::from_utf8(bytes.get(after..)?).ok()?.split_ascii_whitespace().take(20).collect();
     Some(Stat {
         parent: fields.get(1)?.parse().ok()?,
         started: fields.get(19)?.parse().ok()?,

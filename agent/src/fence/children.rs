@@ -146,7 +146,7 @@ pub(super) async fn evict(session: &Session, postmaster: i32, kept: &Kept, limit
     let mut told: BTreeMap<i32, Instant> = BTreeMap::new();
     let mut ended = BTreeSet::new();
     loop {
-        left.retain(Child::is_alive);
+        left.retain(|child| !told.contains_key(&child.pid) || child.is_alive());
         // All remaining processes have been told to end. Asking the server now would only take processor time
         // from them.
         let leaving = |child: &Child| told.get(&child.pid).is_some_and(|at| at.elapsed() < AGAIN);
@@ -158,11 +158,10 @@ pub(super) async fn evict(session: &Session, postmaster: i32, kept: &Kept, limit
         // Judges the processes only after it has read the list: a process that is alive but not in the list
         // is not known to the server yet.
         left.retain(|child| {
-            child.is_alive()
-                && match known.get(&child.pid) {
-                    Some(row) => !row.may_stay(kept, &known),
-                    None => !is_own(&child.title()),
-                }
+            let stays = known
+                .get(&child.pid)
+                .map_or_else(|| is_own(&child.title()), |row| row.may_stay(kept, &known));
+            !stays && child.is_alive()
         });
         if left.is_empty() {
             return Ok(u32::try_from(ended.len()).unwrap_or(u32::MAX));

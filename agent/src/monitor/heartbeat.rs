@@ -4,6 +4,7 @@
 //! [`crate::switchover::may_write`], and every task that fences the leader takes the same lock.
 
 use std::collections::HashMap;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -37,12 +38,17 @@ pub(super) enum Found {
 /// The sessions for the heartbeat of one leader.
 #[derive(Default)]
 pub struct HeartbeatWriter {
-    sessions: HashMap<String, Session>,
+    sessions: HashMap<String, Arc<Session>>,
     /// Until then no changes of roles are looked for.
     rests_until: Option<Instant>,
 }
 
 impl HeartbeatWriter {
+    /// The sessions by database, for as long as the heartbeat keeps them.
+    pub(super) fn sessions(&self) -> HashMap<String, Weak<Session>> {
+        self.sessions.iter().map(|(database, session)| (database.clone(), Arc::downgrade(session))).collect()
+    }
+
     /// Writes one heartbeat in every database at the same time, if the leader takes writes.
     ///
     /// # Errors
@@ -109,7 +115,7 @@ impl HeartbeatWriter {
         let opened = opened.await;
         for (database, session) in opened {
             match session {
-                Ok(session) => drop(self.sessions.insert(database.clone(), session)),
+                Ok(session) => drop(self.sessions.insert(database.clone(), Arc::new(session))),
                 Err(error) => tracing::debug!(reason = error.message, "no session for a heartbeat"),
             }
         }

@@ -53,6 +53,8 @@ pub struct MonitoredNode {
     sample: Mutex<Option<Sample>>,
     strays: Mutex<Vec<StrayRows>>,
     ddl: Mutex<Vec<LeftDdl>>,
+    /// Those of the heartbeat, by database.
+    sessions: Mutex<HashMap<String, Weak<sql::Session>>>,
 }
 
 impl MonitoredNode {
@@ -64,6 +66,20 @@ impl MonitoredNode {
     /// The newest sample of the node.
     pub fn sample(&self) -> Option<Sample> {
         self.sample.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// A session for quick questions, which saves a login: the heartbeat's, if it has one with this database.
+    pub(super) async fn session(&self, node: &Node, database: &str) -> Result<Arc<sql::Session>> {
+        let kept = self
+            .sessions
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .get(database)
+            .and_then(Weak::upgrade);
+        match kept.filter(|session| !session.is_closed()) {
+            Some(session) => Ok(session),
+            None => sql::connect(node, database).await.map(Arc::new),
+        }
     }
 
     /// Remembers rows that somebody wrote on this leader while it followed.
@@ -188,6 +204,7 @@ impl NodeMonitors {
                     sample: Mutex::default(),
                     strays: Mutex::default(),
                     ddl: Mutex::default(),
+                    sessions: Mutex::default(),
                 });
                 let token = ended.child_token();
                 self.begin(&operation, &kept, &token);
@@ -294,6 +311,7 @@ async fn lead_or_follow(kept: Arc<MonitoredNode>) {
         let mut problem = String::new();
         let mut pause = WAKE;
         let found = heart.beat_if_writing(&node, &cluster.tag, kept.side, &databases).await;
+        *kept.sessions.lock().unwrap_or_else(PoisonError::into_inner) = heart.sessions();
         let wrote = std::mem::replace(&mut writing, matches!(found, Ok(Found::Writing)));
         match found {
             Ok(Found::Writing) => {

@@ -14,6 +14,7 @@ use crate::error::{Result, WithContext};
 use crate::pg::sql::{self, Session, ident};
 use crate::pg::{identities, shared};
 use crate::redact::redacted;
+use crate::switchover::rush;
 use crate::upgrade::altered_settings::{self, Here};
 
 /// Time between two looks.
@@ -37,7 +38,7 @@ pub(super) async fn watch(kept: Arc<MonitoredNode>) {
         if let Err(error) = take_over_settings(here, subscription, &databases, &mut altered).await {
             tracing::debug!(reason = error.message, "changes by ALTER SYSTEM are unknown");
         }
-        match list(&node, &cluster.tag, (publication, subscription), &databases).await {
+        match list(&kept, &node, &cluster.tag, (publication, subscription), &databases).await {
             Ok(found) => {
                 let next = found.iter().find(|left| left.reason.is_empty()).cloned();
                 kept.left(found);
@@ -77,6 +78,7 @@ async fn take_over_settings(
 
 /// The statements that are left. Empty on a leader that does not follow, and for operations of older releases.
 async fn list(
+    kept: &MonitoredNode,
     node: &Node,
     schema: &str,
     (publication, subscription): (&str, &str),
@@ -84,15 +86,19 @@ async fn list(
 ) -> Result<Vec<LeftDdl>> {
     let mut left = Vec::new();
     for database in databases {
-        let session = sql::connect(node, database).await?;
+        let session = kept.session(node, database).await?;
         let doing = || format!("listing DDL that did not run in database \"{database}\"");
         let table = format!("{}.ddl", ident(schema));
         let follows = "SELECT to_regclass($1) IS NOT NULL AND NOT pg_is_in_recovery() AND EXISTS (SELECT FROM pg_subscription s \
             JOIN pg_database d ON d.oid = s.subdbid WHERE s.subname::text = $2 AND s.subenabled AND d.datname = current_database())";
-        if !session.query_one(follows, &[&table, &subscription]).await.with_context(doing)?.get::<_, bool>(0)
+        if !session.fetch_one(follows, &[&table, &subscription]).await.with_context(doing)?.get::<_, bool>(0)
         {
-            if !sql::in_recovery(&session).await? {
-                identities::take_in_missing(&session, publication).await?;
+            // A switchover completes the publication itself. That may wait for locks, so it has its own session.
+            if !rush::lasts(node)
+                && !sql::in_recovery(&session).await?
+                && identities::has_list(&session, publication).await?
+            {
+                identities::take_in_missing(&sql::connect(node, database).await?, publication).await?;
             }
             continue;
         }
@@ -100,7 +106,11 @@ async fn list(
             "SELECT id::text, tag, coalesce(settings ->> 'table', facts ->> 'object', ''), outcome FROM {table} \
              WHERE outcome IS NOT NULL AND outcome <> 'done' AND (tag, outcome) <> ('ALTER SYSTEM', 'later') ORDER BY at LIMIT {MOST}"
         );
-        let rows = session.query(&sql, &[]).await.with_context(doing)?;
+        let rows = match session.query(&sql, &[]).await {
+            Ok(rows) => rows,
+            // A long table may need more time than the heartbeat's session has.
+            Err(_) => sql::connect(node, database).await?.query(&sql, &[]).await.with_context(doing)?,
+        };
         left.extend(rows.iter().map(|row| {
             let outcome: &str = row.get(3);
             let told = outcome.strip_prefix(altered_settings::TOLD);

@@ -42,14 +42,23 @@ pub async fn is_there(session: &Session, publication: &str) -> Result<bool> {
 /// When the server refuses.
 pub async fn take_in_missing(session: &Session, publication: &str) -> Result<Option<String>> {
     let doing = || format!("completing publication {publication}");
-    let function = format!("{}.take_in_missing()", ident(&identity::schema(publication)));
-    let sql = "SELECT to_regprocedure($2) IS NOT NULL AND EXISTS (SELECT FROM pg_publication WHERE pubname::text = $1 AND NOT puballtables)";
-    if !session.query_one(sql, &[&publication, &function]).await.with_context(doing)?.get::<_, bool>(0) {
+    if !has_list(session, publication).await? {
         return Ok(None);
     }
     session.batch_execute(&identity::take_in_missing(publication)).await.with_context(doing)?;
     let left = session.query_one(&identity::still_missing(publication), &[]).await;
     Ok(left.with_context(doing)?.get(0))
+}
+
+/// Whether the publication lists its tables, so that it may lack one.
+///
+/// # Errors
+/// When the server does not answer.
+pub async fn has_list(session: &Session, publication: &str) -> Result<bool> {
+    let function = format!("{}.take_in_missing()", ident(&identity::schema(publication)));
+    let sql = "SELECT to_regprocedure($2) IS NOT NULL AND EXISTS (SELECT FROM pg_publication WHERE pubname::text = $1 AND NOT puballtables)";
+    let row = session.fetch_one(sql, &[&publication, &function]).await;
+    Ok(row.with_context(|| format!("completing publication {publication}"))?.get(0))
 }
 
 async fn has_schema(session: &Session, publication: &str) -> Result<bool> {

@@ -127,24 +127,37 @@ pub async fn connect(node: &Node, database: &str) -> Result<Session> {
         error.message.push_str("; its server does not run: start it, then retry");
     }
     let (client, connection) = connected?;
+    let later = later_timeouts(connection.parameter("server_version").unwrap_or_default());
     let closed = CancellationToken::new();
     tokio::spawn(drive(connection, closed.clone()));
     let _closed = closed.drop_guard();
     client
         .batch_execute(
-            // Overrides defaults of the role or the database. The last two settings do not exist in every
-            // version.
+            // Overrides defaults of the role or the database.
             // pgleap's own DDL does not travel to the other side. Statements about the catalogs look costly to
             // the planner, and compiling them takes longer than running them.
-            "SET search_path = ''; SET pgleap.local = 'on'; SET jit = off; SET statement_timeout = 0; SET lock_timeout = 0; \
+            &format!("SET search_path = ''; SET pgleap.local = 'on'; SET jit = off; SET statement_timeout = 0; SET lock_timeout = 0; \
              SET idle_in_transaction_session_timeout = 0; SET client_min_messages = warning; \
              SET default_transaction_read_only = off; SET default_transaction_isolation = 'read committed'; \
-             SELECT set_config(name, '0', false) FROM pg_settings \
-             WHERE name IN ('transaction_timeout', 'idle_session_timeout')",
+             {later}"),
         )
         .await
         .with_context(doing)?;
     Ok(Session { client, _closed, prepared: Mutex::default() })
+}
+
+/// PURE: switches off the timeouts that not every major has. To look for them in `pg_settings` would take a good part
+/// of the time of a login.
+fn later_timeouts(server_version: &str) -> &'static str {
+    let major = server_version
+        .split(|c: char| !c.is_ascii_digit())
+        .next()
+        .and_then(|major| major.parse::<u32>().ok());
+    match major {
+        Some(17..) => "SET idle_session_timeout = 0; SET transaction_timeout = 0",
+        Some(14..) => "SET idle_session_timeout = 0",
+        _ => "",
+    }
 }
 
 /// Whether nobody listens on the socket, or there is no socket.

@@ -1,5 +1,5 @@
-//! Keeps a leader's idle slots from being moved while clients wait for that leader. Moving them connects to every
-//! database and holds the node's lock. A switchover looks for stray rows itself.
+//! Puts off a leader's upkeep while clients wait for that leader: moving idle slots and completing the publication.
+//! Both connect to every database, and a switchover does both itself.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -19,7 +19,7 @@ pub(super) fn begin(node: &Node) {
     ENDS.lock().unwrap_or_else(PoisonError::into_inner).insert(node.data_dir.clone(), Instant::now() + LASTS);
 }
 
-/// Whether the slots have to wait.
+/// Whether the upkeep has to wait.
 pub(crate) fn lasts(node: &Node) -> bool {
     let ends = ENDS.lock().unwrap_or_else(PoisonError::into_inner);
     ends.get(&node.data_dir).is_some_and(|end| *end > Instant::now())
