@@ -88,7 +88,7 @@ pub(crate) async fn errors(session: &Session) -> Result<Vec<String>> {
 
 /// Lines of the present file for which the server would refuse the whole file. A line that merely can never
 /// match (`hostssl` without SSL) also has an error. The server does parse such a line, so it has a type.
-async fn hba_errors(session: &Session) -> Result<Vec<String>> {
+pub(super) async fn hba_errors(session: &Session) -> Result<Vec<String>> {
     let rows = session
         .fetch(HBA_ERRORS, &[])
         .await

@@ -24,7 +24,7 @@ pub(crate) mod schedulers;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use futures::future::{try_join, try_join4};
+use futures::future::{try_join, try_join3, try_join4};
 use pgleap_proto::node::Node;
 
 pub(crate) use apply::errors as configuration_errors;
@@ -151,6 +151,11 @@ pub async fn state_by(session: &Session) -> Result<State> {
     let loaded = i128::from(apply::load_time_us(session).await?) * 1000 + 999 >= file.put_at_ns()?;
     let (scheduler, databases) = try_join(schedulers::running(session), read_only::look(session)).await?;
     Ok(State { content, loaded: Some(loaded), scheduler, databases: Some(databases) })
+}
+
+/// Asks once what the agent asks when it applies, checks or lifts a fence.
+pub(crate) async fn warm_up(session: &Session) -> Result<()> {
+    try_join3(state_by(session), activity(session), apply::hba_errors(session)).await.map(drop)
 }
 
 /// Whether exactly pgleap's fence is in force on a node. See [`State::is_fenced`].

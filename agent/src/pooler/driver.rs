@@ -166,6 +166,16 @@ pub trait Driver: Send + std::fmt::Debug {
         Ok(Vec::new())
     }
 
+    /// Writes down the settings that may change for a pause of at most `hold`.
+    async fn borrow_settings(&mut self, _hold: Duration) -> Result<()> {
+        Ok(())
+    }
+
+    /// Closes the server connections that no client needs at present, if a pause of these entries would close many.
+    async fn close_idle(&mut self, _aliases: &[String]) -> Result<()> {
+        Ok(())
+    }
+
     /// Makes the last preparations for a pause of these entries, which may last for `hold`. Clients notice
     /// nothing.
     async fn prepare_pause(&mut self, _aliases: &[String], _hold: Duration) -> Result<()> {

@@ -34,8 +34,8 @@ use std::time::Duration;
 use pgleap_common::failpoint;
 use pgleap_common::tls::TlsIdentity;
 use pgleap_proto::traffic::{
-    ArmPoolerReply, ArmPoolerRequest, InUseReply, InUseRequest, PauseReply, PauseRequest, Pooler,
-    ResumeReply, ResumeRequest, Side, pooler,
+    ArmPoolerReply, ArmPoolerRequest, CloseIdleReply, CloseIdleRequest, InUseReply, InUseRequest, PauseReply,
+    PauseRequest, Pooler, ResumeReply, ResumeRequest, Side, pooler,
 };
 use tokio::time::{Instant, sleep};
 
@@ -105,6 +105,8 @@ struct Slot {
     owed: Option<PauseLease>,
     /// Wait times since the pooler was last armed; `None` after a restart of the agent.
     waited: Option<Waited>,
+    /// Until then the settings stay as they were changed for a pause.
+    unsettled: Option<Instant>,
 }
 
 /// An armed pooler, with the fencing token that armed it.
@@ -152,7 +154,7 @@ impl Poolers {
             "an earlier agent paused it: resuming at its deadline"
         );
         let slot =
-            Slot { ready: None, owed: Some(owed.clone()), waited: Waited::taken_over(&owed, now_us()) };
+            Slot { owed: Some(owed.clone()), waited: Waited::taken_over(&owed, now_us()), ..Slot::default() };
         self.slots().insert(key.clone(), Arc::new(tokio::sync::Mutex::new(slot)));
         self.watch(key, owed, left);
     }
@@ -195,6 +197,32 @@ impl Poolers {
         .await
     }
 
+    /// Closes server connections that no client needs. The pooler has its own settings again within seconds, even if
+    /// no pause follows.
+    pub(crate) async fn close_idle(
+        &self,
+        token: FencingToken,
+        request: CloseIdleRequest,
+    ) -> Result<CloseIdleReply> {
+        let key = (token.operation.clone(), request.pooler);
+        self.detached(key, move |poolers, key, mut slot| async move {
+            let ready = poolers.armed(&mut slot.ready, &token, &key)?;
+            let pooler = required(&ready.request.pooler, "pooler")?.clone();
+            let aliases = ready.driver.aliases(&ends(&ready.request, End::Target)?).await?;
+            let closed = async {
+                let beginning = poolers.beginning.lock().await;
+                poolers.is_free(&key, &pooler)?;
+                ready.driver.borrow_settings(Duration::from_millis(request.hold_ms)).await?;
+                drop(beginning);
+                ready.driver.close_idle(&aliases).await
+            };
+            let closed = closed.await;
+            slot.unsettled = Some(poolers.settle(key, pooler));
+            closed.map(|()| CloseIdleReply {})
+        })
+        .await
+    }
+
     /// Lists what would hold up a pause now. Clients notice nothing.
     pub(crate) async fn in_use(&self, token: FencingToken, request: InUseRequest) -> Result<InUseReply> {
         let key = (token.operation.clone(), request.pooler);
@@ -224,7 +252,7 @@ impl Poolers {
     pub(crate) async fn pause(&self, token: FencingToken, request: PauseRequest) -> Result<PauseReply> {
         let key = (token.operation.clone(), request.pooler.clone());
         self.detached(key, move |poolers, key, mut slot| async move {
-            let Slot { ready, owed, waited } = &mut *slot;
+            let Slot { ready, owed, waited, unsettled } = &mut *slot;
             let ready = poolers.armed(ready, &token, &key)?;
             let ends = ends(&ready.request, End::Target)?;
             let aliases = ready.driver.aliases(&ends).await?;
@@ -248,7 +276,8 @@ impl Poolers {
                     waited.end();
                     *owed = None;
                     poolers.clear_lease(&key).await;
-                    poolers.settle(key.clone(), required(&ready.request.pooler, "pooler")?.clone());
+                    *unsettled =
+                        Some(poolers.settle(key.clone(), required(&ready.request.pooler, "pooler")?.clone()));
                     PauseReply { paused: false, blocking_pids: pids, reason, took_us }
                 }
             };
@@ -321,14 +350,14 @@ impl Poolers {
             }
             slot.owed = None;
             self.clear_lease(key).await;
-            self.settle(key.clone(), pooler.clone());
+            slot.unsettled = Some(self.settle(key.clone(), pooler.clone()));
         }
         Ok(resumed)
     }
 
-    /// Has the driver restore, after a while, the settings that it changed for a pause.
-    fn settle(&self, key: Key, pooler: Pooler) {
-        let own = self.own.clone();
+    /// Has the driver restore, after a while, the settings that it changed for a pause. Returns when.
+    fn settle(&self, key: Key, pooler: Pooler) -> Instant {
+        let (own, due) = (self.own.clone(), Instant::now() + SETTLED);
         tokio::spawn(async move {
             let mut wait = SETTLED;
             loop {
@@ -336,8 +365,8 @@ impl Poolers {
                 let Some(poolers) = own.upgrade() else { return };
                 let pooler = pooler.clone();
                 let settled = poolers.detached(key.clone(), async move |poolers, key, slot| {
-                    // Another pause has begun since then. Its end restores the settings.
-                    if slot.owed.is_some() {
+                    // Another pause has begun since then, or is about to. Its end restores the settings.
+                    if slot.owed.is_some() || slot.unsettled > Some(due) {
                         return Ok(());
                     }
                     of(&poolers.config, &key.0, &pooler)?.settle().await
@@ -347,6 +376,7 @@ impl Poolers {
                 wait = (wait * 2).min(SETTLE_AGAIN);
             }
         });
+        due
     }
 
     /// Refuses, for now, a process in which the switchover of another cluster has a pause, or settings that are

@@ -6,10 +6,11 @@ use std::sync::Arc;
 use pgleap_proto::traffic::traffic_server::Traffic;
 use pgleap_proto::traffic::{
     AbortReply, AbortRequest, ArmPoolerReply, ArmPoolerRequest, ArmSourceReply, ArmSourceRequest,
-    ArmTargetReply, ArmTargetRequest, BlockersReply, BlockersRequest, CarryReply, CarryRequest, FenceReply,
-    FenceRequest, FencingToken, FollowReply, FollowRequest, InUseReply, InUseRequest, LeadReply, LeadRequest,
-    ObserveReply, ObserveRequest, PauseReply, PauseRequest, ResumeReply, ResumeRequest, RouteReadsReply,
-    RouteReadsRequest, SealReply, SealRequest, SettleReply, SettleRequest,
+    ArmTargetReply, ArmTargetRequest, BlockersReply, BlockersRequest, CarryReply, CarryRequest,
+    CloseIdleReply, CloseIdleRequest, FenceReply, FenceRequest, FencingToken, FollowReply, FollowRequest,
+    InUseReply, InUseRequest, LeadReply, LeadRequest, ObserveReply, ObserveRequest, PauseReply, PauseRequest,
+    ResumeReply, ResumeRequest, RouteReadsReply, RouteReadsRequest, SealReply, SealRequest, SettleReply,
+    SettleRequest, WarmUpReply, WarmUpRequest,
 };
 use tonic::{Code, Request, Response, Status};
 
@@ -95,11 +96,13 @@ macro_rules! service {
 
 service! {
     arm_pooler(ArmPoolerRequest) -> ArmPoolerReply: poolers.arm, "arm a pooler";
+    close_idle(CloseIdleRequest) -> CloseIdleReply: poolers.close_idle, "close idle server connections";
     in_use(InUseRequest) -> InUseReply: poolers.in_use, "see what is in use";
     pause(PauseRequest) -> PauseReply: poolers.pause, "pause a pooler";
     resume(ResumeRequest) -> ResumeReply: poolers.resume, "resume a pooler";
     arm_source(ArmSourceRequest) -> ArmSourceReply: sides.arm_source, "arm a leader";
     arm_target(ArmTargetRequest) -> ArmTargetReply: sides.arm_target, "arm a leader";
+    warm_up(WarmUpRequest) -> WarmUpReply: sides.warm_up, "warm a leader up";
     fence(FenceRequest) -> FenceReply: sides.fence, "fence a leader";
     settle(SettleRequest) -> SettleReply: sides.settle, "settle a leader";
     seal(SealRequest) -> SealReply: sides.seal, "seal a fence";

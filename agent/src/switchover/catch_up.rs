@@ -29,17 +29,15 @@ pub(super) async fn run(target: &Target, request: SettleRequest) -> Result<Settl
     // A worker confirms applied changes only after they are on the disk, and apply workers commit
     // asynchronously.
     make_durable(target.sessions.any()?, "settled").await?;
+    wait_for_confirmation(target, Lsn(request.lsn), limit).await?;
+    watch.lap("confirmed");
+    // Before the slots are read, after which every statement of these sessions is slow again.
+    own_subscriptions::disable(&target.view, &target.sessions, limit).await?;
+    // Workers that do not end are a reason to go back, so they are waited for before the decision.
+    let stopped = own_subscriptions::stop(&target.view, &target.sessions, limit);
     // Everything is applied, and the source is fenced. So the source can follow from behind all of it.
-    let confirmed_and_stopped = async {
-        wait_for_confirmation(target, Lsn(request.lsn), limit).await?;
-        watch.lap("confirmed");
-        // Workers that do not end are a reason to go back, so they are waited for before the decision.
-        own_subscriptions::stop(&target.view, &target.sessions, limit).await?;
-        watch.lap("disabled");
-        Ok(())
-    };
-    let (_, positions) =
-        try_join(confirmed_and_stopped, slots::next(&target.view, &target.sessions, &held)).await?;
+    let ((), positions) = try_join(stopped, slots::next(&target.view, &target.sessions, &held)).await?;
+    watch.lap("disabled");
     pgleap_common::failpoint::reach("side.settled").await.with_context(|| "settling")?;
     Ok(SettleReply { positions, timings: watch.timings() })
 }
@@ -93,7 +91,8 @@ async fn wait_for_confirmation(target: &Target, lsn: Lsn, limit: Wait) -> Result
         if at.lowest >= lsn {
             return Ok(());
         }
-        if !limit.again().await {
+        // The answer to a nudge mostly comes sooner than the shortest sleep ends.
+        if (!tell || limit.is_over()) && !limit.again().await {
             return Err(StepError::late(format!(
                 "replication slot {} is confirmed up to {} and not to {lsn} after {} ms",
                 at.slot,

@@ -9,7 +9,7 @@ use pgleap_proto::traffic::{SealReply, SealRequest};
 use tokio::time::Instant;
 
 use super::prepare::Source;
-use super::sessions::{Database, Watch, check_none_prepared};
+use super::sessions::{Database, Watch, check_none_prepared, flushed};
 use super::{Call, slots};
 use crate::error::{Result, StepError, WithContext};
 use crate::fence;
@@ -61,12 +61,12 @@ fn check_time(source: &Source, deadline: Instant) -> Result<()> {
 
 /// Counts the pgoutput messages Insert, Update, Delete and Truncate. Others (Begin, Commit, Relation,
 /// Message) change no rows.
-pub(super) const LEFT: &str = "SELECT count(*) FROM pg_logical_slot_peek_binary_changes($1::text::name, NULL, NULL, \
+const LEFT: &str = "SELECT count(*) FROM pg_logical_slot_peek_binary_changes($1::text::name, NULL, NULL, \
     'proto_version', '1', 'publication_names', $2::text) WHERE chr(get_byte(data, 0)) IN ('I', 'U', 'D', 'T')";
 
 /// Checks that the slots are unused, confirmed up to the last write, and hold no more changes of rows.
 async fn nothing_left(source: &Source, lsn: Lsn, limit: Wait) -> Result<()> {
-    loop {
+    let slots = loop {
         let slots = slots::find_all(&source.view, &source.sessions).await?;
         if let Some(slot) = slots.iter().find(|slot| slot.confirmed < lsn) {
             return Err(StepError::new(format!(
@@ -76,14 +76,17 @@ async fn nothing_left(source: &Source, lsn: Lsn, limit: Wait) -> Result<()> {
         }
         // The walsenders notice a moment later that the target has disconnected.
         let used = slots.iter().find_map(|slot| Some((&slot.name, slot.active_pid?)));
-        let Some((name, pid)) = used else { break };
+        let Some((name, pid)) = used else { break slots };
         if !limit.again().await {
             return Err(StepError::late(format!(
                 "replication slot {name} is still in use by process {pid}: the other side still follows"
             )));
         }
-    }
-    try_join_all(source.sessions.0.iter().map(|database| empty(source, database))).await.map(drop)
+    };
+    // A slot that is confirmed up to the end of WAL holds nothing.
+    let end = flushed(source.sessions.any()?).await?;
+    let behind = source.sessions.0.iter().zip(slots).filter(|(_, slot)| slot.confirmed < end);
+    try_join_all(behind.map(|(database, _)| empty(source, database))).await.map(drop)
 }
 
 async fn empty(source: &Source, database: &Database) -> Result<()> {

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::lockout_record::{Record, Records};
 use super::prepare::Source;
 use super::sessions::{Watch, check_none_prepared, make_durable};
-use super::{Call, Operation, running_transactions, tables};
+use super::{Call, Operation, tables};
 use crate::error::{Result, StepError, WithContext};
 use crate::fence;
 use crate::fencing_tokens::FencingToken;
@@ -70,8 +70,6 @@ async fn fenced(source: &Source, request: &FenceRequest, watch: &mut Watch) -> R
     watch.lap("fence");
     pgleap_common::failpoint::reach("side.fenced").await.with_context(|| "fencing")?;
     check_none_prepared(&source.view, session).await?;
-    running_transactions::note(source.view.node(), session).await?;
-    watch.lap("snapshot");
     let mark = i64::try_from(source.token.attempt).with_context(|| "the count of attempts")?;
     // Nobody can write, draw or create anything now, so the order of these three does not matter.
     let node = &source.view.node().name;

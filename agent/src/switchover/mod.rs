@@ -4,6 +4,7 @@
 //! | file | call |
 //! | --- | --- |
 //! | `prepare.rs`, `refresh_sequences.rs` | ArmSource, ArmTarget: everything that can be done before clients wait |
+//! | `warm_up.rs` | WarmUp: what has to be fresh when the pause begins |
 //! | `lock_out.rs`, `lockout_record.rs`, `memory.rs` | Fence, and lifting it if no Seal follows |
 //! | `catch_up.rs` | Settle, on the target |
 //! | `confirm_lockout.rs` | Seal, on the source: the last call before the decision |
@@ -12,7 +13,7 @@
 //! | `blockers.rs`, `leadership.rs` | answers to coordinators and to agents of other hosts |
 //! | `slots.rs`, `strays.rs` | between switchovers: move idle slots on, unless somebody wrote on the side that follows |
 //! | `carry/` | carries rows that somebody wrote there over to the side that takes the writes |
-//! | `rush.rs` | keeps idle slots from being moved while clients wait |
+//! | `rush.rs` | puts off a leader's upkeep while clients wait |
 //! | `standbys.rs` | waits for the standbys without which the server does not move a slot |
 //!
 //! The agent keeps the armed source and target in memory, under the fencing token that armed them. Lead,
@@ -42,6 +43,7 @@ mod standbys;
 mod strays;
 mod tables;
 mod view;
+mod warm_up;
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -51,7 +53,8 @@ use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{
     AbortReply, AbortRequest, ArmSourceReply, ArmSourceRequest, ArmTargetReply, ArmTargetRequest,
     BlockersReply, BlockersRequest, CarryReply, CarryRequest, FenceReply, FenceRequest, FollowReply,
-    FollowRequest, LeadReply, LeadRequest, SealReply, SealRequest, SettleReply, SettleRequest,
+    FollowRequest, LeadReply, LeadRequest, SealReply, SealRequest, SettleReply, SettleRequest, WarmUpReply,
+    WarmUpRequest,
 };
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
@@ -253,6 +256,31 @@ impl SwitchoverService {
             Ok(reply)
         })
         .await
+    }
+
+    /// # Errors
+    /// As [`SwitchoverService::arm_source`].
+    pub async fn warm_up(&self, token: FencingToken, request: WarmUpRequest) -> Result<WarmUpReply> {
+        let warm = self.run(token, |call| async move {
+            if request.target {
+                match call.target().await?.as_ref() {
+                    Some(target) if target.token == call.token => {
+                        rush::begin(target.view.node());
+                        warm_up::target(target).await
+                    }
+                    other => call.not_armed("leader that follows", other.map(|target| &target.token)),
+                }
+            } else {
+                match call.source().await?.as_ref() {
+                    Some(source) if source.token == call.token => {
+                        rush::begin(source.view.node());
+                        warm_up::source(source).await
+                    }
+                    other => call.not_armed("leader that takes writes", other.map(|source| &source.token)),
+                }
+            }
+        });
+        warm.await.map(|()| WarmUpReply {})
     }
 
     /// # Errors

@@ -20,6 +20,8 @@ const STOP: Duration = Duration::from_secs(10);
 /// How long clients wait for settings that `ALTER SYSTEM` has changed on the source in the last moment. What is
 /// left then follows within seconds.
 const SETTINGS: Duration = Duration::from_millis(250);
+/// The node stays locked so much longer, so that clients log in before the heartbeat writes to every database.
+const HEAD_START: Duration = Duration::from_millis(100);
 /// The sessions of the try end so much later, because their end would take the processors from clients who log in.
 const LINGER: Duration = Duration::from_millis(500);
 
@@ -28,7 +30,7 @@ pub(super) async fn run(call: &Call, armed: Option<Target>, request: LeadRequest
     let mut watch = Watch::start();
     let view = View::of(&call.config, request.cluster, request.side)?;
     let armed = armed.filter(|armed| armed.view.node() == view.node() && !armed.sessions.are_closed());
-    let _held = crate::fence::hold(view.node()).await;
+    let held = crate::fence::hold(view.node()).await;
     match &armed {
         Some(armed) => {
             // Settle has already stopped the subscriptions. This checks it again, and at the same time the
@@ -57,6 +59,8 @@ pub(super) async fn run(call: &Call, armed: Option<Target>, request: LeadRequest
     }
     watch.lap("open");
     tokio::spawn(async move {
+        sleep(HEAD_START).await;
+        drop(held);
         sleep(LINGER).await;
         drop(armed);
     });

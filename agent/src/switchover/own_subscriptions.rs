@@ -5,7 +5,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use futures::future::{try_join, try_join_all};
+use futures::future::{join_all, try_join, try_join_all};
 use pgleap_proto::Lsn;
 use pgleap_proto::traffic::SlotAt;
 use tokio::time::Instant;
@@ -48,15 +48,15 @@ pub(super) async fn find_all(view: &View, sessions: &Sessions) -> Result<Vec<Sub
 }
 
 /// The apply workers of an operation's subscriptions in all databases, and those of the given processes that still run.
-pub(super) const WORKERS: &str = "SELECT w.pid FROM pg_stat_subscription w JOIN pg_subscription s ON s.oid = w.subid \
+const WORKERS: &str = "SELECT w.pid FROM pg_stat_subscription w JOIN pg_subscription s ON s.oid = w.subid \
     WHERE s.subname::text = $1 AND w.pid IS NOT NULL UNION SELECT pid FROM pg_stat_activity WHERE pid = ANY ($2::int[])";
 /// The databases whose subscription could follow: it is enabled, or names a slot.
-pub(super) const ABLE: &str = "SELECT d.datname::text FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
+const ABLE: &str = "SELECT d.datname::text FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
     WHERE s.subname::text = $1 AND (s.subenabled OR s.subslotname IS NOT NULL)";
 
 /// Disables the subscriptions that could follow, removes the names of their slots, and tells their workers to end. Does
 /// nothing if they are stopped already.
-async fn disable(view: &View, sessions: &Sessions, limit: Wait) -> Result<()> {
+pub(super) async fn disable(view: &View, sessions: &Sessions, limit: Wait) -> Result<()> {
     let name = view.subscription();
     let doing = || format!("disabling subscription {name} of node {}", view.node().name);
     let session = sessions.any()?;
@@ -66,7 +66,7 @@ async fn disable(view: &View, sessions: &Sessions, limit: Wait) -> Result<()> {
         return Ok(());
     }
     let of_these = sessions.0.iter().filter(|database| able.contains(&database.facts.database.as_str()));
-    try_join_all(of_these.map(|database| disable_one(name, database, limit))).await?;
+    try_join_all(of_these.map(|database| disable_one(name, database, limit.left(), "COMMIT"))).await?;
     // A worker notices the change only when something wakes it, so ending the worker is faster. The launcher starts no
     // new worker for a disabled subscription.
     let tell = async {
@@ -101,12 +101,24 @@ pub(super) async fn stop(view: &View, sessions: &Sessions, limit: Wait) -> Resul
     }
 }
 
-async fn disable_one(name: &str, database: &Database, limit: Wait) -> Result<()> {
+/// Runs the statements of [`stop`], and takes them back.
+pub(super) async fn warm_up(view: &View, sessions: &Sessions) -> Result<()> {
+    let (name, session, nobody) = (view.subscription(), sessions.any()?, Vec::<i32>::new());
+    let doing = || "preparing statements";
+    session.fetch(ABLE, &[&name]).await.with_context(doing)?;
+    session.fetch(WORKERS, &[&name, &nobody]).await.with_context(doing)?;
+    session.fetch(sql::TERMINATE, &[&nobody]).await.with_context(doing)?;
+    // A subscription that somebody has locked just now stays cold.
+    join_all(sessions.0.iter().map(|database| disable_one(name, database, Duration::ZERO, "ROLLBACK"))).await;
+    Ok(())
+}
+
+async fn disable_one(name: &str, database: &Database, lock_timeout: Duration, end: &str) -> Result<()> {
     let sub = ident(name);
     let statements = format!(
         "BEGIN; SET LOCAL lock_timeout = '{}ms'; SET LOCAL synchronous_commit = off; ALTER SUBSCRIPTION {sub} DISABLE; \
-         ALTER SUBSCRIPTION {sub} SET (slot_name = NONE); COMMIT",
-        limit.left().as_millis().max(1)
+         ALTER SUBSCRIPTION {sub} SET (slot_name = NONE); {end}",
+        lock_timeout.as_millis().max(1)
     );
     let disabled = database.session.batch_execute(&statements).await;
     if disabled.is_err() {

@@ -16,19 +16,16 @@ use tokio_postgres::Statement;
 use tonic::transport::Channel;
 
 use super::sequences::{Reader, Writer, differences};
-use super::sessions::{Database, EMIT, FLUSHED, Sessions, check_none_prepared, check_primary, flushed};
+use super::sessions::{Database, Sessions, check_none_prepared, check_primary, flushed};
 use super::tables::Tables;
 use super::view::View;
-use super::{
-    Call, confirm_lockout, own_subscriptions, refresh_sequences, running_transactions, slots, standbys,
-    tables,
-};
+use super::{Call, own_subscriptions, refresh_sequences, running_transactions, slots, standbys, tables};
 use crate::definitions;
 use crate::error::{Result, StepError, WithContext};
 use crate::fence::{self, Fence, schedulers};
 use crate::fencing_tokens::FencingToken;
 use crate::peer_client;
-use crate::pg::sql::{self, ident};
+use crate::pg::sql::ident;
 use crate::pg::{identities, relations, shared, subscription_owner};
 use crate::upgrade::altered_settings::{self, Here};
 use crate::wait::Wait;
@@ -130,7 +127,7 @@ pub(super) async fn source(call: &Call, request: ArmSourceRequest) -> Result<(So
         readers.iter().zip(&positions).flat_map(|(reader, at)| reader.states(at)).collect();
     let notes = notes(&view, session, &fence).await?;
     // Prepares the statements that run while clients wait, so that they run quickly then.
-    try_join(fence.ready(session), sessions.ready(&[FLUSHED, EMIT, confirm_lockout::LEFT])).await?;
+    fence.ready(session).await?;
     running_transactions::note_before(node, session).await?;
     // No statement may outlast the hold, which cannot end a running statement. The checks of Seal read WAL,
     // and take longer the more WAL there is.
@@ -143,9 +140,9 @@ pub(super) async fn source(call: &Call, request: ArmSourceRequest) -> Result<(So
         trial_us: connecting + reading,
     };
     let token = call.token.clone();
-    let shares = shared::is_carried(home(&sessions)?, &tag).await?;
+    let shares = shared::is_carried(session, &tag).await?;
     // What is left for the pause is less then, and the server has planned it.
-    shared::share(home(&sessions)?, &tag, view.row()).await?;
+    shared::share(session, &tag, view.row()).await?;
     Ok((Source { token, view, sessions, fence, readers, marks, tables, shares, fenced: None }, reply))
 }
 
@@ -154,13 +151,6 @@ pub(super) async fn source(call: &Call, request: ArmSourceRequest) -> Result<(So
 async fn timed<T>(work: impl Future<Output = Result<T>>) -> Result<(T, u64)> {
     let began = Instant::now();
     Ok((work.await?, u64::try_from(began.elapsed().as_micros()).unwrap_or_default()))
-}
-
-/// The session with the database that carries changes of roles.
-fn home(sessions: &Sessions) -> Result<&sql::Session> {
-    let home = shared::home(sessions.0.iter().map(|database| database.facts.database.as_str()));
-    let found = sessions.0.iter().find(|database| Some(database.facts.database.as_str()) == home);
-    found.map_or_else(|| sessions.any(), |database| Ok(&database.session))
 }
 
 async fn prepare_all(view: &View, sessions: &Sessions, sql: &str) -> Result<Vec<Statement>> {
@@ -251,6 +241,7 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
     let host = other.node.as_ref().map(|node| node.host.clone()).unwrap_or_default();
     let ((sessions, trial_us), peer) =
         try_join(timed(Sessions::open(&view)), peer_client::connect(&other.agent, &host, &call.tls)).await?;
+    let sessions = sessions.with_one_more(&view).await?;
     let session = sessions.any()?;
     let place = check_primary(&view, session).await?;
     standbys::wait(&view, &sessions, flushed(session).await?).await?;
@@ -299,19 +290,15 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
     check_sequences(&target, &target.sequences)?;
     let writers = target.sessions.0.iter().zip(&mut target.writers);
     try_join_all(writers.map(|(database, writer)| writer.set_ahead(database, &target.sequences))).await?;
-    target
-        .sessions
-        .ready(&[FLUSHED, EMIT, own_subscriptions::WORKERS, own_subscriptions::ABLE, sql::TERMINATE])
-        .await?;
     // Reading them loads the server, so clients should not wait meanwhile.
     let _ = timeout(KEEP_DEFINITIONS, kept).await;
     wait_for_lag(&mut target, request.max_lag_bytes, request.wait_ms).await?;
     running_transactions::note_before(target.view.node(), target.sessions.any()?).await?;
-    if shared::is_carried(home(&target.sessions)?, &tag).await? {
-        target.altered = Some(altered_settings::prepare(home(&target.sessions)?, &tag).await?);
+    if shared::is_carried(target.sessions.any()?, &tag).await? {
+        target.altered = Some(altered_settings::prepare(target.sessions.any()?, &tag).await?);
         take_over_settings(&target, true).await?;
     }
-    shared::forget_changes(home(&target.sessions)?, &tag, target.view.row()).await?;
+    shared::forget_changes(target.sessions.any()?, &tag, target.view.row()).await?;
     slots::advance(&target.view, &target.sessions, &held).await?;
     let reply = ArmTargetReply {
         timeline: place.timeline,
@@ -328,7 +315,7 @@ pub(super) async fn take_over_settings(target: &Target, follows: bool) -> Result
     let Some(altered) = &target.altered else { return Ok(()) };
     let (node, side) = (target.view.node(), target.view.row());
     let here = Here { node, side, schema: &target.view.cluster.tag, follows };
-    altered_settings::take_over(home(&target.sessions)?, altered, &here, &mut HashSet::new()).await
+    altered_settings::take_over(target.sessions.any()?, altered, &here, &mut HashSet::new()).await
 }
 
 /// Resumes the subscriptions that an earlier try has stopped; they have no slot name. A subscription that was

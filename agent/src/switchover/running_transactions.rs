@@ -11,7 +11,7 @@ use crate::pg::sql::Session;
 /// Longest wait for open transactions. The server writes the record even if they do not end.
 const LIMIT_MS: u32 = 50;
 
-/// Writes the record if that is cheap (PostgreSQL 16 and later). May run while clients wait.
+/// Writes the record if that is cheap (PostgreSQL 16 and later).
 pub(super) async fn note(node: &Node, session: &Session) -> Result<()> {
     if node.major >= 16 {
         let noted = session.fetch("SELECT pg_log_standby_snapshot()", &[]).await;

@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
-use futures::future::try_join_all;
+use futures::future::{try_join, try_join_all};
 use pgleap_proto::traffic::{SequencePositions, SequenceState};
-use tokio_postgres::Statement;
+use tokio_postgres::{Error, Statement};
 
 use super::sessions::Database;
 use crate::error::{Result, StepError, WithContext};
@@ -61,21 +61,17 @@ async fn list(database: &Database, tag: &str) -> Result<Vec<(u32, SequenceState)
 /// Reads the positions of a database's sequences in one round trip.
 pub(super) struct Reader {
     sequences: Vec<(u32, SequenceState)>,
-    statements: Statements,
+    function: Statement,
+    /// Read those that the function did not know when they were listed.
+    by_name: Vec<Statement>,
     tag: String,
 }
 
-enum Statements {
-    /// Each names up to [`BATCH`] sequences.
-    Batches(Vec<Statement>),
-    /// [`BY_FUNCTION`].
-    Function(Statement),
-}
-
-/// From PostgreSQL 18 on, a function reads sequences: a third of the work of a statement that names each of them.
+/// A function is a third of the work of a statement that names each sequence.
 const BY_FUNCTION: &str = "SELECT k.n - 1, s.last_value, s.is_called \
-    FROM unnest($1::oid[]) WITH ORDINALITY AS k(oid, n), pg_get_sequence_data(k.oid::regclass) AS s \
-    WHERE s.last_value IS NOT NULL";
+    FROM unnest($1::oid[]) WITH ORDINALITY AS k(oid, n), pg_get_sequence_data(k.oid::regclass) AS s";
+/// Before PostgreSQL 18, the function knows only sequences that were drawn from since they were made or restarted.
+const BY_OLDER_FUNCTION: &str = "SELECT k.n - 1, pg_sequence_last_value(k.oid::regclass), true FROM unnest($1::oid[]) WITH ORDINALITY AS k(oid, n)";
 
 impl Reader {
     /// Lists the sequences and prepares the statements.
@@ -85,21 +81,45 @@ impl Reader {
             .with_context(|| format!("preparing a session in database \"{}\"", database.facts.database))?;
         let sequences = list(database, tag).await?;
         let doing = || format!("preparing to read the sequences of database \"{}\"", database.facts.database);
-        if major >= 18 {
-            let function = database.session.prepare(BY_FUNCTION).await.with_context(doing)?;
-            return Ok(Reader { sequences, statements: Statements::Function(function), tag: tag.to_owned() });
-        }
-        let statements = sequences.chunks(BATCH).enumerate().map(|(batch, sequences)| {
-            let one = |(at, (_, sequence)): (usize, &(u32, SequenceState))| {
+        let function = if major >= 18 { BY_FUNCTION } else { BY_OLDER_FUNCTION };
+        let function = database.session.prepare(function).await.with_context(doing)?;
+        let mut reader = Reader { sequences, function, by_name: Vec::new(), tag: tag.to_owned() };
+        let known = reader.ask(database, &[]).await.with_context(doing)?;
+        reader.by_name = reader.name_unknown(database, &known).await.with_context(doing)?;
+        Ok(reader)
+    }
+
+    /// Prepares statements for the sequences that have no position here.
+    async fn name_unknown(
+        &self,
+        database: &Database,
+        known: &[Option<Position>],
+    ) -> Result<Vec<Statement>, Error> {
+        let unknown = self.sequences.iter().zip(known).enumerate().filter(|(_, (_, known))| known.is_none());
+        let each: Vec<String> = unknown
+            .map(|(at, ((_, sequence), _))| {
                 let (schema, name) = (ident(&sequence.schema), ident(&sequence.name));
-                format!("SELECT {}::int8, last_value, is_called FROM {schema}.{name}", batch * BATCH + at)
-            };
-            sequences.iter().enumerate().map(one).collect::<Vec<_>>().join(" UNION ALL ")
-        });
-        let statements: Vec<String> = statements.collect();
-        let prepare = statements.iter().map(|sql| database.session.prepare(sql));
-        let statements = Statements::Batches(try_join_all(prepare).await.with_context(doing)?);
-        Ok(Reader { sequences, statements, tag: tag.to_owned() })
+                format!("SELECT {at}::int8, last_value, is_called FROM {schema}.{name}")
+            })
+            .collect();
+        let batches: Vec<String> = each.chunks(BATCH).map(|batch| batch.join(" UNION ALL ")).collect();
+        try_join_all(batches.iter().map(|sql| database.session.prepare(sql))).await
+    }
+
+    /// The positions that the function and these statements know.
+    async fn ask(&self, database: &Database, by_name: &[Statement]) -> Result<Vec<Option<Position>>, Error> {
+        let oids: Vec<u32> = self.sequences.iter().map(|(oid, _)| *oid).collect();
+        let named = try_join_all(by_name.iter().map(|statement| database.session.query(statement, &[])));
+        let (rows, named) = try_join(database.session.query(&self.function, &[&oids]), named).await?;
+        let mut positions = vec![None; oids.len()];
+        for row in rows.iter().chain(named.iter().flatten()) {
+            if let Some(position) =
+                usize::try_from(row.get::<_, i64>(0)).ok().and_then(|at| positions.get_mut(at))
+            {
+                *position = Option::zip(row.get(1), row.get(2));
+            }
+        }
+        Ok(positions)
     }
 
     /// Refuses if somebody created, dropped or altered a sequence since [`Reader::prepare`].
@@ -127,20 +147,11 @@ impl Reader {
     /// Reads the present positions of the sequences that were listed.
     pub async fn read(&self, database: &Database) -> Result<Vec<Position>> {
         let doing = || format!("reading the sequences of database \"{}\"", database.facts.database);
-        let batches = match &self.statements {
-            Statements::Batches(statements) => {
-                try_join_all(statements.iter().map(|statement| database.session.query(statement, &[]))).await
-            }
-            Statements::Function(statement) => {
-                let oids: Vec<u32> = self.sequences.iter().map(|(oid, _)| *oid).collect();
-                database.session.query(statement, &[&oids]).await.map(|rows| vec![rows])
-            }
-        };
-        let batches = batches.with_context(doing)?;
-        let mut positions = vec![None; self.sequences.len()];
-        for row in batches.iter().flatten() {
-            let at = usize::try_from(row.get::<_, i64>(0)).unwrap_or(usize::MAX);
-            *positions.get_mut(at).ok_or_else(|| StepError::new(doing()))? = Some((row.get(1), row.get(2)));
+        let mut positions = self.ask(database, &self.by_name).await.with_context(doing)?;
+        if positions.contains(&None) {
+            let restarted = self.name_unknown(database, &positions).await.with_context(doing)?;
+            let again = self.ask(database, &restarted).await.with_context(doing)?;
+            positions = positions.into_iter().zip(again).map(|(first, again)| first.or(again)).collect();
         }
         positions
             .into_iter()
@@ -171,6 +182,8 @@ pub(super) struct Writer {
     known: BTreeMap<Key, u32>,
     /// Each sequence's place in the source's list, and its oid here.
     places: Vec<(usize, u32)>,
+    /// Those that were set ahead, and will be set again.
+    ahead: Vec<u32>,
     definitions: Vec<SequenceState>,
     statement: Statement,
     /// Where they stand, by this agent's own doing or since it looked. What triggers of the apply workers draw
@@ -203,8 +216,8 @@ impl Writer {
         let oids: Vec<u32> = listed.iter().map(|(oid, _)| *oid).collect();
         let files = database.session.query(files, &[&oids]).await.with_context(doing)?;
         let files = files.iter().map(|row| (row.get::<_, u32>(0), row.get::<_, u32>(1))).unzip();
-        let restarted = "SELECT k.oid FROM unnest($1::oid[], $2::oid[]) AS k(oid, file) JOIN pg_class c ON c.oid = k.oid \
-                         WHERE c.relfilenode <> k.file";
+        let restarted = "SELECT k.oid FROM unnest($1::oid[], $2::oid[]) AS k(oid, file) \
+                         WHERE pg_relation_filenode(k.oid) <> k.file";
         let restarted = database.session.prepare(restarted).await.with_context(doing)?;
         let known = listed.iter().map(|(oid, sequence)| (key(sequence), *oid)).collect();
         let positions = listed.iter().zip(&present).map(|((oid, _), position)| (*oid, *position)).collect();
@@ -212,6 +225,7 @@ impl Writer {
         Ok(Writer {
             known,
             places: Vec::new(),
+            ahead: Vec::new(),
             definitions,
             statement,
             positions: Mutex::new(positions),
@@ -236,9 +250,20 @@ impl Writer {
             self.places.push((at, oid));
             if self.positions().get(&oid) != Some(wanted) {
                 *wanted = position(&ahead(state));
+                self.ahead.push(oid);
             }
         }
         self.set(database, &wanted).await
+    }
+
+    /// Runs the statements of [`Writer::set`], and sets nothing.
+    pub async fn warm_up(&self, database: &Database) -> Result<()> {
+        let (session, doing) = (&database.session, || "preparing statements");
+        session.query(&self.restarted, &[&self.files.0, &self.files.1]).await.with_context(doing)?;
+        let open = "SELECT count(pg_sequence_last_value(oid::regclass)) FROM unnest($1::oid[]) AS oid";
+        session.query(open, &[&self.ahead]).await.with_context(doing)?;
+        let (oids, values, called): (&[u32], &[i64], &[bool]) = (&[], &[], &[]);
+        session.query(&self.statement, &[&oids, &values, &called]).await.map(drop).with_context(doing)
     }
 
     /// The sequences of this database, without positions.

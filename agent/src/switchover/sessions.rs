@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use super::view::View;
 use crate::error::{Result, StepError, WithContext};
 use crate::fence::configuration_errors;
+use crate::pg::shared;
 use crate::pg::sql::{self, Session};
 
 /// One database and the session with it.
@@ -29,40 +30,56 @@ impl Database {
     }
 }
 
-/// The sessions with all databases of a leader.
-pub(super) struct Sessions(pub Vec<Database>);
+/// The sessions with all databases of a leader, and perhaps [one more](Sessions::with_one_more).
+pub(super) struct Sessions(pub Vec<Database>, Option<Database>);
 
 impl Sessions {
     /// Opens one session with every database. Commits wait for this server's disk but for no standby: a
     /// standby that hangs must not hold up clients. What the agent writes here is checked on the other side.
     pub async fn open(view: &View) -> Result<Sessions> {
         let open = view.cluster.databases.iter().map(|facts| Database::open(view.node(), facts));
-        Ok(Sessions(try_join_all(open).await?))
+        Ok(Sessions(try_join_all(open).await?, None))
     }
 
-    /// Prepares in each session the statements that run while clients wait.
-    pub async fn ready(&self, statements: &[&'static str]) -> Result<()> {
-        let each =
-            self.0.iter().flat_map(|database| statements.iter().map(|sql| database.session.ready(sql)));
+    /// Adds a session for [`Sessions::any`]. It reads no slot, so it neither waits for that nor loses its plans by it.
+    pub async fn with_one_more(mut self, view: &View) -> Result<Sessions> {
+        self.1 = Some(Database::open(view.node(), &self.home()?.facts).await?);
+        Ok(self)
+    }
+
+    fn home(&self) -> Result<&Database> {
+        let home = shared::home(self.0.iter().map(|database| database.facts.database.as_str()));
+        let home = self.all().find(|database| home.is_none_or(|home| home == database.facts.database));
+        home.ok_or_else(|| StepError::new("the cluster has no database; this is a defect of pgleap"))
+    }
+
+    fn all(&self) -> impl Iterator<Item = &Database> {
+        self.1.iter().chain(&self.0)
+    }
+
+    /// From now on the server plans a statement once, and not for the values of each run.
+    pub async fn keep_plans(&self) -> Result<()> {
+        let each = self
+            .all()
+            .map(|database| database.session.batch_execute("SET plan_cache_mode = force_generic_plan"));
         try_join_all(each).await.map(drop).with_context(|| "preparing statements")
     }
 
     /// Limits how long each later statement may run. Zero means no limit, as for the server.
     pub async fn limit(&self, most: Duration) -> Result<()> {
         let set = format!("SET statement_timeout = '{}ms'", most.as_millis());
-        let each = self.0.iter().map(|database| database.session.batch_execute(&set));
+        let each = self.all().map(|database| database.session.batch_execute(&set));
         try_join_all(each).await.map(drop).with_context(|| "limiting how long a statement may run")
     }
 
     /// Whether the server has closed one of the sessions. The caller then has to open all of them again.
     pub fn are_closed(&self) -> bool {
-        self.0.iter().any(|database| database.session.is_closed())
+        self.all().any(|database| database.session.is_closed())
     }
 
-    /// Any of the sessions, for queries about the whole server.
+    /// The session for queries about the whole server. Its database is the one that carries changes of roles.
     pub fn any(&self) -> Result<&Session> {
-        let first = self.0.first().map(|database| &database.session);
-        first.ok_or_else(|| StepError::new("the cluster has no database; this is a defect of pgleap"))
+        Ok(&self.home()?.session)
     }
 }
 
@@ -118,8 +135,8 @@ pub(super) async fn check_none_prepared(view: &View, session: &Session) -> Resul
     }
 }
 
-pub(super) const FLUSHED: &str = "SELECT pg_current_wal_flush_lsn()::text AS lsn";
-pub(super) const EMIT: &str = "SELECT pg_logical_emit_message(true, 'pgleap', $1)";
+const FLUSHED: &str = "SELECT pg_current_wal_flush_lsn()::text AS lsn";
+const EMIT: &str = "SELECT pg_logical_emit_message(true, 'pgleap', $1)";
 
 /// Returns the position up to which WAL is on the disk.
 pub(super) async fn flushed(session: &Session) -> Result<Lsn> {

@@ -124,3 +124,43 @@ fn lent(world: &World) -> usize {
     let entries = std::fs::read_dir(world.servers.path("state/poolers")).unwrap();
     entries.filter(|entry| entry.as_ref().unwrap().path().extension().unwrap() == "settings").count()
 }
+
+#[test]
+fn idle_servers_close_beforehand_and_settings_return_without_a_pause() {
+    in_world("logins::idle_servers_close_beforehand_and_settings_return_without_a_pause", async |world| {
+        let bouncer = bouncer(world).await;
+        let (pooler, found) = (bouncer.pooler("b1"), bouncer.settings().await);
+        let mut clients = Vec::new();
+        for database in ["app", "shop"].repeat(3) {
+            let (client, connection) = connect(bouncer.port, database).await.unwrap();
+            tokio::spawn(connection);
+            client.batch_execute("BEGIN; INSERT INTO t DEFAULT VALUES").await.unwrap();
+            clients.push(client);
+        }
+        let busy = clients.pop().unwrap();
+        for client in &clients {
+            client.batch_execute("COMMIT /* spare */").await.unwrap();
+        }
+        let spare = async || {
+            let sql = "SELECT pg_stat_clear_snapshot(); SELECT pid FROM pg_stat_activity WHERE query = 'COMMIT /* spare */'";
+            let answer = busy.simple_query(sql).await.unwrap();
+            answer
+                .iter()
+                .filter(|message| matches!(message, tokio_postgres::SimpleQueryMessage::Row(_)))
+                .count()
+                - 1
+        };
+        assert_eq!(spare().await, 5);
+        world.arm(&pooler, Side::New).await.unwrap();
+        eventually("the idle server connections are closed", async || {
+            world.close_idle(&pooler).await;
+            spare().await == 0
+        })
+        .await;
+        assert_eq!(bouncer.settings().await["server_idle_timeout"], found["server_idle_timeout"]);
+        busy.batch_execute("COMMIT").await.unwrap();
+        eventually("the record is gone", async || lent(world) == 0).await;
+        assert_eq!(bouncer.settings().await, found);
+        clients[0].batch_execute("SELECT 1").await.unwrap();
+    });
+}

@@ -13,8 +13,8 @@ use pgleap_proto::agent::{InspectReply, InspectRequest};
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::traffic_client::TrafficClient;
 use pgleap_proto::traffic::{
-    ArmPoolerReply, ArmPoolerRequest, FencingToken, InUseRequest, Leader, PauseReply, PauseRequest,
-    PgBouncer, Pooler, ResumeReply, ResumeRequest, Side, pooler,
+    ArmPoolerReply, ArmPoolerRequest, CloseIdleRequest, FencingToken, InUseRequest, Leader, PauseReply,
+    PauseRequest, PgBouncer, Pooler, ResumeReply, ResumeRequest, Side, pooler,
 };
 use tokio::net::UnixStream;
 use tonic::Status;
@@ -188,6 +188,11 @@ impl World {
         let (token, pooler) = (self.token(), pooler.name.clone());
         let request = PauseRequest { token, pooler, acquire_ms, hold_ms };
         self.traffic().pause(request).await.map(tonic::Response::into_inner)
+    }
+
+    pub async fn close_idle(&self, pooler: &Pooler) {
+        let request = CloseIdleRequest { token: self.token(), pooler: pooler.name.clone(), hold_ms: 15_000 };
+        self.traffic().close_idle(request).await.unwrap();
     }
 
     /// Server processes that would hold up a pause.

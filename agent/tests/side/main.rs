@@ -12,7 +12,6 @@ mod definitions;
 mod dumps;
 mod fence;
 mod jobs;
-mod large;
 mod migrations;
 mod pair;
 #[path = "../postgres/mod.rs"]

@@ -23,6 +23,7 @@ use pgleap_proto::traffic::{
     AbortReply, AbortRequest, ArmSourceReply, ArmSourceRequest, ArmTargetReply, ArmTargetRequest,
     BlockersReply, BlockersRequest, Cluster as Sided, FenceReply, FenceRequest, FollowReply, FollowRequest,
     LeadRequest, Leader, SealRequest, SequenceState, SettleReply, SettleRequest, Side, SideDatabase, SlotAt,
+    WarmUpRequest,
 };
 
 use crate::certificates::Authority;
@@ -289,7 +290,11 @@ impl Pair {
 
     pub async fn arm(&self, token: &FencingToken, source: Side) -> Result<()> {
         let armed = self.arm_source(token, source).await?;
-        self.arm_target(token, other(source), armed.sequences).await.map(drop)
+        self.arm_target(token, other(source), armed.sequences).await?;
+        for target in [false, true] {
+            self.sides.warm_up(token.clone(), WarmUpRequest { token: None, target }).await?;
+        }
+        Ok(())
     }
 
     pub async fn fence(&self, token: &FencingToken, hold_ms: u64) -> Result<FenceReply> {

@@ -91,6 +91,9 @@ fn switchover_refuses_differing_sequence_definitions() {
 fn sequence_restarted_right_before_switchover_goes_on_exactly() {
     scenario("sequences::sequence_restarted_right_before_switchover_goes_on_exactly", async || {
         let pair = Pair::new(15, 18).await;
+        for server in [&pair.old, &pair.new] {
+            server.sql("app", "BEGIN READ WRITE; SET pgleap.local = on; CREATE SEQUENCE set_back; SELECT nextval('set_back'); COMMIT");
+        }
         let fill = "INSERT INTO t (v) SELECT 'x' FROM generate_series(1, 7)";
         pair.old.sql("app", fill);
         pair.new.until("app", "SELECT count(*) = 7 FROM t");
@@ -101,6 +104,8 @@ fn sequence_restarted_right_before_switchover_goes_on_exactly() {
             .until("app", "SELECT count(*) = 1 FROM pg_stat_activity WHERE state = 'idle in transaction'");
         // It stands where it stood when the switchover was prepared.
         pair.old.sql("app", &format!("TRUNCATE t RESTART IDENTITY; {fill}"));
+        // The function by which 15 is asked does not know this position.
+        pair.old.sql("app", "SELECT setval('set_back', 42, false)");
         let fenced = pair.fence(&token, 60_000).await.unwrap();
         let waits = "SELECT count(*) = 1 FROM pg_stat_activity WHERE backend_type LIKE 'logical replication%' AND wait_event_type = 'Lock'";
         let late = async {
@@ -111,6 +116,7 @@ fn sequence_restarted_right_before_switchover_goes_on_exactly() {
         settled.unwrap();
         assert_eq!(pair.new.sql("app", "SELECT count(*), max(id) FROM t").trim(), "7|7");
         assert_eq!(pair.new.sql("app", "SELECT last_value, is_called FROM t_id_seq").trim(), "7|t");
+        assert_eq!(pair.new.sql("app", "SELECT last_value, is_called FROM set_back").trim(), "42|f");
     });
 }
 

@@ -22,6 +22,8 @@ pub(crate) enum Answer {
     Fail(&'static str),
     /// Behaves as if the agent were not there.
     Away,
+    /// Behaves as an agent of a release without this call.
+    Older,
     /// Reports that these processes hold up a pause, or would.
     Blocked(Vec<i32>),
     /// Succeeds and returns a note.
@@ -130,6 +132,7 @@ impl FakeAgent {
         match answer {
             Some(Answer::Fail(why)) => Err(Status::failed_precondition(why)),
             Some(Answer::Away) => Err(Status::unavailable("nobody is there")),
+            Some(Answer::Older) => Err(Status::unimplemented("")),
             Some(Answer::Hold(mut go)) => {
                 let _ = go.wait_for(|go| *go).await;
                 Ok(None)
@@ -194,6 +197,8 @@ macro_rules! calls {
 
 calls! {
     arm_pooler(ArmPoolerRequest) -> ArmPoolerReply: |r| pooler(&r.pooler), |a| ArmPoolerReply { notes: notes(a), ..ArmPoolerReply::default() };
+    close_idle(CloseIdleRequest) -> CloseIdleReply: |r| r.pooler.clone(), |_a| CloseIdleReply {};
+    warm_up(WarmUpRequest) -> WarmUpReply: |r| r.target.to_string(), |_a| WarmUpReply {};
     in_use(InUseRequest) -> InUseReply: |r| r.pooler.clone(), |a| match a {
         Some(Answer::Blocked(pids)) => InUseReply { pids },
         _ => InUseReply::default(),

@@ -42,6 +42,8 @@ macro_rules! refuse {
 
 refuse! {
     arm_pooler(ArmPoolerRequest) -> ArmPoolerReply;
+    close_idle(CloseIdleRequest) -> CloseIdleReply;
+    warm_up(WarmUpRequest) -> WarmUpReply;
     in_use(InUseRequest) -> InUseReply;
     pause(PauseRequest) -> PauseReply;
     resume(ResumeRequest) -> ResumeReply;

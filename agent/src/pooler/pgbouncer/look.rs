@@ -155,9 +155,6 @@ pub async fn busy(console: &Console, aliases: &[String]) -> Result<Vec<i32>> {
     Ok(pids.into_iter().collect())
 }
 
-/// Finds databases in session mode, whose clients keep their server until they disconnect. Refuses them or
-/// returns a note.
-///
 /// The databases with clients in session mode: all of them if a user is in that mode wherever he goes.
 pub fn session_databases(
     moved: &[&Database],
@@ -238,6 +235,21 @@ pub async fn logs_in(console: &Console, aliases: &[String]) -> Result<bool> {
         column(row, "database").is_some_and(|name| aliases.iter().any(|alias| alias == name))
             && column(row, "sv_login").is_some_and(|logins| logins != "0")
     }))
+}
+
+/// Counts the idle server connections of these entries, and those of all others.
+///
+/// # Errors
+/// When the console does not answer.
+pub async fn idle_servers(console: &Console, aliases: &[String]) -> Result<(u32, u32)> {
+    let (mut ours, mut others) = (0, 0);
+    for row in console.ask("SHOW POOLS").await? {
+        let idle =
+            ["sv_idle", "sv_used"].into_iter().filter_map(|name| column(&row, name)?.parse::<u32>().ok());
+        let moved = column(&row, "database").is_some_and(|name| aliases.iter().any(|alias| alias == name));
+        *(if moved { &mut ours } else { &mut others }) += idle.sum::<u32>();
+    }
+    Ok((ours, others))
 }
 
 /// Settings whose text on disk differs from the running value, so that RELOAD would change them, too.

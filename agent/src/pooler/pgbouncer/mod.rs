@@ -308,6 +308,14 @@ impl Driver for PgBouncerDriver {
         look::busy(self.control().await?, &aliases).await
     }
 
+    async fn borrow_settings(&mut self, hold: Duration) -> Result<()> {
+        self.lend(hold).await.map(drop)
+    }
+
+    async fn close_idle(&mut self, aliases: &[String]) -> Result<()> {
+        self.time_out_idle_servers(aliases).await
+    }
+
     async fn prepare_pause(&mut self, aliases: &[String], hold: Duration) -> Result<()> {
         self.calm(aliases, hold).await
     }

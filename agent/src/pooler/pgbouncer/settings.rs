@@ -8,6 +8,9 @@
 //! default), and turns away clients who have not been waiting already (`check_fast_fail`). So pgleap sets the
 //! minimum pool size to zero during a pause, and the retry time to zero when the pause ends.
 //!
+//! PAUSE closes all server connections at once, and their processes keep the source busy while it is fenced. So the
+//! idle ones time out just before.
+//!
 //! RELOAD gives every setting the file's value, or its default. A record on disk keeps the original values
 //! while other ones are in force, so that a later agent can restore them.
 
@@ -25,6 +28,13 @@ use crate::pooler::state::Lent;
 
 const MINIMUM_POOL: &str = "min_pool_size";
 const LOGIN_RETRY: &str = "server_login_retry";
+const IDLE_TIMEOUT: &str = "server_idle_timeout";
+/// A server connection that no client has used for so many seconds is closed before a pause.
+const IDLE: &str = "0.05";
+/// PgBouncer looks for timeouts three times a second (`janitor.c`, `full_maint_period`).
+const JANITOR: Duration = Duration::from_millis(350);
+/// So many idle server connections are not worth waiting for.
+const FEW: u32 = 3;
 /// Clients may wait this much longer than the hold: until the other side is open, and for a server
 /// connection.
 const BEYOND_HOLD: Duration = Duration::from_secs(15);
@@ -56,7 +66,7 @@ fn at_the_end(found: &BTreeMap<String, String>, hold: Duration) -> Vec<(&str, St
 
 /// PURE: the settings that pgleap may change, with their running values.
 fn changeable(running: &BTreeMap<String, String>) -> BTreeMap<String, String> {
-    let names = [MINIMUM_POOL, LOGIN_RETRY].into_iter().chain(look::PATIENCE);
+    let names = [MINIMUM_POOL, LOGIN_RETRY, IDLE_TIMEOUT].into_iter().chain(look::PATIENCE);
     names.filter_map(|name| Some((name.to_owned(), running.get(name)?.clone()))).collect()
 }
 
@@ -120,6 +130,23 @@ impl PgBouncerDriver {
         Ok(lent)
     }
 
+    /// Lets idle server connections time out once. The timeout holds for the whole process, so nothing is done in one
+    /// that has idle server connections for other entries, too.
+    pub(super) async fn time_out_idle_servers(&mut self, aliases: &[String]) -> Result<()> {
+        let Some(lent) = self.lent_before()? else { return Ok(()) };
+        let Some(found) = lent.found.get(IDLE_TIMEOUT) else { return Ok(()) };
+        let console = self.control().await?;
+        let (ours, others) = look::idle_servers(console, aliases).await?;
+        if ours > FEW && others == 0 {
+            let mut meanwhile = in_a_pause(&lent.found, lent.hold());
+            meanwhile.push((IDLE_TIMEOUT, IDLE.to_owned()));
+            set(console, meanwhile).await;
+            sleep(JANITOR).await;
+            set(console, [(IDLE_TIMEOUT, found.clone())]).await;
+        }
+        Ok(())
+    }
+
     /// The last preparation before PAUSE: stops unnecessary logins to the servers.
     pub(super) async fn calm(&mut self, aliases: &[String], hold: Duration) -> Result<()> {
         let lent = self.lend(hold).await?;
@@ -155,7 +182,8 @@ impl PgBouncerDriver {
         if !is_down(&self.definition).await {
             let console = self.control().await?;
             let running = look::settings(console).await?;
-            let ours = lent.at_the_end();
+            let mut ours = lent.at_the_end();
+            ours.push((IDLE_TIMEOUT, IDLE.to_owned()));
             let ours = ours
                 .iter()
                 .filter(|(name, ours)| running.get(*name).is_some_and(|running| same(running, ours)));

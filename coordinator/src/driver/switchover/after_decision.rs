@@ -13,6 +13,10 @@ use crate::state::Command;
 /// How long the poolers may take before the source starts to follow without waiting for them.
 const PATIENCE: Duration = Duration::from_secs(1);
 
+/// The poolers log in to the target so long before the source's subscriptions do. The target's slots keep every
+/// change meanwhile.
+const HEAD_START: Duration = Duration::from_millis(100);
+
 /// How long the source may take to follow before the coordinator records that clients are served without it.
 const SERVED: Duration = Duration::from_secs(3);
 
@@ -67,6 +71,7 @@ impl Attempt<'_> {
         let ((pause_us, took), followed) = match tokio::time::timeout(PATIENCE, &mut clients).await {
             Ok(resumed) => {
                 let resumed = resumed?;
+                tokio::time::sleep(HEAD_START).await;
                 // The source may never follow again. Record that clients are served, so that people see what
                 // is still waited for.
                 let followed = match tokio::time::timeout(SERVED, &mut follow).await {

@@ -17,6 +17,7 @@ mod lost_target;
 mod prepare;
 mod roll_back;
 mod waited;
+mod warm_up;
 
 #[cfg(test)]
 mod tests;
@@ -152,6 +153,8 @@ impl Attempt<'_> {
         if self.switchover.stage == Stage::Trying {
             // Clients continue to work.
             let participants = self.prepare().await?;
+            self.close_idle_servers(&participants).await;
+            self.warm_up_leaders(&participants).await?;
             checkpoint("switchover.armed").await?;
             self.wait_for_long_transactions(&participants).await?;
 

@@ -108,7 +108,18 @@ async fn writes_move_in_the_order_of_the_barrier_and_back() {
     assert_eq!(coordinator.operation().traffic.writer, Side::New);
     assert_eq!(coordinator.operation().traffic.reads, 100);
     let forward = calls(&fixture);
-    let order = ["arm_source", "arm_target", "pause", "fence", "settle", "seal", "lead", "resume", "follow"];
+    let order = [
+        "arm_source",
+        "arm_target",
+        "warm_up",
+        "pause",
+        "fence",
+        "settle",
+        "seal",
+        "lead",
+        "resume",
+        "follow",
+    ];
     for pair in order.windows(2) {
         before(&forward, pair[0], pair[1]);
     }
@@ -473,4 +484,22 @@ async fn at_the_gate_a_restart_is_noticed_and_a_second_copy_stops_the_operation(
     let Status::Stopped(stop) = &operation.status else { panic!() };
     assert!(stop.reason.contains("second copy of the host answers"), "{}", stop.reason);
     assert!(stop.evidence[0].contains("start copy") && stop.evidence[1].contains("start original"));
+}
+
+#[tokio::test]
+async fn older_agents_need_no_warm_up_and_one_that_fails_pauses_nobody() {
+    for (answer, moves) in [(Answer::Older, true), (Answer::Fail("its server does not run"), false)] {
+        let fixture = Fixture::new().await;
+        for agent in [&fixture.first, &fixture.second] {
+            agent.answer("close_idle", vec![answer.clone()]);
+            agent.answer("warm_up", vec![answer.clone()]);
+        }
+        let coordinator = ready(&fixture).await;
+        switch(&coordinator, Side::New).await;
+        let last = ended(&coordinator).await;
+        assert_eq!((last.decided, last.tries), (moves, 1), "{last:#?}");
+        let calls = calls(&fixture);
+        before(&calls, "close_idle", "warm_up");
+        assert_eq!(named(&calls, "pause").is_empty(), !moves);
+    }
 }

@@ -182,6 +182,8 @@ macro_rules! calls {
 
 calls! {
     arm_pooler(ArmPoolerRequest) -> ArmPoolerReply: |call, r| call.arm_pooler(r).await.map(|()| ArmPoolerReply::default());
+    close_idle(CloseIdleRequest) -> CloseIdleReply: |_call, _r| Ok(CloseIdleReply {});
+    warm_up(WarmUpRequest) -> WarmUpReply: |_call, _r| Ok(WarmUpReply {});
     in_use(InUseRequest) -> InUseReply: |_call, _r| Ok(InUseReply::default());
     pause(PauseRequest) -> PauseReply: |call, r| call.pause(r).await;
     resume(ResumeRequest) -> ResumeReply: |call, r| call.resume(r).await.map(|()| ResumeReply::default());

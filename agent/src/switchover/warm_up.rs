@@ -1,0 +1,61 @@
+//! WarmUp: in the last moment before the pause, moves the target's slots on and runs the statements of the pause
+//! once without effect. The first run of a statement in a session takes ten times as long as the next: the server
+//! reads catalogs, plans, and compiles the functions of triggers.
+
+use std::time::Duration;
+
+use futures::future::try_join_all;
+
+use super::prepare::{Source, Target};
+use super::sessions::{check_none_prepared, flushed, make_durable};
+use super::{own_subscriptions, running_transactions, slots, standbys, strays, tables};
+use crate::error::{Result, WithContext};
+use crate::fence;
+use crate::pg::shared;
+
+/// Longest time for a statement on the target.
+const LIMIT: Duration = Duration::from_secs(20);
+
+pub(super) async fn source(source: &Source) -> Result<()> {
+    // Nothing may be written after the mark.
+    if source.fenced.is_some() {
+        return Ok(());
+    }
+    let (view, sessions) = (&source.view, &source.sessions);
+    let session = sessions.any()?;
+    sessions.keep_plans().await?;
+    let marks = sessions.0.iter().zip(&source.marks);
+    let marks = marks.map(|(database, mark)| database.session.execute(mark, &[&0_i64, &"no side"]));
+    try_join_all(marks).await.with_context(|| "preparing statements")?;
+    tables::check_same(&view.node().name, sessions, &source.tables, &source.readers).await?;
+    try_join_all(sessions.0.iter().zip(&source.readers).map(|(database, reader)| reader.read(database)))
+        .await?;
+    let _held = fence::hold(view.node()).await;
+    shared::share(session, &view.cluster.tag, view.row()).await?;
+    fence::warm_up(session).await?;
+    check_none_prepared(view, session).await?;
+    slots::find_all(view, sessions).await?;
+    running_transactions::note(view.node(), session).await?;
+    make_durable(session, "position").await.map(drop)
+}
+
+pub(super) async fn target(target: &Target) -> Result<()> {
+    let (view, sessions) = (&target.view, &target.sessions);
+    let session = sessions.any()?;
+    running_transactions::note_before(view.node(), session).await?;
+    standbys::wait(view, sessions, flushed(session).await?).await?;
+    sessions.limit(LIMIT).await?;
+    let held = fence::hold(view.node()).await;
+    // First: a session that has read a slot has forgotten its catalogs and plans (`InvalidateSystemCaches`).
+    slots::advance(view, sessions, &held).await?;
+    sessions.keep_plans().await?;
+    own_subscriptions::warm_up(view, sessions).await?;
+    let databases = sessions.0.iter().zip(&target.marks).zip(&target.writers);
+    let each = databases.map(|((database, mark), writer)| async move {
+        database.session.query(mark, &[&view.other_row()]).await.with_context(|| "preparing statements")?;
+        writer.warm_up(database).await?;
+        strays::warm_up(view, database).await
+    });
+    try_join_all(each).await?;
+    fence::warm_up(session).await
+}

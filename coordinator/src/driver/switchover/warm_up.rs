@@ -1,0 +1,59 @@
+//! The last moment before the pause: takes work out of it that cannot be done earlier. Older agents know neither
+//! call, and their switchover only takes longer.
+
+use std::time::Duration;
+
+use futures::future::{join_all, try_join};
+use pgleap_proto::traffic::{CloseIdleRequest, WarmUpReply, WarmUpRequest};
+use tokio::time::Instant;
+use tonic::{Code, Response};
+
+use super::calls::AgentConnection;
+use super::prepare::Participants;
+use super::{Attempt, Failure};
+
+/// Longest wait for a pooler. One that is silent has given up by then.
+const POOLER: Duration = Duration::from_secs(5);
+/// Longest wait for a leader.
+const LEADER: Duration = Duration::from_secs(30);
+
+impl Attempt<'_> {
+    /// A pooler that fails here delays nothing: the pause itself reports what is wrong with it.
+    pub(super) async fn close_idle_servers(&self, participants: &Participants) {
+        let until = Instant::now() + POOLER;
+        let asked = self.poolers().zip(&participants.poolers).map(|(at, party)| {
+            let request = CloseIdleRequest {
+                token: Some(self.token.clone()),
+                pooler: at.what.name.clone(),
+                hold_ms: self.operation.plan.traffic.hold_ms,
+            };
+            let mut client = party.client.clone();
+            async move { party.answer(until, "close idle connections", client.close_idle(request)).await }
+        });
+        for failure in join_all(asked).await.into_iter().filter_map(Result::err) {
+            tracing::info!(reason = failure.reason, "idle server connections end in the pause");
+        }
+    }
+
+    /// A leader that fails here would fail in the pause, too, so no client is paused for it.
+    pub(super) async fn warm_up_leaders(&self, participants: &Participants) -> Result<(), Failure> {
+        let source = self.warm_up(&participants.source, false, "get ready to hand over");
+        let target = self.warm_up(&participants.target, true, "get ready to lead");
+        try_join(source, target).await.map(drop)
+    }
+
+    async fn warm_up(&self, leader: &AgentConnection, target: bool, what: &str) -> Result<(), Failure> {
+        let call = async {
+            match leader
+                .client
+                .clone()
+                .warm_up(WarmUpRequest { token: Some(self.token.clone()), target })
+                .await
+            {
+                Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(WarmUpReply {})),
+                answer => answer,
+            }
+        };
+        leader.answer(Instant::now() + LEADER, what, call).await.map(drop)
+    }
+}
