@@ -78,7 +78,7 @@ switchover-faults: setup
 
 crash-matrix: setup
 	$(CARGO) build --workspace --bins
-	PGLEAP_CRASHES=all $(CARGO) test -p pgleap-tests --test fleets -- crash_matrix:: stopped_leader:: kill_agents:: --include-ignored --nocapture
+	PGLEAP_CRASHES=all $(CARGO) test -p pgleap-tests --test fleets -- crash_matrix:: stopped_leader:: kill_agents:: kill_leader:: cancel:: --include-ignored --nocapture
 
 partitions: setup
 	$(CARGO) build --workspace --bins
@@ -110,9 +110,10 @@ releases: setup
 bench: setup
 	$(CARGO) build --release --workspace --bins
 	$(CARGO) run --release -p pgleap-tests --bin bench
+	$(CARGO) run --release -p pgleap-tests --bin bench -- large
 	$(CARGO) run --release -p pgleap-tests --bin bench_tables
 	$(CARGO) build --workspace --bins --test fleets
-	$(CARGO) test --workspace --test fleets --test side -- clients:: large:: --include-ignored --nocapture
+	$(CARGO) test --workspace --test fleets -- clients:: by_hand:: --include-ignored --nocapture
 
 bench-group: setup
 	$(CARGO) build --release -p pgleap -p pgleap-tests --bins

@@ -56,6 +56,22 @@ pub fn options(settings: &[(&str, &str)]) -> Options {
     options
 }
 
+/// As [`options`], with room for so many more databases, and with hardly any rows.
+pub fn options_for(databases: u32) -> Options {
+    let mut options = options(&[]);
+    options.rows = 1;
+    let workers = (databases * 3 + 20).to_string();
+    let needed = [
+        "max_worker_processes",
+        "max_logical_replication_workers",
+        "max_replication_slots",
+        "max_wal_senders",
+    ];
+    options.fleet.old.settings.extend(needed.map(|name| (name.to_owned(), workers.clone())));
+    options.fleet.old.settings.push(("max_connections".to_owned(), (databases * 5 + 150).to_string()));
+    options
+}
+
 impl Scenario {
     /// Adds the output of `pgleap status` to an error.
     ///

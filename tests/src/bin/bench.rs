@@ -49,7 +49,47 @@ fn setting(name: &str) -> Option<u32> {
     std::env::var(name).ok()?.parse().ok()
 }
 
+/// `bench large`: the same switchovers under the same load, with 23 databases and 10,000 identity columns.
+async fn large() -> Result<()> {
+    // Beside the two of the load, and `postgres`.
+    const DATABASES: u32 = 20;
+    say("Making 10,000 tables with an identity column. Nine of ten have a row.")?;
+    let mut options = switching::options_for(DATABASES);
+    // The sequences alone have 80 MB, which is more than the servers of tests keep.
+    options.fleet.old.settings.push(("shared_buffers".to_owned(), "512MB".to_owned()));
+    let mut scenario = Scenario::begin(options).await?;
+    let names: Vec<String> = (1..=DATABASES).map(|number| format!("d{number}")).collect();
+    let each = |statement: &str, condition: &str| {
+        format!(
+            "DO $$ BEGIN FOR i IN 1..500 LOOP IF {condition} THEN EXECUTE format('{statement}', i); END IF; END LOOP; END $$"
+        )
+    };
+    let (create, insert) = (
+        "CREATE TABLE t%s (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, v int)",
+        "INSERT INTO t%s (v) VALUES (1)",
+    );
+    for name in &names {
+        let primary = scenario.fleet.old.primary();
+        primary.execute("postgres", &format!("CREATE DATABASE {name}")).await?;
+        primary.execute(name, &each(create, "true")).await?;
+        primary.execute(name, &each(insert, "i % 10 > 0")).await?;
+    }
+    scenario.fleet.follow_cures(&[]).await?;
+    scenario.start().await?;
+    scenario.fleet.wait_done(LIMIT).await?;
+    say("Moving writes forward and back under load. One table of ten gets a row before each move.")?;
+    let between: Vec<_> = names.into_iter().map(|name| (name, each(insert, "i % 10 = 1"))).collect();
+    let moved =
+        moved_by_pgleap(&mut scenario, setting("PGLEAP_BENCH_SWITCHOVERS").unwrap_or(20), &between).await?;
+    say(&format!("\n{}\n\n{}", stalls(&[("pgleap", &moved)]), parts(&moved.parts)))?;
+    scenario.fleet.passed();
+    Ok(())
+}
+
 async fn bench() -> Result<()> {
+    if std::env::args().nth(1).as_deref() == Some("large") {
+        return large().await;
+    }
     let rows = setting("PGLEAP_BENCH_ROWS").unwrap_or(1_000_000);
     let switchovers = setting("PGLEAP_BENCH_SWITCHOVERS").unwrap_or(20);
     say(&format!("Making two databases with {rows} orders each."))?;
@@ -65,7 +105,7 @@ async fn bench() -> Result<()> {
     let with = Statements::measure(&scenario, "while").await?;
     let compared = compared(&scenario).await?;
     say(&format!("Moving writes forward and back {switchovers} times under load."))?;
-    let ours = moved_by_pgleap(&mut scenario, switchovers).await?;
+    let ours = moved_by_pgleap(&mut scenario, switchovers, &[]).await?;
     let peak = scenario.fleet.memory();
     scenario.fleet.passed();
     drop(scenario);
@@ -200,10 +240,14 @@ fn light(first_worker: i32) -> ledger::Options {
     }
 }
 
-async fn moved_by_pgleap(scenario: &mut Scenario, times: u32) -> Result<Moved> {
+/// `between` has databases, and a statement that runs in each before every switchover.
+async fn moved_by_pgleap(scenario: &mut Scenario, times: u32, between: &[(String, String)]) -> Result<Moved> {
     scenario.load(light(100)).await?;
     let (mut windows, mut parts) = (Vec::new(), Vec::<(String, Vec<f64>)>::new());
-    for _ in 0..times {
+    for writer in [Side::Old, Side::New].into_iter().cycle().take(times as usize) {
+        for (database, statement) in between {
+            scenario.leader(writer).execute(database, statement).await?;
+        }
         scenario.write_more(500).await?;
         let switched = scenario.switch().await?;
         windows.push((switched.began, switched.ended));

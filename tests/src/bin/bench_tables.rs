@@ -39,17 +39,7 @@ async fn bench() -> Result<()> {
     let (tables, databases) =
         (setting("PGLEAP_BENCH_TABLES", 10_000), setting("PGLEAP_BENCH_DATABASES", 20).max(1));
     say(&format!("Making {tables} tables in {databases} databases."))?;
-    let mut options = switching::options(&[]);
-    options.rows = 1;
-    let workers = (databases * 3 + 20).to_string();
-    let needed = [
-        "max_worker_processes",
-        "max_logical_replication_workers",
-        "max_replication_slots",
-        "max_wal_senders",
-    ];
-    options.fleet.old.settings.extend(needed.map(|name| (name.to_owned(), workers.clone())));
-    let mut scenario = Scenario::begin(options).await?;
+    let mut scenario = Scenario::begin(switching::options_for(databases)).await?;
     let fleet = &scenario.fleet;
     let mut all = Vec::new();
     for number in 1..=databases {

@@ -16,6 +16,7 @@ use pgleap_tests::schema;
 use pgleap_tests::stalls::Stalls;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make bench"]
 async fn manual_switchover_loses_no_transaction() -> Result<()> {
     let _turn = Turn::take().await?;
     let mut base = Base::new()?;

@@ -167,6 +167,7 @@ async fn steps_and_undos_are_idempotent() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make patroni"]
 async fn patroni_steps_are_idempotent() -> Result<()> {
     let mut options = FleetOptions { coordinator: false, ..FleetOptions::default() };
     options.old.patroni = Some(PatroniOptions { hba: Hba::Dynamic, ..PatroniOptions::default() });
