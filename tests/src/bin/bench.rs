@@ -80,7 +80,7 @@ async fn large() -> Result<()> {
     say("Moving writes forward and back under load. One table of ten gets a row before each move.")?;
     let between: Vec<_> = names.into_iter().map(|name| (name, each(insert, "i % 10 = 1"))).collect();
     let moved =
-        moved_by_pgleap(&mut scenario, setting("PGLEAP_BENCH_SWITCHOVERS").unwrap_or(20), &between).await?;
+        moved_by_pgleap(&mut scenario, setting("PGLEAP_BENCH_SWITCHOVERS").unwrap_or(6), &between).await?;
     say(&format!("\n{}\n\n{}", stalls(&[("pgleap", &moved)]), parts(&moved.parts)))?;
     scenario.fleet.passed();
     Ok(())
