@@ -13,20 +13,20 @@ use pgleap_tests::scenario::{LIMIT, Options, Scenario};
 
 const PHASES: [&str; 5] = ["check", "seed", "convert", "upgrade", "replicate"];
 
-fn chosen() -> Vec<&'static str> {
+fn chosen(seed: u64) -> Vec<&'static str> {
     if std::env::var_os("PGLEAP_CRASHES").is_some() {
         return PHASES.to_vec();
     }
-    let seed = faults::seed("PGLEAP_CRASH_SEED");
-    println!("PGLEAP_CRASH_SEED={seed}");
     PHASES.into_iter().cycle().skip((seed % 5) as usize).step_by(2).take(2).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cancel_in_every_phase_restores_old_cluster() -> Result<()> {
+    let seed = faults::seed("PGLEAP_CRASH_SEED");
+    println!("PGLEAP_CRASH_SEED={seed}");
     let mut scenario = Scenario::begin(Options { rate: 15.0, ..Options::default() }).await?;
     let before = scenario.old_cluster().await?;
-    for phase in chosen() {
+    for phase in chosen(seed) {
         let failpoint = scenario.fleet.hold_phase(phase).await?;
         scenario.start().await?;
         scenario.fleet.held(&failpoint.process, &failpoint.name, LIMIT).await?;
