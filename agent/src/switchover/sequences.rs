@@ -68,10 +68,10 @@ pub(super) struct Reader {
 }
 
 /// A function is a third of the work of a statement that names each sequence.
-const BY_FUNCTION: &str = "SELECT k.n - 1, s.last_value, s.is_called \
+const BY_FUNCTION: &str = "SELECT $2::int8 + k.n - 1, s.last_value, s.is_called \
     FROM unnest($1::oid[]) WITH ORDINALITY AS k(oid, n), pg_get_sequence_data(k.oid::regclass) AS s";
 /// Before PostgreSQL 18, the function knows only sequences that were drawn from since they were made or restarted.
-const BY_OLDER_FUNCTION: &str = "SELECT k.n - 1, pg_sequence_last_value(k.oid::regclass), true FROM unnest($1::oid[]) WITH ORDINALITY AS k(oid, n)";
+const BY_OLDER_FUNCTION: &str = "SELECT $2::int8 + k.n - 1, pg_sequence_last_value(k.oid::regclass), true FROM unnest($1::oid[]) WITH ORDINALITY AS k(oid, n)";
 
 impl Reader {
     /// Lists the sequences and prepares the statements.
@@ -110,9 +110,13 @@ impl Reader {
     async fn ask(&self, database: &Database, by_name: &[Statement]) -> Result<Vec<Option<Position>>, Error> {
         let oids: Vec<u32> = self.sequences.iter().map(|(oid, _)| *oid).collect();
         let named = try_join_all(by_name.iter().map(|statement| database.session.query(statement, &[])));
-        let (rows, named) = try_join(database.session.query(&self.function, &[&oids]), named).await?;
+        let batches = oids.chunks(BATCH).zip((0_i64..).step_by(BATCH));
+        let batches = batches.map(|(oids, first)| async move {
+            database.session.query(&self.function, &[&oids, &first]).await
+        });
+        let (rows, named) = try_join(try_join_all(batches), named).await?;
         let mut positions = vec![None; oids.len()];
-        for row in rows.iter().chain(named.iter().flatten()) {
+        for row in rows.iter().chain(&named).flatten() {
             if let Some(position) =
                 usize::try_from(row.get::<_, i64>(0)).ok().and_then(|at| positions.get_mut(at))
             {

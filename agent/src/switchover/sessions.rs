@@ -148,6 +148,8 @@ pub(super) async fn flushed(session: &Session) -> Result<Lsn> {
 /// disk then. The message turns this transaction into a write; no subscriber applies it.
 pub(super) async fn make_durable(session: &Session, what: &str) -> Result<Lsn> {
     let doing = || "writing everything to the disk";
+    // Prepared first. Otherwise the question for the position would overtake the commit.
+    session.ready(EMIT).await.with_context(doing)?;
     let commit = async { session.fetch(EMIT, &[&what]).await.with_context(doing) };
     let (_, lsn) = futures::future::try_join(commit, flushed(session)).await?;
     Ok(lsn)

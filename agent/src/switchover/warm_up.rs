@@ -1,5 +1,5 @@
 //! WarmUp: in the last moment before the pause, moves the target's slots on and runs the statements of the pause
-//! once without effect. The first run of a statement in a session takes ten times as long as the next: the server
+//! once without effect. The first run of a statement in a session takes much longer than the next: the server
 //! reads catalogs, plans, and compiles the functions of triggers.
 
 use std::time::Duration;
