@@ -14,6 +14,7 @@ use crate::error::{Result, WithContext};
 use crate::pg::sql::{self, Session, ident};
 use crate::pg::{identities, shared};
 use crate::redact::redacted;
+use crate::switchover::left_ddl::IS_LEFT;
 use crate::switchover::rush;
 use crate::upgrade::altered_settings::{self, Here};
 
@@ -104,7 +105,7 @@ async fn list(
         }
         let sql = format!(
             "SELECT id::text, tag, coalesce(settings ->> 'table', facts ->> 'object', ''), outcome FROM {table} \
-             WHERE outcome IS NOT NULL AND outcome <> 'done' AND (tag, outcome) <> ('ALTER SYSTEM', 'later') ORDER BY at LIMIT {MOST}"
+             WHERE {IS_LEFT} ORDER BY at LIMIT {MOST}"
         );
         let rows = match session.query(&sql, &[]).await {
             Ok(rows) => rows,

@@ -34,7 +34,7 @@ pub(super) async fn run(target: &Target, request: SettleRequest) -> Result<Settl
     // Before the slots are read, after which every statement of these sessions is slow again.
     own_subscriptions::disable(&target.view, &target.sessions, limit).await?;
     // Workers that do not end are a reason to go back, so they are waited for before the decision.
-    let stopped = own_subscriptions::stop(&target.view, &target.sessions, limit);
+    let stopped = own_subscriptions::wait_ended(&target.view, &target.sessions, limit);
     // Everything is applied, and the source is fenced. So the source can follow from behind all of it.
     let ((), positions) = try_join(stopped, slots::next(&target.view, &target.sessions, &held)).await?;
     watch.lap("disabled");
@@ -49,14 +49,24 @@ async fn follow_to_mark(target: &Target, request: &SettleRequest, limit: Wait) -
     let (row, mark) = (target.view.other_row(), request.mark);
     let positions =
         &sequences::positions(&target.sequences, &request.sequences, request.sequence_positions.as_ref())?;
-    let databases = target.sessions.0.iter().zip(&target.marks).zip(&target.writers);
-    let wait = databases.map(|((database, statement), writer)| async move {
-        let name = &database.facts.database;
+    // One session at a time asks again. All of them together would take the processors from the apply workers.
+    let turn = &tokio::sync::Mutex::new(());
+    let databases = target.sessions.0.iter().zip(&target.marks).zip(&target.writers).zip(&target.left_ddl);
+    let wait = databases.map(|(((database, statement), writer), left_ddl)| async move {
+        let (name, mut asking) = (&database.facts.database, None);
         loop {
             let found = database.session.query_one(statement, &[&row]).await;
             let found: i64 = found.with_context(|| format!("waiting for the mark in database \"{name}\""))?.get(0);
             if found == mark {
-                return writer.set(database, positions).await;
+                drop(asking);
+                let all_ran = async {
+                    if request.refuse_left_ddl { left_ddl.refuse(&target.view, database).await } else { Ok(()) }
+                };
+                return try_join(all_ran, writer.set(database, positions)).await;
+            }
+            if asking.is_none() {
+                asking = Some(turn.lock().await);
+                continue;
             }
             if !limit.again().await {
                 return Err(StepError::late(format!(

@@ -36,7 +36,7 @@ pub(super) async fn run(call: &Call, armed: Option<Target>, request: LeadRequest
             // Settle has already stopped the subscriptions. This checks it again, and at the same time the
             // fence is lifted, so no client waits for the check. The source is sealed. The statement limit of
             // Settle no longer applies.
-            let most = armed.sessions.limit(STOP);
+            let most = armed.sessions.limit_any(STOP);
             // Nobody wants to meet the old settings, but the writes wait for no setting.
             match timeout(SETTINGS, take_over_settings(armed, false)).await {
                 Ok(Err(error)) => {

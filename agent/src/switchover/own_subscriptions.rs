@@ -80,6 +80,11 @@ pub(super) async fn disable(view: &View, sessions: &Sessions, limit: Wait) -> Re
 /// As [`disable`], and waits until all workers have ended.
 pub(super) async fn stop(view: &View, sessions: &Sessions, limit: Wait) -> Result<()> {
     disable(view, sessions, limit).await?;
+    wait_ended(view, sessions, limit).await
+}
+
+/// Waits until the workers of the disabled subscriptions have ended.
+pub(super) async fn wait_ended(view: &View, sessions: &Sessions, limit: Wait) -> Result<()> {
     let name = view.subscription();
     let doing = || format!("ending the workers of subscription {name} on node {}", view.node().name);
     // One session looks for those of all databases: looking in each would take longer than their end.

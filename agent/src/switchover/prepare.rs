@@ -15,6 +15,7 @@ use tokio::time::{Instant, timeout};
 use tokio_postgres::Statement;
 use tonic::transport::Channel;
 
+use super::left_ddl::LeftDdl;
 use super::sequences::{Reader, Writer, differences};
 use super::sessions::{Database, Sessions, check_none_prepared, check_primary, flushed};
 use super::tables::Tables;
@@ -59,6 +60,7 @@ pub(super) struct Target {
     pub sessions: Sessions,
     pub fence: Fence,
     pub writers: Vec<Writer>,
+    pub left_ddl: Vec<LeftDdl>,
     /// The sequences as the source has listed them.
     pub sequences: Vec<SequenceState>,
     pub marks: Vec<Statement>,
@@ -279,6 +281,7 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
         )
         .await?,
         writers: try_join_all(writers).await?,
+        left_ddl: try_join_all(sessions.0.iter().map(|database| LeftDdl::prepare(&view, database))).await?,
         sequences: request.sequences,
         view,
         altered: None,

@@ -12,7 +12,7 @@ use super::sessions::Database;
 use crate::error::{Result, StepError, WithContext};
 use crate::pg::sql::{NO_VIEWS, ident};
 
-/// Number of sequences that one statement reads. A larger statement would take many locks at once and long to
+/// Number of sequences that one statement reads or sets. A larger statement would take many locks at once and long to
 /// plan.
 const BATCH: usize = 200;
 /// Before the switchover, each sequence on the target that clients draw from is set this many draws ahead. Its
@@ -212,7 +212,8 @@ impl Writer {
         let reader = Reader::prepare(database, major, tag).await?;
         let present = reader.read(database).await?;
         let listed = reader.sequences;
-        let sql = "SELECT count(setval(t.oid::regclass, t.value, t.called)) \
+        // Settle brings all of them to the disk at once.
+        let sql = "SELECT count(setval(t.oid::regclass, t.value, t.called)), set_config('synchronous_commit', 'off', true) \
                    FROM unnest($1::oid[], $2::int8[], $3::bool[]) AS t(oid, value, called)";
         let doing = || format!("preparing to set the sequences of database \"{}\"", database.facts.database);
         let statement = database.session.prepare(sql).await.with_context(doing)?;
@@ -265,7 +266,9 @@ impl Writer {
         let (session, doing) = (&database.session, || "preparing statements");
         session.query(&self.restarted, &[&self.files.0, &self.files.1]).await.with_context(doing)?;
         let open = "SELECT count(pg_sequence_last_value(oid::regclass)) FROM unnest($1::oid[]) AS oid";
-        session.query(open, &[&self.ahead]).await.with_context(doing)?;
+        for batch in self.ahead.chunks(BATCH) {
+            session.fetch(open, &[&batch]).await.with_context(doing)?;
+        }
         let (oids, values, called): (&[u32], &[i64], &[bool]) = (&[], &[], &[]);
         session.query(&self.statement, &[&oids, &values, &called]).await.map(drop).with_context(doing)
     }
@@ -300,11 +303,12 @@ impl Writer {
                 called.push(position.1);
             }
         }
-        if moved.is_empty() {
-            return Ok(());
-        }
-        let row = database.session.query_one(&self.statement, &[&moved, &values, &called]).await;
-        let set: i64 = row.with_context(doing)?.get(0);
+        let batches = moved.chunks(BATCH).zip(values.chunks(BATCH)).zip(called.chunks(BATCH));
+        let batches = batches.map(|((oids, values), called)| async move {
+            database.session.query_one(&self.statement, &[&oids, &values, &called]).await
+        });
+        let rows = try_join_all(batches).await.with_context(doing)?;
+        let set: i64 = rows.iter().map(|row| row.get::<_, i64>(0)).sum();
         if usize::try_from(set) != Ok(moved.len()) {
             return Err(StepError::new("some sequences were not set"));
         }

@@ -28,6 +28,11 @@ impl Database {
         session.batch_execute(settings).await.with_context(|| "preparing a session")?;
         Ok(Database { facts: facts.clone(), session })
     }
+
+    async fn limit(&self, most: Duration) -> Result<()> {
+        let set = format!("SET statement_timeout = '{}ms'", most.as_millis());
+        self.session.batch_execute(&set).await.with_context(|| "limiting how long a statement may run")
+    }
 }
 
 /// The sessions with all databases of a leader, and perhaps [one more](Sessions::with_one_more).
@@ -67,9 +72,12 @@ impl Sessions {
 
     /// Limits how long each later statement may run. Zero means no limit, as for the server.
     pub async fn limit(&self, most: Duration) -> Result<()> {
-        let set = format!("SET statement_timeout = '{}ms'", most.as_millis());
-        let each = self.all().map(|database| database.session.batch_execute(&set));
-        try_join_all(each).await.map(drop).with_context(|| "limiting how long a statement may run")
+        try_join_all(self.all().map(|database| database.limit(most))).await.map(drop)
+    }
+
+    /// As [`Sessions::limit`], for the session of [`Sessions::any`] alone. The others sleep on.
+    pub async fn limit_any(&self, most: Duration) -> Result<()> {
+        self.home()?.limit(most).await
     }
 
     /// Whether the server has closed one of the sessions. The caller then has to open all of them again.

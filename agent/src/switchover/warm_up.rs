@@ -50,10 +50,11 @@ pub(super) async fn target(target: &Target) -> Result<()> {
     slots::advance(view, sessions, &held).await?;
     sessions.keep_plans().await?;
     own_subscriptions::warm_up(view, sessions).await?;
-    let databases = sessions.0.iter().zip(&target.marks).zip(&target.writers);
-    let each = databases.map(|((database, mark), writer)| async move {
+    let databases = sessions.0.iter().zip(&target.marks).zip(&target.writers).zip(&target.left_ddl);
+    let each = databases.map(|(((database, mark), writer), left_ddl)| async move {
         database.session.query(mark, &[&view.other_row()]).await.with_context(|| "preparing statements")?;
         writer.warm_up(database).await?;
+        left_ddl.first(database).await?;
         strays::warm_up(view, database).await
     });
     try_join_all(each).await?;

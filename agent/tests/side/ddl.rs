@@ -359,6 +359,22 @@ fn what_cannot_run_there_waits_for_a_person_and_loses_nothing() {
     });
 }
 
+/// No monitor runs here, and none would have looked in time.
+#[test]
+fn ddl_that_fails_in_the_last_moment_stops_the_switchover_unless_accepted() {
+    scenario("ddl::ddl_that_fails_in_the_last_moment_stops_the_switchover_unless_accepted", async || {
+        let pair = Pair::new(15, 18).await;
+        cure(&pair, Side::New, "SET pgleap.local = on; CREATE VIEW in_the_way AS SELECT 1");
+        let token = pair.token();
+        pair.arm(&token, Side::Old).await.unwrap();
+        pair.old.sql("app", "CREATE UNIQUE INDEX in_the_way ON t (v)");
+        let fenced = pair.fence(&token, 60_000).await.unwrap();
+        let error = pair.settle_with(&token, &fenced, true).await.unwrap_err();
+        assert!(error.message.contains("CREATE INDEX was done on the old cluster and not on"), "{error}");
+        pair.settle_with(&token, &fenced, false).await.unwrap();
+    });
+}
+
 #[test]
 fn operator_decides_whether_ddl_travels() {
     scenario("ddl::operator_decides_whether_ddl_travels", async || {

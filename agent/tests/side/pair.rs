@@ -303,7 +303,17 @@ impl Pair {
     }
 
     pub async fn settle(&self, token: &FencingToken, fenced: &FenceReply) -> Result<SettleReply> {
+        self.settle_with(token, fenced, false).await
+    }
+
+    pub async fn settle_with(
+        &self,
+        token: &FencingToken,
+        fenced: &FenceReply,
+        refuse_left_ddl: bool,
+    ) -> Result<SettleReply> {
         let request = SettleRequest {
+            refuse_left_ddl,
             token: None,
             mark: fenced.mark,
             lsn: fenced.lsn,
@@ -418,7 +428,7 @@ fn subscribe(server: &Cluster, publisher: &Cluster, database: &str, name: &str, 
     server.sql(
         database,
         &format!(
-            "CREATE SUBSCRIPTION {name} CONNECTION '{}' PUBLICATION {name} WITH (create_slot = false, enabled = false, \
+            "SET pgleap.local = on; CREATE SUBSCRIPTION {name} CONNECTION '{}' PUBLICATION {name} WITH (create_slot = false, enabled = false, \
              copy_data = false, slot_name = '{slot}', streaming = on{streaming})",
             conninfo.replace('\'', "''")
         ),
@@ -436,7 +446,7 @@ fn subscribe(server: &Cluster, publisher: &Cluster, database: &str, name: &str, 
         ),
     );
     if enabled {
-        server.sql(database, &format!("ALTER SUBSCRIPTION {name} ENABLE"));
+        server.sql(database, &format!("SET pgleap.local = on; ALTER SUBSCRIPTION {name} ENABLE"));
     }
 }
 

@@ -3,7 +3,7 @@
 use pgleap_proto::traffic::Side;
 
 use crate::ddl::{commit, transaction};
-use crate::pair::{DATABASES, Pair};
+use crate::pair::{DATABASES, Pair, other};
 use crate::support::eventually;
 use crate::{scenario, switch};
 
@@ -59,6 +59,35 @@ fn switchover_transfers_every_kind_of_sequence_exactly() {
         let drawn = positions(&pair, Side::New);
         pair.switch(Side::New).await;
         assert_eq!(positions(&pair, Side::Old), drawn);
+    });
+}
+
+/// Without WarmUp, as an older coordinator does it.
+#[test]
+fn more_sequences_than_one_statement_takes_go_over_exactly() {
+    scenario("sequences::more_sequences_than_one_statement_takes_go_over_exactly", async || {
+        let pair = Pair::new(15, 18).await;
+        let each =
+            |statement: &str| format!("DO $$ BEGIN FOR i IN 1..450 LOOP {statement}; END LOOP; END $$");
+        let create = each("EXECUTE 'CREATE SEQUENCE s' || i");
+        for server in [&pair.old, &pair.new] {
+            server.sql("app", &format!("BEGIN READ WRITE; SET pgleap.local = on; {create}; COMMIT"));
+        }
+        for (source, factor) in [(Side::Old, 3), (Side::New, 7)] {
+            let token = pair.token();
+            let armed = pair.arm_source(&token, source).await.unwrap();
+            pair.arm_target(&token, other(source), armed.sequences).await.unwrap();
+            pair.server(source).sql("app", &each(&format!("PERFORM setval('s' || i, i * {factor})")));
+            let fenced = pair.fence(&token, 60_000).await.unwrap();
+            let settled = pair.settle(&token, &fenced).await.unwrap();
+            pair.seal(&token, fenced.lsn).await.unwrap();
+            pair.lead(&token, other(source)).await.unwrap();
+            pair.follow(&token, source, &settled.positions).await.unwrap();
+            let exact = format!(
+                "SELECT count(*) FROM generate_series(1, 450) i WHERE nextval('s' || i) = i * {factor} + 1"
+            );
+            assert_eq!(pair.server(other(source)).sql("app", &exact).trim(), "450");
+        }
     });
 }
 

@@ -14,6 +14,8 @@ CREATE TABLE {schema}.ddl (
   problem text,
   -- Set on the side that follows: what became of the statement there.
   outcome text);
+-- A switchover asks for these rows while clients wait.
+CREATE INDEX ON {schema}.ddl (at) WHERE outcome <> 'done';
 -- Whoever runs DDL writes the row, so that `role` is proven. Nobody may read what others have run.
 GRANT USAGE ON SCHEMA {schema} TO PUBLIC;
 GRANT INSERT (tag, statement, settings, problem) ON {schema}.ddl TO PUBLIC;

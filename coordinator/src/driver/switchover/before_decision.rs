@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use super::prepare::Participants;
 use super::{Attempt, Failure, Measured, Superseded, checkpoint, millis, reach};
+use crate::apply_health::DDL;
 use crate::state::Command;
 
 /// Time between `until` and `give_way` in [`Window`]: at least this, and a fifth of `hold`, but never more
@@ -101,6 +102,7 @@ impl Attempt<'_> {
             lsn: lockout.lsn,
             sequences: lockout.sequences.clone(),
             sequence_positions: lockout.sequence_positions.clone(),
+            refuse_left_ddl: !self.switchover.accepted.iter().any(|accepted| accepted == DDL),
             timeout_ms: agent_timeout_ms(window.until)?,
         };
         let target = &participants.target;

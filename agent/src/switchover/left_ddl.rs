@@ -1,0 +1,53 @@
+//! Finds DDL of the source that has arrived on the target and has not run there. The monitor lists such statements
+//! every few seconds, which misses the last ones before the fence.
+
+use tokio_postgres::Statement;
+
+use super::sessions::Database;
+use super::view::View;
+use crate::error::{Result, StepError, WithContext};
+use crate::pg::sql::{ident, literal};
+use crate::upgrade::altered_settings::TOLD;
+
+/// The condition for rows of the table `ddl`. A switchover takes settings over by itself.
+pub(crate) const IS_LEFT: &str = "outcome <> 'done' AND (tag, outcome) <> ('ALTER SYSTEM', 'later')";
+
+/// The prepared question of one database. None: the operation carries no DDL.
+pub(super) struct LeftDdl(Option<Statement>);
+
+impl LeftDdl {
+    pub async fn prepare(view: &View, database: &Database) -> Result<LeftDdl> {
+        let table = format!("{}.ddl", ident(&view.cluster.tag));
+        let there = database.session.fetch_one("SELECT to_regclass($1) IS NOT NULL", &[&table]).await;
+        if !there.with_context(|| doing(database))?.get::<_, bool>(0) {
+            return Ok(LeftDdl(None));
+        }
+        let told = literal(TOLD);
+        let sql = format!(
+            "SELECT tag FROM {table} WHERE {IS_LEFT} AND NOT starts_with(outcome, {told}) ORDER BY at LIMIT 1"
+        );
+        Ok(LeftDdl(Some(database.session.prepare(&sql).await.with_context(|| doing(database))?)))
+    }
+
+    /// The command tag of the oldest such statement.
+    pub async fn first(&self, database: &Database) -> Result<Option<String>> {
+        let Some(statement) = &self.0 else { return Ok(None) };
+        let row = database.session.query_opt(statement, &[]).await.with_context(|| doing(database))?;
+        Ok(row.map(|row| row.get(0)))
+    }
+
+    /// Refuses if there is such a statement.
+    pub async fn refuse(&self, view: &View, database: &Database) -> Result<()> {
+        let Some(tag) = self.first(database).await? else { return Ok(()) };
+        Err(StepError::new(format!(
+            "database \"{}\": {tag} was done on the {} cluster and not on {}; `pgleap status` says what to do, then try again",
+            database.facts.database,
+            view.other_row(),
+            view.node().name
+        )))
+    }
+}
+
+fn doing(database: &Database) -> String {
+    format!("listing DDL that did not run in database \"{}\"", database.facts.database)
+}
