@@ -212,10 +212,30 @@ async fn name_slot(view: &View, database: &Database) -> Result<()> {
     named.with_context(|| format!("naming the slot of {name} in database \"{}\"", database.facts.database))
 }
 
-/// Enables the subscriptions of all databases as close together as possible. Up to PostgreSQL 15, the
-/// launcher waits wal_retrieve_retry_interval (5 s) after it has started a worker. It starts together all
-/// workers that it finds missing at the same time (launcher.c, `ApplyLauncherMain`).
+/// Up to PostgreSQL 15, the launcher starts all workers that it finds missing, and then rests for
+/// wal_retrieve_retry_interval (5 s; launcher.c, `ApplyLauncherMain`). So one transaction has to enable all of them.
+/// `ALTER SUBSCRIPTION` reaches only its own database; it sets this column of the shared catalog, and wakes the launcher.
+async fn enable_in_one_transaction(view: &View, databases: &[&Database]) -> Result<()> {
+    let Some(first) = databases.first() else { return Ok(()) };
+    let name = view.subscription();
+    let names: Vec<String> = databases.iter().map(|database| literal(&database.facts.database)).collect();
+    // One message is one transaction.
+    let statements = format!(
+        "ALTER SUBSCRIPTION {} ENABLE; UPDATE pg_subscription s SET subenabled = true FROM pg_database d \
+         WHERE d.oid = s.subdbid AND d.datname IN ({}) AND s.subname = {} AND s.subslotname IS NOT NULL AND NOT s.subenabled",
+        ident(name),
+        names.join(", "),
+        literal(name)
+    );
+    let enabled = first.session.batch_execute(&statements).await;
+    enabled.with_context(|| format!("enabling subscription {name} of node {}", view.node().name))
+}
+
+/// Enables the subscriptions of these databases as close together as possible.
 async fn enable(view: &View, databases: &[&Database]) -> Result<()> {
+    if view.node().major <= 15 {
+        return enable_in_one_transaction(view, databases).await;
+    }
     let all = async |sql: &str| {
         let each = databases.iter().map(|database| async move {
             let done = database.session.batch_execute(sql).await;

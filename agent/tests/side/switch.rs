@@ -56,6 +56,21 @@ fn switchovers_between_15_and_18_under_load_lose_nothing() {
     });
 }
 
+/// The launcher of PostgreSQL 15 rests after it has started workers; here for longer than the test lasts.
+#[test]
+fn way_back_begins_in_all_databases_at_once() {
+    scenario("switch::way_back_begins_in_all_databases_at_once", async || {
+        let pair = Pair::new(15, 18).await;
+        let settings = std::path::Path::new(&pair.old.node.data_dir).join("postgresql.conf");
+        let longer = std::fs::read_to_string(&settings).unwrap() + "\nwal_retrieve_retry_interval = '1h'\n";
+        std::fs::write(&settings, longer).unwrap();
+        // The fence reloads the configuration.
+        pair.switch(Side::Old).await;
+        let workers = pair.old.sql("app", "SELECT count(pid) FROM pg_stat_subscription");
+        assert_eq!(workers.trim(), DATABASES.len().to_string());
+    });
+}
+
 #[test]
 fn repeated_follow_does_not_rewind_replication() {
     scenario("switch::repeated_follow_does_not_rewind_replication", async || {
