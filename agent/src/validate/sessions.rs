@@ -24,12 +24,8 @@ const KEEP: Duration = Duration::from_secs(10);
 const SETTINGS: &str = "SET quote_all_identifiers = off; SET max_parallel_workers_per_gather = 0; \
     SET default_transaction_deferrable = off; SET row_security = off; SET search_path = ''";
 
-/// Settings that only later majors know: (first major, statement).
-const LATER_SETTINGS: [(u32, &str); 3] = [
-    (14, "SET client_connection_check_interval = '10s'"),
-    (14, "SET idle_session_timeout = 0"),
-    (17, "SET transaction_timeout = 0"),
-];
+/// From PostgreSQL 14 on, a scan ends when its agent is gone.
+const CHECK_CLIENT: &str = "SET client_connection_check_interval = '10s'";
 
 static IDLE: Mutex<Vec<Idle>> = Mutex::new(Vec::new());
 
@@ -70,7 +66,7 @@ pub async fn lease(node: &Node, database: &str) -> Result<Lease> {
         return Ok(Lease { place, session: Some(session) });
     }
     let session = sql::connect(node, database).await?;
-    let later = LATER_SETTINGS.iter().filter(|(major, _)| node.major >= *major).map(|(_, set)| *set);
+    let later = (node.major >= 14).then_some(CHECK_CLIENT);
     let settings =
         [sql::PRINTED_ALIKE, SETTINGS, sql::NO_VIEWS].into_iter().chain(later).collect::<Vec<_>>().join("; ");
     session.batch_execute(&settings).await.with_context(|| {
