@@ -120,8 +120,7 @@ impl ByHand<'_> {
             self.databases.iter().map(|name| open(server, name)).collect()
         };
         let (mut sources, mut targets) = (all(source)?, all(target)?);
-        let consoles = poolers.iter().map(|p| self.session(&p.socket_dir, p.port, CONSOLE, "pgbouncer"));
-        let mut consoles: Vec<Session> = consoles.collect::<Result<_>>()?;
+        let mut consoles = self.consoles()?;
 
         // Before anybody waits: every session has answered once, and the target follows closely. PostgreSQL 15 starts one apply worker
         // in five seconds at most.
@@ -144,7 +143,7 @@ impl ByHand<'_> {
         self.reject(source, true)?;
         let clients = format!("FROM pg_stat_activity WHERE usename = '{APP}'");
         first.ask("SELECT pg_reload_conf()").await?;
-        first.ask(&format!("SELECT pg_terminate_backend(pid, 5000) {clients}")).await?;
+        first.ask(&format!("SELECT pg_terminate_backend(pid) {clients}")).await?;
         while first.ask(&format!("SELECT count(*) {clients}")).await? != "0" {
             moment().await;
         }
@@ -189,6 +188,27 @@ impl ByHand<'_> {
         try_join_all(sources.iter_mut().map(|one| one.ask(&follow))).await.map(drop)
     }
 
+    /// Pauses the poolers and resumes them at once, toward the same leader: the least that any switchover through
+    /// them costs. From then on they keep no spare server connections, which pgleap closes before its pause.
+    ///
+    /// # Errors
+    /// When a pooler refuses.
+    pub async fn pause_alone(consoles: &mut [Session]) -> Result<()> {
+        for command in ["SET min_pool_size = 0", "SET server_login_retry = 0", "PAUSE", "RESUME"] {
+            try_join_all(consoles.iter_mut().map(|one| one.ask(command))).await?;
+        }
+        Ok(())
+    }
+
+    /// Opens the admin console of every pooler.
+    ///
+    /// # Errors
+    /// When psql does not start.
+    pub fn consoles(&self) -> Result<Vec<Session>> {
+        let poolers = self.poolers.iter().flat_map(|host| &host.poolers);
+        poolers.map(|pooler| self.session(&pooler.socket_dir, pooler.port, CONSOLE, "pgbouncer")).collect()
+    }
+
     /// Writes rules that keep clients out of a server, or removes them.
     fn reject(&self, server: &Server, keep_out: bool) -> Result<()> {
         let file = server.data_dir.join("pg_hba.conf");
@@ -230,7 +250,8 @@ fn pooler_files(poolers: &[&Pooler]) -> Vec<PathBuf> {
 }
 
 /// A psql that stays connected.
-struct Session {
+#[derive(Debug)]
+pub struct Session {
     psql: Child,
     questions: ChildStdin,
     answers: Lines<BufReader<ChildStdout>>,

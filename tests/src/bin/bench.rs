@@ -116,14 +116,21 @@ async fn bench() -> Result<()> {
     let jobs = std::thread::available_parallelism().map_or(1, usize::from);
     let [leader, replica] = &fleet.new[..] else { anyhow::bail!("two new nodes are needed") };
     let raw = by_hand::convert(&fleet.base, &fleet.old, leader, replica, jobs).await?;
-    let theirs = moved_by_hand(&mut scenario, switchovers).await?;
+    let [theirs, paused] = moved_by_hand(&mut scenario, switchovers).await?;
 
     say(&format!("\n{}", steps(&status, &raw)))?;
     say(&format!("\n{}", phases(&status, &raw)))?;
     say(&format!("\n{}", memory(&rest, &peak)?))?;
     say(&format!("\n{}", Statements::table(&without, &with)))?;
     say(&format!("\n{compared}"))?;
-    say(&format!("\n{}", stalls(&[("pgleap", &ours), ("by hand, over open connections", &theirs)])))?;
+    say(&format!(
+        "\n{}",
+        stalls(&[
+            ("pgleap", &ours),
+            ("by hand, over open connections", &theirs),
+            ("PAUSE and RESUME alone", &paused)
+        ])
+    ))?;
     say(&format!("\n{}", parts(&ours.parts)))?;
     scenario.fleet.passed();
     Ok(())
@@ -268,7 +275,8 @@ async fn moved_by_pgleap(scenario: &mut Scenario, times: u32, between: &[(String
     Ok(Moved { parts, ..Moved::of(&record, &windows) })
 }
 
-async fn moved_by_hand(scenario: &mut Scenario, times: u32) -> Result<Moved> {
+/// The switchovers by hand, and as many pauses in which nothing is moved.
+async fn moved_by_hand(scenario: &mut Scenario, times: u32) -> Result<[Moved; 2]> {
     // Nothing has been written since the conversion. The load begins once the new side follows.
     by_hand_switchover(scenario)?.prepare().await?;
     scenario.load(light(200)).await?;
@@ -279,10 +287,20 @@ async fn moved_by_hand(scenario: &mut Scenario, times: u32) -> Result<Moved> {
         by_hand_switchover(scenario)?.switch(round % 2 == 0).await?;
         windows.push((began, scenario.elapsed()));
     }
+    let (mut consoles, mut pauses) = (by_hand_switchover(scenario)?.consoles()?, Vec::new());
+    // The first pause also closes the spare server connections, and does not count.
+    ByHand::pause_alone(&mut consoles).await?;
+    for _ in 0..times {
+        scenario.write_more(500).await?;
+        let began = scenario.elapsed();
+        ByHand::pause_alone(&mut consoles).await?;
+        pauses.push((began, scenario.elapsed()));
+    }
+    scenario.write_more(500).await?;
     let record = scenario.stop_first_load().await?;
     let writer = if times.is_multiple_of(2) { Side::Old } else { Side::New };
     scenario.prove_both_sides(writer, std::slice::from_ref(&record)).await?;
-    Ok(Moved::of(&record, &windows))
+    Ok([Moved::of(&record, &windows), Moved::of(&record, &pauses)])
 }
 
 fn by_hand_switchover(scenario: &Scenario) -> Result<ByHand<'_>> {
