@@ -6,7 +6,7 @@ help:
 	@echo 'make demo    upgrade a small fleet under load on this machine, move its traffic, and show what happens'
 	@echo 'make playground   the same fleet to practise on, until Ctrl-C; OPTIONS=--help lists what can be chosen'
 	@echo 'make playground-stop   end it from another terminal'
-	@echo 'make test    formatting, lints, and every test, those with real PostgreSQL included'
+	@echo 'make test    formatting, lints and tests, on real PostgreSQL; THIRD=all for all of tests/thirds, not one third'
 	@echo 'make simulate SEEDS=n FIRST=k   coordinators, agents, networks, disks and clocks from a seed, under every kind of fault'
 	@echo 'make switchover-faults   ten switchovers under load, and kill everything at every step of one (long)'
 	@echo 'make crash-matrix   kill everything at every step of an upgrade (long)'

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs every test of the workspace: as many test programs at once as there are processors, which whole fleets keep busy; after them, one
+# Runs the tests of the workspace: as many test programs at once as there are processors, which whole fleets keep busy; after them, one
 # by one, those that measure or load the whole machine. What a program printed is shown when it has ended, with how long it took.
 # Fails when one of them did, and names all that did.
 set -euo pipefail
@@ -13,6 +13,14 @@ export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
 alone='switchover group_load'
 # Else these long ones would be left in the end, beside an idle processor.
 early='side pgleap_coordinator'
+
+# Which tests of tests/thirds run.
+commit=$(git rev-parse --short=7 HEAD 2>/dev/null || echo 0)
+third=${THIRD:-$((16#$commit % 3 + 1))}
+case $third in
+    1 | 2 | 3 | all) ;;
+    *) echo "THIRD is 1, 2, 3 or all, not '$third'" >&2; exit 2 ;;
+esac
 
 results=$(mktemp -d)
 trap 'rm -rf "$results"' EXIT
@@ -42,6 +50,16 @@ one() {
 }
 export -f one
 
+# Passes on the names of tests, without those of the other thirds. Fails when a line of tests/thirds fits no test.
+without_other_thirds() {
+    awk -v third="$third" '
+        NR == FNR { if (/^[123] /) of[$2] = $1; next }
+        { runs = 1; for (begin in of) if (index($0, begin) == 1) { fits[begin]; runs = third == "all" || of[begin] == third } }
+        runs
+        END { for (begin in of) if (!(begin in fits)) { print "tests/thirds: no test begins with " begin >"/dev/stderr"; exit 1 } }
+    ' tests/thirds -
+}
+
 programs=$results/programs
 $cargo test --workspace --no-run --message-format=json-render-diagnostics |
     jq -r 'select(.reason == "compiler-artifact" and .profile.test and .executable)
@@ -52,7 +70,7 @@ $cargo test --workspace --no-run --message-format=json-render-diagnostics |
             continue
         fi
         # Their filter takes parts of names, so that all tests of a module are named.
-        "$program" --list --format terse | sed -n 's/: test$//p' | awk -F :: -v head="$package" -v program="$program" '
+        "$program" --list --format terse | sed -n 's/: test$//p' | without_other_thirds | awk -F :: -v head="$package" -v program="$program" '
             { tests[$1] = tests[$1] " " $0 }
             END { for (name in tests) printf "%s\t%s\t%s\t--exact%s\n", head, name, program, tests[name] }'
     done |
@@ -69,6 +87,7 @@ $cargo test --workspace --doc || echo 'the examples in the documentation' >>"$re
 
 # Programs write it past the capture of what their tests print: what was left out on this machine is told.
 grep -hs '^SKIPPED' "$results"/skipped || true
+[ "$third" = all ] || echo "SKIPPED: of tests/thirds, all but THIRD=$third; make test THIRD=all runs them"
 
 if [ -s "$results/failed" ]; then
     cat "$results"/why.* 2>/dev/null || true

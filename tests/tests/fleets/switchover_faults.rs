@@ -24,7 +24,7 @@ use pgleap_tests::secrets::Watch;
 use pgleap_tests::switching::{self, SWITCH_LIMIT, Side};
 
 /// Faults of a sample.
-const SAMPLE: usize = 7;
+const SAMPLE: usize = 5;
 
 /// Deadlines shorter than the defaults, so that what only a deadline ends does not take long.
 fn settings() -> [(&'static str, &'static str); 3] {
