@@ -128,7 +128,7 @@ pub enum Absent {
 
 impl Absent {
     /// For the operator.
-    pub fn told(self, process: &str, place: &str) -> String {
+    pub fn note(self, process: &str, place: &str) -> String {
         let why = match self {
             Absent::Down => "does not run",
             Absent::Silent => "does not answer",

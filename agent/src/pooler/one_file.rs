@@ -225,7 +225,7 @@ impl OneFile {
             Err(_) if self.is_down().await => Absent::Down,
             Err(error) => return Err(error),
         };
-        Ok(Resumed { notes: vec![absent.told(self.format.program, &place)], absent: Some(absent) })
+        Ok(Resumed { notes: vec![absent.note(self.format.program, &place)], absent: Some(absent) })
     }
 
     /// Keeps a copy of the file. Returns the pools that reach the new leader already.

@@ -341,7 +341,7 @@ impl Pool {
 
     async fn take(&self) -> TcpStream {
         self.places.acquire().await.unwrap().forget();
-        let place = Place(&self.places);
+        let place = Permit(&self.places);
         let server = loop {
             // Nobody looks whether it is still alive.
             let idle = self.idle.lock().unwrap().pop();
@@ -385,9 +385,9 @@ impl Pool {
 }
 
 /// Gives its place back if a client goes away while it waits.
-struct Place<'a>(&'a Semaphore);
+struct Permit<'a>(&'a Semaphore);
 
-impl Drop for Place<'_> {
+impl Drop for Permit<'_> {
     fn drop(&mut self) {
         self.0.add_permits(1);
     }

@@ -404,7 +404,7 @@ impl Driver for PgBouncerDriver {
         let resumed = match absent {
             None => Resumed { notes: done?, absent },
             Some(absent) => {
-                let note = absent.told("PgBouncer", &format!("{}:{}", to.host, to.port));
+                let note = absent.note("PgBouncer", &format!("{}:{}", to.host, to.port));
                 Resumed { notes: vec![note], absent: Some(absent) }
             }
         };
