@@ -94,12 +94,12 @@ impl Serve {
             web: self.web.map(|listen| WebConfig { listen, host: self.web_host, tls_dir: self.web_tls_dir }),
             notify_dir: self.notify_dir,
         };
-        serve(config, told_to_stop()?).await.map_err(|error| Failure::Refused(error.to_string()))
+        serve(config, stop_signal()?).await.map_err(|error| Failure::Refused(error.to_string()))
     }
 }
 
 /// Resolves on SIGTERM (systemd) or SIGINT (a terminal).
-fn told_to_stop() -> std::io::Result<impl Future<Output = ()>> {
+fn stop_signal() -> std::io::Result<impl Future<Output = ()>> {
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     Ok(async move {
         tokio::select! {
