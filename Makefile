@@ -41,28 +41,21 @@ playground: setup
 playground-stop:
 	$(CARGO) run --quiet -p pgleap-tests --bin playground -- --stop
 
-# Two things at a time: long parts of what cargo does keep one processor busy. The programs are built beside a test, with the
-# features that tests give their libraries: without one, all these libraries would be built twice.
+# Two things at a time: long parts of what cargo does keep one processor busy. The programs are built together with the tests, with
+# the features that tests give their libraries: otherwise all these libraries would be built twice.
 test: export PGLEAP_NEXT_MAJOR = 19
 test: export PGLEAP_PACKAGES = chromium chromium-driver fonts-dejavu-core
 test: setup
 	$(CARGO) fmt --all --check
-	$(MAKE) --no-print-directory -j 2 test-lints test-tools
-	$(CARGO) build --workspace --bins --test fleets
-	$(MAKE) --no-print-directory -j 2 test-programs test-releases
+	$(MAKE) --no-print-directory -j 2 test-programs test-tools
+	CARGO="$(CARGO)" tests/setup/released.sh
 	PGLEAP_HOST_ROOT="$$(tests/setup/hosts_ready.sh)" CARGO="$(CARGO)" tests/run.sh
-
-test-lints:
-	+$(CARGO) clippy --workspace --all-targets -- -D warnings
 
 test-tools:
 	+CARGO="$(CARGO)" tests/setup/hosts_ready.sh tools
 
 test-programs:
-	+$(CARGO) test --workspace --no-run --quiet
-
-test-releases:
-	+CARGO="$(CARGO)" tests/setup/released.sh
+	+$(CARGO) build --workspace --bins --tests
 
 simulate: export SEEDS ?= 500
 simulate: export FIRST ?= 1
@@ -138,4 +131,4 @@ hosts: setup
 clean:
 	$(CARGO) clean
 
-.PHONY: help setup build demo playground playground-stop test test-lints test-tools test-programs test-releases simulate switchover-faults crash-matrix partitions patroni matrix ddl releases bench bench-group deb rpm audit lint-ansible hosts clean
+.PHONY: help setup build demo playground playground-stop test test-tools test-programs simulate switchover-faults crash-matrix partitions patroni matrix ddl releases bench bench-group deb rpm audit lint-ansible hosts clean

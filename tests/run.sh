@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs the tests of the workspace: as many test programs at once as there are processors, which whole fleets keep busy; after them, one
+# Runs the lints and tests of the workspace: as many test programs at once as there are processors, which whole fleets keep busy; after them, one
 # by one, those that measure or load the whole machine. What a program printed is shown when it has ended, with how long it took.
 # Fails when one of them did, and names all that did.
 set -euo pipefail
@@ -81,7 +81,11 @@ $cargo test --workspace --no-run --message-format=json-render-diagnostics |
 these() { awk -F '\t' -v names="$1" '(" " names " ") ~ (" " $2 " ")' "$programs"; }
 others() { awk -F '\t' -v names="$1" '(" " names " ") !~ (" " $2 " ")' "$programs"; }
 run() { tr '\t\n' '\0\0' | xargs -0 -r -n 4 -P "$1" bash -c 'one "$1" "$2" "$3" "$4" "$0"' "$results"; }
+# The lints get the time in which fleets wait.
+nice -n 19 $cargo clippy --quiet --jobs 1 --workspace --all-targets -- -D warnings >"$results/why.clippy" 2>&1 &
+lints=$!
 { these "$early"; others "$early $alone"; } | run "$(nproc)"
+if wait $lints; then echo '==== clippy: ok'; else echo clippy >>"$results/failed"; fi
 these "$alone" | run 1
 $cargo test --workspace --doc || echo 'the examples in the documentation' >>"$results/failed"
 
