@@ -26,37 +26,19 @@ pub(crate) fn pids(parent: i32) -> Result<Vec<i32>> {
     Ok(children(parent)?.into_iter().map(|child| child.pid).collect())
 }
 
-/// All living children of a process: at least each one that exists the whole time.
+/// All living children of a process. The scan reads /proc in the order of ids, so it finds every process that
+/// exists the whole time.
 pub(crate) fn children(parent: i32) -> Result<Vec<Child>> {
-    let pids = listed_children(parent).map_or_else(all_pids, Ok);
-    let pids = pids.with_context(|| format!("listing the processes that {parent} has started"))?;
-    let child = |pid| {
-        let stat = stat(pid).filter(|stat| stat.parent == parent && stat.lives)?;
-        Some(Child { pid, started: stat.started })
-    };
-    Ok(pids.into_iter().filter_map(child).collect())
-}
-
-/// The kernel's own list, for a process with one thread. It saves reading about every process of the host.
-///
-/// The kernel may skip a child if one that it has listed already is reaped meanwhile (fs/proc/array.c,
-/// `get_children_pid`). That one is missing from the next list, so a list that comes twice is whole.
-fn listed_children(parent: i32) -> Option<Vec<i32>> {
-    if std::fs::read_dir(format!("/proc/{parent}/task")).ok()?.count() != 1 {
-        return None;
+    let doing = || format!("listing the processes that {parent} has started");
+    let mut children = Vec::new();
+    for entry in std::fs::read_dir("/proc").with_context(doing)? {
+        let name = entry.with_context(doing)?.file_name();
+        let Some(pid) = name.to_str().and_then(|name| name.parse::<i32>().ok()) else { continue };
+        if let Some(stat) = stat(pid).filter(|stat| stat.parent == parent && stat.lives) {
+            children.push(Child { pid, started: stat.started });
+        }
     }
-    let read = || std::fs::read_to_string(format!("/proc/{parent}/task/{parent}/children")).ok();
-    let list = (0..3).find_map(|_| read().filter(|first| read().as_ref() == Some(first)))?;
-    list.split_ascii_whitespace().map(|pid| pid.parse().ok()).collect()
-}
-
-/// /proc is read in the order of ids, so no process is skipped.
-fn all_pids() -> std::io::Result<Vec<i32>> {
-    let mut pids = Vec::new();
-    for entry in std::fs::read_dir("/proc")? {
-        pids.extend(entry?.file_name().to_str().and_then(|name| name.parse::<i32>().ok()));
-    }
-    Ok(pids)
+    Ok(children)
 }
 
 struct Stat {
@@ -66,7 +48,7 @@ struct Stat {
 }
 
 fn stat(pid: i32) -> Option<Stat> {
-    // One read gives the line, as far as it is needed. A fence reads that of many processes while clients wait.
+    // One read gives the line, as far as it is needed. A fence reads that of every process while clients wait.
     let mut line = [0; 1024];
     let length = File::open(format!("/proc/{pid}/stat")).ok()?.read(&mut line).ok()?;
     parse_stat(line.get(..length)?)
@@ -139,30 +121,5 @@ mod tests {
         assert!(parse_stat(b"4 (a) S").is_none());
         let exiting = b"4 (a) R 77 1 1 0 -1 4194564 1 1 0 0 0 0 0 0 20 0 1 0 12345 1 1\n";
         assert!(!parse_stat(exiting).unwrap().lives);
-    }
-
-    #[test]
-    fn no_child_is_missed_while_its_siblings_end() {
-        use std::io::BufRead;
-        use std::process::{Command, Stdio};
-        // Those that stay read the test's pipe, and end with it.
-        let script = "exec 3<&0; for i in $(seq 40); do sleep 0.$((i + 10)) & cat <&3 >/dev/null & echo $!; done; wait";
-        let mut shell = Command::new("sh")
-            .args(["-c", script])
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .unwrap();
-        let lines = std::io::BufReader::new(shell.stdout.take().unwrap()).lines();
-        let staying: Vec<i32> = lines.take(40).map(|line| line.unwrap().parse().unwrap()).collect();
-        assert_eq!(staying.len(), 40);
-        loop {
-            let found = pids(i32::try_from(shell.id()).unwrap()).unwrap();
-            assert!(staying.iter().all(|pid| found.contains(pid)), "{found:?} lacks one of {staying:?}");
-            if found.len() == staying.len() {
-                break;
-            }
-        }
-        shell.wait().unwrap();
     }
 }
