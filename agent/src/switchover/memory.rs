@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_note_is_of_one_ticket_and_one_state_directory() {
+    fn a_note_is_of_one_token_and_one_state_directory() {
         let place = tempfile::tempdir().unwrap();
         let (shared, state) = (place.path().join("shm"), place.path().join("state"));
         fs::create_dir_all(&shared).unwrap();

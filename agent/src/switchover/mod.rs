@@ -375,7 +375,7 @@ impl SwitchoverService {
 
     /// # Errors
     /// When the node does not answer.
-    pub async fn blockers(&self, _ticket: FencingToken, request: BlockersRequest) -> Result<BlockersReply> {
+    pub async fn blockers(&self, _token: FencingToken, request: BlockersRequest) -> Result<BlockersReply> {
         blockers::run(request).await
     }
 }

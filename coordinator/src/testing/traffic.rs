@@ -68,7 +68,7 @@ impl FakeAgent {
     }
 
     /// Pretends that a coordinator of a later term has called before.
-    pub(crate) fn remember_ticket(&self, operation: &str, token: (u64, u64)) {
+    pub(crate) fn remember_traffic_token(&self, operation: &str, token: (u64, u64)) {
         self.traffics().newest.lock().unwrap().insert(operation.to_owned(), token);
     }
 

@@ -366,9 +366,9 @@ async fn a_fence_that_came_back_is_lifted_by_the_register_and_told_of() {
 }
 
 #[tokio::test]
-async fn an_agent_with_newer_tickets_than_the_log_is_told_of() {
+async fn an_agent_with_newer_tokens_than_the_log_is_told_of() {
     let fixture = Fixture::new().await;
-    fixture.second.remember_ticket(OP, (99, 1));
+    fixture.second.remember_traffic_token(OP, (99, 1));
     let coordinator = ready(&fixture).await;
     switch(&coordinator, Side::New).await;
     let told = || {
@@ -380,7 +380,7 @@ async fn an_agent_with_newer_tickets_than_the_log_is_told_of() {
 }
 
 #[tokio::test]
-async fn reads_are_kept_as_wanted_under_a_ticket_of_the_present_term() {
+async fn reads_are_kept_as_wanted_under_a_token_of_the_present_term() {
     let fixture = Fixture::new().await;
     let coordinator = ready(&fixture).await;
     let routed = |percent: &str, newer: (u64, u64)| {

@@ -39,7 +39,7 @@ pub(super) struct Host {
     journal: Mutex<Journal>,
     /// An image of the journal, taken at some moment.
     image: Mutex<Option<Journal>>,
-    /// Tickets of fences that the agent may lift, by operation. They are in the machine's memory.
+    /// Fencing tokens of fences that the agent may lift, by operation. They are in the machine's memory.
     memory: Mutex<BTreeMap<String, Order>>,
     process: Mutex<Option<Arc<Process>>>,
     lost: AtomicBool,
