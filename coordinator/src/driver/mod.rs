@@ -23,6 +23,7 @@ mod event_log;
 mod facts;
 mod failover_check;
 mod live;
+mod logins;
 mod offers;
 mod outage;
 mod reads;
@@ -172,7 +173,7 @@ impl Driver {
             self.let_go();
             self.term = view.leading;
             // The coordinator that led before has logged the earlier events.
-            self.logged_up_to = view.state.applied;
+            self.logged_up_to = view.term_began;
         }
         let Some(term) = view.leading else { return };
         let state = &view.state;

@@ -113,6 +113,8 @@ pub struct View {
     /// The term in which this member leads, once it has applied every older entry. Only then may it decide.
     /// None: it does not lead.
     pub leading: Option<u64>,
+    /// While this member leads: the first entry of its term, which holds no command.
+    pub term_began: u64,
 }
 
 impl View {

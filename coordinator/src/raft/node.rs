@@ -61,6 +61,8 @@ pub(super) struct Node<T> {
     pub(super) problems: HashMap<u64, String>,
     /// Term of the last applied entry. It equals the current term once a new leader has caught up.
     applied_term: u64,
+    /// See [`View::term_began`].
+    term_began: u64,
     /// Proposals not applied yet, by the id in their entry's context.
     pub(super) pending: BTreeMap<Vec<u8>, Answer>,
     /// Read barriers whose index Raft has not confirmed, by id.
@@ -137,6 +139,7 @@ impl<T: Transport> Node<T> {
             heard: HashMap::new(),
             problems: HashMap::new(),
             applied_term,
+            term_began: applied,
             pending: BTreeMap::new(),
             barriers: BTreeMap::new(),
             reads: Vec::new(),
@@ -251,7 +254,9 @@ impl<T: Transport> Node<T> {
         #[cfg(test)]
         self.witness.extend(entries.iter().cloned());
         for entry in entries {
-            self.applied_term = entry.term;
+            if self.applied_term != entry.term {
+                (self.applied_term, self.term_began) = (entry.term, entry.index);
+            }
             match entry.get_entry_type() {
                 EntryType::EntryNormal if entry.data.is_empty() => self.state.applied = entry.index,
                 EntryType::EntryNormal => {
@@ -366,6 +371,7 @@ impl<T: Transport> Node<T> {
             leader: Some(self.raw.raft.leader_id).filter(|id| *id != raft::INVALID_ID),
             term: self.raw.raft.term,
             leading: self.leading(),
+            term_began: self.term_began,
         }
     }
 
