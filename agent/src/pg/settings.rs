@@ -20,6 +20,13 @@ pub async fn configured(node: &Node, name: &str) -> Result<String> {
     Ok(postgres.run().await?.stdout.trim_end_matches('\n').to_owned())
 }
 
+/// PURE: whether the text of a boolean setting means true. PostgreSQL takes any beginning that is unique.
+pub fn is_on(value: &str) -> bool {
+    let value = value.trim().to_lowercase();
+    ["on", "1"].contains(&value.as_str())
+        || !value.is_empty() && ["true", "yes"].iter().any(|word| word.starts_with(&value))
+}
+
 /// Refuses a configuration whose `data_directory` leads to another server's files. PostgreSQL follows this
 /// setting whatever `-D` says, so a copied configuration would start (or stop) the wrong server.
 ///

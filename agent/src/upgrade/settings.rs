@@ -7,9 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use super::settings_table::{FILES, LEFT_OUT, LEFT_OUT_PREFIXES, RENAMED};
+use super::settings_table::{DEFAULT_FILES, FILES, LEFT_OUT, LEFT_OUT_PREFIXES, RENAMED};
 use crate::fence::schedulers::preloads;
 use crate::pg::paths;
+use crate::pg::settings::is_on;
 
 /// One setting of a configuration file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -104,6 +105,10 @@ pub fn translate(input: &Input<'_>) -> Translation {
             out.changed.push(format!("{name} = {} became {new_name} = {value}", setting.value));
         }
         out.settings.insert(new_name, value);
+    }
+    if setting(input, "ssl").is_some_and(is_on) {
+        let unnamed = DEFAULT_FILES.iter().filter(|(name, _)| setting(input, name).is_none());
+        out.files.extend(unnamed.map(|(_, file)| PathBuf::from(file)));
     }
     force(input, &mut out);
     out
@@ -373,6 +378,9 @@ mod tests {
         assert_eq!(run(&[("ssl_cert_file", "s.crt")], 18).files, BTreeSet::from([PathBuf::from("s.crt")]));
         assert_eq!(run(&[("ssl_cert_file", "../s.crt")], 18).files, BTreeSet::new());
         assert_eq!(run(&[("ssl_cert_file", "/etc/s.crt")], 18).files, BTreeSet::new());
+        let t = run(&[("ssl", "true"), ("ssl_cert_file", "/etc/s.crt")], 18);
+        assert_eq!(t.files, BTreeSet::from([PathBuf::from("server.key")]));
+        assert_eq!(run(&[("ssl", "off")], 18).files, BTreeSet::new());
         let t = run(&[("dynamic_library_path", "$libdir:/d/15/lib")], 18);
         assert_eq!(t.settings["dynamic_library_path"], "$libdir:/d/18/lib");
     }

@@ -87,6 +87,10 @@ pub const FILES: &[&str] = &[
     "krb_server_keyfile",
 ];
 
+/// The files in the data directory that a server with TLS reads if these settings are missing.
+pub const DEFAULT_FILES: [(&str, &str); 2] =
+    [("ssl_cert_file", "server.crt"), ("ssl_key_file", "server.key")];
+
 /// More settings of which each side has its own value while an operation lasts.
 pub const EACH_SIDES: &[&str] = &[
     "archive_command",
