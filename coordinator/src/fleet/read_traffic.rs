@@ -28,7 +28,13 @@ pub(super) fn pooler(mut section: Section<'_, '_>, hosts: &[HostSpec]) -> Pooler
     }
     let cure = "give it one of pgbouncer = { config = \"...\", socket_dir = \"...\", port = 6432, user = \"...\" }, \
                 pgcat = { config = \"...\" }, pgdog = { config = \"...\" } and hook = { name = \"...\" }";
-    if let [(first, _), (second, _), ..] = kinds.as_slice() {
+    if section.has_refused("odyssey") {
+        section.fault(
+            "odyssey",
+            "cannot be moved: after a RELOAD, Odyssey leads only new clients to another server",
+            "put a proxy between it and the leader, and declare a hook that pauses Odyssey and turns the proxy: hook = { name = \"...\" }",
+        );
+    } else if let [(first, _), (second, _), ..] = kinds.as_slice() {
         section.fault(second, format!("stands beside {first}, and a pooler is one of them"), cure);
     } else if kinds.is_empty() {
         section.fault("pgbouncer", "is required and missing, and so are pgcat, pgdog and hook", cure);

@@ -318,6 +318,11 @@ impl<'r, 't> Section<'r, 't> {
         self.table.is_some()
     }
 
+    /// Whether a key is there that the caller refuses in words of its own.
+    pub(super) fn has_refused(&mut self, key: &'static str) -> bool {
+        self.table.is_some_and(|table| table.contains_key(key)) && self.find(key).is_some()
+    }
+
     /// Refuses every key that nothing has read.
     pub(super) fn finish(self) {
         for (key, _) in self.table.into_iter().flat_map(|table| table.iter()) {

@@ -129,6 +129,13 @@ const CASES: &[(&str, &[(&str, &str)])] = &[
         )],
     ),
     (
+        "Odyssey",
+        &[(
+            OPTIONS,
+            "[[cluster.pooler]]\nname = \"a\"\nhost = \"db1\"\nodyssey = { config = \"/c\" }\n[cluster.options]",
+        )],
+    ),
+    (
         "poolers that are one, and on no host",
         &[(
             OPTIONS,
