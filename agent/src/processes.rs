@@ -1,7 +1,9 @@
 //! Reads the processes of this host from /proc.
 
+use std::collections::HashSet;
 use std::fs::File;
 use std::io::Read;
+use std::os::unix::fs::DirEntryExt;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -29,16 +31,50 @@ pub(crate) fn pids(parent: i32) -> Result<Vec<i32>> {
 /// All living children of a process. The scan reads /proc in the order of ids, so it finds every process that
 /// exists the whole time.
 pub(crate) fn children(parent: i32) -> Result<Vec<Child>> {
+    Ok(scan(parent, &Strangers::default())?.0)
+}
+
+/// The processes that a scan has found to be no children of a parent. On a large host they are thousands, and a fence need not
+/// read them again while clients wait.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Strangers {
+    parent: i32,
+    /// Each with the inode of its directory. A later process of the same id gets another one (Linux, fs/proc/base.c:
+    /// `proc_pid_make_inode`).
+    known: HashSet<(i32, u64)>,
+}
+
+impl Strangers {
+    /// Scans all processes.
+    pub(crate) fn of(parent: i32) -> Result<Strangers> {
+        Ok(scan(parent, &Strangers::default())?.1)
+    }
+
+    /// As [`children`], without reading the strangers again.
+    pub(crate) fn children(&self, parent: i32) -> Result<Vec<Child>> {
+        Ok(scan(parent, self)?.0)
+    }
+}
+
+/// The children, and the strangers that were not known.
+fn scan(parent: i32, skipped: &Strangers) -> Result<(Vec<Child>, Strangers)> {
     let doing = || format!("listing the processes that {parent} has started");
-    let mut children = Vec::new();
+    let (mut children, mut known) = (Vec::new(), HashSet::new());
     for entry in std::fs::read_dir("/proc").with_context(doing)? {
-        let name = entry.with_context(doing)?.file_name();
-        let Some(pid) = name.to_str().and_then(|name| name.parse::<i32>().ok()) else { continue };
-        if let Some(stat) = stat(pid).filter(|stat| stat.parent == parent && stat.lives) {
-            children.push(Child { pid, started: stat.started });
+        let entry = entry.with_context(doing)?;
+        let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse::<i32>().ok()) else {
+            continue;
+        };
+        if skipped.parent == parent && skipped.known.contains(&(pid, entry.ino())) {
+            continue;
+        }
+        match stat(pid) {
+            Some(stat) if stat.parent != parent => drop(known.insert((pid, entry.ino()))),
+            Some(stat) if stat.lives => children.push(Child { pid, started: stat.started }),
+            _ => {}
         }
     }
-    Ok(children)
+    Ok((children, Strangers { parent, known }))
 }
 
 struct Stat {
@@ -110,6 +146,24 @@ mod tests {
         while child.is_alive() {
             std::thread::yield_now();
         }
+        sleeper.wait().unwrap();
+    }
+
+    #[test]
+    fn a_later_child_is_found_even_with_the_id_of_a_stranger() {
+        let own = i32::try_from(std::process::id()).unwrap();
+        let mut strangers = Strangers::of(own).unwrap();
+        let (_, inode) = *strangers.known.iter().find(|(pid, _)| *pid == own).unwrap();
+        let mut sleeper = std::process::Command::new("sleep").arg("60").spawn().unwrap();
+        let pid = i32::try_from(sleeper.id()).unwrap();
+        strangers.known.insert((pid, inode));
+        assert!(strangers.children(own).unwrap().iter().any(|child| child.pid == pid));
+        let parent = nix::unistd::getppid().as_raw();
+        assert!(
+            strangers.children(parent).unwrap().iter().any(|child| child.pid == own),
+            "of another parent"
+        );
+        sleeper.kill().unwrap();
         sleeper.wait().unwrap();
     }
 

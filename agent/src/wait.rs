@@ -11,6 +11,9 @@ const TICK: Duration = Duration::from_millis(100);
 /// The same while clients wait.
 const QUICK: Duration = Duration::from_millis(1);
 
+/// The same at the beginning of such a wait, which mostly is over within it.
+const AT_FIRST: (Duration, Duration) = (Duration::from_micros(200), Duration::from_millis(10));
+
 /// A wait with a time limit. The loop around it checks the condition itself.
 #[derive(Debug, Clone, Copy)]
 pub struct Wait {
@@ -35,8 +38,24 @@ impl Wait {
         if self.is_over() {
             return false;
         }
-        sleep(self.tick).await;
+        self.rest().await;
         true
+    }
+
+    /// Sleeps until the next check.
+    pub async fn rest(&self) {
+        let (tick, span) = AT_FIRST;
+        if self.tick == QUICK && self.elapsed() < span {
+            // The runtime's timers take up to two milliseconds for the shortest sleep.
+            let _ = tokio::task::spawn_blocking(move || std::thread::sleep(tick)).await;
+        } else {
+            sleep(self.tick).await;
+        }
+    }
+
+    /// The same limit, for another condition that is checked from now on.
+    pub fn anew(&self) -> Wait {
+        Wait { since: Instant::now(), limit: self.left(), ..*self }
     }
 
     /// Whether the time is over.

@@ -2,13 +2,10 @@
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
-
 use crate::error::{Result, StepError, WithContext};
 use crate::pg::sql::Session;
+use crate::wait::Wait;
 
-/// Time between two checks whether the server has reloaded.
-const TICK: Duration = Duration::from_millis(1);
 /// A postmaster that does not react within this time is stuck.
 const LIMIT: Duration = Duration::from_secs(10);
 
@@ -50,9 +47,9 @@ pub(super) async fn reload(session: &Session) -> Result<()> {
     let before = load_time_us(session).await?;
     let doing = || "asking the server to reload its configuration";
     session.fetch(RELOAD, &[]).await.with_context(doing)?;
-    let begun = Instant::now();
+    let wait = Wait::quick(LIMIT);
     while load_time_us(session).await? <= before {
-        if begun.elapsed() >= LIMIT {
+        if !wait.again().await {
             let evidence = errors(session).await?;
             return Err(StepError::new(format!(
                 "the server did not reload its configuration within {} seconds; {}",
@@ -61,7 +58,6 @@ pub(super) async fn reload(session: &Session) -> Result<()> {
             ))
             .with_evidence(evidence));
         }
-        sleep(TICK).await;
     }
     let wrong = hba_errors(session).await?;
     match wrong.first() {

@@ -9,15 +9,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::error::{Result, StepError, WithContext};
 use crate::pg::hba::Kept;
 use crate::pg::sql::{Session, TERMINATE};
-use crate::processes::{Child, children};
+use crate::processes::Child;
+use crate::wait::Wait;
 
-/// Time between two checks. It is short, because clients wait meanwhile.
-const TICK: Duration = Duration::from_millis(1);
 /// A new process may take this long to appear in `pg_stat_activity`, where pgleap can judge it.
 const GRACE: Duration = Duration::from_millis(10);
 /// A signal may arrive before its receiver can act on it. The agent repeats it after this time.
@@ -135,14 +134,18 @@ pub(crate) async fn activity(session: &Session) -> Result<BTreeMap<i32, Activity
     Ok(rows.iter().map(read).map(|row| (row.pid, row)).collect())
 }
 
-/// Ends every existing process that may not stay, and waits until they are gone. Returns the number of ended
+/// Ends those of the postmaster's children that may not stay, and waits until they are gone. Returns the number of ended
 /// processes.
 ///
 /// # Errors
 /// Names the processes that are left when the time is over.
-pub(super) async fn evict(session: &Session, postmaster: i32, kept: &Kept, limit: Duration) -> Result<u32> {
-    let begun = Instant::now();
-    let mut left = children(postmaster)?;
+pub(super) async fn evict(
+    session: &Session,
+    mut left: Vec<Child>,
+    kept: &Kept,
+    limit: Duration,
+) -> Result<u32> {
+    let wait = Wait::quick(limit);
     let mut told: BTreeMap<i32, Instant> = BTreeMap::new();
     let mut ended = BTreeSet::new();
     loop {
@@ -150,8 +153,7 @@ pub(super) async fn evict(session: &Session, postmaster: i32, kept: &Kept, limit
         // All remaining processes have been told to end. Asking the server now would only take processor time
         // from them.
         let leaving = |child: &Child| told.get(&child.pid).is_some_and(|at| at.elapsed() < AGAIN);
-        if !left.is_empty() && left.iter().all(leaving) && begun.elapsed() < limit {
-            sleep(TICK).await;
+        if !left.is_empty() && left.iter().all(leaving) && wait.again().await {
             continue;
         }
         let known = activity(session).await?;
@@ -166,7 +168,7 @@ pub(super) async fn evict(session: &Session, postmaster: i32, kept: &Kept, limit
         if left.is_empty() {
             return Ok(u32::try_from(ended.len()).unwrap_or(u32::MAX));
         }
-        if begun.elapsed() >= limit {
+        if wait.is_over() {
             return Err(still_there(&left, &known, limit));
         }
         let due = |pid: i32| told.get(&pid).is_none_or(|at| at.elapsed() >= AGAIN);
@@ -177,7 +179,7 @@ pub(super) async fn evict(session: &Session, postmaster: i32, kept: &Kept, limit
         }
         let starting: Vec<Child> = left
             .iter()
-            .filter(|child| !known.contains_key(&child.pid) && begun.elapsed() >= GRACE && due(child.pid))
+            .filter(|child| !known.contains_key(&child.pid) && wait.elapsed() >= GRACE && due(child.pid))
             .copied()
             .collect();
         for child in &starting {
@@ -187,7 +189,7 @@ pub(super) async fn evict(session: &Session, postmaster: i32, kept: &Kept, limit
             told.insert(pid, Instant::now());
             ended.insert(pid);
         }
-        sleep(TICK).await;
+        wait.rest().await;
     }
 }
 

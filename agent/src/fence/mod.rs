@@ -41,6 +41,7 @@ use crate::pg::ctl::{self, ServerState};
 use crate::pg::hba::{self, Kept};
 use crate::pg::settings::configured;
 use crate::pg::sql::{self, Session};
+use crate::processes::Strangers;
 
 /// Whether clients are kept out of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -121,7 +122,8 @@ pub async fn hba_file(node: &Node) -> Result<HbaFile> {
     HbaFile::at(&configured(node, "hba_file").await?)
 }
 
-async fn hba_file_of(session: &Session) -> Result<HbaFile> {
+/// As [`hba_file`], for the running server of a session.
+pub(crate) async fn hba_file_of(session: &Session) -> Result<HbaFile> {
     let row = session.fetch_one("SELECT current_setting('hba_file')", &[]).await;
     HbaFile::at(row.with_context(|| "asking for the client authentication file")?.get(0))
 }
@@ -176,6 +178,7 @@ pub struct Fence {
     made_from: String,
     kept: Kept,
     state_dir: PathBuf,
+    strangers: Strangers,
 }
 
 /// The result of applying a fence.
@@ -224,7 +227,7 @@ pub async fn prepare(config: &AgentConfig, node: &Node, operation: &str, logins:
     let lines = hba::narrowed(&rules, &kept, &answers).with_context(cannot)?;
     let text = file::marked(operation, &lines);
     let (node, operation, state_dir) = (node.clone(), operation.to_owned(), config.state_dir.clone());
-    Ok(Fence { node, operation, file, text, made_from, kept, state_dir })
+    Ok(Fence { node, operation, file, text, made_from, kept, state_dir, strangers: Strangers::default() })
 }
 
 fn confine(config: &AgentConfig, path: &Path) -> Result<()> {
@@ -245,11 +248,14 @@ impl Fence {
         &self.kept
     }
 
-    /// Prepares the statements of [`Fence::apply`], so that no client waits for that later.
+    /// Prepares the statements of [`Fence::apply`] and looks at the host's other processes, so that no client waits for that later.
     ///
     /// # Errors
     /// With the server's words.
-    pub async fn ready(&self, session: &Session) -> Result<()> {
+    pub async fn ready(&mut self, session: &Session) -> Result<()> {
+        if let ServerState::Running { pid } = ctl::state(&self.node).await? {
+            self.strangers = Strangers::of(pid)?;
+        }
         let (reload, evict) = (apply::ready(session), children::ready(session));
         try_join4(reload, evict, schedulers::ready(session), read_only::ready(session)).await.map(drop)
     }
@@ -277,7 +283,7 @@ impl Fence {
         let notes = self.put()?;
         // Both locks come before any session is ended, so that they bind every later session.
         try_join(apply::reload(session), read_only::close(session, &self.operation)).await?;
-        let terminated = children::evict(session, pid, &self.kept, limit).await?;
+        let terminated = children::evict(session, self.strangers.children(pid)?, &self.kept, limit).await?;
         Ok(Applied { terminated, notes })
     }
 

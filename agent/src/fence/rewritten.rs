@@ -31,6 +31,7 @@ use crate::error::{Result, WithContext};
 use crate::patroni::is_written_by_patroni;
 use crate::pg::ctl::{self, ServerState};
 use crate::pg::sql;
+use crate::processes;
 use crate::records::{self, Record};
 
 /// Time between two checks of the file when no event arrives.
@@ -275,7 +276,7 @@ impl Watch {
         let ServerState::Running { pid } = ctl::state(node).await? else { return Ok(()) };
         let session = sql::connect_any(node).await?;
         apply::reload(&session).await?;
-        let ended = children::evict(&session, pid, &self.fence.kept, EVICT).await?;
+        let ended = children::evict(&session, processes::children(pid)?, &self.fence.kept, EVICT).await?;
         if ended > 0 {
             tracing::warn!(
                 node = node.name,
@@ -307,6 +308,7 @@ mod tests {
             made_from: RULES.into(),
             kept: Default::default(),
             state_dir: directory.path().join("state"),
+            strangers: Default::default(),
         };
         file.put(&fence.text, RULES).unwrap();
         let watch = Watch { fence: fence.clone(), number: u64::MAX };

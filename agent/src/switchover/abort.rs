@@ -61,7 +61,7 @@ async fn open(view: &View, running: bool) -> Result<Vec<String>> {
         notes.push(format!("node {} is a standby now, and was opened as one", view.node().name));
     } else if running {
         open::check_primary(view).await?;
-        own_subscriptions::stop(view, &Sessions::open(view).await?, open::stopping()).await?;
+        own_subscriptions::stop(view, &Sessions::open(view).await?).await?;
     }
     notes.extend(fence::lift(view.node(), &view.cluster.operation).await?);
     if !running {

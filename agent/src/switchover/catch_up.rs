@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use super::prepare::{Target, confirmed};
 use super::sessions::{Watch, make_durable};
+use super::workers::{self, Workers};
 use super::{own_subscriptions, sequences, slots};
 use crate::error::{Result, StepError, WithContext};
 use crate::wait::Wait;
@@ -29,15 +30,17 @@ pub(super) async fn run(target: &Target, request: SettleRequest) -> Result<Settl
     // A worker confirms applied changes only after they are on the disk, and apply workers commit
     // asynchronously.
     make_durable(target.sessions.any()?, "settled").await?;
-    wait_for_confirmation(target, Lsn(request.lsn), limit).await?;
+    wait_for_confirmation(target, Lsn(request.lsn), limit.anew()).await?;
     watch.lap("confirmed");
-    // Before the slots are read, after which every statement of these sessions is slow again.
-    own_subscriptions::disable(&target.view, &target.sessions, limit).await?;
-    // Workers that do not end are a reason to go back, so they are waited for before the decision.
-    let stopped = own_subscriptions::wait_ended(&target.view, &target.sessions, limit);
-    // Everything is applied, and the source is fenced. So the source can follow from behind all of it.
-    let ((), positions) = try_join(stopped, slots::next(&target.view, &target.sessions, &held)).await?;
+    let session = target.sessions.any()?;
+    own_subscriptions::disable(&target.view, session).await?;
+    // A worker that could still commit is a reason to go back, so it is waited for before the decision.
+    let which = if request.workers_may_linger { Workers::InTransaction } else { Workers::All };
+    workers::end(&target.view, session, which, limit).await?;
     watch.lap("disabled");
+    // Everything is applied, and the source is fenced. So the source can follow from behind all of it.
+    let positions = slots::next(&target.view, &target.sessions, &held).await?;
+    watch.lap("strays");
     pgleap_common::failpoint::reach("side.settled").await.with_context(|| "settling")?;
     Ok(SettleReply { positions, timings: watch.timings() })
 }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use futures::future::{try_join, try_join_all};
+use futures::future::try_join_all;
 use pgleap_proto::Lsn;
 use pgleap_proto::traffic::{SealReply, SealRequest};
 use tokio::time::Instant;
@@ -30,7 +30,8 @@ pub(super) async fn run(call: &Call, source: &Source, request: SealRequest) -> R
     }
     let _held = crate::fence::hold(source.view.node()).await;
     check_time(source, *deadline)?;
-    try_join(nothing_left(source, Lsn(request.lsn), limit), nobody(source)).await?;
+    nobody(source).await?;
+    nothing_left(source, Lsn(request.lsn), limit).await?;
     watch.lap("checked");
     let mut record = call.records.read(&call.token.operation)?.filter(|record| record.is_of(&call.token));
     let Some(record) = &mut record else {
@@ -64,8 +65,10 @@ fn check_time(source: &Source, deadline: Instant) -> Result<()> {
 const LEFT: &str = "SELECT count(*) FROM pg_logical_slot_peek_binary_changes($1::text::name, NULL, NULL, \
     'proto_version', '1', 'publication_names', $2::text) WHERE chr(get_byte(data, 0)) IN ('I', 'U', 'D', 'T')";
 
-/// Checks that the slots are unused, confirmed up to the last write, and hold no more changes of rows.
+/// Checks that the slots are confirmed up to the last write, and hold no more changes of rows.
 async fn nothing_left(source: &Source, lsn: Lsn, limit: Wait) -> Result<()> {
+    // A slot that is confirmed up to the end of WAL holds nothing. The others have to be read.
+    let end = flushed(source.sessions.any()?).await?;
     let slots = loop {
         let slots = slots::find_all(&source.view, &source.sessions).await?;
         if let Some(slot) = slots.iter().find(|slot| slot.confirmed < lsn) {
@@ -74,8 +77,11 @@ async fn nothing_left(source: &Source, lsn: Lsn, limit: Wait) -> Result<()> {
                 slot.name, slot.confirmed
             )));
         }
-        // The walsenders notice a moment later that the target has disconnected.
-        let used = slots.iter().find_map(|slot| Some((&slot.name, slot.active_pid?)));
+        // A walsender tells its worker of the WAL that is left. That wakes the worker, which exits, and then the slot can be read.
+        let used = slots
+            .iter()
+            .filter(|slot| slot.confirmed < end)
+            .find_map(|slot| Some((&slot.name, slot.active_pid?)));
         let Some((name, pid)) = used else { break slots };
         if !limit.again().await {
             return Err(StepError::late(format!(
@@ -83,8 +89,6 @@ async fn nothing_left(source: &Source, lsn: Lsn, limit: Wait) -> Result<()> {
             )));
         }
     };
-    // A slot that is confirmed up to the end of WAL holds nothing.
-    let end = flushed(source.sessions.any()?).await?;
     let behind = source.sessions.0.iter().zip(slots).filter(|(_, slot)| slot.confirmed < end);
     try_join_all(behind.map(|(database, _)| empty(source, database))).await.map(drop)
 }

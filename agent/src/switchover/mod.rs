@@ -13,6 +13,7 @@
 //! | `blockers.rs`, `leadership.rs` | answers to coordinators and to agents of other hosts |
 //! | `slots.rs`, `strays.rs` | between switchovers: move idle slots on, unless somebody wrote on the side that follows |
 //! | `carry/` | carries rows that somebody wrote there over to the side that takes the writes |
+//! | `own_subscriptions.rs`, `workers.rs` | stop and start a side's subscriptions; end their processes |
 //! | `rush.rs` | puts off a leader's upkeep while clients wait |
 //! | `standbys.rs` | waits for the standbys without which the server does not move a slot |
 //!
@@ -45,6 +46,7 @@ mod strays;
 mod tables;
 mod view;
 mod warm_up;
+mod workers;
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};

@@ -2,25 +2,24 @@
 
 use std::time::Duration;
 
-use futures::future::try_join3;
+use futures::future::try_join;
 use pgleap_proto::traffic::{LeadReply, LeadRequest};
 use tokio::time::{sleep, timeout};
 
 use super::prepare::{Target, take_over_settings};
 use super::sessions::{Sessions, Watch};
 use super::view::View;
+use super::workers::{self, STOP, Workers};
 use super::{Call, own_subscriptions};
 use crate::error::{Result, WithContext};
 use crate::fence;
 use crate::pg::sql;
 use crate::wait::Wait;
 
-/// How long the apply workers may take to end, if the target still follows.
-const STOP: Duration = Duration::from_secs(10);
 /// How long clients wait for settings that `ALTER SYSTEM` has changed on the source in the last moment. What is
 /// left then follows within seconds.
 const SETTINGS: Duration = Duration::from_millis(250);
-/// The node stays locked so much longer, so that clients log in before the heartbeat writes to every database.
+/// Clients get so long to log in before the apply workers end and the heartbeat writes to every database.
 const HEAD_START: Duration = Duration::from_millis(100);
 /// The sessions of the try end so much later, because their end would take the processors from clients who log in.
 const LINGER: Duration = Duration::from_millis(500);
@@ -31,36 +30,24 @@ pub(super) async fn run(call: &Call, armed: Option<Target>, request: LeadRequest
     let view = View::of(&call.config, request.cluster, request.side)?;
     let armed = armed.filter(|armed| armed.view.node() == view.node() && !armed.sessions.are_closed());
     let held = crate::fence::hold(view.node()).await;
-    match &armed {
-        Some(armed) => {
-            // Settle has already stopped the subscriptions. This checks it again, and at the same time the
-            // fence is lifted, so no client waits for the check. The source is sealed. The statement limit of
-            // Settle no longer applies.
-            let most = armed.sessions.limit_any(STOP);
-            // Nobody wants to meet the old settings, but the writes wait for no setting.
-            match timeout(SETTINGS, take_over_settings(armed, false)).await {
-                Ok(Err(error)) => {
-                    tracing::warn!(reason = error.message, "changes by ALTER SYSTEM come a little later")
-                }
-                Err(_) => tracing::warn!("changes by ALTER SYSTEM come a little later"),
-                Ok(Ok(())) => {}
-            }
-            let lift = armed.fence.lift(armed.sessions.any()?);
-            let stop = own_subscriptions::stop(&view, &armed.sessions, stopping());
-            let ((), (), notes) = try_join3(most, stop, lift).await?;
-            log_notes(&view, notes);
-        }
+    let notes = match &armed {
+        Some(armed) => open_armed(armed).await?,
         None => {
-            let sessions = Sessions::open(&view).await?;
-            own_subscriptions::stop(&view, &sessions, stopping()).await?;
+            own_subscriptions::stop(&view, &Sessions::open(&view).await?).await?;
             watch.lap("following");
-            log_notes(&view, fence::lift(view.node(), &view.cluster.operation).await?);
+            fence::lift(view.node(), &view.cluster.operation).await?
         }
-    }
+    };
+    log_notes(&view, notes);
     watch.lap("open");
     tokio::spawn(async move {
         sleep(HEAD_START).await;
         drop(held);
+        if let Some(armed) = &armed
+            && let Err(error) = end_workers(armed).await
+        {
+            tracing::warn!(reason = error.message, "apply workers of disabled subscriptions are left");
+        }
         sleep(LINGER).await;
         drop(armed);
     });
@@ -68,9 +55,27 @@ pub(super) async fn run(call: &Call, armed: Option<Target>, request: LeadRequest
     Ok(LeadReply { timings: watch.timings() })
 }
 
-/// For a side that is about to take the writes, and must not follow.
-pub(super) fn stopping() -> Wait {
-    Wait::quick(STOP)
+async fn open_armed(armed: &Target) -> Result<Vec<String>> {
+    let session = armed.sessions.any()?;
+    // Settle has disabled the subscriptions, so this finds nothing to do. Its limit for statements no longer applies.
+    let stopped = try_join(armed.sessions.limit_any(STOP), own_subscriptions::disable(&armed.view, session));
+    // Nobody wants to meet the old settings, but the writes wait for no setting.
+    let (stopped, settings) = tokio::join!(stopped, timeout(SETTINGS, take_over_settings(armed, false)));
+    stopped?;
+    match settings {
+        Ok(Err(error)) => {
+            tracing::warn!(reason = error.message, "changes by ALTER SYSTEM come a little later")
+        }
+        Err(_) => tracing::warn!("changes by ALTER SYSTEM come a little later"),
+        Ok(Ok(())) => {}
+    }
+    workers::hold_back(armed.sessions.other()?).await;
+    armed.fence.lift(session).await
+}
+
+async fn end_workers(armed: &Target) -> Result<()> {
+    workers::let_go(armed.sessions.other()?).await;
+    workers::end(&armed.view, armed.sessions.any()?, Workers::All, Wait::of(STOP)).await
 }
 
 pub(super) fn log_notes(view: &View, notes: Vec<String>) {

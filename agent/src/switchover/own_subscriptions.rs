@@ -5,15 +5,16 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use futures::future::{join_all, try_join, try_join_all};
+use futures::future::try_join_all;
 use pgleap_proto::Lsn;
 use pgleap_proto::traffic::SlotAt;
 use tokio::time::Instant;
 
-use super::sessions::{Database, Sessions, make_durable};
+use super::sessions::{Database, Sessions};
 use super::view::View;
+use super::workers::{self, STOP, Workers};
 use crate::error::{Result, StepError, WithContext};
-use crate::pg::sql::{self, ident, literal};
+use crate::pg::sql::{Session, ident, literal};
 use crate::pg::subscriptions::{self, Launcher, Subscription};
 use crate::wait::Wait;
 
@@ -47,91 +48,29 @@ pub(super) async fn find_all(view: &View, sessions: &Sessions) -> Result<Vec<Sub
     try_join_all(sessions.0.iter().map(|database| find(view, database))).await
 }
 
-/// The apply workers of an operation's subscriptions in all databases, and those of the given processes that still run.
-const WORKERS: &str = "SELECT w.pid FROM pg_stat_subscription w JOIN pg_subscription s ON s.oid = w.subid \
-    WHERE s.subname::text = $1 AND w.pid IS NOT NULL UNION SELECT pid FROM pg_stat_activity WHERE pid = ANY ($2::int[])";
-/// The databases whose subscription could follow: it is enabled, or names a slot.
-const ABLE: &str = "SELECT d.datname::text FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
-    WHERE s.subname::text = $1 AND (s.subenabled OR s.subslotname IS NOT NULL)";
+/// `ALTER SUBSCRIPTION` reaches only its own database, and from PostgreSQL 16 on wakes the worker. It sets these columns
+/// of the shared catalog.
+const DISABLE: &str = "UPDATE pg_subscription SET subenabled = false, subslotname = NULL \
+    WHERE subname::text = $1 AND (subenabled OR subslotname IS NOT NULL)";
 
-/// Disables the subscriptions that could follow, removes the names of their slots, and tells their workers to end. Does
-/// nothing if they are stopped already.
-pub(super) async fn disable(view: &View, sessions: &Sessions, limit: Wait) -> Result<()> {
+/// Disables the subscriptions of all databases in one durable transaction, and removes the names of their slots. Does
+/// nothing if they are stopped already. Their [workers](super::workers) stay until something wakes them.
+pub(super) async fn disable(view: &View, session: &Session) -> Result<()> {
     let name = view.subscription();
-    let doing = || format!("disabling subscription {name} of node {}", view.node().name);
-    let session = sessions.any()?;
-    let able = session.fetch(ABLE, &[&name]).await.with_context(doing)?;
-    let able: Vec<&str> = able.iter().map(|row| row.get(0)).collect();
-    if able.is_empty() {
-        return Ok(());
-    }
-    let of_these = sessions.0.iter().filter(|database| able.contains(&database.facts.database.as_str()));
-    try_join_all(of_these.map(|database| disable_one(name, database, limit.left(), "COMMIT"))).await?;
-    // A worker notices the change only when something wakes it, so ending the worker is faster. The launcher starts no
-    // new worker for a disabled subscription.
-    let tell = async {
-        let rows = session.fetch(WORKERS, &[&name, &Vec::<i32>::new()]).await.with_context(doing)?;
-        let workers: Vec<i32> = rows.iter().map(|row| row.get(0)).collect();
-        session.fetch(sql::TERMINATE, &[&workers]).await.with_context(doing)
-    };
-    try_join(make_durable(session, "disabled"), tell).await.map(drop)
+    let disabled = session.fetch(DISABLE, &[&name]).await;
+    disabled.map(drop).with_context(|| format!("disabling subscription {name} of node {}", view.node().name))
 }
 
 /// As [`disable`], and waits until all workers have ended.
-pub(super) async fn stop(view: &View, sessions: &Sessions, limit: Wait) -> Result<()> {
-    disable(view, sessions, limit).await?;
-    wait_ended(view, sessions, limit).await
+pub(super) async fn stop(view: &View, sessions: &Sessions) -> Result<()> {
+    sessions.limit_any(STOP).await?;
+    disable(view, sessions.any()?).await?;
+    workers::end(view, sessions.any()?, Workers::All, Wait::quick(STOP)).await
 }
 
-/// Waits until the workers of the disabled subscriptions have ended.
-pub(super) async fn wait_ended(view: &View, sessions: &Sessions, limit: Wait) -> Result<()> {
-    let name = view.subscription();
-    let doing = || format!("ending the workers of subscription {name} on node {}", view.node().name);
-    // One session looks for those of all databases: looking in each would take longer than their end.
-    let (session, mut told) = (sessions.any()?, Vec::<i32>::new());
-    loop {
-        let rows = session.fetch(WORKERS, &[&name, &told]).await.with_context(doing)?;
-        let left: Vec<i32> = rows.iter().map(|row| row.get(0)).collect();
-        if left.is_empty() {
-            return Ok(());
-        }
-        let new: Vec<i32> = left.iter().copied().filter(|pid| !told.contains(pid)).collect();
-        if !new.is_empty() {
-            session.fetch(sql::TERMINATE, &[&new]).await.with_context(doing)?;
-            told.extend(new);
-        }
-        if !limit.again().await {
-            return Err(StepError::late(format!("{}: {left:?} do not end", doing())));
-        }
-    }
-}
-
-/// Runs the statements of [`stop`], and takes them back.
-pub(super) async fn warm_up(view: &View, sessions: &Sessions) -> Result<()> {
-    let (name, session, nobody) = (view.subscription(), sessions.any()?, Vec::<i32>::new());
-    let doing = || "preparing statements";
-    session.fetch(ABLE, &[&name]).await.with_context(doing)?;
-    session.fetch(WORKERS, &[&name, &nobody]).await.with_context(doing)?;
-    session.fetch(sql::TERMINATE, &[&nobody]).await.with_context(doing)?;
-    // A subscription that somebody has locked just now stays cold.
-    join_all(sessions.0.iter().map(|database| disable_one(name, database, Duration::ZERO, "ROLLBACK"))).await;
-    Ok(())
-}
-
-async fn disable_one(name: &str, database: &Database, lock_timeout: Duration, end: &str) -> Result<()> {
-    let sub = ident(name);
-    let statements = format!(
-        "BEGIN; SET LOCAL lock_timeout = '{}ms'; SET LOCAL synchronous_commit = off; ALTER SUBSCRIPTION {sub} DISABLE; \
-         ALTER SUBSCRIPTION {sub} SET (slot_name = NONE); {end}",
-        lock_timeout.as_millis().max(1)
-    );
-    let disabled = database.session.batch_execute(&statements).await;
-    if disabled.is_err() {
-        // Leaves the session usable: the caller may need it again.
-        let _ = database.session.batch_execute("ROLLBACK").await;
-    }
-    disabled
-        .with_context(|| format!("disabling subscription {name} in database \"{}\"", database.facts.database))
+/// Runs the statement of [`disable`] for no subscription.
+pub(super) async fn warm_up(session: &Session) -> Result<()> {
+    session.fetch(DISABLE, &[&""]).await.map(drop).with_context(|| "preparing statements")
 }
 
 /// Resumes the stopped subscriptions exactly where they stopped, without changing their origins. Returns
@@ -148,6 +87,8 @@ pub(super) async fn resume<'s>(view: &View, sessions: &'s Sessions) -> Result<Ve
             view.node().name
         )));
     }
+    // Otherwise one of them might exit just after it was found running.
+    workers::end(view, sessions.any()?, Workers::All, Wait::quick(STOP)).await?;
     try_join_all(stopped.iter().map(|database| name_slot(view, database))).await?;
     enable(view, &stopped).await?;
     Ok(stopped)

@@ -20,6 +20,7 @@ use super::sequences::{Reader, Writer, differences};
 use super::sessions::{Database, Sessions, check_none_prepared, check_primary, flushed};
 use super::tables::Tables;
 use super::view::View;
+use super::workers::{self, STOP, Workers};
 use super::{Call, own_subscriptions, refresh_sequences, running_transactions, slots, standbys, tables};
 use crate::definitions;
 use crate::error::{Result, StepError, WithContext};
@@ -99,6 +100,8 @@ pub(super) async fn source(call: &Call, request: ArmSourceRequest) -> Result<(So
             sessions.0.get(at).map_or("", |database| database.facts.database.as_str())
         )));
     }
+    // One that is left from the last switchover would keep this side from following after the decision.
+    workers::end(&view, session, Workers::All, Wait::of(STOP)).await?;
     slots::find_all(&view, &sessions).await?;
     for database in &sessions.0 {
         if let Some(tables) = identities::take_in_missing(&database.session, view.publication()).await? {
@@ -118,7 +121,7 @@ pub(super) async fn source(call: &Call, request: ArmSourceRequest) -> Result<(So
     );
     let marks = prepare_all(&view, &sessions, &sql).await?;
     check_rows(&view, &sessions, &tag).await?;
-    let fence = fence::prepare(&call.config, node, &view.cluster.operation, &view.logins()).await?;
+    let mut fence = fence::prepare(&call.config, node, &view.cluster.operation, &view.logins()).await?;
     // Before the sequences are listed, and before the target compares the tables with its own.
     let tables = tables::read_all(&sessions).await?;
     let readers = sessions.0.iter().map(|database| Reader::prepare(database, node.major, &tag));
@@ -140,6 +143,7 @@ pub(super) async fn source(call: &Call, request: ArmSourceRequest) -> Result<(So
         system_identifier: place.system_identifier,
         notes,
         trial_us: connecting + reading,
+        seals_slots_in_use: true,
     };
     let token = call.token.clone();
     let shares = shared::is_carried(session, &tag).await?;
@@ -148,8 +152,8 @@ pub(super) async fn source(call: &Call, request: ArmSourceRequest) -> Result<(So
     Ok((Source { token, view, sessions, fence, readers, marks, tables, shares, fenced: None }, reply))
 }
 
-/// The result of some work, and its time in microseconds. To connect to each database costs about as much as to end a
-/// subscription or to read a slot in each.
+/// The result of some work, and its time in microseconds. To connect to each database costs about twice as much as the
+/// pause's work in it.
 async fn timed<T>(work: impl Future<Output = Result<T>>) -> Result<(T, u64)> {
     let began = Instant::now();
     Ok((work.await?, u64::try_from(began.elapsed().as_micros()).unwrap_or_default()))

@@ -89,6 +89,12 @@ impl Sessions {
     pub fn any(&self) -> Result<&Session> {
         Ok(&self.home()?.session)
     }
+
+    /// A session other than that of [`Sessions::any`]. Only [`Sessions::with_one_more`] makes sure that there is one.
+    pub fn other(&self) -> Result<&Session> {
+        let other = self.0.first().filter(|_| self.1.is_some()).map(|database| &database.session);
+        other.ok_or_else(|| StepError::new("there is no second session; this is a defect of pgleap"))
+    }
 }
 
 /// The timeline and identity of a primary.

@@ -8,7 +8,7 @@ use futures::future::try_join_all;
 
 use super::prepare::{Source, Target};
 use super::sessions::{check_none_prepared, flushed, make_durable};
-use super::{own_subscriptions, running_transactions, slots, standbys, strays, tables};
+use super::{own_subscriptions, running_transactions, slots, standbys, strays, tables, workers};
 use crate::error::{Result, WithContext};
 use crate::fence;
 use crate::pg::shared;
@@ -49,7 +49,8 @@ pub(super) async fn target(target: &Target) -> Result<()> {
     // First: a session that has read a slot has forgotten its catalogs and plans (`InvalidateSystemCaches`).
     slots::advance(view, sessions, &held).await?;
     sessions.keep_plans().await?;
-    own_subscriptions::warm_up(view, sessions).await?;
+    own_subscriptions::warm_up(session).await?;
+    workers::warm_up(session).await?;
     let databases = sessions.0.iter().zip(&target.marks).zip(&target.writers).zip(&target.left_ddl);
     let each = databases.map(|(((database, mark), writer), left_ddl)| async move {
         database.session.query(mark, &[&view.other_row()]).await.with_context(|| "preparing statements")?;

@@ -1,6 +1,8 @@
 //! An agent that ends at a bad moment, and a coordinator that comes too late.
 
 use pgleap_agent::fence;
+use pgleap_agent::pg::sql;
+use pgleap_proto::Lsn;
 use pgleap_proto::traffic::Side;
 
 use crate::client::is_kept_out;
@@ -72,6 +74,50 @@ fn unsealed_fence_is_lifted_after_timeout_or_restart_sealed_one_stays() {
         assert_eq!(std::fs::read_dir(pair.place.config.state_dir.join("fences")).unwrap().count(), 0);
         pair.new.sql("app", "INSERT INTO t (v) VALUES ('new')");
         pair.old.until("app", "SELECT count(*) = 2 FROM t");
+    });
+}
+
+/// The workers of disabled subscriptions are still there at the decision, unless they are in a transaction.
+#[test]
+fn apply_workers_end_after_the_decision_and_apply_nothing_before() {
+    scenario("crash::apply_workers_end_after_the_decision_and_apply_nothing_before", async || {
+        let pair = Pair::new(15, 18).await;
+        for source in [Side::Old, Side::New] {
+            let (from, to) = (pair.server(source), pair.server(other(source)));
+            for in_transaction in [false, true] {
+                let late = format!("{source:?} {in_transaction}");
+                let write = format!("SET transaction_read_only = off; INSERT INTO t (v) VALUES ('{late}')");
+                let (token, holder) = (pair.token(), sql::connect(&to.node, "app").await.unwrap());
+                pair.arm(&token, source).await.unwrap();
+                let fenced = pair.fence(&token, 600_000).await.unwrap();
+                if in_transaction {
+                    let confirmed = format!(
+                        "SELECT bool_and(confirmed_flush_lsn >= '{}') FROM pg_replication_slots, \
+                         pg_logical_emit_message(true, 'test', '') WHERE active",
+                        Lsn(fenced.lsn)
+                    );
+                    from.until("app", &confirmed);
+                    holder.batch_execute("BEGIN; LOCK public.t IN SHARE MODE").await.unwrap();
+                    from.sql("app", &write);
+                    to.until("app", "SELECT count(*) > 0 FROM pg_locks WHERE NOT granted");
+                }
+                pair.settle(&token, &fenced).await.unwrap();
+                if in_transaction {
+                    holder.batch_execute("ROLLBACK").await.unwrap();
+                } else {
+                    from.sql("app", &write);
+                }
+                let error = pair.seal(&token, fenced.lsn).await.unwrap_err();
+                assert!(error.message.contains("behind the fence"), "{late}: {error}");
+                let count = format!("SELECT count(*) FROM t WHERE v = '{late}'");
+                assert_eq!(to.sql("app", &count).trim(), "0", "{late}");
+                pair.abort(&token, other(source), source).await.unwrap();
+                pair.abort(&token, source, source).await.unwrap();
+                to.until("app", &format!("SELECT ({count}) = 1"));
+            }
+            pair.switch(source).await;
+            to.until("app", "SELECT count(pid) = 0 FROM pg_stat_subscription");
+        }
     });
 }
 

@@ -314,6 +314,7 @@ impl Pair {
     ) -> Result<SettleReply> {
         let request = SettleRequest {
             refuse_left_ddl,
+            workers_may_linger: true,
             token: None,
             mark: fenced.mark,
             lsn: fenced.lsn,

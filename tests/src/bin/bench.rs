@@ -4,6 +4,8 @@
 //! First pgleap upgrades a cluster and moves writes forward and back under load. Then `by_hand` does the same
 //! with the tools alone, on a new fleet on the same machine with the same data and the same clients.
 //!
+//! `bench pause` ends after pgleap's switchovers.
+//!
 //! Environment variables:
 //! - `PGLEAP_BENCH_ROWS`: number of orders in each of the two databases
 //! - `PGLEAP_BENCH_SWITCHOVERS`: how often writes are moved (an even number)
@@ -17,14 +19,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use comfy_table::presets::UTF8_BORDERS_ONLY;
 use comfy_table::{CellAlignment, Table};
-use pgleap_proto::fleet::OperationStatus;
+use pgleap_proto::fleet::{OperationStatus, TrySwitchoverReply};
 use pgleap_tests::by_hand::{self, Raw};
 use pgleap_tests::by_hand_switchover::ByHand;
 use pgleap_tests::harness::Fleet;
 use pgleap_tests::ledger::{self, Record};
 use pgleap_tests::scenario::{LIMIT, Options, Scenario};
 use pgleap_tests::stalls::Stalls;
-use pgleap_tests::switching::{self, Side};
+use pgleap_tests::switching::{self, ACCEPT_WATCHED, Side};
 
 #[tokio::main]
 async fn main() -> ExitCode {
@@ -87,7 +89,8 @@ async fn large() -> Result<()> {
 }
 
 async fn bench() -> Result<()> {
-    if std::env::args().nth(1).as_deref() == Some("large") {
+    let part = std::env::args().nth(1);
+    if part.as_deref() == Some("large") {
         return large().await;
     }
     let rows = setting("PGLEAP_BENCH_ROWS").unwrap_or(1_000_000);
@@ -109,6 +112,9 @@ async fn bench() -> Result<()> {
     let peak = scenario.fleet.memory();
     scenario.fleet.passed();
     drop(scenario);
+    if part.as_deref() == Some("pause") {
+        return say(&format!("\n{}\n\n{}", stalls(&[("pgleap", &ours)]), parts(&ours.parts)));
+    }
 
     say("Making the same databases anew, and doing the same by hand.")?;
     let mut scenario = made(rows).await?;
@@ -269,8 +275,12 @@ async fn moved_by_pgleap(scenario: &mut Scenario, times: u32, between: &[(String
             }
         }
     }
-    let record = scenario.stop_first_load().await?;
     let writer = scenario.writer(Duration::from_secs(10)).await?;
+    let asked =
+        [switching::verb(writer), &scenario.fleet.name, "--dry-run", "--json", "--accept", ACCEPT_WATCHED];
+    let tried: TrySwitchoverReply = serde_json::from_str(&scenario.fleet.pgleap_ok(&asked).await?)?;
+    parts.insert(1, ("as a dry run expects it".to_owned(), Vec::from_iter(tried.expected_ms)));
+    let record = scenario.stop_first_load().await?;
     scenario.prove_both_sides(writer, std::slice::from_ref(&record)).await?;
     Ok(Moved { parts, ..Moved::of(&record, &windows) })
 }

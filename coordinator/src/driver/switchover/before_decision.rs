@@ -102,6 +102,7 @@ impl Attempt<'_> {
             lsn: lockout.lsn,
             sequences: lockout.sequences.clone(),
             sequence_positions: lockout.sequence_positions.clone(),
+            workers_may_linger: participants.workers_may_linger,
             refuse_left_ddl: !self.switchover.accepted.iter().any(|accepted| accepted == DDL),
             timeout_ms: agent_timeout_ms(window.until)?,
         };

@@ -142,9 +142,9 @@ fn expected_parts(
 ) -> Vec<traffic::Timing> {
     vec![
         timing("pause", round),
-        timing("fence", round + source * 2 / 3),
-        timing("settle", round + target),
-        timing("seal", round + source / 3),
+        timing("fence", round + source / 2),
+        timing("settle", round + target / 2),
+        timing("seal", round),
         timing("decide", commit),
         timing("lead", round + commit),
         timing("resume", round),

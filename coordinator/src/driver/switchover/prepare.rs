@@ -38,6 +38,8 @@ pub(super) struct Participants {
     pub(super) poolers: Vec<AgentConnection>,
     /// The target needs only the positions of the sequences; an older agent needs their names again.
     pub(super) positions_only: bool,
+    /// The source can be sealed while the target's apply workers exist; an older agent waits for their end.
+    pub(super) workers_may_linger: bool,
 }
 
 /// What the agents say when they have prepared.
@@ -79,7 +81,7 @@ impl Attempt<'_> {
         let target = self.connect(self.topology.leader(to), format!("the {to} leader"));
         let poolers = self.poolers().map(|at| self.connect(at, format!("pooler {}", at.what.name)));
         let (source, target, poolers) = tokio::try_join!(source, target, try_join_all(poolers))?;
-        Ok(Participants { source, target, poolers, positions_only: false })
+        Ok(Participants { source, target, poolers, positions_only: false, workers_may_linger: false })
     }
 
     /// Prepares the poolers and both leaders.
@@ -87,6 +89,7 @@ impl Attempt<'_> {
         let (mut notes, source) =
             tokio::try_join!(self.arm_poolers(participants), self.arm_source(participants))?;
         notes.extend(participants.source.notes(source.notes));
+        participants.workers_may_linger = source.seals_slots_in_use;
         let request = ArmTargetRequest {
             token: Some(self.token.clone()),
             cluster: Some(self.topology.cluster.clone()),

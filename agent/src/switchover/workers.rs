@@ -1,0 +1,73 @@
+//! Ends the apply workers of disabled subscriptions.
+//!
+//! Such a worker can do no harm outside a transaction: before it applies the first change of one, it reads its
+//! subscription again and exits (worker.c, `begin_replication_step`). Its end and that of its walsender take several
+//! milliseconds of processor time in each database, so a switchover leaves them for when clients are served.
+
+use std::time::Duration;
+
+use super::view::View;
+use crate::error::{Result, StepError, WithContext};
+use crate::pg::sql::{Session, TERMINATE};
+use crate::wait::Wait;
+
+/// How long they may take to end where no client waits for it.
+pub(super) const STOP: Duration = Duration::from_secs(10);
+
+/// Which workers are meant.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Workers {
+    All,
+    /// Those that could still commit something.
+    InTransaction,
+}
+
+/// The workers of all databases, and those of the given processes that still run. Every transaction holds a lock.
+const WORKERS: &str = "SELECT w.pid FROM pg_stat_subscription w JOIN pg_subscription s ON s.oid = w.subid \
+    WHERE s.subname::text = $1 AND NOT s.subenabled AND w.pid IS NOT NULL AND ($2 OR w.pid IN (SELECT pid FROM pg_locks)) \
+    UNION SELECT pid FROM pg_stat_activity WHERE pid = ANY ($3::int[])";
+
+/// Tells them to end, and waits until they have.
+pub(super) async fn end(view: &View, session: &Session, which: Workers, limit: Wait) -> Result<()> {
+    let (name, all) = (view.subscription(), which == Workers::All);
+    let doing = || format!("ending the workers of subscription {name} on node {}", view.node().name);
+    let mut told = Vec::<i32>::new();
+    loop {
+        let rows = session.fetch(WORKERS, &[&name, &all, &told]).await.with_context(doing)?;
+        let left: Vec<i32> = rows.iter().map(|row| row.get(0)).collect();
+        if left.is_empty() {
+            return Ok(());
+        }
+        let new: Vec<i32> = left.iter().copied().filter(|pid| !told.contains(pid)).collect();
+        if !new.is_empty() {
+            session.fetch(TERMINATE, &[&new]).await.with_context(doing)?;
+            told.extend(new);
+        }
+        if !limit.again().await {
+            return Err(StepError::late(format!("{}: {left:?} do not end", doing())));
+        }
+    }
+}
+
+/// Runs the statements of [`end`] for nobody.
+pub(super) async fn warm_up(session: &Session) -> Result<()> {
+    let (nobody, doing) = (Vec::<i32>::new(), || "preparing statements");
+    session.fetch(WORKERS, &[&"", &false, &nobody]).await.with_context(doing)?;
+    session.fetch(TERMINATE, &[&nobody]).await.map(drop).with_context(doing)
+}
+
+/// Keeps the workers from reading their subscriptions, and so from exiting, until [`let_go`]. The reload that opens the node
+/// wakes them all, just when clients log in. This only saves time, so it gives up at the first obstacle. The server ends a
+/// session that holds the lock for too long.
+pub(super) async fn hold_back(session: &Session) {
+    let lock = "BEGIN; SET LOCAL idle_in_transaction_session_timeout = '500ms'; LOCK pg_subscription NOWAIT";
+    if let Err(error) = session.batch_execute(lock).await {
+        tracing::debug!(%error, "apply workers end while clients log in");
+    }
+}
+
+/// Ends the transaction of [`hold_back`].
+pub(super) async fn let_go(session: &Session) {
+    // A session that has ended holds nothing.
+    let _ = session.batch_execute("ROLLBACK").await;
+}
