@@ -7,6 +7,7 @@ mod browsers;
 mod client;
 mod identity;
 mod link;
+mod pem_file;
 mod server;
 #[cfg(test)]
 mod tests;
@@ -21,6 +22,7 @@ pub use browsers::BrowserTls;
 pub use client::endpoint;
 pub use identity::{ENDS_SOON, TlsFiles, TlsIdentity};
 pub use link::{KeepAlive, Link};
+pub use pem_file::{Certificate, certificates};
 pub use server::{Connection, Incoming};
 
 /// Scheme of the URI that contains role and name. The URI is one of the certificate's subject alternative

@@ -53,3 +53,6 @@ pub use generated::pgleap::node::v1 as node;
 pub use generated::pgleap::raft::v1 as raft;
 pub use generated::pgleap::step::v1 as step;
 pub use generated::pgleap::traffic::v1 as traffic;
+
+/// The address of an [`agent::Arrival`] or an [`agent::Route`] over a unix socket.
+pub const SOCKET: &str = "socket";

@@ -1,6 +1,7 @@
 //! Facts about this host and the nodes on it, for `check` and for the planner. This module only reads, and
 //! judges nothing: the coordinator's checks do that.
 
+mod admission;
 mod binaries;
 mod database;
 mod directory;
@@ -18,8 +19,8 @@ use std::time::Duration;
 use futures::future::join_all;
 use nix::unistd::{AccessFlags, eaccess};
 use pgleap_proto::agent::{
-    BalancerFacts, DirectoryFacts, InspectReply, InspectRequest, MoveFacts, NodeFacts, NodeQuery,
-    PoolerFacts, UnreadableFile,
+    BalancerFacts, DirectoryFacts, InspectReply, InspectRequest, LoginsQuery, MoveFacts, NodeFacts,
+    NodeQuery, PoolerFacts, PoolerLogins, UnreadableFile,
 };
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{Balancer, Pooler, Side};
@@ -44,6 +45,17 @@ pub async fn inspect(config: &Arc<AgentConfig>, request: &InspectRequest) -> Ins
     if let Some(node) = &request.outage_of {
         return InspectReply { outage: outage::find(config, node).await, ..InspectReply::default() };
     }
+    if let Some(query) = &request.admission {
+        let admission = admission::facts(config, query).await;
+        let admission =
+            admission.inspect_err(|error| tracing::warn!(%error, "whom a node lets in is not known"));
+        return InspectReply { admission: admission.ok(), ..InspectReply::default() };
+    }
+    if let Some(query) = &request.logins {
+        let logins =
+            join_all(request.poolers.iter().map(|pooler| pooler_logins(config, pooler, query))).await;
+        return InspectReply { logins: logins.into_iter().flatten().collect(), ..InspectReply::default() };
+    }
     let nodes = join_all(request.nodes.iter().map(|query| node_facts(config, query))).await;
     let poolers = join_all(request.poolers.iter().map(|pooler| pooler_facts(config, pooler, request))).await;
     let balancers = join_all(request.balancers.iter().map(balancer_facts)).await;
@@ -58,7 +70,7 @@ pub async fn inspect(config: &Arc<AgentConfig>, request: &InspectRequest) -> Ins
         poolers,
         balancers,
         unreadable_files,
-        outage: None,
+        ..InspectReply::default()
     }
 }
 
@@ -87,9 +99,26 @@ async fn pooler_facts(config: &Arc<AgentConfig>, pooler: &Pooler, request: &Insp
     PoolerFacts { name: pooler.name.clone(), server_pids, unknown, moves }
 }
 
+/// `None` for a pooler that cannot be looked at: [`pooler_facts`] and a switchover say why.
+async fn pooler_logins(
+    config: &Arc<AgentConfig>,
+    pooler: &Pooler,
+    query: &LoginsQuery,
+) -> Option<PoolerLogins> {
+    let ends = Ends::toward(query.to(), pooler, query.old_leader.as_ref()?, query.new_leader.as_ref()?);
+    let operation = if query.operation.is_empty() { LOOK } else { &query.operation };
+    let mut driver = pooler::of(config, operation, pooler).ok()?;
+    let logins = tokio::time::timeout(LOOK_LIMIT, driver.logins(&ends)).await.ok()?.ok()?;
+    let server_pids = pooler::server_pids(config, pooler).await.unwrap_or_default();
+    Some(PoolerLogins { name: pooler.name.clone(), server_pids, ..logins })
+}
+
 async fn balancer_facts(balancer: &Balancer) -> BalancerFacts {
-    let refused = balancer::look(balancer).await.err().map(|error| error.message).unwrap_or_default();
-    BalancerFacts { name: balancer.name.clone(), refused }
+    let (unlisted, refused) = match balancer::look(balancer).await {
+        Ok(unlisted) => (unlisted, String::new()),
+        Err(error) => (Vec::new(), error.message),
+    };
+    BalancerFacts { name: balancer.name.clone(), refused, unlisted }
 }
 
 async fn node_facts(config: &AgentConfig, query: &NodeQuery) -> NodeFacts {

@@ -27,7 +27,7 @@ use crate::wait::Wait;
 
 pub use daemon::{Daemon, Role, Seen, to_come};
 pub use hba::{Source, disowned, is_written_by_patroni, lies, source};
-pub use seed::{Seed, seed_facts};
+pub use seed::{Seed, seed_facts, seed_rules};
 pub use streams::Streams;
 
 /// The REST API of a node's Patroni.

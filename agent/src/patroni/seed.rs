@@ -322,6 +322,14 @@ fn member(member: &Member) -> PatroniMember {
     }
 }
 
+/// The rules for clients in the template of a seed. Empty: it has none, or there is no template.
+pub fn seed_rules(config: &AgentConfig, node: &Node, patroni: &SeedPatroni) -> Vec<String> {
+    let own = entry(config, &patroni.entry).and_then(|entry| entry.seed.as_ref());
+    own.and_then(|own| read(own, node, patroni).ok())
+        .map(|(template, _)| template.rules())
+        .unwrap_or_default()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -69,6 +69,13 @@ impl Template {
         self.text("/namespace")
     }
 
+    /// The rules for clients that its Patroni writes.
+    pub(super) fn rules(&self) -> Vec<String> {
+        let places = ["/postgresql/pg_hba", "/bootstrap/dcs/postgresql/pg_hba"];
+        let rules = places.iter().find_map(|place| self.at(place).as_array());
+        rules.into_iter().flatten().map(plain).collect()
+    }
+
     fn at(&self, path: &str) -> &Value {
         self.document.pointer(path).unwrap_or(&Value::Null)
     }

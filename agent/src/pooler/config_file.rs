@@ -1,11 +1,16 @@
 //! A pooler's configuration in one file, and the copies that an operation keeps beside it.
 
 use std::fs::{self, Metadata};
+use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+
+use nix::unistd::{Group, User, geteuid};
+use pgleap_common::quote::sh;
 
 use crate::config::AgentConfig;
 use crate::durable;
-use crate::error::{Result, WithContext};
+use crate::error::{Result, StepError, WithContext};
 
 /// Names of the files that an operation keeps beside a configuration file.
 #[derive(Debug, Clone, Copy)]
@@ -57,7 +62,7 @@ impl ConfigFile {
         let path = Path::new(path).canonicalize().with_context(doing)?;
         config.confine(&path.to_string_lossy())?;
         let metadata = fs::metadata(&path).with_context(doing)?;
-        let text = fs::read_to_string(&path).with_context(doing)?;
+        let text = read(&path, &metadata).with_context(doing)?;
         Ok(ConfigFile { path, text, metadata })
     }
 
@@ -129,13 +134,79 @@ impl ConfigFile {
     }
 
     fn write(&self, path: &Path, text: &str) -> Result<()> {
-        durable::stage(path, text.as_bytes(), &self.metadata).with_context(|| {
-            format!(
-                "writing {} with the owner and mode of {} (the agent has to run as its owner, and needs write permission \
-                 on its directory)",
-                path.display(),
-                self.path.display()
-            )
-        })
+        write_like(path, text, &self.path, &self.metadata)
+    }
+}
+
+/// Reads a file of a pooler.
+///
+/// # Errors
+/// With the cure, if the agent's user may not.
+pub fn read(file: &Path, metadata: &Metadata) -> Result<String> {
+    fs::read_to_string(file).map_err(|error| with_cure(&error, file, metadata))
+}
+
+/// Writes a text that will take the place of a pooler's file.
+///
+/// # Errors
+/// With the cure, if the agent's user may not.
+pub fn write_like(path: &Path, text: &str, file: &Path, metadata: &Metadata) -> Result<()> {
+    durable::stage(path, text.as_bytes(), metadata)
+        .map_err(|error| with_cure(&error, file, metadata))
+        .with_context(|| format!("writing {} with the owner and mode of {}", path.display(), file.display()))
+}
+
+fn with_cure(error: &io::Error, file: &Path, metadata: &Metadata) -> StepError {
+    let cure = match error.kind() {
+        io::ErrorKind::PermissionDenied => {
+            let agent = User::from_uid(geteuid()).ok().flatten();
+            let agent = agent.map_or_else(|| geteuid().to_string(), |user| user.name);
+            // The pooler has read the file as its owner or by its group, and will by its group.
+            let owner = User::from_uid(metadata.uid().into()).ok().flatten();
+            let owner = owner.filter(|owner| !owner.uid.is_root() && owner.uid != geteuid());
+            let gid = owner.map_or_else(|| metadata.gid().into(), |owner| owner.gid);
+            let group =
+                Group::from_gid(gid).ok().flatten().map_or_else(|| gid.to_string(), |group| group.name);
+            format!("; {}", handing_over(file, &agent, &group))
+        }
+        io::ErrorKind::ReadOnlyFilesystem => {
+            "; add its directory to ReadWritePaths: `systemctl edit pgleap-agent`, and restart the agent"
+                .to_owned()
+        }
+        _ => String::new(),
+    };
+    StepError::new(format!("{error}{cure}"))
+}
+
+/// PURE: what lets the agent replace a file, which a group goes on reading. New files get the group of their directory.
+fn handing_over(file: &Path, agent: &str, group: &str) -> String {
+    let is_shared = |directory: &&Path| directory.components().count() < 3 || directory.ends_with("etc");
+    let Some(directory) = file.parent().filter(|directory| !is_shared(directory)) else {
+        return format!(
+            "the agent's user {agent} has to own it and its directory: move it into a directory of its own"
+        );
+    };
+    let [owner, file, directory] =
+        [format!("{agent}:{group}"), file.display().to_string(), directory.display().to_string()]
+            .map(|word| sh(&word));
+    format!(
+        "as root on that host: `chown {owner} {directory} {file} && chmod u+rwx,g+rxs {directory} && chmod u+rw,g+r {file}`"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_directory_of_the_poolers_own_is_handed_over() {
+        let cure = |file: &str| handing_over(Path::new(file), "postgres", "pgbouncer");
+        assert!(
+            cure("/etc/pgbouncer/a b.ini")
+                .contains("chown postgres:pgbouncer /etc/pgbouncer '/etc/pgbouncer/a b.ini' &&")
+        );
+        for shared in ["/pgcat.toml", "/etc/pgcat.toml", "/srv/pgcat.toml", "/usr/local/etc/pgcat.toml"] {
+            assert!(!cure(shared).contains("chown"), "{shared}");
+        }
     }
 }

@@ -4,9 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use pgleap_proto::agent::{PoolerLogins, Route};
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{Pooler, Side, pooler};
 
+use super::endpoint::route;
 use super::hook::HookDriver;
 use super::pgbouncer::PgBouncerDriver;
 use super::pgcat::PgCatDriver;
@@ -26,6 +28,8 @@ pub struct Ends {
     pub to: Node,
     /// The server that clients leave, with its own address.
     pub leader: Node,
+    /// Whether `from` and `to` are endpoints of the fleet file.
+    pub endpoints: [bool; 2],
 }
 
 impl Ends {
@@ -38,15 +42,25 @@ impl Ends {
             Some(pooler::Kind::Hook(_)) | None => ["", ""],
         };
         let (at_old, at_new) = (reached(old, endpoints[0]), reached(new, endpoints[1]));
+        let [of_old, of_new] = endpoints.map(|endpoint| !endpoint.is_empty());
         match to {
-            Side::Old => Ends { from: at_new, to: at_old, leader: new.clone() },
-            Side::New | Side::Unspecified => Ends { from: at_old, to: at_new, leader: old.clone() },
+            Side::Old => Ends { from: at_new, to: at_old, leader: new.clone(), endpoints: [of_new, of_old] },
+            Side::New | Side::Unspecified => {
+                Ends { from: at_old, to: at_new, leader: old.clone(), endpoints: [of_old, of_new] }
+            }
         }
     }
 
     /// The way back.
     pub fn back(&self) -> Ends {
-        Ends { from: self.to.clone(), to: self.from.clone(), leader: self.to.clone() }
+        let [from, to] = self.endpoints;
+        Ends { from: self.to.clone(), to: self.from.clone(), leader: self.to.clone(), endpoints: [to, from] }
+    }
+
+    /// The ways from this host to both servers, if the configuration names them so.
+    pub async fn routes(&self, config: &AgentConfig, before: &str, after: &str) -> [Option<Route>; 2] {
+        let [from, to] = self.endpoints;
+        [Some(route(config, &self.from, before, from).await), Some(route(config, &self.to, after, to).await)]
     }
 }
 
@@ -151,6 +165,11 @@ pub trait Driver: Send + std::fmt::Debug {
     /// all the same, there or on the way back.
     async fn look(&mut self, _ends: &Ends, _sessions: SessionPools) -> Result<Vec<String>> {
         Ok(Vec::new())
+    }
+
+    /// How the pooler logs in to the server that its clients leave, and will to the other one. Changes nothing.
+    async fn logins(&mut self, _ends: &Ends) -> Result<PoolerLogins> {
+        Ok(PoolerLogins::default())
     }
 
     /// Checks whether the pooler can be moved, and does beforehand everything that takes time. Clients notice

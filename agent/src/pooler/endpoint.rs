@@ -3,7 +3,11 @@
 use std::path::Path;
 use std::time::Duration;
 
+use pgleap_proto::SOCKET;
+use pgleap_proto::agent::Route;
 use pgleap_proto::node::Node;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpStream, UdpSocket, lookup_host};
 use tokio::time::timeout;
 
 use crate::config::AgentConfig;
@@ -12,7 +16,7 @@ use crate::config::AgentConfig;
 pub const DEFAULT_PORT: u32 = 5432;
 
 /// Longest wait for an answer of a node's port.
-pub const REACH: Duration = Duration::from_secs(3);
+const REACH: Duration = Duration::from_secs(3);
 
 /// A leader, as entries of the configuration name it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,13 +62,58 @@ fn same_directory(one: &str, other: &str) -> bool {
 /// Returns why this host gets no answer from a node's port. A refusal is an answer: the node may not run yet.
 pub async fn unreachable(node: &Node) -> Option<String> {
     let place = format!("{}:{}", node.address, node.port);
-    let why = match timeout(REACH, tokio::net::TcpStream::connect(&place)).await {
+    let why = match timeout(REACH, TcpStream::connect(&place)).await {
         Ok(Ok(_)) => return None,
         Ok(Err(error)) if error.kind() == std::io::ErrorKind::ConnectionRefused => return None,
         Ok(Err(error)) => error.to_string(),
         Err(_) => format!("no answer within {} s", REACH.as_secs()),
     };
     Some(format!("node {} ({place}) cannot be reached from there: {why}", node.name))
+}
+
+/// Returns why no PostgreSQL answers this host at a node's address. Whether it uses TLS is the only question that it
+/// answers without a login. A proxy that knows no leader closes the connection.
+pub async fn silent(node: &Node) -> Option<String> {
+    const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
+    let port = u16::try_from(node.port).unwrap_or_default();
+    let asking = async {
+        let mut stream = TcpStream::connect((node.address.as_str(), port)).await?;
+        stream.write_all(&SSL_REQUEST).await?;
+        stream.read_u8().await
+    };
+    let why = match timeout(REACH, asking).await {
+        Ok(Ok(b'S' | b'N')) => return None,
+        Ok(Ok(_)) => "something else answers".to_owned(),
+        Ok(Err(error)) if error.kind() == std::io::ErrorKind::UnexpectedEof => {
+            "the connection is closed at once; a proxy there may know no leader".to_owned()
+        }
+        Ok(Err(error)) => error.to_string(),
+        Err(_) => format!("no answer within {} s", REACH.as_secs()),
+    };
+    Some(format!("no PostgreSQL answers at {}:{port}, to which its entries are to lead: {why}", node.address))
+}
+
+/// The way from this host to a node, which a configuration names by `host`. Empty, or a directory: its unix socket.
+pub async fn route(config: &AgentConfig, node: &Node, host: &str, endpoint: bool) -> Route {
+    let address = if host.is_empty() || host.starts_with('/') {
+        SOCKET.to_owned()
+    } else {
+        timeout(REACH, own_address_toward(host)).await.ok().flatten().unwrap_or_default()
+    };
+    Route { host: host.to_owned(), address, same_host: node.host == config.host, endpoint }
+}
+
+/// Asks the kernel's routes. Connecting a UDP socket sends nothing.
+async fn own_address_toward(host: &str) -> Option<String> {
+    let mut found = lookup_host((host, 5432)).await.ok()?;
+    let there = found.next()?;
+    // Nobody knows which family the pooler takes.
+    if found.any(|other| other.is_ipv4() != there.is_ipv4()) {
+        return None;
+    }
+    let socket = UdpSocket::bind(if there.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).await.ok()?;
+    socket.connect(there).await.ok()?;
+    Some(socket.local_addr().ok()?.ip().to_string())
 }
 
 #[cfg(test)]

@@ -7,13 +7,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use pgleap_proto::agent::Login;
 use pgleap_proto::node::Node;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep};
 
 use super::config_file::{BackupNames, ConfigFile};
 use super::driver::{Absent, Ends, Resumed};
-use super::endpoint::{Endpoint, unreachable};
+use super::endpoint::{Endpoint, silent, unreachable};
 use super::named_servers::{NamedServer, moved};
 use crate::config::AgentConfig;
 use crate::error::{Result, StepError};
@@ -200,6 +201,47 @@ impl OneFile {
         file.unstage(self.names());
         written?;
         unreachable(node).await.map_or(Ok(()), |why| Err(self.refuse(&why)))
+    }
+
+    /// Checks that a server answers this host where clients are to be led.
+    ///
+    /// # Errors
+    /// When none does.
+    pub async fn leads_to_a_server(&self, ends: &Ends) -> Result<()> {
+        silent(&ends.to).await.map_or(Ok(()), |why| Err(self.refuse(&why)))
+    }
+
+    /// The logins of the pools that move. `of_pool` names the users and databases of one.
+    ///
+    /// # Errors
+    /// When the text cannot be read or written.
+    pub async fn logins(
+        &self,
+        file: &ConfigFile,
+        ends: &Ends,
+        of_pool: impl Fn(&str) -> Vec<(String, String)>,
+    ) -> Result<Vec<Login>> {
+        let (from, to) = (self.place(&ends.from), self.place(&ends.to));
+        let next = self.moved(file, &file.text, &from, &to)?.unwrap_or_default();
+        let host = |text: &str, pool: &str, place: &Endpoint| {
+            let servers = (self.format.servers)(text).ok()?;
+            let server = servers.into_iter().find(|server| server.pool == pool && server.is_at(place))?;
+            Some(server.host.into_inner())
+        };
+        let mut logins = Vec::new();
+        for pool in self.pools_at(&file.text, &from)? {
+            let Some((before, after)) = host(&file.text, &pool, &from).zip(host(&next, &pool, &to)) else {
+                continue;
+            };
+            let [before, after] = ends.routes(&self.config, &before, &after).await;
+            let login = Login { before, after, ..Login::default() };
+            logins.extend(of_pool(&pool).into_iter().map(|(user, database)| Login {
+                user,
+                database,
+                ..login.clone()
+            }));
+        }
+        Ok(logins)
     }
 
     /// Whether nobody listens where the process should.

@@ -83,7 +83,7 @@ fn unmovable_pgbouncer_is_refused_with_reason() {
         let dir = read_only.config.parent().unwrap();
         let mode = |mode| std::os::unix::fs::PermissionsExt::from_mode(mode);
         std::fs::set_permissions(dir, mode(0o555)).unwrap();
-        refused(world, &read_only.pooler("ro"), "write permission").await;
+        refused(world, &read_only.pooler("ro"), "chmod u+rwx").await;
         std::fs::set_permissions(dir, mode(0o755)).unwrap();
     });
 }

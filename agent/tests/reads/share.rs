@@ -77,6 +77,13 @@ async fn haproxy_reads_move_by_percent_and_return_when_new_side_fails() {
     haproxy.reload().await;
     eventually("a reload keeps the share", async || even().await).await;
 
+    // A server that nobody has listed gets a weight: it keeps it, and is named.
+    haproxy.ask("set server reads/other weight 3").unwrap();
+    let reason = agent.route(&balancer, 50).await.unwrap().reason;
+    assert!(reason.contains("does not list keep their own weight: other"), "{reason}");
+    assert_eq!(haproxy.weight("other"), 3);
+    haproxy.ask("set server reads/other weight 0").unwrap();
+
     // The new side is lost: all reads go back; it is there again: its share too.
     let port = n1.port;
     drop(n1);

@@ -71,9 +71,8 @@ pub struct Config {
 pub struct First {
     /// Whether the cluster would be a standby of another one.
     pub standby_cluster: bool,
-    /// Whether it has authentication rules for clients. Patroni would write them into the client
-    /// authentication file.
-    pub has_hba: bool,
+    /// Its authentication rules for clients. Patroni would write them into the client authentication file.
+    pub hba: Vec<String>,
     /// PostgreSQL's settings, as text.
     pub parameters: BTreeMap<String, String>,
 }
@@ -256,7 +255,7 @@ impl Config {
             hba,
             first: First {
                 standby_cluster: dcs.standby_cluster.is_some(),
-                has_hba: shared.pg_hba.is_some_and(|rules| !rules.is_empty()),
+                hba: shared.pg_hba.into_iter().flatten().map(plain).collect(),
                 parameters: texts(shared.parameters),
             },
         })

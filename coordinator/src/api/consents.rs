@@ -9,7 +9,7 @@ use pgleap_proto::agent::{InspectRequest, PoolerFacts, ServerFacts};
 use tonic::Status;
 
 use super::Api;
-use crate::check::{Group, direct_clients};
+use crate::check::{Group, Logins, direct_clients};
 use crate::plan::{Side, TrafficTopology};
 
 /// Clients connect to the leader without one of the declared poolers.
@@ -18,8 +18,10 @@ const DIRECT_CLIENTS: &str = "direct-clients";
 const NO_SYNCHRONOUS_STANDBY: &str = "no-synchronous-standby";
 /// The write owner archives its WAL, and the other side does not.
 const NO_ARCHIVE: &str = "no-archive";
+/// A pooler logs in to the write owner, and the other leader would refuse it.
+const POOLER_LOGINS: &str = "pooler-logins";
 /// All names that this module asks for.
-pub(super) const NAMES: [&str; 3] = [DIRECT_CLIENTS, NO_SYNCHRONOUS_STANDBY, NO_ARCHIVE];
+pub(super) const NAMES: [&str; 4] = [DIRECT_CLIENTS, POOLER_LOGINS, NO_SYNCHRONOUS_STANDBY, NO_ARCHIVE];
 
 /// Longest wait for the agent of a pooler's host.
 const ASK: Duration = Duration::from_secs(10);
@@ -48,6 +50,9 @@ impl Api {
         let mut open = Vec::new();
         if is_open(DIRECT_CLIENTS) {
             open.extend(self.locked_out(topology, to, source).await?);
+        }
+        if is_open(POOLER_LOGINS) {
+            open.extend(refused_logins(&self.agents.logins(topology, to, source).await));
         }
         if let Some(target) = target {
             open.extend(safeguards(source, target).into_iter().filter(|asked| is_open(asked.name)));
@@ -110,6 +115,19 @@ fn locked_out(found: &BTreeMap<Group, usize>, poolers: usize, from: Side) -> Opt
          the operation again, or lead them yourself and say --accept {DIRECT_CLIENTS}.",
         lines.join("\n")
     ))
+}
+
+/// PURE: the logins of poolers that would fail after the switchover.
+pub(super) fn refused_logins(logins: &Logins) -> Option<Consent> {
+    let lines = logins.refusals().into_iter().map(|(refusal, poolers)| {
+        format!("  {}: {}\n    cure: {}\n", Vec::from_iter(poolers).join(", "), refusal.why, refusal.cure)
+    });
+    let lines = Some(lines.collect::<String>()).filter(|lines| !lines.is_empty())?;
+    let text = format!(
+        "these poolers could not log in to the other side, so their clients would get errors:\n{lines}Cure it, or say --accept \
+         {POOLER_LOGINS} if nobody needs these logins."
+    );
+    Some(Consent { name: POOLER_LOGINS, text })
 }
 
 /// PURE: safeguards that `source` has and `target` lacks.

@@ -26,8 +26,15 @@ use crate::state::{Operation, Side, Status, StepState};
 const ALWAYS: [&str; 3] = ["agents", "patroni", "wal-retention"];
 /// Preconditions that matter as long as the old leader takes the writes: a switchover away from it needs the
 /// additional ones.
-const OF_THE_OLD_LEADER: [&str; 6] =
-    ["agents", "patroni", "wal-retention", "replica-identity", "prepared-transactions", "long-transactions"];
+const OF_THE_OLD_LEADER: [&str; 7] = [
+    "agents",
+    "patroni",
+    "wal-retention",
+    "pooler-logins",
+    "replica-identity",
+    "prepared-transactions",
+    "long-transactions",
+];
 
 /// The checks of an operation: the name, and why the check matters.
 const OPERATION: (&str, &str) =

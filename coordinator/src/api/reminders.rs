@@ -9,7 +9,7 @@ use pgleap_proto::fleet::Reminder;
 use tokio::sync::watch;
 
 use super::Api;
-use super::consents::{lost_safeguards, safeguards};
+use super::consents::{lost_safeguards, refused_logins, safeguards};
 use crate::plan::{Side, TrafficTopology};
 use crate::state::{Operation, Status};
 
@@ -78,7 +78,8 @@ impl Api {
         let lost = lost_safeguards(&writer, &other);
         let lost = lost.into_iter().map(|message| Reminder { accept: String::new(), message });
         let clients = self.locked_out(topology, to, &writer).await.ok().flatten();
-        let asked = clients.into_iter().chain(safeguards(&writer, &other));
+        let logins = refused_logins(&self.agents.logins(topology, to, &writer).await);
+        let asked = clients.into_iter().chain(logins).chain(safeguards(&writer, &other));
         let asked = asked.map(|asked| Reminder { accept: asked.name.to_owned(), message: asked.text });
         Some(lost.chain(asked).collect())
     }

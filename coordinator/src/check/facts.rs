@@ -7,6 +7,7 @@ use pgleap_proto::agent::{
 };
 use serde::{Deserialize, Serialize};
 
+use super::logins::Logins;
 use super::owners::Owners;
 use crate::fleet::{ClusterSpec, NewNodeSpec, OldNodeSpec};
 
@@ -17,6 +18,9 @@ pub struct Facts {
     pub replies: BTreeMap<String, InspectReply>,
     /// Host name -> why its agent did not answer.
     pub unreachable: BTreeMap<String, String>,
+    /// How the poolers log in to the old leader, and would to the new one.
+    #[serde(default)]
+    pub logins: Logins,
 }
 
 /// The request for each host's agent (by host name) about this cluster.

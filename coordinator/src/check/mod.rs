@@ -7,6 +7,7 @@ mod checks;
 mod direct_clients;
 mod facts;
 mod judge;
+mod logins;
 pub mod owners;
 mod ready;
 mod rehearsal;
@@ -20,6 +21,7 @@ pub use facts::{Facts, NewView, OldView, View, queries, replicated};
 pub(crate) use judge::NOT_CHECKED;
 pub(crate) use judge::bytes;
 pub use judge::{Check, Problem, Verdict, run, run_some};
+pub use logins::Logins;
 pub use ready::{Unready, ready};
 pub use rehearsal::rehearsal;
 

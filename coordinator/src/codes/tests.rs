@@ -149,7 +149,7 @@ fn each_refusal_of_a_step_has_a_code_of_its_own() {
 }
 
 /// These tell what a person should know. No step refuses anything because of them.
-const ONLY_TOLD: [&str; 16] = [
+const ONLY_TOLD: [&str; 17] = [
     "archiving",
     "certificates",
     "collations",
@@ -161,6 +161,7 @@ const ONLY_TOLD: [&str; 16] = [
     "materialized-views",
     "minor-faults",
     "other-replication",
+    "pooler-logins",
     "reindex",
     "replica-triggers",
     "sequences",

@@ -17,7 +17,8 @@ const INSPECT: Duration = Duration::from_secs(60);
 impl Agents {
     /// Inspects the cluster through its agents. For an agent that does not answer, the facts hold the reason.
     pub async fn facts(&self, cluster: &ClusterSpec) -> Facts {
-        self.facts_by(cluster, queries(cluster)).await
+        let facts = self.facts_by(cluster, queries(cluster)).await;
+        Facts { logins: self.first_logins(cluster, &facts).await.unwrap_or_default(), ..facts }
     }
 
     /// As [`Agents::facts`], with these requests by host.
@@ -64,7 +65,7 @@ impl Agents {
         facts
     }
 
-    async fn inspect(
+    pub(super) async fn inspect(
         &self,
         host: &str,
         address: &str,

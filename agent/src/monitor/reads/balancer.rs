@@ -31,6 +31,11 @@ struct Listed {
 
 /// The listed servers, old ones first.
 async fn listed(balancer: &Balancer) -> Result<Vec<Listed>> {
+    Ok(servers(balancer).await?.0)
+}
+
+/// The listed servers, old ones first, and the names of the others that have a weight.
+async fn servers(balancer: &Balancer) -> Result<(Vec<Listed>, Vec<String>)> {
     let found = Runtime(&balancer.socket).servers(&balancer.backend).await?;
     let old = balancer.old_servers.iter().map(|name| (Side::Old, name));
     let new = balancer.new_servers.iter().map(|name| (Side::New, name));
@@ -47,7 +52,10 @@ async fn listed(balancer: &Balancer) -> Result<Vec<Listed>> {
         })?;
         Ok(Listed { side, status })
     });
-    listed.collect()
+    let is_listed =
+        |name: &String| balancer.old_servers.contains(name) || balancer.new_servers.contains(name);
+    let unlisted = found.iter().filter(|status| status.weight > 0 && !is_listed(&status.name));
+    Ok((listed.collect::<Result<_>>()?, unlisted.map(|status| status.name.clone()).collect()))
 }
 
 /// Corrects the weights that differ. Raises weights before it lowers others: if no server has a weight, even
@@ -67,7 +75,7 @@ async fn set_weights(balancer: &Balancer, mut wanted: Vec<(&mut ServerStatus, u3
 /// Checks and corrects the weights once.
 async fn tick(kept: &KeptBalancer, guard: &mut Guard, in_turn: bool) -> Result<RouteReadsReply> {
     let balancer = &kept.balancer;
-    let mut listed = listed(balancer).await?;
+    let (mut listed, unlisted) = servers(balancer).await?;
     let servers: Vec<Server> =
         listed.iter().map(|one| Server { side: one.side, up: one.status.up }).collect();
     let (mut percent, mut reason) = guard.look(&servers, kept.percent, in_turn);
@@ -95,12 +103,14 @@ async fn tick(kept: &KeptBalancer, guard: &mut Guard, in_turn: bool) -> Result<R
     let staying = listed.iter().filter(|one| one.status.weight == 0 && one.status.sessions > 0);
     let staying: Vec<String> =
         staying.map(|one| format!("{} on {}", one.status.sessions, one.status.name)).collect();
-    if !staying.is_empty() {
-        let separator = if reason.is_empty() { "" } else { "; " };
-        reason.push_str(&format!(
-            "{separator}sessions that began before stay until their clients end them: {}",
-            staying.join(", ")
-        ));
+    for (what, names) in [
+        ("sessions that began before stay until their clients end them", staying),
+        ("servers that the fleet file does not list keep their own weight", unlisted),
+    ] {
+        if !names.is_empty() {
+            let separator = if reason.is_empty() { "" } else { "; " };
+            reason.push_str(&format!("{separator}{what}: {}", names.join(", ")));
+        }
     }
     Ok(RouteReadsReply {
         servers: listed.into_iter().map(state).collect(),
@@ -115,14 +125,15 @@ fn state(listed: Listed) -> ServerState {
     ServerState { server: name, side: side.into(), weight, up, check, sessions, sessions_total }
 }
 
-/// Checks whether the agent could keep a balancer, and changes nothing.
+/// Checks whether the agent could keep a balancer, and changes nothing. Returns the servers that get reads and are
+/// not listed.
 ///
 /// # Errors
 /// When HAProxy does not answer, lacks a listed server, or does not let the agent set weights.
-pub async fn look(balancer: &Balancer) -> Result<()> {
+pub async fn look(balancer: &Balancer) -> Result<Vec<String>> {
     sensible(balancer)?;
     Runtime(&balancer.socket).require_admin().await?;
-    listed(balancer).await.map(drop)
+    Ok(servers(balancer).await?.1)
 }
 
 /// Records the present weights of a balancer's servers, and starts to keep the balancer at 0 percent. If the

@@ -3,14 +3,17 @@
 //! authenticate in exactly the same way as before: the lines keep their order, and each line matches them as
 //! it did. This module only computes the text; other modules write the files.
 
+mod first_match;
 mod included;
 mod own_patroni;
+mod ranges;
 mod tokens;
 
 use std::collections::BTreeMap;
 
 use tokens::{Line, Token};
 
+pub use first_match::method;
 pub use included::{beside, expanded};
 pub use own_patroni::OwnPatroni;
 

@@ -3,6 +3,8 @@
 
 use std::net::IpAddr;
 
+use super::ranges::{covers, range, width, word};
+
 /// The roles and addresses by which the Patroni on a server's host connects to the server.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OwnPatroni {
@@ -28,53 +30,15 @@ pub(super) fn from_own_host(rest: &str, own: &[IpAddr]) -> Vec<String> {
     if plain == "localhost" {
         return vec![rest.to_owned()];
     }
-    let (net, bits, behind) = match plain.split_once('/') {
-        Some((net, bits)) => (net.parse().ok(), bits.parse().ok(), behind),
-        // The mask is a separate word.
-        None => match word(behind) {
-            Some((mask, behind)) => {
-                (plain.parse().ok(), mask.trim_matches('"').parse().ok().map(ones), behind)
-            }
-            None => return Vec::new(),
-        },
-    };
-    match (net, bits) {
-        (Some(_), Some(0)) => vec![format!("samehost {behind}")],
-        (Some(net), Some(bits)) => own
+    match range(rest) {
+        Some((_, 0, behind)) => vec![format!("samehost {behind}")],
+        Some((net, bits, behind)) => own
             .iter()
             .filter(|address| covers(net, bits, **address))
             .map(|address| format!("{address}/{} {behind}", width(*address)))
             .collect(),
-        _ => Vec::new(),
+        None => Vec::new(),
     }
-}
-
-/// The first word, and the text after it.
-fn word(text: &str) -> Option<(&str, &str)> {
-    let text = text.trim_start();
-    let (word, behind) = text.split_once(char::is_whitespace)?;
-    Some((word, behind.trim_start()))
-}
-
-fn width(address: IpAddr) -> u32 {
-    if address.is_ipv4() { 32 } else { 128 }
-}
-
-/// The address as a number, with its first bits as the highest ones.
-fn number(address: IpAddr) -> u128 {
-    match address {
-        IpAddr::V4(address) => u128::from(address.to_bits()) << 96,
-        IpAddr::V6(address) => address.to_bits(),
-    }
-}
-
-fn ones(mask: IpAddr) -> u32 {
-    number(mask).leading_ones()
-}
-
-fn covers(net: IpAddr, bits: u32, address: IpAddr) -> bool {
-    net.is_ipv4() == address.is_ipv4()
-        && (number(net) ^ number(address)).checked_shr(128 - bits.min(128)).unwrap_or(0) == 0
 }
 
 #[cfg(test)]

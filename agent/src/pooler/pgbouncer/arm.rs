@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 
 use super::console::{open, quoted};
@@ -15,7 +14,7 @@ use super::repoint::reached;
 use super::{Armed, Ends, PgBouncerDriver};
 use crate::error::{Result, StepError};
 use crate::pooler::driver::SessionPools;
-use crate::pooler::endpoint::{Endpoint, REACH};
+use crate::pooler::endpoint::{Endpoint, silent};
 
 /// Longest wait for the addresses of a name. PgBouncer reaches the source all the time, so a name without an
 /// address by then is not the source's.
@@ -31,8 +30,8 @@ impl PgBouncerDriver {
         self.restore_settings().await?;
         let (files, armed) = self.looked(ends, sessions).await?;
         let (from, to) = (self.place(&ends.from), self.place(&ends.to));
-        if !self.definition.new_endpoint.is_empty() {
-            self.leads_to_a_server(&to).await?;
+        if let Some(why) = silent(&ends.to).await {
+            return Err(self.refuse(&why));
         }
         files.stage(&self.config, self.beside(), self.rule(&from, &to))?;
         self.waiting.clear();
@@ -90,31 +89,6 @@ impl PgBouncerDriver {
         }
         self.closing = closing;
         Ok((files, Armed { aliases, notes }))
-    }
-
-    /// Checks that a PostgreSQL answers behind an endpoint. Whether it uses TLS is the only question that it
-    /// answers without a login. A proxy that knows no leader closes the connection.
-    async fn leads_to_a_server(&self, endpoint: &Endpoint) -> Result<()> {
-        const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
-        let port = u16::try_from(endpoint.port).unwrap_or_default();
-        let asking = async {
-            let mut stream = tokio::net::TcpStream::connect((endpoint.host.as_str(), port)).await?;
-            stream.write_all(&SSL_REQUEST).await?;
-            stream.read_u8().await
-        };
-        let why = match timeout(REACH, asking).await {
-            Ok(Ok(b'S' | b'N')) => return Ok(()),
-            Ok(Ok(_)) => "something else answers".to_owned(),
-            Ok(Err(error)) if error.kind() == std::io::ErrorKind::UnexpectedEof => {
-                "the connection is closed at once; a proxy there may know no leader".to_owned()
-            }
-            Ok(Err(error)) => error.to_string(),
-            Err(_) => format!("no answer within {} s", REACH.as_secs()),
-        };
-        Err(self.refuse(&format!(
-            "no PostgreSQL answers at {}:{}, to which its entries are to lead: {why}",
-            endpoint.host, endpoint.port
-        )))
     }
 
     pub(super) fn refuse(&self, what: &str) -> StepError {

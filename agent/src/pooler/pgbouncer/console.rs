@@ -35,7 +35,9 @@ pub async fn open(pgbouncer: &PgBouncer) -> Result<Console> {
         .application_name("pgleap");
     let cure = format!(
         "is it running, are unix_socket_dir and listen_port those of the fleet file, is \"{user}\" one of its admin_users and \
-         let in without a password? user = \"pgbouncer\" is, for the operating system user that PgBouncer runs as",
+         let in without a password? user = \"pgbouncer\" is, for the operating system user that PgBouncer runs as; \
+         for another one set auth_type = hba, and begin its auth_hba_file with `local pgbouncer USER peer`, where USER is the \
+         agent's, and is in admin_users, in auth_file and in the fleet file",
         user = pgbouncer.user
     );
     Console::connect(process, &config, &cure).await

@@ -12,7 +12,7 @@ use super::repoint::Rule;
 use crate::config::AgentConfig;
 use crate::durable;
 use crate::error::{Result, StepError, WithContext};
-use crate::pooler::config_file::BackupNames;
+use crate::pooler::config_file::{BackupNames, read, write_like};
 
 /// PgBouncer follows includes to this depth.
 const DEPTH: usize = 10;
@@ -72,7 +72,7 @@ impl Files {
             )));
         }
         let metadata = fs::metadata(&path).with_context(doing)?;
-        let text = fs::read_to_string(&path).with_context(doing)?;
+        let text = read(&path, &metadata).with_context(doing)?;
         let refuse =
             |what| StepError::new(format!("{}: {what}; PgBouncer would refuse it too", path.display()));
         let at = self.files.len();
@@ -155,6 +155,15 @@ impl Files {
         Ok(changed)
     }
 
+    /// The entries of the files that change, each with the connection string that it has afterwards.
+    pub fn moved_entries(&self, beside: BackupNames<'_>, rule: Rule<'_>) -> Vec<(String, String)> {
+        let of_file = |(file, text): (&ConfigFile, String)| {
+            let entries = file.entries_of(&text).unwrap_or_default().into_iter();
+            entries.map(move |entry| (entry.name, text.get(entry.value).unwrap_or_default().to_owned()))
+        };
+        self.moved(beside, rule).flat_map(of_file).collect()
+    }
+
     /// The files that change, with their new text.
     fn moved<'a>(
         &'a self,
@@ -217,10 +226,16 @@ impl ConfigFile {
     /// Returns the kept original if the rule leads back to it and nobody else has changed the file.
     fn original(&self, beside: BackupNames<'_>, rule: Rule<'_>) -> Option<String> {
         let kept = fs::read_to_string(beside.orig(&self.path)).ok()?;
+        let there = Rule { from: rule.to, to: rule.from, ..rule };
+        (there.apply(&kept, &self.entries_of(&kept)?)? == self.text).then_some(kept)
+    }
+
+    /// The entries of `[databases]` in another text of this file.
+    fn entries_of(&self, text: &str) -> Option<Vec<Entry>> {
         let mut sections = self.sections.iter();
         let mut section = sections.next()?.clone();
         let mut entries = Vec::new();
-        for item in items(&kept).ok()? {
+        for item in items(text).ok()? {
             match item {
                 Item::Section(name) => section = name,
                 Item::Include(_) => section = sections.next()?.clone(),
@@ -228,19 +243,11 @@ impl ConfigFile {
                 Item::Entry(_) => {}
             }
         }
-        let there = Rule { from: rule.to, to: rule.from, ..rule };
-        (there.apply(&kept, &entries)? == self.text).then_some(kept)
+        Some(entries)
     }
 
     fn write(&self, path: &Path, text: &str) -> Result<()> {
-        durable::stage(path, text.as_bytes(), &self.metadata).with_context(|| {
-            format!(
-                "writing {} with the owner and mode of {} (the agent has to run as its owner, and needs write permission \
-                 on its directory)",
-                path.display(),
-                self.path.display()
-            )
-        })
+        write_like(path, text, &self.path, &self.metadata)
     }
 }
 

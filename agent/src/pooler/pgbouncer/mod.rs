@@ -15,6 +15,7 @@ mod arm;
 mod console;
 mod files;
 mod ini;
+mod logins;
 mod look;
 mod repoint;
 mod settings;
@@ -26,6 +27,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures::future::join_all;
+use pgleap_proto::agent::PoolerLogins;
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::PgBouncer;
 
@@ -289,6 +291,10 @@ impl Driver for PgBouncerDriver {
         let version = look::version(self.control().await?).await?;
         let majors = [(ends.from.major, ends.to.major), (ends.to.major, ends.from.major)];
         Ok(majors.into_iter().filter_map(|(from, to)| look::loses_clients(version, from, to)).collect())
+    }
+
+    async fn logins(&mut self, ends: &Ends) -> Result<PoolerLogins> {
+        self.logins_of_pools(ends).await
     }
 
     async fn arm(&mut self, ends: &Ends, sessions: SessionPools) -> Result<Armed> {

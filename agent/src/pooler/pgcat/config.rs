@@ -49,11 +49,16 @@ struct Pool {
 
 #[derive(Debug, Deserialize)]
 struct User {
+    #[serde(default)]
+    username: String,
+    server_username: Option<String>,
     pool_mode: Option<String>,
 }
 
 #[derive(Debug, Deserialize)]
 struct Shard {
+    #[serde(default)]
+    database: String,
     #[serde(default)]
     servers: Vec<(Spanned<String>, Spanned<u16>, String)>,
 }
@@ -87,6 +92,20 @@ impl Config {
     /// Address and port at which this host reaches PgCat.
     pub fn address(&self) -> (String, u16) {
         (own_address(&self.general.host).to_owned(), self.general.port)
+    }
+
+    /// The users and databases with which a pool logs in to its servers.
+    pub fn logins(&self, pool: &str) -> Vec<(String, String)> {
+        let Some(pool) = self.pools.get(pool) else { return Vec::new() };
+        let users = pool.users.values().map(|user| user.server_username.as_ref().unwrap_or(&user.username));
+        users
+            .flat_map(|user| pool.shards.values().map(|shard| (user.clone(), shard.database.clone())))
+            .collect()
+    }
+
+    /// How it uses TLS toward servers, in PostgreSQL's words.
+    pub fn sslmode(&self) -> &'static str {
+        if self.general.server_tls { "prefer" } else { "disable" }
     }
 
     /// Why these pools cannot be moved.

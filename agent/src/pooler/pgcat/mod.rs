@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use pgleap_proto::agent::PoolerLogins;
 use pgleap_proto::traffic::PgCat;
 use tokio::time::Instant;
 
@@ -219,8 +220,16 @@ impl Driver for PgCatDriver {
         self.own.can_move(&file, &ends.to).await.map(|()| Vec::new())
     }
 
+    async fn logins(&mut self, ends: &Ends) -> Result<PoolerLogins> {
+        let file = self.own.load()?;
+        let config = self.read(&file.text)?;
+        let logins = self.own.logins(&file, ends, |pool| config.logins(pool)).await?;
+        Ok(PoolerLogins { logins, sslmode: config.sslmode().to_owned(), ..PoolerLogins::default() })
+    }
+
     async fn arm(&mut self, ends: &Ends, _sessions: SessionPools) -> Result<Armed> {
         let (_, armed) = self.looked(ends).await?;
+        self.own.leads_to_a_server(ends).await?;
         self.armed = Some((Gate::shut(0).await?, self.own.place(&ends.from)));
         Ok(armed)
     }

@@ -22,6 +22,7 @@ pub struct Config {
 struct General {
     host: String,
     port: Option<u16>,
+    tls_verify: Option<String>,
 }
 
 /// How an administrator logs in.
@@ -40,6 +41,8 @@ struct Database {
     host: Spanned<String>,
     port: Option<Spanned<u16>>,
     role: Option<String>,
+    database_name: Option<String>,
+    user: Option<String>,
 }
 
 impl Admin {
@@ -71,6 +74,21 @@ impl Config {
             port: database.port.clone(),
         });
         named.collect()
+    }
+
+    /// The user and database with which PgDog logs in to a server for a client who names these.
+    pub fn login(&self, user: &str, database: &str) -> (String, String) {
+        let own = self.databases.iter().find(|own| own.name == database);
+        let user = own.and_then(|own| own.user.as_deref()).unwrap_or(user);
+        (user.to_owned(), own.and_then(|own| own.database_name.as_deref()).unwrap_or(database).to_owned())
+    }
+
+    /// How it uses TLS toward servers, in PostgreSQL's words.
+    pub fn sslmode(&self) -> String {
+        match self.general.tls_verify.as_deref().unwrap_or("prefer") {
+            "disabled" => "disable".to_owned(),
+            other => other.replace('_', "-"),
+        }
     }
 
     /// Whether PgDog finds out by itself which server of these databases is the leader.

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use pgleap_proto::agent::PoolerLogins;
 use pgleap_proto::traffic::PgDog;
 use tokio::time::{Instant, sleep};
 use tokio_postgres::SimpleQueryRow;
@@ -187,8 +188,21 @@ impl Driver for PgDogDriver {
         self.own.can_move(&file, &ends.to).await.map(|()| Vec::new())
     }
 
+    async fn logins(&mut self, ends: &Ends) -> Result<PoolerLogins> {
+        let file = self.own.load()?;
+        let config = Config::read(&file.text).map_err(|what| self.own.wrong(&what))?;
+        let pools = self.ask("SHOW POOLS").await?;
+        let of_pool = |pool: &str| {
+            let own = pools.iter().filter(|row| column(row, "database") == Some(pool));
+            own.filter_map(|row| Some(config.login(column(row, "user")?, pool))).collect()
+        };
+        let logins = self.own.logins(&file, ends, of_pool).await?;
+        Ok(PoolerLogins { logins, sslmode: config.sslmode(), ..PoolerLogins::default() })
+    }
+
     async fn arm(&mut self, ends: &Ends, _sessions: SessionPools) -> Result<Armed> {
         let (file, armed) = self.looked(ends).await?;
+        self.own.leads_to_a_server(ends).await?;
         let (from, to) = (self.own.place(&ends.from), self.own.place(&ends.to));
         if let Some(next) = self.own.moved(&file, &file.text, &from, &to)? {
             file.stage(self.own.names(), &next)?;

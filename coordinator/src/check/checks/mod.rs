@@ -44,6 +44,7 @@ mod patroni_seed;
 mod patroni_sessions;
 mod pending_restart;
 mod pg_upgrade;
+mod pooler_logins;
 mod poolers;
 mod ports;
 mod preload_libraries;
@@ -116,6 +117,7 @@ pub static TABLE: &[Check] = &[
     replica_lag::CHECK,
     pending_restart::CHECK,
     poolers::CHECK,
+    pooler_logins::CHECK,
     direct_clients::CHECK,
     archiving::CHECK,
     databases::CHECK,

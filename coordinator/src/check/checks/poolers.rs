@@ -1,6 +1,6 @@
 //! Poolers and balancers that a later phase would refuse.
 
-use super::{Check, Problem, Verdict, View};
+use super::{Check, Problem, Verdict, View, few};
 
 pub(super) const CHECK: Check = Check {
     name: "poolers",
@@ -25,8 +25,20 @@ fn run(view: &View<'_>) -> Verdict {
             problems
                 .extend(facts.notes.iter().map(|note| Problem::note(subject.clone(), note.clone(), cure)));
         }
-        for balancer in reply.balancers.iter().filter(|balancer| !balancer.refused.is_empty()) {
-            problems.push(problem(format!("balancer {} on {host}", balancer.name), &balancer.refused));
+        for balancer in &reply.balancers {
+            let subject = format!("balancer {} on {host}", balancer.name);
+            if !balancer.refused.is_empty() {
+                problems.push(problem(subject, &balancer.refused));
+            } else if !balancer.unlisted.is_empty() {
+                problems.push(Problem::warning(
+                    subject,
+                    format!(
+                        "servers that the fleet file does not list would keep their reads: {}",
+                        few(&balancer.unlisted)
+                    ),
+                    "add them to old_servers or new_servers, or give them weight 0",
+                ));
+            }
         }
     }
     Some(problems)
@@ -62,8 +74,13 @@ mod tests {
         pooler.moves = vec![MoveFacts { source: "ledger-old-1".into(), notes, ..MoveFacts::default() }];
         case.expect("poolers", Note, "it closes connections on the way back");
         let mut case = movable();
-        let refused = BalancerFacts { name: "lb1".into(), refused: "no runtime socket".into() };
+        let refused =
+            BalancerFacts { name: "lb1".into(), refused: "no runtime socket".into(), unlisted: Vec::new() };
         case.facts.replies.values_mut().next().unwrap().balancers.push(refused);
         case.expect("poolers", Warning, "no runtime socket");
+        let mut case = movable();
+        let partly = BalancerFacts { unlisted: vec!["o3".into()], ..BalancerFacts::default() };
+        case.facts.replies.values_mut().next().unwrap().balancers.push(partly);
+        case.expect("poolers", Warning, "would keep their reads: o3");
     }
 }
