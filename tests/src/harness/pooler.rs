@@ -47,7 +47,7 @@ pub struct Pooler {
 }
 
 /// Debian's PgBouncer.
-const PGBOUNCER: &str = "/usr/sbin/pgbouncer";
+pub const PGBOUNCER: &str = "/usr/sbin/pgbouncer";
 
 /// All PgBouncer processes of one host.
 #[derive(Debug)]

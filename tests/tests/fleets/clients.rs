@@ -5,7 +5,6 @@
 //! Claims: none of them gets an error, and each transaction that they count is there exactly once. The newest PgBouncer closes
 //! connections on the way back to PostgreSQL 15, which `check` tells; so its clients come for the ways there only.
 
-use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -16,153 +15,8 @@ use pgleap_tests::harness::postgres::{APP, PASSWORD};
 use pgleap_tests::harness::process::Process;
 use pgleap_tests::scenario::Scenario;
 use pgleap_tests::switching::{self, Side};
-use tokio::sync::watch;
-use tokio::task::JoinHandle;
 
-/// A pool of connections from which four threads take one for each row, until the standard input ends.
-const PSYCOPG: &str = r#"
-import sys, threading, time
-from psycopg2.pool import ThreadedConnectionPool
-pool, over, counted, errors = ThreadedConnectionPool(1, 4, ""), threading.Event(), [], []
-def work():
-    count = longest = 0
-    try:
-        while not over.is_set():
-            began = time.monotonic()
-            connection = pool.getconn()
-            with connection, connection.cursor() as cursor:
-                cursor.execute("INSERT INTO shop.written (who) VALUES (%s) RETURNING id", (sys.argv[1],))
-                cursor.fetchone()
-            pool.putconn(connection)
-            count, longest = count + 1, max(longest, time.monotonic() - began)
-            time.sleep(0.01)
-    except Exception as error:
-        errors.append(error)
-    counted.append((count, longest))
-threads = [threading.Thread(target=work) for _ in range(4)]
-for thread in threads: thread.start()
-sys.stdin.read(); over.set()
-for thread in threads: thread.join()
-if errors: raise errors[0]
-print(sum(count for count, _ in counted), int(max(longest for _, longest in counted) * 1e6))
-"#;
-
-/// What a program says of its run.
-#[derive(Debug, Default)]
-struct Ran {
-    transactions: u64,
-    longest: Duration,
-}
-
-/// A program that writes rows in its name until it is ended.
-struct Client {
-    name: String,
-    over: watch::Sender<bool>,
-    run: JoinHandle<Result<Ran>>,
-}
-
-impl Client {
-    /// Ends it, looks for its rows on the new side, and says how it went.
-    async fn end(self, scenario: &Scenario) -> Result<String> {
-        self.over.send_replace(true);
-        let ran = self.run.await?.with_context(|| self.name.clone())?;
-        let rows = format!("SELECT count(*)::text FROM shop.written WHERE who = '{}'", self.name);
-        let rows = scenario.leader(Side::New).value("shop", &rows).await?;
-        ensure!(rows == Some(ran.transactions.to_string()), "{}: {rows:?} rows of {ran:?}", self.name);
-        Ok(format!("{}: {} transactions, the longest {:?}", self.name, ran.transactions, ran.longest))
-    }
-}
-
-/// How a client reaches its pooler.
-fn way(command: &mut std::process::Command, address: &str, port: u16, database: &str) {
-    command.env("PGHOST", address).env("PGPORT", port.to_string()).env("PGDATABASE", database);
-    command.env("PGUSER", APP).env("PGPASSWORD", PASSWORD);
-}
-
-/// Runs pgbench for a few seconds, again and again.
-fn pgbench(scenario: &Scenario, name: &str, arguments: &[&str], to: (&str, u16)) -> Result<Client> {
-    let directory = scenario.fleet.base.make_dir(format!("pgbench-{name}"))?;
-    let script = directory.join("script.sql");
-    let text = format!(
-        "BEGIN;\nINSERT INTO shop.written (who) VALUES ('{name}');\nSELECT count(*) FROM shop.written WHERE id = 1;\nCOMMIT;\n"
-    );
-    scenario.fleet.base.user.write(&script, &text, 0o644)?;
-    let program = scenario.leader(Side::Old).bin_dir.join("pgbench");
-    let run = |seed: u32| {
-        let mut command = scenario.fleet.base.command(&program);
-        way(&mut command, to.0, to.1, "shop");
-        let log = format!("--log-prefix={}/{seed}", directory.display());
-        // A thread for each client: one that waits to prepare a statement would leave the transactions of its others open.
-        command.args(["-n", "-c", "4", "-j", "4", "-T", "5", "-l", &log, "-f"]).arg(&script).args(arguments);
-        command.stdin(Stdio::null());
-        command
-    };
-    // Enough for a slow machine.
-    let mut commands: Vec<_> = (0..200).rev().map(run).collect();
-    let (over, ended) = watch::channel(false);
-    let run = tokio::spawn(async move {
-        let mut ran = Ran::default();
-        while !*ended.borrow() {
-            let command = commands.pop().context("the test takes too long")?;
-            let output = tokio::process::Command::from(command).kill_on_drop(true).output().await?;
-            let (said, errors) =
-                (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-            ensure!(output.status.success(), "pgbench: {}\n{said}{errors}", output.status);
-            let figure = |name: &str| {
-                let line = said.lines().find_map(|line| line.strip_prefix(name)).context("no such figure")?;
-                line.split([' ', '/']).find_map(|word| word.parse::<u64>().ok()).context("no number")
-            };
-            ensure!(figure("number of failed transactions:")? == 0, "{said}{errors}");
-            ran.transactions += figure("number of transactions actually processed:")?;
-        }
-        ran.longest = longest(&directory)?;
-        Ok(ran)
-    });
-    Ok(Client { name: name.to_owned(), over, run })
-}
-
-/// The longest transaction in pgbench's logs, of which each line has its microseconds in the third column.
-fn longest(directory: &std::path::Path) -> Result<Duration> {
-    let mut longest = 0;
-    for log in std::fs::read_dir(directory)? {
-        let path = log?.path();
-        if path.extension().is_some_and(|extension| extension != "sql") {
-            let text = std::fs::read_to_string(path)?;
-            let times = text.lines().filter_map(|line| line.split(' ').nth(2)?.parse::<u64>().ok());
-            longest = times.max().unwrap_or_default().max(longest);
-        }
-    }
-    ensure!(longest > 0, "pgbench has written no log");
-    Ok(Duration::from_micros(longest))
-}
-
-fn psycopg(scenario: &Scenario, to: (&str, u16)) -> Result<Client> {
-    let base = &scenario.fleet.base;
-    let patroni = base.binaries.setting("PGLEAP_PATRONI_BIN").context("no Patroni: run `make setup`")?;
-    let mut command = base.command(PathBuf::from(patroni).join("python"));
-    way(&mut command, to.0, to.1, "shop");
-    command
-        .args(["-c", PSYCOPG, "psycopg"])
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
-    let mut child = tokio::process::Command::from(command).kill_on_drop(true).spawn()?;
-    let (over, mut ended) = watch::channel(false);
-    let run = tokio::spawn(async move {
-        let input = child.stdin.take();
-        tokio::select! {
-            _ = ended.wait_for(|over| *over) => {}
-            _ = child.wait() => {}
-        }
-        drop(input);
-        let output = child.wait_with_output().await?;
-        let said = String::from_utf8_lossy(&output.stdout).into_owned();
-        ensure!(output.status.success(), "psycopg2: {}", String::from_utf8_lossy(&output.stderr));
-        let (count, longest) = said.trim().split_once(' ').context("no figures")?;
-        Ok(Ran { transactions: count.parse()?, longest: Duration::from_micros(longest.parse()?) })
-    });
-    Ok(Client { name: "psycopg".into(), over, run })
-}
+use crate::programs::{Client, go_on, make_table, pgbench, psycopg, way};
 
 /// A real PgCat on the host p1, declared beside the other poolers.
 async fn pgcat(scenario: &Scenario, program: &str) -> Result<(Process, Port)> {
@@ -186,22 +40,6 @@ async fn pgcat(scenario: &Scenario, program: &str) -> Result<(Process, Port)> {
     base.user.write(&file, &(scenario.fleet.file.text() + &more), 0o644)?;
     scenario.fleet.pgleap_ok(&["fleet", "apply", &file.display().to_string()]).await?;
     Ok((process, port))
-}
-
-/// Waits until each client has written more rows on a side.
-async fn go_on(scenario: &Scenario, side: Side, names: &[String]) -> Result<()> {
-    for name in names {
-        let rows = format!("SELECT count(*)::text FROM shop.written WHERE who = '{name}'");
-        let count = async || -> Result<u64> {
-            Ok(scenario.leader(side).value("shop", &rows).await?.unwrap_or_default().parse()?)
-        };
-        let wanted = count().await? + 50;
-        eventually(&format!("{name} to go on"), Duration::from_secs(60), || async {
-            Ok((count().await? >= wanted).then_some(()))
-        })
-        .await?;
-    }
-    Ok(())
 }
 
 fn host_list([first, second]: [u16; 2]) -> String {
@@ -243,8 +81,7 @@ async fn clients_that_others_wrote_notice_only_a_wait() -> Result<()> {
         traffic.behind_haproxy.push("p2".into());
     }
     let mut scenario = Scenario::begin(options).await?;
-    let table = "SET ROLE app; CREATE TABLE shop.written (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, who text NOT NULL)";
-    scenario.leader(Side::Old).execute("shop", table).await?;
+    make_table(&scenario).await?;
     let cat = match std::env::var("PGLEAP_PGCAT") {
         Ok(program) => Some(pgcat(&scenario, &program).await?),
         Err(_) => None,
@@ -258,10 +95,10 @@ async fn clients_that_others_wrote_notice_only_a_wait() -> Result<()> {
     list_of_leaders_is_refused(&scenario).await?;
     let nobody = Port::reserve()?;
     let mut clients = vec![
-        pgbench(&scenario, "simple", &["-M", "simple", "-R", "100"], plain)?,
-        pgbench(&scenario, "connecting", &["-C", "-R", "20"], plain)?,
+        pgbench(&scenario, "simple", &["-M", "simple", "-R", "100"], plain, "shop")?,
+        pgbench(&scenario, "connecting", &["-C", "-R", "20"], plain, "shop")?,
         psycopg(&scenario, plain)?,
-        pgbench(&scenario, "host-list", &["-R", "20", &host_list([nobody.number, plain.1])], plain)?,
+        pgbench(&scenario, "host-list", &["-R", "20", &host_list([nobody.number, plain.1])], plain, "shop")?,
     ];
     if let Some((_, port)) = &cat {
         clients.push(pgbench(
@@ -269,6 +106,7 @@ async fn clients_that_others_wrote_notice_only_a_wait() -> Result<()> {
             "pgcat",
             &["-M", "extended", "-R", "100"],
             ("127.0.0.1", port.number),
+            "shop",
         )?);
     }
     for round in ["there", "back", "there-again"] {
@@ -280,15 +118,15 @@ async fn clients_that_others_wrote_notice_only_a_wait() -> Result<()> {
                     &format!("{mode}-{round}"),
                     &["-M", mode, "-R", "100"],
                     newest,
+                    "shop",
                 )?);
             }
         }
-        let all = one_way.iter().chain(&clients);
-        let names: Vec<String> = all.map(|client| client.name.clone()).collect();
+        let all: Vec<&Client> = one_way.iter().chain(&clients).collect();
         let (from, to) = if round == "back" { (Side::New, Side::Old) } else { (Side::Old, Side::New) };
-        go_on(&scenario, from, &names).await?;
+        go_on(&scenario, from, &all).await?;
         scenario.switch().await.context(round)?;
-        go_on(&scenario, to, &names).await?;
+        go_on(&scenario, to, &all).await?;
         for client in one_way {
             println!("{}", client.end(&scenario).await?);
         }

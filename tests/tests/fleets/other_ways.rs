@@ -1,0 +1,234 @@
+//! Clients reach the cluster in other ways than by a pooler on a host of its own: PgBouncer on the leader's host, by `localhost` with a
+//! verified certificate and by the unix socket; PgBouncer in session mode on a replica's host; HAProxy alone; and a name that a hook changes.
+//!
+//! Claims: what would keep a pooler from the new leader is told before anything is copied and again before anybody is paused, and the
+//! cures work as they are printed. Afterwards each transaction that a client counts is there exactly once, and no client of a transaction pool
+//! gets an error.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use pgleap_proto::fleet::Finding;
+use pgleap_proto::fleet::finding::Severity;
+use pgleap_tests::harness::fleet_file::PoolerEntry;
+use pgleap_tests::harness::os_user::OsUser;
+use pgleap_tests::harness::pooler::{CONSOLE, PGBOUNCER, PoolerHost};
+use pgleap_tests::harness::postgres::connect;
+use pgleap_tests::harness::{Server, eventually};
+use pgleap_tests::scenario::Scenario;
+use pgleap_tests::switching::{self, ACCEPT_WATCHED, SWITCH_LIMIT, Side};
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
+
+use crate::programs::{Client, go_on, make_table, pgbench, reconnecting, way};
+
+const HERE: &str = "127.0.0.1";
+
+/// The CA of the servers' certificates.
+struct Authority {
+    file: PathBuf,
+    issuer: Issuer<'static, KeyPair>,
+}
+
+impl Authority {
+    fn make(scenario: &Scenario) -> Result<Authority> {
+        let (key, mut params) = (KeyPair::generate()?, CertificateParams::default());
+        params.distinguished_name.push(DnType::CommonName, "servers");
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let file = scenario.fleet.base.join("servers.crt");
+        scenario.fleet.base.user.write(&file, &params.self_signed(&key)?.pem(), 0o644)?;
+        Ok(Authority { file, issuer: Issuer::new(params, key) })
+    }
+
+    /// Has a server use a certificate for this name.
+    async fn certify(&self, scenario: &Scenario, server: &Server, name: &str) -> Result<()> {
+        let (key, user) = (KeyPair::generate()?, &scenario.fleet.base.user);
+        let certificate = CertificateParams::new([name.to_owned()])?.signed_by(&key, &self.issuer)?;
+        user.write(&server.data_dir.join("server.crt"), &certificate.pem(), 0o600)?;
+        user.write(&server.data_dir.join("server.key"), &key.serialize_pem(), 0o600)?;
+        append(&server.data_dir.join("postgresql.conf"), "ssl = on\n")?;
+        server.execute("postgres", "SELECT pg_reload_conf()").await
+    }
+}
+
+fn append(file: &Path, text: &str) -> Result<()> {
+    Ok(std::fs::write(file, std::fs::read_to_string(file)? + text)?)
+}
+
+/// Starts and declares a PgBouncer on a database host. Returns its port.
+async fn pgbouncer(scenario: &mut Scenario, host: &str, address: &str, more: &str) -> Result<u16> {
+    let leader = Server { address: address.to_owned(), ..scenario.leader(Side::Old).clone() };
+    let made =
+        PoolerHost::make_with(&scenario.fleet.base, host, 1, false, &leader, (PGBOUNCER.as_ref(), more))
+            .await?;
+    let (pooler, port) = (&made.poolers[0], made.poolers[0].port);
+    scenario.fleet.file.poolers.push(PoolerEntry {
+        name: pooler.name.clone(),
+        host: host.to_owned(),
+        config: pooler.config.display().to_string(),
+        socket_dir: pooler.socket_dir.display().to_string(),
+        port,
+        user: CONSOLE.to_owned(),
+        more: String::new(),
+    });
+    scenario.fleet.poolers.push(made);
+    Ok(port)
+}
+
+/// Declares a hook that points a name to the leader, and applies the fleet file. Returns libpq's file of such names.
+async fn hook_for_a_name(scenario: &mut Scenario) -> Result<PathBuf> {
+    let (base, leader) = (&scenario.fleet.base, scenario.leader(Side::Old));
+    let (names, program) = (base.join("lb1/services"), base.join("lb1/point"));
+    base.user.write(&names, &format!("[shop]\nhost={}\nport={}\n", leader.address, leader.port), 0o644)?;
+    let script = r#"#!/bin/sh
+jq -r 'select(.event == "switch") | "[shop]\nhost=\(.to.host)\nport=\(.to.port)"' >"$1.new"
+[ ! -s "$1.new" ] || mv "$1.new" "$1"
+"#;
+    base.user.write(&program, script, 0o755)?;
+    append(
+        &base.join("lb1/agent.toml"),
+        &format!("[[hook]]\nname = \"name\"\nexec = [{program:?}, {names:?}]\n"),
+    )?;
+    scenario.fleet.restart_agent("lb1").await?;
+    let file = scenario.fleet.write_file()?;
+    append(&file, "\n[[cluster.pooler]]\nname = \"name\"\nhost = \"lb1\"\nhook = { name = \"name\" }\n")?;
+    scenario.fleet.pgleap_ok(&["fleet", "apply", &file.display().to_string()]).await?;
+    Ok(names)
+}
+
+async fn warnings(scenario: &Scenario, check: &str) -> Result<Vec<Finding>> {
+    let (mut findings, ran) = scenario.fleet.check(&["--quick"]).await?;
+    findings.retain(|finding| finding.check == check);
+    ensure!(!findings.is_empty(), "{}", ran.text());
+    Ok(findings.into_iter().filter(|finding| finding.severity() == Severity::Warning).collect())
+}
+
+fn in_backticks(text: &str) -> Result<&str> {
+    text.split('`').nth(1).with_context(|| format!("nothing to type in: {text}"))
+}
+
+async fn file_of_root_is_cured_by_the_printed_command(scenario: &Scenario, config: &Path) -> Result<()> {
+    for path in [config, config.parent().context("no directory")?] {
+        std::os::unix::fs::chown(path, Some(0), None)?;
+    }
+    let found = warnings(scenario, "poolers").await?;
+    let [finding] = &found[..] else { anyhow::bail!("{found:?}") };
+    ensure!(
+        std::process::Command::new("sh").args(["-c", in_backticks(&finding.message)?]).status()?.success()
+    );
+    let found = warnings(scenario, "poolers").await?;
+    ensure!(found.is_empty(), "{found:?}");
+    Ok(())
+}
+
+/// The switchover and its dry run refuse. Returns what they say.
+async fn refused(scenario: &Scenario) -> Result<String> {
+    let (dry, real) = (scenario.dry_run(Side::Old).await?, scenario.try_switch(Side::Old).await?);
+    for ran in [&dry, &real] {
+        ensure!(ran.code == 1 && ran.stderr.contains("PGL-4013"), "{}", ran.text());
+    }
+    Ok(real.stderr)
+}
+
+/// Whoever moves the writes all the same meets what was foretold, and can go back.
+async fn accepted_all_the_same(scenario: &Scenario) -> Result<()> {
+    let accept = format!("{ACCEPT_WATCHED},pooler-logins");
+    let ran = scenario
+        .fleet
+        .begin(&["switchover", &scenario.fleet.name, "--accept", &accept])
+        .end(SWITCH_LIMIT)
+        .await?;
+    ensure!(ran.code == 0, "{}", ran.text());
+    let query =
+        async { connect(&scenario.fleet.poolers[0].config("shop")).await?.simple_query("SELECT 1").await };
+    let log = scenario.fleet.base.join("log/pgbouncer-o1a.log");
+    let fails = eventually("PgBouncer to refuse the certificate", Duration::from_secs(60), || async {
+        Ok(std::fs::read_to_string(&log)?.contains("not present in server certificate").then_some(()))
+    });
+    tokio::select! {
+        Ok(_) = query => anyhow::bail!("the login works"),
+        fails = fails => fails?,
+    }
+    scenario.switch().await?;
+    scenario.poolers_admit_clients().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clients_on_other_ways_come_along() -> Result<()> {
+    let mut options = switching::options(&[("session_pools", "\"reconnect\"")]);
+    options.fleet.traffic.as_mut().context("no traffic")?.pooler_hosts.clear();
+    let mut scenario = Scenario::begin(options).await?;
+    make_table(&scenario).await?;
+    let (old, authority) = (scenario.leader(Side::Old).clone(), Authority::make(&scenario)?);
+    for server in &scenario.fleet.old.nodes {
+        authority.certify(&scenario, server, "localhost").await?;
+    }
+    // No `host` line names this role.
+    old.execute("postgres", "CREATE ROLE job LOGIN PASSWORD 'secret' IN ROLE app").await?;
+    let more = format!(
+        "server_login_retry = 1\nserver_tls_sslmode = verify-full\nserver_tls_ca_file = {}\n\
+         [databases]\njob = host={} port={} dbname=shop user=job password=secret\n",
+        authority.file.display(),
+        old.socket_dir.display(),
+        old.port
+    );
+    let beside_leader = (HERE, pgbouncer(&mut scenario, "o1", "localhost", &more).await?);
+    let sessions = pgbouncer(&mut scenario, "o2", &old.address, "pool_mode = session\n").await?;
+    let names = hook_for_a_name(&mut scenario).await?;
+    for entry in ["shop", "job"] {
+        connect(&scenario.fleet.poolers[0].config(entry)).await?.simple_query("SELECT 1").await?;
+    }
+    if OsUser::may("a pooler's file that root owns") {
+        file_of_root_is_cured_by_the_printed_command(&scenario, &scenario.fleet.poolers[1].poolers[0].config)
+            .await?;
+    }
+
+    let (certificate, rule) =
+        ("certificate is for localhost", "user \"job\" would come from 127.0.0.1 with TLS");
+    let found = warnings(&scenario, "pooler-logins").await?;
+    ensure!(
+        found.len() == 2 && found[0].message.contains(certificate) && found[1].message.contains(rule),
+        "{found:?}"
+    );
+    scenario.to_the_gate().await?;
+    let told = refused(&scenario).await?;
+    ensure!(told.contains(certificate) && told.contains(rule), "{told}");
+    accepted_all_the_same(&scenario).await?;
+    authority.certify(&scenario, scenario.leader(Side::New), HERE).await?;
+    let told = refused(&scenario).await?;
+    let file = told
+        .split(", into ")
+        .nth(1)
+        .and_then(|rest| rest.split(" on host n1").next())
+        .context(told.clone())?;
+    append(Path::new(file), &format!("{}\n", in_backticks(&told)?))?;
+
+    let haproxy =
+        scenario.fleet.balancer.as_ref().context("no balancer")?.writing_config("shop").get_ports()[0];
+    let clients = [
+        pgbench(&scenario, "by-localhost", &["-M", "extended", "-R", "50"], beside_leader, "shop")?,
+        pgbench(&scenario, "by-socket", &["-C", "-R", "20"], beside_leader, "job")?,
+        reconnecting(&scenario, "in-session-mode", |command| way(command, HERE, sessions, "shop"))?,
+        reconnecting(&scenario, "by-haproxy", |command| way(command, HERE, haproxy, "shop"))?,
+        reconnecting(&scenario, "by-name", |command| {
+            way(command, "", 0, "shop");
+            command.env("PGSERVICEFILE", &names).env("PGSERVICE", "shop");
+        })?,
+    ];
+    let all: Vec<&Client> = clients.iter().collect();
+    go_on(&scenario, Side::Old, &all).await?;
+    for round in 0..3 {
+        let moved = scenario.switch().await?;
+        if round == 0 {
+            let balancer = scenario.fleet.balancer.as_mut().context("no balancer")?;
+            balancer.kill();
+            balancer.start(&scenario.fleet.base).await?;
+        }
+        go_on(&scenario, moved.to, &all).await?;
+    }
+    for client in clients {
+        println!("{}", client.end(&scenario).await?);
+    }
+    scenario.fleet.passed();
+    Ok(())
+}
