@@ -268,6 +268,7 @@ impl Process {
                 ])],
                 (Kind::PgDog, "SHOW POOLS") => vec![row(&[
                     ("database", name),
+                    ("user", "postgres".into()),
                     ("addr", pool.host.clone()),
                     ("port", port),
                     ("role", "primary".into()),

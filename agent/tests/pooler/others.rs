@@ -4,6 +4,7 @@
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
+use pgleap_proto::agent::{InspectRequest, Login, LoginsQuery};
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{PgCat, PgDog, Pooler, Side, pooler};
 
@@ -123,6 +124,17 @@ async fn all_rows(world: &World) -> u64 {
 
 async fn moves_without_an_error(world: &mut World, kind: Kind) {
     let process = Process::start(world, kind, "").await;
+    let (old_leader, new_leader) = (Some(world.old.clone()), Some(world.new.clone()));
+    let logins = Some(LoginsQuery { old_leader, new_leader, to: Side::New.into(), ..LoginsQuery::default() });
+    let asked = InspectRequest { poolers: vec![process.pooler()], logins, ..InspectRequest::default() };
+    let logins = world.inspect(asked).await.logins.remove(0).logins;
+    let told = |login: &Login| {
+        format!("{} {} {}", login.user, login.database, login.after.as_ref().unwrap().address)
+    };
+    assert_eq!(
+        logins.iter().map(told).collect::<Vec<_>>(),
+        ["postgres app 127.0.0.1", "postgres shop 127.0.0.1"]
+    );
     let (before, pooler) = (process.text(), process.pooler());
     let reach = |node: &Node| node.port.to_string();
     let load = Load::start(process.port, &["app", "shop"], 8);
