@@ -29,18 +29,21 @@ pub(super) async fn run(target: &Target, request: SettleRequest) -> Result<Settl
     watch.lap("mark");
     // A worker confirms applied changes only after they are on the disk, and apply workers commit
     // asynchronously.
-    make_durable(target.sessions.any()?, "settled").await?;
-    wait_for_confirmation(target, Lsn(request.lsn), limit.anew()).await?;
+    let (view, sessions, session) = (&target.view, &target.sessions, target.sessions.any()?);
+    let applied = make_durable(session, "settled").await?;
+    // Everything is applied, and the source is fenced. So the source can follow from behind all of it.
+    let confirmed = wait_for_confirmation(target, Lsn(request.lsn), limit.anew());
+    let ((), mut positions) = try_join(confirmed, slots::skipping_to(view, sessions, &held, applied)).await?;
     watch.lap("confirmed");
-    let session = target.sessions.any()?;
-    own_subscriptions::disable(&target.view, session).await?;
+    own_subscriptions::disable(view, session).await?;
     // A worker that could still commit is a reason to go back, so it is waited for before the decision.
     let which = if request.workers_may_linger { Workers::InTransaction } else { Workers::All };
-    workers::end(&target.view, session, which, limit).await?;
+    workers::end(view, session, which, limit).await?;
+    // Somebody has written behind the fence, and that has arrived meanwhile. It must not go back.
+    if workers::last_commit(session).await? > applied {
+        positions = slots::next(view, sessions, &held).await?;
+    }
     watch.lap("disabled");
-    // Everything is applied, and the source is fenced. So the source can follow from behind all of it.
-    let positions = slots::next(&target.view, &target.sessions, &held).await?;
-    watch.lap("strays");
     pgleap_common::failpoint::reach("side.settled").await.with_context(|| "settling")?;
     Ok(SettleReply { positions, timings: watch.timings() })
 }

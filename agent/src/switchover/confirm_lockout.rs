@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use futures::future::try_join_all;
+use futures::future::{try_join, try_join_all};
 use pgleap_proto::Lsn;
 use pgleap_proto::traffic::{SealReply, SealRequest};
 use tokio::time::Instant;
@@ -113,7 +113,10 @@ async fn empty(source: &Source, database: &Database) -> Result<()> {
 /// open or prepared transaction can still commit.
 async fn nobody(source: &Source) -> Result<()> {
     let session = source.sessions.any()?;
-    let state = fence::state_by(session).await?;
+    // In this order, since a session that prepares a transaction may end right afterwards.
+    let sessions =
+        async { Ok((fence::activity(session).await?, check_none_prepared(&source.view, session).await?)) };
+    let (state, (all, ())) = try_join(fence::state_by(session), sessions).await?;
     if !state.is_fenced()
         || state.operation() != Some(source.token.operation.as_str())
         || !source.fence.is_there()?
@@ -124,8 +127,6 @@ async fn nobody(source: &Source) -> Result<()> {
             state.describe()
         )));
     }
-    check_none_prepared(&source.view, session).await?;
-    let all = fence::activity(session).await?;
     // A superuser on the local socket, or one who comes as the node's own Patroni does, is the operator or
     // one of the operator's probes. Such a session may stay as long as it has written nothing.
     let operator = |row: &fence::Activity| {

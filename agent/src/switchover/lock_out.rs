@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use futures::future::{try_join_all, try_join3};
+use futures::future::{try_join_all, try_join4};
 use pgleap_common::statements::ddl;
 use pgleap_proto::Lsn;
 use pgleap_proto::node::Node;
@@ -69,13 +69,14 @@ async fn fenced(source: &Source, request: &FenceRequest, watch: &mut Watch) -> R
     let applied = source.fence.apply(session, Duration::from_millis(request.timeout_ms)).await?;
     watch.lap("fence");
     pgleap_common::failpoint::reach("side.fenced").await.with_context(|| "fencing")?;
-    check_none_prepared(&source.view, session).await?;
     let mark = i64::try_from(source.token.attempt).with_context(|| "the count of attempts")?;
-    // Nobody can write, draw or create anything now, so the order of these three does not matter.
+    // Nobody can write, draw or create anything now, so the order of these four does not matter.
     let node = &source.view.node().name;
     let same = tables::check_same(node, &source.sessions, &source.tables, &source.readers);
     let read = source.sessions.0.iter().zip(&source.readers).map(|(database, reader)| reader.read(database));
-    let (lsn, positions, ()) = try_join3(marked(source, mark), try_join_all(read), same).await?;
+    let prepared = check_none_prepared(&source.view, session);
+    let ((), lsn, positions, ()) =
+        try_join4(prepared, marked(source, mark), try_join_all(read), same).await?;
     watch.lap("mark");
     pgleap_common::failpoint::reach("side.marked").await.with_context(|| "fencing")?;
     for note in applied.notes {

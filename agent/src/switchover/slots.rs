@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use futures::future::try_join_all;
+use futures::future::{try_join, try_join_all};
 use pgleap_proto::Lsn;
 use pgleap_proto::traffic::{Cluster, Side, SlotAt, StrayRows};
 use tokio::sync::OwnedMutexGuard;
@@ -177,12 +177,19 @@ pub(super) async fn advance(view: &View, sessions: &Sessions, held: &OwnedMutexG
 pub(super) async fn next(
     view: &View,
     sessions: &Sessions,
-    _held: &OwnedMutexGuard<()>,
+    held: &OwnedMutexGuard<()>,
 ) -> Result<Vec<SlotAt>> {
-    let session = sessions.any()?;
-    check_fenced(view, session).await?;
-    let position = make_durable(session, "position").await?;
-    strays::refuse(view, sessions, position).await?;
+    skipping_to(view, sessions, held, make_durable(sessions.any()?, "position").await?).await
+}
+
+/// As [`next`], for a position that was read under this lock.
+pub(super) async fn skipping_to(
+    view: &View,
+    sessions: &Sessions,
+    _held: &OwnedMutexGuard<()>,
+    position: Lsn,
+) -> Result<Vec<SlotAt>> {
+    try_join(check_fenced(view, sessions.any()?), strays::refuse(view, sessions, position)).await?;
     let at = |database: &Database| SlotAt {
         database: database.facts.database.clone(),
         slot: view.own_slot(&database.facts).to_owned(),

@@ -6,9 +6,11 @@
 
 use std::time::Duration;
 
+use pgleap_proto::Lsn;
+
 use super::view::View;
 use crate::error::{Result, StepError, WithContext};
-use crate::pg::sql::{Session, TERMINATE};
+use crate::pg::sql::{self, Session, TERMINATE};
 use crate::wait::Wait;
 
 /// How long they may take to end where no client waits for it.
@@ -49,9 +51,17 @@ pub(super) async fn end(view: &View, session: &Session, which: Workers, limit: W
     }
 }
 
-/// Runs the statements of [`end`] for nobody.
+/// The position behind the last transaction that any worker has applied.
+pub(super) async fn last_commit(session: &Session) -> Result<Lsn> {
+    let row =
+        session.fetch_one("SELECT max(local_lsn)::text AS lsn FROM pg_replication_origin_status", &[]).await;
+    sql::lsn(&row.with_context(|| "reading what was applied last")?, "lsn")
+}
+
+/// Runs the statements of [`last_commit`], and those of [`end`] for nobody.
 pub(super) async fn warm_up(session: &Session) -> Result<()> {
     let (nobody, doing) = (Vec::<i32>::new(), || "preparing statements");
+    last_commit(session).await?;
     session.fetch(WORKERS, &[&"", &false, &nobody]).await.with_context(doing)?;
     session.fetch(TERMINATE, &[&nobody]).await.map(drop).with_context(doing)
 }

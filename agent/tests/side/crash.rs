@@ -122,6 +122,29 @@ fn apply_workers_end_after_the_decision_and_apply_nothing_before() {
 }
 
 #[test]
+fn late_write_that_was_applied_does_not_come_back() {
+    scenario("crash::late_write_that_was_applied_does_not_come_back", async || {
+        let pair = Pair::new(15, 18).await;
+        let (token, holder) = (pair.token(), sql::connect(&pair.new.node, "app").await.unwrap());
+        pair.arm(&token, Side::Old).await.unwrap();
+        let fenced = pair.fence(&token, 600_000).await.unwrap();
+        // Settle stands still where it disables the subscriptions.
+        holder.batch_execute("BEGIN; SELECT FROM pg_subscription FOR UPDATE").await.unwrap();
+        let late = async {
+            let waits = "SELECT count(*) > 0 FROM pg_locks WHERE NOT granted";
+            eventually("Settle waits", async || holder.query_one(waits, &[]).await.unwrap().get(0)).await;
+            pair.old.sql("app", "SET transaction_read_only = off; INSERT INTO t (id, v) VALUES (-1, 'late')");
+            pair.new.until("app", "SELECT count(*) = 1 FROM t");
+            holder.batch_execute("ROLLBACK").await.unwrap();
+        };
+        let (settled, ()) = tokio::join!(pair.settle(&token, &fenced), late);
+        let applied = pair.new.sql("app", "SELECT max(local_lsn) FROM pg_replication_origin_status");
+        let applied: Lsn = applied.trim().parse().unwrap();
+        assert!(settled.unwrap().positions.iter().all(|at| Lsn(at.lsn) >= applied));
+    });
+}
+
+#[test]
 fn write_behind_the_fence_prevents_the_decision() {
     scenario("crash::write_behind_the_fence_prevents_the_decision", async || {
         let pair = Pair::new(15, 18).await;
