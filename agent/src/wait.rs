@@ -46,7 +46,7 @@ impl Wait {
     pub async fn rest(&self) {
         let (tick, span) = AT_FIRST;
         if self.tick == QUICK && self.elapsed() < span {
-            // The runtime's timers take up to two milliseconds for the shortest sleep.
+            #[expect(clippy::disallowed_methods, reason = "the runtime's shortest sleep takes up to 2 ms")]
             let _ = tokio::task::spawn_blocking(move || std::thread::sleep(tick)).await;
         } else {
             sleep(self.tick).await;
