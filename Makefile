@@ -106,7 +106,7 @@ bench: setup
 	$(CARGO) run --release -p pgleap-tests --bin bench -- large
 	$(CARGO) run --release -p pgleap-tests --bin bench_tables
 	$(CARGO) build --workspace --bins --test fleets
-	$(CARGO) test --workspace --test fleets -- clients:: other_ways:: by_hand:: --include-ignored --nocapture
+	$(CARGO) test --workspace --test fleets -- clients:: other_ways:: by_hand:: --include-ignored --nocapture --test-threads 1
 
 bench-group: setup
 	$(CARGO) build --release -p pgleap -p pgleap-tests --bins
