@@ -38,7 +38,7 @@ use crate::upgrade::sample_rows;
 use crate::upgrade::scratch::Scratch;
 
 /// Number of tries for a dump. A standby cancels a dump if replaying a lock conflicts with it ("conflict with
-/// recovery").
+/// recovery"), and roles may change meanwhile.
 const DUMP_ATTEMPTS: u32 = 3;
 
 /// Databases that are dumped or restored at the same time, on a host with so many processors.
@@ -99,10 +99,22 @@ pub async fn rehearse(cx: &Context, params: &Rehearse, rehearsed: &str) -> Resul
         return Ok(rehearsed.to_owned());
     }
     let scratch = Scratch::of(cx, node, &old.install_user)?;
-    let outcome = restore(cx, node, upstream, &old, &scratch).await;
-    let removed = scratch.remove(cx).await;
-    let fingerprint = outcome?;
-    removed.map(|()| fingerprint)
+    let mut attempt = 1;
+    loop {
+        let outcome = restore(cx, node, upstream, &old, &scratch).await;
+        let removed = scratch.remove(cx).await;
+        if attempt == DUMP_ATTEMPTS || !outcome.as_ref().is_err_and(lacks_a_role) {
+            return outcome.and_then(|fingerprint| removed.map(|()| fingerprint));
+        }
+        removed?;
+        attempt += 1;
+        cx.report.log("pgleap", "the schema names a role that the dump of the roles lacks: again");
+    }
+}
+
+/// Roles and databases are dumped one after the other, so somebody may have made or renamed a role in between.
+fn lacks_a_role(error: &StepError) -> bool {
+    error.evidence.iter().any(|line| line.starts_with("role \"") && line.ends_with("\" does not exist"))
 }
 
 /// As [`fingerprint::of`]. If the fingerprint cannot be computed, the rehearsal goes on, since the schema may
@@ -305,6 +317,7 @@ async fn dump(
         program(node, "pg_dumpall").args(["--globals-only", "--quote-all-identifiers", "--binary-upgrade"]);
     let globals = globals.args(["--no-tablespaces", "--no-role-passwords", "-d", &target, "-f", &file]);
     run_dump(cx, "globals", &globals, upstream).await?;
+    pgleap_common::failpoint::reach("rehearse.roles-dumped").await.with_context(|| "dumping")?;
     let psql = scratch.client("psql").args(["-X", "-q", "-b", "-d", "template1", "-o", "/dev/null"]);
     let mut dumps = vec![Dump {
         job: "globals".to_owned(),

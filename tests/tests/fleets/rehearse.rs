@@ -1,12 +1,12 @@
 //! `pgleap rehearse` on a cluster that clients use.
 //!
 //! Claims: it carries out the whole upgrade, tries the switchover, runs the given SQL and the given command on the new major, and finds the statement that gets
-//! another plan there; no transaction fails; and afterwards the old cluster is as it was found, and the operation is over.
+//! another plan there; a role that is made meanwhile stops nothing; no transaction fails; and afterwards the old cluster is as it was found, and the operation is over.
 
 use anyhow::{Context, Result, ensure};
 use pgleap_tests::harness::postgres::{APP, PASSWORD, connect};
 use pgleap_tests::ledger;
-use pgleap_tests::scenario::Scenario;
+use pgleap_tests::scenario::{LIMIT, Scenario};
 use pgleap_tests::switching::{self, ACCEPT};
 use serde_json::Value;
 
@@ -15,6 +15,17 @@ const SELF_JOIN: &str = "SELECT a.id FROM public.visits a JOIN public.visits b O
 
 /// `pg_stat_statements` shows it in a form that no grammar reads.
 const TYPED: &str = "SELECT id FROM public.visits WHERE date '2026-01-01' + id > now()";
+
+const ROLES_DUMPED: &str = "rehearse.roles-dumped";
+
+/// The dump of the schema names a role that the dump of the roles lacks.
+async fn role_between_the_dumps(scenario: &Scenario) -> Result<()> {
+    let (fleet, primary) = (&scenario.fleet, scenario.fleet.old.primary());
+    fleet.held("n1", ROLES_DUMPED, LIMIT).await?;
+    primary.execute("shop", "CREATE ROLE late; CREATE SCHEMA AUTHORIZATION late").await?;
+    fleet.old.nodes[1].catch_up(primary).await?;
+    fleet.release("n1", ROLES_DUMPED)
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rehearsal_tells_what_an_upgrade_takes_and_leaves_nothing() -> Result<()> {
@@ -47,7 +58,9 @@ async fn a_rehearsal_tells_what_an_upgrade_takes_and_leaves_nothing() -> Result<
     let command =
         format!("PGPASSWORD={password} {psql} -XAt -U {APP} -d shop -c \"{asked}\" | grep -x '18|t'");
     arguments.extend(["--run", &command]);
-    let ran = scenario.fleet.pgleap(&arguments).await?;
+    scenario.fleet.hold("n1", ROLES_DUMPED)?;
+    let (ran, ()) = tokio::try_join!(scenario.fleet.pgleap(&arguments), role_between_the_dumps(&scenario))?;
+    primary.execute("shop", "DROP OWNED BY late; DROP ROLE late").await?;
     ensure!(ran.code == 0, "rehearse ended with {}: {}", ran.code, ran.text());
     let report: Value = serde_json::from_str(&ran.stdout)?;
     let phases = report["status"]["phases"].as_array().context("no phases")?;
