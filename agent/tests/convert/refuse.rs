@@ -162,13 +162,13 @@ fn promoted_seed_drops_inherited_objects_and_old_leader_keeps_them() {
         servers
             .sql(&old, "postgres", "BEGIN; INSERT INTO public.t VALUES (7); PREPARE TRANSACTION 'two'")
             .await;
-        servers.sql(&old, "postgres", "SELECT pg_logical_emit_message(true, 'x', 'y')").await;
-        let target: pgleap_proto::Lsn =
-            servers.ask(&old, "postgres", "SELECT pg_current_wal_lsn()").await.parse().unwrap();
         servers.step("start", standby(&node, &old, "s1", 0)).await.unwrap();
+        // As in an operation, the standby halts before there is a target. The server writes WAL by itself, too.
         servers.step("halt", halt(&node)).await.unwrap();
         // A target that is the end of a record, as a slot's LSN is.
-        servers.sql(&old, "postgres", "SELECT pg_logical_emit_message(true, 'x', 'y')").await;
+        let message = "SELECT pg_logical_emit_message(true, 'x', 'y')";
+        let target: pgleap_proto::Lsn = servers.ask(&old, "postgres", message).await.parse().unwrap();
+        servers.sql(&old, "postgres", message).await;
         let recovered = servers.step("recover", recover(&node, &old, "s1", target.0)).await;
         println!("{recovered:?}");
         recovered.unwrap();
