@@ -1,7 +1,7 @@
 //! Changes for the worse to which a person has to agree before the writes move, because clients or data would
 //! be worse off afterwards.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -10,7 +10,7 @@ use tonic::Status;
 
 use super::Api;
 use crate::check::{Group, Logins, direct_clients};
-use crate::plan::{Side, TrafficTopology};
+use crate::plan::{Side, TrafficTopology, by_host};
 
 /// Clients connect to the leader without one of the declared poolers.
 const DIRECT_CLIENTS: &str = "direct-clients";
@@ -86,11 +86,7 @@ impl Api {
 
     /// Facts about every declared pooler whose agent answers.
     async fn pooler_facts(&self, topology: &TrafficTopology) -> Vec<PoolerFacts> {
-        let hosts: BTreeSet<(&String, &String)> =
-            topology.poolers.iter().map(|at| (&at.host, &at.agent)).collect();
-        let ask = hosts.into_iter().map(|(host, agent)| async move {
-            let here = topology.poolers.iter().filter(|at| at.host == *host);
-            let poolers = here.map(|at| at.what.clone()).collect();
+        let ask = by_host(&topology.poolers).map(|(host, agent, poolers)| async move {
             let request = InspectRequest { poolers, ..InspectRequest::default() };
             let mut client = self.agents.client(host, agent).await.ok()?;
             let reply = tokio::time::timeout(ASK, client.inspect(request)).await.ok()?.ok()?;

@@ -76,10 +76,11 @@ impl Api {
             tokio::try_join!(self.source_facts(topology, to.other()), self.source_facts(topology, to))
                 .ok()?;
         let lost = lost_safeguards(&writer, &other);
-        let lost = lost.into_iter().map(|message| Reminder { accept: String::new(), message });
+        let logins = self.agents.logins(topology, to, &writer).await;
+        let gap = logins.gap().map(|gap| format!("{}: {}", gap.why, gap.cure));
+        let lost = lost.into_iter().chain(gap).map(|message| Reminder { accept: String::new(), message });
         let clients = self.locked_out(topology, to, &writer).await.ok().flatten();
-        let logins = refused_logins(&self.agents.logins(topology, to, &writer).await);
-        let asked = clients.into_iter().chain(logins).chain(safeguards(&writer, &other));
+        let asked = clients.into_iter().chain(refused_logins(&logins)).chain(safeguards(&writer, &other));
         let asked = asked.map(|asked| Reminder { accept: asked.name.to_owned(), message: asked.text });
         Some(lost.chain(asked).collect())
     }

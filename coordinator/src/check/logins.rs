@@ -21,9 +21,12 @@ pub struct Logins {
     pub source: AdmissionFacts,
     /// What the other one says about [`Logins::arrivals_after`].
     pub target: AdmissionFacts,
+    /// The poolers that do not tell.
+    #[serde(default)]
+    pub silent: Vec<String>,
 }
 
-/// A login that would fail.
+/// A login that would fail, or may.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Refusal {
     pub(crate) why: String,
@@ -66,6 +69,24 @@ impl Logins {
         };
         let (today, then) = addresses(&before, &after, seen);
         (arrival(&before, today), arrival(&after, then))
+    }
+
+    /// Why logins were not compared, and the cure.
+    pub(crate) fn gap(&self) -> Option<Refusal> {
+        let leaders = [("the leader that clients leave", &self.source), ("the other leader", &self.target)];
+        let count = self.each().count();
+        let leader = leaders.into_iter().find(|(_, facts)| facts.admissions.len() < count);
+        let poolers = self.silent.iter().map(|name| format!("pooler {name}"));
+        let unknown: Vec<String> =
+            poolers.chain(leader.map(|(leader, _)| format!("the rules of {leader}"))).collect();
+        (!unknown.is_empty()).then(|| Refusal {
+            why: format!(
+                "not every login of a pooler was compared, since nothing is known of {}",
+                unknown.join(", ")
+            ),
+            cure: "see that the pooler answers and that the agents run this release; their logs say more"
+                .to_owned(),
+        })
     }
 
     /// Each refusal once, with the names of its poolers.
@@ -248,7 +269,7 @@ pub(super) mod tests {
             sslmode: "prefer".into(),
             ..PoolerLogins::default()
         };
-        Logins { poolers: vec![pooler], sessions: Vec::new(), source: admits("peer"), target: admits(method) }
+        Logins { poolers: vec![pooler], source: admits("peer"), target: admits(method), ..Logins::default() }
     }
 
     fn told(logins: &Logins) -> String {

@@ -1,17 +1,17 @@
 //! Asks the agents of poolers and of both leaders what [`Logins`] needs. An agent that is silent, or too old for the
 //! question, leaves its part empty.
 
-use std::collections::BTreeSet;
-
 use futures::future::{OptionFuture, join_all};
-use pgleap_proto::agent::{AdmissionFacts, AdmissionQuery, InspectRequest, LoginsQuery, ServerFacts};
+use pgleap_proto::agent::{
+    AdmissionFacts, AdmissionQuery, InspectRequest, LoginsQuery, PoolerLogins, ServerFacts,
+};
 use pgleap_proto::node::{Node, SeedPatroni};
 use pgleap_proto::traffic::Pooler;
 
 use super::agents::Agents;
 use crate::check::{Facts, Logins, View};
 use crate::fleet::ClusterSpec;
-use crate::plan::{OnHost, Side, TrafficTopology};
+use crate::plan::{OnHost, Side, TrafficTopology, by_host};
 
 /// Who takes part in a move of the poolers.
 struct Move<'m> {
@@ -71,18 +71,19 @@ impl Agents {
             new_leader: Some(new.what.clone()),
             to: to.message(),
         };
-        let hosts: BTreeSet<(&str, &str)> =
-            poolers.iter().map(|at| (at.host.as_str(), at.agent.as_str())).collect();
-        let asked = hosts.into_iter().map(|(host, agent)| {
-            let poolers = poolers.iter().filter(|at| at.host == host).map(|at| at.what.clone()).collect();
+        let asked = by_host(poolers).map(|(host, agent, poolers)| {
             self.inspect(
                 host,
                 agent,
                 InspectRequest { poolers, logins: Some(query.clone()), ..InspectRequest::default() },
             )
         });
-        let poolers = join_all(asked).await.into_iter().flatten().flat_map(|reply| reply.logins).collect();
-        let mut logins = Logins { poolers, sessions: source.sessions.clone(), ..Logins::default() };
+        let told: Vec<PoolerLogins> =
+            join_all(asked).await.into_iter().flatten().flat_map(|reply| reply.logins).collect();
+        let names = poolers.iter().map(|at| at.what.name.clone());
+        let silent = names.filter(|name| told.iter().all(|pooler| pooler.name != *name)).collect();
+        let mut logins =
+            Logins { poolers: told, silent, sessions: source.sessions.clone(), ..Logins::default() };
         let arrivals = logins.arrivals_before();
         if arrivals.is_empty() {
             return logins;

@@ -25,6 +25,7 @@ pub use build::{PlanError, build};
 pub use present::present;
 pub use redirect::redirect;
 pub use survival::{Seen, Survival, survival};
+pub(crate) use traffic::by_host;
 pub use traffic::{OnHost, Side, TrafficTopology, catalogs};
 pub use types::{Finish, Phase, Plan, PlannedStep};
 

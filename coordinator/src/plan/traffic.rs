@@ -1,6 +1,8 @@
 //! The part of a plan that matters when traffic moves: which nodes, poolers and balancers take part, and
 //! where they are.
 
+use std::collections::BTreeMap;
+
 use pgleap_proto::node::Node;
 pub use pgleap_proto::side::Side;
 use pgleap_proto::step::action::Kind;
@@ -18,6 +20,15 @@ pub struct OnHost<T> {
     pub agent: String,
     /// The node, pooler or balancer.
     pub what: T,
+}
+
+/// Each host once, with the address of its agent and with what it has.
+pub(crate) fn by_host<T: Clone>(all: &[OnHost<T>]) -> impl Iterator<Item = (&str, &str, Vec<T>)> {
+    let mut hosts = BTreeMap::<_, Vec<T>>::new();
+    for at in all {
+        hosts.entry((at.host.as_str(), at.agent.as_str())).or_default().push(at.what.clone());
+    }
+    hosts.into_iter().map(|((host, agent), here)| (host, agent, here))
 }
 
 /// Everything that takes part when traffic moves.

@@ -15,12 +15,13 @@ fn run(view: &View<'_>) -> Verdict {
         let poolers: Vec<String> = poolers.into_iter().map(str::to_owned).collect();
         Problem::warning(format!("pooler {}", few(&poolers)), refusal.why, refusal.cure)
     });
-    Some(problems.collect())
+    let gap = view.facts.logins.gap().map(|gap| Problem::note("poolers", gap.why, gap.cure));
+    Some(problems.chain(gap).collect())
 }
 
 #[cfg(test)]
 mod tests {
-    use pgleap_proto::fleet::finding::Severity::Warning;
+    use pgleap_proto::fleet::finding::Severity::{Note, Warning};
 
     use crate::check::logins::tests::asked_for;
     use crate::check::testing::movable;
@@ -32,5 +33,16 @@ mod tests {
         case.expect_none("pooler-logins");
         case.facts.logins = asked_for("reject");
         case.expect("pooler-logins", Warning, "pooler p: user \"app\" would come from 10.0.0.1");
+    }
+
+    #[test]
+    fn what_was_not_compared_is_told() {
+        let mut case = movable();
+        case.facts.logins = asked_for("md5");
+        case.facts.logins.target.admissions.clear();
+        case.expect("pooler-logins", Note, "nothing is known of the rules of the other leader");
+        case.facts.logins = asked_for("md5");
+        case.facts.logins.silent.push("q".into());
+        case.expect("pooler-logins", Note, "nothing is known of pooler q");
     }
 }
