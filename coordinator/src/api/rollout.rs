@@ -43,7 +43,7 @@ impl Api {
         let (mut operations, mut unready) = (Vec::new(), Vec::new());
         for (cluster, verdict) in checked {
             match verdict {
-                Ok(()) => operations.push(new_operation(&cluster, new_id(&cluster.name))),
+                Ok(()) => operations.push(new_operation(&fleet, &cluster, new_id(&cluster.name))),
                 Err(why) => {
                     unready.push(UnreadyStatus { cluster: cluster.name, problems: why.lines });
                 }

@@ -11,7 +11,7 @@ use tonic::Status;
 use super::Api;
 use super::error::{cluster, given, operation_of, refused, spec};
 use crate::check::{self, Unready, ready};
-use crate::fleet::ClusterSpec;
+use crate::fleet::{ClusterSpec, FleetSpec};
 use crate::names::{new_id, new_tag};
 use crate::plan::{PlanError, build, present};
 use crate::raft::ProposeError;
@@ -50,14 +50,15 @@ impl Api {
         ready(&check::run(cluster, &facts, &state.owners(&fleet), self.raft.now()), accept_warnings)
             .map_err(|unready| not_ready(&name, &unready))?;
         let id = new_id(&name);
-        let plan = Arc::new(build(cluster, &facts, &id, &new_tag()).map_err(no_plan)?.for_log());
+        let plan = build(cluster, &facts, &id, &new_tag()).map_err(no_plan)?;
+        let plan = Arc::new(plan.for_log(fleet.shared_hosts(cluster)));
         drop((facts, looking));
         let generation = state.generation();
         let command = Command::StartOperation { id: id.clone(), plan, generation };
         let by = peer.to_string();
         let mut reply = self.raft.propose(&by, given(&request_id), command).await;
         if matches!(&reply, Err(ProposeError::Rejected(rejection)) if rejection.is_for_now()) {
-            let operations = vec![new_operation(cluster, id)];
+            let operations = vec![new_operation(&fleet, cluster, id)];
             let command = Command::Queue { operations, rollout: None, generation, accept_warnings };
             reply = self.raft.propose(&by, given(&request_id), command).await;
         }
@@ -67,13 +68,14 @@ impl Api {
 }
 
 /// A queued operation for this cluster. It gets its plan when its turn comes.
-pub(super) fn new_operation(cluster: &ClusterSpec, id: String) -> NewOperation {
+pub(super) fn new_operation(fleet: &FleetSpec, cluster: &ClusterSpec, id: String) -> NewOperation {
+    let shared = fleet.shared_hosts(cluster);
     NewOperation {
         id,
         cluster: cluster.name.clone(),
         old_major: cluster.old.version,
         new_major: cluster.new.version,
-        hosts: cluster.agents().into_keys().collect(),
+        hosts: cluster.agents().into_keys().filter(|host| !shared.contains(host)).collect(),
     }
 }
 
@@ -108,4 +110,24 @@ fn not_ready(cluster: &str, unready: &Unready) -> Status {
 
 fn no_plan(error: PlanError) -> Status {
     Status::failed_precondition(error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fleet::parse;
+    use crate::fleet::samples::{LEDGER, TRAFFIC};
+
+    #[test]
+    fn an_operation_waits_for_no_host_that_it_shares_for_poolers_alone() {
+        let mut fleet = parse(&format!("{LEDGER}{TRAFFIC}"), "fleet.toml").unwrap();
+        let mut other = ClusterSpec { name: "other".into(), ..fleet.clusters[0].clone() };
+        // It keeps its poolers on db1 and db2, where the first cluster has nodes.
+        other.old.nodes.iter_mut().for_each(|node| node.host = "db5".into());
+        other.poolers[0].host = "alone".into();
+        fleet.clusters.push(other);
+        let hosts = |n: usize| Vec::from_iter(new_operation(&fleet, &fleet.clusters[n], String::new()).hosts);
+        assert_eq!(hosts(0), ["db1", "db2", "db3", "db4"]);
+        assert_eq!(hosts(1), ["alone", "db3", "db4", "db5"]);
+    }
 }

@@ -60,8 +60,8 @@ impl AdmissionTask {
         // The file in force cannot lose the cluster while the operation is queued, but a newer pgleap may
         // reject or read the file differently.
         let spec = state.fleet.as_ref().map(|file| fleet::in_force(&file.toml));
-        let cluster = match &spec {
-            Some(Ok(spec)) => spec.cluster(name),
+        let fleet = match &spec {
+            Some(Ok(spec)) => Some(spec),
             Some(Err(error)) => {
                 return not_ready(
                     format!("the fleet file cannot be used: correct and apply it, {again}"),
@@ -70,16 +70,13 @@ impl AdmissionTask {
             }
             None => None,
         };
-        let Some(cluster) = cluster else {
+        let Some((fleet, cluster)) = fleet.and_then(|fleet| Some((fleet, fleet.cluster(name)?))) else {
             return not_ready(
                 format!("the fleet file does not have cluster {name}: add it, {again}"),
                 Vec::new(),
             );
         };
-        let owners = match &spec {
-            Some(Ok(spec)) => state.owners(spec),
-            _ => check::owners::Owners::default(),
-        };
+        let owners = state.owners(fleet);
         let facts = self.context.agents.facts(cluster).await;
         if let Some((host, why)) = facts.unreachable.first_key_value() {
             return Some(Err(format!("the agent of host {host} does not answer ({why})")));
@@ -98,7 +95,8 @@ impl AdmissionTask {
                 not_ready(format!("its turn came, and {error}; remove the cause, {again}"), Vec::new())
             }
             Ok(plan) => {
-                let (operation, plan) = (self.context.operation.clone(), Arc::new(plan.for_log()));
+                let (operation, plan) =
+                    (self.context.operation.clone(), Arc::new(plan.for_log(fleet.shared_hosts(cluster))));
                 Some(Ok(Command::Admit { operation, plan, generation: state.generation() }))
             }
         }

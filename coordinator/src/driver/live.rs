@@ -1,5 +1,5 @@
 //! What running steps report, in memory only: progress, lines of tools, and what a step waits for. People
-//! read it; nothing is decided by it, and a restart loses it.
+//! read it; no guarantee rests on it, and a restart loses it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -11,6 +11,7 @@ use pgleap_proto::traffic::{KeptWal, ObserveReply, RouteReadsReply};
 use tokio::sync::broadcast;
 
 use super::replay::Replay;
+use super::switchover::Turns;
 
 /// Lines kept for each step: at least as many as an agent repeats to a coordinator that joins a running step.
 const LINES_KEPT: usize = 400;
@@ -85,6 +86,8 @@ type Key = (String, String);
 pub struct Live {
     /// The pauses of completed switchovers, by part.
     pub(crate) pauses: pgleap_common::metrics::Durations,
+    /// Which switchover is under way on each host of poolers.
+    pub(super) turns: Turns,
     steps: Mutex<BTreeMap<Key, LiveStep>>,
     traffic: Mutex<BTreeMap<String, TrafficNow>>,
     lines: broadcast::Sender<LiveLine>,
@@ -94,6 +97,7 @@ impl Default for Live {
     fn default() -> Self {
         Live {
             pauses: Default::default(),
+            turns: Turns::default(),
             steps: Mutex::default(),
             traffic: Mutex::default(),
             lines: broadcast::Sender::new(1024),

@@ -2,7 +2,7 @@
 //!
 //! The values are plain. Their places in the file are forgotten once [`super::parse`] has returned.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use pgleap_common::statements::ddl::Policy;
 use pgleap_proto::step::DdlPolicy;
@@ -308,6 +308,16 @@ impl FleetSpec {
     /// Host name and agent address (`host:port`) of every host, in the order of the file.
     pub fn agents(&self) -> Vec<(String, String)> {
         self.hosts.iter().map(|host| (host.name.clone(), host.agent.clone())).collect()
+    }
+
+    /// The hosts that another cluster uses, too, and on which this one has only poolers or balancers.
+    pub fn shared_hosts(&self, cluster: &ClusterSpec) -> BTreeSet<String> {
+        let nodes = cluster.old.nodes.iter().map(|node| &node.host);
+        let nodes: BTreeSet<&String> = nodes.chain(cluster.new.nodes.iter().map(|node| &node.host)).collect();
+        let own = cluster.agents();
+        let others = self.clusters.iter().filter(|other| other.name != cluster.name);
+        let used = others.flat_map(|other| other.agents().into_keys());
+        used.filter(|host| own.contains_key(host) && !nodes.contains(host)).collect()
     }
 }
 

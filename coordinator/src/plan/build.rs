@@ -56,6 +56,7 @@ pub fn build(cluster: &ClusterSpec, facts: &Facts, operation: &str, tag: &str) -
         tag: tag.to_owned(),
         traffic: cluster.traffic.clone(),
         guard: Some(cluster.guard.clone()),
+        shared_hosts: Default::default(),
         steps,
     })
 }

@@ -2,6 +2,7 @@
 //!
 //! The replicated log stores plans as JSON, so fields are only ever added, with a default.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use pgleap_proto::step::Action;
@@ -29,17 +30,26 @@ pub struct Plan {
     /// When agents protect the disk from the slots. None: the plan is of a version without such a guard.
     #[serde(default)]
     pub guard: Option<GuardSpec>,
+    /// Hosts of its poolers and balancers that other clusters use, too. Other operations may run there meanwhile.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub shared_hosts: BTreeSet<String>,
     /// The steps in the order in which they are shown. They run in this order where `after` leaves a choice.
     pub steps: Vec<PlannedStep>,
 }
 
 impl Plan {
-    /// The plan without the commands for people. It goes into the log like this, because every member keeps
-    /// it as long as it knows the operation.
+    /// The plan as it goes into the log: with the hosts that it shares in the fleet, and without the commands for people,
+    /// because every member keeps it as long as it knows the operation.
     #[must_use]
-    pub fn for_log(mut self) -> Plan {
+    pub fn for_log(mut self, shared_hosts: BTreeSet<String>) -> Plan {
         self.steps.iter_mut().for_each(|step| step.commands = Vec::new());
-        self
+        Plan { shared_hosts, ..self }
+    }
+
+    /// The hosts that its operation needs for itself.
+    pub fn own_hosts(&self) -> BTreeSet<&str> {
+        let hosts = self.steps.iter().map(|step| step.host.as_str());
+        hosts.filter(|host| !self.shared_hosts.contains(*host)).collect()
     }
 
     /// The step with this id.

@@ -92,7 +92,7 @@ impl<'s> Admission<'s> {
         let (hosts, racks) = (HashMap::new(), HashMap::new());
         let mut admission = Admission { policy, at, hosts, working: 0, racks, fronts: fronts.collect() };
         for operation in state.operations.values().filter(|operation| operation.has_hosts()) {
-            admission.take(operation, operation.hosts(), operation.counts());
+            admission.take(operation, operation.plan.own_hosts(), operation.counts());
         }
         admission
     }

@@ -354,6 +354,13 @@ impl Command {
             Command::StartOperation { plan, .. }
             | Command::Redirected { plan, .. }
             | Command::Admit { plan, .. }
+                if !plan.shared_hosts.is_empty() =>
+            {
+                7
+            }
+            Command::StartOperation { plan, .. }
+            | Command::Redirected { plan, .. }
+            | Command::Admit { plan, .. }
                 if plan.steps.iter().any(stages_pgcat_or_pgdog) =>
             {
                 5

@@ -220,8 +220,7 @@ impl State {
             let (cluster, operation) = (plan.cluster.clone(), other.id.clone());
             return Err(Rejection::ClusterBusy { cluster, operation });
         }
-        let hosts = plan.steps.iter().map(|step| step.host.as_str()).collect();
-        if let Some(wait) = Admission::of(self, entry.at).room(&plan.cluster, &hosts) {
+        if let Some(wait) = Admission::of(self, entry.at).room(&plan.cluster, &plan.own_hosts()) {
             return Err(queue::not_now(&plan.cluster, wait));
         }
         let mut events = Events::default();

@@ -197,11 +197,6 @@ impl Operation {
         }
     }
 
-    /// The hosts on which its steps run.
-    pub fn hosts(&self) -> BTreeSet<&str> {
-        self.plan.steps.iter().map(|step| step.host.as_str()).collect()
-    }
-
     /// Steps that may have changed something and still have to be undone some day, in the plan's order.
     pub fn touched(&self) -> impl DoubleEndedIterator<Item = (&str, &StepRecord)> {
         self.plan.steps.iter().filter_map(|step| {

@@ -33,7 +33,7 @@ pub struct NewOperation {
     pub old_major: u32,
     /// Major version after the upgrade.
     pub new_major: u32,
-    /// Every host of the cluster.
+    /// The hosts that it will need for itself.
     pub hosts: BTreeSet<String>,
 }
 
@@ -149,9 +149,9 @@ impl State {
                 "only a queued operation can be admitted, with a plan of its cluster",
             ));
         }
-        let hosts = plan.steps.iter().map(|step| step.host.as_str()).collect();
         let admission = Admission::of(self, entry.at);
-        let wait = admission.turn(self, operation).or_else(|| admission.room(&plan.cluster, &hosts));
+        let wait =
+            admission.turn(self, operation).or_else(|| admission.room(&plan.cluster, &plan.own_hosts()));
         if let Some(wait) = wait {
             return Err(not_now(&plan.cluster, wait));
         }
@@ -370,6 +370,7 @@ fn queued(entry: EntryContext<'_>, new: &NewOperation, place: Scheduling) -> Ope
             tag: String::new(),
             traffic: TrafficSpec::default(),
             guard: None,
+            shared_hosts: BTreeSet::new(),
             steps: Vec::new(),
         }),
         status: Status::Queued,

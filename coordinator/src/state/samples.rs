@@ -63,6 +63,7 @@ pub(crate) fn plan(cluster: &str, steps: Vec<PlannedStep>) -> Arc<Plan> {
         tag: "pgleap_aaaaaa".into(),
         traffic: TrafficSpec::default(),
         guard: None,
+        shared_hosts: Default::default(),
         steps,
     })
 }

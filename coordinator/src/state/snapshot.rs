@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use super::State;
 
-/// Version of the snapshots that this program writes, and the highest that it reads.
-const SNAPSHOT_VERSION: u32 = 3;
+/// The highest version of snapshots that this program reads. It writes that only for plans with shared hosts.
+const SNAPSHOT_VERSION: u32 = 4;
 
 /// Why a snapshot cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -38,7 +38,11 @@ impl State {
     /// # Errors
     /// As [`State::snapshot`], or when `to` fails.
     pub fn write_snapshot(&self, to: impl Write) -> Result<(), serde_json::Error> {
-        serde_json::to_writer(to, &Snapshot { version: SNAPSHOT_VERSION, state: self })
+        let shares = self.active().any(|operation| !operation.plan.shared_hosts.is_empty());
+        serde_json::to_writer(
+            to,
+            &Snapshot { version: if shares { SNAPSHOT_VERSION } else { 3 }, state: self },
+        )
     }
 
     /// Reads the bytes that [`State::snapshot`] returned.

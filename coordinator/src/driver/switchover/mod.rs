@@ -16,6 +16,7 @@ mod long_transactions;
 mod lost_target;
 mod prepare;
 mod roll_back;
+mod turns;
 mod waited;
 mod warm_up;
 
@@ -37,6 +38,7 @@ use crate::state::traffic::{FencingToken, Switchover};
 use crate::state::{Command, Operation, Reply, Stage, Status};
 
 pub(crate) use dry_run::{DryRun, dry_run};
+pub(super) use turns::Turns;
 
 /// Wait before the second try. It doubles with each further try.
 const FIRST_PAUSE: Duration = Duration::from_millis(500);
@@ -118,6 +120,7 @@ impl SwitchoverTask {
         self.context.live.traffic(&self.context.operation, |now| now.waiting.clear());
         let stage = switchover.stage;
         let attempt = Attempt { task: self, operation, switchover, topology, token, paused: OnceLock::new() };
+        let _turn = if stage == Stage::Trying { Some(attempt.wait_for_turn().await) } else { None };
         match stage {
             Stage::Trying | Stage::Decided => match attempt.switch_over().await {
                 Ok(()) => {}

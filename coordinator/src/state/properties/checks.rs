@@ -126,7 +126,7 @@ pub(super) fn check_exclusive(state: &State) {
     let mut clusters = std::collections::BTreeSet::new();
     for operation in state.active() {
         assert!(clusters.insert(operation.plan.cluster.clone()), "two operations on one cluster");
-        for host in operation.hosts() {
+        for host in operation.plan.own_hosts() {
             assert!(hosts.insert(host.to_owned()), "two operations on host {host}");
         }
     }

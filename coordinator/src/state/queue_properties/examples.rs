@@ -200,3 +200,27 @@ fn cancelling_a_rollout_gives_up_what_has_not_begun() {
     assert_eq!(world.state.operations["c0-1"].status, Status::Running);
     assert!(world.apply(Command::Cancel { operation: "r".into() }).is_err());
 }
+
+#[test]
+fn a_shared_host_holds_nobody_up_and_needs_newer_coordinators() {
+    let hosts = (0..CLUSTERS).map(|n| [0, n + 1]).collect();
+    let mut world = World::new(Setup { hosts, operations: None, per_rack: None, windows: false });
+    let start = |world: &World, cluster: usize, shared: &[&str]| {
+        let plan = Arc::unwrap_or_clone(world.plan(cluster))
+            .for_log(shared.iter().map(|&host| host.into()).collect());
+        Command::StartOperation { id: format!("c{cluster}-1"), plan: plan.into(), generation: 1 }
+    };
+    let snapshot = |world: &World| {
+        let bytes = world.state.snapshot().unwrap();
+        assert_eq!(State::restore(&bytes).unwrap(), world.state);
+        serde_json::from_slice::<serde_json::Value>(&bytes).unwrap()["version"].clone()
+    };
+    let (first, second) = (start(&world, 0, &[]), start(&world, 1, &["h0"]));
+    assert_eq!((first.version(), second.version()), (3, 7));
+    world.apply(first).unwrap();
+    assert_eq!(snapshot(&world), 3);
+    let as_of_a_release = world.apply(start(&world, 1, &[]));
+    assert!(matches!(as_of_a_release, Err(Rejection::HostBusy { .. })), "{as_of_a_release:?}");
+    world.apply(second).unwrap();
+    assert_eq!(snapshot(&world), 4);
+}

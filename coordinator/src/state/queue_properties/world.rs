@@ -69,7 +69,7 @@ impl World {
         assert!(counted.len() <= most, "{} operations of at most {most}", counted.len());
         for rack in 0..3 {
             let in_it = |operation: &&&Arc<Operation>| {
-                operation.hosts().iter().any(|host| host[1..].parse::<usize>().unwrap() % 3 == rack)
+                operation.plan.own_hosts().iter().any(|host| host[1..].parse::<usize>().unwrap() % 3 == rack)
             };
             let there = counted.iter().filter(in_it).count();
             assert!(
@@ -332,7 +332,7 @@ pub(super) fn check_hosts(state: &State) {
         if matches!(operation.status, Status::Queued | Status::Cancelled | Status::Finished) {
             continue;
         }
-        for host in operation.hosts() {
+        for host in operation.plan.own_hosts() {
             let other = owners.insert(host, &operation.id);
             assert!(other.is_none(), "{other:?} and {} are on host {host}", operation.id);
         }
