@@ -31,33 +31,40 @@ pub(crate) fn pids(parent: i32) -> Result<Vec<i32>> {
 /// All living children of a process. The scan reads /proc in the order of ids, so it finds every process that
 /// exists the whole time.
 pub(crate) fn children(parent: i32) -> Result<Vec<Child>> {
-    Ok(scan(parent, &Strangers::default())?.0)
+    Ok(scan(parent, &Bystanders::default(), &[])?.0)
 }
 
-/// The processes that a scan has found to be no children of a parent. On a large host they are thousands, and a fence need not
-/// read them again while clients wait.
+/// One process, if it is a living child of that parent.
+pub(crate) fn child(parent: i32, pid: i32) -> Option<Child> {
+    stat(pid)
+        .filter(|stat| stat.parent == parent && stat.lives)
+        .map(|stat| Child { pid, started: stat.started })
+}
+
+/// The processes that a fence need not read again while clients wait: those that are no children of a parent, on a large host
+/// thousands, and the children that may stay.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Strangers {
+pub(crate) struct Bystanders {
     parent: i32,
     /// Each with the inode of its directory. A later process of the same id gets another one (Linux, fs/proc/base.c:
     /// `proc_pid_make_inode`).
     known: HashSet<(i32, u64)>,
 }
 
-impl Strangers {
+impl Bystanders {
     /// Scans all processes.
-    pub(crate) fn of(parent: i32) -> Result<Strangers> {
-        Ok(scan(parent, &Strangers::default())?.1)
+    pub(crate) fn of(parent: i32, staying: &[Child]) -> Result<Bystanders> {
+        Ok(scan(parent, &Bystanders::default(), staying)?.1)
     }
 
-    /// As [`children`], without reading the strangers again.
+    /// As [`children`], without the bystanders.
     pub(crate) fn children(&self, parent: i32) -> Result<Vec<Child>> {
-        Ok(scan(parent, self)?.0)
+        Ok(scan(parent, self, &[])?.0)
     }
 }
 
-/// The children, and the strangers that were not known.
-fn scan(parent: i32, skipped: &Strangers) -> Result<(Vec<Child>, Strangers)> {
+/// The children, and the bystanders that were not known.
+fn scan(parent: i32, skipped: &Bystanders, staying: &[Child]) -> Result<(Vec<Child>, Bystanders)> {
     let doing = || format!("listing the processes that {parent} has started");
     let (mut children, mut known) = (Vec::new(), HashSet::new());
     for entry in std::fs::read_dir("/proc").with_context(doing)? {
@@ -68,13 +75,15 @@ fn scan(parent: i32, skipped: &Strangers) -> Result<(Vec<Child>, Strangers)> {
         if skipped.parent == parent && skipped.known.contains(&(pid, entry.ino())) {
             continue;
         }
-        match stat(pid) {
-            Some(stat) if stat.parent != parent => drop(known.insert((pid, entry.ino()))),
-            Some(stat) if stat.lives => children.push(Child { pid, started: stat.started }),
-            _ => {}
+        let Some(stat) = stat(pid) else { continue };
+        let child = Child { pid, started: stat.started };
+        if stat.parent != parent || staying.contains(&child) {
+            known.insert((pid, entry.ino()));
+        } else if stat.lives {
+            children.push(child);
         }
     }
-    Ok((children, Strangers { parent, known }))
+    Ok((children, Bystanders { parent, known }))
 }
 
 struct Stat {
@@ -116,6 +125,12 @@ impl Child {
         String::from_utf8_lossy(&bytes).trim_matches(['\0', ' ']).replace('\0', " ")
     }
 
+    /// Makes a process of PostgreSQL look up from its wait, and nothing else (procsignal.c, `procsignal_sigusr1_handler`).
+    /// Returns whether the signal was sent.
+    pub(crate) fn wake(&self) -> bool {
+        kill(Pid::from_raw(self.pid), Signal::SIGUSR1).is_ok()
+    }
+
     pub(crate) fn terminate(&self) {
         if self.is_alive() {
             // The process may have ended already. If the signal is refused, the process remains, and the
@@ -150,17 +165,27 @@ mod tests {
     }
 
     #[test]
-    fn a_later_child_is_found_even_with_the_id_of_a_stranger() {
+    fn a_later_child_is_found_even_with_the_id_of_a_bystander() {
         let own = i32::try_from(std::process::id()).unwrap();
-        let mut strangers = Strangers::of(own).unwrap();
-        let (_, inode) = *strangers.known.iter().find(|(pid, _)| *pid == own).unwrap();
+        let mut bystanders = Bystanders::of(own, &[]).unwrap();
+        let (_, inode) = *bystanders.known.iter().find(|(pid, _)| *pid == own).unwrap();
         let mut sleeper = std::process::Command::new("sleep").arg("60").spawn().unwrap();
         let pid = i32::try_from(sleeper.id()).unwrap();
-        strangers.known.insert((pid, inode));
-        assert!(strangers.children(own).unwrap().iter().any(|child| child.pid == pid));
+        bystanders.known.insert((pid, inode));
+        assert!(bystanders.children(own).unwrap().iter().any(|child| child.pid == pid));
+        let staying = child(own, pid).unwrap();
+        let is_found = |staying: Child| {
+            Bystanders::of(own, &[staying])
+                .unwrap()
+                .children(own)
+                .unwrap()
+                .iter()
+                .any(|child| child.pid == pid)
+        };
+        assert!(!is_found(staying) && is_found(Child { started: staying.started - 1, ..staying }));
         let parent = nix::unistd::getppid().as_raw();
         assert!(
-            strangers.children(parent).unwrap().iter().any(|child| child.pid == own),
+            bystanders.children(parent).unwrap().iter().any(|child| child.pid == own),
             "of another parent"
         );
         sleeper.kill().unwrap();

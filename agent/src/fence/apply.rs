@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use futures::future::{try_join, try_join_all};
+
 use crate::error::{Result, StepError, WithContext};
 use crate::pg::sql::Session;
 use crate::wait::Wait;
@@ -17,10 +19,7 @@ const HBA_ERRORS: &str = "SELECT 'line ' || line_number || ': ' || error FROM pg
 /// Prepares the statements of [`reload`].
 pub(super) async fn ready(session: &Session) -> Result<()> {
     let all = [LOADED, RELOAD, HBA_ERRORS].map(|sql| session.ready(sql));
-    futures::future::try_join_all(all)
-        .await
-        .map(drop)
-        .with_context(|| "preparing to reload the configuration")
+    try_join_all(all).await.map(drop).with_context(|| "preparing to reload the configuration")
 }
 
 /// When the session's server last read its configuration, in microseconds since 1970. On a reload, one
@@ -39,14 +38,12 @@ pub(super) async fn load_time_us(session: &Session) -> Result<i64> {
 /// accepts from now on.
 ///
 /// # Errors
-/// When the server does not react, or when a file has an error. The server then keeps the old rules, and the
-/// message names the error.
+/// When the server does not react, or as [`ask_to_reload`].
 pub(super) async fn reload(session: &Session) -> Result<()> {
     // Somebody else's reload may be under way. It signals the children before it reads the rules. So if it
     // read the rules before the file changed, `before` already includes its time.
-    let before = load_time_us(session).await?;
-    let doing = || "asking the server to reload its configuration";
-    session.fetch(RELOAD, &[]).await.with_context(doing)?;
+    ready(session).await?;
+    let (before, ()) = try_join(load_time_us(session), ask_to_reload(session)).await?;
     let wait = Wait::quick(LIMIT);
     while load_time_us(session).await? <= before {
         if !wait.again().await {
@@ -59,7 +56,21 @@ pub(super) async fn reload(session: &Session) -> Result<()> {
             .with_evidence(evidence));
         }
     }
-    let wrong = hba_errors(session).await?;
+    Ok(())
+}
+
+/// Signals the postmaster, and does not wait for it. The new rules apply to every connection that a client begins from now
+/// on, since the postmaster looks for signals before each one that it accepts (postmaster.c, `ServerLoop`). One that is
+/// in the queue already may still meet the old rules.
+///
+/// # Errors
+/// When the file has an error. The server then keeps the old rules, and the message names the error.
+pub(super) async fn ask_to_reload(session: &Session) -> Result<()> {
+    // Prepared statements go out together, and run in this order.
+    ready(session).await?;
+    let doing = || "asking the server to reload its configuration";
+    let asked = async { session.fetch(RELOAD, &[]).await.with_context(doing) };
+    let (wrong, _) = try_join(hba_errors(session), asked).await?;
     match wrong.first() {
         None => Ok(()),
         Some(first) => Err(StepError::new(format!(

@@ -71,13 +71,24 @@ impl Activity {
         match self.kind.as_str() {
             "client backend" => self.is_agent(kept) || self.is_own_patroni(kept),
             // A physical walsender names no database, and cannot run statements.
-            "walsender" => self.database.is_empty() || kept.logins.contains(&self.user),
+            "walsender" => {
+                !self.is_logging_in() && (self.database.is_empty() || kept.logins.contains(&self.user))
+            }
             "parallel worker" => {
                 let leader = self.leader.and_then(|leader| all.get(&leader));
                 leader.is_some_and(|leader| leader.kind != "parallel worker" && leader.may_stay(kept, all))
             }
             kind => OWN.contains(&kind),
         }
+    }
+
+    /// From PostgreSQL 18 on, a connection is listed while it logs in, without user and database (backend_status.c,
+    /// `pgstat_bestart_initial`). A logical walsender looks like a physical one then.
+    pub(crate) fn is_logging_in(&self) -> bool {
+        matches!(self.kind.as_str(), "client backend" | "walsender")
+            && self.user.is_empty()
+            && self.database.is_empty()
+            && !self.has_xid
     }
 
     fn is_agent(&self, kept: &Kept) -> bool {
@@ -134,6 +145,18 @@ pub(crate) async fn activity(session: &Session) -> Result<BTreeMap<i32, Activity
     Ok(rows.iter().map(read).map(|row| (row.pid, row)).collect())
 }
 
+/// Those of the postmaster's children that may stay for as long as they live.
+pub(super) async fn staying(session: &Session, mut children: Vec<Child>, kept: &Kept) -> Result<Vec<Child>> {
+    let known = activity(session).await?;
+    children.retain(|child| stays(*child, &known, kept));
+    Ok(children)
+}
+
+/// `known` has to be younger than the child: one that is alive but not listed is not known to the server yet.
+fn stays(child: Child, known: &BTreeMap<i32, Activity>, kept: &Kept) -> bool {
+    known.get(&child.pid).map_or_else(|| is_own(&child.title()), |row| row.may_stay(kept, known))
+}
+
 /// Ends those of the postmaster's children that may not stay, and waits until they are gone. Returns the number of ended
 /// processes.
 ///
@@ -145,6 +168,9 @@ pub(super) async fn evict(
     kept: &Kept,
     limit: Duration,
 ) -> Result<u32> {
+    if left.is_empty() {
+        return Ok(0);
+    }
     let wait = Wait::quick(limit);
     let mut told: BTreeMap<i32, Instant> = BTreeMap::new();
     let mut ended = BTreeSet::new();
@@ -156,15 +182,9 @@ pub(super) async fn evict(
         if !left.is_empty() && left.iter().all(leaving) && wait.again().await {
             continue;
         }
-        let known = activity(session).await?;
-        // Judges the processes only after it has read the list: a process that is alive but not in the list
-        // is not known to the server yet.
-        left.retain(|child| {
-            let stays = known
-                .get(&child.pid)
-                .map_or_else(|| is_own(&child.title()), |row| row.may_stay(kept, &known));
-            !stays && child.is_alive()
-        });
+        let mut known = activity(session).await?;
+        known.retain(|_, row| !row.is_logging_in());
+        left.retain(|child| !stays(*child, &known, kept) && child.is_alive());
         if left.is_empty() {
             return Ok(u32::try_from(ended.len()).unwrap_or(u32::MAX));
         }
@@ -247,6 +267,7 @@ mod tests {
         assert!(!stays(&row("client backend", "repl", "app", "pgleap")), "a login is for walsenders");
         assert!(stays(&row("walsender", "repl", "app", "x")) && stays(&row("walsender", "any", "", "x")));
         assert!(!stays(&row("walsender", "cdc", "app", "debezium")), "it can run statements");
+        assert!(!stays(&row("walsender", "", "", "")), "it may become a logical one");
         assert!(stays(&row("checkpointer", "", "", "")) && !stays(&row("pg_cron launcher", "", "", "")));
         let worker = |leader| Activity { leader: Some(leader), ..row("parallel worker", "x", "app", "x") };
         assert!(stays(&worker(1)) && !stays(&worker(2)) && !stays(&worker(3)));

@@ -41,7 +41,7 @@ use crate::pg::ctl::{self, ServerState};
 use crate::pg::hba::{self, Kept};
 use crate::pg::settings::configured;
 use crate::pg::sql::{self, Session};
-use crate::processes::Strangers;
+use crate::processes::{self, Bystanders};
 
 /// Whether clients are kept out of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -178,7 +178,7 @@ pub struct Fence {
     made_from: String,
     kept: Kept,
     state_dir: PathBuf,
-    strangers: Strangers,
+    bystanders: Bystanders,
 }
 
 /// The result of applying a fence.
@@ -227,7 +227,7 @@ pub async fn prepare(config: &AgentConfig, node: &Node, operation: &str, logins:
     let lines = hba::narrowed(&rules, &kept, &answers).with_context(cannot)?;
     let text = file::marked(operation, &lines);
     let (node, operation, state_dir) = (node.clone(), operation.to_owned(), config.state_dir.clone());
-    Ok(Fence { node, operation, file, text, made_from, kept, state_dir, strangers: Strangers::default() })
+    Ok(Fence { node, operation, file, text, made_from, kept, state_dir, bystanders: Bystanders::default() })
 }
 
 fn confine(config: &AgentConfig, path: &Path) -> Result<()> {
@@ -248,13 +248,14 @@ impl Fence {
         &self.kept
     }
 
-    /// Prepares the statements of [`Fence::apply`] and looks at the host's other processes, so that no client waits for that later.
+    /// Prepares the statements of [`Fence::apply`] and looks at the host's processes, so that no client waits for that later.
     ///
     /// # Errors
     /// With the server's words.
     pub async fn ready(&mut self, session: &Session) -> Result<()> {
         if let ServerState::Running { pid } = ctl::state(&self.node).await? {
-            self.strangers = Strangers::of(pid)?;
+            let staying = children::staying(session, processes::children(pid)?, &self.kept).await?;
+            self.bystanders = Bystanders::of(pid, &staying)?;
         }
         let (reload, evict) = (apply::ready(session), children::ready(session));
         try_join4(reload, evict, schedulers::ready(session), read_only::ready(session)).await.map(drop)
@@ -283,7 +284,7 @@ impl Fence {
         let notes = self.put()?;
         // Both locks come before any session is ended, so that they bind every later session.
         try_join(apply::reload(session), read_only::close(session, &self.operation)).await?;
-        let terminated = children::evict(session, self.strangers.children(pid)?, &self.kept, limit).await?;
+        let terminated = children::evict(session, self.bystanders.children(pid)?, &self.kept, limit).await?;
         Ok(Applied { terminated, notes })
     }
 
@@ -316,7 +317,8 @@ impl Fence {
         Ok(content == Content::Fenced { operation: self.operation.clone(), intact: true })
     }
 
-    /// As [`lift`], with a known file and an open session.
+    /// As [`lift`], with a known file and an open session. Clients who come from now on get in, but the server may still be
+    /// reading its files.
     ///
     /// # Errors
     /// As [`lift`].
@@ -325,7 +327,7 @@ impl Fence {
         // Opens the databases first, because clients may write as soon as they get in.
         read_only::open(session, &self.operation).await?;
         let notes = self.file.restore()?;
-        apply::reload(session).await?;
+        apply::ask_to_reload(session).await?;
         Ok(notes)
     }
 }

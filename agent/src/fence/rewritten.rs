@@ -308,7 +308,7 @@ mod tests {
             made_from: RULES.into(),
             kept: Default::default(),
             state_dir: directory.path().join("state"),
-            strangers: Default::default(),
+            bystanders: Default::default(),
         };
         file.put(&fence.text, RULES).unwrap();
         let watch = Watch { fence: fence.clone(), number: u64::MAX };

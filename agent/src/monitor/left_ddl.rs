@@ -36,7 +36,10 @@ pub(super) async fn watch(kept: Arc<MonitoredNode>) {
     let (mut running, mut altered) = (tokio::task::JoinSet::new(), HashSet::new());
     loop {
         let here = Here { node: &node, side: kept.side.name(), schema: &cluster.tag, follows: false };
-        if let Err(error) = take_over_settings(here, subscription, &databases, &mut altered).await {
+        // A switchover takes them over itself.
+        if !rush::lasts(&node)
+            && let Err(error) = take_over_settings(here, subscription, &databases, &mut altered).await
+        {
             tracing::debug!(reason = error.message, "changes by ALTER SYSTEM are unknown");
         }
         match list(&kept, &node, &cluster.tag, (publication, subscription), &databases).await {

@@ -4,7 +4,7 @@
 use pgleap_proto::traffic::{Blocker, BlockersReply, BlockersRequest};
 
 use crate::error::{Result, StepError, WithContext};
-use crate::pg::sql;
+use crate::validate::sessions;
 use crate::values::statement;
 
 /// The reply contains at most this many characters of a statement.
@@ -13,7 +13,8 @@ const QUERY: usize = 400;
 pub(super) async fn run(request: BlockersRequest) -> Result<BlockersReply> {
     let node = request.node.ok_or_else(|| StepError::new("the request names no node"))?;
     let doing = || format!("looking for open transactions on node {}", node.name);
-    let session = sql::connect_any(&node).await?;
+    // The pause follows at once, and a session of its own would end within it.
+    let session = sessions::lease_any(&node).await?;
     // A server process that the pooler uses without a transaction is between two statements of a session
     // pool. Its age is the time since its last change of state.
     let sql = "SELECT pid, coalesce(datname::text, ''), coalesce(usename::text, ''), coalesce(application_name, ''), \
@@ -28,7 +29,7 @@ pub(super) async fn run(request: BlockersRequest) -> Result<BlockersReply> {
     let after = i64::try_from(request.terminate_after_ms).unwrap_or(i64::MAX / 1000);
     let length = i32::try_from(QUERY).unwrap_or(i32::MAX);
     let rows = session
-        .query(sql, &[&request.pids, &length, &after, &request.all_clients])
+        .fetch(sql, &[&request.pids, &length, &after, &request.all_clients])
         .await
         .with_context(doing)?;
     let mut blockers = Vec::new();
@@ -51,5 +52,6 @@ pub(super) async fn run(request: BlockersRequest) -> Result<BlockersReply> {
             terminated,
         });
     }
+    session.back();
     Ok(BlockersReply { blockers })
 }

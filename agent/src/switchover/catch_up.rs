@@ -1,18 +1,20 @@
 //! Settle: waits until the target has every change of the source on its disk, then stops its subscriptions.
 //! It also finds the position behind everything that came from the source, from which the source follows later.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
-use futures::future::{try_join, try_join_all};
+use futures::future::{join, try_join, try_join_all, try_join3};
 use pgleap_proto::Lsn;
 use pgleap_proto::traffic::{SettleReply, SettleRequest};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::prepare::{Target, confirmed};
 use super::sessions::{Watch, make_durable};
 use super::workers::{self, Workers};
 use super::{own_subscriptions, sequences, slots};
 use crate::error::{Result, StepError, WithContext};
+use crate::pg::ctl::{self, ServerState};
 use crate::wait::Wait;
 
 /// After this time without progress, the source writes another message that moves its slots on, and the
@@ -25,22 +27,33 @@ pub(super) async fn run(target: &Target, request: SettleRequest) -> Result<Settl
     let held = crate::fence::hold(target.view.node()).await;
     // Sets the time limit first in each session, so that the server gives up every later wait in time.
     let most = target.sessions.limit(Duration::from_millis(request.timeout_ms.max(1)));
-    try_join(most, follow_to_mark(target, &request, limit)).await?;
+    tokio::select! {
+        followed = try_join(most, follow_to_mark(target, &request, limit)) => drop(followed?),
+        never = keep_nudging(target) => match never {},
+    }
     watch.lap("mark");
     // A worker confirms applied changes only after they are on the disk, and apply workers commit
     // asynchronously.
     let (view, sessions, session) = (&target.view, &target.sessions, target.sessions.any()?);
-    let applied = make_durable(session, "settled").await?;
+    let (applied, running, server) =
+        try_join3(make_durable(session, "settled"), workers::running(view, session), ctl::state(view.node()))
+            .await?;
+    let woken = matches!(server, ServerState::Running { pid } if workers::wake(pid, &running));
+    let stop = async {
+        wait_for_confirmation(target, Lsn(request.lsn), woken, limit.anew()).await?;
+        watch.lap("confirmed");
+        own_subscriptions::disable(view, session).await?;
+        // A worker that could still commit is a reason to go back, so it is waited for before the decision.
+        let which = if request.workers_may_linger { Workers::InTransaction } else { Workers::All };
+        workers::end(view, session, which, limit).await?;
+        workers::last_commit(session).await
+    };
     // Everything is applied, and the source is fenced. So the source can follow from behind all of it.
-    let confirmed = wait_for_confirmation(target, Lsn(request.lsn), limit.anew());
-    let ((), mut positions) = try_join(confirmed, slots::skipping_to(view, sessions, &held, applied)).await?;
-    watch.lap("confirmed");
-    own_subscriptions::disable(view, session).await?;
-    // A worker that could still commit is a reason to go back, so it is waited for before the decision.
-    let which = if request.workers_may_linger { Workers::InTransaction } else { Workers::All };
-    workers::end(view, session, which, limit).await?;
+    // Both run to their end: a statement that disables must not be under way when the try is taken back.
+    let (last_commit, positions) = join(stop, slots::skipping_to(view, sessions, &held, applied)).await;
+    let mut positions = positions?;
     // Somebody has written behind the fence, and that has arrived meanwhile. It must not go back.
-    if workers::last_commit(session).await? > applied {
+    if last_commit? > applied {
         positions = slots::next(view, sessions, &held).await?;
     }
     watch.lap("disabled");
@@ -86,22 +99,34 @@ async fn follow_to_mark(target: &Target, request: &SettleRequest, limit: Wait) -
     try_join_all(wait).await.map(drop)
 }
 
-/// Waits until the source's slots confirm that everything before `lsn` is on this side's disk.
-async fn wait_for_confirmation(target: &Target, lsn: Lsn, limit: Wait) -> Result<()> {
-    let mut told: Option<Instant> = None;
+/// From PostgreSQL 16 on, a walsender misses a flush that comes between its last look and its sleep (walsender.c, `WalSndWait`).
+/// Behind the fence no other follows, and it would sleep on until its worker reports, which takes up to 600 ms.
+async fn keep_nudging(target: &Target) -> Infallible {
+    loop {
+        sleep(NUDGE).await;
+        if let Err(error) = confirmed(target, true).await {
+            tracing::debug!(%error, "the source was not nudged");
+        }
+    }
+}
+
+/// Waits until the source's slots confirm that everything before `lsn` is on this side's disk. Workers that were `woken`
+/// mostly need no nudge.
+async fn wait_for_confirmation(target: &Target, lsn: Lsn, woken: bool, limit: Wait) -> Result<()> {
+    let (mut told, mut nudged) = (woken.then(Instant::now), false);
     loop {
         // When the source has something new to send, it also sends a keepalive. The worker answers with the
         // position that is on its disk (walsender.c, `WalSndWaitForWal`; worker.c, `LogicalRepApplyLoop`).
         // Without that, the answer takes between some milliseconds and a second.
         let tell = told.is_none_or(|at| at.elapsed() >= NUDGE);
         if tell {
-            if told.is_some() {
+            if nudged {
                 // A reload wakes the apply workers too. It also wakes every other process, so it comes
-                // second.
+                // last.
                 let woke = target.sessions.any()?.fetch("SELECT pg_reload_conf()", &[]).await;
                 woke.with_context(|| "waking the apply workers")?;
             }
-            told = Some(Instant::now());
+            (told, nudged) = (Some(Instant::now()), true);
         }
         let at = confirmed(target, tell).await?;
         if at.lowest >= lsn {

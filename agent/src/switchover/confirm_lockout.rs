@@ -135,12 +135,6 @@ async fn nobody(source: &Source) -> Result<()> {
                 || row.comes_as_own_patroni(source.fence.kept()))
             && !row.has_xid
     };
-    // A session that has not logged in yet has to pass the fence: the fence ended every older session. From
-    // PostgreSQL 18 on `pg_stat_activity` shows such sessions, without user and database (backend_status.c,
-    // `pgstat_bestart_initial`).
-    let logging_in = |row: &fence::Activity| {
-        row.kind == "client backend" && row.user.is_empty() && row.database.is_empty() && !row.has_xid
-    };
     let idle_worker = |row: &fence::Activity| {
         !matches!(row.kind.as_str(), "client backend" | "walsender" | "parallel worker")
             && !row.has_xid
@@ -149,7 +143,8 @@ async fn nobody(source: &Source) -> Result<()> {
     let left = |row: &&fence::Activity| {
         !row.may_stay(source.fence.kept(), &all)
             && !operator(row)
-            && !logging_in(row)
+            // It has to pass the fence, which has ended every older session.
+            && !row.is_logging_in()
             && !idle_worker(row)
             && !row.is_slot_sync(&all)
     };

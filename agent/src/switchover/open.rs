@@ -69,8 +69,7 @@ async fn open_armed(armed: &Target) -> Result<Vec<String>> {
         Err(_) => tracing::warn!("changes by ALTER SYSTEM come a little later"),
         Ok(Ok(())) => {}
     }
-    workers::hold_back(armed.sessions.other()?).await;
-    armed.fence.lift(session).await
+    tokio::join!(workers::hold_back(armed.sessions.other()?), armed.fence.lift(session)).1
 }
 
 async fn end_workers(armed: &Target) -> Result<()> {

@@ -1,5 +1,5 @@
-//! Puts off a leader's upkeep while clients wait for that leader: moving idle slots and completing the publication.
-//! Both connect to every database, and a switchover does both itself.
+//! Puts off a leader's upkeep while clients wait for that leader: moving idle slots, completing the publication and
+//! taking over settings. Each opens connections of its own, and a switchover does all of it itself.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};

@@ -1,6 +1,6 @@
-//! Ends the apply workers of disabled subscriptions.
+//! Wakes apply workers, and ends those of disabled subscriptions.
 //!
-//! Such a worker can do no harm outside a transaction: before it applies the first change of one, it reads its
+//! The worker of such a subscription can do no harm outside a transaction: before it applies the first change of one, it reads its
 //! subscription again and exits (worker.c, `begin_replication_step`). Its end and that of its walsender take several
 //! milliseconds of processor time in each database, so a switchover leaves them for when clients are served.
 
@@ -11,6 +11,7 @@ use pgleap_proto::Lsn;
 use super::view::View;
 use crate::error::{Result, StepError, WithContext};
 use crate::pg::sql::{self, Session, TERMINATE};
+use crate::processes;
 use crate::wait::Wait;
 
 /// How long they may take to end where no client waits for it.
@@ -51,6 +52,20 @@ pub(super) async fn end(view: &View, session: &Session, which: Workers, limit: W
     }
 }
 
+const RUNNING: &str = "SELECT pid FROM pg_stat_subscription WHERE subname::text = $1 AND pid IS NOT NULL";
+
+/// The workers that run now.
+pub(super) async fn running(view: &View, session: &Session) -> Result<Vec<i32>> {
+    let rows = session.fetch(RUNNING, &[&view.subscription()]).await;
+    Ok(rows.with_context(|| "listing the apply workers")?.iter().map(|row| row.get(0)).collect())
+}
+
+/// Wakes these workers, so that they tell their source what is on the disk by now (worker.c, `LogicalRepApplyLoop`). By
+/// themselves they do that after `wal_writer_delay`. Returns whether all were reached.
+pub(super) fn wake(postmaster: i32, workers: &[i32]) -> bool {
+    workers.iter().all(|pid| processes::child(postmaster, *pid).is_some_and(|worker| worker.wake()))
+}
+
 /// The position behind the last transaction that any worker has applied.
 pub(super) async fn last_commit(session: &Session) -> Result<Lsn> {
     let row =
@@ -58,10 +73,11 @@ pub(super) async fn last_commit(session: &Session) -> Result<Lsn> {
     sql::lsn(&row.with_context(|| "reading what was applied last")?, "lsn")
 }
 
-/// Runs the statements of [`last_commit`], and those of [`end`] for nobody.
+/// Runs the statement of [`last_commit`], and those of [`running`] and [`end`] for nobody.
 pub(super) async fn warm_up(session: &Session) -> Result<()> {
     let (nobody, doing) = (Vec::<i32>::new(), || "preparing statements");
     last_commit(session).await?;
+    session.fetch(RUNNING, &[&""]).await.with_context(doing)?;
     session.fetch(WORKERS, &[&"", &false, &nobody]).await.with_context(doing)?;
     session.fetch(TERMINATE, &[&nobody]).await.map(drop).with_context(doing)
 }

@@ -2,12 +2,22 @@
 //! request it writes a tiny transactional message, so that the slots of an idle primary move on. It writes
 //! nothing else.
 
+use futures::future::try_join;
 use pgleap_proto::agent::{SlotPosition, SlotPositionsReply, SlotPositionsRequest};
 use pgleap_proto::node::Node;
+use tokio_postgres::types::ToSql;
 
 use super::sessions;
 use crate::error::{Result, StepError, WithContext};
 use crate::pg::sql;
+
+const POSITION: &str = "SELECT pg_catalog.pg_is_in_recovery() AS in_recovery, (CASE WHEN pg_catalog.pg_is_in_recovery() \
+    THEN pg_catalog.pg_last_wal_replay_lsn() ELSE pg_catalog.pg_current_wal_lsn() END)::text AS lsn";
+
+const SLOTS: &str = "SELECT slot_name::text AS slot, coalesce(database::text, '') AS database, confirmed_flush_lsn::text AS lsn, \
+    active, coalesce(wal_status, '') AS wal_status FROM pg_catalog.pg_replication_slots \
+    WHERE slot_type = 'logical' AND slot_name::text = ANY ($1::text[]) \
+    AND ($2::text[] IS NULL OR database::text = ANY ($2::text[])) ORDER BY slot_name";
 
 /// Answers one request. The reply lacks slots that do not exist. With `databases`, it also lacks slots of
 /// other databases.
@@ -24,43 +34,27 @@ pub async fn slot_positions(
     let node =
         request.node.clone().ok_or_else(|| StepError::new("a request for slot positions names no node"))?;
     let doing = || format!("reading the positions of logical slots of node {}", node.name);
-    // Somebody may have dropped `postgres`. A session in template1 is closed at once, since it blocks CREATE
-    // DATABASE.
-    let (lease, keep) = match sessions::lease(&node, "postgres").await {
-        Ok(lease) => (lease, true),
-        Err(_) => (sessions::lease(&node, "template1").await?, false),
+    let lease = sessions::lease_any(&node).await?;
+    let look = || async {
+        let of_slots: [&(dyn ToSql + Sync); 2] = [&request.slots, &databases];
+        try_join(lease.fetch_one(POSITION, &[]), lease.fetch(SLOTS, &of_slots)).await.with_context(doing)
     };
-    let in_recovery: bool = lease
-        .fetch_one("SELECT pg_catalog.pg_is_in_recovery()", &[])
-        .await
-        .with_context(doing)?
-        .try_get(0)
-        .with_context(doing)?;
-    const SLOTS: &str = "SELECT slot_name::text AS slot, coalesce(database::text, '') AS database, confirmed_flush_lsn::text AS lsn, \
-         active, coalesce(wal_status, '') AS wal_status FROM pg_catalog.pg_replication_slots \
-         WHERE slot_type = 'logical' AND slot_name::text = ANY ($1::text[]) \
-         AND ($2::text[] IS NULL OR database::text = ANY ($2::text[])) ORDER BY slot_name";
+    let (mut server, mut rows) = look().await?;
     if request.nudge {
-        if in_recovery {
+        if server.try_get("in_recovery").with_context(doing)? {
             return Err(StepError::new(format!(
                 "node {} is in recovery and cannot write the message that moves idle slots on; ask the primary",
                 node.name
             )));
         }
-        let rows = lease.fetch(SLOTS, &[&request.slots, &databases]).await.with_context(doing)?;
         if let Some(row) = rows.first() {
             nudge(&node, row.try_get("database").with_context(doing)?).await?;
+            (server, rows) = look().await?;
         }
     }
-    let position = if in_recovery {
-        "SELECT pg_catalog.pg_last_wal_replay_lsn()::text AS lsn"
-    } else {
-        "SELECT pg_catalog.pg_current_wal_lsn()::text AS lsn"
-    };
-    let row = lease.fetch_one(position, &[]).await.with_context(doing)?;
-    let current_lsn = sql::lsn(&row, "lsn")?.0;
+    lease.back();
     let mut slots = Vec::new();
-    for row in lease.fetch(SLOTS, &[&request.slots, &databases]).await.with_context(doing)? {
+    for row in rows {
         slots.push(SlotPosition {
             slot: row.try_get("slot").with_context(doing)?,
             database: row.try_get("database").with_context(doing)?,
@@ -69,10 +63,7 @@ pub async fn slot_positions(
             wal_status: row.try_get("wal_status").with_context(doing)?,
         });
     }
-    if keep {
-        lease.back();
-    }
-    Ok(SlotPositionsReply { current_lsn, slots })
+    Ok(SlotPositionsReply { current_lsn: sql::lsn(&server, "lsn")?.0, slots })
 }
 
 async fn nudge(node: &Node, database: &str) -> Result<()> {

@@ -27,6 +27,9 @@ const SETTINGS: &str = "SET quote_all_identifiers = off; SET max_parallel_worker
 /// From PostgreSQL 14 on, a scan ends when its agent is gone.
 const CHECK_CLIENT: &str = "SET client_connection_check_interval = '10s'";
 
+/// No session in this database is kept, since it would block CREATE DATABASE.
+const TEMPLATE: &str = "template1";
+
 static IDLE: Mutex<Vec<Idle>> = Mutex::new(Vec::new());
 
 struct Idle {
@@ -75,6 +78,17 @@ pub async fn lease(node: &Node, database: &str) -> Result<Lease> {
     Ok(Lease { place, session: Some(session) })
 }
 
+/// Lends a session for questions about the whole server. Somebody may have dropped `postgres`.
+///
+/// # Errors
+/// As [`lease`].
+pub async fn lease_any(node: &Node) -> Result<Lease> {
+    match lease(node, "postgres").await {
+        Ok(lease) => Ok(lease),
+        Err(error) => lease(node, TEMPLATE).await.map_err(|_| error),
+    }
+}
+
 fn take(place: &DatabaseAddress) -> Option<Session> {
     let mut idle = IDLE.lock().unwrap_or_else(PoisonError::into_inner);
     idle.retain(|i| i.since.elapsed() < KEEP && !i.session.is_closed());
@@ -86,7 +100,7 @@ fn take(place: &DatabaseAddress) -> Option<Session> {
 impl Lease {
     /// Gives the session back, so that it can serve the next request.
     pub fn back(mut self) {
-        let Some(session) = self.session.take() else { return };
+        let Some(session) = self.session.take().filter(|_| self.place.database != TEMPLATE) else { return };
         IDLE.lock().unwrap_or_else(PoisonError::into_inner).push(Idle {
             place: self.place.clone(),
             session,

@@ -1,7 +1,10 @@
 //! Whole switchovers, there and back, while clients write.
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use pgleap_proto::traffic::Side;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio_postgres::NoTls;
 
 use crate::client::{Crowd, connect, is_kept_out};
 use crate::pair::{DATABASES, Pair, TAG, hba, other};
@@ -172,13 +175,20 @@ fn pause_ends_only_blocking_transactions_over_the_age_limit() {
     });
 }
 
-/// A login that hangs, by a rule that the fence keeps but only for another address than the subscriptions come from.
-async fn hanging_login(pair: &Pair, side: Side) -> tokio::net::TcpStream {
+fn ask_for_password(pair: &Pair, side: Side, user: &str) {
+    let path = hba(pair.server(side));
+    let rules = std::fs::read_to_string(&path).unwrap();
+    std::fs::write(&path, format!("host all {user} 127.0.0.2/32 scram-sha-256\n{rules}")).unwrap();
+    pair.server(side).sql("postgres", "SELECT pg_reload_conf()");
+}
+
+/// A login that hangs, from another address than the subscriptions come from. `replication` is the parameter of that name.
+async fn hanging_login(pair: &Pair, side: Side, user: &str, replication: &str) -> tokio::net::TcpStream {
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.2:0".parse().unwrap()).unwrap();
     let port = u16::try_from(pair.server(side).node.port).unwrap();
     let mut stream = socket.connect(([127, 0, 0, 1], port).into()).await.unwrap();
-    let body = "user\0follower\0database\0app\0\0";
+    let body = format!("user\0{user}\0database\0app\0replication\0{replication}\0\0");
     let mut message = u32::try_from(body.len() + 8).unwrap().to_be_bytes().to_vec();
     message.extend(196_608u32.to_be_bytes());
     message.extend(body.as_bytes());
@@ -194,21 +204,104 @@ fn unfinished_login_does_not_delay_switchover() {
     scenario("switch::unfinished_login_does_not_delay_switchover", async || {
         let pair = Pair::new(15, 18).await;
         for source in [Side::Old, Side::New] {
-            let path = hba(pair.server(source));
-            let rules = std::fs::read_to_string(&path).unwrap();
-            let asking = "host all follower 127.0.0.2/32 scram-sha-256\n";
-            std::fs::write(&path, asking.to_owned() + &rules).unwrap();
-            pair.server(source).sql("postgres", "SELECT pg_reload_conf()");
+            ask_for_password(&pair, source, "follower");
             let token = pair.token();
             pair.arm(&token, source).await.unwrap();
             let fenced = pair.fence(&token, 60_000).await.unwrap();
-            let login = hanging_login(&pair, source).await;
+            // The fence keeps the rule of this user.
+            let logins = [
+                hanging_login(&pair, source, "follower", "off").await,
+                hanging_login(&pair, source, "follower", "database").await,
+            ];
             let settled = pair.settle(&token, &fenced).await.unwrap();
             pair.seal(&token, fenced.lsn).await.unwrap();
-            drop(login);
+            drop(logins);
             pair.lead(&token, other(source)).await.unwrap();
             pair.follow(&token, source, &settled.positions).await.unwrap();
         }
+    });
+}
+
+/// Such a login goes by the rules from before the fence, and a logical walsender can run statements.
+#[test]
+fn fence_ends_logins_that_began_before_it() {
+    scenario("switch::fence_ends_logins_that_began_before_it", async || {
+        let pair = Pair::new(15, 18).await;
+        for source in [Side::Old, Side::New] {
+            ask_for_password(&pair, source, "client");
+            let mut logins = Vec::new();
+            for replication in ["off", "database"] {
+                logins.push(hanging_login(&pair, source, "client", replication).await);
+            }
+            let token = pair.token();
+            let (fenced, positions) = pair.decide(&token, source).await.unwrap();
+            assert_eq!(fenced.terminated, 2, "on the {source:?} side");
+            for mut login in logins {
+                // Returns once the server has closed the connection.
+                let _ = login.read_to_end(&mut Vec::new()).await;
+            }
+            pair.lead(&token, other(source)).await.unwrap();
+            pair.follow(&token, source, &positions).await.unwrap();
+        }
+    });
+}
+
+/// The postmaster gets no processor from before the target is opened until a client has connected.
+#[test]
+fn client_that_comes_right_after_the_opening_gets_in() {
+    scenario("switch::client_that_comes_right_after_the_opening_gets_in", async || {
+        let pair = Pair::new(15, 18).await;
+        for source in [Side::Old, Side::New] {
+            let node = &pair.server(other(source)).node;
+            let pid = std::fs::read_to_string(std::path::Path::new(&node.data_dir).join("postmaster.pid"));
+            let postmaster = Pid::from_raw(pid.unwrap().lines().next().unwrap().parse().unwrap());
+            let token = pair.token();
+            let (_, positions) = pair.decide(&token, source).await.unwrap();
+            kill(postmaster, Signal::SIGSTOP).unwrap();
+            let led = pair.lead(&token, other(source)).await;
+            let stream = tokio::net::TcpStream::connect(format!("127.0.0.1:{}", node.port)).await;
+            kill(postmaster, Signal::SIGCONT).unwrap();
+            led.unwrap();
+            let login: tokio_postgres::Config = "user=client dbname=app".parse().unwrap();
+            let (client, connection) = login.connect_raw(stream.unwrap(), NoTls).await.unwrap();
+            tokio::spawn(connection);
+            client.batch_execute("INSERT INTO t (v) VALUES ('first')").await.unwrap();
+            pair.follow(&token, source, &positions).await.unwrap();
+        }
+    });
+}
+
+/// A walsender that has missed the last flush sleeps until the next. Here that flush is held back.
+#[test]
+fn mark_that_is_not_sent_by_itself_is_asked_for() {
+    scenario("switch::mark_that_is_not_sent_by_itself_is_asked_for", async || {
+        let pair = Pair::new(15, 18).await;
+        let token = pair.token();
+        pair.arm(&token, Side::Old).await.unwrap();
+        let mut fenced = pair.fence(&token, 60_000).await.unwrap();
+        let writer =
+            pair.old.sql("postgres", "SELECT pid FROM pg_stat_activity WHERE backend_type = 'walwriter'");
+        let writer = Pid::from_raw(writer.trim().parse().unwrap());
+        // It holds no lock while it rests, and from now on it rests for ten seconds at a time.
+        pair.old.sql("postgres", "ALTER SYSTEM SET wal_writer_delay = '10s'");
+        kill(writer, Signal::SIGHUP).unwrap();
+        pair.old.until(
+            "postgres",
+            &format!("SELECT wait_event = 'WalWriterMain' FROM pg_stat_activity WHERE pid = {writer}"),
+        );
+        kill(writer, Signal::SIGSTOP).unwrap();
+        fenced.mark += 1;
+        let unflushed = format!(
+            "SET transaction_read_only = off; SET synchronous_commit = off; UPDATE {TAG}.marker SET mark = {} WHERE side = 'old'",
+            fenced.mark
+        );
+        for database in DATABASES {
+            pair.old.sql(database, &unflushed);
+        }
+        let settled = pair.settle(&token, &fenced).await;
+        kill(writer, Signal::SIGCONT).unwrap();
+        settled.unwrap();
+        pair.seal(&token, fenced.lsn).await.unwrap();
     });
 }
 
