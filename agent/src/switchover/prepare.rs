@@ -74,7 +74,7 @@ pub(super) struct Target {
 pub(super) async fn source(call: &Call, request: ArmSourceRequest) -> Result<(Source, ArmSourceReply)> {
     let view = View::of(&call.config, request.cluster, request.side)?;
     let (node, tag) = (view.node(), view.cluster.tag.clone());
-    let (sessions, connecting) = timed(Sessions::open(&view)).await?;
+    let sessions = Sessions::open(&view).await?;
     let session = sessions.any()?;
     let place = check_primary(&view, session).await?;
     standbys::wait(&view, &sessions, flushed(session).await?).await?;
@@ -127,7 +127,7 @@ pub(super) async fn source(call: &Call, request: ArmSourceRequest) -> Result<(So
     let readers = sessions.0.iter().map(|database| Reader::prepare(database, node.major, &tag));
     let readers = try_join_all(readers).await?;
     let read = sessions.0.iter().zip(&readers).map(|(database, reader)| reader.read(database));
-    let (positions, reading) = timed(try_join_all(read)).await?;
+    let positions = try_join_all(read).await?;
     let sequences: Vec<SequenceState> =
         readers.iter().zip(&positions).flat_map(|(reader, at)| reader.states(at)).collect();
     let notes = notes(&view, session, &fence).await?;
@@ -142,7 +142,6 @@ pub(super) async fn source(call: &Call, request: ArmSourceRequest) -> Result<(So
         timeline: place.timeline,
         system_identifier: place.system_identifier,
         notes,
-        trial_us: connecting + reading,
         seals_slots_in_use: true,
     };
     let token = call.token.clone();
@@ -150,13 +149,6 @@ pub(super) async fn source(call: &Call, request: ArmSourceRequest) -> Result<(So
     // What is left for the pause is less then, and the server has planned it.
     shared::share(session, &tag, view.row()).await?;
     Ok((Source { token, view, sessions, fence, readers, marks, tables, shares, fenced: None }, reply))
-}
-
-/// The result of some work, and its time in microseconds. To connect to each database costs about twice as much as the
-/// pause's work in it.
-async fn timed<T>(work: impl Future<Output = Result<T>>) -> Result<(T, u64)> {
-    let began = Instant::now();
-    Ok((work.await?, u64::try_from(began.elapsed().as_micros()).unwrap_or_default()))
 }
 
 async fn prepare_all(view: &View, sessions: &Sessions, sql: &str) -> Result<Vec<Statement>> {
@@ -245,8 +237,8 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
     let (node, tag) = (view.node(), view.cluster.tag.clone());
     let other = view.other().clone();
     let host = other.node.as_ref().map(|node| node.host.clone()).unwrap_or_default();
-    let ((sessions, trial_us), peer) =
-        try_join(timed(Sessions::open(&view)), peer_client::connect(&other.agent, &host, &call.tls)).await?;
+    let (sessions, peer) =
+        try_join(Sessions::open(&view), peer_client::connect(&other.agent, &host, &call.tls)).await?;
     let sessions = sessions.with_one_more(&view).await?;
     let session = sessions.any()?;
     let place = check_primary(&view, session).await?;
@@ -311,7 +303,6 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
         timeline: place.timeline,
         system_identifier: place.system_identifier,
         notes,
-        trial_us,
         takes_positions: true,
     };
     Ok((target, reply))

@@ -12,7 +12,7 @@ use super::super::agents::Agents;
 use super::super::live::Live;
 use super::super::task::{self, TaskContext};
 use super::before_decision::describe_blocker;
-use super::prepare::Prepared;
+use super::prepare::Participants;
 use super::{Attempt, BUSY, Failure, SwitchoverTask, timing};
 use crate::plan::Side;
 use crate::raft::{ProposeError, Raft};
@@ -42,6 +42,8 @@ impl DryRun {
 /// How often it begins anew if another call at the gate has taken a later fencing token meanwhile. That happens
 /// right after another coordinator was elected.
 const TRIES: usize = 3;
+/// How often the leaders run the statements of the pause for the estimate.
+const RUNS: usize = 3;
 
 /// Tries everything up to the pause. What was prepared is taken back within `limit`, or ends with the next try:
 /// nobody was paused and nothing was closed, so no client waits for it.
@@ -114,7 +116,8 @@ async fn once(
 impl Attempt<'_> {
     /// `commit`: how long an entry took to get into the log.
     async fn try_up_to_pause(&self, commit: Duration) -> Result<DryRun, Failure> {
-        let (participants, Prepared { mut notes, trial }) = self.prepare_only().await?;
+        let (participants, mut notes) = self.prepare_only().await?;
+        let work = self.time_leaders(&participants).await?;
         let acquire = Duration::from_millis(self.operation.plan.traffic.acquire_ms);
         let asked = Instant::now();
         // A try does not depend on this either.
@@ -123,8 +126,7 @@ impl Attempt<'_> {
             Vec::new()
         });
         // The look for transactions has two rounds of calls.
-        let expected =
-            trial.map(|trial| expected_parts(trial, asked.elapsed() / 2, commit)).unwrap_or_default();
+        let expected = work.map(|work| expected_parts(work, asked.elapsed() / 2, commit)).unwrap_or_default();
         Ok(DryRun {
             notes,
             expected,
@@ -132,9 +134,20 @@ impl Attempt<'_> {
             ..DryRun::default()
         })
     }
+
+    /// How long source and target take for the statements of the pause. Each one's quickest run counts, since the first
+    /// finds nothing prepared, and clients take the processors that they leave free in a pause.
+    async fn time_leaders(&self, participants: &Participants) -> Result<Option<[Duration; 2]>, Failure> {
+        let mut quickest = [Duration::MAX; 2];
+        for _ in 0..RUNS {
+            let Some([source, target]) = self.warm_up_leaders(participants).await? else { return Ok(None) };
+            quickest = [quickest[0].min(source), quickest[1].min(target)];
+        }
+        Ok(Some(quickest))
+    }
 }
 
-/// PURE: each part of a pause is a round of calls or an entry of the log, or both, and some have work in every database of a leader.
+/// PURE: each part of a pause is a round of calls or an entry of the log, or both, or the work of a leader.
 fn expected_parts(
     [source, target]: [Duration; 2],
     round: Duration,
@@ -142,8 +155,8 @@ fn expected_parts(
 ) -> Vec<traffic::Timing> {
     vec![
         timing("pause", round),
-        timing("fence", round + source / 2),
-        timing("settle", round + target / 2),
+        timing("fence", source),
+        timing("settle", target),
         timing("seal", round),
         timing("decide", commit),
         timing("lead", round + commit),

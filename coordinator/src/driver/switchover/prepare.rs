@@ -42,13 +42,6 @@ pub(super) struct Participants {
     pub(super) workers_may_linger: bool,
 }
 
-/// What the agents say when they have prepared.
-pub(super) struct Prepared {
-    pub(super) notes: Vec<String>,
-    /// How long source and target took for work that resembles theirs in the pause. None: an agent does not tell.
-    pub(super) trial: Option<[Duration; 2]>,
-}
-
 impl Attempt<'_> {
     pub(super) async fn prepare(&self) -> Result<Participants, Failure> {
         let began = Instant::now();
@@ -58,21 +51,21 @@ impl Attempt<'_> {
         // apply keeps it behind for good.
         self.applies().await?;
         self.move_reads().await?;
-        let prepared = self.arm(&mut participants).await?;
-        self.note(prepared.notes).await?;
+        let notes = self.arm(&mut participants).await?;
+        self.note(notes).await?;
         self.has_applied_since(began).await?;
         Ok(participants)
     }
 
-    /// As [`Attempt::prepare`], but leaves the reads where they are and records nothing in the log.
-    pub(super) async fn prepare_only(&self) -> Result<(Participants, Prepared), Failure> {
+    /// As [`Attempt::prepare`], but leaves the reads where they are and records nothing in the log. Returns the agents' notes.
+    pub(super) async fn prepare_only(&self) -> Result<(Participants, Vec<String>), Failure> {
         let began = Instant::now();
         let mut participants = self.connect_all().await?;
         self.offer().await?;
         self.applies().await?;
-        let prepared = self.arm(&mut participants).await?;
+        let notes = self.arm(&mut participants).await?;
         self.has_applied_since(began).await?;
-        Ok((participants, prepared))
+        Ok((participants, notes))
     }
 
     async fn connect_all(&self) -> Result<Participants, Failure> {
@@ -84,8 +77,8 @@ impl Attempt<'_> {
         Ok(Participants { source, target, poolers, positions_only: false, workers_may_linger: false })
     }
 
-    /// Prepares the poolers and both leaders.
-    async fn arm(&self, participants: &mut Participants) -> Result<Prepared, Failure> {
+    /// Prepares the poolers and both leaders, and returns what their agents noted.
+    async fn arm(&self, participants: &mut Participants) -> Result<Vec<String>, Failure> {
         let (mut notes, source) =
             tokio::try_join!(self.arm_poolers(participants), self.arm_source(participants))?;
         notes.extend(participants.source.notes(source.notes));
@@ -104,9 +97,7 @@ impl Attempt<'_> {
             Ok(reply) => {
                 notes.extend(participants.target.notes(reply.notes));
                 participants.positions_only = reply.takes_positions;
-                let both = [source.trial_us, reply.trial_us];
-                let trial = (!both.contains(&0)).then(|| both.map(Duration::from_micros));
-                Ok(Prepared { notes, trial })
+                Ok(notes)
             }
             Err(failure) => Err(self.retry_if_lagging(participants, failure).await),
         }

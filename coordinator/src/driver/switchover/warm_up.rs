@@ -35,25 +35,31 @@ impl Attempt<'_> {
         }
     }
 
-    /// A leader that fails here would fail in the pause, too, so no client is paused for it.
-    pub(super) async fn warm_up_leaders(&self, participants: &Participants) -> Result<(), Failure> {
+    /// A leader that fails here would fail in the pause, too, so no client is paused for it. Returns how long source and target
+    /// took. None: an agent does not know the call.
+    pub(super) async fn warm_up_leaders(
+        &self,
+        participants: &Participants,
+    ) -> Result<Option<[Duration; 2]>, Failure> {
         let source = self.warm_up(&participants.source, false, "get ready to hand over");
         let target = self.warm_up(&participants.target, true, "get ready to lead");
-        try_join(source, target).await.map(drop)
+        let (source, target) = try_join(source, target).await?;
+        Ok(source.zip(target).map(<[Duration; 2]>::from))
     }
 
-    async fn warm_up(&self, leader: &AgentConnection, target: bool, what: &str) -> Result<(), Failure> {
+    async fn warm_up(
+        &self,
+        leader: &AgentConnection,
+        target: bool,
+        what: &str,
+    ) -> Result<Option<Duration>, Failure> {
+        let (mut client, began) = (leader.client.clone(), Instant::now());
         let call = async {
-            match leader
-                .client
-                .clone()
-                .warm_up(WarmUpRequest { token: Some(self.token.clone()), target })
-                .await
-            {
-                Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(WarmUpReply {})),
-                answer => answer,
+            match client.warm_up(WarmUpRequest { token: Some(self.token.clone()), target }).await {
+                Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
+                answer => answer.map(|reply| reply.map(|WarmUpReply {}| Some(began.elapsed()))),
             }
         };
-        leader.answer(Instant::now() + LEADER, what, call).await.map(drop)
+        leader.answer(began + LEADER, what, call).await
     }
 }
