@@ -23,6 +23,7 @@ use pgleap_proto::agent::{
     NodeQuery, PoolerFacts, PoolerLogins, UnreadableFile,
 };
 use pgleap_proto::node::Node;
+use pgleap_proto::traffic::pooler::Kind;
 use pgleap_proto::traffic::{Balancer, Pooler, Side};
 
 use crate::config::AgentConfig;
@@ -96,7 +97,17 @@ async fn pooler_facts(config: &Arc<AgentConfig>, pooler: &Pooler, request: &Insp
         };
         moves.push(MoveFacts { source: from.name.clone(), refused, notes });
     }
-    PoolerFacts { name: pooler.name.clone(), server_pids, unknown, moves }
+    let mut facts =
+        PoolerFacts { name: pooler.name.clone(), server_pids, unknown, moves, ..PoolerFacts::default() };
+    // A hook finds its own way there.
+    if let Some((from, target)) = request.pooler_sources.first().zip(request.pooler_target.as_ref())
+        && !matches!(pooler.kind, Some(Kind::Hook(_)))
+    {
+        let ends = Ends::toward(Side::New, pooler, from, target);
+        (facts.unreached, facts.by_endpoint) =
+            (ends.unreached().await.unwrap_or_default(), ends.endpoints[1]);
+    }
+    facts
 }
 
 /// `None` for a pooler that cannot be looked at: [`pooler_facts`] and a switchover say why.

@@ -8,7 +8,7 @@ use pgleap_proto::agent::{PoolerLogins, Route};
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{Pooler, Side, pooler};
 
-use super::endpoint::route;
+use super::endpoint::{route, unreachable};
 use super::hook::HookDriver;
 use super::pgbouncer::PgBouncerDriver;
 use super::pgcat::PgCatDriver;
@@ -55,6 +55,11 @@ impl Ends {
     pub fn back(&self) -> Ends {
         let [from, to] = self.endpoints;
         Ends { from: self.to.clone(), to: self.from.clone(), leader: self.to.clone(), endpoints: [to, from] }
+    }
+
+    /// Why this host gets no answer from the server that clients are to reach, which need not run yet.
+    pub async fn unreached(&self) -> Option<String> {
+        unreachable(&self.to).await
     }
 
     /// The ways from this host to both servers, if the configuration names them so.

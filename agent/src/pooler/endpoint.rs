@@ -68,7 +68,7 @@ pub async fn unreachable(node: &Node) -> Option<String> {
         Ok(Err(error)) => error.to_string(),
         Err(_) => format!("no answer within {} s", REACH.as_secs()),
     };
-    Some(format!("node {} ({place}) cannot be reached from there: {why}", node.name))
+    Some(format!("{place}, to which its entries are to lead, cannot be reached from there: {why}"))
 }
 
 /// Returns why no PostgreSQL answers this host at a node's address. Whether it uses TLS is the only question that it

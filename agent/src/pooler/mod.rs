@@ -187,7 +187,12 @@ impl Poolers {
             slot.waited = Some(Waited::armed(token.attempt));
             let ends = ends(&request, End::Target)?;
             let sessions = SessionPools::of(request.refuse_session_pools, request.close_session_pools);
-            let mut driver = of(&poolers.config, &key.0, required(&request.pooler, "pooler")?)?;
+            let pooler = required(&request.pooler, "pooler")?;
+            // Only a switchover asks this: a step on this host could not start the leader again. A hook finds its own way there.
+            if !matches!(pooler.kind, Some(pooler::Kind::Hook(_))) && let Some(why) = endpoint::silent(&ends.to).await {
+                return Err(StepError::new(format!("pooler {} on host {}: {why}", key.1, poolers.config.host)));
+            }
+            let mut driver = of(&poolers.config, &key.0, pooler)?;
             // Trying again would not help: a silent process stays silent.
             let armed = driver.arm(&ends, sessions).await;
             let Armed { aliases, notes } = armed.map_err(|error| StepError { late: false, ..error })?;

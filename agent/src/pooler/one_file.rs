@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use super::config_file::{BackupNames, ConfigFile};
 use super::driver::{Absent, Ends, Resumed};
-use super::endpoint::{Endpoint, silent, unreachable};
+use super::endpoint::Endpoint;
 use super::named_servers::{NamedServer, moved};
 use crate::config::AgentConfig;
 use crate::error::{Result, StepError};
@@ -191,24 +191,15 @@ impl OneFile {
         Ok(Some(file.original(self.names()).filter(leads_here).unwrap_or(next)))
     }
 
-    /// Checks that the agent may write the file, and that this host reaches the node.
+    /// Checks that the agent may write the file.
     ///
     /// # Errors
-    /// When one of them is not so.
-    pub async fn can_move(&self, file: &ConfigFile, node: &Node) -> Result<()> {
+    /// When it may not.
+    pub fn can_move(&self, file: &ConfigFile) -> Result<()> {
         // Only a try shows whether the agent may write there with the file's owner and mode.
         let written = file.stage(self.names(), &file.text);
         file.unstage(self.names());
-        written?;
-        unreachable(node).await.map_or(Ok(()), |why| Err(self.refuse(&why)))
-    }
-
-    /// Checks that a server answers this host where clients are to be led.
-    ///
-    /// # Errors
-    /// When none does.
-    pub async fn leads_to_a_server(&self, ends: &Ends) -> Result<()> {
-        silent(&ends.to).await.map_or(Ok(()), |why| Err(self.refuse(&why)))
+        written
     }
 
     /// The logins of the pools that move. `of_pool` names the users and databases of one.

@@ -78,3 +78,16 @@ fn undo_keeps_pgbouncer_settings_changed_by_others() {
         assert!(bouncer.left_over().is_empty(), "{:?}", bouncer.left_over());
     });
 }
+
+#[test]
+fn a_new_leader_that_is_down_stops_a_switchover_and_not_the_step() {
+    in_world("stages::a_new_leader_that_is_down_stops_a_switchover_and_not_the_step", async |world| {
+        let bouncer =
+            world.bouncer("b1", free_port(), &format!("app = {}", World::reach(&world.old)), "").await;
+        let pooler = bouncer.pooler("b1");
+        world.new.port = free_port().into();
+        world.servers.step("route.stage_pooler", stage(world, &bouncer)).await.unwrap();
+        let refused = world.arm(&pooler, Side::New).await.unwrap_err();
+        assert!(refused.message().contains("no PostgreSQL answers at"), "{refused}");
+    });
+}

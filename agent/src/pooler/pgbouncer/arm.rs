@@ -14,7 +14,7 @@ use super::repoint::reached;
 use super::{Armed, Ends, PgBouncerDriver};
 use crate::error::{Result, StepError};
 use crate::pooler::driver::SessionPools;
-use crate::pooler::endpoint::{Endpoint, silent};
+use crate::pooler::endpoint::Endpoint;
 
 /// Longest wait for the addresses of a name. PgBouncer reaches the source all the time, so a name without an
 /// address by then is not the source's.
@@ -30,9 +30,6 @@ impl PgBouncerDriver {
         self.restore_settings().await?;
         let (files, armed) = self.looked(ends, sessions).await?;
         let (from, to) = (self.place(&ends.from), self.place(&ends.to));
-        if let Some(why) = silent(&ends.to).await {
-            return Err(self.refuse(&why));
-        }
         files.stage(&self.config, self.beside(), self.rule(&from, &to))?;
         self.waiting.clear();
         for _ in &armed.aliases {

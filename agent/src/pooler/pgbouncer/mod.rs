@@ -38,7 +38,7 @@ use self::repoint::Rule;
 use super::config_file::BackupNames;
 use super::console::Console;
 use super::driver::{Absent, Armed, Driver, Ends, Pause, Resumed, SessionPools};
-use super::endpoint::{self, Endpoint};
+use super::endpoint::Endpoint;
 use crate::config::AgentConfig;
 use crate::error::{Result, StepError};
 
@@ -176,13 +176,10 @@ impl PgBouncerDriver {
         let (from, to) = (self.place(&ends.from), self.place(&ends.to));
         let explicit: BTreeSet<String> = files.entries().map(|(entry, _)| entry.name.clone()).collect();
         let mut reloaded = changed;
-        if changed {
-            self.reload().await?;
-        }
-        let mut shown = look::databases(self.control().await?).await?;
+        let mut shown =
+            if changed { self.reload().await? } else { look::databases(self.control().await?).await? };
         if !changed && !self.at(&shown, &from, &explicit).is_empty() {
-            self.reload().await?;
-            shown = look::databases(self.control().await?).await?;
+            shown = self.reload().await?;
             reloaded = true;
         }
         let names = |databases: Vec<&Database>| -> Vec<String> {
@@ -285,9 +282,6 @@ impl Driver for PgBouncerDriver {
         let written = files.stage(&self.config, self.beside(), self.rule(&from, &to));
         files.unstage(self.beside());
         written?;
-        if let Some(why) = endpoint::unreachable(&ends.to).await {
-            return Err(self.refuse(&why));
-        }
         let version = look::version(self.control().await?).await?;
         let majors = [(ends.from.major, ends.to.major), (ends.to.major, ends.from.major)];
         Ok(majors.into_iter().filter_map(|(from, to)| look::loses_clients(version, from, to)).collect())

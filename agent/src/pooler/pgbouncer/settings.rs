@@ -159,20 +159,24 @@ impl PgBouncerDriver {
         Ok(())
     }
 
-    /// Runs RELOAD without a moment in which the file's settings apply.
-    pub(super) async fn reload(&mut self) -> Result<()> {
+    /// Runs RELOAD without a moment in which the file's settings apply. Returns the databases as they are then.
+    pub(super) async fn reload(&mut self) -> Result<Vec<look::Database>> {
         let mut lent = self.lend(Duration::ZERO).await?;
         let console = self.control().await?;
         // Sends the commands in this order without waiting, so that PgBouncer does nothing else in between.
-        let (reloaded, of_file, ()) =
-            tokio::join!(console.ask("RELOAD"), look::settings(console), set(console, lent.at_the_end()));
+        let (reloaded, of_file, (), shown) = tokio::join!(
+            console.ask("RELOAD"),
+            look::settings(console),
+            set(console, lent.at_the_end()),
+            look::databases(console),
+        );
         reloaded?;
         let found = changeable(&of_file?);
         if found != lent.found {
             lent.found = found;
             lent.save(&self.config.state_dir)?;
         }
-        Ok(())
+        shown
     }
 
     /// Restores the original settings, except those that somebody else has set meanwhile.

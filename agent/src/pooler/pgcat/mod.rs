@@ -217,7 +217,7 @@ impl Driver for PgCatDriver {
 
     async fn look(&mut self, ends: &Ends, _sessions: SessionPools) -> Result<Vec<String>> {
         let (file, _) = self.looked(ends).await?;
-        self.own.can_move(&file, &ends.to).await.map(|()| Vec::new())
+        self.own.can_move(&file).map(|()| Vec::new())
     }
 
     async fn logins(&mut self, ends: &Ends) -> Result<PoolerLogins> {
@@ -229,7 +229,6 @@ impl Driver for PgCatDriver {
 
     async fn arm(&mut self, ends: &Ends, _sessions: SessionPools) -> Result<Armed> {
         let (_, armed) = self.looked(ends).await?;
-        self.own.leads_to_a_server(ends).await?;
         self.armed = Some((Gate::shut(0).await?, self.own.place(&ends.from)));
         Ok(armed)
     }

@@ -185,7 +185,7 @@ impl Driver for PgDogDriver {
 
     async fn look(&mut self, ends: &Ends, _sessions: SessionPools) -> Result<Vec<String>> {
         let (file, _) = self.looked(ends).await?;
-        self.own.can_move(&file, &ends.to).await.map(|()| Vec::new())
+        self.own.can_move(&file).map(|()| Vec::new())
     }
 
     async fn logins(&mut self, ends: &Ends) -> Result<PoolerLogins> {
@@ -202,7 +202,6 @@ impl Driver for PgDogDriver {
 
     async fn arm(&mut self, ends: &Ends, _sessions: SessionPools) -> Result<Armed> {
         let (file, armed) = self.looked(ends).await?;
-        self.own.leads_to_a_server(ends).await?;
         let (from, to) = (self.own.place(&ends.from), self.own.place(&ends.to));
         if let Some(next) = self.own.moved(&file, &file.text, &from, &to)? {
             file.stage(self.own.names(), &next)?;

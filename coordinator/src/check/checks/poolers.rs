@@ -1,5 +1,7 @@
 //! Poolers and balancers that a later phase would refuse.
 
+use pgleap_proto::agent::PoolerFacts;
+
 use super::{Check, Problem, Verdict, View, few};
 
 pub(super) const CHECK: Check = Check {
@@ -21,6 +23,7 @@ fn run(view: &View<'_>) -> Verdict {
             if !facts.refused.is_empty() {
                 problems.push(problem(subject.clone(), &facts.refused));
             }
+            problems.extend(unreached(subject.clone(), pooler));
             let cure = "tell those who own the applications, or take a PgBouncer before 1.26 for the time of the operation";
             problems
                 .extend(facts.notes.iter().map(|note| Problem::note(subject.clone(), note.clone(), cure)));
@@ -42,6 +45,18 @@ fn run(view: &View<'_>) -> Verdict {
         }
     }
     Some(problems)
+}
+
+/// A virtual address is on no host, and a name of Consul's has no address, until the new cluster has a leader.
+fn unreached(subject: String, pooler: &PoolerFacts) -> Option<Problem> {
+    let why = Some(pooler.unreached.clone()).filter(|why| !why.is_empty())?;
+    Some(if pooler.by_endpoint {
+        let cure = "nothing, if this address or name comes with the new cluster's leader; otherwise correct new_endpoint, or open the \
+                    way. At the gate, `pgleap switchover --dry-run` tries it again";
+        Problem::note(subject, why, cure)
+    } else {
+        Problem::warning(subject, why, "open the way from this host; a switchover is refused until then")
+    })
 }
 
 /// A warning, because whoever sets poolers up while the data is copied may start now.
@@ -82,5 +97,16 @@ mod tests {
         let partly = BalancerFacts { unlisted: vec!["o3".into()], ..BalancerFacts::default() };
         case.facts.replies.values_mut().next().unwrap().balancers.push(partly);
         case.expect("poolers", Warning, "would keep their reads: o3");
+    }
+
+    #[test]
+    fn only_an_endpoint_may_be_silent_before_the_new_cluster_runs() {
+        for (by_endpoint, severity) in [(false, Warning), (true, Note)] {
+            let mut case = movable();
+            let pooler = case.facts.replies.values_mut().find_map(|reply| reply.poolers.first_mut()).unwrap();
+            pooler.moves = vec![MoveFacts { source: "ledger-old-1".into(), ..MoveFacts::default() }];
+            (pooler.unreached, pooler.by_endpoint) = ("no route".into(), by_endpoint);
+            case.expect("poolers", severity, "no route");
+        }
     }
 }
