@@ -32,14 +32,14 @@ build:
 
 demo: setup
 	$(CARGO) build --workspace --bins
-	$(CARGO) run -p pgleap-tests --bin demo
+	$(CARGO) run --bin demo
 
 playground: setup
 	$(CARGO) build --workspace --bins
-	$(CARGO) run -p pgleap-tests --bin playground -- $(OPTIONS)
+	$(CARGO) run --bin playground -- $(OPTIONS)
 
 playground-stop:
-	$(CARGO) run --quiet -p pgleap-tests --bin playground -- --stop
+	$(CARGO) run --quiet --bin playground -- --stop
 
 # Two things at a time: long parts of what cargo does keep one processor busy. The programs are built together with the tests, with
 # the features that tests give their libraries: otherwise all these libraries would be built twice.
@@ -78,10 +78,10 @@ partitions: setup
 	PGLEAP_PARTITIONS=all $(CARGO) test -p pgleap-tests --test fleets -- partitions:: --nocapture
 
 patroni: export PGLEAP_FAILOVERS = all
-patroni: export PGLEAP_PACKAGES = barman pgbackrest
+patroni: export PGLEAP_PACKAGES = barman curl dnsmasq-base keepalived pgbackrest
 patroni: setup
 	$(CARGO) build --workspace --bins
-	$(CARGO) test -p pgleap-tests --test fleets -- --skip hosts_patroni:: patroni:: patroni_new:: patroni_seed:: patroni_backup:: patroni_failover:: failover_slots:: patroni_harness:: --include-ignored --nocapture
+	$(CARGO) test -p pgleap-tests --test fleets -- --skip hosts_patroni:: patroni:: patroni_new:: patroni_seed:: patroni_backup:: patroni_failover:: failover_slots:: patroni_harness:: virtual_addresses:: --include-ignored --nocapture
 	$(CARGO) test -p pgleap-tests --test fleets -- run_twice:: --ignored --nocapture
 
 matrix: export PGLEAP_MAJORS = 13 17-older 19
@@ -100,13 +100,14 @@ releases: setup
 	CARGO="$(CARGO)" tests/setup/released.sh
 	PGLEAP_RELEASES=all $(CARGO) test -p pgleap-tests --test fleets -- released:: --nocapture
 
+bench: export PGLEAP_PACKAGES = curl dnsmasq-base keepalived
 bench: setup
 	$(CARGO) build --release --workspace --bins
-	$(CARGO) run --release -p pgleap-tests --bin bench
-	$(CARGO) run --release -p pgleap-tests --bin bench -- large
-	$(CARGO) run --release -p pgleap-tests --bin bench_tables
+	$(CARGO) run --release --bin bench
+	$(CARGO) run --release --bin bench -- large
+	$(CARGO) run --release --bin bench_tables
 	$(CARGO) build --workspace --bins --test fleets
-	$(CARGO) test --workspace --test fleets -- clients:: other_ways:: by_hand:: --include-ignored --nocapture --test-threads 1
+	$(CARGO) test --workspace --test fleets -- clients:: other_ways:: virtual_addresses:: shared_poolers:: by_hand:: --include-ignored --nocapture --test-threads 1
 
 bench-group: setup
 	$(CARGO) build --release -p pgleap -p pgleap-tests --bins

@@ -67,9 +67,8 @@ impl Cluster {
     pub async fn make(base: &Base, options: ClusterOptions) -> Result<Cluster> {
         let bin_dir = base.binaries.postgres(&options.version)?;
         let mut nodes = Vec::new();
-        let mut ports = Vec::new();
-        for name in &options.nodes {
-            let port = Port::reserve()?;
+        let ports = base.network.ports(options.nodes.len())?;
+        for (name, port) in options.nodes.iter().zip(ports.iter().cycle()) {
             nodes.push(Server {
                 name: name.clone(),
                 bin_dir: bin_dir.clone(),
@@ -78,7 +77,6 @@ impl Cluster {
                 address: base.network.address(name),
                 port: port.number,
             });
-            ports.push(port);
             for space in &options.tablespaces {
                 base.user.make_dir(&tablespace_dir(base, name, space), 0o700)?;
             }

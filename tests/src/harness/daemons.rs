@@ -126,11 +126,14 @@ impl Fleet {
 
     /// Starts the agent of a host, and waits until it listens.
     ///
+    /// An agent gets steps as soon as it listens, so it may abort at a failpoint before this function has seen it. That
+    /// counts as a start, and [`Fleet::has_ended`] tells of the end.
+    ///
     /// # Errors
-    /// When the agent ends, or does not listen within half a minute.
+    /// When the agent ends otherwise, or does not listen within half a minute.
     pub async fn start_agent(&mut self, host: &str) -> Result<()> {
         let log = self.base.join(format!("log/agent-{host}.log"));
-        let failpoints = self.failpoint_dir(host)?;
+        let (failpoints, may_abort) = (self.failpoint_dir(host)?, self.will_abort(host)?);
         let mut command = self.base.command_on(host, self.base.join("bin/pgleap-agent"));
         let agent = self.agents.get_mut(host).with_context(|| format!("no host {host}"))?;
         command.arg("run").arg("--config").arg(&agent.config);
@@ -139,9 +142,11 @@ impl Fleet {
         let mut process = Process::start(&format!("agent of {host}"), command, log)?;
         eventually(&format!("the agent of {host}"), Duration::from_secs(30), || {
             let lives = process.check();
+            let as_asked = may_abort && process.has_aborted();
             let address = &address;
             async move {
                 match lives {
+                    _ if as_asked => Ok(Some(Ok(()))),
                     Err(ended) => Ok(Some(Err(ended))),
                     Ok(()) => Ok(tokio::net::TcpStream::connect(address).await.ok().map(|_| Ok(()))),
                 }

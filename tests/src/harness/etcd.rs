@@ -16,6 +16,7 @@ use super::process::Process;
 #[derive(Debug)]
 pub struct Etcd {
     process: Mutex<Process>,
+    address: String,
     client: Port,
     _peer: Port,
 }
@@ -27,7 +28,8 @@ impl Etcd {
     /// When it cannot be started.
     pub fn start(base: &Base) -> Result<Etcd> {
         let (client, peer) = (Port::reserve()?, Port::reserve()?);
-        let url = |port: &Port| format!("http://127.0.0.1:{}", port.number);
+        let address = base.network.address("etcd");
+        let url = |port: &Port| format!("http://{address}:{}", port.number);
         let mut command = base.command("etcd");
         command
             .args(["--name", "etcd", "--unsafe-no-fsync", "--data-dir"])
@@ -36,12 +38,12 @@ impl Etcd {
             .args(["--listen-peer-urls", &url(&peer), "--initial-advertise-peer-urls", &url(&peer)])
             .args(["--initial-cluster", &format!("etcd={}", url(&peer))]);
         let process = Process::start("etcd", command, base.join("log/etcd.log"))?;
-        Ok(Etcd { process: Mutex::new(process), client, _peer: peer })
+        Ok(Etcd { process: Mutex::new(process), address, client, _peer: peer })
     }
 
     /// Returns the address for clients, `host:port`.
     pub fn address(&self) -> String {
-        format!("127.0.0.1:{}", self.client.number)
+        format!("{}:{}", self.address, self.client.number)
     }
 
     /// Returns the keys with this prefix that have no lease. Keys with a lease, such as those of members and

@@ -114,6 +114,12 @@ impl Fleet {
         Ok(self.failpoint(process, name, kind)?.exists())
     }
 
+    /// Whether any "abort" of this process is still set.
+    pub(super) fn will_abort(&self, process: &str) -> Result<bool> {
+        let mut files = std::fs::read_dir(self.failpoint_dir(process)?)?.flatten();
+        Ok(files.any(|file| file.path().extension().is_some_and(|kind| kind == "abort")))
+    }
+
     fn set_failpoint(&self, process: &str, name: &str, kind: &str) -> Result<()> {
         self.base.user.write(&self.failpoint(process, name, kind)?, "", 0o644)
     }

@@ -14,9 +14,9 @@ use super::coordinators::{Other, member_host};
 use super::daemons::Agent;
 use super::etcd::Etcd;
 use super::eventually::eventually;
-use super::fleet_file::{BalancerEntry, FleetFile, NodeEntry, PoolerEntry, guard};
+use super::fleet_file::{BalancerEntry, FleetFile, NodeEntry, guard};
 use super::patroni::{Patroni, PatroniOptions};
-use super::pooler::{CONSOLE, PoolerHost};
+use super::pooler::PoolerHost;
 use super::ports::Port;
 use super::postgres::Server;
 use super::process::Process;
@@ -134,10 +134,9 @@ impl Fleet {
         }
         let old = Cluster::make(&base, options.old.clone()).await?;
 
-        let mut ports = Vec::new();
+        let ports = base.network.ports(options.new_nodes.len())?;
         let mut new = Vec::new();
-        for name in &options.new_nodes {
-            let port = Port::reserve()?;
+        for (name, port) in options.new_nodes.iter().zip(ports.iter().cycle()) {
             new.push(Server {
                 name: name.clone(),
                 bin_dir: new_bin.clone(),
@@ -146,7 +145,6 @@ impl Fleet {
                 address: base.network.address(name),
                 port: port.number,
             });
-            ports.push(port);
         }
         let new_patroni = match options.new_patroni.clone() {
             None => None,
@@ -264,15 +262,6 @@ impl Fleet {
     /// Returns the fleet file that an operator would write for this fleet.
     fn describe(&self, options: &FleetOptions) -> Result<FleetFile> {
         let text = |path: &std::path::Path| path.to_string_lossy().into_owned();
-        let entry = |node: &Server| NodeEntry {
-            name: node.name.clone(),
-            host: node.name.clone(),
-            address: node.address.clone(),
-            port: node.port,
-            socket_dir: text(&node.socket_dir),
-            data_dir: text(&node.data_dir),
-            ..NodeEntry::default()
-        };
         // On real hosts a tablespace has the same path on each node. Here all nodes share a machine, so each
         // node needs its own path.
         let source = self.old.primary();
@@ -305,7 +294,7 @@ impl Fleet {
                 .old
                 .nodes
                 .iter()
-                .map(|node| NodeEntry { rest: rest(&node.name), ..entry(node) })
+                .map(|node| NodeEntry { rest: rest(&node.name), ..NodeEntry::of(node) })
                 .collect(),
             new: self
                 .new
@@ -314,21 +303,13 @@ impl Fleet {
                     seed_dir: text(&self.seed(node).data_dir),
                     tablespaces: spaces(node),
                     rest: rest(&node.name),
-                    ..entry(node)
+                    ..NodeEntry::of(node)
                 })
                 .collect(),
             options: options.options.clone(),
             poolers: self
                 .pooler_processes()
-                .map(|pooler| PoolerEntry {
-                    name: pooler.name.clone(),
-                    host: pooler.host.clone(),
-                    config: text(&pooler.config),
-                    socket_dir: text(&pooler.socket_dir),
-                    port: pooler.port,
-                    user: CONSOLE.to_owned(),
-                    more: self.endpoints(options, &pooler.host),
-                })
+                .map(|pooler| pooler.entry(self.endpoints(options, &pooler.host)))
                 .collect(),
             balancers: self
                 .balancer

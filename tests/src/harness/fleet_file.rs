@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use super::postgres::{REPLICATOR, SUPERUSER};
+use super::postgres::{REPLICATOR, SUPERUSER, Server};
 
 /// A node as the file declares it. Scenarios of bad input change an entry before it is written.
 #[derive(Debug, Clone, Default)]
@@ -27,6 +27,21 @@ pub struct NodeEntry {
     pub config_file: String,
     /// Paths of the tablespaces: on the source, and on this node. Only for new nodes.
     pub tablespaces: Vec<(String, String)>,
+}
+
+impl NodeEntry {
+    /// A server on the host of its own name.
+    pub fn of(node: &Server) -> NodeEntry {
+        NodeEntry {
+            name: node.name.clone(),
+            host: node.name.clone(),
+            address: node.address.clone(),
+            port: node.port,
+            socket_dir: node.socket_dir.to_string_lossy().into_owned(),
+            data_dir: node.data_dir.to_string_lossy().into_owned(),
+            ..NodeEntry::default()
+        }
+    }
 }
 
 /// A PgBouncer as the file declares it.

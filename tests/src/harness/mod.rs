@@ -16,6 +16,7 @@ pub mod eventually;
 pub mod failpoints;
 pub mod fleet;
 pub mod fleet_file;
+pub mod name_server;
 pub mod network;
 pub mod os_user;
 pub mod paths;
@@ -33,6 +34,7 @@ mod successor;
 pub mod supervise;
 pub mod traffic;
 pub mod turn;
+pub mod virtual_address;
 
 pub use base::Base;
 pub use cluster::{Cluster, ClusterOptions};

@@ -16,9 +16,12 @@ use anyhow::{Context, Result, bail, ensure};
 use rand::Rng;
 
 use super::base::shared_dir;
+use super::ports::Port;
 
 /// File in the fleet's directory that lists the fleet's namespaces. Whoever cleans up reads it.
 const LIST: &str = "namespaces";
+/// File in the fleet's directory. If it exists, programs on the hosts find it in the place of `/etc/resolv.conf`.
+pub(super) const RESOLVER: &str = "resolv.conf";
 /// Firewall rules of every host. A host drops packets from the addresses in the set `cut`, which is empty at
 /// first.
 const FILTER: &str = "table inet pgleap {\n\
@@ -74,6 +77,24 @@ impl Network {
         }
     }
 
+    /// Returns an address of the network that no host has. Each index gives another one.
+    ///
+    /// # Errors
+    /// On loopback.
+    pub fn spare_address(&self, index: u8) -> Result<String> {
+        let Network::Hosts(hosts) = self else { bail!("hosts on loopback cannot pass an address around") };
+        Ok(format!("{}.{}", hosts.net, 254 - index))
+    }
+
+    /// Reserves ports for the nodes of a cluster. Nodes with addresses of their own all have the same one.
+    ///
+    /// # Errors
+    /// When no port is free.
+    pub fn ports(&self, nodes: usize) -> Result<Vec<Port>> {
+        let needed = if matches!(self, Network::Loopback) { nodes } else { 1 };
+        (0..needed).map(|_| Port::reserve()).collect()
+    }
+
     /// Returns the addresses from which PostgreSQL accepts connections.
     pub fn range(&self) -> String {
         match self {
@@ -109,6 +130,18 @@ impl Network {
         // `nsenter` replaces itself with the program, so both have the same process id.
         let mut there = Command::new("nsenter");
         there.arg(format!("--net=/run/netns/{}", hosts.namespace(host))).arg("--");
+        let resolver = hosts.base.join(RESOLVER);
+        if resolver.exists() {
+            // In a mount namespace of the program's own, so that the machine's file stays.
+            there.args([
+                "unshare",
+                "--mount",
+                "sh",
+                "-c",
+                r#"mount --bind "$0" /etc/resolv.conf && exec "$@""#,
+            ]);
+            there.arg(resolver);
+        }
         there.arg(command.get_program()).args(command.get_args());
         for (name, value) in command.get_envs() {
             match value {

@@ -17,6 +17,7 @@ use tokio_postgres::Config;
 
 use super::base::Base;
 use super::eventually::eventually;
+use super::fleet_file::PoolerEntry;
 use super::ports::Port;
 use super::postgres::{APP, PASSWORD, Server};
 use super::process::Process;
@@ -153,6 +154,19 @@ impl PoolerHost {
 }
 
 impl Pooler {
+    /// Returns what the fleet file says of it, with more keys of `pgbouncer`.
+    pub(super) fn entry(&self, more: String) -> PoolerEntry {
+        PoolerEntry {
+            name: self.name.clone(),
+            host: self.host.clone(),
+            config: self.config.display().to_string(),
+            socket_dir: self.socket_dir.display().to_string(),
+            port: self.port,
+            user: CONSOLE.to_owned(),
+            more,
+        }
+    }
+
     /// How the application connects to one of the entries of this very process. A TCP connection may reach any
     /// process of the host.
     pub fn config(&self, entry: &str) -> Config {

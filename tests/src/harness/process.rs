@@ -1,5 +1,6 @@
 //! A long-running program of the fleet, with its log file.
 
+use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -44,6 +45,11 @@ impl Process {
     /// Whether the process has ended.
     pub fn has_ended(&mut self) -> bool {
         !matches!(self.child.try_wait(), Ok(None))
+    }
+
+    /// Whether the process has ended by SIGABRT, as it does at a failpoint.
+    pub fn has_aborted(&mut self) -> bool {
+        matches!(self.child.try_wait(), Ok(Some(status)) if status.signal() == Some(Signal::SIGABRT as i32))
     }
 
     /// Fails if the process has ended by itself.

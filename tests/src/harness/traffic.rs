@@ -7,7 +7,7 @@ use tokio_postgres::Config;
 
 use super::balancer::{BalancedServer, Balancer};
 use super::fleet::{Fleet, FleetOptions};
-use super::pooler::{ENTRIES, Pooler, PoolerHost};
+use super::pooler::{ENTRIES, PGBOUNCER, Pooler, PoolerHost};
 use super::postgres::Server;
 
 /// Options of a fleet's poolers and balancer.
@@ -91,9 +91,40 @@ impl Fleet {
         let behind_haproxy =
             options.traffic.iter().any(|traffic| traffic.behind_haproxy.iter().any(|h| h == host));
         let balancer = self.balancer.as_ref().filter(|_| behind_haproxy);
-        let Some([old, new]) = balancer.map(Balancer::leaders) else { return String::new() };
-        let endpoint = |(address, port): (&str, u16)| format!("\"{address}:{port}\"");
-        format!(", old_endpoint = {}, new_endpoint = {}", endpoint(old), endpoint(new))
+        balancer.map(Balancer::leaders).map(endpoint_keys).unwrap_or_default()
+    }
+
+    /// Starts one more PgBouncer, adds it to the fleet file, and returns its port. It reaches the old leader at the address `old`,
+    /// and has more lines in `[pgbouncer]`. With an address `new`, the two are the endpoints of the clusters.
+    ///
+    /// # Errors
+    /// When it does not start.
+    pub async fn add_pooler(&mut self, host: &str, old: &str, new: Option<&str>, more: &str) -> Result<u16> {
+        let leader = Server { address: old.to_owned(), ..self.old.primary().clone() };
+        let made =
+            PoolerHost::make_with(&self.base, host, 1, false, &leader, (PGBOUNCER.as_ref(), more)).await?;
+        let endpoints = new.map(|new| endpoint_keys([(old, leader.port), (new, self.new_leader().port)]));
+        let port = made.poolers[0].port;
+        self.file.poolers.push(made.poolers[0].entry(endpoints.unwrap_or_default()));
+        self.poolers.push(made);
+        Ok(port)
+    }
+
+    /// Gives a host's agent a hook that runs this script, and applies the fleet file with that hook.
+    ///
+    /// # Errors
+    /// When agent or coordinator refuse it.
+    pub async fn apply_with_hook(&mut self, host: &str, script: &str) -> Result<()> {
+        let (program, config) = (self.base.join(host).join("hook"), self.base.join(host).join("agent.toml"));
+        self.base.user.write(&program, script, 0o755)?;
+        let hook = format!("[[hook]]\nname = \"name\"\nexec = [{program:?}]\n");
+        std::fs::write(&config, std::fs::read_to_string(&config)? + &hook)?;
+        self.restart_agent(host).await?;
+        let file = self.write_file()?;
+        let pooler =
+            format!("\n[[cluster.pooler]]\nname = \"name\"\nhost = {host:?}\nhook = {{ name = \"name\" }}\n");
+        std::fs::write(&file, self.file.text() + &pooler)?;
+        self.pgleap_ok(&["fleet", "apply", &file.display().to_string()]).await.map(drop)
     }
 
     /// Returns all ways in which the application can reach a database through the poolers: one for each
@@ -134,4 +165,10 @@ impl Fleet {
         let pooler = named.next().with_context(|| format!("no pooler {name}"))?;
         pooler.start(&self.base).await
     }
+}
+
+/// Returns the keys of `pgbouncer` for the endpoints of the old and the new cluster.
+fn endpoint_keys(endpoints: [(&str, u16); 2]) -> String {
+    let [old, new] = endpoints.map(|(address, port)| format!("\"{address}:{port}\""));
+    format!(", old_endpoint = {old}, new_endpoint = {new}")
 }

@@ -16,7 +16,7 @@ use pgleap_tests::harness::process::Process;
 use pgleap_tests::scenario::Scenario;
 use pgleap_tests::switching::{self, Side};
 
-use crate::programs::{Client, go_on, make_table, pgbench, psycopg, way};
+use crate::programs::{Client, Switchovers, go_on, make_table, pgbench, psycopg, way};
 
 /// A real PgCat on the host p1, declared beside the other poolers.
 async fn pgcat(scenario: &Scenario, program: &str) -> Result<(Process, Port)> {
@@ -81,7 +81,7 @@ async fn clients_that_others_wrote_notice_only_a_wait() -> Result<()> {
         traffic.behind_haproxy.push("p2".into());
     }
     let mut scenario = Scenario::begin(options).await?;
-    make_table(&scenario).await?;
+    make_table(scenario.leader(Side::Old)).await?;
     let cat = match std::env::var("PGLEAP_PGCAT") {
         Ok(program) => Some(pgcat(&scenario, &program).await?),
         Err(_) => None,
@@ -109,6 +109,7 @@ async fn clients_that_others_wrote_notice_only_a_wait() -> Result<()> {
             "shop",
         )?);
     }
+    let mut switchovers = Switchovers::default();
     for round in ["there", "back", "there-again"] {
         let mut one_way = Vec::new();
         if round != "back" {
@@ -124,15 +125,15 @@ async fn clients_that_others_wrote_notice_only_a_wait() -> Result<()> {
         }
         let all: Vec<&Client> = one_way.iter().chain(&clients).collect();
         let (from, to) = if round == "back" { (Side::New, Side::Old) } else { (Side::Old, Side::New) };
-        go_on(&scenario, from, &all).await?;
-        scenario.switch().await.context(round)?;
-        go_on(&scenario, to, &all).await?;
+        go_on(scenario.leader(from), &all).await?;
+        switchovers.time(scenario.switch()).await.context(round)?;
+        go_on(scenario.leader(to), &all).await?;
         for client in one_way {
-            println!("{}", client.end(&scenario).await?);
+            println!("{}", client.end(scenario.leader(Side::New), &switchovers).await?);
         }
     }
     for client in clients {
-        println!("{}", client.end(&scenario).await?);
+        println!("{}", client.end(scenario.leader(Side::New), &switchovers).await?);
     }
     for event in scenario.fleet.events().await?.iter().filter(|event| event.kind == "try-failed") {
         println!("a try was taken back: {}", event.message);

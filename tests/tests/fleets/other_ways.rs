@@ -11,16 +11,14 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use pgleap_proto::fleet::Finding;
 use pgleap_proto::fleet::finding::Severity;
-use pgleap_tests::harness::fleet_file::PoolerEntry;
 use pgleap_tests::harness::os_user::OsUser;
-use pgleap_tests::harness::pooler::{CONSOLE, PGBOUNCER, PoolerHost};
 use pgleap_tests::harness::postgres::connect;
 use pgleap_tests::harness::{Server, eventually};
 use pgleap_tests::scenario::Scenario;
 use pgleap_tests::switching::{self, ACCEPT_WATCHED, SWITCH_LIMIT, Side};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 
-use crate::programs::{Client, go_on, make_table, pgbench, reconnecting, way};
+use crate::programs::{Client, Switchovers, go_on, make_table, pgbench, reconnecting, way};
 
 const HERE: &str = "127.0.0.1";
 
@@ -55,44 +53,18 @@ fn append(file: &Path, text: &str) -> Result<()> {
     Ok(std::fs::write(file, std::fs::read_to_string(file)? + text)?)
 }
 
-/// Starts and declares a PgBouncer on a database host. Returns its port.
-async fn pgbouncer(scenario: &mut Scenario, host: &str, address: &str, more: &str) -> Result<u16> {
-    let leader = Server { address: address.to_owned(), ..scenario.leader(Side::Old).clone() };
-    let made =
-        PoolerHost::make_with(&scenario.fleet.base, host, 1, false, &leader, (PGBOUNCER.as_ref(), more))
-            .await?;
-    let (pooler, port) = (&made.poolers[0], made.poolers[0].port);
-    scenario.fleet.file.poolers.push(PoolerEntry {
-        name: pooler.name.clone(),
-        host: host.to_owned(),
-        config: pooler.config.display().to_string(),
-        socket_dir: pooler.socket_dir.display().to_string(),
-        port,
-        user: CONSOLE.to_owned(),
-        more: String::new(),
-    });
-    scenario.fleet.poolers.push(made);
-    Ok(port)
-}
-
 /// Declares a hook that points a name to the leader, and applies the fleet file. Returns libpq's file of such names.
 async fn hook_for_a_name(scenario: &mut Scenario) -> Result<PathBuf> {
     let (base, leader) = (&scenario.fleet.base, scenario.leader(Side::Old));
-    let (names, program) = (base.join("lb1/services"), base.join("lb1/point"));
+    let names = base.join("lb1/services");
     base.user.write(&names, &format!("[shop]\nhost={}\nport={}\n", leader.address, leader.port), 0o644)?;
-    let script = r#"#!/bin/sh
-jq -r 'select(.event == "switch") | "[shop]\nhost=\(.to.host)\nport=\(.to.port)"' >"$1.new"
-[ ! -s "$1.new" ] || mv "$1.new" "$1"
-"#;
-    base.user.write(&program, script, 0o755)?;
-    append(
-        &base.join("lb1/agent.toml"),
-        &format!("[[hook]]\nname = \"name\"\nexec = [{program:?}, {names:?}]\n"),
-    )?;
-    scenario.fleet.restart_agent("lb1").await?;
-    let file = scenario.fleet.write_file()?;
-    append(&file, "\n[[cluster.pooler]]\nname = \"name\"\nhost = \"lb1\"\nhook = { name = \"name\" }\n")?;
-    scenario.fleet.pgleap_ok(&["fleet", "apply", &file.display().to_string()]).await?;
+    let script = format!(
+        r#"#!/bin/sh
+jq -r 'select(.event == "switch") | "[shop]\nhost=\(.to.host)\nport=\(.to.port)"' >"$0.new"
+[ ! -s "$0.new" ] || mv "$0.new" {names:?}
+"#
+    );
+    scenario.fleet.apply_with_hook("lb1", &script).await?;
     Ok(names)
 }
 
@@ -158,7 +130,7 @@ async fn clients_on_other_ways_come_along() -> Result<()> {
     let mut options = switching::options(&[("session_pools", "\"reconnect\"")]);
     options.fleet.traffic.as_mut().context("no traffic")?.pooler_hosts.clear();
     let mut scenario = Scenario::begin(options).await?;
-    make_table(&scenario).await?;
+    make_table(scenario.leader(Side::Old)).await?;
     let (old, authority) = (scenario.leader(Side::Old).clone(), Authority::make(&scenario)?);
     for server in &scenario.fleet.old.nodes {
         authority.certify(&scenario, server, "localhost").await?;
@@ -172,8 +144,8 @@ async fn clients_on_other_ways_come_along() -> Result<()> {
         old.socket_dir.display(),
         old.port
     );
-    let beside_leader = (HERE, pgbouncer(&mut scenario, "o1", "localhost", &more).await?);
-    let sessions = pgbouncer(&mut scenario, "o2", &old.address, "pool_mode = session\n").await?;
+    let beside_leader = (HERE, scenario.fleet.add_pooler("o1", "localhost", None, &more).await?);
+    let sessions = scenario.fleet.add_pooler("o2", &old.address, None, "pool_mode = session\n").await?;
     let names = hook_for_a_name(&mut scenario).await?;
     for entry in ["shop", "job"] {
         connect(&scenario.fleet.poolers[0].config(entry)).await?.simple_query("SELECT 1").await?;
@@ -191,6 +163,13 @@ async fn clients_on_other_ways_come_along() -> Result<()> {
         "{found:?}"
     );
     scenario.to_the_gate().await?;
+    eventually("status to remind of the logins", Duration::from_secs(60), || async {
+        let status = scenario.fleet.status(&scenario.fleet.name).await?.context("no status")?;
+        let reminder = status.reminders.into_iter().find(|reminder| reminder.accept == "pooler-logins");
+        Ok(reminder
+            .filter(|reminder| reminder.message.contains(certificate) && reminder.message.contains(rule)))
+    })
+    .await?;
     let told = refused(&scenario).await?;
     ensure!(told.contains(certificate) && told.contains(rule), "{told}");
     accepted_all_the_same(&scenario).await?;
@@ -216,18 +195,19 @@ async fn clients_on_other_ways_come_along() -> Result<()> {
         })?,
     ];
     let all: Vec<&Client> = clients.iter().collect();
-    go_on(&scenario, Side::Old, &all).await?;
+    go_on(scenario.leader(Side::Old), &all).await?;
+    let mut switchovers = Switchovers::default();
     for round in 0..3 {
-        let moved = scenario.switch().await?;
+        let moved = switchovers.time(scenario.switch()).await?;
         if round == 0 {
             let balancer = scenario.fleet.balancer.as_mut().context("no balancer")?;
             balancer.kill();
             balancer.start(&scenario.fleet.base).await?;
         }
-        go_on(&scenario, moved.to, &all).await?;
+        go_on(scenario.leader(moved.to), &all).await?;
     }
     for client in clients {
-        println!("{}", client.end(&scenario).await?);
+        println!("{}", client.end(scenario.leader(Side::New), &switchovers).await?);
     }
     scenario.fleet.passed();
     Ok(())

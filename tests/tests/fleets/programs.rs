@@ -1,12 +1,13 @@
-//! pgbench and psycopg2 as clients of a fleet. Each counts its transactions and measures its longest one.
+//! pgbench and psycopg2 as clients of a fleet. Each measures its transactions by its own clock.
 
-use std::path::PathBuf;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use anyhow::{Context, Result, ensure};
-use pgleap_tests::harness::eventually;
+use anyhow::{Context, Result, bail, ensure};
 use pgleap_tests::harness::postgres::{APP, PASSWORD};
+use pgleap_tests::harness::{Server, eventually};
 use pgleap_tests::scenario::Scenario;
 use pgleap_tests::switching::Side;
 use tokio::sync::watch;
@@ -16,86 +17,108 @@ use tokio::task::JoinHandle;
 const PSYCOPG: &str = r#"
 import sys, threading, time
 from psycopg2.pool import ThreadedConnectionPool
-pool, over, counted, errors = ThreadedConnectionPool(1, 4, ""), threading.Event(), [], []
+pool, over, done, errors = ThreadedConnectionPool(4, 4, ""), threading.Event(), [], []
 def work():
-    count = longest = 0
     try:
         while not over.is_set():
-            began = time.monotonic()
+            began = time.time_ns()
             connection = pool.getconn()
             with connection, connection.cursor() as cursor:
                 cursor.execute("INSERT INTO shop.written (who) VALUES (%s) RETURNING id", (sys.argv[1],))
                 cursor.fetchone()
             pool.putconn(connection)
-            count, longest = count + 1, max(longest, time.monotonic() - began)
+            done.append((began, time.time_ns()))
             time.sleep(0.01)
     except Exception as error:
         errors.append(error)
-    counted.append((count, longest))
 threads = [threading.Thread(target=work) for _ in range(4)]
 for thread in threads: thread.start()
 sys.stdin.read(); over.set()
 for thread in threads: thread.join()
 if errors: raise errors[0]
-print(sum(count for count, _ in counted), int(max(longest for _, longest in counted) * 1e6))
+for transaction in done: print(*transaction)
 "#;
 
 /// Writes numbered rows until the standard input ends. When its connection is lost, it connects anew and repeats the row. Any other
 /// error ends it, such as that of a side that only reads.
 const RECONNECTING: &str = r#"
 import select, sys, time, psycopg2
-connection, count, longest = None, 0, 0
+connection, done = None, []
 while not select.select([sys.stdin], [], [], 0.02)[0]:
-    began = time.monotonic()
+    began = time.time_ns()
     while True:
         try:
             if not connection:
                 connection = psycopg2.connect("")
                 connection.autocommit = True
-            connection.cursor().execute("INSERT INTO shop.written (who, n) VALUES (%s, %s) ON CONFLICT DO NOTHING", (sys.argv[1], count))
+            connection.cursor().execute("INSERT INTO shop.written (who, n) VALUES (%s, %s) ON CONFLICT DO NOTHING", (sys.argv[1], len(done)))
             break
         except psycopg2.Error:
-            if connection and not connection.closed or time.monotonic() - began > 60: raise
+            if connection and not connection.closed or time.time_ns() - began > 60e9: raise
             connection = None
             time.sleep(0.05)
-    count, longest = count + 1, max(longest, time.monotonic() - began)
-print(count, int(longest * 1e6))
+    done.append((began, time.time_ns()))
+for transaction in done: print(*transaction)
 "#;
 
 /// Makes the table into which all of them write.
-pub async fn make_table(scenario: &Scenario) -> Result<()> {
+pub async fn make_table(leader: &Server) -> Result<()> {
     let columns =
         "id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, who text NOT NULL, n int, UNIQUE (who, n)";
-    scenario
-        .leader(Side::Old)
-        .execute("shop", &format!("SET ROLE app; CREATE TABLE shop.written ({columns})"))
-        .await
+    leader.execute("shop", &format!("SET ROLE app; CREATE TABLE shop.written ({columns})")).await
 }
 
-/// What a program says of its run.
-#[derive(Debug, Default)]
-struct Ran {
-    transactions: u64,
-    longest: Duration,
+/// When a transaction or a switchover began and ended.
+type Span = Range<SystemTime>;
+
+/// When commands that move the writes have run.
+#[derive(Default)]
+pub struct Switchovers(Vec<Span>);
+
+impl Switchovers {
+    /// Runs one more.
+    pub async fn time<T>(&mut self, command: impl Future<Output = T>) -> T {
+        let began = SystemTime::now();
+        let outcome = command.await;
+        self.0.push(began..SystemTime::now());
+        outcome
+    }
+
+    /// The longest of the transactions that met one of them, and of the others. The second shows what the machine adds by itself.
+    fn longest(&self, transactions: &[Span]) -> [Duration; 2] {
+        let meets = |one: &Span| self.0.iter().any(|moved| one.start < moved.end && moved.start < one.end);
+        [true, false].map(|met| {
+            let these = transactions.iter().filter(|one| meets(one) == met);
+            these.filter_map(|one| one.end.duration_since(one.start).ok()).max().unwrap_or_default()
+        })
+    }
 }
 
 /// A program that writes rows in its name until it is ended.
 pub struct Client {
     name: String,
     over: watch::Sender<bool>,
-    run: JoinHandle<Result<Ran>>,
+    run: JoinHandle<Result<Vec<Span>>>,
 }
 
 impl Client {
-    /// Ends it, looks for its rows on the new side, and says how it went.
-    pub async fn end(self, scenario: &Scenario) -> Result<String> {
-        self.over.send_replace(true);
-        let ran = self.run.await?.with_context(|| self.name.clone())?;
-        let rows = format!("SELECT count(*)::text FROM shop.written WHERE who = '{}'", self.name);
-        let rows = scenario.leader(Side::New).value("shop", &rows).await?;
-        ensure!(rows == Some(ran.transactions.to_string()), "{}: {rows:?} rows of {ran:?}", self.name);
-        Ok(format!("{}: {} transactions, the longest {:?}", self.name, ran.transactions, ran.longest))
+    /// Ends it, looks for its rows on the leader, and says how it went.
+    pub async fn end(self, leader: &Server, switchovers: &Switchovers) -> Result<String> {
+        let Client { name, over, run } = self;
+        over.send_replace(true);
+        let transactions = run.await?.with_context(|| name.clone())?;
+        let (count, rows) = (transactions.len(), rows(leader, &name).await?);
+        ensure!(rows == count, "{name}: {rows} rows of {count} transactions");
+        let [during, otherwise] = switchovers.longest(&transactions).map(|longest| longest.as_millis());
+        Ok(format!(
+            "{name}: {count} transactions, the longest {during} ms during a switchover, {otherwise} ms at other times"
+        ))
     }
+}
+
+async fn rows(leader: &Server, name: &str) -> Result<usize> {
+    let count = format!("SELECT count(*)::text FROM shop.written WHERE who = '{name}'");
+    Ok(leader.value("shop", &count).await?.unwrap_or_default().parse()?)
 }
 
 /// How a client reaches its pooler.
@@ -132,7 +155,7 @@ pub fn pgbench(
     let mut commands: Vec<_> = (0..200).rev().map(run).collect();
     let (over, ended) = watch::channel(false);
     let run = tokio::spawn(async move {
-        let mut ran = Ran::default();
+        let mut processed = 0;
         while !*ended.borrow() {
             let command = commands.pop().context("the test takes too long")?;
             let output = tokio::process::Command::from(command).kill_on_drop(true).output().await?;
@@ -141,30 +164,38 @@ pub fn pgbench(
             ensure!(output.status.success(), "pgbench: {}\n{said}{errors}", output.status);
             let figure = |name: &str| {
                 let line = said.lines().find_map(|line| line.strip_prefix(name)).context("no such figure")?;
-                line.split([' ', '/']).find_map(|word| word.parse::<u64>().ok()).context("no number")
+                line.split([' ', '/']).find_map(|word| word.parse::<usize>().ok()).context("no number")
             };
             ensure!(figure("number of failed transactions:")? == 0, "{said}{errors}");
-            ran.transactions += figure("number of transactions actually processed:")?;
+            processed += figure("number of transactions actually processed:")?;
         }
-        ran.longest = longest(&directory)?;
-        Ok(ran)
+        let logged = logged(&directory)?;
+        ensure!(logged.len() == processed, "pgbench has logged {} of {processed} transactions", logged.len());
+        Ok(logged)
     });
     Ok(Client { name: name.to_owned(), over, run })
 }
 
-/// The longest transaction in pgbench's logs, of which each line has its microseconds in the third column.
-fn longest(directory: &std::path::Path) -> Result<Duration> {
-    let mut longest = 0;
+/// The transactions in pgbench's logs. Each begins when it was due by the rate, so it includes the wait for earlier ones.
+fn logged(directory: &Path) -> Result<Vec<Span>> {
+    let mut transactions = Vec::new();
     for log in std::fs::read_dir(directory)? {
         let path = log?.path();
         if path.extension().is_some_and(|extension| extension != "sql") {
-            let text = std::fs::read_to_string(path)?;
-            let times = text.lines().filter_map(|line| line.split(' ').nth(2)?.parse::<u64>().ok());
-            longest = times.max().unwrap_or_default().max(longest);
+            for line in std::fs::read_to_string(path)?.lines() {
+                let [_, _, took, _, seconds, micros, ..] = numbers(line)?[..] else {
+                    bail!("pgbench has logged {line}")
+                };
+                let end = UNIX_EPOCH + Duration::from_secs(seconds) + Duration::from_micros(micros);
+                transactions.push(end - Duration::from_micros(took)..end);
+            }
         }
     }
-    ensure!(longest > 0, "pgbench has written no log");
-    Ok(Duration::from_micros(longest))
+    Ok(transactions)
+}
+
+fn numbers(line: &str) -> Result<Vec<u64>> {
+    line.split(' ').map(|word| word.parse().with_context(|| line.to_owned())).collect()
 }
 
 pub fn psycopg(scenario: &Scenario, to: (&str, u16)) -> Result<Client> {
@@ -194,22 +225,23 @@ fn python(scenario: &Scenario, script: &str, name: &str, way: impl FnOnce(&mut C
         let output = child.wait_with_output().await?;
         let said = String::from_utf8_lossy(&output.stdout).into_owned();
         ensure!(output.status.success(), "psycopg2: {}", String::from_utf8_lossy(&output.stderr));
-        let (count, longest) = said.trim().split_once(' ').context("no figures")?;
-        Ok(Ran { transactions: count.parse()?, longest: Duration::from_micros(longest.parse()?) })
+        let transaction = |line| match numbers(line)?[..] {
+            [began, ended] => {
+                Ok(UNIX_EPOCH + Duration::from_nanos(began)..UNIX_EPOCH + Duration::from_nanos(ended))
+            }
+            _ => bail!("psycopg2 has printed {line}"),
+        };
+        said.lines().map(transaction).collect()
     });
     Ok(Client { name: name.to_owned(), over, run })
 }
 
-/// Waits until each client has written more rows on a side.
-pub async fn go_on(scenario: &Scenario, side: Side, clients: &[&Client]) -> Result<()> {
+/// Waits until each client has written more rows on a leader.
+pub async fn go_on(leader: &Server, clients: &[&Client]) -> Result<()> {
     for Client { name, .. } in clients {
-        let rows = format!("SELECT count(*)::text FROM shop.written WHERE who = '{name}'");
-        let count = async || -> Result<u64> {
-            Ok(scenario.leader(side).value("shop", &rows).await?.unwrap_or_default().parse()?)
-        };
-        let wanted = count().await? + 50;
+        let wanted = rows(leader, name).await? + 50;
         eventually(&format!("{name} to go on"), Duration::from_secs(60), || async {
-            Ok((count().await? >= wanted).then_some(()))
+            Ok((rows(leader, name).await? >= wanted).then_some(()))
         })
         .await?;
     }

@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 
 use super::super::base::Base;
+use super::super::network::Network;
 use super::super::postgres::{APP, PASSWORD, REPLICATOR, SUPERUSER};
 use super::{Hba, Member, NAMESPACE, Patroni, REST_USER};
 
@@ -67,11 +68,12 @@ impl Patroni {
         }
         writeln!(
             out,
-            "\npostgresql:\n  listen: {address}:{port}\n  connect_address: {address}:{port}\n  data_dir: {data}\n  bin_dir: {bin}\n  \
+            "\npostgresql:\n  listen: '{listen}:{port}'\n  connect_address: {address}:{port}\n  data_dir: {data}\n  bin_dir: {bin}\n  \
              pgpass: {pgpass}\n{socket_line}  remove_data_directory_on_diverged_timelines: true\n  \
              authentication:\n    superuser:\n      username: {SUPERUSER}\n      password: {password}\n    \
              replication:\n      username: {REPLICATOR}\n      password: {password}\n  \
              basebackup:\n  - checkpoint: fast\n  - no-sync\n  parameters:\n    unix_socket_directories: {socket}",
+            listen = base.network.listen(),
             address = server.address,
             port = server.port,
             data = server.data_dir.display(),
@@ -98,7 +100,12 @@ fn write_hba(out: &mut String, base: &Base, indent: usize) -> std::fmt::Result {
     // Accept the superuser from every address. Patroni uses this role, and others may use it from another
     // machine.
     let superuser = format!("host all {SUPERUSER} {} scram-sha-256\n", base.network.wide_range());
-    for line in (hba(&base.network.range()) + &superuser).lines() {
+    let mut rules = hba(&base.network.range()) + &superuser;
+    if matches!(base.network, Network::Hosts(_)) {
+        // A Patroni whose server listens on every address reaches it by `localhost`.
+        writeln!(rules, "host all,replication {SUPERUSER},{REPLICATOR} 127.0.0.1/32 scram-sha-256")?;
+    }
+    for line in rules.lines() {
         writeln!(out, "{:indent$}- {line}", "")?;
     }
     Ok(())

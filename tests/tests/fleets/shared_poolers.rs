@@ -1,0 +1,152 @@
+//! Two PgBouncers serve the clients of two clusters, and both clusters are upgraded and moved at the same time.
+//!
+//! Claims: while the clients of one cluster are paused, those of the other go on, and its switchover waits. Switchovers that begin at the
+//! same moment both succeed at their first try, and the cancel of one operation leaves the other alone. No client gets an error, and each transaction is on its own cluster exactly once.
+
+use anyhow::{Context, Result, ensure};
+use pgleap_tests::faults;
+use pgleap_tests::harness::cluster::{Cluster, ClusterOptions};
+use pgleap_tests::harness::failpoints::COORDINATOR;
+use pgleap_tests::harness::fleet_file::{FleetFile, NodeEntry};
+use pgleap_tests::harness::ports::Port;
+use pgleap_tests::harness::{Server, eventually};
+use pgleap_tests::scenario::{LIMIT, Scenario};
+use pgleap_tests::switching::{self, ACCEPT_WATCHED, SWITCH_LIMIT, Side, verb};
+
+use crate::programs::{Switchovers, go_on, make_table, pgbench};
+
+/// The second cluster, and its entry in the poolers.
+const STOCK: &str = "stock";
+/// The hosts of its old and its new leader. Each has one of the poolers.
+const HOSTS: [&str; 2] = ["o3", "n3"];
+
+struct Stock {
+    old: Cluster,
+    new: Server,
+    _port: Port,
+}
+
+impl Stock {
+    /// Makes the cluster, and has the poolers serve it.
+    async fn make(scenario: &Scenario) -> Result<Stock> {
+        let (base, [old, new]) = (&scenario.fleet.base, HOSTS);
+        let old =
+            Cluster::make(base, ClusterOptions { nodes: vec![old.into()], ..ClusterOptions::default() })
+                .await?;
+        let (leader, port) = (old.primary(), Port::reserve()?);
+        leader.execute("postgres", "CREATE DATABASE shop OWNER app").await?;
+        leader.execute("shop", "CREATE SCHEMA shop AUTHORIZATION app").await?;
+        make_table(leader).await?;
+        let entry =
+            format!("[databases]\n{STOCK} = host={} port={} dbname=shop\n", leader.address, leader.port);
+        for pooler in scenario.fleet.pooler_processes() {
+            base.user.write(&pooler.config, &(std::fs::read_to_string(&pooler.config)? + &entry), 0o640)?;
+            pooler.console(base, &leader.bin_dir.join("psql"), "RELOAD").await?;
+        }
+        let new = Server {
+            name: new.into(),
+            data_dir: base.make_dir(format!("{new}/{STOCK}"))?.join("new"),
+            socket_dir: base.make_dir(format!("{new}/run"))?,
+            port: port.number,
+            ..scenario.leader(Side::New).clone()
+        };
+        Ok(Stock { old, new, _port: port })
+    }
+
+    /// Applies a fleet file with both clusters.
+    async fn declare(&self, scenario: &Scenario) -> Result<()> {
+        let (fleet, text) = (&scenario.fleet, |path: &std::path::Path| path.display().to_string());
+        let seed_dir = text(&fleet.seed(&self.new).data_dir);
+        let (old, new) = (
+            vec![NodeEntry::of(self.old.primary())],
+            vec![NodeEntry { seed_dir, ..NodeEntry::of(&self.new) }],
+        );
+        let own =
+            FleetFile { cluster: STOCK.into(), old, new, balancers: Vec::new(), ..fleet.file.clone() }.text();
+        let own = &own[own.find("[[cluster]]").context("no cluster")?..];
+        let file = fleet.write_file()?;
+        fleet.base.user.write(&file, &(fleet.file.text() + own), 0o644)?;
+        fleet.pgleap_ok(&["fleet", "apply", &text(&file)]).await.map(drop)
+    }
+
+    fn leader(&self, side: Side) -> &Server {
+        if side == Side::Old { self.old.primary() } else { &self.new }
+    }
+}
+
+async fn moved(scenario: &Scenario, cluster: &str, from: Side) -> Result<()> {
+    let ran =
+        scenario.fleet.begin(&[verb(from), cluster, "--accept", ACCEPT_WATCHED]).end(SWITCH_LIMIT).await?;
+    ensure!(ran.code == 0, "{}", ran.text());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_clusters_behind_the_same_poolers_move_in_turn() -> Result<()> {
+    let mut options = switching::options(&[("hold", "\"60s\""), ("tries", "1")]);
+    let traffic = options.fleet.traffic.as_mut().context("no traffic")?;
+    (traffic.pooler_hosts, traffic.processes) = (HOSTS.map(str::to_owned).into(), 1);
+    let mut scenario = Scenario::begin(options).await?;
+    make_table(scenario.leader(Side::Old)).await?;
+    let stock = Stock::make(&scenario).await?;
+    stock.declare(&scenario).await?;
+    let fleet = &scenario.fleet;
+    fleet.pgleap_ok(&["start", STOCK, "--accept-warnings"]).await?;
+    scenario.to_the_gate().await?;
+    eventually("the second cluster to be at its gate", LIMIT, || async {
+        Ok(fleet.status(STOCK).await?.filter(|status| status.state == "waiting"))
+    })
+    .await?;
+
+    let (mut of_ledger, mut of_stock) = (Vec::new(), Vec::new());
+    for pooler in fleet.pooler_processes() {
+        for (entry, clients) in [("shop", &mut of_ledger), (STOCK, &mut of_stock)] {
+            let name = format!("{entry}-by-{}", pooler.name);
+            clients.push(pgbench(&scenario, &name, &["-R", "50"], ("127.0.0.1", pooler.port), entry)?);
+        }
+    }
+    let all_go_on = async |side| {
+        go_on(scenario.leader(side), &Vec::from_iter(&of_ledger)).await?;
+        go_on(stock.leader(side), &Vec::from_iter(&of_stock)).await
+    };
+    all_go_on(Side::Old).await?;
+    let mut switchovers = Switchovers::default();
+    for from in [Side::Old, Side::New] {
+        let both =
+            async { tokio::try_join!(moved(&scenario, &fleet.name, from), moved(&scenario, STOCK, from)) };
+        switchovers.time(both).await?;
+        all_go_on(from.other()).await?;
+    }
+    for client in of_ledger {
+        println!("{}", client.end(scenario.leader(Side::Old), &switchovers).await?);
+    }
+
+    let place = "switchover.paused";
+    fleet.hold(COORDINATOR, place)?;
+    let first = faults::begin(&scenario, Side::Old);
+    faults::held(&scenario, place, &first).await?;
+    let meanwhile = async {
+        eventually("the second switchover to wait", SWITCH_LIMIT, || async {
+            Ok(fleet.pgleap_ok(&["status", STOCK]).await?.contains("comes first on host").then_some(()))
+        })
+        .await?;
+        go_on(stock.leader(Side::Old), &Vec::from_iter(&of_stock)).await?;
+        fleet.release(COORDINATOR, place)?;
+        let ran = first.end(SWITCH_LIMIT).await?;
+        ensure!(ran.code == 0, "{}", ran.text());
+        Ok(())
+    };
+    switchovers.time(async { tokio::try_join!(moved(&scenario, STOCK, Side::Old), meanwhile) }).await?;
+    go_on(stock.leader(Side::New), &Vec::from_iter(&of_stock)).await?;
+
+    scenario.poolers_point_to(Side::New).await?;
+    switchovers.time(scenario.switch()).await?;
+    scenario.cancel().await?;
+    scenario.poolers_point_to(Side::Old).await?;
+    go_on(stock.leader(Side::New), &Vec::from_iter(&of_stock)).await?;
+    for client in of_stock {
+        println!("{}", client.end(stock.leader(Side::New), &switchovers).await?);
+    }
+    scenario.fleet.passed();
+    Ok(())
+}

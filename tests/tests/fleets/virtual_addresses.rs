@@ -1,0 +1,137 @@
+//! Patroni runs both clusters on hosts with addresses of their own, and keepalived keeps a virtual address on each leader. One PgBouncer
+//! names that address, one a DNS name for it. A third client has no pooler, and a DNS name that a hook changes.
+//!
+//! Claims: `check` takes no offence at an address that nobody holds yet. The poolers follow a failover of the old cluster before the writes move, and one of the new cluster afterwards. In between
+//! their clients get no error from a switchover, and each transaction that any client counts is there exactly once.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use pgleap_proto::fleet::Finding;
+use pgleap_proto::fleet::finding::Severity;
+use pgleap_tests::harness::name_server::NameServer;
+use pgleap_tests::harness::os_user::OsUser;
+use pgleap_tests::harness::patroni::PatroniOptions;
+use pgleap_tests::harness::virtual_address::VirtualAddress;
+use pgleap_tests::harness::{connect, eventually};
+use pgleap_tests::patroni_fleets::{self, NOTICED};
+use pgleap_tests::scenario::{Options, Scenario};
+use pgleap_tests::switching::Side;
+
+use crate::programs::{Client, Switchovers, go_on, make_table, pgbench, reconnecting, way};
+
+/// The names of the two virtual addresses.
+const OLD: &str = "old.test";
+const NEW: &str = "new.test";
+/// The name that the hook points to the leader that takes the writes.
+const WRITES: &str = "writes.test";
+
+fn options() -> Result<Options> {
+    // The third takes the reads when the second leads.
+    let mut options = patroni_fleets::options(3, PatroniOptions::steady());
+    options.fleet.new_patroni = Some(PatroniOptions::steady().for_new());
+    options.fleet.separate = true;
+    options.fleet.traffic.as_mut().context("no traffic")?.pooler_hosts.clear();
+    Ok(options)
+}
+
+/// Waits until every pooler leads a client to this node, and it can write there.
+async fn poolers_reach(scenario: &Scenario, side: Side, index: usize) -> Result<()> {
+    let node = &scenario.patroni(side)?.members[index].server;
+    let started = "SELECT pg_postmaster_start_time()::text WHERE NOT pg_is_in_recovery()";
+    let wanted = node.value("postgres", started).await?.context("it does not lead")?;
+    for host in &scenario.fleet.poolers {
+        eventually(&format!("{} to reach {}", host.name, node.name), NOTICED, || async {
+            let row = connect(&host.config("shop")).await?.query_typed(started, &[]).await?.pop();
+            Ok(row.filter(|row| row.get::<_, &str>(0) == wanted).map(drop))
+        })
+        .await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs keepalived and dnsmasq: make patroni"]
+async fn clients_come_along_by_virtual_addresses_and_names() -> Result<()> {
+    if !OsUser::may("virtual addresses and a name server") {
+        return Ok(());
+    }
+    let mut scenario = Scenario::begin(options()?).await?;
+    make_table(scenario.leader(Side::Old)).await?;
+    let base = &scenario.fleet.base;
+    let old = VirtualAddress::start(base, scenario.patroni(Side::Old)?, 0)?;
+    let new = VirtualAddress::start(base, scenario.patroni(Side::New)?, 1)?;
+    let addresses = [(OLD, old.address.as_str()), (NEW, &new.address), (WRITES, &old.address)];
+    let dns = NameServer::start(base, "lb1", &addresses).await?;
+    let more = "server_login_retry = 1\n";
+    let by_address = scenario.fleet.add_pooler("lb1", &old.address, Some(&new.address), more).await?;
+    // On the host that will hold the address itself.
+    let by_name = scenario.fleet.add_pooler("o2", OLD, Some(NEW), more).await?;
+    scenario.fleet.restart_agent("o2").await?;
+    let hook = format!(
+        r#"#!/bin/sh
+to=$(jq -r 'select(.event == "switch") | .to.host')
+[ -n "$to" ] || exit 0
+echo "$to {WRITES}" >{:?} && kill -HUP {}
+"#,
+        dns.names.join(WRITES),
+        dns.process.pid()
+    );
+    scenario.fleet.apply_with_hook("lb1", &hook).await?;
+    poolers_reach(&scenario, Side::Old, 0).await?;
+
+    scenario.patroni_mut(Side::Old)?.switch_over(0, 1).await?;
+    scenario.fleet.old.nodes.swap(0, 1);
+    poolers_reach(&scenario, Side::Old, 1).await?;
+    let (findings, ran) = scenario.fleet.check(&["--quick"]).await?;
+    let told =
+        findings.iter().filter(|told| told.check.starts_with("pooler") && told.severity() != Severity::Ok);
+    let silent =
+        |told: &Finding| told.severity() == Severity::Note && told.message.contains("cannot be reached");
+    ensure!(told.map(silent).eq([true, true]), "{}", ran.text());
+    scenario.to_the_gate().await?;
+    eventually("the new cluster's address", Duration::from_secs(60), || async {
+        Ok(Some(
+            tokio::net::TcpStream::connect((new.address.as_str(), scenario.leader(Side::New).port)).await?,
+        ))
+    })
+    .await?;
+
+    let network = &scenario.fleet.base.network;
+    let [lb1, o2] = ["lb1", "o2"].map(|host| network.address(host));
+    let ports = [Side::Old, Side::New].map(|side| scenario.leader(side).port);
+    let clients = [
+        pgbench(
+            &scenario,
+            "by-virtual-address",
+            &["-M", "extended", "-R", "50"],
+            (&lb1, by_address),
+            "shop",
+        )?,
+        pgbench(&scenario, "by-its-name", &["-C", "-R", "20"], (&o2, by_name), "shop")?,
+        reconnecting(&scenario, "by-dns", |command| {
+            // Here the clusters differ in their ports, too, which no name tells.
+            way(command, &format!("{WRITES},{WRITES}"), 0, "shop");
+            command.env("PGPORT", format!("{},{}", ports[0], ports[1]));
+            *command = network.on("lb1", std::mem::replace(command, std::process::Command::new("")));
+        })?,
+    ];
+    let all: Vec<&Client> = clients.iter().collect();
+    go_on(scenario.leader(Side::Old), &all).await?;
+    let mut switchovers = Switchovers::default();
+    for _ in 0..3 {
+        let moved = switchovers.time(scenario.switch()).await?;
+        go_on(scenario.leader(moved.to), &all).await?;
+    }
+    for client in clients {
+        println!("{}", client.end(scenario.leader(Side::New), &switchovers).await?);
+    }
+
+    scenario.patroni_mut(Side::New)?.switch_over(0, 1).await?;
+    poolers_reach(&scenario, Side::New, 1).await?;
+    scenario.fleet.wait_stopped("the failover to be told", NOTICED).await?;
+    scenario.finish().await?;
+    poolers_reach(&scenario, Side::New, 1).await?;
+    scenario.fleet.passed();
+    Ok(())
+}
