@@ -360,7 +360,8 @@ async fn rsync_sender_ends_when_client_disconnects() {
     let (sender, receiver) = tokio::sync::mpsc::channel(1);
     sender.send(RsyncFrame { kind: Some(rsync_frame::Kind::Open(open)) }).await.unwrap();
     let stream = client.rsync(tokio_stream::wrappers::ReceiverStream::new(receiver)).await.unwrap();
-    assert_eq!(senders_of(&seed), 1);
+    // A program that was just started has no command line yet.
+    eventually("the sender runs", || senders_of(&seed) == 1).await;
     drop((stream, sender, client));
     eventually("the sender ends", || senders_of(&seed) == 0).await;
 }
