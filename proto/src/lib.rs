@@ -5,6 +5,7 @@ pub mod bounds;
 pub mod caller;
 pub mod fencing_token;
 pub mod lsn;
+mod pooler;
 pub mod side;
 
 pub use bounds::MAX_MESSAGE_BYTES;

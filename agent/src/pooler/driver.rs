@@ -35,12 +35,7 @@ pub struct Ends {
 impl Ends {
     /// The ends of a move to the side `to`.
     pub fn toward(to: Side, pooler: &Pooler, old: &Node, new: &Node) -> Ends {
-        let endpoints = match &pooler.kind {
-            Some(pooler::Kind::Pgbouncer(own)) => [own.old_endpoint.as_str(), own.new_endpoint.as_str()],
-            Some(pooler::Kind::Pgcat(own)) => [own.old_endpoint.as_str(), own.new_endpoint.as_str()],
-            Some(pooler::Kind::Pgdog(own)) => [own.old_endpoint.as_str(), own.new_endpoint.as_str()],
-            Some(pooler::Kind::Hook(_)) | None => ["", ""],
-        };
+        let endpoints = pooler.endpoints();
         let (at_old, at_new) = (reached(old, endpoints[0]), reached(new, endpoints[1]));
         let [of_old, of_new] = endpoints.map(|endpoint| !endpoint.is_empty());
         match to {

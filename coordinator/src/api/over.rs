@@ -1,6 +1,8 @@
 //! PURE: what the status says about an operation that is over: which side serves clients, and what a person
 //! still has to do.
 
+use std::collections::BTreeSet;
+
 use crate::plan::TrafficTopology;
 use crate::state::{Operation, Side, Status};
 
@@ -59,12 +61,7 @@ fn left_by_hand(operation: &Operation, topology: Option<&TrafficTopology>) -> Ve
     } else {
         format!("start at boot, and failover: nothing does either for {new} until you set it up")
     });
-    let leader = &leader.name;
-    if !topology.poolers.is_empty() {
-        left.push(format!(
-            "poolers: they point to {leader}, whoever leads; give them back to what follows the leader"
-        ));
-    }
+    left.extend(poolers(topology));
     if !topology.balancers.is_empty() {
         left.push(
             "HAProxy: write its weights into its configuration, and have it check the nodes by what watches them now"
@@ -73,6 +70,21 @@ fn left_by_hand(operation: &Operation, topology: Option<&TrafficTopology>) -> Ve
     }
     left.push(servers(operation, &names(topology, Side::Old), "old"));
     left
+}
+
+/// What to do so that the poolers follow the new cluster's failovers.
+fn poolers(topology: &TrafficTopology) -> Vec<String> {
+    let mut endpoints: BTreeSet<&str> = topology.poolers.iter().map(|at| at.what.endpoints()[1]).collect();
+    let direct = endpoints.remove("").then(|| {
+        let which = if endpoints.is_empty() { "they" } else { "those without new_endpoint" };
+        let leader = &topology.new.what.name;
+        format!(
+            "poolers: {which} point to {leader}, whoever leads; give them back to what follows the leader"
+        )
+    });
+    let by_endpoint = (!endpoints.is_empty())
+        .then(|| format!("endpoints of poolers: keep {} on whoever leads", list(&Vec::from_iter(endpoints))));
+    direct.into_iter().chain(by_endpoint).collect()
 }
 
 /// What to do about the servers of the side that is given up.
@@ -105,6 +117,9 @@ fn list(names: &[&str]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use pgleap_proto::traffic::PgCat;
+    use pgleap_proto::traffic::pooler::Kind;
+
     use super::*;
     use crate::check::testing::movable;
     use crate::plan::build;
@@ -139,5 +154,25 @@ mod tests {
         operation.traffic.finish = Some(FinishOrder { decommission: true, by: "alice".into() });
         tell("with --decommission", &operation);
         crate::golden::check("coordinator/src/api/golden/over.txt", &told);
+    }
+
+    #[test]
+    fn only_poolers_without_an_endpoint_are_to_be_given_back() {
+        let case = movable();
+        let plan = build(&case.cluster, &case.facts, "ledger-1", "pgleap_aaaaaa").unwrap();
+        let mut topology = plan.traffic_topology().unwrap();
+        let mut behind = topology.poolers[0].clone();
+        behind.what.kind =
+            Some(Kind::Pgcat(PgCat { new_endpoint: "10.0.0.200:5432".into(), ..PgCat::default() }));
+        topology.poolers.push(behind.clone());
+        let keep = "endpoints of poolers: keep 10.0.0.200:5432 on whoever leads";
+        let mixed = poolers(&topology);
+        assert!(
+            mixed[0].starts_with("poolers: those without new_endpoint point to ledger-new-1"),
+            "{mixed:?}"
+        );
+        assert_eq!(mixed[1..], [keep]);
+        topology.poolers = vec![behind.clone(), behind];
+        assert_eq!(poolers(&topology), [keep]);
     }
 }
