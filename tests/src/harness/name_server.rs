@@ -4,11 +4,11 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 
 use super::base::Base;
 use super::eventually::eventually;
-use super::network::RESOLVER;
+use super::network::{Network, RESOLVER};
 use super::process::Process;
 use super::reap::marker_dir;
 
@@ -25,8 +25,9 @@ impl NameServer {
     /// Starts it on a host, with an address for each name. Programs that start on any host from now on ask it.
     ///
     /// # Errors
-    /// When it does not listen.
+    /// When it does not listen. On loopback, where it would take the machine's own port.
     pub async fn start(base: &Base, host: &str, addresses: &[(&str, &str)]) -> Result<NameServer> {
+        ensure!(!matches!(base.network, Network::Loopback), "hosts on loopback cannot have a name server");
         let (names, address) = (base.make_dir(format!("{host}/names"))?, base.network.address(host));
         for (name, address) in addresses {
             base.user.write(&names.join(name), &format!("{address} {name}\n"), 0o644)?;

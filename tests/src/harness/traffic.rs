@@ -120,9 +120,16 @@ impl Fleet {
         let hook = format!("[[hook]]\nname = \"name\"\nexec = [{program:?}]\n");
         std::fs::write(&config, std::fs::read_to_string(&config)? + &hook)?;
         self.restart_agent(host).await?;
+        self.apply_with_pooler("name", host, "hook = { name = \"name\" }").await
+    }
+
+    /// Applies the fleet file with one more pooler, which is no PgBouncer. `kind` is its line in the file.
+    ///
+    /// # Errors
+    /// When the coordinator refuses it.
+    pub async fn apply_with_pooler(&self, name: &str, host: &str, kind: &str) -> Result<()> {
         let file = self.write_file()?;
-        let pooler =
-            format!("\n[[cluster.pooler]]\nname = \"name\"\nhost = {host:?}\nhook = {{ name = \"name\" }}\n");
+        let pooler = format!("\n[[cluster.pooler]]\nname = {name:?}\nhost = {host:?}\n{kind}\n");
         std::fs::write(&file, self.file.text() + &pooler)?;
         self.pgleap_ok(&["fleet", "apply", &file.display().to_string()]).await.map(drop)
     }

@@ -32,13 +32,7 @@ async fn pgcat(scenario: &Scenario, program: &str) -> Result<(Process, Port)> {
     let mut command = base.command(program);
     command.arg(&config);
     let process = Process::start("PgCat", command, base.join("log").join("pgcat.log"))?;
-    let more = format!(
-        "\n[[cluster.pooler]]\nname = \"cat\"\nhost = \"p1\"\npgcat = {{ config = \"{}\" }}\n",
-        config.display()
-    );
-    let file = scenario.fleet.write_file()?;
-    base.user.write(&file, &(scenario.fleet.file.text() + &more), 0o644)?;
-    scenario.fleet.pgleap_ok(&["fleet", "apply", &file.display().to_string()]).await?;
+    scenario.fleet.apply_with_pooler("cat", "p1", &format!("pgcat = {{ config = {config:?} }}")).await?;
     Ok((process, port))
 }
 

@@ -18,7 +18,7 @@ use pgleap_tests::scenario::Scenario;
 use pgleap_tests::switching::{self, ACCEPT_WATCHED, SWITCH_LIMIT, Side};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 
-use crate::programs::{Client, Switchovers, go_on, make_table, pgbench, reconnecting, way};
+use crate::programs::{come_along, make_table, pgbench, reconnecting, way};
 
 const HERE: &str = "127.0.0.1";
 
@@ -184,7 +184,7 @@ async fn clients_on_other_ways_come_along() -> Result<()> {
 
     let haproxy =
         scenario.fleet.balancer.as_ref().context("no balancer")?.writing_config("shop").get_ports()[0];
-    let clients = [
+    let clients = vec![
         pgbench(&scenario, "by-localhost", &["-M", "extended", "-R", "50"], beside_leader, "shop")?,
         pgbench(&scenario, "by-socket", &["-C", "-R", "20"], beside_leader, "job")?,
         reconnecting(&scenario, "in-session-mode", |command| way(command, HERE, sessions, "shop"))?,
@@ -194,21 +194,12 @@ async fn clients_on_other_ways_come_along() -> Result<()> {
             command.env("PGSERVICEFILE", &names).env("PGSERVICE", "shop");
         })?,
     ];
-    let all: Vec<&Client> = clients.iter().collect();
-    go_on(scenario.leader(Side::Old), &all).await?;
-    let mut switchovers = Switchovers::default();
-    for round in 0..3 {
-        let moved = switchovers.time(scenario.switch()).await?;
-        if round == 0 {
-            let balancer = scenario.fleet.balancer.as_mut().context("no balancer")?;
-            balancer.kill();
-            balancer.start(&scenario.fleet.base).await?;
-        }
-        go_on(scenario.leader(moved.to), &all).await?;
-    }
-    for client in clients {
-        println!("{}", client.end(scenario.leader(Side::New), &switchovers).await?);
-    }
+    come_along(&mut scenario, clients, async |scenario| {
+        let balancer = scenario.fleet.balancer.as_mut().context("no balancer")?;
+        balancer.kill();
+        balancer.start(&scenario.fleet.base).await
+    })
+    .await?;
     scenario.fleet.passed();
     Ok(())
 }

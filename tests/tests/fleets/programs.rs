@@ -236,6 +236,29 @@ fn python(scenario: &Scenario, script: &str, name: &str, way: impl FnOnce(&mut C
     Ok(Client { name: name.to_owned(), over, run })
 }
 
+/// Moves the writes there, back and there again while these clients write, and prints what they saw. `first` runs after the
+/// first move.
+pub async fn come_along(
+    scenario: &mut Scenario,
+    clients: Vec<Client>,
+    first: impl AsyncFnOnce(&mut Scenario) -> Result<()>,
+) -> Result<()> {
+    let (all, mut first) = (Vec::from_iter(&clients), Some(first));
+    go_on(scenario.leader(Side::Old), &all).await?;
+    let mut switchovers = Switchovers::default();
+    for _ in 0..3 {
+        let moved = switchovers.time(scenario.switch()).await?;
+        if let Some(first) = first.take() {
+            first(scenario).await?;
+        }
+        go_on(scenario.leader(moved.to), &all).await?;
+    }
+    for client in clients {
+        println!("{}", client.end(scenario.leader(Side::New), &switchovers).await?);
+    }
+    Ok(())
+}
+
 /// Waits until each client has written more rows on a leader.
 pub async fn go_on(leader: &Server, clients: &[&Client]) -> Result<()> {
     for Client { name, .. } in clients {

@@ -1,7 +1,8 @@
 //! Patroni runs both clusters on hosts with addresses of their own, and keepalived keeps a virtual address on each leader. One PgBouncer
 //! names that address, one a DNS name for it. A third client has no pooler, and a DNS name that a hook changes.
 //!
-//! Claims: `check` takes no offence at an address that nobody holds yet. The poolers follow a failover of the old cluster before the writes move, and one of the new cluster afterwards. In between
+//! Claims: `check` takes no offence at an address that nobody holds yet, and a switchover and its dry run refuse it. The poolers follow
+//! when Patroni changes the leader of the old cluster before `start`, and that of the new cluster after the writes have moved. In between
 //! their clients get no error from a switchover, and each transaction that any client counts is there exactly once.
 
 use std::time::Duration;
@@ -18,7 +19,7 @@ use pgleap_tests::patroni_fleets::{self, NOTICED};
 use pgleap_tests::scenario::{Options, Scenario};
 use pgleap_tests::switching::Side;
 
-use crate::programs::{Client, Switchovers, go_on, make_table, pgbench, reconnecting, way};
+use crate::programs::{come_along, make_table, pgbench, reconnecting, way};
 
 /// The names of the two virtual addresses.
 const OLD: &str = "old.test";
@@ -42,7 +43,9 @@ async fn poolers_reach(scenario: &Scenario, side: Side, index: usize) -> Result<
     let wanted = node.value("postgres", started).await?.context("it does not lead")?;
     for host in &scenario.fleet.poolers {
         eventually(&format!("{} to reach {}", host.name, node.name), NOTICED, || async {
-            let row = connect(&host.config("shop")).await?.query_typed(started, &[]).await?.pop();
+            let client = connect(&host.config("shop")).await?;
+            client.batch_execute("INSERT INTO shop.written (who) VALUES ('anybody')").await?;
+            let row = client.query_typed(started, &[]).await?.pop();
             Ok(row.filter(|row| row.get::<_, &str>(0) == wanted).map(drop))
         })
         .await?;
@@ -60,11 +63,11 @@ async fn clients_come_along_by_virtual_addresses_and_names() -> Result<()> {
     make_table(scenario.leader(Side::Old)).await?;
     let base = &scenario.fleet.base;
     let old = VirtualAddress::start(base, scenario.patroni(Side::Old)?, 0)?;
-    let new = VirtualAddress::start(base, scenario.patroni(Side::New)?, 1)?;
-    let addresses = [(OLD, old.address.as_str()), (NEW, &new.address), (WRITES, &old.address)];
+    let new = base.network.spare_address(1)?;
+    let addresses = [(OLD, old.address.as_str()), (NEW, &new), (WRITES, &old.address)];
     let dns = NameServer::start(base, "lb1", &addresses).await?;
     let more = "server_login_retry = 1\n";
-    let by_address = scenario.fleet.add_pooler("lb1", &old.address, Some(&new.address), more).await?;
+    let by_address = scenario.fleet.add_pooler("lb1", &old.address, Some(&new), more).await?;
     // On the host that will hold the address itself.
     let by_name = scenario.fleet.add_pooler("o2", OLD, Some(NEW), more).await?;
     scenario.fleet.restart_agent("o2").await?;
@@ -90,17 +93,19 @@ echo "$to {WRITES}" >{:?} && kill -HUP {}
         |told: &Finding| told.severity() == Severity::Note && told.message.contains("cannot be reached");
     ensure!(told.map(silent).eq([true, true]), "{}", ran.text());
     scenario.to_the_gate().await?;
+    for ran in [scenario.dry_run(Side::Old).await?, scenario.try_switch(Side::Old).await?] {
+        ensure!(ran.code == 6 && ran.text().contains("no PostgreSQL answers at"), "{}", ran.text());
+    }
+    let _daemons = VirtualAddress::start(&scenario.fleet.base, scenario.patroni(Side::New)?, 1)?;
     eventually("the new cluster's address", Duration::from_secs(60), || async {
-        Ok(Some(
-            tokio::net::TcpStream::connect((new.address.as_str(), scenario.leader(Side::New).port)).await?,
-        ))
+        Ok(Some(tokio::net::TcpStream::connect((new.as_str(), scenario.leader(Side::New).port)).await?))
     })
     .await?;
 
     let network = &scenario.fleet.base.network;
     let [lb1, o2] = ["lb1", "o2"].map(|host| network.address(host));
     let ports = [Side::Old, Side::New].map(|side| scenario.leader(side).port);
-    let clients = [
+    let clients = vec![
         pgbench(
             &scenario,
             "by-virtual-address",
@@ -116,16 +121,7 @@ echo "$to {WRITES}" >{:?} && kill -HUP {}
             *command = network.on("lb1", std::mem::replace(command, std::process::Command::new("")));
         })?,
     ];
-    let all: Vec<&Client> = clients.iter().collect();
-    go_on(scenario.leader(Side::Old), &all).await?;
-    let mut switchovers = Switchovers::default();
-    for _ in 0..3 {
-        let moved = switchovers.time(scenario.switch()).await?;
-        go_on(scenario.leader(moved.to), &all).await?;
-    }
-    for client in clients {
-        println!("{}", client.end(scenario.leader(Side::New), &switchovers).await?);
-    }
+    come_along(&mut scenario, clients, async |_| Ok(())).await?;
 
     scenario.patroni_mut(Side::New)?.switch_over(0, 1).await?;
     poolers_reach(&scenario, Side::New, 1).await?;
