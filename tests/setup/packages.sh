@@ -8,7 +8,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")"
 # PostgreSQL 15 is the default old major. Its minor comes from the main suite, never from the security suite, because
 # tables made by the newer minors cannot be restored in the PostgreSQL 18 that the suites carry; see postgres.sh.
 postgresql=(postgresql-15 postgresql-client-15)
-tools=(ca-certificates gcc iproute2 jq libc6-dev make nftables patchelf procps python3-venv rsync tzdata util-linux)
+tools=(ca-certificates gcc iproute2 jq libc6-dev libeatmydata1 make nftables patchelf procps python3-venv rsync tzdata util-linux)
 # Jobs of the night, which make and swap tables, and an extension that has to be preloaded.
 extensions=(postgresql-15-partman postgresql-15-pgaudit postgresql-15-repack)
 # Those that one target alone needs.

@@ -1,6 +1,7 @@
 //! A group of coordinators. The harness builds it as an operator does, member by member. Each member can be
 //! killed and restarted.
 
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -79,18 +80,13 @@ impl Fleet {
     /// When it cannot be started.
     pub fn start_member(&mut self, member: u64) -> Result<()> {
         let log = self.base.join(format!("log/coordinator-{member}.log"));
-        let mut command = self.base.command_on(&member_host(member), self.base.join("bin/pgleap"));
-        command.envs(self.web_and_notify(member));
+        let mut command = self.serve(member)?;
         let first = self.coordinator_address();
-        let failpoints = self.failpoint_dir(COORDINATOR)?;
         let data_dir = self.base.join(format!("coordinator-{member}"));
-        let tls_dir = self.base.join("pki/coordinator");
         let other = member.checked_sub(2).and_then(|index| self.others.get_mut(usize::try_from(index).ok()?));
         let other = other.with_context(|| format!("no coordinator {member}"))?;
-        command.arg("serve").arg("--member").arg(member.to_string()).arg("--data-dir").arg(data_dir);
-        command.arg("--listen").arg(other.endpoint());
-        command.arg("--join").arg(first).arg("--tls-dir").arg(tls_dir);
-        command.env("RUST_BACKTRACE", "1").env("PGLEAP_FAILPOINTS", failpoints);
+        command.arg("--member").arg(member.to_string()).arg("--data-dir").arg(data_dir);
+        command.arg("--listen").arg(other.endpoint()).arg("--join").arg(first);
         other.process = Some(Process::start(&format!("coordinator {member}"), command, log)?);
         Ok(())
     }
@@ -112,11 +108,20 @@ impl Fleet {
         Ok(format!("https://{}/{path}", self.web_address(member)))
     }
 
-    pub(super) fn web_and_notify(&self, member: u64) -> [(&'static str, String); 2] {
-        [
-            ("PGLEAP_WEB", self.web_address(member)),
-            ("PGLEAP_NOTIFY_DIR", self.base.join("notify").display().to_string()),
-        ]
+    /// What the command of every member has.
+    pub(super) fn serve(&self, member: u64) -> Result<Command> {
+        let mut command = self.base.command_on(&member_host(member), self.base.join("bin/pgleap"));
+        command.arg("serve").arg("--tls-dir").arg(self.base.join("pki/coordinator"));
+        command
+            .env("PGLEAP_WEB", self.web_address(member))
+            .env("PGLEAP_NOTIFY_DIR", self.base.join("notify"));
+        command.env("RUST_BACKTRACE", "1").env("PGLEAP_FAILPOINTS", self.failpoint_dir(COORDINATOR)?);
+        // All members share one disk with all that is copied meanwhile. A flush may take seconds there, and the leader of a
+        // group that is silent for so long steps down.
+        if self.is_group {
+            command.env("LD_PRELOAD", "libeatmydata.so");
+        }
+        Ok(command)
     }
 
     /// Returns the hosts of all members.

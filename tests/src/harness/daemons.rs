@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 
-use super::coordinators::member_host;
 use super::eventually::eventually;
 use super::failpoints::COORDINATOR;
 use super::fleet::Fleet;
@@ -95,14 +94,11 @@ impl Fleet {
     /// # Errors
     /// When the coordinator ends, or does not answer within half a minute.
     pub async fn start_coordinator(&mut self) -> Result<()> {
-        let mut command = self.base.command_on(&member_host(1), self.base.join("bin/pgleap"));
-        command.arg("serve").arg("--begin").arg("--data-dir").arg(self.base.join("coordinator"));
+        let mut command = self.serve(1)?;
+        command.arg("--begin").arg("--data-dir").arg(self.base.join("coordinator"));
         command.arg("--listen").arg(self.coordinator_address());
         // Releases before metrics know no such argument, and ignore the variable.
         command.env("PGLEAP_METRICS", self.metrics_address());
-        command.envs(self.web_and_notify(1));
-        command.arg("--tls-dir").arg(self.base.join("pki/coordinator"));
-        command.env("RUST_BACKTRACE", "1").env("PGLEAP_FAILPOINTS", self.failpoint_dir(COORDINATOR)?);
         let log = self.base.join("log/coordinator.log");
         self.coordinator = Some(Process::start("coordinator", command, log)?);
         let answered = eventually("the coordinator to answer", Duration::from_secs(30), || async {
@@ -133,7 +129,7 @@ impl Fleet {
     /// When the agent ends otherwise, or does not listen within half a minute.
     pub async fn start_agent(&mut self, host: &str) -> Result<()> {
         let log = self.base.join(format!("log/agent-{host}.log"));
-        let (failpoints, may_abort) = (self.failpoint_dir(host)?, self.will_abort(host)?);
+        let (failpoints, aborts) = (self.failpoint_dir(host)?, self.aborts(host)?);
         let mut command = self.base.command_on(host, self.base.join("bin/pgleap-agent"));
         let agent = self.agents.get_mut(host).with_context(|| format!("no host {host}"))?;
         command.arg("run").arg("--config").arg(&agent.config);
@@ -142,7 +138,7 @@ impl Fleet {
         let mut process = Process::start(&format!("agent of {host}"), command, log)?;
         eventually(&format!("the agent of {host}"), Duration::from_secs(30), || {
             let lives = process.check();
-            let as_asked = may_abort && process.has_aborted();
+            let as_asked = process.has_aborted() && aborts.iter().any(|order| !order.exists());
             let address = &address;
             async move {
                 match lives {

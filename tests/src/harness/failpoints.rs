@@ -114,10 +114,10 @@ impl Fleet {
         Ok(self.failpoint(process, name, kind)?.exists())
     }
 
-    /// Whether any "abort" of this process is still set.
-    pub(super) fn will_abort(&self, process: &str) -> Result<bool> {
-        let mut files = std::fs::read_dir(self.failpoint_dir(process)?)?.flatten();
-        Ok(files.any(|file| file.path().extension().is_some_and(|kind| kind == "abort")))
+    /// The files of this process's "abort"s that are still set. A process removes the one at which it ends.
+    pub(super) fn aborts(&self, process: &str) -> Result<Vec<PathBuf>> {
+        let files = std::fs::read_dir(self.failpoint_dir(process)?)?.flatten().map(|file| file.path());
+        Ok(files.filter(|file| file.extension().is_some_and(|kind| kind == "abort")).collect())
     }
 
     fn set_failpoint(&self, process: &str, name: &str, kind: &str) -> Result<()> {

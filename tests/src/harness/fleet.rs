@@ -106,6 +106,8 @@ pub struct Fleet {
     pub(super) web_port: Port,
     /// Members 2 and up of the coordinator group.
     pub(super) others: Vec<Other>,
+    /// Whether the first coordinator gets others beside it.
+    pub(super) is_group: bool,
     /// Reserved as long as the fleet is there.
     pub(super) ports: Vec<Port>,
     /// The fleet's directory. It is dropped after the processes above, and then ends all processes that are
@@ -172,6 +174,7 @@ impl Fleet {
             metrics_port: Port::reserve()?,
             web_port: Port::reserve()?,
             others: Vec::new(),
+            is_group: options.coordinators > 1,
             ports,
             base,
             _turn: turn,
