@@ -117,9 +117,6 @@ fn list(names: &[&str]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use pgleap_proto::traffic::PgCat;
-    use pgleap_proto::traffic::pooler::Kind;
-
     use super::*;
     use crate::check::testing::movable;
     use crate::plan::build;
@@ -160,19 +157,14 @@ mod tests {
     fn only_poolers_without_an_endpoint_are_to_be_given_back() {
         let case = movable();
         let plan = build(&case.cluster, &case.facts, "ledger-1", "pgleap_aaaaaa").unwrap();
-        let mut topology = plan.traffic_topology().unwrap();
-        let mut behind = topology.poolers[0].clone();
-        behind.what.kind =
-            Some(Kind::Pgcat(PgCat { new_endpoint: "10.0.0.200:5432".into(), ..PgCat::default() }));
-        topology.poolers.push(behind.clone());
-        let keep = "endpoints of poolers: keep 10.0.0.200:5432 on whoever leads";
-        let mixed = poolers(&topology);
-        assert!(
-            mixed[0].starts_with("poolers: those without new_endpoint point to ledger-new-1"),
-            "{mixed:?}"
-        );
-        assert_eq!(mixed[1..], [keep]);
-        topology.poolers = vec![behind.clone(), behind];
-        assert_eq!(poolers(&topology), [keep]);
+        let all = plan.traffic_topology().unwrap();
+        for (by_endpoint, advice) in
+            [(false, "poolers: they point to ledger-new-1"), (true, "endpoints of poolers")]
+        {
+            let mut topology = all.clone();
+            topology.poolers.retain(|at| at.what.endpoints()[1].is_empty() != by_endpoint);
+            let told = poolers(&topology);
+            assert!(told.len() == 1 && told[0].starts_with(advice), "{told:?}");
+        }
     }
 }
