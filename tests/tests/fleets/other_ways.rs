@@ -194,12 +194,13 @@ async fn clients_on_other_ways_come_along() -> Result<()> {
             command.env("PGSERVICEFILE", &names).env("PGSERVICE", "shop");
         })?,
     ];
-    come_along(&mut scenario, clients, async |scenario| {
+    let seen = come_along(&mut scenario, clients, async |scenario| {
         let balancer = scenario.fleet.balancer.as_mut().context("no balancer")?;
         balancer.kill();
         balancer.start(&scenario.fleet.base).await
     })
     .await?;
+    println!("{seen}");
     scenario.fleet.passed();
     Ok(())
 }

@@ -236,13 +236,13 @@ fn python(scenario: &Scenario, script: &str, name: &str, way: impl FnOnce(&mut C
     Ok(Client { name: name.to_owned(), over, run })
 }
 
-/// Moves the writes there, back and there again while these clients write, and prints what they saw. `first` runs after the
+/// Moves the writes there, back and there again while these clients write, and returns what they saw. `first` runs after the
 /// first move.
 pub async fn come_along(
     scenario: &mut Scenario,
     clients: Vec<Client>,
     first: impl AsyncFnOnce(&mut Scenario) -> Result<()>,
-) -> Result<()> {
+) -> Result<String> {
     let (all, mut first) = (Vec::from_iter(&clients), Some(first));
     go_on(scenario.leader(Side::Old), &all).await?;
     let mut switchovers = Switchovers::default();
@@ -253,10 +253,11 @@ pub async fn come_along(
         }
         go_on(scenario.leader(moved.to), &all).await?;
     }
+    let mut seen = Vec::new();
     for client in clients {
-        println!("{}", client.end(scenario.leader(Side::New), &switchovers).await?);
+        seen.push(client.end(scenario.leader(Side::New), &switchovers).await?);
     }
-    Ok(())
+    Ok(seen.join("\n"))
 }
 
 /// Waits until each client has written more rows on a leader.

@@ -121,7 +121,7 @@ echo "$to {WRITES}" >{:?} && kill -HUP {}
             *command = network.on("lb1", std::mem::replace(command, std::process::Command::new("")));
         })?,
     ];
-    come_along(&mut scenario, clients, async |_| Ok(())).await?;
+    println!("{}", come_along(&mut scenario, clients, async |_| Ok(())).await?);
 
     scenario.patroni_mut(Side::New)?.switch_over(0, 1).await?;
     poolers_reach(&scenario, Side::New, 1).await?;
