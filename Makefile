@@ -104,6 +104,7 @@ bench: export PGLEAP_PACKAGES = curl dnsmasq-base keepalived
 bench: setup
 	$(CARGO) build --release --workspace --bins
 	$(CARGO) run --release --bin bench
+	$(CARGO) run --release --bin bench -- secrets
 	$(CARGO) run --release --bin bench -- large
 	$(CARGO) run --release --bin bench_tables
 	$(CARGO) build --workspace --bins --test fleets

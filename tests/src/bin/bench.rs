@@ -4,7 +4,8 @@
 //! First pgleap upgrades a cluster and moves writes forward and back under load. Then `by_hand` does the same
 //! with the tools alone, on a new fleet on the same machine with the same data and the same clients.
 //!
-//! `bench pause` ends after pgleap's switchovers.
+//! `bench pause` ends after pgleap's switchovers. `bench secrets` does the same with SCRAM secrets instead of plain passwords
+//! in PgBouncer's `auth_file`.
 //!
 //! Environment variables:
 //! - `PGLEAP_BENCH_ROWS`: number of orders in each of the two databases
@@ -97,6 +98,13 @@ async fn bench() -> Result<()> {
     let switchovers = setting("PGLEAP_BENCH_SWITCHOVERS").unwrap_or(20);
     say(&format!("Making two databases with {rows} orders each."))?;
     let mut scenario = made(rows).await?;
+    let secrets = part.as_deref() == Some("secrets");
+    if secrets {
+        let Fleet { poolers, base, old, .. } = &mut scenario.fleet;
+        for host in poolers {
+            host.use_secret_of(base, old.primary()).await?;
+        }
+    }
     let primary = scenario.fleet.old.primary();
     let size = "SELECT pg_size_pretty(sum(pg_database_size(oid))) FROM pg_database";
     let size = primary.value("postgres", size).await?.unwrap_or_default();
@@ -112,8 +120,9 @@ async fn bench() -> Result<()> {
     let peak = scenario.fleet.memory();
     scenario.fleet.passed();
     drop(scenario);
-    if part.as_deref() == Some("pause") {
-        return say(&format!("\n{}\n\n{}", stalls(&[("pgleap", &ours)]), parts(&ours.parts)));
+    if secrets || part.as_deref() == Some("pause") {
+        let name = if secrets { "pgleap, with SCRAM secrets in the poolers" } else { "pgleap" };
+        return say(&format!("\n{}\n\n{}", stalls(&[(name, &ours)]), parts(&ours.parts)));
     }
 
     say("Making the same databases anew, and doing the same by hand.")?;

@@ -91,16 +91,7 @@ impl PoolerHost {
         (program, more): (&Path, &str),
     ) -> Result<Self> {
         let directory = base.make_dir(format!("{name}/pgbouncer"))?;
-        let users = directory.join("users.txt");
-        let quoted = |text: &str| format!("\"{}\"", text.replace('"', "\"\""));
-        let text = format!(
-            "{} {}\n{} {}\n",
-            quoted(APP),
-            quoted(PASSWORD),
-            quoted(CONSOLE),
-            quoted("of no use over TCP")
-        );
-        base.user.write(&users, &text, 0o600)?;
+        let users = write_users(base, name, PASSWORD)?;
         let (port, address) = (Port::reserve()?, base.network.address(name));
         let shared = directory.join("databases.ini");
         if included {
@@ -140,6 +131,20 @@ impl PoolerHost {
             host.poolers.push(pooler);
         }
         Ok(host)
+    }
+
+    /// Starts the processes anew with the application's SCRAM secret, as this server has it, in place of its password.
+    ///
+    /// # Errors
+    /// When the server does not tell, or a process does not start.
+    pub async fn use_secret_of(&mut self, base: &Base, server: &Server) -> Result<()> {
+        let secret = format!("SELECT rolpassword FROM pg_authid WHERE rolname = '{APP}'");
+        write_users(base, &self.name, &server.value("postgres", &secret).await?.context("no secret")?)?;
+        for pooler in &mut self.poolers {
+            pooler.kill();
+            pooler.start(base).await?;
+        }
+        Ok(())
     }
 
     /// How the application connects to one of the entries.
@@ -273,6 +278,15 @@ impl Pooler {
         }
         Ok(paused)
     }
+}
+
+/// Writes the `auth_file` of a host's processes, and returns its path.
+fn write_users(base: &Base, host: &str, password: &str) -> Result<PathBuf> {
+    let users = base.join(host).join("pgbouncer/users.txt");
+    let quoted = |text: &str| format!("\"{}\"", text.replace('"', "\"\""));
+    let line = |(user, password)| format!("{} {}\n", quoted(user), quoted(password));
+    let text = [(APP, password), (CONSOLE, "of no use over TCP")].map(line).concat();
+    base.user.write(&users, &text, 0o600).map(|()| users)
 }
 
 fn log(base: &Base, pooler: &str) -> PathBuf {
