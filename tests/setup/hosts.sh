@@ -42,6 +42,8 @@ if [ "$(cat "$stamp" 2>/dev/null)" != "recipe $recipe" ]; then
             bookworm "$work" "$(mirror main)" >&2 && break
         [ "$try" -lt 3 ] || die 'the root of the hosts could not be made'
         find "$work" -xdev -mindepth 1 -delete
+        say "again in $try min, in case the mirror is away"
+        sleep $((60 * try))
     done
     mv -T "$work" "$root"
     chmod 755 "$root"
