@@ -47,13 +47,19 @@ pub async fn subscribed(session: &Session, subscription: &str) -> Result<Subscri
     Ok(rows.iter().map(|row| ((row.get(0), row.get(1)), row.get(2))).collect())
 }
 
-/// Tables of the session's database that a publication for all tables publishes.
+/// The [`differences`] between the tables of the session's database and those of its subscription. Both lists are of
+/// the same moment, since the subscription's worker may be making a table.
 ///
 /// # Errors
 /// When the server does not answer.
-pub async fn publishable(session: &Session) -> Result<Vec<(String, String)>> {
-    let rows = session.query(statements::PUBLISHABLE, &[]).await.with_context(|| "listing tables")?;
-    Ok(rows.iter().map(|row| (row.get(1), row.get(2))).collect())
+pub async fn own_differences(session: &Session, subscription: &str) -> Result<BTreeSet<String>> {
+    let doing = || "listing tables";
+    session.batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ").await.with_context(doing)?;
+    let rows = session.query(statements::PUBLISHABLE, &[]).await.with_context(doing)?;
+    let own: Vec<(String, String)> = rows.iter().map(|row| (row.get(1), row.get(2))).collect();
+    let subscribed = subscribed(session, subscription).await?;
+    session.batch_execute("COMMIT").await.with_context(doing)?;
+    Ok(differences(&own, &subscribed))
 }
 
 /// PURE: whether this is a working table of pg_repack. Its rows stay on the side on which it runs.

@@ -212,11 +212,14 @@ impl Step for SubscribeStep {
                 self.target()?
             )));
         }
-        for slot in &self.0.slots {
-            let session = sql::connect(node, &slot.database).await?;
-            let own = relations::publishable(&session).await?;
-            let subscribed = relations::subscribed(&session, &self.0.subscription).await?;
-            relations::check_same(&slot.database, &relations::differences(&own, &subscribed))?;
+        // Where clients write, a transaction that is older than the subscription may add a table at any time.
+        // Those tables are added when this side begins to follow.
+        if fence::is_fenced(node).await? {
+            for slot in &self.0.slots {
+                let session = sql::connect(node, &slot.database).await?;
+                let found = relations::own_differences(&session, &self.0.subscription).await?;
+                relations::check_same(&slot.database, &found)?;
+            }
         }
         Ok(Output::default())
     }

@@ -6,6 +6,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use futures::future::try_join_all;
+use pgleap_common::statements;
 use pgleap_proto::Lsn;
 use pgleap_proto::traffic::SlotAt;
 use tokio::time::Instant;
@@ -121,6 +122,7 @@ async fn set_to(view: &View, database: &Database, position: Lsn) -> Result<bool>
     let doing = || {
         format!("setting the origin of {} in database \"{}\"", view.subscription(), database.facts.database)
     };
+    follow_all_tables(view, database).await?;
     name_slot(view, database).await?;
     if found.origin < position {
         // The server logs the advance, but this transaction writes nothing else. The message makes its commit
@@ -143,6 +145,14 @@ async fn set_to(view: &View, database: &Database, position: Lsn) -> Result<bool>
         return Err(StepError::new(format!("{}: it stands at {origin} and not at {position}", doing())));
     }
     Ok(true)
+}
+
+/// The event trigger adds each new table to the subscription, unless the table's transaction is too old to see the
+/// subscription. Behind the fence no such transaction is left.
+async fn follow_all_tables(view: &View, database: &Database) -> Result<()> {
+    let name = view.subscription();
+    let added = database.session.batch_execute(&statements::follow_tables(name)).await;
+    added.with_context(|| format!("adding tables to {name} in database \"{}\"", database.facts.database))
 }
 
 async fn name_slot(view: &View, database: &Database) -> Result<()> {

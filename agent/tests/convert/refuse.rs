@@ -6,8 +6,8 @@ use pgleap_agent::step::of;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::{
-    Action, CleanPromoted, CleanedOutput, CreateSlots, DatabaseSlot, EnableSubscriptions, Publish, Subscribe,
-    output,
+    Action, CleanPromoted, CleanedOutput, CreateSlots, DatabaseSlot, EnableSubscriptions, FenceNode, Publish,
+    Subscribe, output,
 };
 
 use crate::exact::{clone, halt, physical_slot, recover, standby};
@@ -246,6 +246,9 @@ fn standby_without_wal_and_subscription_at_wrong_lsn_are_refused() {
         let error = servers.step("enable", enable(target_lsn + 8)).await.unwrap_err();
         assert!(error.message.contains("it would apply transactions twice"), "{}", error.message);
         // Changes of a table that the subscription does not follow would be skipped silently.
+        let fence =
+            FenceNode { operation: "app-abc123".into(), node: Some(new.clone()), login: "postgres".into() };
+        servers.step("fence", Kind::FenceNode(fence)).await.unwrap();
         servers.sql(&new, "postgres", "CREATE TABLE public.late (id int PRIMARY KEY)").await;
         let error = servers.step("subscribe", subscribe.clone()).await.unwrap_err();
         assert!(error.message.contains("public.late: published but not subscribed"), "{}", error.message);

@@ -4,12 +4,14 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use pgleap_common::statements::identity;
-use pgleap_proto::step::Publish;
+use pgleap_proto::node::Conninfo;
 use pgleap_proto::step::action::Kind;
+use pgleap_proto::step::{DatabaseSlot, Publish, Subscribe};
 use pgleap_proto::traffic::Side;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
+use crate::client::connect_as;
 use crate::dumps::{comparable, difference};
 use crate::migrations::{HISTORY, script};
 use crate::pair::{NASTY, Pair, TAG, other, server};
@@ -108,6 +110,51 @@ fn migrations_travel_both_ways_through_switchovers() {
             "DROP SCHEMA app_two CASCADE; CREATE TABLE last (id int PRIMARY KEY); INSERT INTO last VALUES (1);",
         );
         check_same(&pair, Side::Old, "back on the old side");
+    });
+}
+
+/// Drops the subscription for the way back in the database `app`. Returns the step that makes it anew.
+fn without_way_back(pair: &Pair) -> Kind {
+    let (name, slot) = (&pair.cluster.reverse_tag, &pair.cluster.databases[0].reverse_slot);
+    let drop = format!("ALTER SUBSCRIPTION {name} SET (slot_name = NONE); DROP SUBSCRIPTION {name}");
+    pair.old.sql("app", &format!("SET pgleap.local = on; {drop}"));
+    let position =
+        format!("SELECT confirmed_flush_lsn - '0/0' FROM pg_replication_slots WHERE slot_name = '{slot}'");
+    let (host, port) = (pair.new.node.address.clone(), pair.new.node.port);
+    Kind::Subscribe(Subscribe {
+        node: Some(pair.old.node.clone()),
+        publisher: Some(Conninfo { host, port, user: "follower".into(), ..Conninfo::default() }),
+        publication: name.clone(),
+        subscription: name.clone(),
+        slots: vec![DatabaseSlot { database: "app".into(), slot: slot.clone(), lsn: 0 }],
+        target_lsn: pair.new.sql("app", &position).trim().parse().unwrap(),
+    })
+}
+
+#[test]
+fn tables_made_while_the_way_back_is_subscribed_get_their_rows() {
+    scenario("ddl::tables_made_while_the_way_back_is_subscribed_get_their_rows", async || {
+        let pair = Pair::new(15, 18).await;
+        let subscribe = without_way_back(&pair);
+        let begin = async |statements: &str| {
+            let client = connect_as(&pair.old.node, "postgres", "app").await.unwrap();
+            client.batch_execute(statements).await.unwrap();
+            client
+        };
+        // Neither transaction sees the subscription when it makes its table.
+        let early = begin("BEGIN; CREATE TABLE early (id int PRIMARY KEY)").await;
+        let late = begin("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1").await;
+        pair.place.step(subscribe.clone()).await.unwrap();
+        early.batch_execute("COMMIT").await.unwrap();
+        pair.place.step(subscribe).await.unwrap();
+        late.batch_execute("CREATE TABLE late (id int PRIMARY KEY); COMMIT").await.unwrap();
+        drop((early, late));
+        arrived(&pair, Side::Old, "the tables");
+
+        pair.switch(Side::Old).await;
+        pair.new.sql("app", "INSERT INTO early VALUES (1); INSERT INTO late VALUES (2)");
+        check_same(&pair, Side::New, "rows of the new side");
+        pair.switch(Side::New).await;
     });
 }
 

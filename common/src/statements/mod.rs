@@ -125,11 +125,13 @@ impl Subscription<'_> {
 pub const PUBLISHABLE: &str = "SELECT c.oid, n.nspname::text, c.relname::text FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
     WHERE c.relkind = 'r' AND c.relpersistence = 'p' AND c.oid >= 16384 AND NOT (n.nspname = 'repack' AND c.relname ~ '^(log|table)_[0-9]+$')";
 
-/// Lets a new subscription follow all tables of the session's database, without copying anything.
+/// Lets a subscription follow all tables of the session's database, without copying anything. Only for one that has
+/// skipped no change yet.
 pub fn follow_tables(subscription: &str) -> String {
     format!(
         "INSERT INTO pg_subscription_rel (srsubid, srrelid, srsubstate, srsublsn) SELECT s.oid, t.oid, 'r', NULL \
-         FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid CROSS JOIN ({PUBLISHABLE}) AS t \
+         FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid CROSS JOIN LATERAL (SELECT p.oid FROM ({PUBLISHABLE}) AS p \
+         EXCEPT SELECT r.srrelid FROM pg_subscription_rel r WHERE r.srsubid = s.oid) AS t \
          WHERE s.subname::text = {} AND d.datname = current_database()",
         literal(subscription)
     )
