@@ -38,6 +38,7 @@ use crate::state::traffic::{FencingToken, Switchover};
 use crate::state::{Command, Operation, Reply, Stage, Status};
 
 pub(crate) use dry_run::{DryRun, dry_run};
+use turns::Turn;
 pub(super) use turns::Turns;
 
 /// Wait before the second try. It doubles with each further try.
@@ -120,9 +121,10 @@ impl SwitchoverTask {
         self.context.live.traffic(&self.context.operation, |now| now.waiting.clear());
         let stage = switchover.stage;
         let attempt = Attempt { task: self, operation, switchover, topology, token, paused: OnceLock::new() };
-        let _turn = if stage == Stage::Trying { Some(attempt.wait_for_turn().await) } else { None };
+        // It lasts until a failed try is rolled back.
+        let mut turn = self.context.live.turns.of(&self.context.operation);
         match stage {
-            Stage::Trying | Stage::Decided => match attempt.switch_over().await {
+            Stage::Trying | Stage::Decided => match attempt.switch_over(&mut turn).await {
                 Ok(()) => {}
                 Err(Stop::Failed(failure)) => attempt.fail(failure).await?,
                 Err(Stop::Superseded) => return Err(Superseded),
@@ -151,11 +153,11 @@ impl SwitchoverTask {
 
 impl Attempt<'_> {
     /// The whole switchover. A coordinator that takes over after the decision skips the part before it.
-    async fn switch_over(&self) -> Result<(), Stop> {
+    async fn switch_over(&self, turn: &mut Turn<'_>) -> Result<(), Stop> {
         let mut measured = Measured::default();
         if self.switchover.stage == Stage::Trying {
             // Clients continue to work.
-            let participants = self.prepare().await?;
+            let participants = self.prepare(turn).await?;
             self.close_idle_servers(&participants).await;
             self.warm_up_leaders(&participants).await?;
             checkpoint("switchover.armed").await?;

@@ -1,5 +1,5 @@
-//! Everything slow, before any client waits: connects to the agents, moves the reads, prepares the poolers
-//! and both leaders, waits for lag.
+//! Everything slow, before any client waits: connects to the agents, moves the reads, prepares both
+//! leaders, waits for lag, prepares the poolers.
 
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use super::super::apply_check::{certain_failures, wait_until_applied};
 use super::super::offers;
 use super::calls::AgentConnection;
+use super::turns::Turn;
 use super::{Attempt, Failure, Superseded, millis};
 use crate::apply_health::{Kind, Problem, refusal};
 use crate::plan::Side;
@@ -43,7 +44,7 @@ pub(super) struct Participants {
 }
 
 impl Attempt<'_> {
-    pub(super) async fn prepare(&self) -> Result<Participants, Failure> {
+    pub(super) async fn prepare(&self, turn: &mut Turn<'_>) -> Result<Participants, Failure> {
         let began = Instant::now();
         let mut participants = self.connect_all().await?;
         self.offer().await?;
@@ -51,9 +52,11 @@ impl Attempt<'_> {
         // apply keeps it behind for good.
         self.applies().await?;
         self.move_reads().await?;
-        let notes = self.arm(&mut participants).await?;
-        self.note(notes).await?;
+        self.note(self.arm_leaders(&mut participants).await?).await?;
         self.has_applied_since(began).await?;
+        // Last, so that no other cluster behind these poolers waits for this one's reads or lag.
+        self.wait_for_turn(turn).await;
+        self.note(self.arm_poolers(&participants).await?).await?;
         Ok(participants)
     }
 
@@ -63,8 +66,9 @@ impl Attempt<'_> {
         let mut participants = self.connect_all().await?;
         self.offer().await?;
         self.applies().await?;
-        let notes = self.arm(&mut participants).await?;
+        let mut notes = self.arm_leaders(&mut participants).await?;
         self.has_applied_since(began).await?;
+        notes.extend(self.arm_poolers(&participants).await?);
         Ok((participants, notes))
     }
 
@@ -77,11 +81,10 @@ impl Attempt<'_> {
         Ok(Participants { source, target, poolers, positions_only: false, workers_may_linger: false })
     }
 
-    /// Prepares the poolers and both leaders, and returns what their agents noted.
-    async fn arm(&self, participants: &mut Participants) -> Result<Vec<String>, Failure> {
-        let (mut notes, source) =
-            tokio::try_join!(self.arm_poolers(participants), self.arm_source(participants))?;
-        notes.extend(participants.source.notes(source.notes));
+    /// Prepares both leaders, and returns what their agents noted.
+    async fn arm_leaders(&self, participants: &mut Participants) -> Result<Vec<String>, Failure> {
+        let source = self.arm_source(participants).await?;
+        let mut notes = participants.source.notes(source.notes);
         participants.workers_may_linger = source.seals_slots_in_use;
         let request = ArmTargetRequest {
             token: Some(self.token.clone()),

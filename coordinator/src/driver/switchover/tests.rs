@@ -150,6 +150,24 @@ async fn writes_move_in_the_order_of_the_barrier_and_back() {
 }
 
 #[tokio::test]
+async fn a_try_that_waits_for_its_target_leaves_the_poolers_to_other_clusters() {
+    let fixture = Fixture::new().await;
+    let (go, wait) = watch::channel(false);
+    fixture.second.answer("arm_target", [Answer::Hold(wait)]);
+    let coordinator = ready(&fixture).await;
+    switch(&coordinator, Side::New).await;
+    poll("it waits for the target", || !named(&calls(&fixture), "arm_target").is_empty()).await;
+    let mut other = coordinator.live.turns.of("other");
+    other.begin(&["h2"], Side::Old).unwrap();
+    go.send(true).unwrap();
+    poll("it waits for its turn", || coordinator.live.traffic_now(OP).waiting.contains_key("turn")).await;
+    assert!(named(&calls(&fixture), "arm_pooler").is_empty());
+    drop(other);
+    let last = ended(&coordinator).await;
+    assert!(last.decided && last.tries == 1, "{last:#?}");
+}
+
+#[tokio::test]
 async fn a_pause_that_is_not_acquired_lets_all_go_and_is_tried_again() {
     let fixture = Fixture::new().await;
     fixture.second.answer("pause", [Answer::Blocked(vec![77])]);

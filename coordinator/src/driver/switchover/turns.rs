@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use super::super::live::TrafficWait;
 use super::Attempt;
+use crate::plan::Side;
 
 /// The agents give a pooler its own settings back within this time after a try.
 const AFTER: Duration = Duration::from_millis(2500);
@@ -20,38 +21,77 @@ const AGAIN: Duration = Duration::from_millis(100);
 /// The name under which the status shows the wait.
 const WAITING: &str = "turn";
 
-/// By host: whose turn it is, and until when.
+/// Who has the hosts of poolers, and who waits for them.
 #[derive(Debug, Default)]
-pub(in crate::driver) struct Turns(Mutex<HashMap<String, (String, Instant)>>);
+pub(in crate::driver) struct Turns(Mutex<Queue>);
 
-/// Ends the turn of an operation when it is dropped.
+#[derive(Debug, Default)]
+struct Queue {
+    /// By host: whose turn it is, and until when.
+    taken: HashMap<String, (String, Instant)>,
+    /// Ways back first, otherwise in the order of arrival.
+    waiting: Vec<Waiter>,
+}
+
+#[derive(Debug)]
+struct Waiter {
+    operation: String,
+    hosts: Vec<String>,
+    to: Side,
+}
+
+/// The turn of one try. When it is dropped, it leaves the queue, or ends if it has begun.
 pub(super) struct Turn<'t> {
     turns: &'t Turns,
     operation: &'t str,
+    begun: bool,
 }
 
 impl Turns {
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, (String, Instant)>> {
+    fn lock(&self) -> MutexGuard<'_, Queue> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes all hosts or none, so that two operations never wait for each other. The error has a host and its operation.
-    fn take<'t>(&'t self, operation: &'t str, hosts: &[&str]) -> Result<Turn<'t>, (String, String)> {
-        let (mut turns, now) = (self.lock(), Instant::now());
-        turns.retain(|_, (_, until)| *until > now);
-        for &host in hosts {
-            if let Some((other, _)) = turns.get(host).filter(|(other, _)| other != operation) {
-                return Err((host.to_owned(), other.clone()));
-            }
+    /// A turn that has neither begun nor a place in the queue.
+    pub(super) fn of<'t>(&'t self, operation: &'t str) -> Turn<'t> {
+        Turn { turns: self, operation, begun: false }
+    }
+}
+
+impl Turn<'_> {
+    /// Takes all hosts or none, so that two operations never wait for each other. Otherwise it keeps a place in the
+    /// queue, and the error has a host and the operation that comes first there.
+    pub(super) fn begin(&mut self, hosts: &[&str], to: Side) -> Result<(), (String, String)> {
+        let (mut queue, now, operation) = (self.turns.lock(), Instant::now(), self.operation);
+        let Queue { taken, waiting } = &mut *queue;
+        taken.retain(|_, (_, until)| *until > now);
+        if !waiting.iter().any(|waiter| waiter.operation == operation) {
+            let hosts = hosts.iter().map(|&host| host.to_owned()).collect();
+            waiting.push(Waiter { operation: operation.to_owned(), hosts, to });
+            waiting.sort_by_key(|waiter| waiter.to != Side::Old);
         }
-        turns.extend(hosts.iter().map(|&host| (host.to_owned(), (operation.to_owned(), now + LONGEST))));
-        Ok(Turn { turns: self, operation })
+        let holders = taken.iter().map(|(host, (other, _))| (host, other));
+        let earlier = waiting.iter().take_while(|waiter| waiter.operation != operation);
+        let earlier = earlier.flat_map(|waiter| waiter.hosts.iter().map(|host| (host, &waiter.operation)));
+        let first = holders
+            .chain(earlier)
+            .filter(|(host, other)| *other != operation && hosts.contains(&host.as_str()));
+        if let Some((host, other)) = first.min_by_key(|(host, _)| *host) {
+            return Err((host.clone(), other.clone()));
+        }
+        waiting.retain(|waiter| waiter.operation != operation);
+        taken.extend(hosts.iter().map(|&host| (host.to_owned(), (operation.to_owned(), now + LONGEST))));
+        self.begun = true;
+        Ok(())
     }
 }
 
 impl Drop for Turn<'_> {
     fn drop(&mut self) {
-        for (_, until) in self.turns.lock().values_mut().filter(|(whose, _)| whose == self.operation) {
+        let mut queue = self.turns.lock();
+        queue.waiting.retain(|waiter| waiter.operation != self.operation);
+        for (_, until) in queue.taken.values_mut().filter(|(whose, _)| self.begun && whose == self.operation)
+        {
             *until = Instant::now() + AFTER;
         }
     }
@@ -59,16 +99,13 @@ impl Drop for Turn<'_> {
 
 impl Attempt<'_> {
     /// Waits until no other switchover uses a host of the poolers. Clients go on meanwhile.
-    pub(super) async fn wait_for_turn(&self) -> Turn<'_> {
+    pub(super) async fn wait_for_turn(&self, turn: &mut Turn<'_>) {
         let (live, operation) = (&self.task.context.live, &self.token.operation);
         let hosts: Vec<&str> = self.poolers().map(|at| at.host.as_str()).collect();
         let since = Timestamp::now();
         loop {
-            match live.turns.take(operation, &hosts) {
-                Ok(turn) => {
-                    live.traffic(operation, |now| drop(now.waiting.remove(WAITING)));
-                    return turn;
-                }
+            match turn.begin(&hosts, self.switchover.to) {
+                Ok(()) => return live.traffic(operation, |now| drop(now.waiting.remove(WAITING))),
                 Err((host, other)) => {
                     let why = format!(
                         "the switchover of operation {other} comes first on host {host}, while clients go on"
@@ -89,17 +126,39 @@ mod tests {
 
     use super::*;
 
+    fn begun<'t>(turns: &'t Turns, operation: &'t str, hosts: &[&str]) -> Result<Turn<'t>, (String, String)> {
+        let mut turn = turns.of(operation);
+        turn.begin(hosts, Side::New).map(|()| turn)
+    }
+
     #[tokio::test(start_paused = true)]
     async fn a_turn_is_of_all_hosts_or_none_and_ends_in_any_case() {
         let turns = Turns::default();
-        let first = turns.take("a", &["p1", "p2"]).unwrap();
-        assert_eq!(turns.take("b", &["p3", "p2"]).err(), Some(("p2".into(), "a".into())));
-        let _stuck = turns.take("c", &["p3"]).unwrap();
+        let first = begun(&turns, "a", &["p1", "p2"]).unwrap();
+        assert_eq!(begun(&turns, "b", &["p3", "p2"]).err(), Some(("p2".into(), "a".into())));
+        let _stuck = begun(&turns, "c", &["p3"]).unwrap();
         drop(first);
-        assert!(turns.take("b", &["p2"]).is_err() && turns.take("a", &["p2"]).is_ok());
+        assert!(begun(&turns, "b", &["p2"]).is_err() && begun(&turns, "a", &["p2"]).is_ok());
         advance(AFTER).await;
-        assert!(turns.take("b", &["p2"]).is_ok() && turns.take("b", &["p3"]).is_err());
+        assert!(begun(&turns, "b", &["p2"]).is_ok() && begun(&turns, "b", &["p3"]).is_err());
         advance(LONGEST).await;
-        assert!(turns.take("b", &["p3"]).is_ok());
+        assert!(begun(&turns, "b", &["p3"]).is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_way_back_comes_first_and_a_second_try_last() {
+        let turns = Turns::default();
+        let first = begun(&turns, "retried", &["p"]).unwrap();
+        let mut waiting = vec![(turns.of("forward"), Side::New), (turns.of("back"), Side::Old)];
+        assert!(waiting.iter_mut().all(|(turn, to)| turn.begin(&["p"], *to).is_err()));
+        assert!(begun(&turns, "elsewhere", &["q"]).is_ok());
+        drop(first);
+        waiting.insert(0, (turns.of("retried"), Side::New));
+        assert!(waiting.iter_mut().all(|(turn, to)| turn.begin(&["p"], *to).is_err()));
+        for next in ["back", "forward", "retried"] {
+            advance(AFTER).await;
+            let at = waiting.iter_mut().position(|(turn, to)| turn.begin(&["p"], *to).is_ok());
+            assert_eq!(waiting.remove(at.unwrap()).0.operation, next);
+        }
     }
 }

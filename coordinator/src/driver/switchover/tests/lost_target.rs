@@ -154,9 +154,9 @@ async fn what_agents_note_while_they_get_ready_is_told() {
     assert_eq!(
         told,
         [
-            "pooler p1 (host h1): \"x\" is left alone",
             "the old leader (host h1): a worker runs inside",
-            "the new leader (host h2): a subscription goes on"
+            "the new leader (host h2): a subscription goes on",
+            "pooler p1 (host h1): \"x\" is left alone"
         ]
     );
 }
