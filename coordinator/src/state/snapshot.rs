@@ -6,8 +6,10 @@ use serde::{Deserialize, Serialize};
 
 use super::State;
 
-/// The highest version of snapshots that this program reads. It writes that only for plans with shared hosts.
+/// The highest version of snapshots that this program reads.
 const SNAPSHOT_VERSION: u32 = 4;
+/// What it writes while no plan has shared hosts, so that older programs can read it.
+const WITHOUT_SHARED_HOSTS: u32 = 3;
 
 /// Why a snapshot cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -39,10 +41,8 @@ impl State {
     /// As [`State::snapshot`], or when `to` fails.
     pub fn write_snapshot(&self, to: impl Write) -> Result<(), serde_json::Error> {
         let shares = self.active().any(|operation| !operation.plan.shared_hosts.is_empty());
-        serde_json::to_writer(
-            to,
-            &Snapshot { version: if shares { SNAPSHOT_VERSION } else { 3 }, state: self },
-        )
+        let version = if shares { SNAPSHOT_VERSION } else { WITHOUT_SHARED_HOSTS };
+        serde_json::to_writer(to, &Snapshot { version, state: self })
     }
 
     /// Reads the bytes that [`State::snapshot`] returned.
