@@ -55,6 +55,7 @@ pub(crate) struct Traffics {
     writer: Mutex<i32>,
     reads_stay: Mutex<bool>,
     wal: Mutex<Option<KeptWal>>,
+    apply: Mutex<Vec<ApplyState>>,
 }
 
 impl FakeAgent {
@@ -95,6 +96,11 @@ impl FakeAgent {
     /// Sets what the operation's slots keep on every server of this host.
     pub(crate) fn keeps(&self, wal: KeptWal) {
         *self.traffics().wal.lock().unwrap() = Some(wal);
+    }
+
+    /// Sets how every server of this host applies the other side's changes.
+    pub(crate) fn applies(&self, state: ApplyState) {
+        *self.traffics().apply.lock().unwrap() = vec![state];
     }
 
     /// Leaves this host's balancer without a usable server of the new side.
@@ -188,6 +194,7 @@ macro_rules! calls {
                     lag_bytes: 10,
                     writer: *self.traffics().writer.lock().unwrap(),
                     wal: self.traffics().wal.lock().unwrap().clone(),
+                    apply: self.traffics().apply.lock().unwrap().clone(),
                     ..ObserveReply::default()
                 }))
             }

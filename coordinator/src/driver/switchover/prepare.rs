@@ -55,7 +55,10 @@ impl Attempt<'_> {
         self.note(self.arm_leaders(&mut participants).await?).await?;
         self.has_applied_since(began).await?;
         // Last, so that no other cluster behind these poolers waits for this one's reads or lag.
-        self.wait_for_turn(turn).await;
+        if self.wait_for_turn(turn).await {
+            // The target may have fallen behind meanwhile, and clients would wait for that.
+            self.has_applied_since(Instant::now()).await?;
+        }
         self.note(self.arm_poolers(&participants).await?).await?;
         Ok(participants)
     }

@@ -8,11 +8,11 @@ use std::sync::Arc;
 
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{Action, KeepTraffic, StageBalancer, StagePooler, action::Kind};
-use pgleap_proto::traffic::{Balancer, Cluster, Leader, Pooler, SideDatabase};
+use pgleap_proto::traffic::{ApplyState, Balancer, Cluster, Leader, Pooler, SideDatabase};
 use tokio::sync::watch;
 
 use super::super::tests::{Coordinator, Fixture, OP};
-use super::delay_before_retry;
+use super::{Turn, delay_before_retry};
 use crate::plan::PlannedStep;
 use crate::state::traffic::LastSwitchover;
 use crate::state::{Command, Operation, READS, Side, Stage, Status};
@@ -149,22 +149,40 @@ async fn writes_move_in_the_order_of_the_barrier_and_back() {
     assert!(back[0].token > forward[0].token);
 }
 
-#[tokio::test]
-async fn a_try_that_waits_for_its_target_leaves_the_poolers_to_other_clusters() {
-    let fixture = Fixture::new().await;
+/// Begins a switchover. While it waits for its target, another cluster takes the turn on a host of its poolers.
+async fn overtaken<'c>(fixture: &Fixture, coordinator: &'c Coordinator) -> Turn<'c> {
     let (go, wait) = watch::channel(false);
     fixture.second.answer("arm_target", [Answer::Hold(wait)]);
-    let coordinator = ready(&fixture).await;
-    switch(&coordinator, Side::New).await;
-    poll("it waits for the target", || !named(&calls(&fixture), "arm_target").is_empty()).await;
+    switch(coordinator, Side::New).await;
+    poll("it waits for the target", || !named(&calls(fixture), "arm_target").is_empty()).await;
     let mut other = coordinator.live.turns.of("other");
     other.begin(&["h2"], Side::Old).unwrap();
     go.send(true).unwrap();
     poll("it waits for its turn", || coordinator.live.traffic_now(OP).waiting.contains_key("turn")).await;
+    other
+}
+
+#[tokio::test]
+async fn a_try_that_waits_for_its_target_leaves_the_poolers_to_other_clusters() {
+    let fixture = Fixture::new().await;
+    let coordinator = ready(&fixture).await;
+    let other = overtaken(&fixture, &coordinator).await;
     assert!(named(&calls(&fixture), "arm_pooler").is_empty());
     drop(other);
     let last = ended(&coordinator).await;
     assert!(last.decided && last.tries == 1, "{last:#?}");
+}
+
+#[tokio::test]
+async fn nobody_is_paused_for_a_target_that_stopped_applying_before_the_turn() {
+    let fixture = Fixture::new().await;
+    let coordinator = ready(&fixture).await;
+    let other = overtaken(&fixture, &coordinator).await;
+    fixture.second.applies(ApplyState { disabled: true, ..ApplyState::default() });
+    drop(other);
+    let last = ended(&coordinator).await;
+    assert!(!last.decided && last.reason.contains("is disabled"), "{last:#?}");
+    assert!(named(&calls(&fixture), "pause").is_empty());
 }
 
 #[tokio::test]

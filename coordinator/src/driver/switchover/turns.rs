@@ -98,14 +98,17 @@ impl Drop for Turn<'_> {
 }
 
 impl Attempt<'_> {
-    /// Waits until no other switchover uses a host of the poolers. Clients go on meanwhile.
-    pub(super) async fn wait_for_turn(&self, turn: &mut Turn<'_>) {
+    /// Waits until no other switchover uses a host of the poolers. Clients go on meanwhile. Returns whether it waited.
+    pub(super) async fn wait_for_turn(&self, turn: &mut Turn<'_>) -> bool {
         let (live, operation) = (&self.task.context.live, &self.token.operation);
         let hosts: Vec<&str> = self.poolers().map(|at| at.host.as_str()).collect();
-        let since = Timestamp::now();
+        let (since, mut waited) = (Timestamp::now(), false);
         loop {
             match turn.begin(&hosts, self.switchover.to) {
-                Ok(()) => return live.traffic(operation, |now| drop(now.waiting.remove(WAITING))),
+                Ok(()) => {
+                    live.traffic(operation, |now| drop(now.waiting.remove(WAITING)));
+                    return waited;
+                }
                 Err((host, other)) => {
                     let why = format!(
                         "the switchover of operation {other} comes first on host {host}, while clients go on"
@@ -115,6 +118,7 @@ impl Attempt<'_> {
                     });
                 }
             }
+            waited = true;
             tokio::time::sleep(AGAIN).await;
         }
     }
