@@ -23,6 +23,15 @@ if [ ${#missing[@]} -gt 0 ]; then
     "${apt[@]}" install -y --no-install-recommends "${missing[@]}" >&2
 fi
 
+# mmdebstrap passes the number of a pipe to dash, which accepts only 0 to 9. The jobserver of make and the lock below would push it past that.
+without_inherited_descriptors() (
+    for descriptor in "/proc/$BASHPID/fd"/*; do
+        descriptor=${descriptor##*/}
+        [ "$descriptor" -le 2 ] || exec {descriptor}>&-
+    done
+    exec "$@"
+)
+
 cache=$(cache_dir)
 root=$cache/host-bookworm
 stamp=$root.complete
@@ -33,18 +42,12 @@ if [ "$(cat "$stamp" 2>/dev/null)" != "recipe $recipe" ]; then
     rm -rf "$root" "$stamp" "$cache/.new-host".*
     work=$(mktemp -d "$cache/.new-host.XXXXXX")
     trap 'rm -rf "$work"' EXIT
-    # One download that fails among hundreds ends mmdebstrap.
-    for try in 1 2 3; do
-        # python3-apt is what Ansible installs packages with; the rest is what a database host has.
-        mmdebstrap --quiet --variant=minbase \
-            --include=systemd,systemd-sysv,dbus,python3,python3-apt,iproute2,openssh-server,rsync,polkitd,etcd-server,postgresql-15 \
-            --customize-hook='chroot "$1" pg_dropcluster 15 main' \
-            bookworm "$work" "$(mirror main)" >&2 && break
-        [ "$try" -lt 3 ] || die 'the root of the hosts could not be made'
-        find "$work" -xdev -mindepth 1 -delete
-        say "again in $try min, in case the mirror is away"
-        sleep $((60 * try))
-    done
+    # python3-apt is what Ansible installs packages with; the rest is what a database host has.
+    logged 'create the root file system of the hosts' without_inherited_descriptors \
+        mmdebstrap --variant=minbase --aptopt='Acquire::Retries "3"' \
+        --include=systemd,systemd-sysv,dbus,python3,python3-apt,iproute2,openssh-server,rsync,polkitd,etcd-server,postgresql-15 \
+        --customize-hook='chroot "$1" pg_dropcluster 15 main' \
+        bookworm "$work" "$(mirror main)"
     mv -T "$work" "$root"
     chmod 755 "$root"
     echo "recipe $recipe" >"$stamp"

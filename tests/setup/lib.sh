@@ -7,6 +7,17 @@ die() {
     exit 1
 }
 
+# logged ACTION COMMAND...: run a verbose command silently. If it fails, print the end of its output and exit.
+logged() {
+    local action=$1 output status=0
+    shift
+    output=$("$@" 2>&1) || status=$?
+    if [ $status -ne 0 ]; then
+        tail -n 40 <<<"$output" >&2
+        die "could not $action (exit code $status)"
+    fi
+}
+
 # Run a command with the rights of root: as root directly, otherwise through sudo.
 as_root() {
     if [ "$(id -u)" -eq 0 ]; then
