@@ -21,7 +21,7 @@ use tracing_subscriber::EnvFilter;
 /// directories that its configuration allows. It runs as the operating system user that owns them, and talks
 /// mutual TLS only.
 #[derive(Parser)]
-#[command(name = "pgleap-agent", version, propagate_version = true)]
+#[command(name = "pgleap-agent", version = pgleap_common::version!(), propagate_version = true)]
 struct Arguments {
     #[command(subcommand)]
     command: Command,

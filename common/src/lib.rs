@@ -13,3 +13,4 @@ pub mod quote;
 pub mod service;
 pub mod statements;
 pub mod tls;
+pub mod version;

@@ -4,5 +4,5 @@ use std::process::ExitCode;
 
 fn main() -> ExitCode {
     pgleap_common::service::no_core_dumps();
-    pgleap_coordinator::cli::main()
+    pgleap_coordinator::cli::main(pgleap_common::version!())
 }

@@ -226,10 +226,10 @@ enum Verb {
     Manual(manual::Manual),
 }
 
-/// Parses the command line and runs the verb.
-pub fn main() -> ExitCode {
+/// Parses the command line and runs the subcommand. `version` is what `--version` prints.
+pub fn main(version: &'static str) -> ExitCode {
     completions::answer_shell();
-    let typed = Cli::command().get_matches();
+    let typed = Cli::command().version(version).get_matches();
     let cli = Cli::from_arg_matches(&typed).unwrap_or_else(|error| error.exit());
     carry_out(cli, typed.subcommand_name().unwrap_or_default())
 }
