@@ -113,15 +113,9 @@ pub fn all() -> Vec<Fault> {
     kills.chain(deaths).collect()
 }
 
-/// Returns the seed for random samples: the value of the environment variable, or a number derived from the
-/// current commit. So each commit tests another sample.
+/// Returns the seed for random samples: the value of the environment variable, or 1.
 pub fn seed(variable: &str) -> u64 {
-    if let Some(seed) = std::env::var(variable).ok().and_then(|seed| seed.parse().ok()) {
-        return seed;
-    }
-    let commit = std::process::Command::new("git").args(["rev-parse", "HEAD"]).output();
-    let commit = commit.map(|ran| String::from_utf8_lossy(&ran.stdout).into_owned()).unwrap_or_default();
-    u64::from_str_radix(commit.get(..15).unwrap_or_default(), 16).unwrap_or(1)
+    std::env::var(variable).ok().and_then(|seed| seed.parse().ok()).unwrap_or(1)
 }
 
 /// Returns `count` faults that the seed selects, in the order of [`all`].

@@ -8,8 +8,8 @@ use pgleap_proto::node::Conninfo;
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::{DatabaseSlot, Publish, Subscribe};
 use pgleap_proto::traffic::Side;
+use rand::SeedableRng as _;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
 
 use crate::client::connect_as;
 use crate::dumps::{comparable, difference};
@@ -489,12 +489,11 @@ fn pg_repack_and_pg_partman_run_beside_replication() {
     });
 }
 
-/// Random DDL and rows in random transactions. `PGLEAP_DDL_SEED` repeats a run.
+/// Random DDL and rows in random transactions. `PGLEAP_DDL_SEED` selects other ones.
 #[test]
 fn random_ddl_and_rows_leave_both_sides_equal() {
     scenario("ddl::random_ddl_and_rows_leave_both_sides_equal", async || {
-        let seed = std::env::var("PGLEAP_DDL_SEED").ok().and_then(|seed| seed.parse().ok());
-        let seed = seed.unwrap_or_else(|| rand::rng().random_range(0..1_000_000));
+        let seed = std::env::var("PGLEAP_DDL_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(1);
         println!("PGLEAP_DDL_SEED={seed}");
         let mut random = StdRng::seed_from_u64(seed);
         let pair = Pair::new(15, 18).await;

@@ -63,8 +63,6 @@ use run::Report;
 
 /// How many seeds run if none are asked for: always the same ones, from 1 on.
 const SAMPLE: u64 = 12;
-/// How many further seeds run then. They differ for each commit.
-const OF_COMMIT: u64 = 12;
 /// From this number of seeds on, every kind of fault and of ending must have happened. Some need several rare
 /// things at once.
 const ENOUGH: u64 = 400;
@@ -181,28 +179,21 @@ fn summary(reports: &[Report], took: Duration) -> String {
     )
 }
 
-/// The first of the seeds that belong to the present commit.
-fn of_commit() -> u64 {
-    let commit = std::process::Command::new("git").args(["rev-parse", "HEAD"]).output();
-    let commit = commit.map(|ran| String::from_utf8_lossy(&ran.stdout).into_owned()).unwrap_or_default();
-    u64::from_str_radix(commit.get(..9).unwrap_or_default(), 16).unwrap_or(ENOUGH)
-}
-
 #[test]
 fn seeds() {
-    let asked = ["FIRST", "SEEDS"].iter().any(|name| std::env::var(name).is_ok_and(|text| !text.is_empty()));
-    let ranges = if asked {
-        vec![(number("FIRST", 1), number("SEEDS", SAMPLE))]
-    } else {
-        vec![(1, SAMPLE), (of_commit(), OF_COMMIT)]
-    };
-    let (seeds, mut reports) = (ranges.iter().map(|(_, seeds)| seeds).sum::<u64>(), Vec::new());
-    for (first, seeds) in ranges {
-        let began = Instant::now();
-        let range = run_all(first, seeds);
-        println!("from seed {first} on: {}", summary(&range, began.elapsed()));
-        reports.extend(range);
-    }
+    check_seeds(number("FIRST", 1), number("SEEDS", SAMPLE));
+}
+
+/// Runs in the group `ci`.
+#[test]
+fn further_seeds() {
+    check_seeds(SAMPLE + 1, SAMPLE);
+}
+
+fn check_seeds(first: u64, seeds: u64) {
+    let began = Instant::now();
+    let reports = run_all(first, seeds);
+    println!("from seed {first} on: {}", summary(&reports, began.elapsed()));
     let broken: Vec<&Report> = reports.iter().filter(|report| report.broken.is_some()).collect();
     let named: Vec<u64> = broken.iter().map(|report| report.seed).collect();
     assert!(broken.is_empty(), "{} of {seeds} seeds break an invariant: {named:?}", broken.len());
