@@ -7,7 +7,9 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 kind=${1:?usage: build.sh deb|rpm [REVISION]}
 revision=${2:-1}
 profile=${PROFILE:-release}
-tools=$(tests/setup/packagers.sh "$kind")
+# cargo-deb finds the dependencies with it.
+[ "$kind" != deb ] || command -v dpkg-shlibdeps >/dev/null || tests/setup/packages.sh dpkg-dev
+tools=$(tests/setup/cargo_tool.sh "$kind")
 PATH=$tools:$PATH
 # What the program says of itself: manual pages, and completions for shells.
 built=target/$profile/pgleap

@@ -28,8 +28,9 @@ use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::{Action, CreatePhysicalSlot, CreateSlots, DatabaseSlot};
 use pgleap_proto::traffic::traffic_client::TrafficClient;
 use pgleap_proto::traffic::{KeptWal, ObserveRequest, Room, WalGuard};
-use postgres::{Cluster, binaries, skipped};
+use postgres::{Cluster, binaries};
 use support::eventually;
+use support::skip::skip;
 use tempfile::TempDir;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -94,7 +95,7 @@ fn slots(server: &Cluster) -> String {
 fn may_mount() -> bool {
     let root = nix::unistd::geteuid().is_root();
     if !root {
-        skipped("only root can mount a small file system for a server's WAL");
+        skip("only root can mount a small file system for a server's WAL");
     }
     root
 }

@@ -11,7 +11,8 @@ if [ "$(cat "$environment/complete" 2>/dev/null)" != "ansible-lint $lint" ]; the
     say "installing ansible-lint $lint and the Ansible that it brings"
     rm -rf "$environment"
     mkdir -p "$(dirname "$environment")"
-    python3 -m venv "$environment" || die 'python3 cannot make a virtual environment: apt-get install python3-venv'
+    python3 -c 'import ensurepip' 2>/dev/null || ./packages.sh python3-venv
+    logged 'create a Python environment' python3 -m venv "$environment"
     "$environment/bin/pip" --quiet install "ansible-lint==$lint" >&2
     echo "ansible-lint $lint" >"$environment/complete"
 fi

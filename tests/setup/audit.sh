@@ -3,12 +3,10 @@
 # reason. Without the network the list of faults that was fetched last counts; where there is none, that part is left out, and said.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
-tools=$PWD/target/tools
-deny=$tools/bin/cargo-deny
-[ -x "$deny" ] || ${CARGO:-cargo} install --quiet --locked --root "$tools" --version 0.22.2 cargo-deny
+deny=$(tests/setup/cargo_tool.sh deny)/cargo-deny
 
 "$deny" check --hide-inclusion-graph bans licenses sources
-if "$deny" fetch db 2>/dev/null; then
+if "$deny" fetch db; then
     "$deny" check --hide-inclusion-graph advisories
 elif compgen -G "${CARGO_HOME:-$HOME/.cargo}/advisory-dbs/*/crates" >/dev/null; then
     echo 'the list of known faults cannot be fetched; the last one counts' >&2

@@ -7,6 +7,10 @@ die() {
     exit 1
 }
 
+# Without this, `set -e` ends a script silently if the failed command prints nothing.
+set -E
+trap 'say "${BASH_SOURCE[0]##*/}, line $LINENO: exit code $? from: $BASH_COMMAND"' ERR
+
 # logged ACTION COMMAND...: run a verbose command silently. If it fails, print the end of its output and exit.
 logged() {
     local action=$1 output status=0
@@ -40,6 +44,18 @@ cache_dir() {
     mkdir -p "$cache"
     (cd "$cache" && pwd)
 }
+
+# record NAME VALUE: set a variable in target/pg.env, where the tests look up what the set-up has installed.
+record() (
+    cd "$(dirname "${BASH_SOURCE[0]}")/../.." || exit
+    mkdir -p target
+    exec 9>target/pg.env.lock
+    flock 9
+    touch target/pg.env
+    { sed "/^$1=/d" target/pg.env && echo "$1=$2"; } >target/pg.env.new
+    chmod 644 target/pg.env.new
+    mv target/pg.env.new target/pg.env
+)
 
 # One field of /etc/os-release, empty if absent.
 os_release() (

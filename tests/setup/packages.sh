@@ -1,5 +1,8 @@
 #!/usr/bin/env bash
-# Debian packages that the tests and the demo need. Does nothing, and asks no mirror, when all are there.
+# Installs Debian packages. Does nothing, and asks no mirror, when all are installed.
+#
+#   packages.sh               those that the demo and every test need
+#   packages.sh PACKAGE...    only these
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")"
 # shellcheck source-path=SCRIPTDIR
@@ -8,11 +11,9 @@ cd "$(dirname "${BASH_SOURCE[0]}")"
 # PostgreSQL 15 is the default old major. Its minor comes from the main suite, never from the security suite, because
 # tables made by the newer minors cannot be restored in the PostgreSQL 18 that the suites carry; see postgres.sh.
 postgresql=(postgresql-15 postgresql-client-15)
-tools=(ca-certificates gcc iproute2 jq libc6-dev libeatmydata1 make nftables patchelf procps python3-venv rsync tzdata util-linux)
+tools=(ca-certificates gcc git iproute2 jq libc6-dev libeatmydata1 make nftables patchelf procps python3-venv rsync tzdata util-linux)
 # Jobs of the night, which make and swap tables, and an extension that has to be preloaded.
 extensions=(postgresql-15-partman postgresql-15-pgaudit postgresql-15-repack)
-# Those that one target alone needs.
-read -ra more <<<"${PGLEAP_PACKAGES:-}"
 # Servers that the tests start by themselves: Debian's own services of them are kept from being enabled and started.
 servers=(etcd-server haproxy pgbouncer prometheus)
 
@@ -20,8 +21,9 @@ installed() { [ "$(dpkg-query -W -f '${db:Status-Status}' "$1" 2>/dev/null)" = i
 version() { dpkg-query -W -f '${Version}' "$1"; }
 
 require_debian 'its packages are installed with apt-get'
+[ $# -gt 0 ] || set -- "${postgresql[@]}" "${extensions[@]}" "${tools[@]}" "${servers[@]}"
 missing=()
-for package in "${postgresql[@]}" "${extensions[@]}" "${tools[@]}" "${more[@]}" "${servers[@]}"; do
+for package in "$@"; do
     installed "$package" || missing+=("$package")
 done
 if [ ${#missing[@]} -eq 0 ]; then
@@ -30,8 +32,9 @@ fi
 say "installing ${missing[*]}"
 
 apt() {
-    as_root env DEBIAN_FRONTEND=noninteractive apt-get -qq -o DPkg::Lock::Timeout=600 -o DPkg::Use-Pty=0 "$@" >&2
+    logged "run apt-get $1" as_root env DEBIAN_FRONTEND=noninteractive apt-get -q -o DPkg::Lock::Timeout=600 -o DPkg::Use-Pty=0 "$@"
 }
+needed() { [[ " ${missing[*]} " = *" $1 "* ]]; }
 
 # The version of a package in the main suite of this release.
 main_version() {
@@ -43,11 +46,15 @@ main_version() {
         source[2] ~ suites && !done { print $2; done = 1 }' | grep . || die "no $1 in the main suite of $codename"
 }
 
-apt update
+# Its warnings stay visible: an unreachable mirror is only a warning here, and the cause of an error further down.
+as_root apt-get -qq update >&2
 wanted=()
 for package in "${missing[@]}"; do
     case $package in
-        postgresql-*) wanted+=("$package=$(main_version "$package")") ;;
+        postgresql-*)
+            main=$(main_version "$package")
+            wanted+=("$package=$main")
+            ;;
         *) wanted+=("$package") ;;
     esac
 done
@@ -58,7 +65,7 @@ for package in "${postgresql[@]}"; do
     fi
 done
 
-if ! installed postgresql-15; then
+if needed postgresql-15; then
     # Keep Debian from making and starting a cluster 'main'.
     apt install -y --no-install-recommends postgresql-common
     settings=/etc/postgresql-common/createcluster.conf
@@ -69,7 +76,7 @@ fi
 # A masked unit is neither enabled nor started by its package. What was installed before is somebody's own: left alone.
 for package in "${servers[@]}"; do
     unit=/etc/systemd/system/${package%-server}.service
-    if ! installed "$package" && [ ! -e "$unit" ] && [ ! -L "$unit" ]; then
+    if needed "$package" && [ ! -e "$unit" ] && [ ! -L "$unit" ]; then
         as_root mkdir -p "${unit%/*}"
         as_root ln -s /dev/null "$unit"
     fi

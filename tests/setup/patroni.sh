@@ -32,7 +32,7 @@ fi
 say "installing Patroni $version"
 # An environment knows its own path, so it is made at its final place; without the stamp it counts as not made.
 rm -rf "$tree"
-/usr/bin/python3 -m venv "$tree"
+logged 'create a Python environment' /usr/bin/python3 -m venv "$tree"
 "$tree/bin/pip" --quiet --disable-pip-version-check --no-input install "patroni[etcd3,psycopg2-binary]==$version" >&2
 "$tree/bin/patroni" --version >/dev/null || die "$tree/bin/patroni does not run"
 {

@@ -31,7 +31,8 @@ work=$(mktemp -d "$cache/.new-pgbouncer.XXXXXX")
 trap 'rm -rf "$work"' EXIT
 chmod 755 "$work"
 mkdir "$work/tree"
-apt_root "$work/apt" "$(mirror main)" "$suite"
+address=$(mirror main)
+apt_root "$work/apt" "$address" "$suite"
 in_suite() { apt-get -c "$work/apt/apt.conf" -qq "$@" >&2; }
 in_suite update
 in_suite install -y --no-install-recommends --download-only pgbouncer

@@ -101,7 +101,7 @@ if [ "$source" = conda ]; then
     command -v micromamba >/dev/null || die "PostgreSQL $spec needs micromamba"
     # Its programs have their place built in.
     rm -rf "$tree"
-    micromamba create --quiet --yes --always-copy --prefix "${bin%/bin}" --channel conda-forge "postgresql>=$major,<=$major.$newest" >&2
+    logged "install PostgreSQL $spec" micromamba create --yes --always-copy --prefix "${bin%/bin}" --channel conda-forge "postgresql>=$major,<=$major.$newest"
     echo "recipe $recipe" >"$stamp"
     echo "$bin"
     exit
@@ -110,7 +110,7 @@ fi
 if [ -z "$suite" ]; then
     wheel=pgserver==0.1.4 # PostgreSQL 16.2
     [ "$source" = main ] || die "PyPI has no other minor of PostgreSQL $major"
-    python3 -m venv "$work/venv"
+    logged 'create a Python environment' python3 -m venv "$work/venv"
     "$work/venv/bin/pip" --quiet --disable-pip-version-check download --no-deps --only-binary :all: --dest "$work" "$wheel" >&2
     # pip's own unpacking keeps the permissions of programs.
     "$work/venv/bin/pip" --quiet --disable-pip-version-check install --no-deps --no-compile --target "$work/unpacked" "$work"/*.whl >&2

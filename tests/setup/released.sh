@@ -1,6 +1,8 @@
 #!/usr/bin/env bash
-# The programs of every release that tests/releases names, built from this repository's own history and kept. Prints nothing on stdout;
-# they lie in target/released/COMMIT. To be called after `make build`: what both versions depend on is built once.
+# Builds the binaries of the releases in tests/releases from this repository's history, caches them, and links them as
+# target/released/COMMIT. Run it after the build, whose dependencies it reuses.
+#
+#   released.sh [newest]    all releases, or only the last one
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")"
 # shellcheck source-path=SCRIPTDIR
@@ -23,8 +25,8 @@ build() {
     # Those on this project's own packages are of another time than the released sources, by whose age cargo would take them for good.
     rm -rf "$work"/target/debug/{build,.fingerprint}/pgleap-*
     find "$target/debug/deps" -maxdepth 1 -type f -name '*.*' -print0 2>/dev/null | xargs -0 -r cp -l -t "$work/target/debug/deps"
-    (cd "$work/source" && CARGO_INCREMENTAL=0 CARGO_TARGET_DIR="$work/target" \
-        "${CARGO:-cargo}" build --locked --workspace --exclude pgleap-tests --bin pgleap --bin pgleap-agent) >&2
+    logged "build release $commit" env -C "$work/source" CARGO_INCREMENTAL=0 CARGO_TARGET_DIR="$work/target" \
+        "${CARGO:-cargo}" build --locked --workspace --exclude pgleap-tests --bin pgleap --bin pgleap-agent
     mkdir -p "$cache/$commit.new"
     cp "$work/target/debug/pgleap" "$work/target/debug/pgleap-agent" "$cache/$commit.new/"
     mv -T "$cache/$commit.new" "$cache/$commit"
@@ -33,10 +35,11 @@ build() {
 }
 
 mkdir -p "$cache" "$target"
-while read -r commit _; do
-    case $commit in '' | '#'*) continue ;; esac
+commits=$(awk '/^[0-9a-f]/ { print $1 }' ../releases)
+[ "${1:-}" != newest ] || commits=$(tail -n 1 <<<"$commits")
+for commit in $commits; do
     if [ ! -x "$cache/$commit/pgleap-agent" ] && ! git -C "$top" cat-file -e "$commit^{commit}" 2>/dev/null; then
-        say "release $commit is not in the history of this clone, so that nothing is tried with it: git fetch --unshallow"
+        say "release $commit is not in the history of this clone, so its test will be skipped; run: git fetch --unshallow"
         continue
     fi
     (
@@ -45,4 +48,4 @@ while read -r commit _; do
     ) 9>"$cache/.lock-$commit"
     mkdir -p "$target/released"
     ln -sfn "$cache/$commit" "$target/released/$commit"
-done <../releases
+done

@@ -9,9 +9,10 @@ use pgleap_proto::step::{ValidatedOutput, VerifiedOutput, output};
 
 use crate::harness::drain::drain;
 use crate::harness::postgres::APP;
-use crate::harness::{Fleet, FleetOptions, eventually};
+use crate::harness::{Fleet, FleetOptions, SavedFleets, eventually};
 use crate::ledger::{self, Ledger, Record, Target, Verdict, verify};
 use crate::schema;
+use crate::switching::{self, Side};
 
 /// Longest time for the whole upgrade of a small fleet.
 pub const LIMIT: Duration = Duration::from_secs(600);
@@ -83,6 +84,33 @@ impl Scenario {
                 ledger::Options { first_worker: 50, workers: 3, hold, rate: 0.0, ..Default::default() };
             scenario.load(held).await?;
         }
+        Ok(scenario)
+    }
+
+    /// Returns a fleet with poolers and a balancer whose operation is ready for switchover, without load.
+    /// `settings` are lines of `[cluster.traffic]`. Only the first scenario of a test run performs the upgrade; later
+    /// ones with the same settings get a saved copy. Either way, every process has been restarted since.
+    ///
+    /// # Errors
+    /// When the upgrade fails, or the fleet is not healthy after the restart.
+    pub async fn ready(settings: &[(&str, &str)]) -> Result<Scenario> {
+        let options = switching::options(settings);
+        let saved = SavedFleets::open(format!("{options:?}"))?;
+        let scenario = if let Some(fleet) = saved.restore(&options.fleet).await? {
+            Scenario { fleet, databases: schema::DATABASES.map(str::to_owned).into(), loads: Vec::new() }
+        } else {
+            let mut scenario = Scenario::begin(options).await?;
+            scenario.to_the_gate().await?;
+            saved.save(&mut scenario.fleet).await?;
+            scenario
+        };
+        scenario.drain(Side::Old).await?;
+        eventually("the restarted fleet to be ready for switchover", Duration::from_secs(60), || async {
+            let ran = scenario.dry_run(Side::Old).await?;
+            ensure!(ran.code == 0, "{}", ran.text());
+            Ok(Some(()))
+        })
+        .await?;
         Ok(scenario)
     }
 

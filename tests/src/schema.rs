@@ -8,6 +8,8 @@ use crate::ledger;
 
 /// Name of a database that tests quoting in SQL, in connection strings and in file names.
 pub const WEIRD: &str = "we\"ird ☃";
+/// The databases that [`make`] creates.
+pub const DATABASES: [&str; 2] = ["shop", WEIRD];
 
 /// Creates the roles and two databases, `shop` and [`WEIRD`]. Each database gets all kinds of objects, `rows`
 /// orders, and the tables of the load. Returns the names of the databases.
@@ -16,8 +18,7 @@ pub const WEIRD: &str = "we\"ird ☃";
 /// When a statement fails.
 pub async fn make(primary: &Server, tablespace: Option<&str>, rows: u32) -> Result<Vec<String>> {
     primary.execute("postgres", ROLES).await?;
-    let databases = ["shop", WEIRD];
-    for database in databases {
+    for database in DATABASES {
         let name = ident(database);
         primary.execute("postgres", &format!("CREATE DATABASE {name} OWNER {APP}")).await?;
         let settings = format!(
@@ -37,7 +38,7 @@ pub async fn make(primary: &Server, tablespace: Option<&str>, rows: u32) -> Resu
         client.batch_execute(AROUND).await?;
         ledger::create(&client, tablespace).await?;
     }
-    Ok(databases.map(str::to_owned).into())
+    Ok(DATABASES.map(str::to_owned).into())
 }
 
 const ROLES: &str = "

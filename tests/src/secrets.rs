@@ -26,6 +26,8 @@ type Secret = (String, String);
 #[derive(Debug)]
 pub struct Watch {
     secrets: Vec<Secret>,
+    /// Programs whose arguments must have been checked by the end.
+    expected: Vec<&'static str>,
     ended: Arc<AtomicBool>,
     looks: JoinHandle<Seen>,
 }
@@ -45,6 +47,10 @@ impl Watch {
     /// When a secret cannot be read.
     pub async fn begin(fleet: &Fleet) -> Result<Watch> {
         let secrets = secrets(fleet).await?;
+        let mut expected = vec!["pgleap serve", "pgleap-agent run"];
+        if fleet.status(&fleet.name).await?.is_none() {
+            expected.extend(["pg_upgrade", "pg_basebackup"]);
+        }
         let ended = Arc::new(AtomicBool::new(false));
         let (told, known, base) = (ended.clone(), secrets.clone(), fleet.base.join(""));
         let looks = tokio::spawn(async move {
@@ -55,7 +61,7 @@ impl Watch {
             }
             seen
         });
-        Ok(Watch { secrets, ended, looks })
+        Ok(Watch { secrets, expected, ended, looks })
     }
 
     /// Ends the checks of the processes. Then checks all logs, the output of pgleap's commands, and the
@@ -67,7 +73,7 @@ impl Watch {
         self.ended.store(true, Ordering::SeqCst);
         let seen = self.looks.await?;
         ensure!(seen.leaks.is_empty(), "secrets in arguments: {:#?}", seen.leaks);
-        for program in ["pgleap serve", "pgleap-agent run", "pg_upgrade", "pg_basebackup"] {
+        for program in self.expected {
             let known = seen.own.iter().any(|line| line.contains(program));
             ensure!(known, "no process of {program} was seen, so its arguments were not looked at");
         }

@@ -26,6 +26,9 @@ pub const ACCEPT_WATCHED: &str = "materialized-views,direct-clients";
 /// Longest time for a switchover, including everything before the pause.
 pub const SWITCH_LIMIT: Duration = Duration::from_secs(120);
 
+/// Traffic settings with deadlines below the defaults, for scenarios that wait for one to expire.
+pub const SHORT_DEADLINES: [(&str, &str); 3] = [("acquire", "\"1s\""), ("hold", "\"6s\""), ("tries", "2")];
+
 /// Returns the command that moves writes away from this side.
 pub fn verb(from: Side) -> &'static str {
     match from {

@@ -36,7 +36,7 @@ use world::World;
 /// The scenario on its servers, as an ordinary user.
 fn in_world(test: &str, scenario: impl AsyncFnOnce(&mut World)) {
     let there = std::path::Path::new(world::PGBOUNCER).exists();
-    assert!(there, "no {}: run tests/setup/all.sh", world::PGBOUNCER);
+    assert!(there, "no {}: run `make setup`", world::PGBOUNCER);
     if support::was_run_as_ordinary_user(test) {
         return;
     }

@@ -225,7 +225,7 @@ impl World {
 
     /// From now on PgBouncers are of the newest version.
     pub fn take_newest_pgbouncer(&mut self) {
-        let program = setup_variable(NEWEST).unwrap_or_else(|| panic!("no {NEWEST}: run tests/setup/all.sh"));
+        let program = setup_variable(NEWEST).unwrap_or_else(|| panic!("no {NEWEST}: run `make setup`"));
         self.program = program.into();
     }
 

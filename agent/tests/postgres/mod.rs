@@ -19,7 +19,7 @@ pub fn binaries(major: u32) -> PathBuf {
         PathBuf::from(setup_variable(&name).unwrap_or_else(|| format!("/usr/lib/postgresql/{major}/bin")));
     assert!(
         dir.join("postgres").exists(),
-        "no PostgreSQL {major} in {}: run tests/setup/all.sh, or set {name}",
+        "no PostgreSQL {major} in {}: run `make setup`, or set {name}",
         dir.display()
     );
     dir
@@ -36,12 +36,6 @@ pub fn setup_variable(name: &str) -> Option<String> {
         Some(line.trim_matches(['\'', '"']).to_owned())
     };
     std::env::var(name).ok().or_else(written)
-}
-
-/// Says that a test proves nothing on this machine, past the capture of what tests print.
-pub fn skipped(why: &str) {
-    use std::io::Write as _;
-    let _ = writeln!(std::io::stderr().lock(), "SKIPPED: {why}");
 }
 
 /// A running server.

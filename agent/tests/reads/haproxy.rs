@@ -68,7 +68,7 @@ impl Haproxy {
 
     /// As [`Haproxy::start`], by another algorithm.
     pub async fn balancing(algorithm: &str, level: &str, backend: &[String]) -> Haproxy {
-        assert!(Path::new(PROGRAM).exists(), "no {PROGRAM}: run tests/setup/all.sh");
+        assert!(Path::new(PROGRAM).exists(), "no {PROGRAM}: run `make setup`");
         let directory = tempfile::Builder::new().prefix("plh").tempdir_in("/tmp").unwrap();
         let port = free_port();
         let socket = directory.path().join("s").display().to_string();

@@ -7,16 +7,17 @@ use pgleap_proto::traffic::Side;
 
 use crate::fence::LIMIT;
 use crate::pair::{OPERATION, Pair, Scratch, server_with};
-use crate::postgres::{Cluster, binaries, skipped};
+use crate::postgres::{Cluster, binaries};
 use crate::scenario;
 use crate::support::eventually;
+use crate::support::skip::skip;
 
 /// A server of the new major with pg_cron, whose jobs are launched or not; none where there is no pg_cron, which is told.
 fn with_cron(name: &str, launch: &str) -> Option<Cluster> {
     let programs = binaries(18);
     if !programs.join("../lib/pg_cron.so").exists() {
-        assert!(programs.starts_with("/usr/lib"), "no pg_cron: run tests/setup/all.sh");
-        skipped("this machine's own PostgreSQL 18 has no pg_cron (postgresql-18-cron)");
+        assert!(programs.starts_with("/usr/lib"), "no pg_cron: run `make setup`");
+        skip("this machine's own PostgreSQL 18 has no pg_cron (postgresql-18-cron)");
         return None;
     }
     let more = format!(

@@ -4,12 +4,14 @@
 
 #[path = "../../../tests/src/harness/ports.rs"]
 mod ports;
+#[path = "../../../tests/src/harness/skip.rs"]
+pub mod skip;
 
 use std::ffi::OsStr;
 use std::process::Command;
 use std::time::Duration;
 
-/// Who runs servers when the tests run as root, which PostgreSQL refuses. `tests/setup/all.sh` creates the user.
+/// Who runs servers when the tests run as root, which PostgreSQL refuses. `make setup` creates the user.
 pub const USER: &str = "pgleap-test";
 
 /// Between two looks at a condition, where a look costs next to nothing.
@@ -66,7 +68,7 @@ pub fn was_run_as_ordinary_user(test: &str) -> bool {
         return false;
     }
     let user = nix::unistd::User::from_name(USER).unwrap();
-    assert!(user.is_some(), "there is no user {USER} to run PostgreSQL as: run tests/setup/all.sh");
+    assert!(user.is_some(), "there is no user {USER} to run PostgreSQL as: run `make setup`");
     let program = std::env::current_exe().unwrap();
     // A name that no test has is no failure to the program.
     let listed =

@@ -77,7 +77,8 @@ async fn upgrade_phase_steps_are_idempotent_and_can_be_undone() {
             ["CREATE EXTENSION pg_repack", "CREATE SCHEMA parts", "CREATE EXTENSION pg_partman SCHEMA parts"];
         world.sql(&world.old, "app", &create).await;
     } else {
-        assert!(b18.starts_with("/usr/lib"), "no pg_repack and pg_partman: run tests/setup/all.sh");
+        assert!(b18.starts_with("/usr/lib"), "no pg_repack and pg_partman: run `make setup`");
+        support::skip::skip("this machine's own PostgreSQL 18 has no pg_repack and pg_partman");
     }
     let old = world.old.clone();
     world.add_new("n1", &old, &b18).await;

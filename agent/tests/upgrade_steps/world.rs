@@ -22,7 +22,7 @@ use crate::support::{free_port, holds_within};
 
 pub const OPERATION: &str = "c-0a1b2c";
 
-/// A value of the environment, or of `target/pg.env`, which `tests/setup/all.sh` writes.
+/// A value of the environment, or of `target/pg.env`, which `make setup` writes.
 pub fn setting(name: &str) -> String {
     if let Ok(value) = std::env::var(name) {
         return value;
@@ -31,7 +31,7 @@ pub fn setting(name: &str) -> String {
     let text = std::fs::read_to_string(&file).unwrap_or_default();
     let found = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('=').map(str::to_owned));
     found.unwrap_or_else(|| {
-        panic!("{name} is in neither the environment nor {}: run tests/setup/all.sh", file.display())
+        panic!("{name} is in neither the environment nor {}: run `make setup`", file.display())
     })
 }
 

@@ -35,7 +35,7 @@ async fn main() -> ExitCode {
 async fn bench() -> Result<()> {
     let options = options()?;
     files::allow_many()?;
-    let mut arena = Arena::make().await?;
+    let mut arena = Arena::make()?;
     let mut whole = Whole {
         processors: std::thread::available_parallelism().map_or(1, usize::from),
         disk_sync_ms: Spread::of(&disk::sync_times(&arena.base.path)?),

@@ -67,7 +67,7 @@ impl Balancer {
         patronis: [Option<&Patroni>; 2],
     ) -> Result<Balancer> {
         let directory = base.make_dir(format!("{host}/haproxy"))?;
-        let (port, writes, address) = (Port::reserve()?, Port::reserve()?, base.network.address(host));
+        let (port, writes, address) = (base.port()?, base.port()?, base.network.address(host));
         let socket = directory.join("admin.sock");
         let config = directory.join("haproxy.cfg");
         let mut lines = text(&socket);
@@ -75,7 +75,7 @@ impl Balancer {
         if !leaders.is_empty() {
             lines.push_str(&backend(WRITES, "primary", &format!("{address}:{}", writes.number), leaders));
         }
-        let sides = [Port::reserve()?, Port::reserve()?];
+        let sides = [base.port()?, base.port()?];
         for ((side, leader), patroni) in sides.iter().zip(leaders).zip(patronis) {
             lines.push_str(&format!("\nlisten leader-{}\n    bind {address}:{}\n", leader.node, side.number));
             match patroni {

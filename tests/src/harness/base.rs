@@ -1,5 +1,6 @@
 //! The directory of one fleet. Nothing in it, and no process of the fleet, outlives the test.
 
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 
@@ -8,6 +9,7 @@ use anyhow::{Context, Result};
 use super::network::{Network, remove_namespaces};
 use super::os_user::OsUser;
 use super::paths::Binaries;
+use super::ports::{Port, PortSequence};
 use super::reap::{marker_dir, reap};
 
 /// Directory in which the directories of fleets are made. `/tmp` is not used, because it is often small and
@@ -36,6 +38,10 @@ pub struct Base {
     pub binaries: Binaries,
     /// The network of the fleet's hosts.
     pub network: Network,
+    /// The source of the fleet's ports.
+    pub(super) ports: PortSequence,
+    /// Lock on the saved fleet that uses this path. It is released only after the directory is removed.
+    pub(super) saved_lock: Option<File>,
     keep: bool,
     passed: bool,
     /// The `reaper` program, which cleans up if this process is killed. It notices that when its standard
@@ -49,9 +55,16 @@ impl Base {
     /// # Errors
     /// When the directory, the user or the reaper is missing.
     pub fn new() -> Result<Base> {
+        let directory = tempfile::Builder::new().prefix("pgl-").tempdir_in(temporary_dir())?;
+        let base = Base::at(directory.path().to_owned(), PortSequence::default())?;
+        let _ = directory.keep();
+        Ok(base)
+    }
+
+    /// Like [`Base::new`], in an empty directory that the caller has created.
+    pub(super) fn at(path: PathBuf, ports: PortSequence) -> Result<Base> {
         let binaries = Binaries::find()?;
         let user = OsUser::find(&binaries)?;
-        let path = tempfile::Builder::new().prefix("pgl-").tempdir_in(temporary_dir())?.keep();
         user.make_dir(&path, 0o755)?;
         for name in ["tmp", "home", "log"] {
             user.make_dir(&path.join(name), 0o755)?;
@@ -66,7 +79,18 @@ impl Base {
         });
         let reaper = reaper.transpose().context("starting the reaper")?;
         let network = Network::Loopback;
-        Ok(Base { path, user, binaries, network, keep, passed: false, reaper })
+        Ok(Base { path, user, binaries, network, ports, saved_lock: None, keep, passed: false, reaper })
+    }
+
+    /// Reserves a port for a process of the fleet.
+    pub(super) fn port(&self) -> Result<Port> {
+        self.ports.next()
+    }
+
+    /// Reserves ports for the nodes of a cluster. Nodes with addresses of their own all have the same one.
+    pub(super) fn node_ports(&self, nodes: usize) -> Result<Vec<Port>> {
+        let needed = if matches!(self.network, Network::Loopback) { nodes } else { 1 };
+        (0..needed).map(|_| self.port()).collect()
     }
 
     /// Returns a path below the directory.
@@ -103,7 +127,7 @@ impl Base {
         ["pgleap", "pgleap-agent"]
             .into_iter()
             .try_for_each(install)
-            .context("run `tests/setup/released.sh` first")
+            .context("run `make setup-releases` first")
     }
 
     /// Replaces a program by renaming a new file over it. Processes that run already keep the old program.

@@ -67,7 +67,7 @@ impl Cluster {
     pub async fn make(base: &Base, options: ClusterOptions) -> Result<Cluster> {
         let bin_dir = base.binaries.postgres(&options.version)?;
         let mut nodes = Vec::new();
-        let ports = base.network.ports(options.nodes.len())?;
+        let ports = base.node_ports(options.nodes.len())?;
         for (name, port) in options.nodes.iter().zip(ports.iter().cycle()) {
             nodes.push(Server {
                 name: name.clone(),

@@ -36,8 +36,8 @@ impl Agent {
 impl Fleet {
     /// Writes the configuration of a host's agent. With `health`, the agent also serves health endpoints.
     pub(super) fn add_agent(&mut self, host: &str, health: bool) -> Result<()> {
-        let (port, address) = (Port::reserve()?, self.base.network.address(host));
-        let health = health.then(Port::reserve).transpose()?;
+        let (port, address) = (self.base.port()?, self.base.network.address(host));
+        let health = health.then(|| self.base.port()).transpose()?;
         let state_dir = self.base.join(format!("{host}/agent"));
         self.base.user.make_dir(&state_dir, 0o700)?;
         let config = self.base.join(format!("{host}/agent.toml"));

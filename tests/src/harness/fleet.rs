@@ -22,7 +22,6 @@ use super::postgres::Server;
 use super::process::Process;
 use super::seed::{Seed, SeedOptions};
 use super::traffic::TrafficOptions;
-use super::turn::Turn;
 
 /// Options of the fleet.
 #[derive(Debug, Clone)]
@@ -113,7 +112,6 @@ pub struct Fleet {
     /// The fleet's directory. It is dropped after the processes above, and then ends all processes that are
     /// left.
     pub base: Base,
-    _turn: Turn,
 }
 
 impl Fleet {
@@ -122,8 +120,10 @@ impl Fleet {
     /// # Errors
     /// When a program is missing or fails.
     pub async fn make(options: FleetOptions) -> Result<Fleet> {
-        let turn = Turn::take().await?;
-        let mut base = Base::new()?;
+        Fleet::make_in(Base::new()?, options).await
+    }
+
+    pub(super) async fn make_in(mut base: Base, options: FleetOptions) -> Result<Fleet> {
         if options.separate {
             base.separate(
                 options.hosts().cloned().chain((1..=options.coordinators as u64).map(member_host)),
@@ -136,7 +136,7 @@ impl Fleet {
         }
         let old = Cluster::make(&base, options.old.clone()).await?;
 
-        let ports = base.network.ports(options.new_nodes.len())?;
+        let ports = base.node_ports(options.new_nodes.len())?;
         let mut new = Vec::new();
         for (name, port) in options.new_nodes.iter().zip(ports.iter().cycle()) {
             new.push(Server {
@@ -170,14 +170,13 @@ impl Fleet {
             balancer: None,
             agents: BTreeMap::new(),
             coordinator: None,
-            coordinator_port: Port::reserve()?,
-            metrics_port: Port::reserve()?,
-            web_port: Port::reserve()?,
+            coordinator_port: base.port()?,
+            metrics_port: base.port()?,
+            web_port: base.port()?,
             others: Vec::new(),
             is_group: options.coordinators > 1,
             ports,
             base,
-            _turn: turn,
         };
         if let Some((seed, patroni)) = options.seed.clone().zip(fleet.new_patroni.as_ref()) {
             let seeds: Vec<Server> = fleet.new.iter().map(|node| fleet.seed(node)).collect();
@@ -327,7 +326,8 @@ impl Fleet {
                 })
                 .collect(),
             traffic: options.traffic.iter().flat_map(|traffic| traffic.settings.clone()).collect(),
-            guard: if options.release.is_none() { guard() } else { Vec::new() },
+            // The first release has no WAL guard.
+            guard: if options.release.as_deref() == Some("66cae84") { Vec::new() } else { guard() },
         })
     }
 

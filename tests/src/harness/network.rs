@@ -16,7 +16,6 @@ use anyhow::{Context, Result, bail, ensure};
 use rand::Rng;
 
 use super::base::shared_dir;
-use super::ports::Port;
 
 /// File in the fleet's directory that lists the fleet's namespaces. Whoever cleans up reads it.
 const LIST: &str = "namespaces";
@@ -84,15 +83,6 @@ impl Network {
     pub fn spare_address(&self, index: u8) -> Result<String> {
         let Network::Hosts(hosts) = self else { bail!("hosts on loopback cannot pass an address around") };
         Ok(format!("{}.{}", hosts.net, 254 - index))
-    }
-
-    /// Reserves ports for the nodes of a cluster. Nodes with addresses of their own all have the same one.
-    ///
-    /// # Errors
-    /// When no port is free.
-    pub fn ports(&self, nodes: usize) -> Result<Vec<Port>> {
-        let needed = if matches!(self, Network::Loopback) { nodes } else { 1 };
-        (0..needed).map(|_| Port::reserve()).collect()
     }
 
     /// Returns the addresses from which PostgreSQL accepts connections.

@@ -54,13 +54,12 @@ impl OsUser {
         command
     }
 
-    /// Whether this process is root, and so may mount file systems and cut networks. If it is not, prints to
-    /// stderr that `what` is skipped. The test runner does not capture that line.
+    /// Whether this process is root, and so may mount file systems and cut networks. If it is not, reports
+    /// `what` as skipped.
     pub fn may(what: &str) -> bool {
-        use std::io::Write as _;
         let root = Uid::effective().is_root();
         if !root {
-            let _ = writeln!(std::io::stderr().lock(), "SKIPPED, as it needs root: {what}");
+            super::skip(&format!("requires root: {what}"));
         }
         root
     }

@@ -57,6 +57,17 @@ impl Binaries {
         Ok(bin)
     }
 
+    /// Whether these versions are installed, as far as they are ones that no stable Debian suite has. If one is
+    /// missing, reports the test as skipped. Any other missing version is an error when it is used.
+    pub fn has_optional_postgres(&self, versions: &[&str]) -> bool {
+        let mut optional = versions.iter().filter(|version| ["17-older", "19"].contains(version));
+        let missing = optional.find(|version| self.postgres(version).is_err());
+        if let Some(version) = missing {
+            super::skip(&format!("PostgreSQL {version} is not installed; `make setup-versions` shows why"));
+        }
+        missing.is_none()
+    }
+
     /// Returns the path of one of this workspace's own programs. `PGLEAP_PROGRAMS` can name another directory
     /// to take them from.
     ///

@@ -92,7 +92,7 @@ impl PoolerHost {
     ) -> Result<Self> {
         let directory = base.make_dir(format!("{name}/pgbouncer"))?;
         let users = write_users(base, name, PASSWORD)?;
-        let (port, address) = (Port::reserve()?, base.network.address(name));
+        let (port, address) = (base.port()?, base.network.address(name));
         let shared = directory.join("databases.ini");
         if included {
             base.user.write(&shared, &entries(server), 0o640)?;

@@ -2,9 +2,11 @@
 //!
 //! The agent's own tests include this file.
 
+use std::collections::VecDeque;
 use std::net::{Ipv4Addr, TcpListener};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixListener};
+use std::sync::{Mutex, PoisonError};
 
 use anyhow::{Result, bail};
 use rand::Rng;
@@ -29,14 +31,49 @@ impl Port {
     /// When a thousand tries find no free port.
     pub fn reserve() -> Result<Port> {
         for _ in 0..1000 {
-            let number = rand::rng().random_range(RANGE);
-            let name = SocketAddr::from_abstract_name(format!("pgleap-tests-port-{number}"))?;
-            let Ok(reserved) = UnixListener::bind_addr(&name) else { continue };
-            if TcpListener::bind((Ipv4Addr::UNSPECIFIED, number)).is_ok() {
-                return Ok(Port { number, _reserved: reserved });
+            if let Some(port) = Port::reserve_number(rand::rng().random_range(RANGE)) {
+                return Ok(port);
             }
         }
         bail!("no free port between {} and {}", RANGE.start, RANGE.end)
+    }
+
+    fn reserve_number(number: u16) -> Option<Port> {
+        let name = SocketAddr::from_abstract_name(format!("pgleap-tests-port-{number}")).ok()?;
+        let reserved = UnixListener::bind_addr(&name).ok()?;
+        TcpListener::bind((Ipv4Addr::UNSPECIFIED, number)).ok()?;
+        Some(Port { number, _reserved: reserved })
+    }
+}
+
+/// Reserves ports and records their order, so that a saved fleet can get the same ones again.
+#[derive(Debug, Default)]
+pub struct PortSequence {
+    upcoming: Mutex<VecDeque<Port>>,
+    issued: Mutex<Vec<u16>>,
+}
+
+impl PortSequence {
+    /// Returns a sequence that starts with these ports, or `None` if one of them is in use.
+    pub fn repeating(numbers: &[u16]) -> Option<PortSequence> {
+        let upcoming = numbers.iter().copied().map(Port::reserve_number).collect::<Option<_>>()?;
+        Some(PortSequence { upcoming: Mutex::new(upcoming), issued: Mutex::default() })
+    }
+
+    /// Returns the next port.
+    ///
+    /// # Errors
+    /// As [`Port::reserve`].
+    pub fn next(&self) -> Result<Port> {
+        let upcoming = self.upcoming.lock().unwrap_or_else(PoisonError::into_inner).pop_front();
+        let port = upcoming.map_or_else(Port::reserve, Ok)?;
+        self.issued.lock().unwrap_or_else(PoisonError::into_inner).push(port.number);
+        Ok(port)
+    }
+
+    /// Returns the numbers of the ports so far, in order.
+    pub fn issued(&self) -> Vec<u16> {
+        self.issued.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
@@ -51,5 +88,13 @@ mod tests {
         numbers.sort_unstable();
         numbers.dedup();
         assert_eq!(numbers.len(), ports.len());
+    }
+
+    #[test]
+    fn sequence_is_not_repeated_while_a_port_is_reserved() {
+        let sequence = PortSequence::default();
+        let ports = [sequence.next().unwrap(), sequence.next().unwrap()];
+        assert_eq!(sequence.issued(), [ports[0].number, ports[1].number]);
+        assert!(PortSequence::repeating(&sequence.issued()).is_none());
     }
 }

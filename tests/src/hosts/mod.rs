@@ -42,7 +42,7 @@ pub struct Hosts {
 /// Returns the reason why this machine cannot run containers, if there is one.
 ///
 /// # Errors
-/// When the machine could run them, but something is missing that `make hosts` installs.
+/// When the machine could run them, but something is missing that `make setup-hosts` installs.
 pub fn impossible() -> Result<Option<String>> {
     if !nix::unistd::Uid::effective().is_root() {
         return Ok(Some("making containers needs root".into()));
@@ -53,7 +53,7 @@ pub fn impossible() -> Result<Option<String>> {
     };
     let programs = ["systemd-nspawn", "ip", "ssh", "ssh-keygen", "unshare", "setpriv"];
     if let Some(program) = programs.iter().find(|program| missing(program)) {
-        bail!("{program} is missing: `make hosts` installs it");
+        bail!("{program} is missing: `make setup-hosts` installs it");
     }
     Ok(tried(&root()?).err().map(|error| format!("{error:#}")))
 }
@@ -78,12 +78,12 @@ fn tried(root: &Path) -> Result<()> {
 
 /// Returns the base of all file systems.
 fn root() -> Result<PathBuf> {
-    let given = std::env::var("PGLEAP_HOST_ROOT").ok().filter(|given| !given.is_empty());
-    let root = given.unwrap_or_else(|| "/var/cache/pgleap/host-bookworm".into());
+    let binaries = Binaries::find()?;
+    let root = binaries.setting("PGLEAP_HOST_ROOT").context("no root for hosts: run `make setup-hosts`")?;
     let root = PathBuf::from(root);
     ensure!(
         root.join("usr/sbin/sshd").is_file(),
-        "no root for hosts in {}: `make hosts` makes it",
+        "no root for hosts in {}: `make setup-hosts` makes it",
         root.display()
     );
     Ok(root)

@@ -42,10 +42,10 @@ pub struct Recap {
 }
 
 impl Inventory {
-    /// Writes the inventory. It uses the packages that `make hosts` builds.
+    /// Writes the inventory. It uses the packages that `make setup-hosts` builds.
     ///
     /// # Errors
-    /// When `make hosts` has not installed everything.
+    /// When `make setup-hosts` has not installed everything.
     pub fn write(
         hosts: &Hosts,
         coordinators: &[&str],
@@ -59,7 +59,7 @@ impl Inventory {
         let programs = hosts.binaries.target_dir().join("ansible/bin");
         ensure!(
             programs.join("ansible-playbook").is_file(),
-            "no Ansible in {}: run `make hosts`",
+            "no Ansible in {}: run `make setup-hosts`",
             programs.display()
         );
         let coordinators: Vec<String> = coordinators.iter().map(|name| (*name).to_owned()).collect();
@@ -104,7 +104,7 @@ impl Inventory {
         let packages = hosts.binaries.target_dir().join("packages");
         let package = |name: &str| {
             let file = packages.join(format!("{name}_{}-{revision}_amd64.deb", env!("CARGO_PKG_VERSION")));
-            ensure!(file.is_file(), "{} is missing: run `make hosts`", file.display());
+            ensure!(file.is_file(), "{} is missing: run `make setup-hosts`", file.display());
             Ok(file.display().to_string())
         };
         let mut command = Command::new(self.programs.join("ansible-playbook"));

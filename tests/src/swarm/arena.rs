@@ -9,7 +9,6 @@ use pgleap_common::tls::{Role, TlsFiles, TlsIdentity};
 use pgleap_coordinator::pki;
 
 use crate::harness::Base;
-use crate::harness::turn::Turn;
 
 /// One directory for any number of groups and swarms, which run one after another.
 #[derive(Debug)]
@@ -18,7 +17,6 @@ pub struct Arena {
     pub base: Base,
     /// The `pgleap` program.
     pub pgleap: PathBuf,
-    _turn: Turn,
 }
 
 impl Arena {
@@ -26,13 +24,12 @@ impl Arena {
     ///
     /// # Errors
     /// When a program is missing or the directory cannot be made.
-    pub async fn make() -> Result<Arena> {
-        let turn = Turn::take().await?;
+    pub fn make() -> Result<Arena> {
         let base = Base::new()?;
         base.install(&["pgleap"])?;
         pki::init(&base.make_dir("pki")?.join("ca"), Timestamp::now())?;
         let pgleap = base.join("bin/pgleap");
-        Ok(Arena { base, pgleap, _turn: turn })
+        Ok(Arena { base, pgleap })
     }
 
     /// Returns the directory with the certificate of this holder. Issues the certificate at the first call.

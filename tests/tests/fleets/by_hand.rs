@@ -9,16 +9,13 @@ use pgleap_tests::by_hand_switchover::ByHand;
 use pgleap_tests::harness::drain::drain;
 use pgleap_tests::harness::pooler::{ENTRIES, PoolerHost};
 use pgleap_tests::harness::ports::Port;
-use pgleap_tests::harness::turn::Turn;
 use pgleap_tests::harness::{Base, Cluster, ClusterOptions, Server, eventually};
 use pgleap_tests::ledger::{self, Ledger, Target, verify};
 use pgleap_tests::schema;
 use pgleap_tests::stalls::Stalls;
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "make bench"]
 async fn manual_switchover_loses_no_transaction() -> Result<()> {
-    let _turn = Turn::take().await?;
     let mut base = Base::new()?;
     let settings = vec![("max_connections".to_owned(), "150".to_owned())];
     let old = Cluster::make(&base, ClusterOptions { settings, ..ClusterOptions::default() }).await?;

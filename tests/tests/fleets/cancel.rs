@@ -3,30 +3,17 @@
 //! Claims: after each cancel the old primary and the old replica are exactly as they were found, in settings and
 //! configuration files, slots, publications, subscriptions, roles, databases and schemas; nothing of the new cluster
 //! is left on disk; clients noticed nothing; and none of it stands in the way of the next attempt.
-//!
-//! `make crash-matrix` takes all phases. Without `PGLEAP_CRASHES` two are taken, others for each commit;
-//! `PGLEAP_CRASH_SEED` chooses.
 
 use anyhow::{Context, Result, ensure};
-use pgleap_tests::faults;
 use pgleap_tests::scenario::{LIMIT, Options, Scenario};
 
 const PHASES: [&str; 5] = ["check", "seed", "convert", "upgrade", "replicate"];
 
-fn chosen(seed: u64) -> Vec<&'static str> {
-    if std::env::var_os("PGLEAP_CRASHES").is_some() {
-        return PHASES.to_vec();
-    }
-    PHASES.into_iter().cycle().skip((seed % 5) as usize).step_by(2).take(2).collect()
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn cancel_in_every_phase_restores_old_cluster() -> Result<()> {
-    let seed = faults::seed("PGLEAP_CRASH_SEED");
-    println!("PGLEAP_CRASH_SEED={seed}");
     let mut scenario = Scenario::begin(Options { rate: 15.0, ..Options::default() }).await?;
     let before = scenario.old_cluster().await?;
-    for phase in chosen(seed) {
+    for phase in PHASES {
         let failpoint = scenario.fleet.hold_phase(phase).await?;
         scenario.start().await?;
         scenario.fleet.held(&failpoint.process, &failpoint.name, LIMIT).await?;

@@ -4,11 +4,10 @@
 //! its step), the leading coordinator of three, the PostgreSQL servers of the step's host; every transaction is there
 //! exactly once; a cancelled operation leaves the old cluster as it was, and nothing of a finished one is left on the side that stays.
 //!
-//! `make crash-matrix` goes through every way to die, one upgrade each; without `PGLEAP_CRASHES` one upgrade and one cancel
-//! are run, with another choice at each step for each commit. `PGLEAP_CRASHES` is `all`, or names one: `Agent0`, `Postgres2`;
-//! `PGLEAP_CRASH_SEED` chooses. `PGLEAP_CRASH_STEP` narrows it to the steps whose id contains it.
+//! The first two tests choose a crash for each step from `PGLEAP_CRASH_SEED`. Each test in [`each`] has the same crash at
+//! every step. `PGLEAP_CRASH_STEP` limits the crashes to the steps whose id contains its value.
 
-use anyhow::{Context, Result, ensure};
+use anyhow::Result;
 use pgleap_tests::crashes::{self, Course, Crash, Storm, Victim};
 use pgleap_tests::harness::TrafficOptions;
 use pgleap_tests::scenario::{LIMIT, Options, Scenario};
@@ -25,35 +24,14 @@ fn options() -> Options {
     options
 }
 
-/// Ways to die that were asked for by name; none for a mixture.
-fn chosen() -> Option<Vec<Crash>> {
-    let wanted = std::env::var("PGLEAP_CRASHES").ok().filter(|wanted| !wanted.is_empty())?;
-    let named = |crash: &Crash| wanted == "all" || wanted == format!("{:?}{}", crash.victim, crash.failpoint);
-    Some(crashes::all().into_iter().filter(named).collect())
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn upgrade_survives_crash_at_every_step() -> Result<()> {
-    match chosen() {
-        None => {
-            let seed = faults::seed(SEED);
-            println!("{SEED}={seed}");
-            println!("{}", upgrade(crashes::mixed(seed)).await?);
-            Ok(())
-        }
-        Some(crashes) => {
-            ensure!(!crashes.is_empty(), "PGLEAP_CRASHES names nothing");
-            for crash in crashes {
-                println!("{crash:?}");
-                println!("{}", upgrade(|_| crash).await.with_context(|| format!("{crash:?}"))?);
-            }
-            Ok(())
-        }
-    }
+    let seed = faults::seed(SEED);
+    println!("{SEED}={seed}");
+    upgrade(crashes::mixed(seed)).await
 }
 
-/// What was met on the way.
-async fn upgrade(mut choose: impl FnMut(&str) -> Crash) -> Result<String> {
+async fn upgrade(mut choose: impl FnMut(&str) -> Crash) -> Result<()> {
     let mut scenario = Scenario::begin(options()).await?;
     // So that no step finds its work done.
     collations::sorted_by_an_old_version(&scenario).await?;
@@ -77,7 +55,8 @@ async fn upgrade(mut choose: impl FnMut(&str) -> Crash) -> Result<String> {
     let finished = storm.report(&scenario.fleet).await?;
     scenario.nothing_is_left(Side::Old).await?;
     scenario.fleet.passed();
-    Ok(format!("{upgraded}\nfinish: {finished}"))
+    println!("{upgraded}\nfinish: {finished}");
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -103,4 +82,27 @@ async fn cancel_survives_crash_at_every_step() -> Result<()> {
     scenario.as_found(&before).await?;
     scenario.fleet.passed();
     Ok(())
+}
+
+mod each {
+    use super::*;
+
+    async fn upgrade_with(crash: Crash) -> Result<()> {
+        upgrade(|_| crash).await
+    }
+
+    test_each! {
+        upgrade_with, covering crashes::all();
+        agent_at_failpoint_0: Crash { victim: Victim::Agent, failpoint: 0 },
+        agent_at_failpoint_1: Crash { victim: Victim::Agent, failpoint: 1 },
+        agent_at_failpoint_2: Crash { victim: Victim::Agent, failpoint: 2 },
+        agent_at_failpoint_3: Crash { victim: Victim::Agent, failpoint: 3 },
+        agent_at_failpoint_4: Crash { victim: Victim::Agent, failpoint: 4 },
+        leader_at_failpoint_1: Crash { victim: Victim::Leader, failpoint: 1 },
+        leader_at_failpoint_2: Crash { victim: Victim::Leader, failpoint: 2 },
+        leader_at_failpoint_4: Crash { victim: Victim::Leader, failpoint: 4 },
+        postgres_at_failpoint_1: Crash { victim: Victim::Postgres, failpoint: 1 },
+        postgres_at_failpoint_2: Crash { victim: Victim::Postgres, failpoint: 2 },
+        postgres_at_failpoint_3: Crash { victim: Victim::Postgres, failpoint: 3 },
+    }
 }

@@ -7,7 +7,7 @@
 //! side, which has what ALTER SYSTEM has set in the last moment, too; a definition that did not come along is told before a
 //! switchover; every transaction of the clients is everywhere exactly once; and `finish` leaves nothing behind.
 //!
-//! `PGLEAP_DDL_SEED` is the seed of the random migrations: 1 in `make test`, another one each time in `make ddl`.
+//! `PGLEAP_DDL_SEED` is the seed of the random migrations; the default is 1.
 
 #[path = "../../../agent/tests/side/dumps.rs"]
 mod dumps;
@@ -169,13 +169,10 @@ async fn applications_deploy_from_start_to_finish() -> Result<()> {
 
 /// Replication must not wait for an index on a gigabyte of rows: the agent builds it beside that.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "two gigabytes of rows: make ddl"]
 async fn large_index_is_built_beside_replication() -> Result<()> {
-    let mut scenario = Scenario::begin(switching::options(&[])).await?;
+    let mut scenario = Scenario::ready(&[]).await?;
     scenario.load(ledger::Options::light(50.0)).await?;
     let database = scenario.databases[0].clone();
-    scenario.start().await?;
-    scenario.explain(scenario.fleet.wait_done(LIMIT).await).await?;
     for writer in [Side::Old, Side::New] {
         let (here, there) = (scenario.leader(writer), scenario.leader(writer.other()));
         let table = format!("shop.archive_{}", if writer == Side::Old { "old" } else { "new" });

@@ -20,8 +20,7 @@ use pgleap_tests::switching::{self, Side, takes_writes};
 const NOTICED: Duration = Duration::from_secs(60);
 
 async fn at_the_gate() -> Result<Scenario> {
-    let mut scenario = Scenario::begin(switching::options(&[])).await?;
-    scenario.to_the_gate().await?;
+    let mut scenario = Scenario::ready(&[]).await?;
     scenario.load(ledger::Options::light(100.0)).await?;
     scenario.write_more(100).await?;
     Ok(scenario)
@@ -78,7 +77,6 @@ async fn comes_back_as_standby(scenario: &Scenario, former: &Server, leader: &Se
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "make switchover-faults"]
 async fn old_cluster_failover_before_switchover_stops_operation() -> Result<()> {
     let mut scenario = at_the_gate().await?;
     let name = scenario.fleet.name.clone();
@@ -136,7 +134,6 @@ async fn old_cluster_failover_during_switchover_stops_operation() -> Result<()> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "make switchover-faults"]
 async fn new_cluster_failover_before_switchover_stops_operation() -> Result<()> {
     let mut scenario = Scenario::begin(switching::options(&[])).await?;
     let before = scenario.old_cluster().await?;

@@ -138,7 +138,6 @@ async fn operation_at_gate_survives_failovers_of_old_cluster() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "make patroni"]
 async fn retry_continues_after_failover_during_upgrade() -> Result<()> {
     let mut scenario = Scenario::begin(options(2, true)).await?;
     let name = scenario.fleet.name.clone();
@@ -187,7 +186,6 @@ async fn nothing_is_left(node: &Server) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "make patroni"]
 async fn promoted_replica_that_lags_behind_new_cluster_stops_operation() -> Result<()> {
     let mut scenario = Scenario::begin(options(2, false)).await?;
     let name = scenario.fleet.name.clone();

@@ -12,8 +12,8 @@ use pgleap_proto::fleet::{FollowerProblem, OperationStatus};
 use pgleap_tests::harness::eventually;
 use pgleap_tests::harness::pgleap::Ran;
 use pgleap_tests::ledger;
-use pgleap_tests::scenario::{Options, Scenario};
-use pgleap_tests::switching::{self, ACCEPT, SWITCH_LIMIT, Side, repair};
+use pgleap_tests::scenario::Scenario;
+use pgleap_tests::switching::{self, ACCEPT, SHORT_DEADLINES, SWITCH_LIMIT, Side, repair};
 
 /// From the event to the status.
 const KNOWN: Duration = Duration::from_secs(10);
@@ -34,14 +34,10 @@ const TABLES: &str = "
 
 #[tokio::test(flavor = "multi_thread")]
 async fn switchover_is_refused_while_replication_fails_or_lags() -> Result<()> {
-    let mut options = switching::options(&[("hold", "\"6s\""), ("acquire", "\"1s\"")]);
-    if let Some(traffic) = &mut options.fleet.traffic {
-        (traffic.pooler_hosts, traffic.processes) = (vec!["p1".into()], 1);
-    }
-    let mut scenario = Scenario::begin(Options { rows: 100, ..options }).await?;
+    let mut scenario = Scenario::ready(&SHORT_DEADLINES).await?;
     scenario.leader(Side::Old).execute(DATABASE, TABLES).await?;
+    scenario.drain(Side::Old).await?;
     scenario.load(ledger::Options::light(25.0)).await?;
-    scenario.to_the_gate().await?;
     scenario.fleet.pgleap_ok(&["watch", &scenario.fleet.name, "--until-idle"]).await?;
 
     let mut refused = vec![added_column(&scenario).await.context("a column that only one side has")?];

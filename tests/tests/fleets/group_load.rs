@@ -11,7 +11,7 @@ use pgleap_tests::swarm::bench::disturbed;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn killed_coordinator_leader_loses_and_repeats_no_step() -> Result<()> {
-    let mut arena = Arena::make().await?;
+    let mut arena = Arena::make()?;
     let run = disturbed(&arena, 10, Duration::from_millis(100), 1).await?;
     assert_eq!(run.failovers.len(), 1);
     assert!(run.failovers.iter().all(|failover| failover.step_ms.is_some()), "the work was over: {run:?}");

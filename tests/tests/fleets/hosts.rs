@@ -4,22 +4,19 @@
 //! Claims: a dry run changes nothing; a second run changes nothing; what the agent has started lives in a service of its own and
 //! goes on when the agent is restarted and removed; the log of an operation can be read by its name; a host whose power fails in the middle is
 //! waited for, or the operation stops with its reason, and it finishes when the host is back.
-//!
-//! `make hosts` runs it; without the rights or the programs it needs, it says so and passes.
 
 use anyhow::{Context, Result, ensure};
-use pgleap_tests::harness::eventually;
 use pgleap_tests::harness::fleet_file::{FleetFile, NodeEntry, guard};
+use pgleap_tests::harness::{eventually, skip};
 use pgleap_tests::hosts::{AgentVars, Hosts, Inventory, Operator, PART, impossible};
 
 /// Directory of data on every host.
 const DATA: &str = "/var/lib/postgresql";
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "boots containers: make hosts"]
 async fn upgrade_of_real_hosts_survives_power_failure_and_pgleap_upgrade() -> Result<()> {
     if let Some(why) = impossible()? {
-        eprintln!("skipped: real hosts cannot be made here: {why}");
+        skip(&format!("cannot create containers: {why}"));
         return Ok(());
     }
     let mut hosts = Hosts::boot(&["h1", "h2", "h3"]).await?;

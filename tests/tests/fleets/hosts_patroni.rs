@@ -5,14 +5,10 @@
 //! new cluster is Patroni's, started by its unit by the agent's user; writes move to it, back and there again; `finish`
 //! wants the old cluster's Patroni stopped before it ends its servers; Patroni switches the new cluster over within itself, and no row is
 //! missing.
-//!
-//! Where the machine cannot do it, a line says so and it passes.
-
-use std::io::Write as _;
 
 use anyhow::{Context, Result, ensure};
-use pgleap_tests::harness::eventually;
 use pgleap_tests::harness::fleet_file::{FleetFile, NodeEntry, guard};
+use pgleap_tests::harness::{eventually, skip};
 use pgleap_tests::hosts::patroni::{self, RestTls, Scope};
 use pgleap_tests::hosts::{AgentVars, Hosts, Inventory, Operator, PART, impossible};
 
@@ -24,8 +20,7 @@ const OLD_BIN: &str = "/usr/lib/postgresql/15/bin";
 #[tokio::test(flavor = "multi_thread")]
 async fn upgrade_of_real_hosts_with_patroni_survives_power_failure() -> Result<()> {
     if let Some(why) = impossible()? {
-        // Past the capture of what tests print.
-        let _ = writeln!(std::io::stderr().lock(), "SKIPPED: real hosts cannot be made here: {why}");
+        skip(&format!("cannot create containers: {why}"));
         return Ok(());
     }
     let mut hosts = Hosts::boot(&["h1", "h2", "h3", "h4"]).await?;

@@ -7,7 +7,6 @@ use anyhow::Result;
 use pgleap_tests::scenario::{LIMIT, Options, Scenario};
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "make crash-matrix: a second whole upgrade"]
 async fn upgrade_survives_killed_agents_in_every_phase() -> Result<()> {
     let mut scenario = Scenario::begin(Options::default()).await?;
     let mut failpoints = Vec::new();

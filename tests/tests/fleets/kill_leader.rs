@@ -10,7 +10,6 @@ use pgleap_tests::harness::FleetOptions;
 use pgleap_tests::scenario::{LIMIT, Options, Scenario};
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "make crash-matrix"]
 async fn upgrade_survives_killed_coordinator_leader() -> Result<()> {
     let defaults = Options::default();
     let fleet = FleetOptions { coordinators: 3, ..defaults.fleet.clone() };

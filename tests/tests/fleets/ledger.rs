@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use anyhow::Result;
 use pgleap_tests::harness::postgres::APP;
-use pgleap_tests::harness::turn::Turn;
 use pgleap_tests::harness::{Base, Cluster, ClusterOptions, eventually};
 use pgleap_tests::ledger::{self, Ledger, Options, Target, Verdict, verify};
 
@@ -31,7 +30,6 @@ async fn at_least(load: &Ledger, commits: u64) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn load_verifier_finds_lost_duplicated_and_changed_rows() -> Result<()> {
-    let _turn = Turn::take().await?;
     let mut base = Base::new()?;
     let cluster = cluster(&base, &["o1", "o2"]).await?;
     let primary = cluster.primary();
@@ -103,7 +101,6 @@ async fn load_verifier_finds_lost_duplicated_and_changed_rows() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn load_verifier_reports_no_fault_after_server_crash() -> Result<()> {
-    let _turn = Turn::take().await?;
     let mut base = Base::new()?;
     let cluster = cluster(&base, &["o1"]).await?;
     let primary = cluster.primary();

@@ -1,7 +1,25 @@
-//! All scenarios of whole fleets, in one program: forty of them took longer to link than to compile. `tests/run.sh` starts each module in a
-//! process of its own, since each makes its own fleet.
-//!
-//! One of them: `cargo test -p pgleap-tests --test fleets -- cancel::`
+//! All scenarios of whole fleets. They share one binary, because linking one for each takes longer than compiling them.
+//! `.config/nextest.toml` assigns each scenario to a group.
+#![allow(clippy::print_stdout, reason = "scenarios print their progress, which a failure shows")]
+
+/// Defines one test for each case, which passes it to the async function `$run`. With `covering`, one more test
+/// checks that the cases are exactly those of the given list.
+macro_rules! test_each {
+    ($run:path, covering $all:expr; $($name:ident: $case:expr,)+) => {
+        test_each!($run; $($name: $case,)+);
+
+        #[test]
+        fn every_case_has_a_test() {
+            assert_eq!([$($case),+][..], $all[..]);
+        }
+    };
+    ($run:path; $($name:ident: $case:expr,)+) => {$(
+        #[tokio::test(flavor = "multi_thread")]
+        async fn $name() -> anyhow::Result<()> {
+            $run($case).await
+        }
+    )+};
+}
 
 mod bad_input;
 mod by_hand;
@@ -13,6 +31,7 @@ mod failover;
 mod failover_slots;
 mod follower_health;
 mod group_load;
+mod groups;
 mod hosts;
 mod hosts_patroni;
 mod idle_primary;
@@ -49,5 +68,6 @@ mod strays;
 mod switchover;
 mod switchover_faults;
 mod upgrade_15_18;
+mod version;
 mod virtual_addresses;
 mod web;

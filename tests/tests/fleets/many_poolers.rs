@@ -17,7 +17,6 @@ use pgleap_tests::switching::{self, Side};
 const HOLD: Duration = Duration::from_secs(8);
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "forty processes of poolers and agents: make switchover-faults"]
 async fn twenty_poolers_pause_together_and_end_a_pause_alone() -> Result<()> {
     let hold = format!("\"{}s\"", HOLD.as_secs());
     let mut options = switching::options(&[("hold", &hold)]);

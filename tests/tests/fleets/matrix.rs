@@ -6,11 +6,6 @@
 //! on the new side than it was recorded is rebuilt there before anything is applied, and the recorded version is that of the host.
 //! Access rules may name groups and include files. A transaction around the poolers is named and waited for. From 17 on, another tool's
 //! failover slot on an adopted standby stops nothing; from 19 on, `wal_level = replica` is enough.
-//!
-//! `make matrix` goes through all of [`PAIRS`]; without `PGLEAP_MATRIX` the first two are run, one of them to the newest
-//! major: 16.2 is also one of the minors whose launcher forgets workers that it was asked for. `PGLEAP_MATRIX` is `all`, or names one: `13-18`.
-
-use std::io::Write as _;
 
 use anyhow::{Context, Result, ensure};
 use pgleap_tests::applications::Applications;
@@ -21,56 +16,26 @@ use pgleap_tests::ledger::{self, Record};
 use pgleap_tests::scenario::{LIMIT, Scenario};
 use pgleap_tests::switching::{self, Side};
 
-/// Old and new major, as far as they can be had. Twice the same is a move.
-const PAIRS: [(&str, &str); 11] = [
-    ("16", "18"),
-    ("15", "19"),
-    ("15", "17"),
-    ("13", "18"),
-    ("13", "17"),
-    ("18", "18"),
-    ("16", "19"),
-    ("18", "19"),
-    ("17-older", "18"),
-    ("17-older", "19"),
-    ("19", "19"),
-];
-
-/// Two pairs. No stable suite carries the newest major yet, so it may be missing.
-fn sample() -> Vec<(&'static str, &'static str)> {
-    let newest = PAIRS[1].1;
-    if Binaries::find().and_then(|binaries| binaries.postgres(newest)).is_ok() {
-        return PAIRS[..2].to_vec();
-    }
-    let _ = writeln!(
-        std::io::stderr().lock(),
-        "SKIPPED: no upgrade to PostgreSQL {newest}, which could not be had"
-    );
-    vec![PAIRS[0], PAIRS[2]]
+// The same major twice is a move. 16.2 is one of the minors whose launcher forgets workers that it was asked to start.
+test_each! {
+    the_whole_way;
+    from_16_to_18: ("16", "18"),
+    from_15_to_19: ("15", "19"),
+    from_15_to_17: ("15", "17"),
+    from_13_to_18: ("13", "18"),
+    from_13_to_17: ("13", "17"),
+    from_18_to_18: ("18", "18"),
+    from_16_to_19: ("16", "19"),
+    from_18_to_19: ("18", "19"),
+    from_17_to_18: ("17-older", "18"),
+    from_17_to_19: ("17-older", "19"),
+    from_19_to_19: ("19", "19"),
 }
 
-fn chosen() -> Vec<(&'static str, &'static str)> {
-    match std::env::var("PGLEAP_MATRIX").ok().filter(|wanted| !wanted.is_empty()) {
-        None => sample(),
-        Some(wanted) => {
-            let named = |(old, new): &(&str, &str)| wanted == "all" || wanted == format!("{old}-{new}");
-            PAIRS.into_iter().filter(named).collect()
-        }
+async fn the_whole_way((old, new): (&str, &str)) -> Result<()> {
+    if !Binaries::find()?.has_optional_postgres(&[old, new]) {
+        return Ok(());
     }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn upgrade_completes_between_other_majors() -> Result<()> {
-    let pairs = chosen();
-    ensure!(!pairs.is_empty(), "PGLEAP_MATRIX names none of {PAIRS:?}");
-    for (old, new) in pairs {
-        println!("{old} to {new}");
-        the_whole_way(old, new).await.with_context(|| format!("{old} to {new}"))?;
-    }
-    Ok(())
-}
-
-async fn the_whole_way(old: &str, new: &str) -> Result<()> {
     let mut options = switching::options(&[]);
     options.rows = 300;
     options.fleet.old.version = old.into();
@@ -85,7 +50,9 @@ async fn the_whole_way(old: &str, new: &str) -> Result<()> {
         standby_with_foreign_slot(&scenario).await?;
     }
     scenario.load(ledger::Options::light(40.0)).await?;
-    let tables = if (old, new) == sample()[1] { 1000 } else { 50 };
+    // The second pair is for machines that lack 19.
+    let large = if scenario.fleet.base.binaries.postgres("19").is_ok() { ("15", "19") } else { ("15", "17") };
+    let tables = if (old, new) == large { 1000 } else { 50 };
     let applications = Applications::create(scenario.fleet.old.primary(), "apps", tables).await?;
     scenario.fleet.follow_cures(&[]).await?;
     let sorted = collations::sorted_by_an_old_version(&scenario).await?;

@@ -11,6 +11,7 @@ use anyhow::{Context, Result, ensure};
 use pgleap_common::metrics::{AGENT, COORDINATOR};
 use pgleap_proto::fleet::finding::Severity;
 use pgleap_proto::fleet::{Finding, Reminder};
+use pgleap_tests::harness::Binaries;
 use pgleap_tests::harness::{Server, TrafficOptions, connect, eventually};
 use pgleap_tests::ledger::{self, Record};
 use pgleap_tests::scenario::{LIMIT, Scenario};
@@ -54,8 +55,10 @@ async fn finished_cluster_can_be_moved_by_a_second_operation() -> Result<()> {
 
 /// Two upgrades and a move, one after another, each on the hosts that the one before has left. Every transaction of every time is there in the end.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "long; `make matrix` runs it"]
 async fn cluster_is_upgraded_three_times_in_a_row() -> Result<()> {
+    if !Binaries::find()?.has_optional_postgres(&["19"]) {
+        return Ok(());
+    }
     let mut options = switching::options(&[]);
     options.fleet.old.tablespaces.clear();
     (options.fleet.old.version, options.fleet.new_version) = ("13".into(), "18".into());

@@ -4,8 +4,8 @@
 //! whatever is cut in the middle of a switchover, clients are served again by exactly one side, without waiting for the
 //! network where anybody can still serve them; every transaction is there exactly once.
 //!
-//! `make partitions` takes every cut at every place; without `PGLEAP_PARTITIONS` a sample is run, another one for each commit.
-//! `PGLEAP_PARTITIONS` is `all`, a number, or part of the name of a place or cut; `PGLEAP_PARTITION_SEED` chooses. Needs root.
+//! The tests in [`each`] cover every cut at every place; the others take a sample that `PGLEAP_PARTITION_SEED` selects.
+//! `PGLEAP_PARTITIONS` replaces that sample: a number of cuts, or part of the name of a place or cut. Requires root.
 
 use anyhow::{Context, Result, bail, ensure};
 use pgleap_tests::harness::network::Network;
@@ -31,7 +31,6 @@ fn options(options: Options) -> Options {
 fn chosen(seed: u64) -> Vec<Partition> {
     let wanted = std::env::var("PGLEAP_PARTITIONS").unwrap_or_default();
     match (wanted.as_str(), wanted.parse()) {
-        ("all", _) => partitions::all(),
         ("", _) => partitions::sample(seed, SAMPLE),
         (_, Ok(count)) => partitions::sample(seed, count),
         (name, Err(_)) => partitions::all()
@@ -81,15 +80,17 @@ async fn upgrade_survives_random_network_cuts() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn network_cut_during_switchover_never_causes_split_brain() -> Result<()> {
+    let seed = faults::seed(SEED);
+    println!("{SEED}={seed}");
+    survive(chosen(seed)).await
+}
+
+async fn survive(partitions: Vec<Partition>) -> Result<()> {
     if !OsUser::may("a switchover with a cut network") {
         return Ok(());
     }
-    let seed = faults::seed(SEED);
-    println!("{SEED}={seed}");
-    let partitions = chosen(seed);
-    ensure!(!partitions.is_empty(), "PGLEAP_PARTITIONS names nothing");
-    let settings = [("acquire", "\"1s\""), ("hold", "\"6s\""), ("tries", "2")];
-    let mut scenario = Scenario::begin(options(switching::options(&settings))).await?;
+    ensure!(!partitions.is_empty(), "no cut is selected");
+    let mut scenario = Scenario::begin(options(switching::options(&switching::SHORT_DEADLINES))).await?;
     scenario.to_the_gate().await?;
     for (number, partition) in (0..).zip(partitions) {
         println!("{number}: {partition:?}");
@@ -98,6 +99,27 @@ async fn network_cut_during_switchover_never_causes_split_brain() -> Result<()> 
     }
     scenario.fleet.passed();
     Ok(())
+}
+
+mod each {
+    use pgleap_tests::partitions::{BETWEEN, Between};
+
+    use super::*;
+
+    async fn survive_cuts(between: Between) -> Result<()> {
+        survive(partitions::all().into_iter().filter(|(_, cut, _)| *cut == between).collect()).await
+    }
+
+    test_each! {
+        survive_cuts, covering BETWEEN;
+        leading_coordinator_from_all: Between::Leader,
+        leading_coordinator_from_its_group: Between::Group,
+        coordinators_from_poolers: Between::Poolers,
+        coordinators_from_source: Between::Source,
+        coordinators_from_target: Between::Target,
+        source_from_target: Between::Sides,
+        pooler_from_both_clusters: Between::PoolerAndSides,
+    }
 }
 
 /// The harness itself: what is cut does not arrive, the other way does, and mended is mended.

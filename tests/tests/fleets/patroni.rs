@@ -144,7 +144,6 @@ async fn patroni_manages_old_cluster_during_whole_operation() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "make patroni: a second whole upgrade"]
 async fn cancel_restores_patroni_configuration_of_old_cluster() -> Result<()> {
     let mut options = options();
     options.fleet.old.patroni.as_mut().context("Patroni")?.hba = Hba::Dynamic;

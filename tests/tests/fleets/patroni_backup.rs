@@ -32,13 +32,11 @@ fn options() -> Options {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "make patroni: a whole upgrade"]
 async fn upgrade_completes_with_seed_restored_by_pgbackrest() -> Result<()> {
     restores_the_seed(Tool::PgBackRest).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "make patroni: a whole upgrade"]
 async fn upgrade_completes_with_seed_restored_by_barman() -> Result<()> {
     restores_the_seed(Tool::Barman).await
 }

@@ -4,8 +4,6 @@
 //! Claims: nobody of pgleap is in Patroni's way; the operation stops, says why and what to type; what that is leaves nothing of pgleap
 //! on any old node, nor in Patroni's configuration, and no new node; the same fleet can be upgraded afterwards; and when the writes have
 //! moved, clients notice nothing, and the promoted node keeps them out.
-//!
-//! Without `PGLEAP_FAILOVERS=all` one phase is tried; `make patroni` goes through all.
 
 use anyhow::{Context, Result, ensure};
 use pgleap_tests::harness::eventually;
@@ -16,8 +14,6 @@ use pgleap_tests::switching::Side;
 
 /// All in which something is done on hosts, in their order.
 const PHASES: [&str; 5] = ["seed", "convert", "upgrade", "replicate", "route"];
-/// The one that is always tried: the slots have just been made.
-const SAMPLE: &str = "convert";
 
 fn options() -> Options {
     let patroni = PatroniOptions { hba: Hba::Dynamic, ..PatroniOptions::steady() };
@@ -65,15 +61,10 @@ async fn during(scenario: &mut Scenario, phase: &str) -> Result<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn patroni_switchover_of_old_cluster_stops_operation_in_every_phase() -> Result<()> {
-    let all = std::env::var("PGLEAP_FAILOVERS").is_ok_and(|wanted| wanted == "all");
     let mut scenario = Scenario::begin(options()).await?;
-    for phase in PHASES.into_iter().filter(|phase| all || *phase == SAMPLE) {
+    for phase in PHASES {
         let why = during(&mut scenario, phase).await.with_context(|| format!("in phase {phase}"))?;
         println!("{phase}: {why}");
-    }
-    if !all {
-        scenario.fleet.passed();
-        return Ok(());
     }
 
     scenario.to_the_gate().await?;

@@ -7,7 +7,6 @@ use pgleap_tests::harness::patroni::PatroniOptions;
 use pgleap_tests::harness::{Base, Cluster, ClusterOptions, eventually};
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "make patroni"]
 async fn harness_patroni_cluster_fails_over() -> Result<()> {
     let mut base = Base::new()?;
     let nodes = vec!["o1".into(), "o2".into(), "o3".into()];

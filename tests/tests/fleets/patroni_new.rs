@@ -85,7 +85,6 @@ async fn new_cluster_under_patroni_keeps_fence_and_slots_until_finish() -> Resul
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "make patroni: a second whole upgrade"]
 async fn clients_behind_endpoint_follow_failover_of_new_side() -> Result<()> {
     let mut options = options();
     options.fleet.old.nodes.truncate(2);
@@ -130,7 +129,6 @@ async fn is_taken_back(scenario: &Scenario, before: &Value) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "make patroni: a second whole upgrade"]
 async fn cancel_at_gate_removes_new_cluster_and_its_patroni() -> Result<()> {
     let mut scenario = Scenario::begin(options()).await?;
     let before = scenario.patroni(Side::Old)?.dynamic().await?;
@@ -167,7 +165,6 @@ async fn rise_again(scenario: &mut Scenario, failpoints: &[(String, String)], st
 /// The agent of each new node dies at every failpoint of the step that hands it over, while Patroni does not run, starts, or is told to restart,
 /// and of its undo.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "make patroni: a second whole upgrade"]
 async fn handover_to_patroni_survives_agent_crash_at_every_point() -> Result<()> {
     let mut scenario = Scenario::begin(options()).await?;
     let before = scenario.patroni(Side::Old)?.dynamic().await?;
@@ -205,7 +202,6 @@ async fn handover_to_patroni_survives_agent_crash_at_every_point() -> Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "make patroni"]
 async fn check_refuses_new_patroni_member_with_wrong_superuser() -> Result<()> {
     let mut options = options();
     options.fleet.traffic = None;

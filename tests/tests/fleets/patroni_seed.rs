@@ -79,7 +79,6 @@ async fn cancel_while_held(scenario: &Scenario, host: &str, place: &str) -> Resu
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "make patroni: a whole upgrade"]
 async fn upgrade_completes_with_seed_made_by_patroni_replica_method() -> Result<()> {
     let mut options = patroni_fleets::options(3, patroni());
     options.fleet.new_patroni = Some(patroni().for_new());
@@ -168,7 +167,6 @@ async fn seeding_by_patroni_resumes_after_agent_crash_and_can_be_cancelled() -> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "make patroni: a whole upgrade"]
 async fn cancel_returns_existing_patroni_standby_cluster_unchanged() -> Result<()> {
     let mut scenario = Scenario::begin(short(SeedOptions { exists: true, ..seed_options() })).await?;
     seed(&scenario)?.start(&scenario.fleet.base, new(&scenario)?).await?;
@@ -239,7 +237,6 @@ async fn seeds_in_the_store(scenario: &Scenario) -> Result<BTreeSet<String>> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "make patroni: two whole upgrades"]
 async fn operation_seeded_by_patroni_can_start_again_after_cancel_at_gate() -> Result<()> {
     let mut scenario = Scenario::begin(short(seed_options())).await?;
     let before = scenario.old_cluster().await?;
@@ -261,7 +258,6 @@ async fn operation_seeded_by_patroni_can_start_again_after_cancel_at_gate() -> R
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "make patroni"]
 async fn check_refuses_wrong_seed_template_and_failed_method_is_reported() -> Result<()> {
     let mut scenario = Scenario::begin(short(SeedOptions { snapshot: true, ..seed_options() })).await?;
     let name = scenario.fleet.name.clone();

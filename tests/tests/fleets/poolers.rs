@@ -11,7 +11,6 @@ use pgleap_tests::harness::balancer::{BalancedServer, Balancer};
 use pgleap_tests::harness::pooler::PoolerHost;
 use pgleap_tests::harness::ports::Port;
 use pgleap_tests::harness::postgres::APP;
-use pgleap_tests::harness::turn::Turn;
 use pgleap_tests::harness::{Base, Cluster, ClusterOptions, eventually};
 use pgleap_tests::ledger::{self, Ledger, Options, Target, verify};
 use pgleap_tests::readers::{self, ReadTarget, Readers};
@@ -30,7 +29,6 @@ async fn cluster(base: &Base) -> Result<Cluster> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn load_through_pgbouncer_stays_exact_across_pause_and_kill() -> Result<()> {
-    let _turn = Turn::take().await?;
     let mut base = Base::new()?;
     let cluster = cluster(&base).await?;
     let primary = cluster.primary();
@@ -100,7 +98,6 @@ async fn health(port: u16, path: &'static str) -> Result<tokio::task::JoinHandle
 
 #[tokio::test(flavor = "multi_thread")]
 async fn readers_behind_haproxy_measure_replica_lag() -> Result<()> {
-    let _turn = Turn::take().await?;
     let mut base = Base::new()?;
     let cluster = cluster(&base).await?;
     let (primary, replica) = (cluster.primary(), &cluster.nodes[1]);

@@ -6,13 +6,11 @@
 //! replaced; the release's own command line is understood to the end; every transaction is on every server exactly once, and none
 //! fails when all programs are today's.
 
-use std::io::Write as _;
-use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use pgleap_proto::fleet::{OperationStatus, StatusReply};
-use pgleap_tests::harness::Binaries;
+use pgleap_tests::harness::{Binaries, skip};
 use pgleap_tests::ledger::{self, Record};
 use pgleap_tests::scenario::Scenario;
 use pgleap_tests::switching::{self, ACCEPT, SWITCH_LIMIT, Side};
@@ -21,47 +19,44 @@ use pgleap_tests::switching::{self, ACCEPT, SWITCH_LIMIT, Side};
 /// login that the closed leader refuses, and PgBouncer turns clients away for a while.
 const TURNED_AWAY: &str = "08P01: server login has been failing, try again later (server_login_retry)";
 
-const RELEASES: &str = include_str!("../../releases");
+const FIRST_RELEASE: &str = "66cae84";
+
+/// Returns the newest release and the earlier ones.
+fn releases() -> Result<(&'static str, Vec<&'static str>)> {
+    let lines = include_str!("../../releases").lines().filter(|line| !line.starts_with('#'));
+    let mut releases: Vec<&str> = lines.filter_map(|line| line.split_whitespace().next()).collect();
+    Ok((releases.pop().context("tests/releases is empty")?, releases))
+}
+
+#[tokio::test]
+async fn operation_of_newest_release_continues_with_current_programs() -> Result<()> {
+    goes_on(releases()?.0).await
+}
 
 #[tokio::test]
 async fn operation_of_earlier_release_continues_with_current_programs() -> Result<()> {
-    let lines = RELEASES.lines().filter(|line| !line.starts_with('#'));
-    let releases: Vec<&str> = lines.filter_map(|line| line.split(' ').next()).collect();
-    let newest = releases.len().checked_sub(1).context("no release")?;
-    let all = std::env::var("PGLEAP_RELEASES").is_ok_and(|which| which == "all");
-    for release in &releases[if all { 0 } else { newest }..] {
-        if !can_be_had(release)? {
-            // Past the capture of what tests print.
-            let _ = writeln!(
-                std::io::stderr().lock(),
-                "SKIPPED: release {release} is not in the history of this clone"
-            );
-            continue;
-        }
+    let (_, earlier) = releases()?;
+    ensure!(earlier.contains(&FIRST_RELEASE), "tests/releases lacks {FIRST_RELEASE}");
+    for release in earlier {
         goes_on(release).await.with_context(|| format!("release {release}"))?;
     }
     Ok(())
 }
 
-/// Its programs are there, or could have been built: then their absence is an error.
-fn can_be_had(release: &str) -> Result<bool> {
-    if Binaries::find()?.target_dir().join("released").join(release).exists() {
-        return Ok(true);
-    }
-    let commit = format!("{release}^{{commit}}");
-    let top = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
-    let found = Command::new("git").args(["-C", top, "cat-file", "-e", &commit]).output()?;
-    Ok(found.status.success())
-}
-
 async fn goes_on(release: &str) -> Result<()> {
+    if !Binaries::find()?.target_dir().join("released").join(release).exists() {
+        skip(&format!("release {release} is not built; run `make setup-releases`"));
+        return Ok(());
+    }
     let mut options = switching::options(&[]);
     options.fleet.release = Some(release.to_owned());
     options.fleet.coordinators = 2;
     let mut scenario = Scenario::begin(options).await?;
-    // 66cae84 takes a column that is called like a keyword of one major for another column there.
-    for database in &scenario.databases {
-        scenario.fleet.old.primary().execute(database, "DROP TABLE shop.json_table").await?;
+    if release == FIRST_RELEASE {
+        // It mistakes a column that is named like a keyword of one major for a different column.
+        for database in &scenario.databases {
+            scenario.fleet.old.primary().execute(database, "DROP TABLE shop.json_table").await?;
+        }
     }
     let cli = scenario.fleet.base.join("bin/pgleap-of-the-release");
     std::fs::copy(scenario.fleet.base.join("bin/pgleap"), &cli)?;
@@ -88,7 +83,8 @@ async fn goes_on(release: &str) -> Result<()> {
     }
     let by_the_release = scenario.stop_load().await?;
     for record in &by_the_release {
-        let others: Vec<String> = record.failures().into_iter().filter(|why| why != TURNED_AWAY).collect();
+        let mut others = record.failures();
+        others.retain(|why| release != FIRST_RELEASE || why != TURNED_AWAY);
         ensure!(others.is_empty(), "transactions failed: {others:?}");
     }
     scenario.load(ledger::Options { first_worker: 100, ..load }).await?;

@@ -167,7 +167,6 @@ async fn steps_and_undos_are_idempotent() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "make patroni"]
 async fn patroni_steps_are_idempotent() -> Result<()> {
     let mut options = FleetOptions { coordinator: false, ..FleetOptions::default() };
     options.old.patroni = Some(PatroniOptions { hba: Hba::Dynamic, ..PatroniOptions::default() });
@@ -186,7 +185,6 @@ async fn patroni_steps_are_idempotent() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "make patroni: a second whole upgrade"]
 async fn steps_are_idempotent_with_new_cluster_under_patroni() -> Result<()> {
     let mut options = FleetOptions { coordinator: false, ..FleetOptions::default() };
     options.new_patroni = Some(PatroniOptions { unix_socket: true, ..PatroniOptions::default() }.for_new());
@@ -201,7 +199,6 @@ async fn steps_are_idempotent_with_new_cluster_under_patroni() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "make patroni: a third whole upgrade"]
 async fn steps_are_idempotent_when_patroni_makes_the_seed() -> Result<()> {
     let mut options = FleetOptions { coordinator: false, ..FleetOptions::default() };
     options.new_patroni = Some(PatroniOptions { unix_socket: true, ..PatroniOptions::default() }.for_new());

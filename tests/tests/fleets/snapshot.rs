@@ -3,7 +3,6 @@
 
 use anyhow::Result;
 use pgleap_tests::harness::postgres::APP;
-use pgleap_tests::harness::turn::Turn;
 use pgleap_tests::harness::{Base, Cluster, ClusterOptions};
 use pgleap_tests::ledger::{Ledger, Options, Target};
 use pgleap_tests::schema;
@@ -11,7 +10,6 @@ use pgleap_tests::snapshot::Snapshot;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn harness_snapshot_detects_every_kind_of_leftover() -> Result<()> {
-    let _turn = Turn::take().await?;
     let mut base = Base::new()?;
     let tablespaces = vec!["fast".to_owned()];
     let cluster = Cluster::make(&base, ClusterOptions { tablespaces, ..ClusterOptions::default() }).await?;

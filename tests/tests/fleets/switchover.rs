@@ -5,8 +5,6 @@
 //! their replicas exactly once; never can clients write to both sides; reads are never older than the bound; sequences stand
 //! exactly where they stood; a client that reaches the leader through HAProxy alone connects anew, to the right side, and
 //! loses nothing that was acknowledged; and after `finish` nothing of pgleap is left on the side that stays.
-//!
-//! Four switchovers in `make test`; `PGLEAP_SWITCHOVERS` is another even number, ten in `make switchover-faults`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -20,6 +18,9 @@ use pgleap_tests::readers::{Readers, Reads};
 use pgleap_tests::scenario::Scenario;
 use pgleap_tests::stalls;
 use pgleap_tests::switching::{self, Side};
+
+/// An even number, so that the old cluster is the primary in the end.
+const SWITCHOVERS: usize = 10;
 
 /// `read_max_age` of the fleet file's defaults.
 const READ_MAX_AGE: Duration = Duration::from_secs(5);
@@ -99,8 +100,6 @@ async fn dry_run_moves_nothing(scenario: &Scenario, writer: Side, measured: &str
 
 #[tokio::test(flavor = "multi_thread")]
 async fn switchovers_under_load_fail_no_transaction() -> Result<()> {
-    let rounds = std::env::var("PGLEAP_SWITCHOVERS").map_or(Ok(4), |rounds| rounds.parse())?;
-    ensure!(rounds % 2 == 0, "the writes have to be back on the old side in the end");
     let mut options = switching::options(&[]);
     if let Some(traffic) = &mut options.fleet.traffic {
         traffic.behind_haproxy.push("p2".into());
@@ -125,7 +124,7 @@ async fn switchovers_under_load_fail_no_transaction() -> Result<()> {
 
     let behind_haproxy = BehindHaproxy::start(&scenario)?;
     let mut switched = Vec::new();
-    for round in 0..rounds {
+    for round in 0..SWITCHOVERS {
         // Moving reads takes as long as the switchover itself: each way twice is enough.
         if round < 4 {
             let read_percent = if round % 2 == 0 { 100 } else { 0 };

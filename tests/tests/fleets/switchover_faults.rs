@@ -6,8 +6,8 @@
 //! is given up for the source, and `cancel` brings the reads back. In the whole run no secret comes into a log, an event, the audit log or a
 //! process's arguments, and what pgleap keeps is for its own user only.
 //!
-//! `make switchover-faults` takes the whole matrix; without `PGLEAP_FAULTS` a sample is run, another one for each commit.
-//! `PGLEAP_FAULTS` is `all`, a number, or the name of one fault; `PGLEAP_FAULT_SEED` chooses.
+//! The tests in [`each`] cover every fault; the first test takes a sample that `PGLEAP_FAULT_SEED` selects. `PGLEAP_FAULTS`
+//! replaces that sample: a number of faults, or part of the name of one.
 
 use std::time::Duration;
 
@@ -21,20 +21,14 @@ use pgleap_tests::harness::postgres::connect;
 use pgleap_tests::ledger::{self, Ledger, Record, Target};
 use pgleap_tests::scenario::Scenario;
 use pgleap_tests::secrets::Watch;
-use pgleap_tests::switching::{self, SWITCH_LIMIT, Side};
+use pgleap_tests::switching::{self, SHORT_DEADLINES, SWITCH_LIMIT, Side};
 
 /// Faults of a sample.
 const SAMPLE: usize = 5;
 
-/// Deadlines shorter than the defaults, so that what only a deadline ends does not take long.
-fn settings() -> [(&'static str, &'static str); 3] {
-    [("acquire", "\"1s\""), ("hold", "\"6s\""), ("tries", "2")]
-}
-
 fn chosen(seed: u64) -> Vec<Fault> {
     let wanted = std::env::var("PGLEAP_FAULTS").unwrap_or_default();
     match (wanted.as_str(), wanted.parse()) {
-        ("all", _) => faults::all(),
         ("", _) => faults::sample(seed, SAMPLE),
         (_, Ok(count)) => faults::sample(seed, count),
         (name, Err(_)) => faults::all().into_iter().filter(|fault| fault.name().contains(name)).collect(),
@@ -45,25 +39,70 @@ fn chosen(seed: u64) -> Vec<Fault> {
 async fn crash_during_switchover_never_causes_split_brain() -> Result<()> {
     let seed = faults::seed("PGLEAP_FAULT_SEED");
     println!("PGLEAP_FAULT_SEED={seed}");
-    let faults = chosen(seed);
-    ensure!(!faults.is_empty(), "PGLEAP_FAULTS names no fault");
-    let mut scenario = Scenario::begin(switching::options(&settings())).await?;
+    let mut scenario = Scenario::begin(switching::options(&SHORT_DEADLINES)).await?;
     let secrets = Watch::begin(&scenario.fleet).await?;
     scenario.to_the_gate().await?;
-    for (number, fault) in (0..).zip(faults) {
-        println!("{number}: {}", fault.name());
-        faults::survive(&mut scenario, fault, number).await.with_context(|| fault.name())?;
-    }
+    survive(&mut scenario, chosen(seed)).await?;
     secrets.end(&scenario.fleet).await?;
     the_target_is_lost_for_good(&mut scenario).await.context("the target is lost for good")?;
     scenario.fleet.passed();
     Ok(())
 }
 
+async fn survive(scenario: &mut Scenario, faults: Vec<Fault>) -> Result<()> {
+    ensure!(!faults.is_empty(), "no fault is selected");
+    for (number, fault) in (0..).zip(faults) {
+        println!("{number}: {}", fault.name());
+        faults::survive(scenario, fault, number).await.with_context(|| fault.name())?;
+    }
+    Ok(())
+}
+
+mod each {
+    use super::*;
+
+    /// The place at which the coordinator is held, or `None` for an agent that aborts at a place of its own.
+    fn held_at(fault: &Fault) -> Option<&'static str> {
+        match fault {
+            Fault::Kill { place, .. } => Some(place),
+            Fault::AgentDies { .. } => None,
+        }
+    }
+
+    fn places() -> Vec<Option<&'static str>> {
+        let mut places: Vec<_> = faults::all().iter().map(held_at).collect();
+        places.dedup();
+        places
+    }
+
+    async fn survive_faults(place: Option<&str>) -> Result<()> {
+        let mut scenario = Scenario::ready(&SHORT_DEADLINES).await?;
+        let secrets = Watch::begin(&scenario.fleet).await?;
+        survive(&mut scenario, faults::all().into_iter().filter(|fault| held_at(fault) == place).collect())
+            .await?;
+        secrets.end(&scenario.fleet).await?;
+        scenario.fleet.passed();
+        Ok(())
+    }
+
+    test_each! {
+        survive_faults, covering places();
+        kill_when_armed: Some("switchover.armed"),
+        kill_when_paused: Some("switchover.paused"),
+        kill_when_fenced: Some("switchover.fenced"),
+        kill_when_settled: Some("switchover.settled"),
+        kill_when_sealed: Some("switchover.sealed"),
+        kill_when_decided: Some("switchover.decided"),
+        kill_when_led: Some("switchover.led"),
+        kill_when_resumed: Some("switchover.resumed"),
+        kill_when_followed: Some("switchover.followed"),
+        agents_abort: None,
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn switchover_reports_what_blocks_it_and_clients_continue() -> Result<()> {
-    let mut scenario = Scenario::begin(switching::options(&settings())).await?;
-    scenario.to_the_gate().await?;
+    let mut scenario = Scenario::ready(&SHORT_DEADLINES).await?;
     scenario.load(ledger::Options::light(100.0)).await?;
     for from in [Side::Old, Side::New] {
         a_long_transaction(&scenario, from).await.with_context(|| format!("long transaction, {from:?}"))?;

@@ -54,7 +54,6 @@ async fn poolers_reach(scenario: &Scenario, side: Side, index: usize) -> Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs keepalived and dnsmasq: make patroni"]
 async fn clients_come_along_by_virtual_addresses_and_names() -> Result<()> {
     if !OsUser::may("virtual addresses and a name server") {
         return Ok(());

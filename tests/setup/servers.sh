@@ -1,0 +1,46 @@
+#!/usr/bin/env bash
+# Installs the servers that fleets consist of, and an ordinary user to run them. Their locations go into target/pg.env.
+#
+#   servers.sh [VERSION...]    further PostgreSQL versions, as postgres.sh names them
+set -euo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")"
+# shellcheck source-path=SCRIPTDIR
+. ./lib.sh
+
+./packages.sh
+
+# PostgreSQL refuses to run as root; the harness then runs it as this user.
+user=pgleap-test
+if [ "$(id -u)" -eq 0 ]; then
+    if ! id -u $user >/dev/null 2>&1; then
+        say "creating the user $user"
+        useradd --system --user-group --create-home --home-dir "/var/lib/$user" --shell /usr/sbin/nologin "$user"
+    fi
+    as_user() { runuser -u "$user" -- "$@"; }
+else
+    user=$(id -un)
+    as_user() { "$@"; }
+fi
+record PGLEAP_USER "$user"
+
+# provide NAME VALUE PROGRAM: record the value after checking that the user can run the program.
+provide() {
+    as_user "$3" --version >/dev/null || die "user $user cannot run $3"
+    record "$1" "$2"
+}
+
+for spec in 15 16 17 18 15-security "$@"; do
+    name=${spec^^}
+    if bin=$(./postgres.sh "$spec"); then
+        provide "PGLEAP_PG${name/-/_}_BIN" "$bin" "$bin/postgres"
+    elif [[ $spec = 17-older || $spec = 19 ]]; then
+        # No stable Debian suite has these.
+        say "could not install PostgreSQL $spec: the tests that need it will be skipped"
+    else
+        die "could not install PostgreSQL $spec"
+    fi
+done
+patroni=$(./patroni.sh)
+provide PGLEAP_PATRONI_BIN "$patroni" "$patroni/patroni"
+pgbouncer=$(./pgbouncer.sh)
+provide PGLEAP_NEWEST_PGBOUNCER "$pgbouncer" "$pgbouncer"

@@ -1,0 +1,83 @@
+//! Every scenario belongs to exactly one group of `.config/nextest.toml`, and every group has a make target.
+
+use std::collections::BTreeMap;
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+
+const CONFIG: &str = include_str!("../../../.config/nextest.toml");
+const MAKEFILE: &str = include_str!("../../../Makefile");
+
+/// Returns the prefixes of the scenario names that each group selects.
+fn groups(config: &str) -> Result<BTreeMap<String, Vec<String>>> {
+    let config: toml::Table = config.parse()?;
+    let mut groups = BTreeMap::new();
+    for (name, profile) in config.get("profile").and_then(toml::Value::as_table).context("no profiles")? {
+        let Some(filter) = profile.get("default-filter").and_then(toml::Value::as_str) else { continue };
+        // The selection of tests other than scenarios is not checked here.
+        let scenarios =
+            filter.split_once("binary(=fleets) & (").and_then(|(_, rest)| rest.trim().strip_suffix(')'));
+        let terms =
+            scenarios.with_context(|| format!("the filter of {name} must end with binary(=fleets) & (…)"))?;
+        let prefix = |term: &str| {
+            let prefix = term.trim().strip_prefix("test(/^").and_then(|term| term.strip_suffix("/)"));
+            prefix
+                .map(str::to_owned)
+                .with_context(|| format!("{name} has {term:?} instead of test(/^PREFIX/)"))
+        };
+        groups.insert(name.clone(), terms.split('|').map(prefix).collect::<Result<_>>()?);
+    }
+    Ok(groups)
+}
+
+fn problems(config: &str, scenarios: &[&str]) -> Result<Vec<String>> {
+    let (groups, mut problems) = (groups(config)?, Vec::new());
+    for scenario in scenarios {
+        let selecting =
+            groups.iter().filter(|(_, prefixes)| prefixes.iter().any(|p| scenario.starts_with(p)));
+        match &selecting.map(|(name, _)| name.as_str()).collect::<Vec<_>>()[..] {
+            [_] => {}
+            [] => problems.push(format!("{scenario} is in no group")),
+            names => problems.push(format!("{scenario} is in several groups: {}", names.join(", "))),
+        }
+    }
+    for (name, prefixes) in &groups {
+        let unused = prefixes.iter().filter(|prefix| !scenarios.iter().any(|s| s.starts_with(*prefix)));
+        problems.extend(unused.map(|prefix| format!("{prefix} of group {name} matches no scenario")));
+    }
+    Ok(problems)
+}
+
+#[test]
+fn every_scenario_is_in_exactly_one_group() -> Result<()> {
+    let listed = Command::new(std::env::current_exe()?).args(["--list", "--format", "terse"]).output()?;
+    let listed = String::from_utf8(listed.stdout)?;
+    let scenarios: Vec<&str> = listed.lines().filter_map(|line| line.strip_suffix(": test")).collect();
+    let problems = problems(CONFIG, &scenarios)?;
+    ensure!(problems.is_empty(), "edit .config/nextest.toml:\n{}", problems.join("\n"));
+    Ok(())
+}
+
+#[test]
+fn every_group_has_a_make_target() -> Result<()> {
+    let targets = MAKEFILE.lines().find_map(|line| line.strip_prefix("GROUPS := ")).context("no GROUPS")?;
+    let mut targets: Vec<&str> = targets.split_whitespace().collect();
+    targets.sort_unstable();
+    assert_eq!(groups(CONFIG)?.into_keys().collect::<Vec<_>>(), targets);
+    Ok(())
+}
+
+#[test]
+fn missing_duplicate_and_obsolete_entries_are_reported() -> Result<()> {
+    let config = r#"
+        profile.one.default-filter = "binary(=fleets) & (test(/^a::/) | test(/^b::/))"
+        profile.two.default-filter = "binary(=fleets) & (test(/^b::x/) | test(/^gone::/))"
+    "#;
+    let expected = [
+        "b::x is in several groups: one, two",
+        "c::x is in no group",
+        "gone:: of group two matches no scenario",
+    ];
+    assert_eq!(problems(config, &["a::x", "b::x", "b::y", "c::x"])?, expected);
+    Ok(())
+}
