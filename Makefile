@@ -25,7 +25,8 @@ help:
 # The steps of the set-up share apt's lock, and the groups would compete for the processors.
 .NOTPARALLEL:
 
-setup: setup-servers
+setup:
+	tests/setup/servers.sh 19
 	tests/setup/rust.sh
 
 setup-compiler:

@@ -4,7 +4,9 @@ use pgleap_proto::traffic::Side;
 
 use crate::ddl::{commit, transaction};
 use crate::pair::{DATABASES, Pair, other};
+use crate::postgres::setup_variable;
 use crate::support::eventually;
+use crate::support::skip::skip;
 use crate::{scenario, switch};
 
 const DRAWS: &str = "
@@ -151,6 +153,9 @@ fn sequence_restarted_right_before_switchover_goes_on_exactly() {
 
 #[test]
 fn from_19_on_the_server_copies_sequences_before_the_pause() {
+    if setup_variable("PGLEAP_PG19_BIN").is_none() {
+        return skip("PostgreSQL 19 is not installed; `make setup` shows why");
+    }
     scenario("sequences::from_19_on_the_server_copies_sequences_before_the_pause", async || {
         let pair = Pair::new(19, 19).await;
         // In the other database the copy fails.
