@@ -42,6 +42,8 @@ cache_dir() {
         cache=${PGLEAP_CACHE:-$HOME/.cache/pgleap}
     fi
     mkdir -p "$cache"
+    # The servers run as another user, and `mktemp -d` creates a private directory.
+    [ ! -O "$cache" ] || chmod go+rx "$cache"
     (cd "$cache" && pwd)
 }
 

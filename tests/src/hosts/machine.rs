@@ -28,6 +28,26 @@ pub fn ssh_options() -> String {
     SSH.join(" ")
 }
 
+/// Makes shared directories visible to the agent if its sandbox would hide them, which depends on `PGLEAP_CACHE`.
+/// With the default cache directory, the unit stays as packaged.
+fn expose_to_agent(disk: &Path, shared: &[PathBuf]) -> Result<()> {
+    let mut settings = String::new();
+    for directory in shared {
+        if directory.starts_with("/home") {
+            settings.push_str("ProtectHome=tmpfs\n");
+        } else if !directory.starts_with("/tmp") && !directory.starts_with("/var/tmp") {
+            continue;
+        }
+        settings.push_str(&format!("BindReadOnlyPaths={}\n", directory.display()));
+    }
+    if !settings.is_empty() {
+        let drop_ins = disk.join("usr/local/lib/systemd/system/pgleap-agent.service.d");
+        fs::create_dir_all(&drop_ins)?;
+        fs::write(drop_ins.join("test-cache.conf"), format!("[Service]\n{settings}"))?;
+    }
+    Ok(())
+}
+
 /// A host in a container.
 #[derive(Debug)]
 pub struct Machine {
@@ -74,6 +94,7 @@ impl Machine {
         let keys = disk.join("root/.ssh/authorized_keys");
         fs::copy(key.with_extension("pub"), &keys)?;
         fs::set_permissions(&keys, fs::Permissions::from_mode(0o600))?;
+        expose_to_agent(&disk, &shared)?;
         Ok(Machine {
             name: name.to_owned(),
             address,
