@@ -34,12 +34,17 @@ impl FenceNodeStep {
 #[async_trait]
 impl Step for FenceNodeStep {
     async fn probe(&self, cx: &Context) -> Result<Probe> {
-        let there = self.fence(cx).await?.is_put()? && fence::is_fenced(self.node()?).await?;
+        let fence = self.fence(cx).await?;
+        let there =
+            fence.is_put()? && !fence.lacks_persistent_guard()? && fence::is_fenced(self.node()?).await?;
         Ok(if there { Probe::Done(Output::default()) } else { Probe::Ready })
     }
 
     async fn act(&self, cx: &Context) -> Result<()> {
-        let applied = self.fence(cx).await?.ensure(EVICT).await?;
+        let fence = self.fence(cx).await?;
+        let applied = fence.ensure(EVICT).await?;
+        // Patroni starts in a later step and overwrites the file, possibly after a restart of this agent.
+        fence.persist_guard()?;
         for note in applied.notes {
             cx.report.log("pgleap", note);
         }
