@@ -30,6 +30,8 @@ pub const CONSOLE: &str = "pgbouncer";
 /// names, and one database has two entries.
 pub const ENTRIES: [(&str, &str); 3] = [("shop", "shop"), ("weird", WEIRD), ("shop_too", "shop")];
 
+const PID_FILE: &str = "pgbouncer.pid";
+
 /// One process of PgBouncer.
 #[derive(Debug)]
 pub struct Pooler {
@@ -113,7 +115,7 @@ impl PoolerHost {
                 host.address,
                 host.port.number,
                 own.display(),
-                own.join("pgbouncer.pid").display(),
+                own.join(PID_FILE).display(),
                 users.display(),
                 log(base, &format!("{name}{letter}")).display(),
             );
@@ -186,6 +188,11 @@ impl Pooler {
     /// # Errors
     /// When it ends or does not listen.
     pub async fn start(&mut self, base: &Base) -> Result<()> {
+        // A killed PgBouncer leaves this file, and refuses to start once another process has the same id.
+        let pid_file = self.socket_dir.join(PID_FILE);
+        if pid_file.exists() {
+            std::fs::remove_file(pid_file)?;
+        }
         let mut command = base.command_on(&self.host, &self.program);
         command.arg("--quiet").arg(&self.config);
         let log = log(base, &self.name).with_extension("out");
