@@ -24,6 +24,9 @@ function list(label, lines, count,    i) {
     sub(/.*SKIPPED: /, "")
     gsub(/&apos;/, "'")
     gsub(/&quot;/, "\"")
+    gsub(/&lt;/, "<")
+    gsub(/&gt;/, ">")
+    gsub(/&amp;/, "\\&")
     skipped[++skipped_count] = test ": " $0
 }
 
