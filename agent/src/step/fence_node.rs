@@ -51,8 +51,14 @@ impl Step for FenceNodeStep {
         Ok(())
     }
 
-    async fn verify(&self, _cx: &Context) -> Result<Output> {
+    async fn verify(&self, cx: &Context) -> Result<Output> {
         let node = self.node()?;
+        if self.fence(cx).await?.lacks_persistent_guard()? {
+            return Err(StepError::new(format!(
+                "the guard of the fence of node {} is not on disk: retry",
+                node.name
+            )));
+        }
         let state = fence::state(node).await?;
         if state.is_fenced() && state.operation() == Some(self.0.operation.as_str()) {
             return Ok(Output::default());
