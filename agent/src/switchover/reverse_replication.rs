@@ -32,11 +32,8 @@ pub(super) async fn run(call: &Call, request: FollowRequest) -> Result<FollowRep
         )));
     }
     let sealed = call.records.read(&call.token.operation)?.filter(|record| record.sealed);
-    if let Some(record) = sealed.filter(|record| record.node == *view.node())
-        && let Err(error) = slots::restore(&view, &sessions, Lsn(record.lsn)).await
-    {
-        // Writes from before the switchover then count as strays, and a person looks.
-        tracing::warn!(reason = error.message, "slots may be behind what the other side has");
+    if let Some(record) = sealed.filter(|record| record.node == *view.node()) {
+        slots::record_sealed(&view, &sessions, Lsn(record.lsn)).await?;
     }
     own_subscriptions::begin_at(&view, &sessions, &request.positions).await?;
     watch.lap("enabled");

@@ -15,7 +15,7 @@ use super::{carry, own_subscriptions, standbys, strays};
 use crate::error::{Result, StepError, WithContext};
 use crate::fence;
 use crate::pg::slots::{self, Slot};
-use crate::pg::sql::{self, Session};
+use crate::pg::sql::{self, Session, ident};
 
 /// Returns the slot of a database. Fails if the slot is missing, is of the wrong kind, or has lost WAL that
 /// it needs.
@@ -150,11 +150,8 @@ async fn advance_a_little(
     if slot.confirmed < next {
         let strays = strays::count(view, database, slot.confirmed, next).await?;
         if !strays.is_empty() {
-            // After a crash of the server a slot may be back at an earlier position, if the later one was not
-            // on the disk yet. It then contains rows again that were carried over before.
-            let carried = carry::came_back(view, database).await?;
-            if slot.confirmed < carried {
-                return Ok((advance_one(view, database, carried).await?, Vec::new()));
+            if let Some(at) = skip_delivered(view, database).await? {
+                return Ok((at, Vec::new()));
             }
             let (database, lsn) = (database.facts.database.clone(), slot.confirmed.0);
             return Ok((SlotAt { database, slot: slot.name, lsn }, strays));
@@ -210,13 +207,42 @@ async fn check_fenced(view: &View, session: &Session) -> Result<()> {
     )))
 }
 
-/// Moves the slots to the position that Seal has proved to be on the other side. After a crash of the server
-/// they may be back before it, and would contain clients' writes that look like strays.
-pub(super) async fn restore(view: &View, sessions: &Sessions, sealed: Lsn) -> Result<()> {
-    sessions.limit(HELD).await?;
-    let moved = try_join_all(sessions.0.iter().map(|database| advance_one(view, database, sealed))).await;
-    sessions.limit(Duration::ZERO).await?;
-    moved.map(drop)
+/// The row of the marker table that holds the position of this side's last seal.
+fn sealed_row(view: &View) -> String {
+    format!("{}, sealed", view.row())
+}
+
+/// Records in every database the position that Seal has proved to be on the other side.
+pub(super) async fn record_sealed(view: &View, sessions: &Sessions, sealed: Lsn) -> Result<()> {
+    let sql = format!(
+        "INSERT INTO {}.marker VALUES ($1, clock_timestamp(), $2) \
+         ON CONFLICT (side) DO UPDATE SET at = excluded.at, mark = excluded.mark",
+        ident(&view.cluster.tag)
+    );
+    let (row, position) = (sealed_row(view), sealed.0.cast_signed());
+    let record = async |database: &Database| database.session.execute(&sql, &[&row, &position]).await;
+    let recorded = try_join_all(sessions.0.iter().map(record)).await;
+    recorded.map(drop).with_context(|| "recording the position of the switchover")
+}
+
+/// Moves a slot past the rows that the other side is known to have, if it is still before them. That happens after
+/// a crash of the server, because a slot's position is written to disk only by a checkpoint.
+pub(super) async fn skip_delivered(view: &View, database: &Database) -> Result<Option<SlotAt>> {
+    let sealed = marker_position(view, database, &sealed_row(view)).await?;
+    let delivered = sealed.max(carry::came_back(view, database).await?);
+    if find(view, database).await?.confirmed >= delivered {
+        return Ok(None);
+    }
+    advance_one(view, database, delivered).await.map(Some)
+}
+
+/// Returns the position in a row of the marker table, or [`Lsn::INVALID`] if there is no such row.
+pub(super) async fn marker_position(view: &View, database: &Database, row: &str) -> Result<Lsn> {
+    let sql = format!("SELECT mark FROM {}.marker WHERE side = $1", ident(&view.cluster.tag));
+    let found = database.session.query_opt(&sql, &[&row]).await;
+    let found =
+        found.with_context(|| format!("reading the marker of database \"{}\"", database.facts.database))?;
+    Ok(found.map_or(Lsn::INVALID, |found| Lsn(found.get::<_, i64>(0).cast_unsigned())))
 }
 
 const ADVANCE: &str =

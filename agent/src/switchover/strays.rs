@@ -12,6 +12,7 @@ use pgleap_proto::Lsn;
 use pgleap_proto::traffic::StrayRows;
 
 use super::sessions::{Database, Sessions};
+use super::slots;
 use super::view::View;
 use crate::error::{Result, StepError, WithContext};
 use crate::pg::sql::ident;
@@ -70,7 +71,14 @@ pub(super) async fn warm_up(view: &View, database: &Database) -> Result<()> {
 
 /// Refuses to go on if there are any such rows: moving the slots would skip them.
 pub(super) async fn refuse(view: &View, sessions: &Sessions, upto: Lsn) -> Result<()> {
-    let all = sessions.0.iter().map(|database| count(view, database, Lsn::INVALID, upto));
+    let in_database = async |database| {
+        let found = count(view, database, Lsn::INVALID, upto).await?;
+        if found.is_empty() || slots::skip_delivered(view, database).await?.is_none() {
+            return Ok(found);
+        }
+        count(view, database, Lsn::INVALID, upto).await
+    };
+    let all = sessions.0.iter().map(in_database);
     let found: Vec<StrayRows> = try_join_all(all).await?.into_iter().flatten().collect();
     let Some(first) = found.first() else { return Ok(()) };
     Err(StepError::new(format!(

@@ -258,6 +258,36 @@ fn writes_from_before_a_switchover_are_no_strays_after_a_crash() {
     });
 }
 
+/// The agent's record of the fence is gone by then, so the database has to keep the sealed position.
+#[test]
+fn slot_that_moves_back_after_follow_has_no_strays() {
+    scenario("crash::slot_that_moves_back_after_follow_has_no_strays", async || {
+        let pair = Pair::new(15, 18).await;
+        // First the periodic advance finds the slot behind, then a switchover does.
+        for (source, advance_first) in [(Side::Old, true), (Side::New, false)] {
+            let server = pair.server(source);
+            let slot = server.sql("app", "SELECT slot_name FROM pg_replication_slots WHERE database = 'app'");
+            let slot = slot.trim();
+            server.sql("app", &format!("SELECT pg_copy_logical_replication_slot('{slot}', 'before')"));
+            server.sql("app", "INSERT INTO t (v) SELECT 'client' FROM generate_series(1, 50)");
+            pair.switch(source).await;
+            // A real crash has this effect only if nothing has written the slot to disk meanwhile.
+            server.until(
+                "app",
+                &format!("SELECT NOT active FROM pg_replication_slots WHERE slot_name = '{slot}'"),
+            );
+            server.sql("app", &format!("SELECT pg_drop_replication_slot('{slot}')"));
+            server.sql("app", &format!("SELECT pg_copy_logical_replication_slot('before', '{slot}')"));
+            server.sql("app", "SELECT pg_drop_replication_slot('before')");
+            if advance_first {
+                let idle = pgleap_agent::switchover::advance_idle(&pair.cluster, &server.node, source).await;
+                assert_eq!(idle.unwrap().strays, []);
+            }
+        }
+        pair.switch(Side::Old).await;
+    });
+}
+
 /// From 17 on the server itself would wait for it, without end.
 #[test]
 fn missing_synchronized_standby_is_named_before_any_pause() {

@@ -109,12 +109,7 @@ fn carried_row(of: &str) -> String {
 /// Returns the position up to which this side's rows of a database were carried over and have come back by
 /// replication.
 pub(super) async fn came_back(view: &View, database: &Database) -> Result<Lsn> {
-    let sql = format!("SELECT mark FROM {}.marker WHERE side = $1", ident(&view.cluster.tag));
-    let row = database.session.query_opt(&sql, &[&carried_row(view.row())]).await;
-    let row = row.with_context(|| {
-        format!("asking what was carried over from database \"{}\"", database.facts.database)
-    })?;
-    Ok(row.map_or(Lsn::INVALID, |row| Lsn(row.get::<_, i64>(0).cast_unsigned())))
+    super::slots::marker_position(view, database, &carried_row(view.row())).await
 }
 
 /// A table of an offer, as this server defines it.
