@@ -13,6 +13,7 @@ pub mod error;
 pub mod evidence;
 pub mod fence;
 pub mod fencing_tokens;
+pub mod globals;
 pub mod group;
 pub mod inspect;
 pub mod jobs;

@@ -159,10 +159,17 @@ fn left_ddl(follower: Follower<'_>, left: &LeftDdl) -> Problem {
     } else {
         let table = format!("{}.ddl", ident(schema));
         let message = format!("{what} was done on the {writer} cluster and not on {name}: {reason}");
-        let cure = format!(
-            "on {name}, in database \"{database}\", after {WRITABLE}: read it (SELECT statement FROM {table} WHERE id = '{id}'), run it or \
+        let cure = if id.is_empty() {
+            format!(
+                "remove the cause, make the same change on {name} after {WRITABLE}, or undo it on the {writer} cluster; the agent \
+             checks again within seconds"
+            )
+        } else {
+            format!(
+                "on {name}, in database \"{database}\", after {WRITABLE}: read it (SELECT statement FROM {table} WHERE id = '{id}'), run it or \
              what replaces it, then: UPDATE {table} SET outcome = 'done' WHERE id = '{id}';"
-        );
+            )
+        };
         (if *only_told { Kind::Setting } else { Kind::Ddl }, message, cure)
     };
     Problem {

@@ -14,7 +14,7 @@ use pgleap_proto::side::Side;
 use tokio::time::Instant;
 
 use crate::error::{Result, StepError, WithContext};
-use crate::pg::shared;
+use crate::globals::{self, legacy};
 use crate::pg::sql::{self, Session};
 
 /// The longest time for which one heartbeat may delay a fence.
@@ -90,16 +90,15 @@ impl HeartbeatWriter {
         self.write(node, tag, side, databases).await
     }
 
-    /// Records what has changed in roles and the like, for the other side. All databases share them, so one is
-    /// enough.
+    /// Records what has changed in roles and the like, if the operation still has the table `shared`.
     async fn share(&mut self, tag: &str, side: Side, databases: &[String]) {
         if self.rests_until.is_some_and(|until| Instant::now() < until) {
             return;
         }
-        let home = shared::home(databases.iter().map(String::as_str));
+        let home = globals::home(databases.iter().map(String::as_str));
         let Some(session) = home.and_then(|home| self.sessions.get(home)) else { return };
         let begun = Instant::now();
-        let shared = tokio::time::timeout(2 * LIMIT, shared::share(session, tag, side.name())).await;
+        let shared = tokio::time::timeout(2 * LIMIT, legacy::share(session, tag, side.name())).await;
         self.rests_until = Some(Instant::now() + begun.elapsed() * REST);
         if let Ok(Err(error)) = shared {
             tracing::warn!(reason = error.message, "changes of roles do not reach the other side");

@@ -18,11 +18,11 @@ use super::guard::guard;
 use super::heartbeat::{Found, HeartbeatWriter};
 use super::judge::Seen;
 use super::leaders::Leaders;
-use super::left_ddl;
 use super::reads::balancer;
 use super::reads::bounds::Bounds;
 use super::sampler::{Sample, Sampler};
 use super::stale_slots;
+use super::{globals, left_ddl};
 use crate::config::AgentConfig;
 use crate::error::Result;
 use crate::fence::hold;
@@ -53,6 +53,7 @@ pub struct MonitoredNode {
     sample: Mutex<Option<Sample>>,
     strays: Mutex<Vec<StrayRows>>,
     ddl: Mutex<Vec<LeftDdl>>,
+    globals: Mutex<Vec<LeftDdl>>,
     /// Those of the heartbeat, by database.
     sessions: Mutex<HashMap<String, Weak<sql::Session>>>,
 }
@@ -104,9 +105,16 @@ impl MonitoredNode {
         *self.ddl.lock().unwrap_or_else(PoisonError::into_inner) = ddl;
     }
 
-    /// The remembered DDL.
+    /// Remembers changes of roles and settings that this primary does not have.
+    pub(super) fn left_globals(&self, changes: Vec<LeftDdl>) {
+        *self.globals.lock().unwrap_or_else(PoisonError::into_inner) = changes;
+    }
+
+    /// The remembered DDL, and changes of roles and settings.
     pub fn left_ddl(&self) -> Vec<LeftDdl> {
-        self.ddl.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        [&self.ddl, &self.globals]
+            .map(|list| list.lock().unwrap_or_else(PoisonError::into_inner).clone())
+            .concat()
     }
 
     /// Bounds of reads, from the node's record.
@@ -204,6 +212,7 @@ impl NodeMonitors {
                     sample: Mutex::default(),
                     strays: Mutex::default(),
                     ddl: Mutex::default(),
+                    globals: Mutex::default(),
                     sessions: Mutex::default(),
                 });
                 let token = ended.child_token();
@@ -234,8 +243,11 @@ impl NodeMonitors {
         if kept.record.leader {
             let (task, ended) = (kept.clone(), token.clone());
             tokio::spawn(async move { ended.run_until_cancelled(lead_or_follow(task)).await });
-            let (task, ended) = (kept.clone(), token.clone());
-            tokio::spawn(async move { ended.run_until_cancelled(left_ddl::watch(task)).await });
+            let (task, ended) = (left_ddl::watch(kept.clone(), self.tls.clone()), token.clone());
+            tokio::spawn(async move { ended.run_until_cancelled(task).await });
+            let (task, ended) =
+                (globals::watch(kept.clone(), self.config.clone(), self.tls.clone()), token.clone());
+            tokio::spawn(async move { ended.run_until_cancelled(task).await });
         } else {
             let guarding = guard(kept.clone(), operation.to_owned(), self.config.clone());
             let ended = token.clone();

@@ -1,22 +1,23 @@
 //! On the leader of the side that follows: lists DDL of the other side that did not run here, and runs what
 //! would have held up replication for long, such as a large index.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use pgleap_common::tls::TlsIdentity;
 use pgleap_proto::node::Node;
 use pgleap_proto::side::Side;
 use pgleap_proto::traffic::LeftDdl;
 
 use super::keeper::MonitoredNode;
-use crate::error::{Result, WithContext};
+use crate::error::{Result, WithContext, required};
+use crate::globals::user_mappings;
+use crate::pg::identities;
 use crate::pg::sql::{self, Session, ident};
-use crate::pg::{identities, shared};
 use crate::redact::redacted;
 use crate::switchover::left_ddl::IS_LEFT;
 use crate::switchover::rush;
-use crate::upgrade::altered_settings::{self, Here};
+use crate::upgrade::altered_settings;
 
 /// Time between two looks.
 const EVERY: Duration = Duration::from_secs(3);
@@ -25,7 +26,7 @@ const EVERY: Duration = Duration::from_secs(3);
 const MOST: i64 = 50;
 
 /// Looks again and again, and runs one statement at a time.
-pub(super) async fn watch(kept: Arc<MonitoredNode>) {
+pub(super) async fn watch(kept: Arc<MonitoredNode>, tls: TlsIdentity) {
     let node = kept.record.node.clone().unwrap_or_default();
     let cluster = kept.record.cluster.clone().unwrap_or_default();
     let (publication, subscription) = match kept.side {
@@ -33,51 +34,23 @@ pub(super) async fn watch(kept: Arc<MonitoredNode>) {
         Side::New => (&cluster.reverse_tag, &cluster.tag),
     };
     let databases: Vec<String> = cluster.databases.iter().map(|database| database.database.clone()).collect();
-    let (mut running, mut altered) = (tokio::task::JoinSet::new(), HashSet::new());
+    let mut running = tokio::task::JoinSet::new();
     loop {
-        let here = Here { node: &node, side: kept.side.name(), schema: &cluster.tag, follows: false };
-        // A switchover takes them over itself.
-        if !rush::lasts(&node)
-            && let Err(error) = take_over_settings(here, subscription, &databases, &mut altered).await
-        {
-            tracing::debug!(reason = error.message, "changes by ALTER SYSTEM are unknown");
-        }
         match list(&kept, &node, &cluster.tag, (publication, subscription), &databases).await {
             Ok(found) => {
                 let next = found.iter().find(|left| left.reason.is_empty()).cloned();
                 kept.left(found);
                 while running.try_join_next().is_some() {}
                 if let Some(next) = next.filter(|_| running.is_empty()) {
-                    let (node, schema) = (node.clone(), cluster.tag.clone());
-                    running.spawn(async move { run(&node, &schema, &next).await });
+                    let (kept, tls, node, schema) =
+                        (kept.clone(), tls.clone(), node.clone(), cluster.tag.clone());
+                    running.spawn(async move { run(&kept, &tls, &node, &schema, &next).await });
                 }
             }
             Err(error) => tracing::debug!(reason = error.message, "DDL that did not run here is unknown"),
         }
         tokio::time::sleep(EVERY).await;
     }
-}
-
-/// Takes over what `ALTER SYSTEM` has changed on the other side.
-async fn take_over_settings(
-    mut here: Here<'_>,
-    subscription: &str,
-    databases: &[String],
-    done: &mut HashSet<String>,
-) -> Result<()> {
-    let Some(home) = shared::home(databases.iter().map(String::as_str)) else { return Ok(()) };
-    let session = sql::connect(here.node, home).await?;
-    let table = format!("{}.ddl", ident(here.schema));
-    let there = "SELECT to_regclass($1) IS NOT NULL AND NOT pg_is_in_recovery(), \
-        EXISTS (SELECT FROM pg_subscription WHERE subname::text = $2 AND subenabled)";
-    let row =
-        session.query_one(there, &[&table, &subscription]).await.with_context(|| "looking who follows")?;
-    here.follows = row.get(1);
-    if row.get(0) {
-        let left = altered_settings::prepare(&session, here.schema).await?;
-        altered_settings::take_over(&session, &left, &here, done).await?;
-    }
-    Ok(())
 }
 
 /// The statements that are left. Empty on a leader that does not follow, and for operations of older releases.
@@ -133,8 +106,8 @@ async fn list(
     Ok(left)
 }
 
-async fn run(node: &Node, schema: &str, left: &LeftDdl) {
-    let outcome = match try_run(node, schema, left).await {
+async fn run(kept: &MonitoredNode, tls: &TlsIdentity, node: &Node, schema: &str, left: &LeftDdl) {
+    let outcome = match try_run(kept, tls, node, schema, left).await {
         Ok(()) => "done".to_owned(),
         Err(error) => format!("failed: {}", error.message),
     };
@@ -155,7 +128,17 @@ async fn run(node: &Node, schema: &str, left: &LeftDdl) {
     }
 }
 
-async fn try_run(node: &Node, schema: &str, left: &LeftDdl) -> Result<()> {
+async fn try_run(
+    kept: &MonitoredNode,
+    tls: &TlsIdentity,
+    node: &Node,
+    schema: &str,
+    left: &LeftDdl,
+) -> Result<()> {
+    if matches!(left.tag.as_str(), "CREATE USER MAPPING" | "ALTER USER MAPPING") {
+        let cluster = required(&kept.record.cluster, "cluster")?;
+        return user_mappings::copy_options(cluster, kept.side, tls, node, &left.database).await;
+    }
     let session = sql::connect(node, &left.database).await?;
     let doing = || format!("running {} beside replication", left.tag);
     // What a user typed must not run as superuser.

@@ -6,6 +6,7 @@
 //!                                                        ├▶ apply: whether the workers of a leader that follows apply, or why not
 //!                                                        ├▶ sampler ▶ lag (PURE) ▶ sample ▶ judge (PURE) ▶ http, agent_check, Observe
 //!                                                        ├▶ heartbeat, or idle slots, of a leader
+//!                                                        ├▶ globals: replicates roles and settings to a primary that subscribes
 //!                                                        ├▶ guard: fences a standby that was promoted
 //!                                                        └▶ stale_slots: drops slots that a former leader keeps
 //! step stage_balancer, RouteReads ──▶ balancers/OP/NAME.json ──▶ keeper ▶ balancer ▶ weights (PURE) ▶ HAProxy
@@ -16,6 +17,7 @@
 
 mod apply;
 mod clock;
+mod globals;
 pub(crate) mod guard;
 pub mod heartbeat;
 mod judge;

@@ -103,6 +103,7 @@ impl Agent for AgentService {
                 jobs::forget(state_dir, operation);
                 let left = [
                     readers::forget(state_dir, operation),
+                    crate::globals::forget(state_dir, operation),
                     evidence::forget(state_dir, operation),
                     halt_standby::forget(state_dir, operation),
                     definitions::forget(state_dir, operation),

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use pgleap_common::tls::{Peer, Role};
 use pgleap_proto::agent::peer_server::Peer as PeerMethods;
 use pgleap_proto::agent::{
-    HashRowsReply, HashRowsRequest, LeadershipReply, LeadershipRequest, ManifestEntry, ManifestRequest,
-    OfferedRowsReply, OfferedRowsRequest, RsyncFrame, SlotPositionsReply, SlotPositionsRequest, TablesReply,
-    TablesRequest,
+    GlobalsReply, GlobalsRequest, HashRowsReply, HashRowsRequest, LeadershipReply, LeadershipRequest,
+    ManifestEntry, ManifestRequest, OfferedRowsReply, OfferedRowsRequest, RsyncFrame, SlotPositionsReply,
+    SlotPositionsRequest, TablesReply, TablesRequest, UserMappingsReply, UserMappingsRequest,
 };
 use tonic::{Request, Response, Status, Streaming};
 
@@ -68,6 +68,19 @@ impl PeerMethods for PeerService {
         let peer = agent(&request, "read rows")?;
         let rows = crate::switchover::offered_rows(&peer.name, request.get_ref());
         rows.map(Response::new).map_err(|error| Status::not_found(error.message))
+    }
+
+    async fn globals(&self, request: Request<GlobalsRequest>) -> Result<Response<GlobalsReply>, Status> {
+        let peer = agent(&request, "read roles and settings")?;
+        rows::globals(&self.host, &peer, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn user_mappings(
+        &self,
+        request: Request<UserMappingsRequest>,
+    ) -> Result<Response<UserMappingsReply>, Status> {
+        let peer = agent(&request, "read user mappings")?;
+        rows::user_mappings(&self.host, &peer, request.into_inner()).await.map(Response::new)
     }
 
     async fn leadership(

@@ -1,17 +1,20 @@
-//! Passes `Tables`, `HashRows`, `SlotPositions` and `Leadership` on to the modules that read PostgreSQL. The
+//! Passes the calls of other agents on to the modules that read PostgreSQL. The
 //! calling host may read only nodes and databases that were offered to it.
 
 use pgleap_common::tls::Peer;
 use pgleap_proto::agent::{
-    HashRowsReply, HashRowsRequest, LeadershipReply, LeadershipRequest, SlotPositionsReply,
-    SlotPositionsRequest, TablesReply, TablesRequest,
+    GlobalsReply, GlobalsRequest, HashRowsReply, HashRowsRequest, LeadershipReply, LeadershipRequest,
+    SlotPositionsReply, SlotPositionsRequest, TablesReply, TablesRequest, UserMappingsReply,
+    UserMappingsRequest,
 };
 use pgleap_proto::node::Node;
 use tonic::Status;
 
 use super::Host;
 use crate::error::StepError;
+use crate::globals::{publisher, user_mappings};
 use crate::readers::{self, Offered};
+use crate::validate::sessions::lease;
 
 /// What was offered of this node to this peer. `None` if the coordinators make no offers; every agent may
 /// then read every node.
@@ -45,6 +48,46 @@ fn offered_database(
         "database \"{database}\" of node {} is not offered to {peer}",
         offered.node.name
     )))
+}
+
+/// The offered node, for a call that returns secrets. That needs an explicit offer of a database that is
+/// `wanted`, which only the host of the other primary has.
+fn offered_secrets(
+    host: &Host,
+    peer: &Peer,
+    node: Option<&Node>,
+    wanted: impl Fn(&String) -> bool,
+) -> Result<Node, Status> {
+    let offered = offered(host, peer, node)?.filter(|offered| offered.databases.iter().any(wanted));
+    offered.map(|offered| offered.node).ok_or_else(|| {
+        Status::permission_denied(format!(
+            "the passwords on host {} are not offered to {peer}",
+            host.config.host
+        ))
+    })
+}
+
+/// The roles and settings of a node.
+pub(super) async fn globals(
+    host: &Host,
+    peer: &Peer,
+    request: GlobalsRequest,
+) -> Result<GlobalsReply, Status> {
+    let node = offered_secrets(host, peer, request.node.as_ref(), |_| true)?;
+    publisher::globals(&host.config.state_dir, &node, &request).await.map_err(refuse)
+}
+
+/// The user mappings of one database.
+pub(super) async fn user_mappings(
+    host: &Host,
+    peer: &Peer,
+    request: UserMappingsRequest,
+) -> Result<UserMappingsReply, Status> {
+    let node = offered_secrets(host, peer, request.node.as_ref(), |database| *database == request.database)?;
+    let session = lease(&node, &request.database).await.map_err(refuse)?;
+    let mappings = user_mappings::list(&session).await.map_err(refuse)?;
+    session.back();
+    Ok(UserMappingsReply { mappings })
 }
 
 /// The tables of one database that validation compares.

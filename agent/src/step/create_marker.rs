@@ -2,7 +2,7 @@
 //! row for each side, and only the side that takes writes updates its row. The step creates the table on the
 //! old leader before the slots exist. So the new side receives it physically and subscribes to it like any
 //! other table; there the step only checks it. It also keeps the definitions that the new leader has at its
-//! first start, for `pgleap diff`.
+//! first start, for `pgleap diff`, and on both sides the state from which roles and settings are replicated.
 
 use async_trait::async_trait;
 use pgleap_common::statements::ddl::{self, Policy};
@@ -15,6 +15,7 @@ use super::{Probe, Step};
 use crate::context::Context;
 use crate::definitions;
 use crate::error::{Result, StepError, WithContext};
+use crate::globals::{self, Mode};
 use crate::pg::sql::{self, Session, ident};
 
 /// See [`CreateMarker`].
@@ -137,9 +138,18 @@ impl Step for CreateMarkerStep {
     }
 
     async fn act(&self, cx: &Context) -> Result<()> {
+        let (state_dir, node) = (&cx.config.state_dir, self.node()?);
         if self.0.inherited {
-            definitions::keep(cx, self.node()?, State::NewAtConversion).await;
+            if let Some(home) = globals::home(self.0.databases.iter().map(String::as_str))
+                && Mode::of(&self.connect(home).await?, &self.0.tag).await? == Mode::Agents
+            {
+                globals::record_copied_state(state_dir, &cx.operation, node).await?;
+            }
+            definitions::keep(cx, node, State::NewAtConversion).await;
             return Ok(());
+        }
+        if self.policy().is_some() {
+            globals::record_first_state(state_dir, &cx.operation, node).await?;
         }
         let total = self.0.databases.len() as u64;
         for (done, database) in self.0.databases.iter().enumerate() {
@@ -175,6 +185,7 @@ impl Step for CreateMarkerStep {
         if self.0.inherited {
             definitions::remove(&cx.config.state_dir, &cx.operation, State::NewAtConversion, node)?;
         }
+        globals::forget_node(&cx.config.state_dir, &cx.operation, node)?;
         if super::is_gone(cx, node).await? {
             return Ok(());
         }

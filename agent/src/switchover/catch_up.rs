@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use super::prepare::{Target, confirmed};
 use super::sessions::{Watch, make_durable};
 use super::workers::{self, Workers};
-use super::{own_subscriptions, sequences, slots};
+use super::{globals, own_subscriptions, sequences, slots};
 use crate::error::{Result, StepError, WithContext};
 use crate::pg::ctl::{self, ServerState};
 use crate::wait::Wait;
@@ -27,10 +27,13 @@ pub(super) async fn run(target: &Target, request: SettleRequest) -> Result<Settl
     let held = crate::fence::hold(target.view.node()).await;
     // Sets the time limit first in each session, so that the server gives up every later wait in time.
     let most = target.sessions.limit(Duration::from_millis(request.timeout_ms.max(1)));
-    tokio::select! {
-        followed = try_join(most, follow_to_mark(target, &request, limit)) => drop(followed?),
+    // The merge runs to its end, so that it records what it has applied.
+    let (followed, merged) = tokio::select! {
+        both = join(try_join(most, follow_to_mark(target, &request, limit)), globals::before_mark(target)) => both,
         never = keep_nudging(target) => match never {},
-    }
+    };
+    followed?;
+    globals::after_mark(target, merged?, request.refuse_left_ddl).await?;
     watch.lap("mark");
     // A worker confirms applied changes only after they are on the disk, and apply workers commit
     // asynchronously.

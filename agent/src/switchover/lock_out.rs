@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures::future::{try_join_all, try_join4};
-use pgleap_common::statements::ddl;
 use pgleap_proto::Lsn;
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{FenceReply, FenceRequest, SequencePositions};
@@ -18,8 +17,8 @@ use super::{Call, Operation, tables};
 use crate::error::{Result, StepError, WithContext};
 use crate::fence;
 use crate::fencing_tokens::FencingToken;
+use crate::globals::{self, legacy};
 use crate::pg::ctl::{self, ServerState};
-use crate::pg::shared;
 
 /// Time between two tries to lift a fence.
 const RETRY: Duration = Duration::from_secs(1);
@@ -98,13 +97,12 @@ async fn fenced(source: &Source, request: &FenceRequest, watch: &mut Watch) -> R
 async fn marked(source: &Source, mark: i64) -> Result<Lsn> {
     let row = source.view.row();
     let databases = source.sessions.0.iter().map(|database| database.facts.database.as_str());
-    let home = shared::home(databases).filter(|_| source.shares);
+    let home = globals::home(databases).filter(|_| source.shares);
     let write = source.sessions.0.iter().zip(&source.marks).map(|(database, statement)| async move {
         let doing = || format!("writing the mark in database \"{}\"", database.facts.database);
         if home == Some(database.facts.database.as_str()) {
             // The mark proves that these changes have arrived, too.
-            let share = ddl::share(&source.view.cluster.tag, row);
-            database.session.batch_execute(&share).await.with_context(|| "recording changes of roles")?;
+            legacy::share(&database.session, &source.view.cluster.tag, row).await?;
         }
         let written = database.session.execute(statement, &[&mark, &row]).await.with_context(doing)?;
         if written == 1 { Ok(()) } else { Err(StepError::new(format!("{}: {written} rows", doing()))) }

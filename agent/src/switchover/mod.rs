@@ -6,7 +6,7 @@
 //! | `prepare.rs`, `refresh_sequences.rs` | ArmSource, ArmTarget: everything that can be done before clients wait |
 //! | `warm_up.rs` | WarmUp: what has to be fresh when the pause begins |
 //! | `lock_out.rs`, `lockout_record.rs`, `memory.rs` | Fence, and lifting it if no Seal follows |
-//! | `catch_up.rs`, `left_ddl.rs` | Settle, on the target |
+//! | `catch_up.rs`, `left_ddl.rs`, `globals.rs` | Settle, on the target |
 //! | `confirm_lockout.rs` | Seal, on the source: the last call before the decision |
 //! | `open.rs`, `reverse_replication.rs` | Lead and Follow, after the decision |
 //! | `abort.rs` | Abort: brings a leader from any state into the one that fits the write owner |
@@ -26,6 +26,7 @@ mod blockers;
 mod carry;
 mod catch_up;
 mod confirm_lockout;
+mod globals;
 mod leadership;
 pub(crate) mod left_ddl;
 mod lock_out;

@@ -1,12 +1,13 @@
 //! Lead: after the decision, the target lets clients in.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use futures::future::try_join;
 use pgleap_proto::traffic::{LeadReply, LeadRequest};
 use tokio::time::{sleep, timeout};
 
-use super::prepare::{Target, take_over_settings};
+use super::prepare::Target;
 use super::sessions::{Sessions, Watch};
 use super::view::View;
 use super::workers::{self, STOP, Workers};
@@ -17,7 +18,7 @@ use crate::pg::sql;
 use crate::wait::Wait;
 
 /// How long clients wait for settings that `ALTER SYSTEM` has changed on the source in the last moment. What is
-/// left then follows within seconds.
+/// left then follows within seconds. This applies only to operations that have the table `shared`.
 const SETTINGS: Duration = Duration::from_millis(250);
 /// Clients get so long to log in before the apply workers end and the heartbeat writes to every database.
 const HEAD_START: Duration = Duration::from_millis(100);
@@ -59,8 +60,12 @@ async fn open_armed(armed: &Target) -> Result<Vec<String>> {
     let session = armed.sessions.any()?;
     // Settle has disabled the subscriptions, so this finds nothing to do. Its limit for statements no longer applies.
     let stopped = try_join(armed.sessions.limit_any(STOP), own_subscriptions::disable(&armed.view, session));
+    let settings = async {
+        let Some(rows) = &armed.legacy_settings else { return Ok(()) };
+        rows.after_switchover(session, &mut HashSet::new()).await
+    };
     // Nobody wants to meet the old settings, but the writes wait for no setting.
-    let (stopped, settings) = tokio::join!(stopped, timeout(SETTINGS, take_over_settings(armed, false)));
+    let (stopped, settings) = tokio::join!(stopped, timeout(SETTINGS, settings));
     stopped?;
     match settings {
         Ok(Err(error)) => {

@@ -1,7 +1,6 @@
 //! Checks and prepares everything that a switchover can do before clients wait: sessions, statements, the
 //! fenced file, and the proof that the target could take over now. Clients can write all the time.
 
-use std::collections::HashSet;
 use std::time::Duration;
 
 use futures::future::{try_join, try_join_all};
@@ -26,10 +25,10 @@ use crate::definitions;
 use crate::error::{Result, StepError, WithContext};
 use crate::fence::{self, Fence, schedulers};
 use crate::fencing_tokens::FencingToken;
+use crate::globals::{self, Mode, Pass, Subscriber, legacy};
 use crate::peer_client;
 use crate::pg::sql::ident;
-use crate::pg::{identities, relations, shared, subscription_owner};
-use crate::upgrade::altered_settings::{self, Here};
+use crate::pg::{identities, relations, subscription_owner};
 use crate::wait::Wait;
 
 /// How long remaining clients may take to leave a target that is already fenced.
@@ -47,7 +46,7 @@ pub(super) struct Source {
     pub readers: Vec<Reader>,
     pub marks: Vec<Statement>,
     pub tables: Vec<Tables>,
-    /// Whether changes of roles travel to the other side.
+    /// Whether changes of roles go through the table `shared`.
     pub shares: bool,
     /// Set when the node is fenced: the time until which the fence holds unless it is sealed, and the reply
     /// to the Fence call.
@@ -65,8 +64,9 @@ pub(super) struct Target {
     /// The sequences as the source has listed them.
     pub sequences: Vec<SequenceState>,
     pub marks: Vec<Statement>,
-    /// Finds what `ALTER SYSTEM` has changed on the source. None: the operation does not carry that.
-    pub altered: Option<Statement>,
+    pub globals: Subscriber,
+    /// None unless the operation has the table `shared`.
+    pub legacy_settings: Option<legacy::AlterSystem>,
     /// Connection to the agent of the source.
     pub peer: PeerClient<Channel>,
 }
@@ -145,9 +145,11 @@ pub(super) async fn source(call: &Call, request: ArmSourceRequest) -> Result<(So
         seals_slots_in_use: true,
     };
     let token = call.token.clone();
-    let shares = shared::is_carried(session, &tag).await?;
+    // When this node subscribes again, it starts from the other side's initial state.
+    globals::forget_base(&call.config.state_dir, &view.cluster.operation, node)?;
+    let shares = Mode::of(session, &tag).await? == Mode::Table;
     // What is left for the pause is less then, and the server has planned it.
-    shared::share(session, &tag, view.row()).await?;
+    legacy::share(session, &tag, view.row()).await?;
     Ok((Source { token, view, sessions, fence, readers, marks, tables, shares, fenced: None }, reply))
 }
 
@@ -279,8 +281,15 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
         writers: try_join_all(writers).await?,
         left_ddl: try_join_all(sessions.0.iter().map(|database| LeftDdl::prepare(&view, database))).await?,
         sequences: request.sequences,
+        globals: Subscriber::connect(
+            &call.config,
+            &view.cluster,
+            crate::monitor::side(request.side)?,
+            &call.tls,
+        )
+        .await?,
+        legacy_settings: None,
         view,
-        altered: None,
         sessions,
         fence,
         peer,
@@ -293,11 +302,14 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
     let _ = timeout(KEEP_DEFINITIONS, kept).await;
     wait_for_lag(&mut target, request.max_lag_bytes, request.wait_ms).await?;
     running_transactions::note_before(target.view.node(), target.sessions.any()?).await?;
-    if shared::is_carried(target.sessions.any()?, &tag).await? {
-        target.altered = Some(altered_settings::prepare(target.sessions.any()?, &tag).await?);
-        take_over_settings(&target, true).await?;
+    let home = target.sessions.any()?;
+    if Mode::of(home, &tag).await? == Mode::Table {
+        let rows = legacy::AlterSystem::prepare(home, target.view.node(), &tag, target.view.row()).await?;
+        rows.while_subscribed(home).await?;
+        legacy::forget_changes(home, &tag, target.view.row()).await?;
+        target.legacy_settings = Some(rows);
     }
-    shared::forget_changes(target.sessions.any()?, &tag, target.view.row()).await?;
+    target.globals.merge(home, Pass::Always).await?;
     slots::advance(&target.view, &target.sessions, &held).await?;
     let reply = ArmTargetReply {
         timeline: place.timeline,
@@ -306,14 +318,6 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
         takes_positions: true,
     };
     Ok((target, reply))
-}
-
-/// Takes over what `ALTER SYSTEM` has changed on the source.
-pub(super) async fn take_over_settings(target: &Target, follows: bool) -> Result<()> {
-    let Some(altered) = &target.altered else { return Ok(()) };
-    let (node, side) = (target.view.node(), target.view.row());
-    let here = Here { node, side, schema: &target.view.cluster.tag, follows };
-    altered_settings::take_over(target.sessions.any()?, altered, &here, &mut HashSet::new()).await
 }
 
 /// Resumes the subscriptions that an earlier try has stopped; they have no slot name. A subscription that was

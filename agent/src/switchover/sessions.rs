@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::view::View;
 use crate::error::{Result, StepError, WithContext};
 use crate::fence::configuration_errors;
-use crate::pg::shared;
+use crate::globals;
 use crate::pg::sql::{self, Session};
 
 /// One database and the session with it.
@@ -53,7 +53,7 @@ impl Sessions {
     }
 
     fn home(&self) -> Result<&Database> {
-        let home = shared::home(self.0.iter().map(|database| database.facts.database.as_str()));
+        let home = globals::home(self.0.iter().map(|database| database.facts.database.as_str()));
         let home = self.all().find(|database| home.is_none_or(|home| home == database.facts.database));
         home.ok_or_else(|| StepError::new("the cluster has no database; this is a defect of pgleap"))
     }
@@ -85,7 +85,7 @@ impl Sessions {
         self.all().any(|database| database.session.is_closed())
     }
 
-    /// The session for queries about the whole server. Its database is the one that carries changes of roles.
+    /// The session for queries about the whole server. Its database is [`globals::home`].
     pub fn any(&self) -> Result<&Session> {
         Ok(&self.home()?.session)
     }

@@ -11,7 +11,7 @@ use super::sessions::{check_none_prepared, flushed, make_durable};
 use super::{own_subscriptions, running_transactions, slots, standbys, strays, tables, workers};
 use crate::error::{Result, WithContext};
 use crate::fence;
-use crate::pg::shared;
+use crate::globals::legacy;
 
 /// Longest time for a statement on the target.
 const LIMIT: Duration = Duration::from_secs(20);
@@ -31,7 +31,7 @@ pub(super) async fn source(source: &Source) -> Result<()> {
     try_join_all(sessions.0.iter().zip(&source.readers).map(|(database, reader)| reader.read(database)))
         .await?;
     let _held = fence::hold(view.node()).await;
-    shared::share(session, &view.cluster.tag, view.row()).await?;
+    legacy::share(session, &view.cluster.tag, view.row()).await?;
     fence::warm_up(session).await?;
     check_none_prepared(view, session).await?;
     slots::find_all(view, sessions).await?;
@@ -59,5 +59,7 @@ pub(super) async fn target(target: &Target) -> Result<()> {
         strays::warm_up(view, database).await
     });
     try_join_all(each).await?;
+    super::globals::before_mark(target).await?;
+    target.globals.has_placeholder().await?;
     fence::warm_up(session).await
 }

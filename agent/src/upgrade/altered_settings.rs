@@ -1,31 +1,22 @@
-//! Takes over what `ALTER SYSTEM` has set or reset on the leader that takes the writes. PostgreSQL runs that
-//! statement in no trigger, so the agent of the other leader does it.
-
-use std::collections::HashSet;
-
-use pgleap_proto::node::Node;
-use tokio_postgres::Statement;
+//! Decides what a change by `ALTER SYSTEM` on the publisher means for the subscriber, and applies it.
 
 use super::settings_table::{EACH_SIDES, FILES, LEFT_OUT, LEFT_OUT_PREFIXES, OPERATIONS, RENAMED};
 use crate::error::{Result, WithContext};
-use crate::pg::shared;
-use crate::pg::sql::{self, Session, ident};
-
-/// Settings that are lists of names. `ALTER SYSTEM` would quote the whole value as one name.
-const LISTS: [&str; 4] =
-    ["search_path", "temp_tablespaces", "local_preload_libraries", "session_preload_libraries"];
+use crate::pg::setting_syntax;
+use crate::pg::sql::Session;
 
 /// Begins the outcome of a change that needs no decision.
 pub const TOLD: &str = "told: ";
 
 /// One change on the other side.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Change {
-    name: String,
+pub struct Change {
+    /// The name of the setting there, in lower case.
+    pub name: String,
     /// What `ALTER SYSTEM` had set there before.
-    was: Option<String>,
+    pub was: Option<String>,
     /// What it has set there now. None: it was reset.
-    now: Option<String>,
+    pub now: Option<String>,
 }
 
 /// What this server says of the setting.
@@ -51,69 +42,36 @@ enum Fate {
     Told(String),
 }
 
-/// The leader that takes the changes over.
-pub struct Here<'h> {
-    /// Its server.
-    pub node: &'h Node,
-    /// The name of its side in the operation's tables.
-    pub side: &'h str,
-    /// The operation's schema.
-    pub schema: &'h str,
-    /// Whether it follows the other side. What is noted in the table of a leader that does not would travel.
-    pub follows: bool,
+/// The result of [`apply`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Outcome {
+    /// There was nothing to do.
+    Unchanged,
+    /// The value is written, and takes effect after [`reload`].
+    Altered,
+    /// It was not applied, and needs no decision.
+    Notice(String),
+    /// It was not applied, and the operator decides before a switchover.
+    NotApplied(String),
 }
 
-/// Prepares the query for changes that have arrived and are left to do.
-///
-/// # Errors
-/// When the operation carries no DDL, or the server does not answer.
-pub async fn prepare(session: &Session, schema: &str) -> Result<Statement> {
-    let sql = format!(
-        "SELECT id::text, facts ->> 'object', facts ->> 'was', facts ->> 'now' FROM {}.ddl \
-         WHERE tag = 'ALTER SYSTEM' AND outcome = 'later' AND ($1 OR at > now() - interval '1 min') ORDER BY at",
-        ident(schema)
-    );
-    session.prepare(&sql).await.with_context(|| "preparing to look for changes by ALTER SYSTEM")
-}
-
-/// Takes over the changes that are `left`. `done` remembers them on a leader that does not follow.
+/// Applies a change to the session's server, which has this major version.
 ///
 /// # Errors
 /// When the server does not answer.
-pub async fn take_over(
-    session: &Session,
-    left: &Statement,
-    here: &Here<'_>,
-    done: &mut HashSet<String>,
-) -> Result<()> {
-    let &Here { node, side, schema, follows } = here;
-    let rows = session.query(left, &[&follows]).await;
-    for row in rows.with_context(|| "looking for changes by ALTER SYSTEM")? {
-        let id: String = row.get(0);
-        if done.contains(&id) {
-            continue;
-        }
-        let change = Change { name: row.get(1), was: row.get(2), now: row.get(3) };
-        let fate = decide(&change, &own(session, &translated(&change.name, node.major)).await?, node.major);
-        let written = (!follows).then_some((schema, side));
-        let outcome = match &fate {
-            Fate::Nothing => "done".to_owned(),
-            Fate::Asked(why) => format!("not carried: {why}"),
-            Fate::Told(why) => format!("{TOLD}{why}"),
-            Fate::Run(statement) => match alter(session, statement, written).await {
-                Ok(()) => "done".to_owned(),
-                Err(error) => format!("failed: {}", error.message),
-            },
-        };
-        tracing::info!(node = node.name, setting = change.name, outcome, "ALTER SYSTEM of the other side");
-        if follows {
-            let sql = format!("UPDATE {}.ddl SET outcome = $1 WHERE id::text = $2", ident(schema));
-            session.execute(&sql, &[&outcome, &id]).await.with_context(|| "noting what became of it")?;
-        } else {
-            done.insert(id);
-        }
-    }
-    Ok(())
+pub async fn apply(session: &Session, change: &Change, major: u32) -> Result<Outcome> {
+    Ok(match decide(change, &own(session, &translated(&change.name, major)).await?, major) {
+        Fate::Nothing => Outcome::Unchanged,
+        Fate::Asked(why) => Outcome::NotApplied(format!("not carried: {why}")),
+        Fate::Told(why) => Outcome::Notice(why),
+        Fate::Run(statement) => match session.batch_execute(&statement).await.with_context(|| "failed") {
+            Ok(()) => {
+                tracing::info!(setting = change.name, "applied ALTER SYSTEM of the publisher");
+                Outcome::Altered
+            }
+            Err(error) => Outcome::NotApplied(error.message),
+        },
+    })
 }
 
 async fn own(session: &Session, name: &str) -> Result<Own> {
@@ -129,18 +87,16 @@ async fn own(session: &Session, name: &str) -> Result<Own> {
     Ok(Own { context: row.get(0), altered: row.get(1), elsewhere })
 }
 
-/// `written`: schema and side, if clients write there. Whoever sees the new value there and changes it changes
-/// what the other side knows.
-async fn alter(session: &Session, statement: &str, written: Option<(&str, &str)>) -> Result<()> {
-    session.batch_execute(statement).await.with_context(|| "running it")?;
-    if let Some((schema, side)) = written {
-        shared::share(session, schema, side).await?;
-    }
+/// Reloads the configuration.
+///
+/// # Errors
+/// When the server does not answer.
+pub async fn reload(session: &Session) -> Result<()> {
     session.batch_execute("SELECT pg_reload_conf()").await.with_context(|| "reloading the configuration")
 }
 
 /// PURE: the name of a setting in this major.
-fn translated(name: &str, major: u32) -> String {
+pub(crate) fn translated(name: &str, major: u32) -> String {
     let newer = RENAMED.iter().find(|renamed| renamed.old == name && major >= renamed.since);
     let older = RENAMED.iter().find(|renamed| renamed.new == Some(name) && major < renamed.since);
     newer.and_then(|renamed| renamed.new).or(older.map(|renamed| renamed.old)).unwrap_or(name).to_owned()
@@ -162,54 +118,34 @@ fn decide(change: &Change, own: &Own, major: u32) -> Fate {
         return Fate::Told(format!("PostgreSQL {major} has no such setting"));
     }
     if own.context.as_deref() == Some("postmaster") {
+        // The operator may have made the same change in another file.
+        let in_file = own.elsewhere.as_ref().map(|(_, value)| value);
+        let same = if change.now.is_some() {
+            in_file == change.now.as_ref()
+        } else {
+            in_file != change.was.as_ref()
+        };
+        if own.altered.is_none() && same {
+            return Fate::Nothing;
+        }
         return Fate::Asked("it counts only after a restart, so it was not set".to_owned());
     }
     if own.altered.is_some() && own.altered != change.was {
         // This side was given another value on purpose.
         return Fate::Nothing;
     }
+    let quoted = setting_syntax::name(&name);
     match (&change.now, &own.elsewhere) {
         (Some(value), _) => {
-            Fate::Run(format!("ALTER SYSTEM SET {} TO {}", qualified(&name), literals(&name, value)))
+            Fate::Run(format!("ALTER SYSTEM SET {quoted} TO {}", setting_syntax::value(&name, value)))
         }
         // The files of a new cluster contain what was set by ALTER SYSTEM before.
         (None, Some((place, value))) if own.altered.is_none() && Some(value) == change.was.as_ref() => {
-            Fate::Told(format!("it was reset there, and {place} still sets it to {value}"))
+            Fate::Told(format!("it was reset there, and {place} still sets it"))
         }
-        (None, _) if own.altered.is_some() => Fate::Run(format!("ALTER SYSTEM RESET {}", qualified(&name))),
+        (None, _) if own.altered.is_some() => Fate::Run(format!("ALTER SYSTEM RESET {quoted}")),
         (None, _) => Fate::Nothing,
     }
-}
-
-/// PURE: the name as the statement takes it.
-fn qualified(name: &str) -> String {
-    name.split('.').map(ident).collect::<Vec<_>>().join(".")
-}
-
-/// PURE: the value as the statement takes it.
-fn literals(name: &str, value: &str) -> String {
-    let literal = |value: &str| sql::literal(value).trim_start().to_owned();
-    if !LISTS.contains(&name) || value.trim().is_empty() {
-        return literal(value);
-    }
-    names(value).iter().map(|name| literal(name)).collect::<Vec<_>>().join(", ")
-}
-
-/// PURE: the names of a list such as `"$user", public`.
-fn names(list: &str) -> Vec<String> {
-    let (mut names, mut name, mut quoted) = (Vec::new(), String::new(), false);
-    let mut rest = list.chars().peekable();
-    while let Some(letter) = rest.next() {
-        match letter {
-            '"' if quoted && rest.peek() == Some(&'"') => name.extend(rest.next()),
-            '"' => quoted = !quoted,
-            ',' if !quoted => names.push(std::mem::take(&mut name)),
-            blank if blank.is_whitespace() && !quoted => {}
-            _ => name.push(letter),
-        }
-    }
-    names.push(name);
-    names
 }
 
 #[cfg(test)]
@@ -268,7 +204,7 @@ mod tests {
         let came_along =
             Own { elsewhere: Some(("postgresql.conf, line 9".into(), "4MB".into())), ..known("user") };
         let Fate::Told(why) = fate("work_mem", reset, came_along) else { panic!("not told") };
-        assert_eq!(why, "it was reset there, and postgresql.conf, line 9 still sets it to 4MB");
+        assert_eq!(why, "it was reset there, and postgresql.conf, line 9 still sets it");
     }
 
     #[test]
@@ -277,6 +213,10 @@ mod tests {
         assert!(told("archive_command", known("sighup")) && told("recovery_target_time", known("sighup")));
         assert!(told("db_user_namespace", Own::default()));
         assert!(matches!(fate("shared_buffers", (None, Some("9GB")), known("postmaster")), Fate::Asked(_)));
+        let in_file =
+            Own { elsewhere: Some(("postgresql.conf, line 9".into(), "9GB".into())), ..known("postmaster") };
+        assert_eq!(fate("shared_buffers", (None, Some("9GB")), in_file.clone()), Fate::Nothing);
+        assert!(matches!(fate("shared_buffers", (Some("9GB"), None), in_file), Fate::Asked(_)));
         assert!(!told("cron.launch_active_jobs", known("sighup")), "each side has its own on purpose");
     }
 }

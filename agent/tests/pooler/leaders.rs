@@ -8,9 +8,9 @@ use futures::Stream;
 use pgleap_common::tls::TlsIdentity;
 use pgleap_proto::agent::peer_server::{Peer, PeerServer};
 use pgleap_proto::agent::{
-    HashRowsReply, HashRowsRequest, LeadershipReply, LeadershipRequest, ManifestEntry, ManifestRequest,
-    OfferedRowsReply, OfferedRowsRequest, RsyncFrame, SlotPositionsReply, SlotPositionsRequest, TablesReply,
-    TablesRequest,
+    GlobalsReply, GlobalsRequest, HashRowsReply, HashRowsRequest, LeadershipReply, LeadershipRequest,
+    ManifestEntry, ManifestRequest, OfferedRowsReply, OfferedRowsRequest, RsyncFrame, SlotPositionsReply,
+    SlotPositionsRequest, TablesReply, TablesRequest, UserMappingsReply, UserMappingsRequest,
 };
 use tonic::{Request, Response, Status, Streaming};
 
@@ -80,6 +80,17 @@ impl Peer for Leaders {
     }
 
     async fn hash_rows(&self, _: Request<HashRowsRequest>) -> Result<Response<HashRowsReply>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
+    async fn globals(&self, _: Request<GlobalsRequest>) -> Result<Response<GlobalsReply>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
+    async fn user_mappings(
+        &self,
+        _: Request<UserMappingsRequest>,
+    ) -> Result<Response<UserMappingsReply>, Status> {
         Err(Status::unimplemented(""))
     }
 

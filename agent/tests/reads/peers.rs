@@ -7,9 +7,9 @@ use futures::stream::Empty;
 use pgleap_common::tls::{Role, TlsIdentity};
 use pgleap_proto::agent::peer_server::{Peer, PeerServer};
 use pgleap_proto::agent::{
-    HashRowsReply, HashRowsRequest, LeadershipReply, LeadershipRequest, ManifestEntry, ManifestRequest,
-    OfferedRowsReply, OfferedRowsRequest, RsyncFrame, SlotPositionsReply, SlotPositionsRequest, TablesReply,
-    TablesRequest,
+    GlobalsReply, GlobalsRequest, HashRowsReply, HashRowsRequest, LeadershipReply, LeadershipRequest,
+    ManifestEntry, ManifestRequest, OfferedRowsReply, OfferedRowsRequest, RsyncFrame, SlotPositionsReply,
+    SlotPositionsRequest, TablesReply, TablesRequest, UserMappingsReply, UserMappingsRequest,
 };
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::Leader;
@@ -74,6 +74,17 @@ impl Peer for Scripted {
     async fn hash_rows(&self, _: Request<HashRowsRequest>) -> Result<Response<HashRowsReply>, Status> {
         Err(Status::unimplemented("a fake"))
     }
+    async fn globals(&self, _: Request<GlobalsRequest>) -> Result<Response<GlobalsReply>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
+    async fn user_mappings(
+        &self,
+        _: Request<UserMappingsRequest>,
+    ) -> Result<Response<UserMappingsReply>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
     async fn offered_rows(
         &self,
         _: Request<OfferedRowsRequest>,

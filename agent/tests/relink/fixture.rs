@@ -15,9 +15,10 @@ use pgleap_agent::report::Reporter;
 use pgleap_common::tls::{Role, TlsFiles, server_name};
 use pgleap_proto::agent::peer_server::{Peer, PeerServer};
 use pgleap_proto::agent::{
-    FencingToken, HashRowsReply, HashRowsRequest, LeadershipReply, LeadershipRequest, ManifestEntry,
-    ManifestRequest, OfferedRowsReply, OfferedRowsRequest, RsyncFrame, SlotPositionsReply,
-    SlotPositionsRequest, TablesReply, TablesRequest,
+    FencingToken, GlobalsReply, GlobalsRequest, HashRowsReply, HashRowsRequest, LeadershipReply,
+    LeadershipRequest, ManifestEntry, ManifestRequest, OfferedRowsReply, OfferedRowsRequest, RsyncFrame,
+    SlotPositionsReply, SlotPositionsRequest, TablesReply, TablesRequest, UserMappingsReply,
+    UserMappingsRequest,
 };
 use pgleap_proto::node::{Node, TablespaceMap};
 use pgleap_proto::step::{OfferFiles, Relink, VerifyRelink};
@@ -90,6 +91,17 @@ impl Peer for Service {
     }
 
     async fn hash_rows(&self, _: Request<HashRowsRequest>) -> Result<Response<HashRowsReply>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
+    async fn globals(&self, _: Request<GlobalsRequest>) -> Result<Response<GlobalsReply>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
+    async fn user_mappings(
+        &self,
+        _: Request<UserMappingsRequest>,
+    ) -> Result<Response<UserMappingsReply>, Status> {
         Err(Status::unimplemented(""))
     }
 

@@ -1,4 +1,4 @@
-//! DDL and roles travel with the rows, in both directions.
+//! DDL travels with the rows, in both directions.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ use rand::rngs::StdRng;
 use crate::client::connect_as;
 use crate::dumps::{comparable, difference};
 use crate::migrations::{HISTORY, script};
-use crate::pair::{NASTY, Pair, TAG, other, server};
+use crate::pair::{Pair, TAG, other, server};
 use crate::postgres::Cluster;
 use crate::scenario;
 use crate::support::eventually;
@@ -158,67 +158,6 @@ fn tables_made_while_the_way_back_is_subscribed_get_their_rows() {
     });
 }
 
-#[test]
-fn roles_travel_and_deliberate_differences_stay() {
-    scenario("ddl::roles_travel_and_deliberate_differences_stay", async || {
-        let pair = Pair::new(15, 18).await;
-        // Each side's Patroni has a password of its own.
-        pair.old.sql("app", "CREATE ROLE patroni LOGIN PASSWORD 'old'");
-        let passwords = "SELECT string_agg(rolname || ' ' || coalesce(rolpassword, ''), ',' ORDER BY rolname) FROM pg_authid \
-                         WHERE rolname IN ('app_user', 'leased')";
-        pair.old.sql("app", &format!("SELECT {TAG}.share('old')"));
-        pair.new.until("app", "SELECT count(*) = 1 FROM pg_roles WHERE rolname = 'patroni' AND rolcanlogin");
-        pair.new.sql("app", "SET transaction_read_only = off; ALTER ROLE patroni PASSWORD 'new'");
-        let own = "SELECT rolpassword FROM pg_authid WHERE rolname = 'patroni'";
-        let (old, new) = (pair.old.sql("app", own), pair.new.sql("app", own));
-        pair.old.sql(
-            "app",
-            "CREATE ROLE app_user LOGIN PASSWORD 'one'; CREATE ROLE team; GRANT team TO app_user; ALTER ROLE app_user SET work_mem = '9MB'; \
-             ALTER DATABASE app SET statement_timeout = '5min'; GRANT CREATE ON DATABASE app TO team; ALTER ROLE patroni PASSWORD 'rotated'",
-        );
-        // The switchover itself brings over what was changed last.
-        pair.old.sql("app", "CREATE ROLE leased LOGIN PASSWORD 'for an hour' VALID UNTIL '2030-01-01'");
-        pair.switch(Side::Old).await;
-        assert_eq!(pair.new.sql("app", passwords), pair.old.sql("app", passwords));
-        let facts = "SELECT pg_has_role('app_user', 'team', 'MEMBER'), has_database_privilege('team', 'app', 'CREATE'), \
-                     (SELECT setconfig FROM pg_db_role_setting WHERE setrole = 'app_user'::regrole)";
-        assert_eq!(pair.new.sql("app", facts).trim(), "t|t|{work_mem=9MB}");
-        assert_eq!(pair.new.sql("app", own), new, "it was another one on purpose");
-        // On the way back only what changes from now on counts.
-        pair.new.sql("app", "DROP ROLE leased; ALTER ROLE app_user RENAME TO app_owner");
-        let rotated = pair.old.sql("app", own);
-        assert_ne!(rotated, old);
-        pair.switch(Side::New).await;
-        assert_eq!(pair.old.sql("app", own), rotated);
-        let names = "SELECT string_agg(rolname, ' ' ORDER BY rolname) FROM pg_roles WHERE rolname IN ('leased', 'app_user', 'app_owner')";
-        assert_eq!(pair.old.sql("app", names).trim(), "app_owner");
-    });
-}
-
-/// No monitor runs here: the switchover itself brings the settings.
-#[test]
-fn alter_system_until_the_last_moment_counts_when_the_other_side_opens() {
-    scenario("ddl::alter_system_until_the_last_moment_counts_when_the_other_side_opens", async || {
-        let pair = Pair::new(15, 18).await;
-        let shown = "SELECT string_agg(setting, ' ' ORDER BY name) FROM pg_settings WHERE name IN ('work_mem', 'log_lock_waits')";
-        pair.old.sql("app", &format!("SELECT {TAG}.share('old')"));
-        for (source, work_mem, log) in [(Side::Old, 7168, "on"), (Side::New, 9216, "off")] {
-            let (from, to) = (pair.server(source), pair.server(other(source)));
-            let alter = |change: &str| from.sql("app", &format!("ALTER SYSTEM {change}"));
-            alter(&format!("SET work_mem = {work_mem}"));
-            let token = pair.token();
-            pair.arm(&token, source).await.unwrap();
-            alter(&format!("SET log_lock_waits = {log}"));
-            let fenced = pair.fence(&token, 60_000).await.unwrap();
-            let settled = pair.settle(&token, &fenced).await.unwrap();
-            pair.seal(&token, fenced.lsn).await.unwrap();
-            pair.lead(&token, other(source)).await.unwrap();
-            assert_eq!(to.sql("app", shown).trim(), format!("{log} {work_mem}"));
-            pair.follow(&token, source, &settled.positions).await.unwrap();
-        }
-    });
-}
-
 /// As the application's statements, which must never fail because pgleap publishes.
 #[test]
 fn table_that_cannot_be_published_takes_writes_and_comes_along_with_its_key() {
@@ -311,57 +250,6 @@ pub fn transaction(server: &Cluster, database: &str, statements: &str) -> std::p
 pub fn commit(mut transaction: std::process::Child) {
     std::io::Write::write_all(&mut transaction.stdin.take().unwrap(), b"COMMIT;\n").unwrap();
     assert!(transaction.wait().unwrap().success());
-}
-
-/// Each database has a replication of its own, and roles belong to all of them.
-#[test]
-fn roles_travel_beside_statements_of_other_databases() {
-    scenario("ddl::roles_travel_beside_statements_of_other_databases", async || {
-        let pair = Pair::new(15, 18).await;
-        let share = format!("SELECT {TAG}.share('old')");
-        pair.old.sql("app", "CREATE ROLE gone LOGIN PASSWORD 'x'; CREATE ROLE former LOGIN PASSWORD 'y'");
-        pair.old.sql(NASTY, "CREATE TABLE kept (id int PRIMARY KEY); GRANT SELECT ON kept TO gone, former");
-        pair.old.sql("app", &share);
-        let granted = "SELECT has_table_privilege('gone', 'kept', 'SELECT') AND has_table_privilege('former', 'kept', 'SELECT')";
-        pair.new.until(NASTY, "SELECT to_regclass('kept') IS NOT NULL");
-        pair.new.until(NASTY, granted);
-
-        // The other database's statements name a role in the same moment.
-        for (role, change) in [
-            ("leased", "CREATE ROLE leased LOGIN PASSWORD 'for an hour'"),
-            ("renamed", "ALTER ROLE former RENAME TO renamed; ALTER ROLE renamed PASSWORD 'y'"),
-        ] {
-            let naming = transaction(&pair.new, NASTY, &format!("SELECT {TAG}.have_role('{role}')"));
-            pair.new.until(
-                "app",
-                "SELECT count(*) = 1 FROM pg_stat_activity WHERE state = 'idle in transaction'",
-            );
-            pair.old.sql("app", change);
-            pair.old.sql("app", &share);
-            let waits = "SELECT count(*) = 1 FROM pg_stat_activity WHERE backend_type LIKE 'logical replication%' AND wait_event = 'transactionid'";
-            pair.new.until("app", waits);
-            commit(naming);
-        }
-        let able = "SELECT string_agg(rolname, ' ' ORDER BY rolname) FROM pg_authid WHERE rolcanlogin AND rolpassword IS NOT NULL";
-        pair.new.until("app", &format!("SELECT ({able}) = 'gone leased renamed'"));
-        assert_eq!(
-            pair.new.sql(NASTY, "SELECT has_table_privilege('renamed', 'kept', 'SELECT')").trim(),
-            "t"
-        );
-
-        // And they have not revoked anything yet when a role is dropped.
-        let holding = transaction(&pair.new, NASTY, &format!("LOCK TABLE {TAG}.ddl IN SHARE MODE"));
-        pair.new
-            .until("app", "SELECT count(*) = 1 FROM pg_stat_activity WHERE state = 'idle in transaction'");
-        pair.old.sql(NASTY, "REVOKE ALL ON kept FROM gone");
-        pair.old.sql("app", "DROP ROLE gone");
-        pair.old.sql("app", &share);
-        pair.new.until("app", &format!("SELECT ({able}) = 'leased renamed'"));
-        commit(holding);
-        pair.switch(Side::Old).await;
-        pair.new.sql("app", &format!("SELECT {TAG}.share('new')"));
-        assert_eq!(pair.new.sql("app", "SELECT count(*) FROM pg_roles WHERE rolname = 'gone'").trim(), "0");
-    });
 }
 
 /// Runs statements on the side that follows, as the operator who cures it.

@@ -11,6 +11,7 @@ mod ddl;
 mod definitions;
 mod dumps;
 mod fence;
+mod globals;
 mod jobs;
 mod migrations;
 mod pair;

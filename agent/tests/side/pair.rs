@@ -105,16 +105,23 @@ impl Scratch {
         Scratch { root, config: Arc::new(config), tls, attempt: AtomicU64::new(0) }
     }
 
+    /// The state directory of the agent that answers this test's own.
+    pub fn served(&self) -> PathBuf {
+        self.root.path().join("served")
+    }
+
     /// An agent that lets this test's own read these servers; its address.
     fn serve(&self, servers: [&Cluster; 2], databases: &[&str]) -> String {
-        let config =
-            AgentConfig { state_dir: self.root.path().join("served"), ..AgentConfig::clone(&self.config) };
+        let config = AgentConfig { state_dir: self.served(), ..AgentConfig::clone(&self.config) };
         let offer = |server: &Cluster| NodeOffer {
             reader: "here".into(),
             node: Some(server.node.clone()),
             databases: databases.iter().map(|&name| name.to_owned()).collect(),
         };
         readers::offer(&config.state_dir, OPERATION, &servers.map(offer)).unwrap();
+        // On a real host, one agent writes these records and serves them.
+        let records = "initial-globals";
+        std::os::unix::fs::symlink(self.config.state_dir.join(records), self.served().join(records)).unwrap();
         let server = server::Server::bind(server::prepare(config).unwrap(), Arc::new(|_| None)).unwrap();
         let address = server.address().to_string();
         tokio::spawn(server.serve(std::future::pending()));

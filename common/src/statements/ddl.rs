@@ -1,11 +1,10 @@
-//! Lets DDL travel between the two sides, in commit order with the rows, and with it what belongs to no
-//! single database: roles, their passwords and settings.
+//! Lets DDL travel between the two sides, in commit order with the rows. The agents replicate roles and
+//! settings.
 //!
 //! | file | does |
 //! | --- | --- |
 //! | `ddl/capture.sql` | event triggers record each DDL statement as a row of a published table |
 //! | `ddl/apply.sql` | a trigger of that table, which fires for apply workers alone, runs the statement |
-//! | `ddl/shared.sql` | the same for roles, memberships, settings, and rights of databases |
 //!
 //! The statements run once, on the old leader. The new side gets the objects with its physical copy, so both
 //! sides have the same ones, and each direction of replication uses them. `docs/design/ddl.md` says why it is
@@ -17,8 +16,10 @@ use crate::quote::{ident, literal};
 /// it beside that.
 const LATER_BYTES: u64 = 1 << 30;
 
-const SCRIPTS: [&str; 3] =
-    [include_str!("ddl/capture.sql"), include_str!("ddl/apply.sql"), include_str!("ddl/shared.sql")];
+const SCRIPTS: [&str; 2] = [include_str!("ddl/capture.sql"), include_str!("ddl/apply.sql")];
+
+/// The comment of a role that replayed DDL has created because the role had not been replicated yet.
+pub const PLACEHOLDER_ROLE: &str = "pgleap: placeholder for a role of the publisher";
 
 /// What happens to DDL on the side that takes the writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -68,6 +69,7 @@ pub fn create(schema: &str, subscriptions: [&str; 2], logins: &[&str], policy: P
         .replace("{subscriptions}", &list(&subscriptions))
         .replace("{logins}", &list(logins))
         .replace("{policy}", &literal(policy.name()))
+        .replace("{placeholder}", &literal(PLACEHOLDER_ROLE))
         .replace("{later}", &LATER_BYTES.to_string())
 }
 
@@ -77,22 +79,12 @@ pub fn drop_event_triggers(schema: &str) -> String {
     event_triggers(schema).map(drop).join("; ")
 }
 
-/// The tables that pgleap makes in the schema of the marks.
+/// The tables that pgleap makes in the schema of the marks. Only operations of older releases have `shared`.
 pub const TABLES: [&str; 5] = ["marker", "ddl", "by_hand", "copied", "shared"];
 
 /// Gives logins the timeouts back that they had. Run it before the schema is dropped.
 pub fn give_timeouts_back(schema: &str) -> String {
     format!("SELECT {}.be_patient(false)", ident(schema))
-}
-
-/// Records what has changed in roles and the like on `side`, which takes the writes.
-pub fn share(schema: &str, side: &str) -> String {
-    format!("SELECT {}.share({})", ident(schema), literal(side).trim_start())
-}
-
-/// Takes the present roles of `side` as known, before it takes the writes.
-pub fn forget_changes(schema: &str, side: &str) -> String {
-    format!("SELECT {}.forget_changes({})", ident(schema), literal(side).trim_start())
 }
 
 #[cfg(test)]
@@ -103,7 +95,7 @@ mod tests {
     fn every_placeholder_is_filled_in() {
         let script =
             create("pgleap_ab12cd", ["pgleap_ab12cd", "pgleap_ab12cd_r"], &["replicator"], Policy::Carry);
-        for key in ["schema", "subscriptions", "logins", "policy", "later", "on_"] {
+        for key in ["schema", "subscriptions", "logins", "policy", "placeholder", "later", "on_"] {
             assert!(!script.contains(&format!("{{{key}")), "{key}");
         }
         assert!(script.contains("CREATE EVENT TRIGGER \"!pgleap_ab12cd\" ON ddl_command_end"));

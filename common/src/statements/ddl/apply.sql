@@ -146,3 +146,14 @@ ALTER EVENT TRIGGER {on_drop} ENABLE ALWAYS;
 ALTER EVENT TRIGGER {on_rewrite} ENABLE ALWAYS;
 ALTER EVENT TRIGGER {on_start} ENABLE ALWAYS;
 ALTER EVENT TRIGGER {on_end} ENABLE ALWAYS;
+
+-- The agents replicate roles, so a statement may name a role before it exists here. The agent fills the
+-- placeholder in, or drops it. Apply workers of several databases may create the same role at once.
+CREATE FUNCTION {schema}.have_role(role text) RETURNS void
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+  IF NOT EXISTS (SELECT FROM pg_roles WHERE rolname = role) THEN
+    EXECUTE format('CREATE ROLE %1$I; COMMENT ON ROLE %1$I IS %2$L', role, {placeholder});
+  END IF;
+EXCEPTION WHEN duplicate_object OR unique_violation THEN NULL;
+END $$;

@@ -1,0 +1,62 @@
+//! Reads the global objects of a server, and opens sessions that may handle secrets.
+
+use pgleap_proto::node::Node;
+use tokio_postgres::types::Json;
+
+use super::state::{Key, Property, Snapshot, Value};
+use crate::error::{Result, WithContext};
+use crate::pg::setting_syntax;
+use crate::pg::sql::{self, Session};
+use crate::upgrade::altered_settings::translated;
+use crate::validate::sessions::lease_any;
+
+/// Keeps the text of statements, which may contain secrets, out of the server log and the statistics views.
+/// A statement waits only briefly for a lock or a standby, because it is tried again.
+const FOR_CHANGES: &str = "SET log_statement = none; SET log_min_error_statement = panic; \
+    SET log_min_duration_statement = -1; SET log_min_duration_sample = -1; SET log_transaction_sample_rate = 0; \
+    SET track_activities = off; SET pg_stat_statements.track = 'none'; SET pgaudit.log = 'none'; \
+    SET synchronous_commit = local; SET lock_timeout = '500ms'; SET statement_timeout = '10s'";
+
+/// Prepares a session for [`snapshot`] and for statements that contain secrets.
+pub async fn for_changes(session: Session) -> Result<Session> {
+    let settings = format!("{}; {FOR_CHANGES}", sql::PRINTED_ALIKE);
+    session.batch_execute(&settings).await.with_context(|| "preparing a session for changes of roles")?;
+    Ok(session)
+}
+
+/// As [`snapshot`], with a pooled session.
+pub async fn snapshot_of(node: &Node) -> Result<Snapshot> {
+    let lease = lease_any(node).await?;
+    let snapshot = snapshot(&lease, node).await?;
+    lease.back();
+    Ok(snapshot)
+}
+
+/// The session must have the settings [`sql::PRINTED_ALIKE`].
+pub async fn snapshot(session: &Session, node: &Node) -> Result<Snapshot> {
+    let doing = || format!("reading the roles and settings of node {}", node.name);
+    let mut snapshot = Snapshot { major: node.major, ..Snapshot::default() };
+    for row in session.fetch(include_str!("read.sql"), &[]).await.with_context(doing)? {
+        let Json(mut key) = row.try_get(0).with_context(doing)?;
+        let Json(mut value) = row.try_get(1).with_context(doing)?;
+        match (&mut key, &value) {
+            (Key::Property(role, Property::Password), Value::Text(verifier)) => {
+                snapshot.verifiers.insert(role.clone(), verifier.clone());
+                value = Value::Digest(blake3::hash(verifier.as_bytes()).to_string());
+            }
+            (Key::Setting { name, .. }, Value::Text(text)) => {
+                if let Some(elements) = setting_syntax::elements(name, text) {
+                    value = Value::List(elements);
+                }
+                // Both majors use the newest name of a setting.
+                *name = translated(name, u32::MAX);
+            }
+            _ => {}
+        }
+        if let Some(grantors) = row.try_get(2).with_context(doing)? {
+            snapshot.grantors.insert(key.clone(), grantors);
+        }
+        snapshot.state.insert(key, value);
+    }
+    Ok(snapshot)
+}

@@ -1,0 +1,77 @@
+//! PURE: reduces a publisher's state to what the subscriber's major can express. No membership gives a role
+//! more on the subscriber than on the publisher.
+
+use super::problem::Problem;
+use super::state::{Key, Property, State, Value};
+
+/// The first major in which a membership has the options `INHERIT` and `SET`, and one grant for each grantor.
+pub const GRANT_OPTIONS_SINCE: u32 = 16;
+
+/// Changes the memberships to those that a server of this major gets. Returns what is lost.
+pub fn reduce(state: &mut State, major: u32) -> Vec<Problem> {
+    if major >= GRANT_OPTIONS_SINCE {
+        return Vec::new();
+    }
+    let (full, mut problems) = (state.clone(), Vec::new());
+    for (key, value) in full.iter() {
+        let (Key::Membership { member, .. }, &Value::Membership { admin, inherit, set }) = (key, value)
+        else {
+            continue;
+        };
+        // On this major a member can always SET ROLE, and its attribute decides whether it inherits.
+        let inherits = full.property(member, Property::NoInherit).is_none();
+        if !set || (inherits && !inherit) {
+            state.remove(key);
+            let reason = format!(
+                "PostgreSQL {major} cannot express INHERIT {inherit}, SET {set}, so the role is not granted there"
+            );
+            // A role with CREATEROLE gets such a grant for each role that it creates, and needs none there.
+            let implied = !inherit && !set && full.property(member, Property::CreateRole).is_some();
+            problems.push(if implied { Problem::notice(key, reason) } else { Problem::new(key, reason) });
+        } else if inherit && !inherits {
+            state.insert(key.clone(), Value::Membership { admin, inherit: false, set });
+            let reason =
+                format!("on PostgreSQL {major} a NOINHERIT role inherits nothing and needs SET ROLE");
+            problems.push(Problem::new(key, reason));
+        }
+    }
+    problems
+}
+
+/// Names the roles whose `CREATEROLE` allows more on the subscriber, because it has the older meaning there.
+pub fn wider_attributes(state: &State, publisher_major: u32, major: u32) -> Vec<Problem> {
+    if major >= GRANT_OPTIONS_SINCE || publisher_major < GRANT_OPTIONS_SINCE {
+        return Vec::new();
+    }
+    let is_wider = |key: &&Key| matches!(key, Key::Property(role, Property::CreateRole) if state.property(role, Property::Superuser).is_none());
+    let reason =
+        format!("on PostgreSQL {major} CREATEROLE cannot be limited to roles held WITH ADMIN OPTION");
+    state.keys().filter(is_wider).map(|key| Problem::notice(key, reason.clone())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_older_major_gets_no_more_than_was_granted() {
+        let key = Key::Membership { role: "payments".into(), member: "helpdesk".into() };
+        let granted = |inherit, set| Value::Membership { admin: true, inherit, set };
+        // The member's attribute, the options, what PostgreSQL 15 gets, and whether that blocks a switchover.
+        for (attribute, (inherit, set), expected, blocks) in [
+            (Property::Login, (true, true), Some((true, true)), None),
+            (Property::NoInherit, (false, true), Some((false, true)), None),
+            (Property::NoInherit, (true, true), Some((false, true)), Some(true)),
+            (Property::Login, (false, true), None, Some(true)),
+            (Property::Login, (true, false), None, Some(true)),
+            (Property::Login, (false, false), None, Some(true)),
+            (Property::CreateRole, (false, false), None, Some(false)),
+        ] {
+            let attribute = (Key::Property("helpdesk".into(), attribute), Value::On);
+            let mut state = State::from(vec![attribute, (key.clone(), granted(inherit, set))]);
+            assert!(reduce(&mut state, 16).is_empty());
+            assert_eq!(reduce(&mut state, 15).first().map(|problem| problem.blocks), blocks);
+            assert_eq!(state.get(&key), expected.map(|(inherit, set)| granted(inherit, set)).as_ref());
+        }
+    }
+}

@@ -1,0 +1,31 @@
+//! Brings the source's roles and settings to the target before the decision.
+
+use super::prepare::Target;
+use crate::error::{Result, StepError};
+use crate::globals::{Pass, Report};
+
+/// Merges what has changed since the last merge. The source is fenced, so this is its final state. It runs
+/// while the target waits for the mark, because replayed DDL may need these changes.
+pub(super) async fn before_mark(target: &Target) -> Result<Report> {
+    target.globals.merge(target.sessions.any()?, Pass::IfChanged).await
+}
+
+/// Finishes what had to wait for the last DDL. With `refuse`, fails if a change is still missing.
+pub(super) async fn after_mark(target: &Target, before: Report, refuse: bool) -> Result<()> {
+    // Without a digest nothing was pulled, but the table `shared` may have been dropped since.
+    if !before.unfinished && !before.digest.is_empty() && !target.globals.has_placeholder().await? {
+        return Ok(());
+    }
+    let report = target.globals.merge(target.sessions.any()?, Pass::Last).await?;
+    let Some(problem) = report.problems.iter().find(|problem| refuse && problem.blocks) else {
+        return Ok(());
+    };
+    Err(StepError::new(format!(
+        "{} of {} was done on the {} cluster and not on {}: {}; `pgleap status` says what to do, then try again",
+        problem.tag,
+        problem.object,
+        target.view.other_row(),
+        target.view.node().name,
+        problem.reason
+    )))
+}
