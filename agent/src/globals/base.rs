@@ -41,6 +41,8 @@ pub struct Progress {
     pub superseded: Renames,
     /// Placeholders that the publisher did not have in the last merge.
     pub orphans: BTreeSet<String>,
+    /// See [`super::versions::wider_attributes`].
+    pub wider: BTreeSet<Key>,
     /// Whether the last merge has left work that a switchover has to try again.
     pub unfinished: bool,
 }

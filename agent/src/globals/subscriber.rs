@@ -143,13 +143,19 @@ impl Subscriber {
         let mut publisher: Snapshot = decode(&snapshot)?;
         let mut initial: Option<Initial> = reply.initial.as_deref().map(decode).transpose()?;
         let mut problems = versions::reduce(&mut publisher.state, self.node.major);
-        problems.extend(versions::wider_attributes(&publisher.state, publisher.major, self.node.major));
         if let Some(initial) = &mut initial {
             versions::reduce(&mut initial.state, self.node.major);
         }
 
         let own = read::snapshot(&self.session, &self.node).await?;
-        let progress = Progress::resume(known.clone(), initial, (&publisher.state, &own.state), &self.logins);
+        let mut progress =
+            Progress::resume(known.clone(), initial, (&publisher.state, &own.state), &self.logins);
+        problems.extend(versions::wider_attributes(
+            &mut progress.wider,
+            &progress.base,
+            &publisher,
+            self.node.major,
+        ));
         let mut merging = Merging { subscriber: self, pass, publisher, own, progress, problems };
         let postponed = merging.rename().await?;
         merging.apply(postponed).await?;

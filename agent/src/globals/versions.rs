@@ -1,8 +1,10 @@
 //! PURE: reduces a publisher's state to what the subscriber's major can express. No membership gives a role
 //! more on the subscriber than on the publisher.
 
+use std::collections::BTreeSet;
+
 use super::problem::Problem;
-use super::state::{Key, Property, State, Value};
+use super::state::{Key, Property, Snapshot, State, Value};
 
 /// The first major in which a membership has the options `INHERIT` and `SET`, and one grant for each grantor.
 pub const GRANT_OPTIONS_SINCE: u32 = 16;
@@ -38,15 +40,26 @@ pub fn reduce(state: &mut State, major: u32) -> Vec<Problem> {
     problems
 }
 
-/// Names the roles whose `CREATEROLE` allows more on the subscriber, because it has the older meaning there.
-pub fn wider_attributes(state: &State, publisher_major: u32, major: u32) -> Vec<Problem> {
-    if major >= GRANT_OPTIONS_SINCE || publisher_major < GRANT_OPTIONS_SINCE {
+/// Reports the roles that got `CREATEROLE` on the publisher, if it allows more on the subscriber's major.
+/// `gained` remembers these keys from one merge to the next.
+pub fn wider_attributes(
+    gained: &mut BTreeSet<Key>,
+    base: &State,
+    publisher: &Snapshot,
+    major: u32,
+) -> Vec<Problem> {
+    if major >= GRANT_OPTIONS_SINCE || publisher.major < GRANT_OPTIONS_SINCE {
         return Vec::new();
     }
-    let is_wider = |key: &&Key| matches!(key, Key::Property(role, Property::CreateRole) if state.property(role, Property::Superuser).is_none());
-    let reason =
-        format!("on PostgreSQL {major} CREATEROLE cannot be limited to roles held WITH ADMIN OPTION");
-    state.keys().filter(is_wider).map(|key| Problem::notice(key, reason.clone())).collect()
+    let is_gained = |key: &&Key| {
+        matches!(key, Key::Property(_, Property::CreateRole))
+            && (gained.contains(key) || !base.contains_key(key))
+    };
+    *gained = publisher.state.keys().filter(is_gained).cloned().collect();
+    let reason = format!(
+        "it is set there too, but on PostgreSQL {major} it allows managing every role that is not a superuser"
+    );
+    gained.iter().map(|key| Problem::notice(key, reason.clone())).collect()
 }
 
 #[cfg(test)]

@@ -274,6 +274,11 @@ fn a_role_never_has_more_on_the_subscriber() {
             "app",
             "SET ROLE lead; GRANT payments TO clerk, intern; GRANT CREATE ON DATABASE app TO clerk",
         );
+        pair.new.sql("app", "CREATE ROLE vault CREATEROLE; SET ROLE vault; CREATE ROLE leased");
+        let notices = replicate(&pair, Side::Old).await;
+        assert!(notices.len() == 2 && notices.iter().all(|notice| !notice.blocks), "{notices:?}");
+        assert_eq!(value(&pair.old, "SELECT pg_has_role('vault', 'leased', 'MEMBER')"), "f");
+        pair.new.sql("app", "DROP ROLE leased, vault");
         pair.new.sql("app", "GRANT payments TO helpdesk WITH ADMIN TRUE, INHERIT FALSE, SET FALSE");
         let problems = replicate(&pair, Side::Old).await;
         assert!(
@@ -323,7 +328,11 @@ fn the_monitor_replicates_roles_and_the_options_of_user_mappings() {
             );
         }
         let row = "(tag, statement, settings, facts, outcome) VALUES ('ALTER USER MAPPING', '', '{}', '{}', 'later')";
-        locally(&pair.new, "app", &format!("INSERT INTO {TAG}.ddl {row}"));
+        locally(
+            &pair.new,
+            "app",
+            &format!("ALTER TABLE {TAG}.ddl DISABLE TRIGGER USER; INSERT INTO {TAG}.ddl {row}"),
+        );
         let (node, cluster) = (Some(pair.new.node.clone()), Some(pair.cluster.clone()));
         let keep =
             KeepTraffic { node, cluster, side: Side::New.into(), leader: true, ..KeepTraffic::default() };
