@@ -255,12 +255,33 @@ fn of_database(follower: Follower<'_>, state: &ApplyState, late: Duration) -> Ve
 /// Begins a session that may change a table on the side that follows.
 const WRITABLE: &str = "SET default_transaction_read_only = off";
 
+/// Errors of apply workers that DDL after `start` can cause, and how to fix them on the subscriber.
+const FIXES: [(&str, &str); 4] = [
+    (
+        "row-level security enabled",
+        "run ALTER TABLE … NO FORCE ROW LEVEL SECURITY, and force it again after the switchover",
+    ),
+    ("permission denied for table", "grant the table's owner all privileges on it"),
+    ("could not identify an equality operator", "add a primary key to the table"),
+    (
+        "cannot truncate a table referenced in a foreign key",
+        "drop that foreign key, and add it again when the TRUNCATE has been applied",
+    ),
+];
+
 /// What to do about a worker that fails.
 fn cure(follower: Follower<'_>, state: &ApplyState) -> String {
     let Follower { side, node } = follower;
     let (name, database) = (&node.name, &state.database);
     let there = format!("on {name}, in database \"{database}\"");
     let said = state.error.join(" ");
+    // The context of these errors names pgleap's own table as the target relation.
+    if said.contains("pgleap: this ") {
+        return format!("{there}, follow the hint in the server's log; replication then continues");
+    }
+    if let Some((_, fix)) = FIXES.iter().find(|(error, _)| said.contains(error)) {
+        return format!("{there}, after {WRITABLE}: {fix}; replication then continues");
+    }
     if said.contains("missing replicated column") {
         return format!(
             "add the column to table {} {there}, of the same type, after {WRITABLE}; replication then goes on by itself",

@@ -96,3 +96,19 @@ fn the_time_to_apply_is_what_the_pause_leaves() {
     assert_eq!(time_to_apply(&traffic), Duration::from_secs(13));
     assert_eq!(time_to_apply(&TrafficSpec { hold_ms: 2_000, ..traffic }), LEAST + SEEN_WITHIN);
 }
+
+#[test]
+fn failures_caused_by_ddl_get_a_fix_for_their_cause() {
+    let context = "CONTEXT: processing remote data for replication target relation \"pgleap_1.ddl\"";
+    for (error, fix) in [
+        (
+            "pgleap: this CREATE TABLE of the other side cannot run here: tablespace \"a\" does not exist",
+            "follow the hint",
+        ),
+        ("user \"a\" cannot replicate into relation with row-level security enabled: \"t\"", "NO FORCE"),
+        ("could not identify an equality operator for type json", "primary key"),
+    ] {
+        let found = judge(Side::New, failing(&[&format!("ERROR: {error}"), context]));
+        assert!(found[0].cure.contains(fix), "{found:?}");
+    }
+}
