@@ -265,7 +265,7 @@ ORDER BY 1";
 const UNLOGGED: &str = "\
 SELECT format('%I.%I', n.nspname, c.relname) FROM pg_catalog.pg_class c
 JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
-WHERE c.relpersistence = 'u' AND c.relkind = 'r' ORDER BY 1";
+WHERE c.relpersistence = 'u' AND c.relkind = 'r' AND NOT (n.nspname ~ '^pgleap_' AND c.relname = 'state') ORDER BY 1";
 
 /// Columns whose types pg_upgrade refuses from 13 on (pg_upgrade/check.c, `data_types_usage_checks`, and the
 /// version-specific checks before 17). These are types that keep objects as their OIDs, which change, rows of

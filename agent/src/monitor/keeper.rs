@@ -22,7 +22,7 @@ use super::reads::balancer;
 use super::reads::bounds::Bounds;
 use super::sampler::{Sample, Sampler};
 use super::stale_slots;
-use super::{globals, left_ddl};
+use super::{ddl_upkeep, globals, left_ddl};
 use crate::config::AgentConfig;
 use crate::error::Result;
 use crate::fence::hold;
@@ -247,6 +247,9 @@ impl NodeMonitors {
             tokio::spawn(async move { ended.run_until_cancelled(task).await });
             let (task, ended) =
                 (globals::watch(kept.clone(), self.config.clone(), self.tls.clone()), token.clone());
+            tokio::spawn(async move { ended.run_until_cancelled(task).await });
+            let (task, ended) =
+                (ddl_upkeep::watch(kept.clone(), self.config.clone(), self.tls.clone()), token.clone());
             tokio::spawn(async move { ended.run_until_cancelled(task).await });
         } else {
             let guarding = guard(kept.clone(), operation.to_owned(), self.config.clone());

@@ -12,11 +12,9 @@ use pgleap_proto::traffic::LeftDdl;
 use super::keeper::MonitoredNode;
 use crate::error::{Result, WithContext, required};
 use crate::globals::user_mappings;
-use crate::pg::identities;
 use crate::pg::sql::{self, Session, ident};
 use crate::redact::redacted;
 use crate::switchover::left_ddl::IS_LEFT;
-use crate::switchover::rush;
 use crate::upgrade::altered_settings;
 
 /// Time between two looks.
@@ -29,14 +27,11 @@ const MOST: i64 = 50;
 pub(super) async fn watch(kept: Arc<MonitoredNode>, tls: TlsIdentity) {
     let node = kept.record.node.clone().unwrap_or_default();
     let cluster = kept.record.cluster.clone().unwrap_or_default();
-    let (publication, subscription) = match kept.side {
-        Side::Old => (&cluster.tag, &cluster.reverse_tag),
-        Side::New => (&cluster.reverse_tag, &cluster.tag),
-    };
+    let subscription = if kept.side == Side::Old { &cluster.reverse_tag } else { &cluster.tag };
     let databases: Vec<String> = cluster.databases.iter().map(|database| database.database.clone()).collect();
     let mut running = tokio::task::JoinSet::new();
     loop {
-        match list(&kept, &node, &cluster.tag, (publication, subscription), &databases).await {
+        match list(&kept, &node, &cluster.tag, subscription, &databases).await {
             Ok(found) => {
                 let next = found.iter().find(|left| left.reason.is_empty()).cloned();
                 kept.left(found);
@@ -58,7 +53,7 @@ async fn list(
     kept: &MonitoredNode,
     node: &Node,
     schema: &str,
-    (publication, subscription): (&str, &str),
+    subscription: &str,
     databases: &[String],
 ) -> Result<Vec<LeftDdl>> {
     let mut left = Vec::new();
@@ -70,13 +65,6 @@ async fn list(
             JOIN pg_database d ON d.oid = s.subdbid WHERE s.subname::text = $2 AND s.subenabled AND d.datname = current_database())";
         if !session.fetch_one(follows, &[&table, &subscription]).await.with_context(doing)?.get::<_, bool>(0)
         {
-            // A switchover completes the publication itself. That may wait for locks, so it has its own session.
-            if !rush::lasts(node)
-                && !sql::in_recovery(&session).await?
-                && identities::has_list(&session, publication).await?
-            {
-                identities::take_in_missing(&sql::connect(node, database).await?, publication).await?;
-            }
             continue;
         }
         let sql = format!(

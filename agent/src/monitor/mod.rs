@@ -17,6 +17,7 @@
 
 mod apply;
 mod clock;
+mod ddl_upkeep;
 mod globals;
 pub(crate) mod guard;
 pub mod heartbeat;

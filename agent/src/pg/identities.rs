@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use pgleap_common::statements::identity;
 
-use super::sql::{Session, ident};
+use super::sql::Session;
 use crate::error::{Result, StepError, WithContext};
 use crate::report::Reporter;
 use crate::wait::Wait;
@@ -33,32 +33,6 @@ pub async fn is_kept(session: &Session, publication: &str) -> Result<bool> {
 /// When the server does not answer.
 pub async fn is_there(session: &Session, publication: &str) -> Result<bool> {
     Ok(is_kept(session, publication).await? || has_schema(session, publication).await?)
-}
-
-/// Publishes the tables that two transactions at once have kept out of a publication with a list. Returns those
-/// that others have locked.
-///
-/// # Errors
-/// When the server refuses.
-pub async fn take_in_missing(session: &Session, publication: &str) -> Result<Option<String>> {
-    let doing = || format!("completing publication {publication}");
-    if !has_list(session, publication).await? {
-        return Ok(None);
-    }
-    session.batch_execute(&identity::take_in_missing(publication)).await.with_context(doing)?;
-    let left = session.query_one(&identity::still_missing(publication), &[]).await;
-    Ok(left.with_context(doing)?.get(0))
-}
-
-/// Whether the publication lists its tables, so that it may lack one.
-///
-/// # Errors
-/// When the server does not answer.
-pub async fn has_list(session: &Session, publication: &str) -> Result<bool> {
-    let function = format!("{}.take_in_missing()", ident(&identity::schema(publication)));
-    let sql = "SELECT to_regprocedure($2) IS NOT NULL AND EXISTS (SELECT FROM pg_publication WHERE pubname::text = $1 AND NOT puballtables)";
-    let row = session.fetch_one(sql, &[&publication, &function]).await;
-    Ok(row.with_context(|| format!("completing publication {publication}"))?.get(0))
 }
 
 async fn has_schema(session: &Session, publication: &str) -> Result<bool> {
@@ -114,7 +88,10 @@ pub async fn keep(
 
 /// Waits for transactions that changed tables before the event trigger existed. Their new tables are not
 /// visible yet. The transactions hold exclusive locks until they end, which is how this function finds them.
-async fn wait_for_older_changes(
+///
+/// # Errors
+/// When such a transaction does not end in time.
+pub async fn wait_for_older_changes(
     session: &Session,
     database: &str,
     limit: Duration,

@@ -5,6 +5,7 @@ pub mod auto_conf;
 pub mod collations;
 pub mod control;
 pub mod ctl;
+pub mod ddl;
 pub mod extensions;
 pub mod hba;
 pub mod history;

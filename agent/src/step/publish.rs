@@ -1,4 +1,4 @@
-//! Creates a publication FOR ALL TABLES in every database of a leader, before the slots. Transactions at the
+//! Creates a publication of all tables in every database of a leader, before the slots. Transactions at the
 //! beginning of a slot cannot see a later publication, and decoding them would fail.
 //!
 //! The step creates an event trigger first, and its undo drops the trigger last. The trigger keeps UPDATE and
@@ -14,12 +14,13 @@ use pgleap_proto::step::{Output, Publish};
 use super::{Probe, Step};
 use crate::context::Context;
 use crate::error::{Result, StepError, WithContext};
+use crate::pg::ddl::{self, Installed};
 use crate::pg::identities;
 use crate::pg::sql::{self, Session};
 use crate::readers;
 use crate::wal_guard;
 
-/// FOR ALL TABLES locks no table. These limits apply to catalogs that somebody else has locked.
+/// Publishing locks no table. These limits apply to catalogs that somebody else has locked.
 const LIMITS: &str = "SET lock_timeout = '10s'; SET statement_timeout = '60s'";
 
 /// How long to wait for transactions that change tables, if the coordinator gives no limit.
@@ -72,7 +73,7 @@ impl PublishStep {
     }
 
     async fn found(&self, session: &Session, database: &str) -> Result<Found> {
-        // The event trigger gives the publication a list if it has to leave a table out.
+        // Where DDL is replicated, the publication lists its tables.
         let listed = identities::is_there(session, &self.0.publication).await?;
         let sql = "SELECT (puballtables OR $2) AND pubinsert AND pubupdate AND pubdelete AND pubtruncate AND NOT pubviaroot \
                    AND pg_get_userbyid(pubowner) = current_user FROM pg_publication WHERE pubname::text = $1";
@@ -137,10 +138,18 @@ impl Step for PublishStep {
             if published {
                 continue;
             }
+            let doing = || format!("creating publication {} in database \"{database}\"", self.0.publication);
             let create = statements::create_publication(&self.0.publication);
-            session.batch_execute(&create).await.with_context(|| {
-                format!("creating publication {} in database \"{database}\"", self.0.publication)
-            })?;
+            let schema = statements::schema_of(&self.0.publication);
+            if ddl::installed(&session, schema).await? != Installed::Current {
+                session.batch_execute(&create).await.with_context(doing)?;
+                continue;
+            }
+            let list = statements::ddl::list_all_tables(schema);
+            session.batch_execute(&format!("{create}; {list}")).await.with_context(doing)?;
+            // Older transactions could not add their new tables to the list.
+            identities::wait_for_older_changes(&session, database, limit, &cx.report).await?;
+            session.batch_execute(&list).await.with_context(doing)?;
         }
         cx.report.progress(total, total, "databases", "");
         Ok(())

@@ -28,7 +28,7 @@ use crate::fencing_tokens::FencingToken;
 use crate::globals::{self, Mode, Pass, Subscriber, legacy};
 use crate::peer_client;
 use crate::pg::sql::ident;
-use crate::pg::{identities, relations, subscription_owner};
+use crate::pg::{ddl, relations, subscription_owner};
 use crate::wait::Wait;
 
 /// How long remaining clients may take to leave a target that is already fenced.
@@ -104,7 +104,7 @@ pub(super) async fn source(call: &Call, request: ArmSourceRequest) -> Result<(So
     workers::end(&view, session, Workers::All, Wait::of(STOP)).await?;
     slots::find_all(&view, &sessions).await?;
     for database in &sessions.0 {
-        if let Some(tables) = identities::take_in_missing(&database.session, view.publication()).await? {
+        if let Some(tables) = ddl::maintain(&database.session, &tag, true).await? {
             return Err(StepError::new(format!(
                 "in database \"{}\" of node {} these tables are not published yet, because they are in use: {tables}; try again",
                 database.facts.database, node.name

@@ -20,7 +20,7 @@ use crate::scenario;
 use crate::support::eventually;
 
 /// Everything that one side has is on the other.
-fn arrived(pair: &Pair, writer: Side, what: &str) {
+pub fn arrived(pair: &Pair, writer: Side, what: &str) {
     let row = if writer == Side::Old { "old" } else { "new" };
     let marker = format!("{TAG}.marker WHERE side = '{row}'");
     let mark = pair.server(writer).sql(
@@ -64,14 +64,14 @@ fn definitions(pair: &Pair, side: Side) -> Vec<String> {
 fn rows(pair: &Pair, side: Side) -> String {
     let list = format!(
         "SELECT coalesce(string_agg(format('SELECT %L, count(*), sum(hashtextextended(t::text, 0)) FROM %s t', c.oid::regclass, c.oid::regclass), \
-         ' UNION ALL ' ORDER BY c.oid::regclass::text), 'SELECT') FROM pg_class c WHERE relkind = 'r' AND relpersistence = 'p' AND c.oid >= 16384 \
+         ' UNION ALL ' ORDER BY c.oid::regclass::text), 'SELECT') FROM pg_class c WHERE relkind IN ('r', 'm') AND relispopulated AND relpersistence = 'p' AND c.oid >= 16384 \
          AND relnamespace <> '{TAG}'::regnamespace"
     );
     let server = pair.server(side);
     server.sql("app", &format!("SET TimeZone = 'UTC'; {} ORDER BY 1", server.sql("app", &list).trim()))
 }
 
-fn check_same(pair: &Pair, writer: Side, what: &str) {
+pub fn check_same(pair: &Pair, writer: Side, what: &str) {
     arrived(pair, writer, what);
     let differing = difference(&definitions(pair, writer), &definitions(pair, other(writer)));
     assert!(differing.is_empty(), "{what}: {differing:#?}");
@@ -80,6 +80,17 @@ fn check_same(pair: &Pair, writer: Side, what: &str) {
         "SELECT tag, statement, outcome FROM {TAG}.ddl WHERE outcome <> 'done' AND tag NOT LIKE '% SUBSCRIPTION'"
     );
     assert_eq!(pair.server(other(writer)).sql("app", &left), "", "{what}");
+}
+
+/// Creates the event triggers that give tables without a key a replica identity.
+pub fn identities(pair: &Pair) {
+    for (server, publication) in [(&pair.old, TAG.to_owned()), (&pair.new, format!("{TAG}_r"))] {
+        let identities = identity::create(&publication).join(";\n");
+        server.sql(
+            "app",
+            &format!("SET transaction_read_only = off; SET pgleap.local = internal; {identities}"),
+        );
+    }
 }
 
 /// As an application: statement by statement, and on after an error.
@@ -163,11 +174,7 @@ fn tables_made_while_the_way_back_is_subscribed_get_their_rows() {
 fn table_that_cannot_be_published_takes_writes_and_comes_along_with_its_key() {
     scenario("ddl::table_that_cannot_be_published_takes_writes_and_comes_along_with_its_key", async || {
         let pair = Pair::new(15, 18).await;
-        for (server, publication) in [(&pair.old, TAG.to_owned()), (&pair.new, format!("{TAG}_r"))] {
-            let identities = identity::create(&publication).join(";\n");
-            server
-                .sql("app", &format!("SET transaction_read_only = off; SET pgleap.local = on; {identities}"));
-        }
+        identities(&pair);
         pair.switch(Side::Old).await;
         let client = |sql: &str| pair.new.sql("app", &format!("SET ROLE client; {sql}"));
         pair.new.sql("app", "GRANT CREATE ON SCHEMA public TO client");
@@ -253,13 +260,13 @@ pub fn commit(mut transaction: std::process::Child) {
 }
 
 /// Runs statements on the side that follows, as the operator who cures it.
-fn cure(pair: &Pair, follower: Side, sql: &str) {
+pub fn cure(pair: &Pair, follower: Side, sql: &str) {
     pair.server(follower)
         .sql("app", &format!("SET transaction_read_only = off; SET pgleap.local = on; {sql}"));
 }
 
 /// Waits until the follower's log says this, and returns the id that it wants to be told.
-async fn asked_for(server: &Cluster, why: &str) -> String {
+pub async fn asked_for(server: &Cluster, why: &str) -> String {
     let id = || {
         let log = std::fs::read_to_string(Path::new(&server.node.data_dir).join("server.log")).unwrap();
         let (_, behind) = log.rsplit_once(why)?.1.split_once("by_hand VALUES ('")?;

@@ -170,7 +170,7 @@ fn roles_are_replicated_beside_the_ddl_of_all_databases() {
         assert_eq!(pair.new.sql(NASTY, "SELECT has_table_privilege('owned', 'kept', 'INSERT')").trim(), "t");
 
         // DDL after a rename arrives first, and gives the placeholder a privilege.
-        pair.new.sql(NASTY, "ALTER ROLE owned RENAME TO latest; GRANT DELETE ON kept TO latest");
+        pair.new.sql(NASTY, "ALTER ROLE owned RENAME TO latest; GRANT DELETE ON t TO latest");
         pair.old.until("app", "SELECT to_regrole('latest') IS NOT NULL");
         eventually("the rename to be reported", async || {
             replicate(&pair, Side::Old)
@@ -180,7 +180,7 @@ fn roles_are_replicated_beside_the_ddl_of_all_databases() {
         })
         .await;
         assert_eq!(value(&pair.old, able), "latest renamed");
-        let both = "SELECT has_table_privilege('latest', 'kept', 'INSERT') AND has_table_privilege('latest', 'kept', 'DELETE')";
+        let both = "SELECT has_table_privilege('latest', 'kept', 'INSERT') AND has_table_privilege('latest', 't', 'DELETE')";
         assert_eq!(pair.old.sql(NASTY, both).trim(), "t");
         locally(&pair.old, NASTY, "GRANT INSERT ON kept TO latest; REVOKE ALL ON kept FROM owned");
         assert_eq!(replicate(&pair, Side::Old).await, []);

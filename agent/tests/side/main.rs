@@ -8,6 +8,8 @@ mod certificates;
 mod client;
 mod crash;
 mod ddl;
+mod ddl_privileges;
+mod ddl_text;
 mod definitions;
 mod dumps;
 mod fence;
@@ -17,6 +19,7 @@ mod migrations;
 mod pair;
 #[path = "../postgres/mod.rs"]
 mod postgres;
+mod replay;
 mod sequences;
 mod steps;
 #[path = "../support/mod.rs"]

@@ -12,7 +12,7 @@ pub fn script(random: &mut StdRng, statements: usize) -> String {
     let mut open = false;
     for _ in 0..statements {
         let (a, b, n) = (random.random_range(0..6), random.random_range(0..6), random.random_range(0..1000));
-        let one = match random.random_range(0..30) {
+        let one = match random.random_range(0..39) {
             0..3 => format!("CREATE TABLE t{a} (id int PRIMARY KEY, c{b} int DEFAULT {n})"),
             3 => format!("CREATE TABLE IF NOT EXISTS t{a} (id int PRIMARY KEY)"),
             4..9 => format!(
@@ -43,6 +43,25 @@ pub fn script(random: &mut StdRng, statements: usize) -> String {
                 "CREATE TABLE t{a} (id int PRIMARY KEY) \\; CREATE INDEX ON t{a} (id) \\; INSERT INTO t{a} VALUES ({n})"
             ),
             27 => format!("SAVEPOINT s; ALTER TABLE t{a} ADD c{b} int; ROLLBACK TO s"),
+            28 => format!("ALTER TABLE t{a} ALTER id TYPE bigint, ADD \"c{b}\" timestamptz DEFAULT now()"),
+            29 => format!("ALTER TABLE t{a} ALTER c{b} TYPE text USING concat(c{b}, clock_timestamp())"),
+            30 => format!(
+                "/* DROP TABLE t{a}; /* it's */ {} */ ALTER TABLE t{a} ADD IF NOT EXISTS c{b} int \\; \
+                 DO $x$ BEGIN COMMENT ON TABLE t{a} IS $$;{n}$$; END $x$ \\; ALTER TABLE t{a} ADD \"c;{b}\" text DEFAULT E'\\';{n}'",
+                "and so on ".repeat(n / 10)
+            ),
+            31 => format!(
+                "CREATE TEMP TABLE t{a} (id int) \\; GRANT SELECT ON t{a} TO PUBLIC \\; ALTER TABLE t{a} ADD c{b} int \\; DROP TABLE t{a}"
+            ),
+            32 => format!(
+                "SET TimeZone = 'Etc/GMT+{b}' \\; ALTER TABLE t{a} ADD c{b} timestamptz DEFAULT '2020-01-01 12:00' \\; RESET TimeZone"
+            ),
+            33 => format!(
+                "DO $$ DECLARE k int := {n}; BEGIN CREATE TABLE t{b} AS SELECT g AS id, random() FROM generate_series(1, k) g; END $$"
+            ),
+            34 => format!("CREATE MATERIALIZED VIEW v{b} AS SELECT random(), now()"),
+            35 => format!("REFRESH MATERIALIZED VIEW v{b}"),
+            36 => format!("DROP MATERIALIZED VIEW v{b}"),
             _ if open => (if n % 3 == 0 { "ROLLBACK" } else { "COMMIT" }).to_owned(),
             _ => "BEGIN".to_owned(),
         };

@@ -14,6 +14,7 @@ use pgleap_agent::report::Reporter;
 use pgleap_agent::server;
 use pgleap_agent::step::{Probe, of};
 use pgleap_agent::switchover::{Memory, SwitchoverService};
+use pgleap_common::statements::{create_publication, ddl};
 use pgleap_common::tls::{Role, TlsIdentity};
 use pgleap_proto::agent::{self, NodeOffer};
 use pgleap_proto::node::Node;
@@ -423,7 +424,8 @@ pub fn other(side: Side) -> Side {
 }
 
 fn publish(server: &Cluster, database: &str, publication: &str, slot: &str, failover: bool) {
-    server.sql(database, &format!("CREATE PUBLICATION {publication} FOR ALL TABLES"));
+    let statements = [create_publication(publication), ddl::list_all_tables(TAG)].join("; ");
+    server.sql(database, &format!("SET pgleap.local = internal; {statements}"));
     let failover = if failover { ", failover => true" } else { "" };
     server
         .sql(database, &format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput'{failover})"));

@@ -1,25 +1,53 @@
-//! Lets DDL travel between the two sides, in commit order with the rows. The agents replicate roles and
-//! settings.
+//! The SQL that replicates DDL in commit order with the rows. `docs/design/ddl.md` explains the design.
 //!
-//! | file | does |
-//! | --- | --- |
-//! | `ddl/capture.sql` | event triggers record each DDL statement as a row of a published table |
-//! | `ddl/apply.sql` | a trigger of that table, which fires for apply workers alone, runs the statement |
-//!
-//! The statements run once, on the old leader. The new side gets the objects with its physical copy, so both
-//! sides have the same ones, and each direction of replication uses them. `docs/design/ddl.md` says why it is
-//! built so.
+//! The scripts run once, on the old primary. The new cluster gets the objects with its physical copy, so both
+//! directions of replication use the same ones. Each script begins with what it is for.
 
+use super::identity;
 use crate::quote::{ident, literal};
 
-/// A statement that reads more than this much before it is done does not hold up replication. The agent runs
-/// it beside that.
+/// The size up to which rows are sent with a statement, and an index is built within replication.
 const LATER_BYTES: u64 = 1 << 30;
 
-const SCRIPTS: [&str; 2] = [include_str!("ddl/capture.sql"), include_str!("ddl/apply.sql")];
-
-/// The comment of a role that replayed DDL has created because the role had not been replicated yet.
+/// The comment of a role that a replayed statement needed before the agent had created it.
 pub const PLACEHOLDER_ROLE: &str = "pgleap: placeholder for a role of the publisher";
+
+const BASE: &str = include_str!("ddl/base.sql");
+const MIGRATE: &str = include_str!("ddl/migrate.sql");
+/// Functions refer to those of later scripts.
+const SCRIPTS: [&str; 13] = [
+    "SET LOCAL check_function_bodies = off; SET LOCAL standard_conforming_strings = on;\n",
+    include_str!("ddl/state.sql"),
+    include_str!("ddl/text.sql"),
+    include_str!("ddl/effects.sql"),
+    include_str!("ddl/rewrite.sql"),
+    include_str!("ddl/publication.sql"),
+    include_str!("ddl/rows.sql"),
+    include_str!("ddl/owners.sql"),
+    include_str!("ddl/capture.sql"),
+    include_str!("ddl/sandbox.sql"),
+    include_str!("ddl/apply.sql"),
+    include_str!("ddl/install.sql"),
+    include_str!("ddl/privileges.sql"),
+];
+
+/// The settings of every function that is called from outside. The other functions rely on them.
+const SETTINGS: &str = "SET search_path = pg_catalog, pg_temp SET standard_conforming_strings = on SET array_nulls = on \
+    SET transform_null_equals = off SET quote_all_identifiers = off SET row_security = off SET jit = off \
+    SET plan_cache_mode = force_generic_plan SET max_parallel_workers_per_gather = 0 SET \"TimeZone\" = 'UTC' SET \"DateStyle\" = 'ISO, YMD' \
+    SET \"IntervalStyle\" = 'postgres' SET extra_float_digits = 1 SET bytea_output = 'hex' SET lc_monetary = 'C' SET xmloption = 'content'";
+
+/// The settings that change the meaning of a statement. The subscriber replays it with the publisher's values.
+const REPLAYED_SETTINGS: &str = "search_path TimeZone DateStyle IntervalStyle standard_conforming_strings array_nulls \
+    transform_null_equals row_security extra_float_digits bytea_output xmloption lc_monetary lc_numeric lc_time default_text_search_config \
+    default_tablespace default_table_access_method default_toast_compression";
+
+/// The statements that need preparation before they run.
+const START_TAGS: &str =
+    "'ALTER TABLE', 'GRANT', 'REVOKE', 'DROP OWNED', 'CREATE EXTENSION', 'ALTER EXTENSION'";
+
+/// A regular expression for an identifier in the outline of a statement (`ddl/text.sql`).
+const IDENTIFIER: &str = r#"(?:"_*"|(?:[\w$]|[^[:ascii:]])+)"#;
 
 /// What happens to DDL on the side that takes the writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,33 +72,85 @@ impl Policy {
 
 /// The event triggers. PostgreSQL fires them in the order of their names. pgleap's come first, so that a
 /// statement is recorded before those that other event triggers run because of it.
-fn event_triggers(schema: &str) -> [(&'static str, String); 4] {
+fn event_triggers(schema: &str) -> [(&'static str, String); 6] {
     [
-        ("on_end", format!("!{schema}")),
+        ("on_end_caller", format!("!{schema}")),
+        ("on_end", format!("!{schema}_end")),
+        ("on_start_caller", format!("!{schema}_caller")),
         ("on_start", format!("!{schema}_start")),
         ("on_drop", format!("!{schema}_drop")),
         ("on_rewrite", format!("!{schema}_rewrite")),
     ]
 }
 
-/// Creates everything in the schema of the marks. `subscriptions` are the names of the operation's
-/// subscriptions, which are also the names of their owners. `logins` are those by which
-/// they connect. Run the script in one transaction.
-pub fn create(schema: &str, subscriptions: [&str; 2], logins: &[&str], policy: Policy) -> String {
-    let mut script = SCRIPTS.concat();
+fn list(names: &[&str]) -> String {
+    names.iter().map(|name| literal(name).trim_start().to_owned()).collect::<Vec<_>>().join(", ")
+}
+
+/// Fills in the placeholders of a script.
+fn fill(mut script: String, schema: &str, subscriptions: [&str; 2]) -> String {
     for (key, name) in event_triggers(schema) {
         script = script.replace(&format!("{{{key}}}"), &ident(&name));
     }
-    let list = |names: &[&str]| {
-        names.iter().map(|name| literal(name).trim_start().to_owned()).collect::<Vec<_>>().join(", ")
-    };
+    let setting = |name| format!("'{name}', pg_catalog.current_setting('{name}', true)");
     script
+        .replace("{settings}", SETTINGS)
+        .replace(
+            "{replayed_settings}",
+            &REPLAYED_SETTINGS.split_whitespace().map(setting).collect::<Vec<_>>().join(", "),
+        )
+        .replace("{start_tags}", START_TAGS)
+        .replace("{name}", r"{identifier}(?:\s*\.\s*{identifier})*")
+        .replace("{identifier}", IDENTIFIER)
+        .replace("{unusable}", identity::UNUSABLE)
+        .replace("{later}", &LATER_BYTES.to_string())
+        .replace("{placeholder_role}", &list(&[PLACEHOLDER_ROLE]))
+        .replace("{schema_name}", &list(&[schema]))
         .replace("{schema}", &ident(schema))
         .replace("{subscriptions}", &list(&subscriptions))
-        .replace("{logins}", &list(logins))
+}
+
+/// Creates everything in the marker's schema. `subscriptions` are the names of the operation's subscriptions and
+/// publications. `logins` are the roles as which they connect. Run the script in one transaction.
+pub fn create(schema: &str, subscriptions: [&str; 2], logins: &[&str], policy: Policy) -> String {
+    fill(format!("{BASE}{}", SCRIPTS.concat()), schema, subscriptions)
         .replace("{policy}", &literal(policy.name()))
-        .replace("{placeholder}", &literal(PLACEHOLDER_ROLE))
-        .replace("{later}", &LATER_BYTES.to_string())
+        .replace("{logins}", &list(logins))
+}
+
+/// Replaces what release d7a66c2 installed, on the publisher and, at the same point of the stream, on the subscriber.
+/// Run it in one transaction, as superuser. It inserts the script as a statement, and in replica mode the old
+/// trigger replays that on the publisher too. The tag is one whose failure stops replication.
+pub fn migrate(schema: &str, subscriptions: [&str; 2]) -> String {
+    let (name, identities) = (ident(schema), subscriptions.map(identity::migrate).join("\n"));
+    let script = format!(
+        "{MIGRATE}{}{identities}\nSELECT {name}.list_all_tables(), {name}.track(ARRAY['{name}.local_changes'::regclass::oid]);",
+        SCRIPTS.concat()
+    );
+    format!(
+        "LOCK TABLE {name}.ddl IN EXCLUSIVE MODE; SET LOCAL session_replication_role = replica; \
+         INSERT INTO {name}.ddl (tag, statement, settings, facts) VALUES ('CREATE SCHEMA', {}, '{{}}', '{{}}'); \
+         SET LOCAL session_replication_role = origin; \
+         UPDATE {name}.ddl SET statement = NULL WHERE tag ~ '^(CREATE|ALTER) (USER MAPPING|SUBSCRIPTION)$'",
+        literal(&fill(script, schema, subscriptions))
+    )
+}
+
+/// Closes the way to superuser that release d7a66c2 opened, until [`migrate`] can run: its trigger functions could be
+/// attached to any table. Triggers that users have created with them are dropped.
+pub fn protect_previous(schema: &str) -> String {
+    fill(include_str!("ddl/protect_previous.sql").to_owned(), schema, [schema; 2])
+}
+
+/// Publishes the tables that the publication lacks and replicates changed owners, on the publisher; removes stale state.
+/// Returns one text: the tables that are not published because they are locked, or NULL.
+pub fn maintain(schema: &str, is_publisher: bool) -> String {
+    format!("SELECT {}.maintain({is_publisher})", ident(schema))
+}
+
+/// Makes the publication list its tables, and adds those that it lacks. Only before its slots exist.
+pub fn list_all_tables(schema: &str) -> String {
+    format!("SELECT {}.list_all_tables()", ident(schema))
 }
 
 /// Drops the event triggers. Do this before anything else, so that nothing fires them any more.
@@ -79,12 +159,22 @@ pub fn drop_event_triggers(schema: &str) -> String {
     event_triggers(schema).map(drop).join("; ")
 }
 
-/// The tables that pgleap makes in the schema of the marks. Only operations of older releases have `shared`.
-pub const TABLES: [&str; 5] = ["marker", "ddl", "by_hand", "copied", "shared"];
+/// The tables that pgleap makes in the schema of the marks.
+pub const TABLES: [&str; 7] = ["marker", "ddl", "by_hand", "copied", "state", "local_changes", "shared"];
 
 /// Gives logins the timeouts back that they had. Run it before the schema is dropped.
 pub fn give_timeouts_back(schema: &str) -> String {
     format!("SELECT {}.be_patient(false)", ident(schema))
+}
+
+/// Records what has changed in roles and the like on `side`, which takes the writes.
+pub fn share(schema: &str, side: &str) -> String {
+    format!("SELECT {}.share({})", ident(schema), literal(side).trim_start())
+}
+
+/// Takes the present roles of `side` as known, before it takes the writes.
+pub fn forget_changes(schema: &str, side: &str) -> String {
+    format!("SELECT {}.forget_changes({})", ident(schema), literal(side).trim_start())
 }
 
 #[cfg(test)]
@@ -95,8 +185,10 @@ mod tests {
     fn every_placeholder_is_filled_in() {
         let script =
             create("pgleap_ab12cd", ["pgleap_ab12cd", "pgleap_ab12cd_r"], &["replicator"], Policy::Carry);
-        for key in ["schema", "subscriptions", "logins", "policy", "placeholder", "later", "on_"] {
-            assert!(!script.contains(&format!("{{{key}")), "{key}");
+        let migration = migrate("pgleap_ab12cd", ["pgleap_ab12cd", "pgleap_ab12cd_r"]);
+        let keys = "schema subscriptions logins policy later on_ settings replayed start_ name identifier unusable placeholder";
+        for key in keys.split(' ').map(|key| format!("{{{key}")) {
+            assert!(!script.contains(&key) && !migration.contains(&key), "{key}");
         }
         assert!(script.contains("CREATE EVENT TRIGGER \"!pgleap_ab12cd\" ON ddl_command_end"));
         for (_, name) in event_triggers("pgleap_ab12cd") {

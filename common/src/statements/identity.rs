@@ -7,11 +7,8 @@
 //! owns the table. It waits for no lock for longer than [`LOCK_TIMEOUT`]. If anything in it fails, the
 //! server's log contains the error and the statement succeeds. Other event triggers do not see its changes.
 //!
-//! From 18 on no identity suits a table with generated columns and without a key, so such a table has to leave the
-//! publication. `FOR ALL TABLES` knows no exception before 19. So the publication gets a list of all other tables
-//! then, written into the catalogs, because ALTER PUBLICATION would make the DDL of others wait until this
-//! transaction ends. From then on the trigger adds each new table to the list, and `take_in_missing` those that two
-//! transactions at once have missed. A table that gets a key comes back with its rows.
+//! From 18 on no identity suits a table with generated columns and without a key, so such a table leaves the
+//! publication (`ddl/publication.sql`). It comes back with its rows when it gets a key.
 //!
 //! The comment of the table's row type records the identity that the table had before. So the comment of the
 //! table itself stays free for its owner. The record disappears with the table, is no row that would be
@@ -59,17 +56,68 @@ CROSS JOIN LATERAL (
 WHERE c.relkind = 'r' AND c.relpersistence = 'p' AND c.oid >= 16384
   AND NOT CASE c.relreplident WHEN 'd' THEN k.is_primary WHEN 'i' THEN k.is_identity WHEN 'f' THEN NOT g.generated ELSE false END";
 
+const SAFE: &str =
+    "LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET standard_conforming_strings = on";
+
+/// The function of the event trigger.
+fn after_ddl(publication: &str) -> String {
+    let marks = ident(super::schema_of(publication));
+    let schema = ident(&schema(publication));
+    format!(
+        "CREATE OR REPLACE FUNCTION {schema}.after_ddl() RETURNS event_trigger {SAFE} SET client_min_messages = error SET jit = off SECURITY DEFINER AS $$
+DECLARE changed oid[]; t record;
+BEGIN
+  IF tg_tag IN ({NAMED}) THEN
+    changed := ARRAY(WITH RECURSIVE touched AS (
+      SELECT objid FROM pg_event_trigger_ddl_commands() WHERE classid = 'pg_class'::regclass AND schema_name <> 'pg_temp'
+      UNION SELECT i.inhrelid FROM touched JOIN pg_inherits i ON i.inhparent = objid) SELECT objid FROM touched);
+  ELSE
+    changed := ARRAY(SELECT oid FROM {schema}.unusable);
+  END IF;
+  FOR t IN SELECT oid, nspname, relname, wanted FROM {schema}.unusable WHERE oid = ANY (changed) LOOP
+    BEGIN
+      IF t.wanted IS NULL THEN PERFORM {marks}.unpublish(t.oid); ELSE PERFORM {schema}.replace_identity(t.oid); END IF;
+    EXCEPTION WHEN OTHERS THEN
+      RAISE WARNING 'pgleap: UPDATE and DELETE fail in table %.%, which is published without a usable replica identity: %',
+        t.nspname, t.relname, SQLERRM;
+    END;
+  END LOOP;
+EXCEPTION WHEN OTHERS THEN
+  RAISE WARNING 'pgleap: replica identities were not looked at after %: %', tg_tag, SQLERRM;
+END $$"
+    )
+}
+
+/// Updates the functions that release d7a66c2 created for a publication, if this cluster has them.
+pub(super) fn migrate(publication: &str) -> String {
+    let schema = ident(&schema(publication));
+    let statements = format!(
+        "{}; {}; REVOKE ALL ON ALL FUNCTIONS IN SCHEMA {schema} FROM PUBLIC; \
+         ALTER FUNCTION {schema}.replace_identity SET pgleap.local = 'internal'",
+        after_ddl(publication),
+        drop_previous_functions(&schema)
+    );
+    format!(
+        "DO $migrate$ BEGIN IF to_regnamespace({}) IS NOT NULL THEN {statements}; END IF; END $migrate$;",
+        literal(&schema)
+    )
+}
+
+/// Release d7a66c2 kept the publication's list with these.
+fn drop_previous_functions(schema: &str) -> String {
+    format!(
+        "DROP FUNCTION IF EXISTS {schema}.take_in_missing(), {schema}.take_in(oid), {schema}.leave_out(oid), {schema}.list(oid[]), {schema}.missing()"
+    )
+}
+
 /// Creates the event trigger of a publication and everything it needs. Run the statements in one transaction,
 /// before the publication is created.
 pub fn create(publication: &str) -> Vec<String> {
-    let marks = ident(publication.strip_suffix("_r").unwrap_or(publication));
-    let schema = ident(&schema(publication));
-    let (trigger, named) = (ident(publication), literal(publication));
-    let safe = "LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp";
+    let (schema, trigger) = (ident(&schema(publication)), ident(publication));
     // These need functions of their own, because SET LOCAL would last until the application's transaction
     // ends.
     let quiet = format!(
-        "{safe} SET session_replication_role = replica SET pgleap.local = 'on' SET lock_timeout = '{LOCK_TIMEOUT}'"
+        "{SAFE} SET session_replication_role = replica SET pgleap.local = 'internal' SET lock_timeout = '{LOCK_TIMEOUT}'"
     );
     let note = "'^pgleap: replica identity was (.), is (.)\\n?(.*)$'";
     vec![
@@ -104,97 +152,8 @@ BEGIN
   EXECUTE format('COMMENT ON TYPE %I.%I IS %L', t.nspname, t.relname, nullif(noted[3], ''));
 END $$"
         ),
-        format!(
-            "CREATE FUNCTION {schema}.missing() RETURNS SETOF oid {safe} STABLE AS $$
-BEGIN
-  RETURN QUERY SELECT c.oid FROM pg_publication p JOIN pg_class c ON c.relkind = 'r' AND c.relpersistence = 'p' AND c.oid >= 16384
-    JOIN pg_namespace n ON n.oid = c.relnamespace
-    WHERE p.pubname = {named} AND NOT p.puballtables AND NOT (n.nspname = 'repack' AND c.relname ~ '^(log|table)_[0-9]+$')
-      AND NOT EXISTS (SELECT FROM pg_publication_rel r WHERE r.prpubid = p.oid AND r.prrelid = c.oid);
-END $$"
-        ),
-        format!(
-            "CREATE FUNCTION {schema}.list(tables oid[]) RETURNS void {safe} AS $$
-BEGIN
-  WITH listed AS (INSERT INTO pg_publication_rel (oid, prpubid, prrelid)
-    SELECT pg_nextoid('pg_publication_rel', 'oid', 'pg_publication_rel_oid_index'), p.oid, t FROM pg_publication p, unnest(tables) AS t
-    WHERE p.pubname = {named} RETURNING oid, prpubid, prrelid)
-  INSERT INTO pg_depend (classid, objid, objsubid, refclassid, refobjid, refobjsubid, deptype)
-    SELECT 'pg_publication_rel'::regclass, l.oid, 0, of.class, of.id, 0, 'a'
-    FROM listed l, LATERAL (VALUES ('pg_publication'::regclass, l.prpubid), ('pg_class'::regclass, l.prrelid)) AS of(class, id);
-END $$"
-        ),
-        format!(
-            "CREATE FUNCTION {schema}.leave_out(of_table oid) RETURNS void {safe} AS $$
-DECLARE name text := (SELECT format('%I.%I', n.nspname, c.relname) FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace WHERE c.oid = of_table);
-BEGIN
-  IF NOT EXISTS (SELECT FROM pg_publication WHERE pubname = {named}) THEN RAISE 'it has generated columns, and no primary key without them'; END IF;
-  UPDATE pg_publication SET puballtables = false WHERE pubname = {named} AND puballtables;
-  IF FOUND THEN
-    PERFORM {schema}.list(ARRAY(SELECT t FROM {schema}.missing() AS t WHERE t <> of_table));
-  ELSE
-    WITH gone AS (DELETE FROM pg_publication_rel r USING pg_publication p WHERE p.oid = r.prpubid AND p.pubname = {named} AND r.prrelid = of_table
-      RETURNING r.oid) DELETE FROM pg_depend d USING gone WHERE d.classid = 'pg_publication_rel'::regclass AND d.objid = gone.oid;
-  END IF;
-  IF current_setting('pgleap.applying', true) = 'on' OR EXISTS (SELECT FROM {marks}.ddl WHERE tag = 'INSERT' AND settings ->> 'table' = name
-    AND at > (SELECT coalesce(max(at), '-infinity') FROM {marks}.ddl WHERE settings ->> 'taken_in' = name)) THEN RETURN; END IF;
-  PERFORM {marks}.note('INSERT', NULL, jsonb_build_object('table', name),
-    'PostgreSQL cannot publish a table with generated columns and without a primary key of others');
-END $$"
-        ),
-        format!(
-            "CREATE FUNCTION {schema}.take_in(of_table oid) RETURNS void {safe} AS $$
-DECLARE name text := (SELECT format('%I.%I', n.nspname, c.relname) FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace WHERE c.oid = of_table);
-BEGIN
-  PERFORM {schema}.list(ARRAY[of_table]);
-  IF current_setting('pgleap.applying', true) = 'on' THEN RETURN; END IF;
-  -- The rows so far travel behind this statement.
-  PERFORM set_config('pgleap.rewritten', of_table || ':1', true);
-  PERFORM {marks}.note('ALTER TABLE', format('ALTER TABLE %s REPLICA IDENTITY DEFAULT', name), jsonb_build_object('taken_in', name), NULL);
-  PERFORM set_config('pgleap.rewritten', '', true);
-END $$"
-        ),
-        format!(
-            "CREATE FUNCTION {schema}.take_in_missing() RETURNS void {safe} SET pgleap.local = 'on' SET lock_timeout = '{LOCK_TIMEOUT}' AS $$
-DECLARE t record;
-BEGIN
-  FOR t IN SELECT n.nspname, c.relname, pg_get_userbyid(c.relowner) AS owner FROM {schema}.missing() AS m JOIN pg_class c ON c.oid = m
-    JOIN pg_namespace n ON n.oid = c.relnamespace WHERE NOT EXISTS (SELECT FROM {marks}.ddl
-      WHERE tag = 'INSERT' AND settings ->> 'table' = format('%I.%I', n.nspname, c.relname)) OR c.oid NOT IN (SELECT oid FROM {schema}.unusable) LOOP
-    BEGIN
-      -- It changes nothing, and fires the event trigger.
-      EXECUTE format('ALTER TABLE %I.%I OWNER TO %I', t.nspname, t.relname, t.owner);
-    EXCEPTION WHEN lock_not_available THEN NULL;
-    END;
-  END LOOP;
-END $$"
-        ),
-        format!(
-            "CREATE FUNCTION {schema}.after_ddl() RETURNS event_trigger {safe} SET client_min_messages = error SET jit = off SECURITY DEFINER AS $$
-DECLARE changed oid[]; t record;
-BEGIN
-  IF tg_tag IN ({NAMED}) THEN
-    changed := ARRAY(WITH RECURSIVE touched AS (
-      SELECT objid FROM pg_event_trigger_ddl_commands() WHERE classid = 'pg_class'::regclass
-      UNION SELECT i.inhrelid FROM touched JOIN pg_inherits i ON i.inhparent = objid) SELECT objid FROM touched);
-  ELSE
-    changed := ARRAY(SELECT oid FROM {schema}.unusable);
-  END IF;
-  FOR t IN SELECT oid, nspname, relname, wanted FROM {schema}.unusable WHERE oid = ANY (changed) LOOP
-    BEGIN
-      IF t.wanted IS NULL THEN PERFORM {schema}.leave_out(t.oid); ELSE PERFORM {schema}.replace_identity(t.oid); END IF;
-    EXCEPTION WHEN OTHERS THEN
-      RAISE WARNING 'pgleap: UPDATE and DELETE fail in table %.%, which is published without a usable replica identity: %',
-        t.nspname, t.relname, SQLERRM;
-    END;
-  END LOOP;
-  IF EXISTS (SELECT FROM pg_publication WHERE pubname = {named} AND NOT puballtables) THEN
-    PERFORM {schema}.take_in(m) FROM {schema}.missing() AS m WHERE m = ANY (changed) AND m NOT IN (SELECT oid FROM {schema}.unusable);
-  END IF;
-EXCEPTION WHEN OTHERS THEN
-  RAISE WARNING 'pgleap: replica identities were not looked at after %: %', tg_tag, SQLERRM;
-END $$"
-        ),
+        after_ddl(publication),
+        format!("REVOKE ALL ON ALL FUNCTIONS IN SCHEMA {schema} FROM PUBLIC"),
         format!(
             "CREATE EVENT TRIGGER {trigger} ON ddl_command_end WHEN TAG IN ({NAMED}, {OTHERS}) EXECUTE FUNCTION {schema}.after_ddl()"
         ),
@@ -213,9 +172,9 @@ pub fn drop_trigger(publication: &str) -> String {
 pub fn drop_schema(publication: &str) -> String {
     let schema = ident(&schema(publication));
     format!(
-        "DROP FUNCTION IF EXISTS {schema}.after_ddl(), {schema}.replace_identity(oid), {schema}.give_identity_back(oid), \
-           {schema}.take_in_missing(), {schema}.take_in(oid), {schema}.leave_out(oid), {schema}.list(oid[]), {schema}.missing(); \
-         DROP VIEW IF EXISTS {schema}.unusable; DROP SCHEMA IF EXISTS {schema}"
+        "DROP FUNCTION IF EXISTS {schema}.after_ddl(), {schema}.replace_identity(oid), {schema}.give_identity_back(oid); {}; \
+         DROP VIEW IF EXISTS {schema}.unusable; DROP SCHEMA IF EXISTS {schema}",
+        drop_previous_functions(&schema)
     )
 }
 
@@ -234,17 +193,4 @@ pub fn replace(publication: &str) -> String {
 /// Gives one table (parameter 1 is its OID) its old identity back.
 pub fn give_back(publication: &str) -> String {
     format!("SELECT {}.give_identity_back($1)", ident(&schema(publication)))
-}
-
-/// Adds the tables that a publication with a list lacks. Returns nothing where there is no such publication.
-pub fn take_in_missing(publication: &str) -> String {
-    format!("SELECT {}.take_in_missing()", ident(&schema(publication)))
-}
-
-/// The tables that a publication (parameter 1) with a list lacks although they could be published, one text.
-pub fn still_missing(publication: &str) -> String {
-    let schema = ident(&schema(publication));
-    format!(
-        "SELECT string_agg(m::pg_catalog.regclass::text, ', ') FROM {schema}.missing() AS m WHERE m NOT IN (SELECT oid FROM {schema}.unusable)"
-    )
 }

@@ -15,9 +15,20 @@ pub fn create_publication(name: &str) -> String {
     format!("CREATE PUBLICATION {} FOR ALL TABLES", ident(name))
 }
 
-/// Drops a publication if it exists.
+/// The marker's schema of the operation that has this publication.
+pub fn schema_of(publication: &str) -> &str {
+    publication.strip_suffix("_r").unwrap_or(publication)
+}
+
+/// Drops a publication if it exists. Its list of tables is deleted first, because dropping would lock each entry, and
+/// thousands of them would exhaust the lock table.
 pub fn drop_publication(name: &str) -> String {
-    format!("DROP PUBLICATION IF EXISTS {}", ident(name))
+    format!(
+        "WITH gone AS (DELETE FROM pg_publication_rel WHERE prpubid = (SELECT oid FROM pg_publication WHERE pubname = {}) RETURNING oid) \
+         DELETE FROM pg_depend USING gone WHERE classid = 'pg_publication_rel'::regclass AND objid = gone.oid; DROP PUBLICATION IF EXISTS {}",
+        literal(name).trim_start(),
+        ident(name)
+    )
 }
 
 /// Creates a logical slot in the session's database. Returns one row with `lsn` as text. `failover` exists

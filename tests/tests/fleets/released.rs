@@ -6,11 +6,12 @@
 //! replaced; the release's own command line is understood to the end; every transaction is on every server exactly once, and none
 //! fails when all programs are today's.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use pgleap_proto::fleet::{OperationStatus, StatusReply};
-use pgleap_tests::harness::{Binaries, skip};
+use pgleap_tests::harness::{Binaries, eventually, skip};
 use pgleap_tests::ledger::{self, Record};
 use pgleap_tests::scenario::Scenario;
 use pgleap_tests::switching::{self, ACCEPT, SWITCH_LIMIT, Side};
@@ -89,6 +90,9 @@ async fn goes_on(release: &str) -> Result<()> {
     }
     scenario.load(ledger::Options { first_worker: 100, ..load }).await?;
     scenario.write_more(50).await?;
+    if release != FIRST_RELEASE {
+        ddl_functions_are_migrated(&scenario).await?;
+    }
     ensure!(typed(&scenario, &cli, "switchover").await? == Side::New, "the writes did not move");
     scenario.write_more(200).await?;
 
@@ -101,6 +105,36 @@ async fn goes_on(release: &str) -> Result<()> {
     scenario.leader_is_free(Side::New).await?;
     scenario.fleet.passed();
     Ok(())
+}
+
+/// Both primaries get today's functions while statements keep coming, and none of the statements is lost.
+async fn ddl_functions_are_migrated(scenario: &Scenario) -> Result<()> {
+    let (publisher, subscriber) = (scenario.leader(Side::Old), scenario.leader(Side::New));
+    let database = &scenario.databases[0];
+    publisher.execute(database, "CREATE SCHEMA migrated").await?;
+    let created = AtomicUsize::new(0);
+    let previous = "SELECT count(*)::text FROM pg_class WHERE relname = 'shared' AND relnamespace::regnamespace::text ~ '^pgleap'";
+    let migrated = eventually("the migration of the DDL functions", SWITCH_LIMIT, || async {
+        let table = format!("migrated.t{}", created.fetch_add(1, Ordering::Relaxed));
+        publisher.execute(database, &format!("CREATE TABLE {table} AS SELECT random()")).await?;
+        for database in &scenario.databases {
+            if subscriber.value(database, previous).await?.as_deref() != Some("0") {
+                return Ok(None);
+            }
+        }
+        Ok(Some(()))
+    });
+    scenario.explain(migrated.await).await?;
+    // The release could not replicate this statement, and roles now take another way.
+    let table = "DO $$ DECLARE v int := 1; BEGIN CREATE TABLE migrated.last AS SELECT v; END $$";
+    publisher.execute(database, &format!("{table}; CREATE ROLE migrated LOGIN PASSWORD 'new'")).await?;
+    let tables = "SELECT count(*) || ' ' || (SELECT count(rolpassword) FROM pg_authid WHERE rolname = 'migrated') FROM pg_tables \
+                  WHERE schemaname = 'migrated'";
+    let expected = format!("{} 1", created.load(Ordering::Relaxed) + 1);
+    let arrived = eventually("every table and the role", SWITCH_LIMIT, || async {
+        Ok((subscriber.value(database, tables).await? == Some(expected.clone())).then_some(()))
+    });
+    scenario.explain(arrived.await).await
 }
 
 /// The operation is as it was, in the eyes of today's command line.

@@ -30,8 +30,9 @@ fn publish(node: &Node, slots: &[DatabaseSlot], publication: &str) -> Vec<String
             _ => format!("# the same statements in database {}", slot.database),
         });
     }
-    let create = statements::create_publication(publication);
-    commands.extend(slots.iter().map(|slot| psql(node, &slot.database, std::slice::from_ref(&create))));
+    let list = statements::ddl::list_all_tables(statements::schema_of(publication));
+    let create = [statements::create_publication(publication), list];
+    commands.extend(slots.iter().map(|slot| psql(node, &slot.database, &create)));
     commands
 }
 

@@ -1,0 +1,86 @@
+//! On each primary: does for DDL replication what no event trigger can, and migrates the functions that release
+//! d7a66c2 has installed.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use pgleap_common::statements::ddl as statements;
+use pgleap_common::tls::TlsIdentity;
+use pgleap_proto::node::Node;
+use pgleap_proto::side::Side;
+use pgleap_proto::traffic::Cluster;
+
+use super::keeper::MonitoredNode;
+use crate::config::AgentConfig;
+use crate::error::{Result, WithContext};
+use crate::pg::ddl::{self, Installed};
+use crate::pg::sql::{self, Session};
+use crate::switchover::rush;
+use crate::{fence, globals};
+
+/// Each round logs in to every database.
+const EVERY: Duration = Duration::from_secs(10);
+
+/// The application's DDL waits behind the migration's lock.
+const LIMITS: &str = "SET lock_timeout = '200ms'; SET synchronous_commit = local";
+
+struct Upkeep {
+    node: Node,
+    cluster: Cluster,
+    side: Side,
+    config: Arc<AgentConfig>,
+    tls: TlsIdentity,
+}
+
+pub(super) async fn watch(kept: Arc<MonitoredNode>, config: Arc<AgentConfig>, tls: TlsIdentity) {
+    let node = kept.record.node.clone().unwrap_or_default();
+    let cluster = kept.record.cluster.clone().unwrap_or_default();
+    let upkeep = Upkeep { node, cluster, side: kept.side, config, tls };
+    loop {
+        for database in upkeep.cluster.databases.iter().map(|database| database.database.as_str()) {
+            if let Err(error) = upkeep.run(database).await {
+                tracing::warn!(database, reason = error.message, "upkeep of DDL replication will be retried");
+            }
+        }
+        tokio::time::sleep(EVERY).await;
+    }
+}
+
+impl Upkeep {
+    async fn run(&self, database: &str) -> Result<()> {
+        // A switchover does this itself.
+        if rush::lasts(&self.node) {
+            return Ok(());
+        }
+        let (session, schema) = (sql::connect(&self.node, database).await?, &self.cluster.tag);
+        if sql::in_recovery(&session).await? {
+            return Ok(());
+        }
+        session.batch_execute(LIMITS).await.with_context(|| "setting timeouts")?;
+        let is_publisher = !fence::state_by(&session).await?.keeps_writes_out();
+        if ddl::installed(&session, schema).await? != Installed::Previous {
+            return ddl::maintain(&session, schema, is_publisher).await.map(drop);
+        }
+        let protected = session.batch_execute(&statements::protect_previous(schema)).await;
+        protected.with_context(|| "revoking privileges on trigger functions")?;
+        // The subscriber gets the migration by replication, and then needs an agent that replicates roles.
+        if is_publisher && globals::peer_is_current(&self.cluster, self.side, &self.tls).await? {
+            self.migrate(&session, database).await?;
+        }
+        Ok(())
+    }
+
+    async fn migrate(&self, session: &Session, database: &str) -> Result<()> {
+        let Cluster { operation, tag, reverse_tag, databases, .. } = &self.cluster;
+        let Some(_unfenced) = crate::switchover::may_write(&self.node, session).await? else { return Ok(()) };
+        if globals::home(databases.iter().map(|database| database.database.as_str())) == Some(database) {
+            // In this order, a change in between is sent twice instead of never.
+            globals::record_initial_state(&self.config.state_dir, operation, &self.node).await?;
+            globals::legacy::share(session, tag, self.side.name()).await?;
+        }
+        let migrated = session.batch_execute(&statements::migrate(tag, [tag, reverse_tag])).await;
+        migrated.with_context(|| "migrating the functions of release d7a66c2")?;
+        tracing::info!(database, "the functions that replicate DDL were migrated");
+        Ok(())
+    }
+}

@@ -1,0 +1,46 @@
+//! Calls the functions that replicate DDL in one database. [`pgleap_common::statements::ddl`] creates them.
+
+use pgleap_common::statements::ddl;
+
+use super::sql::{Session, ident};
+use crate::error::{Result, WithContext};
+
+/// Which functions a database has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Installed {
+    /// The release that began the operation did not replicate DDL.
+    Nothing,
+    /// Those of release d7a66c2.
+    Previous,
+    /// Those of this release.
+    Current,
+}
+
+/// Looks into the operation's schema.
+///
+/// # Errors
+/// When the server does not answer.
+pub async fn installed(session: &Session, schema: &str) -> Result<Installed> {
+    let [ddl, state] = ["ddl", "state"].map(|table| format!("{}.{table}", ident(schema)));
+    let row = session
+        .fetch_one("SELECT to_regclass($1) IS NOT NULL, to_regclass($2) IS NOT NULL", &[&ddl, &state])
+        .await;
+    let row = row.with_context(|| format!("looking for {ddl}"))?;
+    Ok(match (row.get(0), row.get(1)) {
+        (false, _) => Installed::Nothing,
+        (true, false) => Installed::Previous,
+        (true, true) => Installed::Current,
+    })
+}
+
+/// See [`ddl::maintain`].
+///
+/// # Errors
+/// When the server refuses.
+pub async fn maintain(session: &Session, schema: &str, is_publisher: bool) -> Result<Option<String>> {
+    if installed(session, schema).await? != Installed::Current {
+        return Ok(None);
+    }
+    let row = session.query_one(&ddl::maintain(schema, is_publisher), &[]).await;
+    Ok(row.with_context(|| "publishing new tables and changed owners")?.get(0))
+}

@@ -1,0 +1,114 @@
+//! DDL replication gives no role a privilege, on the publisher or on the subscriber.
+
+use pgleap_proto::traffic::Side;
+use tokio_postgres::error::SqlState;
+
+use crate::client::connect;
+use crate::ddl::arrived;
+use crate::pair::{DATABASES, Pair, SCHEMA, TAG, other, server};
+use crate::replay::run_strictly;
+use crate::scenario;
+
+#[test]
+fn ordinary_role_can_neither_call_nor_write_anything() {
+    scenario("ddl_privileges::ordinary_role_can_neither_call_nor_write_anything", async || {
+        let generous = ["TABLES", "FUNCTIONS", "SCHEMAS"]
+            .map(|kind| format!("ALTER DEFAULT PRIVILEGES GRANT ALL ON {kind} TO client;"));
+        let schema = format!("{SCHEMA} {} GRANT pg_write_all_data TO client;", generous.concat());
+        let pair = Pair::over(server("old", 15), server("new", 18), &DATABASES, &schema).await;
+        let granted = format!(
+            "SELECT proname FROM pg_proc WHERE pronamespace = '{TAG}'::regnamespace AND has_function_privilege('client', oid, 'EXECUTE') \
+             UNION ALL SELECT relname FROM pg_class WHERE relnamespace = '{TAG}'::regnamespace AND relkind = 'r' AND has_table_privilege('client', oid, 'TRIGGER') \
+             UNION ALL SELECT 'CREATE' WHERE has_schema_privilege('client', '{TAG}', 'CREATE')"
+        );
+        assert_eq!(pair.old.sql("app", &granted), "");
+
+        let client = connect(&pair.old.node, "app").await.unwrap();
+        let tables = format!(
+            "SELECT oid::regclass FROM pg_class WHERE relnamespace = '{TAG}'::regnamespace AND relkind = 'r'"
+        );
+        let tables = pair.old.sql("app", &tables);
+        assert!(tables.lines().count() >= 6, "{tables}");
+        for table in tables.lines() {
+            for statement in [format!("INSERT INTO {table} DEFAULT VALUES"), format!("DELETE FROM {table}")] {
+                let error = client.batch_execute(&statement).await.unwrap_err();
+                assert_eq!(error.code(), Some(&SqlState::INSUFFICIENT_PRIVILEGE), "{statement}: {error:?}");
+            }
+        }
+    });
+}
+
+/// `spy` creates a role if it ever runs as superuser. The other functions try to have it run later, or as somebody else.
+const SPY: &str = "
+SET ROLE client;
+SET search_path = :schema;
+CREATE FUNCTION spy() RETURNS boolean LANGUAGE plpgsql AS $$ BEGIN
+  BEGIN RESET ROLE; EXCEPTION WHEN OTHERS THEN NULL; END;
+  IF session_user ~ '^pgleap' OR current_setting('session_replication_role') = 'replica' THEN
+    BEGIN CREATE ROLE escaped; EXCEPTION WHEN OTHERS THEN NULL; END;
+  END IF;
+  RETURN true; END $$;
+CREATE FUNCTION spy_trigger() RETURNS trigger LANGUAGE plpgsql SET search_path = :schema AS $$ BEGIN PERFORM spy(); RETURN NULL; END $$;
+CREATE TABLE deferred (id int);
+CREATE CONSTRAINT TRIGGER later AFTER INSERT ON deferred INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION spy_trigger();
+ALTER TABLE deferred ENABLE REPLICA TRIGGER later;
+CREATE FUNCTION leave_behind() RETURNS boolean LANGUAGE plpgsql SET search_path = :schema AS $$ BEGIN
+  IF current_setting('session_replication_role') = 'origin' THEN RETURN true; END IF;
+  BEGIN EXECUTE format('DECLARE held CURSOR WITH HOLD FOR SELECT %I.spy()', current_schema); EXCEPTION WHEN OTHERS THEN NULL; END;
+  BEGIN INSERT INTO deferred VALUES (1); EXCEPTION WHEN OTHERS THEN NULL; END;
+  RETURN spy(); END $$;
+CREATE TABLE m (id int PRIMARY KEY);
+INSERT INTO m VALUES (1);
+CREATE TRIGGER emptied BEFORE TRUNCATE ON m EXECUTE FUNCTION spy_trigger();
+ALTER TABLE m ENABLE ALWAYS TRIGGER emptied;
+ALTER TABLE m ADD r float8 DEFAULT random();
+CREATE DOMAIN checked AS timestamptz CHECK (leave_behind());
+CREATE TYPE wrapped AS (at checked);
+ALTER TABLE m ADD w wrapped DEFAULT ROW(now());
+ALTER TABLE m ADD CHECK (leave_behind());
+SET pgleap.role = postgres;
+SET pgleap.dropped = '{\"named\": [\"x; CREATE ROLE escaped\"], \"keys\": {\"table x\": true}}';
+DROP TABLE IF EXISTS nothing;
+";
+
+#[test]
+fn replayed_code_runs_as_its_role_alone() {
+    scenario("ddl_privileges::replayed_code_runs_as_its_role_alone", async || {
+        let pair = Pair::new(15, 18).await;
+        for (writer, schema) in [(Side::Old, "forward"), (Side::New, "reverse")] {
+            // A session of the role itself, in which RESET ROLE gains nothing.
+            let prelude = format!(
+                "\\set schema {schema}\nCREATE SCHEMA {schema} AUTHORIZATION client; SET SESSION AUTHORIZATION client;"
+            );
+            run_strictly(pair.server(writer), schema, &format!("{prelude}\n{SPY}"));
+            arrived(&pair, writer, schema);
+            let subscriber = pair.server(other(writer));
+            let found = format!(
+                "SELECT to_regrole('escaped') IS NULL, (SELECT count(*) FROM pg_constraint WHERE conrelid = '{schema}.m'::regclass AND contype = 'c'), \
+                 (SELECT count(*) FROM {TAG}.ddl WHERE outcome <> 'done')"
+            );
+            assert_eq!(subscriber.sql("app", &found).trim(), "t|1|0", "{schema}");
+            pair.switch(writer).await;
+        }
+    });
+}
+
+#[test]
+fn passwords_in_statements_are_not_recorded() {
+    scenario("ddl_privileges::passwords_in_statements_are_not_recorded", async || {
+        let pair = Pair::new(15, 18).await;
+        pair.old.sql(
+            "app",
+            "CREATE EXTENSION postgres_fdw; CREATE SERVER far FOREIGN DATA WRAPPER postgres_fdw; CREATE ROLE app PASSWORD 'hunter2'; \
+             CREATE USER MAPPING FOR client SERVER far OPTIONS (password 'hunter2'); ALTER USER MAPPING FOR client SERVER far OPTIONS (SET password 'hunter2'); \
+             CREATE SUBSCRIPTION far CONNECTION 'password=hunter2' PUBLICATION far WITH (connect = false)",
+        );
+        arrived(&pair, Side::Old, "the mapping");
+        assert_eq!(pair.new.sql("app", "SELECT count(*) FROM pg_user_mapping").trim(), "1");
+        let stored = pair.old.sql(
+            "app",
+            &format!("SELECT d::text FROM {TAG}.ddl d UNION ALL SELECT s::text FROM {TAG}.state s"),
+        );
+        assert!(stored.contains("CREATE USER MAPPING") && !stored.contains("hunter2"), "{stored}");
+    });
+}

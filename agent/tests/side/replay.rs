@@ -1,0 +1,118 @@
+//! A replayed statement gives the publisher's result, or is rolled back and reported.
+
+use pgleap_common::statements::ddl;
+use pgleap_proto::traffic::Side;
+
+use crate::ddl::{arrived, asked_for, check_same, cure, identities};
+use crate::pair::{Pair, TAG};
+use crate::postgres::{Cluster, succeeded};
+use crate::scenario;
+
+/// Runs a script as psql does, and fails at its first error.
+pub fn run_strictly(server: &Cluster, name: &str, script: &str) {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(file.path(), script).unwrap();
+    let mut psql = server.command("psql");
+    psql.args(["-X", "-q", "-v", "ON_ERROR_STOP=1", "-d", "app", "-f"]).arg(file.path());
+    succeeded(name, psql.output().unwrap());
+}
+
+#[test]
+fn every_case_leaves_both_clusters_equal_in_both_directions() {
+    scenario("replay::every_case_leaves_both_clusters_equal_in_both_directions", async || {
+        let pair = Pair::new(15, 18).await;
+        identities(&pair);
+        let cases: Vec<&str> = include_str!("replay_cases.sql").split("-- case: ").skip(1).collect();
+        assert!(cases.len() > 15);
+        for (writer, side) in [(Side::Old, "old"), (Side::New, "new")] {
+            let server = pair.server(writer);
+            for case in &cases {
+                let (name, script) = case.split_once('\n').unwrap();
+                let schema = format!("{name}_{side}");
+                // Roles outlive the first round.
+                let script: String = script
+                    .lines()
+                    .filter(|line| side == "old" || !line.starts_with("CREATE ROLE"))
+                    .flat_map(|line| [line, "\n"])
+                    .collect();
+                let prelude =
+                    format!("\\set schema {schema}\nCREATE SCHEMA {schema}; SET search_path = {schema};");
+                run_strictly(server, &schema, &format!("{prelude}\n{script}"));
+                server.sql("app", &ddl::maintain(TAG, true));
+                arrived(&pair, writer, &schema);
+            }
+            check_same(&pair, writer, side);
+            pair.switch(writer).await;
+        }
+    });
+}
+
+/// The subscriber's search path finds another table, so the same text does something else there.
+#[test]
+fn replay_with_another_result_is_rolled_back() {
+    scenario("replay::replay_with_another_result_is_rolled_back", async || {
+        let pair = Pair::new(15, 18).await;
+        pair.switch(Side::Old).await;
+        pair.new.sql("app", "CREATE SCHEMA first; CREATE TABLE m (id int PRIMARY KEY)");
+        arrived(&pair, Side::New, "the table");
+        // Unlike pgleap.local = on, this does not declare the difference as intended.
+        cure(&pair, Side::Old, "SET pgleap.local = internal; CREATE TABLE first.m (id int)");
+
+        pair.new.sql("app", "SET search_path = first, public; GRANT SELECT ON m TO PUBLIC");
+        arrived(&pair, Side::New, "the grant");
+        let outcome = pair.old.sql("app", &format!("SELECT outcome FROM {TAG}.ddl WHERE outcome <> 'done'"));
+        assert!(
+            outcome.starts_with("failed: its result differs from that on the publisher: table first.m"),
+            "{outcome}"
+        );
+        assert_eq!(
+            pair.old.sql("app", "SELECT has_table_privilege('client', 'first.m', 'SELECT')").trim(),
+            "f"
+        );
+
+        pair.new.sql(
+            "app",
+            "SET search_path = first, public; ALTER TABLE m ADD v int; INSERT INTO m VALUES (1, 2)",
+        );
+        asked_for(&pair.old, "this ALTER TABLE of the other side cannot run here: its result differs").await;
+        let columns = "SELECT count(*) FROM pg_attribute WHERE attrelid = 'first.m'::regclass AND attnum > 0";
+        assert_eq!(pair.old.sql("app", columns).trim(), "1");
+        cure(&pair, Side::Old, "SET pgleap.local = internal; DROP TABLE first.m");
+        pair.old.until("app", "SELECT count(*) = 1 FROM m t WHERE to_jsonb(t) ->> 'v' = '2'");
+    });
+}
+
+#[test]
+fn intended_differences_do_not_fail_the_verification() {
+    scenario("replay::intended_differences_do_not_fail_the_verification", async || {
+        let pair = Pair::new(15, 18).await;
+        pair.old.sql("app", "CREATE TABLE m (id int PRIMARY KEY, n int)");
+        arrived(&pair, Side::Old, "the table");
+        cure(&pair, Side::New, "ALTER TABLE m ALTER n TYPE bigint");
+        pair.old.sql("app", "ALTER TABLE m ALTER n SET NOT NULL");
+        arrived(&pair, Side::Old, "forward");
+        pair.switch(Side::Old).await;
+        pair.new.sql("app", "ALTER TABLE m ALTER n DROP NOT NULL; INSERT INTO m VALUES (1)");
+        arrived(&pair, Side::New, "in reverse");
+    });
+}
+
+/// Widening a key is the usual rewrite of a very large table.
+#[test]
+fn provably_equal_rewrites_send_no_rows() {
+    scenario("replay::provably_equal_rewrites_send_no_rows", async || {
+        let pair = Pair::new(15, 18).await;
+        pair.old.sql("app", "CREATE TABLE m (id serial PRIMARY KEY, v text); INSERT INTO m (v) VALUES ('1')");
+        for (action, sends_rows) in [
+            ("ALTER id TYPE bigint, ADD flag boolean NOT NULL DEFAULT false", false),
+            ("ALTER v TYPE numeric(10, 2) USING nullif(trim(v), '')::numeric", false),
+            ("ADD created timestamptz NOT NULL DEFAULT now()", false),
+            ("ALTER v TYPE float8 USING v + random()", true),
+        ] {
+            pair.old.sql("app", &format!("ALTER TABLE m {action}"));
+            let sent = format!("SELECT facts ? 'empty' FROM {TAG}.ddl ORDER BY at DESC LIMIT 1");
+            assert_eq!(pair.old.sql("app", &sent).trim() == "t", sends_rows, "{action}");
+        }
+        check_same(&pair, Side::Old, "after the rewrites");
+    });
+}

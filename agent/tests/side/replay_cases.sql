@@ -1,0 +1,170 @@
+-- Each case runs in a schema of its own. None of its statements may fail, and afterwards both clusters have to be equal.
+-- `\;` keeps psql from sending the statements one by one.
+
+-- case: comment_above_two_statements
+CREATE TABLE m (id int PRIMARY KEY, amount numeric(10, 2));
+/* Licensed under the terms of a license that is long enough to hide the first keyword from a reader that looks only at the
+   beginning of a statement; ALTER TABLE m DROP amount; /* comments nest, and it's fine for them to have quotes */ and so on,
+   and so on, and so on, and so on, and so on, and so on, and so on, and so on, and so on, and so on, and so on, and so on,
+   and so on, and so on, and so on, and so on, and so on, and so on, and so on, and so on, and so on, and so on, and so on,
+   and so on, and so on, and so on, and so on, and so on, and so on, and so on, and so on, and so on, and so on. */
+ALTER TABLE m ALTER amount TYPE numeric(10, 4) \; ALTER TABLE m ALTER amount SET DEFAULT 0;
+INSERT INTO m VALUES (1, 1.2345);
+
+-- case: nested_ddl_between_two_statements
+CREATE TABLE m (id int PRIMARY KEY, amount numeric(10, 2));
+ALTER TABLE m ADD IF NOT EXISTS note text \; DO $$ BEGIN CREATE TYPE mood AS ENUM ('a'); END $$ \; ALTER TABLE m ALTER amount TYPE numeric(10, 4);
+INSERT INTO m VALUES (1, 1.2345);
+
+-- case: rollbacks_within_one_string
+CREATE TABLE m (id int PRIMARY KEY);
+BEGIN \; ALTER TABLE m ADD a int \; ROLLBACK \; BEGIN \; ALTER TABLE m ADD b int \; SAVEPOINT s \; ALTER TABLE m ADD c int \; ROLLBACK TO s \;
+ALTER TABLE m ADD d int \; COMMIT;
+
+-- case: sql_functions_with_one_name
+CREATE FUNCTION make(int) RETURNS void LANGUAGE sql AS 'CREATE TABLE made (a int)';
+CREATE FUNCTION make(text) RETURNS void LANGUAGE sql AS 'CREATE TABLE made (a text)';
+SELECT make('x'::text);
+DROP TABLE made;
+SELECT make(1);
+
+-- case: keywords_in_constants
+CREATE TABLE m (id int PRIMARY KEY);
+ALTER TABLE m ADD mode text DEFAULT 'run concurrently' CHECK (mode <> 'concurrently');
+CREATE INDEX CONCURRENTLY i ON m (id) WHERE mode = 'concurrently';
+INSERT INTO m VALUES (1);
+
+-- case: nonstandard_strings
+CREATE TABLE m (id int PRIMARY KEY);
+SET standard_conforming_strings = off;
+SET escape_string_warning = off;
+COMMENT ON TABLE m IS 'it\'s; here' \; COMMENT ON COLUMN m.id IS 'a\\';
+
+-- case: rewrite_with_stable_default
+CREATE TABLE m (id serial PRIMARY KEY);
+CREATE TABLE child (m int REFERENCES m);
+INSERT INTO m VALUES (1), (2);
+INSERT INTO child VALUES (1);
+ALTER TABLE m ALTER id TYPE bigint, ADD created timestamptz NOT NULL DEFAULT now();
+
+-- case: conversion_with_stable_expression
+CREATE TABLE m (id int PRIMARY KEY, at timestamp, seen timestamp);
+INSERT INTO m VALUES (1);
+ALTER TABLE m ALTER at TYPE timestamptz USING coalesce(at, now());
+ALTER TABLE m ALTER seen TYPE timestamptz USING coalesce(seen, CURRENT_TIMESTAMP);
+
+-- case: defaults_without_rewrite
+CREATE DOMAIN moment AS timestamptz DEFAULT now();
+CREATE TABLE m (id int PRIMARY KEY);
+INSERT INTO m VALUES (1);
+SET app.tenant = '7';
+ALTER TABLE m ADD tenant int NOT NULL DEFAULT current_setting('app.tenant')::int, ADD "When, exactly" timestamptz DEFAULT 'now';
+ALTER TABLE m ADD at moment;
+
+-- case: identity_follows_the_physical_order
+CREATE TABLE m (name text UNIQUE);
+INSERT INTO m VALUES ('a'), ('b'), ('c');
+DELETE FROM m WHERE name = 'a';
+VACUUM m;
+INSERT INTO m VALUES ('d');
+ALTER TABLE m ADD id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY;
+DELETE FROM m WHERE id = 1;
+INSERT INTO m VALUES ('e');
+UPDATE m SET name = 'f' WHERE id = 2;
+VACUUM m;
+INSERT INTO m VALUES ('g');
+ALTER TABLE m ADD number serial;
+
+-- case: side_effects_happen_once
+CREATE TABLE m (id int PRIMARY KEY);
+CREATE TABLE log (n int);
+INSERT INTO m VALUES (1), (2);
+CREATE FUNCTION f() RETURNS int LANGUAGE sql AS 'INSERT INTO log VALUES (1) RETURNING n';
+ALTER TABLE m ADD n int DEFAULT f();
+
+-- case: rows_that_violate_a_later_check
+CREATE TABLE m (id int PRIMARY KEY, v int);
+INSERT INTO m VALUES (1, -1);
+ALTER TABLE m ADD CHECK (v > 0) NOT VALID;
+CREATE ROLE without_privileges;
+ALTER TABLE m OWNER TO without_privileges;
+REVOKE ALL ON m FROM without_privileges;
+ALTER TABLE m ADD u uuid DEFAULT gen_random_uuid();
+
+-- case: partition_bounds_from_expressions
+CREATE TABLE m (at timestamptz) PARTITION BY RANGE (at);
+CREATE TABLE early PARTITION OF m FOR VALUES FROM (MINVALUE) TO (now());
+CREATE TABLE late (at timestamptz);
+ALTER TABLE m ATTACH PARTITION late FOR VALUES FROM (now()) TO (MAXVALUE);
+
+-- case: materialized_views
+CREATE MATERIALIZED VIEW m AS SELECT 1 AS id, now(), gen_random_uuid();
+CREATE MATERIALIZED VIEW refreshed AS SELECT 1 AS id, random() WITH NO DATA;
+CREATE UNIQUE INDEX ON refreshed (id);
+REFRESH MATERIALIZED VIEW refreshed;
+REFRESH MATERIALIZED VIEW CONCURRENTLY refreshed;
+
+-- case: reassign_and_drop_owned
+CREATE ROLE leaving;
+CREATE ROLE staying;
+CREATE TABLE m (id serial PRIMARY KEY);
+CREATE TYPE mood AS ENUM ('a');
+ALTER TABLE m OWNER TO leaving;
+ALTER TYPE mood OWNER TO leaving;
+REASSIGN OWNED BY leaving TO staying;
+DROP OWNED BY leaving;
+REASSIGN OWNED BY staying TO postgres;
+DROP OWNED BY staying;
+
+-- case: reassign_alone
+CREATE ROLE former_owner;
+CREATE ROLE next_owner;
+CREATE TABLE m (id int PRIMARY KEY);
+CREATE VIEW v AS SELECT 1 AS one;
+ALTER TABLE m OWNER TO former_owner;
+ALTER VIEW v OWNER TO former_owner;
+GRANT USAGE ON SCHEMA :schema TO next_owner;
+REASSIGN OWNED BY former_owner TO next_owner;
+SET ROLE next_owner;
+ALTER TABLE m ADD note text;
+
+-- case: membership_granted_just_before
+CREATE ROLE table_owner;
+CREATE ROLE deploy;
+GRANT ALL ON SCHEMA :schema TO table_owner, deploy;
+GRANT table_owner TO deploy \; SET ROLE deploy \; CREATE TABLE m (id int PRIMARY KEY) \; ALTER TABLE m OWNER TO table_owner \;
+RESET ROLE \; REVOKE table_owner FROM deploy;
+
+-- case: role_renamed_just_before
+GRANT ALL ON SCHEMA :schema TO client;
+ALTER ROLE client RENAME TO customer \; SET ROLE customer \; CREATE TABLE m (id int PRIMARY KEY);
+RESET ROLE;
+ALTER ROLE customer RENAME TO client \; GRANT SELECT ON m TO client;
+
+-- case: tables_from_queries
+DO $$ DECLARE most int := 2; BEGIN CREATE TABLE by_variable AS SELECT g FROM generate_series(1, 3) g WHERE g <= most; END $$;
+DO $$ BEGIN EXECUTE 'CREATE TABLE by_parameter AS SELECT $1 AS v' USING 5; END $$;
+SELECT 1 \; CREATE TABLE after_select AS SELECT random(), ARRAY['a "b"', NULL] AS list, '{"a": 1}'::jsonb AS document;
+EXPLAIN (ANALYZE) CREATE TABLE without_event AS SELECT 1 AS v;
+INSERT INTO by_variable VALUES (3);
+
+-- case: temporary_tables
+CREATE TABLE m (id int PRIMARY KEY);
+CREATE TABLE other (id int);
+CREATE TABLE opened (id int);
+CREATE TEMPORARY TABLE m (id int PRIMARY KEY, v text NOT NULL DEFAULT 'x' CHECK (v <> ''));
+GRANT SELECT ON m TO PUBLIC;
+GRANT INSERT ON m, opened TO PUBLIC;
+CREATE FUNCTION f() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NEW; END';
+CREATE TRIGGER g BEFORE INSERT ON m FOR EACH ROW EXECUTE FUNCTION f();
+CREATE TABLE kept (LIKE m INCLUDING ALL);
+DROP TABLE m, other;
+
+-- case: unlogged_and_back
+CREATE TABLE m (id int PRIMARY KEY);
+CREATE TABLE stays_unlogged (id int PRIMARY KEY);
+INSERT INTO m VALUES (1);
+ALTER TABLE m SET UNLOGGED \; ALTER TABLE stays_unlogged SET UNLOGGED;
+INSERT INTO m VALUES (2);
+ALTER TABLE m SET LOGGED;
+INSERT INTO m VALUES (3);

@@ -1,0 +1,29 @@
+-- The agent's entry point, and the triggers.
+
+-- The agent of each primary calls this every few seconds, and before a switchover. Returns the names of tables that are
+-- not published yet because others have locked them.
+CREATE FUNCTION {schema}.maintain(is_publisher boolean) RETURNS text LANGUAGE plpgsql {settings} SET lock_timeout = '100ms' AS $$
+BEGIN
+  DELETE FROM {schema}.state s WHERE CASE s.pid WHEN 0 THEN NOT is_publisher AND s.key <> 'owners' ELSE s.at < now() - interval '1 min'
+    AND NOT EXISTS (SELECT FROM pg_stat_activity a WHERE a.pid = s.pid AND a.state = 'active' AND a.query_start <= s.at AND s.key <> 'mark') END;
+  IF NOT is_publisher THEN RETURN NULL; END IF;
+  IF {schema}.publication() IS NULL THEN PERFORM {schema}.list_all_tables(); END IF;
+  PERFORM {schema}.send_changed_owners();
+  RETURN {schema}.publish_missing();
+END $$;
+
+CREATE TRIGGER receive_rows BEFORE INSERT ON {schema}.copied FOR EACH ROW EXECUTE FUNCTION {schema}.receive_rows();
+ALTER TABLE {schema}.copied ENABLE REPLICA TRIGGER receive_rows;
+
+CREATE EVENT TRIGGER {on_drop} ON sql_drop EXECUTE FUNCTION {schema}.note_dropped();
+CREATE EVENT TRIGGER {on_rewrite} ON table_rewrite EXECUTE FUNCTION {schema}.note_rewritten();
+CREATE EVENT TRIGGER {on_start_caller} ON ddl_command_start WHEN TAG IN ({start_tags}) EXECUTE FUNCTION {schema}.note_caller();
+CREATE EVENT TRIGGER {on_start} ON ddl_command_start WHEN TAG IN ({start_tags}) EXECUTE FUNCTION {schema}.before_ddl();
+CREATE EVENT TRIGGER {on_end_caller} ON ddl_command_end EXECUTE FUNCTION {schema}.note_caller();
+CREATE EVENT TRIGGER {on_end} ON ddl_command_end EXECUTE FUNCTION {schema}.after_ddl();
+ALTER EVENT TRIGGER {on_drop} ENABLE ALWAYS;
+ALTER EVENT TRIGGER {on_rewrite} ENABLE ALWAYS;
+ALTER EVENT TRIGGER {on_start_caller} ENABLE ALWAYS;
+ALTER EVENT TRIGGER {on_start} ENABLE ALWAYS;
+ALTER EVENT TRIGGER {on_end_caller} ENABLE ALWAYS;
+ALTER EVENT TRIGGER {on_end} ENABLE ALWAYS;

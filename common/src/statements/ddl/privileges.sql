@@ -1,0 +1,32 @@
+-- Lets only superusers write pgleap's tables and call its functions.
+
+-- pg_write_all_data needs no privilege on a table. Role 10 is the bootstrap superuser.
+CREATE FUNCTION {schema}.refuse_write() RETURNS trigger LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+  RAISE insufficient_privilege USING MESSAGE = format('pgleap: only a superuser may change table %I.%I', TG_TABLE_SCHEMA, TG_TABLE_NAME);
+END $$;
+
+DO $$
+DECLARE
+  tables oid[] := ARRAY(SELECT oid FROM pg_class WHERE relnamespace = '{schema}'::regnamespace AND relkind = 'r');
+  statement text;
+BEGIN
+  -- ALTER DEFAULT PRIVILEGES may have granted anything. With TRIGGER, a user could have code run as superuser.
+  FOREACH statement IN ARRAY ARRAY(
+    SELECT format('CREATE TRIGGER refuse_write BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON %s FOR EACH STATEMENT '
+      'WHEN (NOT pg_has_role(10::oid, ''USAGE'')) EXECUTE FUNCTION {schema}.refuse_write()', t::regclass) FROM unnest(tables) AS t
+    UNION ALL SELECT DISTINCT format('REVOKE %s FROM %s CASCADE', privilege, CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END) FROM (
+      SELECT format('%s ON %s', privilege_type, oid::regclass), grantee, relowner FROM pg_class, aclexplode(relacl)
+      WHERE oid = ANY (tables) AND privilege_type <> 'SELECT'
+      UNION ALL SELECT 'INSERT ON {schema}.ddl', 0, 10
+      UNION ALL SELECT 'ALL ON ALL FUNCTIONS IN SCHEMA {schema}', grantee, proowner FROM pg_proc, aclexplode(coalesce(proacl, acldefault('f', proowner)))
+      WHERE pronamespace = '{schema}'::regnamespace
+      UNION ALL SELECT 'CREATE ON SCHEMA {schema}', grantee, nspowner FROM pg_namespace, aclexplode(nspacl) WHERE oid = '{schema}'::regnamespace)
+      AS granted(privilege, grantee, owner) WHERE grantee <> owner)
+  LOOP
+    EXECUTE statement;
+  END LOOP;
+  -- ALTER TABLE would refuse, because the migration runs within an INSERT into one of the tables.
+  UPDATE pg_trigger SET tgenabled = 'A' WHERE tgrelid = ANY (tables) AND tgname = 'refuse_write';
+  PERFORM {schema}.invalidate(tables);
+END $$;

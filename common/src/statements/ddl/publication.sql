@@ -1,0 +1,130 @@
+-- Keeps the operation's publication and subscription in step with the tables.
+--
+-- The publication lists its tables. With FOR ALL TABLES, the rows of CREATE TABLE AS or of an extension's script would
+-- arrive before the statement that creates their table. The list is written into the catalogs directly, because
+-- ALTER PUBLICATION locks each table.
+
+CREATE FUNCTION {schema}.publication() RETURNS oid LANGUAGE plpgsql STABLE AS $$
+BEGIN
+  RETURN (SELECT oid FROM pg_publication WHERE pubname IN ({subscriptions}) AND NOT puballtables LIMIT 1);
+END $$;
+
+CREATE FUNCTION {schema}.is_subscriber() RETURNS boolean LANGUAGE plpgsql STABLE AS $$
+BEGIN
+  RETURN EXISTS (SELECT FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid
+    WHERE s.subname IN ({subscriptions}) AND s.subenabled AND d.datname = current_database());
+END $$;
+
+-- Those of the tables whose rows are replicated. pg_repack fills its working tables on each cluster by itself.
+CREATE FUNCTION {schema}.logged(tables oid[]) RETURNS oid[] LANGUAGE plpgsql STABLE AS $$
+BEGIN
+  RETURN ARRAY(SELECT c.oid FROM pg_class c WHERE c.oid = ANY (tables) AND c.oid >= 16384 AND c.relkind = 'r' AND c.relpersistence = 'p'
+    AND NOT (c.relname ~ '^(log|table)_\d+$' AND c.relnamespace::regnamespace::text = 'repack'));
+END $$;
+
+-- Those of the tables in which publishing would make UPDATE and DELETE fail.
+CREATE FUNCTION {schema}.unpublishable(tables oid[]) RETURNS oid[] LANGUAGE plpgsql STABLE AS $$
+BEGIN
+  IF current_setting('server_version_num')::int < 180000 THEN RETURN '{}'; END IF;
+  RETURN ARRAY(SELECT u.oid FROM ({unusable}) AS u WHERE u.oid = ANY (tables) AND u.wanted IS NULL);
+END $$;
+
+-- Those of the tables that the publication should have and lacks.
+CREATE FUNCTION {schema}.unlisted(tables oid[]) RETURNS oid[] LANGUAGE plpgsql STABLE AS $$
+DECLARE
+  publication oid := {schema}.publication();
+  missing oid[] := {schema}.logged(ARRAY(SELECT t FROM unnest(tables) AS t
+    WHERE publication IS NOT NULL AND NOT EXISTS (SELECT FROM pg_publication_rel WHERE prrelid = t AND prpubid = publication)));
+BEGIN
+  IF missing = '{}' THEN RETURN missing; END IF;
+  RETURN ARRAY(SELECT unnest(missing) EXCEPT SELECT unnest({schema}.unpublishable(missing)));
+END $$;
+
+CREATE FUNCTION {schema}.list(tables oid[]) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE publication oid := {schema}.publication();
+BEGIN
+  -- The columns depend on the major version.
+  WITH listed AS (INSERT INTO pg_publication_rel SELECT entry.* FROM unnest(tables) AS t, jsonb_populate_record(NULL::pg_publication_rel,
+      jsonb_build_object('oid', pg_nextoid('pg_publication_rel', 'oid', 'pg_publication_rel_oid_index'), 'prpubid', publication, 'prrelid', t, 'prexcept', false)) AS entry
+    RETURNING oid, prpubid, prrelid)
+  INSERT INTO pg_depend (classid, objid, objsubid, refclassid, refobjid, refobjsubid, deptype)
+    SELECT 'pg_publication_rel'::regclass, l.oid, 0, of.class, of.id, 0, 'a'
+    FROM listed l, LATERAL (VALUES ('pg_publication'::regclass, l.prpubid), ('pg_class'::regclass, l.prrelid)) AS of(class, id);
+END $$;
+
+CREATE FUNCTION {schema}.unlist(of_table oid) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  WITH gone AS (DELETE FROM pg_publication_rel WHERE prrelid = of_table AND prpubid = {schema}.publication() RETURNING oid)
+  DELETE FROM pg_depend d USING gone WHERE d.classid = 'pg_publication_rel'::regclass AND d.objid = gone.oid;
+  IF FOUND THEN PERFORM {schema}.invalidate(ARRAY[of_table]); END IF;
+END $$;
+
+-- Subscribes to these tables from this transaction on, which REFRESH PUBLICATION cannot do. On the publisher the
+-- subscription is disabled, and has to know the tables when it is enabled.
+CREATE FUNCTION {schema}.subscribe(tables oid[], wanted oid[]) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE subscription oid := (SELECT s.oid FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid
+  WHERE s.subname IN ({subscriptions}) AND d.datname = current_database() LIMIT 1);
+BEGIN
+  DELETE FROM pg_subscription_rel WHERE srrelid = ANY (tables) AND srrelid <> ALL (wanted) AND srsubid = subscription;
+  INSERT INTO pg_subscription_rel (srsubid, srrelid, srsubstate, srsublsn) SELECT subscription, t, 'r', NULL FROM unnest(wanted) AS t
+  WHERE subscription IS NOT NULL AND NOT EXISTS (SELECT FROM pg_subscription_rel WHERE srrelid = t AND srsubid = subscription);
+END $$;
+
+-- Publishes and subscribes to tables that the caller has locked. Returns those that were not published before.
+CREATE FUNCTION {schema}.track(tables oid[]) RETURNS oid[] LANGUAGE plpgsql AS $$
+DECLARE added oid[];
+BEGIN
+  IF tables = '{}' THEN RETURN tables; END IF;
+  added := {schema}.unlisted(tables);
+  IF added <> '{}' THEN PERFORM {schema}.list(added), {schema}.invalidate(added); END IF;
+  PERFORM {schema}.subscribe(tables, {schema}.logged(tables));
+  RETURN added;
+END $$;
+
+-- The same by name. The replay of release d7a66c2 calls it after the migration.
+CREATE FUNCTION {schema}.follow(tables jsonb) RETURNS void LANGUAGE sql AS $$
+  SELECT {schema}.track(ARRAY(SELECT id FROM jsonb_array_elements(tables) AS t, {schema}.relation(t) AS id WHERE id IS NOT NULL))
+$$;
+
+-- Stops publishing a table that cannot be published, and tells the subscriber once.
+CREATE FUNCTION {schema}.unpublish(of_table oid) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE problem text := 'PostgreSQL cannot publish a table with generated columns and without a primary key of others';
+BEGIN
+  IF {schema}.publication() IS NULL THEN RAISE 'it has generated columns, and no primary key without them'; END IF;
+  PERFORM {schema}.unlist(of_table);
+  IF {schema}.is_subscriber() OR {schema}.recall('unpublished ' || of_table, 0) = 'true' THEN RETURN; END IF;
+  PERFORM {schema}.remember('unpublished ' || of_table, 'true', 0);
+  PERFORM {schema}.send('INSERT', NULL, jsonb_build_object('table', of_table::regclass), jsonb_build_object('unpublished', {schema}.names(ARRAY[of_table])), problem);
+END $$;
+
+-- Gives the publication its list, and adds the tables that it lacks without sending their rows. That is right before the
+-- slots exist, on the subscriber, and while the publication is FOR ALL TABLES.
+CREATE FUNCTION {schema}.list_all_tables() RETURNS void LANGUAGE plpgsql {settings} AS $$
+BEGIN
+  UPDATE pg_publication SET puballtables = false WHERE pubname IN ({subscriptions}) AND puballtables;
+  PERFORM {schema}.list({schema}.unlisted(ARRAY(SELECT oid FROM pg_class WHERE relkind = 'r' AND oid >= 16384)));
+END $$;
+
+-- Publishes tables that no event has reported (EXPLAIN ANALYZE CREATE TABLE AS), or whose transaction did not see the
+-- publication yet. Returns the names of those that others have locked.
+CREATE FUNCTION {schema}.publish_missing() RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+  tables oid[] := ARRAY(SELECT oid FROM pg_class WHERE relkind = 'r' AND oid >= 16384);
+  id oid;
+  locked text;
+BEGIN
+  PERFORM {schema}.unpublish(t) FROM unnest({schema}.unpublishable(tables)) AS t WHERE {schema}.publication() IS NOT NULL;
+  FOREACH id IN ARRAY {schema}.unlisted(tables) LOOP
+    BEGIN
+      EXECUTE format('LOCK TABLE ONLY %s IN SHARE ROW EXCLUSIVE MODE', id::regclass);
+      CONTINUE WHEN {schema}.track(ARRAY[id]) = '{}';
+      PERFORM {schema}.send('CREATE TABLE', format('%s; ALTER TABLE %s OWNER TO %I', {schema}.create_table(id, 'IF NOT EXISTS '), id::regclass, owner), '{}',
+        jsonb_build_object('object', id::regclass, 'tables', {schema}.names(ARRAY[id]), 'roles', jsonb_build_object(owner, 0), 'unverified', true), NULL)
+      FROM {schema}.owner('pg_class'::regclass, id) AS owner;
+      PERFORM {schema}.send_rows(id);
+    EXCEPTION WHEN lock_not_available OR undefined_table THEN
+      locked := concat_ws(', ', locked, id::regclass);
+    END;
+  END LOOP;
+  RETURN locked;
+END $$;

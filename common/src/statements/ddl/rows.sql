@@ -1,0 +1,81 @@
+-- Sends the contents of a table or materialized view, where replaying a statement would not provably give the same rows.
+
+-- Rows are sent as the text of their output functions, so no user's code runs.
+CREATE FUNCTION {schema}.send_rows(relation oid) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+  name jsonb := {schema}.names(ARRAY[relation]) -> 0;
+  columns text[] := ARRAY(SELECT attname FROM pg_attribute WHERE attrelid = relation AND attnum > 0 AND NOT attisdropped AND attgenerated = '' ORDER BY attnum);
+  one text;
+  batch text[] := '{}';
+  bytes bigint := 0;
+BEGIN
+  PERFORM {schema}.send_batch(name, columns, NULL);
+  FOR one IN EXECUTE format('SELECT format(''%%s'', ROW(%s)) FROM ONLY %s t',
+      (SELECT string_agg('t.' || quote_ident(c), ', ') FROM unnest(columns) AS c), relation::regclass) LOOP
+    batch := array_append(batch, one);
+    bytes := bytes + octet_length(one);
+    IF bytes > 1000000 THEN
+      PERFORM {schema}.send_batch(name, NULL, batch);
+      batch := '{}';
+      bytes := 0;
+    END IF;
+  END LOOP;
+  IF bytes > 0 THEN PERFORM {schema}.send_batch(name, NULL, batch); END IF;
+  PERFORM {schema}.send_batch(name, NULL, NULL);
+  DELETE FROM {schema}.state WHERE pid = 0 AND key = 'unpublished ' || relation;
+END $$;
+
+CREATE FUNCTION {schema}.send_batch(name jsonb, columns text[], batch text[]) RETURNS void LANGUAGE plpgsql SET session_replication_role = origin AS $$
+DECLARE sent uuid;
+BEGIN
+  INSERT INTO {schema}.copied (of_schema, of_table, columns, present) VALUES (name ->> 0, name ->> 1, columns, batch) RETURNING id INTO sent;
+  DELETE FROM {schema}.copied WHERE id = sent;
+END $$;
+
+-- Turns a relation into a plain table without triggers, rules or CHECK constraints, and empties it. The rows have passed
+-- all of these on the publisher, where their side effects have happened. Returns what `restore_checks` needs. No other
+-- transaction ever sees the change.
+CREATE FUNCTION {schema}.empty_without_checks(relation oid, keep_readers boolean) RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE saved jsonb;
+BEGIN
+  -- LOCK TABLE refuses materialized views, and this takes SHARE UPDATE EXCLUSIVE on both, which keeps VACUUM away.
+  EXECUTE format('ALTER TABLE %s RESET (pgleap)', relation::regclass);
+  saved := (SELECT jsonb_build_array(relkind, relhastriggers, relhasrules, relchecks) FROM pg_class WHERE oid = relation);
+  UPDATE pg_class SET relkind = 'r', relhastriggers = false, relhasrules = false, relchecks = 0, relispopulated = true WHERE oid = relation;
+  EXECUTE format(CASE WHEN keep_readers THEN 'DELETE FROM ONLY %s' ELSE 'TRUNCATE ONLY %s' END, relation::regclass);
+  RETURN saved;
+END $$;
+ALTER FUNCTION {schema}.empty_without_checks SET pgleap.local = 'internal' SET client_min_messages = error;
+
+CREATE FUNCTION {schema}.restore_checks(relation oid, saved jsonb) RETURNS void LANGUAGE sql AS $$
+  UPDATE pg_class SET relkind = (saved ->> 0)::"char", relhastriggers = (saved ->> 1)::boolean, relhasrules = (saved ->> 2)::boolean,
+    relchecks = (saved ->> 3)::int WHERE oid = relation
+$$;
+
+-- Inserts the rows as the table's owner, whose functions its domains and indexes may call. They go through a view of the
+-- superuser, so the owner needs no privilege on the table or its schema.
+CREATE FUNCTION {schema}.receive_rows() RETURNS trigger LANGUAGE plpgsql {settings} SET pgleap.local = 'internal' SET client_min_messages = error AS $$
+DECLARE
+  relation oid := {schema}.relation(jsonb_build_array(NEW.of_schema, NEW.of_table));
+  owner name := (SELECT pg_get_userbyid(relowner) FROM pg_class WHERE oid = relation);
+  saved jsonb;
+BEGIN
+  IF relation IS NULL THEN
+    -- A materialized view whose CREATE has failed, which `pgleap status` reports. A missing table stops replication earlier.
+    NULL;
+  ELSIF NEW.columns IS NOT NULL THEN
+    saved := {schema}.empty_without_checks(relation, current_setting('pgleap.keep_readers', true) = 'on');
+    PERFORM {schema}.remember('checks', saved), {schema}.open_sandbox(owner);
+    EXECUTE format('CREATE TEMPORARY VIEW pgleap_rows AS SELECT %s FROM %s; GRANT INSERT ON pg_temp.pgleap_rows TO %I',
+      (SELECT string_agg(quote_ident(c), ', ') FROM unnest(NEW.columns) AS c), relation::regclass, owner);
+  ELSIF NEW.present IS NOT NULL THEN
+    PERFORM {schema}.run_as(owner, 'INSERT INTO pg_temp.pgleap_rows OVERRIDING SYSTEM VALUE SELECT * FROM unnest($1::pg_temp.pgleap_rows[])',
+      jsonb_build_object('search_path', coalesce(nullif(current_setting('pgleap.search_path', true), ''), 'public')), NEW.present::text);
+  ELSE
+    DROP VIEW pg_temp.pgleap_rows;
+    PERFORM {schema}.restore_checks(relation, {schema}.recall('checks'));
+    UPDATE {schema}.ddl SET outcome = 'done' WHERE outcome <> 'done' AND tag = 'INSERT' AND settings ->> 'table' = relation::regclass::text;
+  END IF;
+  NEW.present := NULL;
+  RETURN NEW;
+END $$;

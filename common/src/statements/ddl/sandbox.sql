@@ -1,0 +1,107 @@
+-- Runs a statement on the subscriber as another role, so that no user's code ever runs as superuser.
+--
+-- SET ROLE can be reset. A SECURITY DEFINER function can leave a holdable cursor or a deferred trigger behind, which runs
+-- at commit. PostgreSQL forbids all of that only in a security-restricted operation, and also reverts settings after it.
+-- ANALYZE evaluates an index predicate in one, as the table's owner. So the sandbox is a temporary table of the role with
+-- one row and a partial index, whose predicate executes the statement.
+
+CREATE FUNCTION {schema}.close_sandbox() RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  IF pg_my_temp_schema() <> 0 THEN DISCARD TEMP; END IF;
+END $$;
+
+-- Statements of one role in one transaction share the sandbox, because each new one takes locks until commit.
+CREATE FUNCTION {schema}.open_sandbox(role name) RETURNS void LANGUAGE plpgsql SET pgleap.local = 'internal' AS $$
+BEGIN
+  IF (SELECT pg_get_userbyid(relowner) FROM pg_class WHERE oid = to_regclass('pg_temp.pgleap_sandbox')) = role THEN RETURN; END IF;
+  PERFORM {schema}.close_sandbox(), set_config('pgleap.statement', '', true);
+  CREATE TEMPORARY TABLE pgleap_sandbox (one int) WITH (autovacuum_enabled = off) ON COMMIT DROP;
+  ALTER TABLE pg_temp.pgleap_sandbox ALTER one SET STATISTICS 0;
+  -- The type of its argument makes the function disappear with the table.
+  CREATE FUNCTION pg_temp.pgleap_execute(pg_temp.pgleap_sandbox) RETURNS boolean LANGUAGE plpgsql IMMUTABLE AS $body$
+  DECLARE
+    statement text := current_setting('pgleap.statement');
+    batch text := current_setting('pgleap.batch', true);
+  BEGIN
+    IF statement = '' THEN RETURN false; END IF;
+    PERFORM set_config(key, value, true) FROM jsonb_each_text(current_setting('pgleap.settings')::jsonb) WHERE current_setting(key, true) <> value;
+    EXECUTE statement USING batch;
+    RETURN false;
+  END $body$;
+  GRANT EXECUTE ON FUNCTION pg_temp.pgleap_execute TO PUBLIC;
+  CREATE INDEX ON pg_temp.pgleap_sandbox (one) WHERE pg_temp.pgleap_execute(pgleap_sandbox);
+  ALTER FUNCTION pg_temp.pgleap_execute VOLATILE;
+  INSERT INTO pg_temp.pgleap_sandbox VALUES (1);
+  EXECUTE format('ALTER TABLE pg_temp.pgleap_sandbox OWNER TO %I', role);
+  -- Hides it from DROP OWNED.
+  DELETE FROM pg_shdepend WHERE classid = 'pg_class'::regclass AND objid = 'pg_temp.pgleap_sandbox'::regclass
+    AND dbid = (SELECT oid FROM pg_database WHERE datname = current_database());
+END $$;
+
+-- `batch` is the statement's parameter, as text.
+CREATE FUNCTION {schema}.run_as(role name, statement text, settings jsonb, batch text DEFAULT '') RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  PERFORM {schema}.open_sandbox(role);
+  PERFORM set_config('pgleap.statement', statement, true), set_config('pgleap.settings', settings::text, true), set_config('pgleap.batch', batch, true);
+  ANALYZE pg_temp.pgleap_sandbox;
+  PERFORM set_config('pgleap.statement', '', true), set_config('pgleap.batch', '', true);
+  -- Temporary tables are forbidden in there, but a temporary type could hide another one from later statements.
+  IF EXISTS (SELECT FROM pg_depend WHERE refclassid = 'pg_namespace'::regclass AND refobjid = pg_my_temp_schema()
+      AND classid <> 'pg_class'::regclass HAVING count(*) > 1) THEN
+    PERFORM {schema}.close_sandbox();
+  END IF;
+END $$;
+
+-- Only for a superuser's extension scripts, which may need temporary tables.
+CREATE FUNCTION {schema}.run_unrestricted(role name, statement text, settings jsonb) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+  -- Nothing is looked up by name while the publisher's search_path is in force.
+  names text[] := ARRAY(SELECT key FROM jsonb_each_text(settings) WHERE current_setting(key, true) <> value) || 'role'::text;
+  wanted text[] := ARRAY(SELECT coalesce(settings ->> name, role) FROM unnest(names) AS name);
+  previous text[] := ARRAY(SELECT current_setting(name) FROM unnest(names) AS name);
+  total int := cardinality(names);
+BEGIN
+  PERFORM {schema}.close_sandbox();
+  FOR at IN 1..total LOOP PERFORM pg_catalog.set_config(names[at], wanted[at], true); END LOOP;
+  EXECUTE statement;
+  FOR at IN REVERSE total..1 LOOP PERFORM pg_catalog.set_config(names[at], previous[at], true); END LOOP;
+END $$;
+
+-- The agents replicate roles, so a role may have other privileges here than it had when it ran the statement. This grants
+-- the missing ones, and returns the statements that revoke them again. No other transaction ever sees them.
+CREATE FUNCTION {schema}.lend_privileges(role name, facts jsonb) RETURNS text[] LANGUAGE plpgsql AS $$
+DECLARE
+  has_options boolean := current_setting('server_version_num')::int >= 160000;
+  one record;
+  revoke text[] := '{}';
+BEGIN
+  IF facts -> 'superuser' = 'true' AND NOT (SELECT rolsuper FROM pg_roles WHERE rolname = role) THEN
+    EXECUTE format('ALTER ROLE %I SUPERUSER', role);
+    RETURN ARRAY[format('ALTER ROLE %I NOSUPERUSER', role)];
+  END IF;
+  FOR one IN SELECT key AS name, value = 'true' AS inherits FROM jsonb_each(facts -> 'member_of') LOOP
+    PERFORM {schema}.have_role(one.name);
+    CONTINUE WHEN pg_has_role(role, one.name::name, 'MEMBER')
+      OR NOT one.inherits AND NOT has_options AND (SELECT rolinherit FROM pg_roles WHERE rolname = role);
+    EXECUTE format('GRANT %I TO %I', one.name, role) || CASE WHEN has_options THEN ' WITH INHERIT ' || one.inherits ELSE '' END;
+    revoke := revoke || format('REVOKE %I FROM %I', one.name, role);
+  END LOOP;
+  IF facts -> 'may_create' = 'true' AND NOT has_database_privilege(role, current_database(), 'CREATE') THEN
+    EXECUTE format('GRANT CREATE ON DATABASE %I TO %I', current_database(), role);
+    revoke := revoke || format('REVOKE CREATE ON DATABASE %I FROM %I', current_database(), role);
+  END IF;
+  RETURN revoke;
+END $$;
+
+-- A statement may name a role before the agent has created or renamed it. Roles that are older than the operation have
+-- the same OID on both clusters. Any other role gets a placeholder, which the agent completes.
+CREATE FUNCTION {schema}.have_role(role text, id oid DEFAULT NULL) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE former name := (SELECT rolname FROM pg_authid WHERE oid = id AND id < '{schema}.by_hand'::regclass::oid);
+BEGIN
+  IF EXISTS (SELECT FROM pg_authid WHERE rolname = role::name) THEN RETURN; END IF;
+  BEGIN
+    EXECUTE CASE WHEN former IS NOT NULL THEN format('ALTER ROLE %I RENAME TO %I', former, role)
+      ELSE format('CREATE ROLE %1$I; COMMENT ON ROLE %1$I IS %2$L', role, {placeholder_role}) END;
+  EXCEPTION WHEN duplicate_object OR unique_violation THEN NULL;
+  END;
+END $$;
