@@ -41,6 +41,21 @@ pub(super) struct Compared {
     pub left_out: usize,
 }
 
+/// Why a comparison has no result.
+#[derive(Debug)]
+pub(super) struct NotCompared {
+    /// Which agent or server did not answer.
+    pub why: String,
+    /// The agent is of a release that cannot read definitions.
+    pub agent_too_old: bool,
+}
+
+impl NotCompared {
+    pub(super) fn failed(why: String) -> NotCompared {
+        NotCompared { why, agent_too_old: false }
+    }
+}
+
 /// Where definitions come from: an agent, the node that it reads, and the time.
 struct Source<'a> {
     at: &'a OnHost<Node>,
@@ -56,7 +71,7 @@ impl Api {
         self.audit.done(asked).await?;
         let compared = self.compare_definitions(operation, &topology).await;
         let Compared { differences, unexplained, left_out } =
-            compared.map_err(Status::failed_precondition)?;
+            compared.map_err(|error| Status::failed_precondition(error.why))?;
         let mut reply = DiffReply {
             operation: operation.id.clone(),
             old_major: operation.plan.old_major,
@@ -79,13 +94,12 @@ impl Api {
         Ok(reply)
     }
 
-    /// Compares the definitions on both sides of an operation. Changes nothing. The error says which agent or
-    /// server did not answer.
+    /// Compares the definitions on both sides of an operation. Changes nothing.
     pub(super) async fn compare_definitions(
         &self,
         operation: &Operation,
         topology: &TrafficTopology,
-    ) -> Result<Compared, String> {
+    ) -> Result<Compared, NotCompared> {
         let writer = operation.traffic.writer;
         // Both records of the conversion are on the host where the seed was upgraded.
         let seed = &seed_of(operation).unwrap_or_else(|| topology.new.clone());
@@ -122,7 +136,11 @@ impl Api {
 
     /// Asks all sources at the same time: the old and the new cluster now and at the conversion, then, after a
     /// switchover, the write owner when it took over.
-    async fn read(&self, sources: &[Source<'_>], request: &DefinitionsRequest) -> Result<States, String> {
+    async fn read(
+        &self,
+        sources: &[Source<'_>],
+        request: &DefinitionsRequest,
+    ) -> Result<States, NotCompared> {
         let all = sources.iter().map(|source| self.read_one(source, request.clone()));
         let mut all = futures::future::try_join_all(all).await?.into_iter();
         let mut next = || all.next().flatten();
@@ -138,11 +156,12 @@ impl Api {
         &self,
         source: &Source<'_>,
         request: DefinitionsRequest,
-    ) -> Result<Option<Objects>, String> {
+    ) -> Result<Option<Objects>, NotCompared> {
         let OnHost { host, agent, what: node } = source.at;
         let is_now = source.time == Time::Now;
         let ask = async {
-            let client = self.agents.client(host, agent).await.map_err(|error| error.to_string());
+            let client =
+                self.agents.client(host, agent).await.map_err(|error| NotCompared::failed(error.to_string()));
             // What was kept helps, but is not needed.
             let mut client = match client {
                 Err(_) if !is_now => return Ok(None),
@@ -151,10 +170,22 @@ impl Api {
             let request =
                 DefinitionsRequest { node: Some(node.clone()), state: source.time.into(), ..request };
             let explain = |status: Status| match status.code() {
-                Code::Unimplemented => format!("the agent of host {host} is too old for this: update it"),
-                _ => format!("node {} on host {host}: {}", node.name, explain_status(&status)),
+                Code::Unimplemented => NotCompared {
+                    why: format!("the agent of host {host} is too old for this: update it"),
+                    agent_too_old: true,
+                },
+                _ => NotCompared::failed(format!(
+                    "node {} on host {host}: {}",
+                    node.name,
+                    explain_status(&status)
+                )),
             };
-            let mut replies = match client.definitions(Request::new(request)).await {
+            let replies = client.definitions(Request::new(request)).await;
+            if replies.as_ref().is_err_and(|status| status.code() == Code::Unavailable) {
+                // The agent may have restarted: connect again next time.
+                self.agents.forget(host, agent);
+            }
+            let mut replies = match replies {
                 Err(_) if !is_now => return Ok(None),
                 replies => replies.map_err(explain)?.into_inner(),
             };
@@ -171,7 +202,13 @@ impl Api {
             }
             Ok(Some(found))
         };
-        let late = |_| format!("node {} on host {host}: no answer within {} s", node.name, ANSWER.as_secs());
+        let late = |_| {
+            NotCompared::failed(format!(
+                "node {} on host {host}: no answer within {} s",
+                node.name,
+                ANSWER.as_secs()
+            ))
+        };
         tokio::time::timeout(ANSWER, ask).await.map_err(late)?
     }
 }

@@ -4,6 +4,7 @@
 
 mod audit;
 mod check;
+mod comparisons;
 mod consents;
 mod control;
 mod diff;

@@ -18,7 +18,6 @@ use super::{Api, consents};
 use crate::apply_health::{CONFLICTS, DDL, LAG, refusal};
 use crate::check;
 use crate::codes::{Occasion, code};
-use crate::definitions::missing;
 use crate::driver::{DryRun, dry_run, wait_until_applied};
 use crate::explain::explain_status;
 use crate::plan::{Side, TrafficTopology};
@@ -29,9 +28,6 @@ const INSPECT: Duration = Duration::from_secs(60);
 
 /// Longest time for taking a dry run back.
 const TAKE_BACK: Duration = Duration::from_secs(20);
-
-/// Number of lacking definitions that a refusal names.
-const NAMED: usize = 10;
 
 /// The name for `--accept` of materialized views. Where DDL travels, so do their refreshes, and nobody is
 /// asked.
@@ -107,6 +103,7 @@ impl Api {
         if found.traffic.writer != to
             && found.status == crate::state::Status::AtGate
             && let Some(topology) = found.plan.traffic_topology()
+            && ![&topology.old, &topology.new].iter().any(|at| found.abandoned.contains(&at.host))
         {
             self.may_move(found, &topology, to, &accept).await?;
         }
@@ -152,12 +149,11 @@ impl Api {
                 ))
             })
         };
-        let defined = async { Ok(self.lacking(found, topology, accept).await) };
-        let (.., lacking) = tokio::try_join!(carries, applies, defined)?;
-        // What was changed a moment ago has come along by now.
-        if !lacking.is_empty() {
-            let lacking = self.lacking(found, topology, accept).await;
-            defined_alike(&lacking, &found.plan.cluster).map_err(Status::failed_precondition)?;
+        let schema = async { Ok(self.check_schema(found, topology, accept).await) };
+        let (.., schema) = tokio::try_join!(carries, applies, schema)?;
+        // Compare once more: recent DDL has been applied by now, and may have made the first comparison fail.
+        if schema.is_err() {
+            self.check_schema(found, topology, accept).await.map_err(Status::failed_precondition)?;
         }
         Ok(())
     }
@@ -199,34 +195,6 @@ impl Api {
         reply.expected_ms = expected.iter().map(|part| part.us as f64 / 1000.0).reduce(|sum, ms| sum + ms);
         reply.expected_parts = expected;
         Ok(reply)
-    }
-
-    /// Definitions that the other side lacks, unless that was accepted. Empty, too, if an agent is too old to
-    /// tell, or does not answer.
-    async fn lacking(
-        &self,
-        operation: &Operation,
-        topology: &TrafficTopology,
-        accept: &[String],
-    ) -> Vec<String> {
-        if accept.iter().any(|accepted| accepted == DDL) {
-            return Vec::new();
-        }
-        match self.compare_definitions(operation, topology).await {
-            Ok(mut compared) => {
-                // Roles and the settings of databases come along in the switchover itself.
-                compared.differences.retain(|difference| !difference.object.database.is_empty());
-                missing(&compared.differences)
-            }
-            Err(why) => {
-                tracing::warn!(
-                    operation = operation.id,
-                    why,
-                    "definitions are not compared before a switchover"
-                );
-                Vec::new()
-            }
-        }
     }
 
     pub(super) async fn finish_operation(
@@ -300,22 +268,6 @@ fn course(topology: &TrafficTopology, operation: &Operation, to: Side) -> Vec<St
     course.push(format!("the {to} cluster takes the writes: {there} lets clients in"));
     course.push(format!("{from} follows {there}"));
     course
-}
-
-/// Refuses a switchover to a side that lacks definitions.
-fn defined_alike(lacking: &[String], cluster: &str) -> Result<(), String> {
-    if lacking.is_empty() {
-        return Ok(());
-    }
-    let mut lines: Vec<String> = lacking.iter().take(NAMED).map(|one| format!("  {one}")).collect();
-    if lacking.len() > NAMED {
-        lines.push(format!("  and {} more", lacking.len() - NAMED));
-    }
-    Err(format!(
-        "the other side lacks definitions that were made or changed where the writes are:\n{}\nNothing was changed. See them with `pgleap diff \
-         {cluster}` and make them there, too, or accept that they are missing with --accept {DDL}.",
-        lines.join("\n")
-    ))
 }
 
 /// Refuses `finish` if another major would stay than the person meant. If the writes never moved to the new

@@ -5,10 +5,10 @@ use pgleap_proto::agent::Verb as Asked;
 use pgleap_proto::fleet::fleet_client::FleetClient;
 use pgleap_proto::fleet::*;
 use pgleap_proto::traffic::Side;
-use tonic::Code;
 use tonic::transport::Channel;
+use tonic::{Code, Status};
 
-use super::tests::{Fixture, events_until, named, start};
+use super::tests::{Fixture, Serving, events_until, named, start};
 
 async fn status(client: &mut FleetClient<Channel>) -> OperationStatus {
     client.status(named("ledger")).await.unwrap().into_inner().operations.remove(0)
@@ -37,14 +37,39 @@ async fn switch(client: &mut FleetClient<Channel>, request: SwitchoverRequest) -
     }
 }
 
-#[tokio::test]
-async fn there_and_back_and_there_for_good() {
-    let fixture = Fixture::movable().await;
+/// Starts an operation and waits until it is ready for a switchover.
+async fn ready(fixture: &Fixture) -> (Serving, FleetClient<Channel>) {
     let serving = fixture.serve().await;
     let mut client = fixture.client(&serving, Role::Operator).await;
     client.apply_fleet(fixture.apply()).await.unwrap();
     client.start(start("s-1")).await.unwrap();
     events_until(&mut client, "ledger", "waiting").await;
+    (serving, client)
+}
+
+#[tokio::test]
+async fn a_failed_schema_comparison_needs_consent() {
+    let fixture = Fixture::movable().await;
+    let (serving, mut client) = ready(&fixture).await;
+    fixture.agents[2].inspected(fixture.facts("db1"));
+    fixture.agents[2].fails_definitions(Status::failed_precondition("lock timeout"));
+    let refused = client.switchover(to(Side::New, "w-0", &[])).await.unwrap_err();
+    assert!(
+        refused.message().contains("lock timeout") && refused.message().contains("--accept ddl"),
+        "{refused}"
+    );
+    let switched = switch(&mut client, to(Side::New, "w-1", &["ddl"])).await;
+    assert_eq!(switched.traffic.unwrap().writer, "new");
+    // As an agent of the first release answers.
+    fixture.agents[2].fails_definitions(Status::unimplemented(""));
+    assert_eq!(switch(&mut client, to(Side::Old, "w-2", &[])).await.traffic.unwrap().writer, "old");
+    serving.stop().await;
+}
+
+#[tokio::test]
+async fn there_and_back_and_there_for_good() {
+    let fixture = Fixture::movable().await;
+    let (serving, mut client) = ready(&fixture).await;
 
     let reads = SwitchReadsRequest { name: "ledger".into(), percent: 30, request_id: "r-1".into() };
     client.switch_reads(reads.clone()).await.unwrap();

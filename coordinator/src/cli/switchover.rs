@@ -16,10 +16,14 @@ use crate::codes::with_code;
 pub struct Switchover {
     /// Cluster or operation
     name: String,
-    /// What replication does not carry and may be as it is on the other side:
-    /// large-objects, unlogged-tables, materialized-views, new-databases; and reads, which may stay behind when no server of that
-    /// side can have them. Also conflicts: changes that found no row on that side; and lag: more is left to apply than fits into the
-    /// pause
+    /// Move the writes despite these findings; a refusal names the value that it needs
+    ///
+    /// large-objects, unlogged-tables, materialized-views, new-databases: data that is not replicated.
+    /// reads: no server of that cluster can take the reads. conflicts: changes found no row there.
+    /// lag: more is left to apply than fits into the pause.
+    /// ddl: all schema differences, DDL that was not replayed, and a schema comparison that fails.
+    /// direct-clients, pooler-logins: clients lose access.
+    /// no-synchronous-standby, no-archive: that cluster protects its data less.
     #[arg(long, value_delimiter = ',', value_name = "WHAT")]
     accept: Vec<String>,
     /// Do not wait for the end

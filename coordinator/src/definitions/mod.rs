@@ -109,14 +109,13 @@ pub struct Difference {
     pub changes: Vec<fleet::Change>,
 }
 
-/// The differences that have to come along before the writes can move, each with its object's name: "table
-/// public.orders in database \"app\": column note".
-pub fn missing(differences: &[Difference]) -> Vec<String> {
-    let missing = differences.iter().filter(|difference| difference.class == Class::Missing);
-    missing.map(Difference::describe).collect()
-}
-
 impl Difference {
+    /// Whether a switchover is refused because of it.
+    pub fn blocks_switchover(&self) -> bool {
+        // The switchover itself replicates roles and the settings of databases.
+        matches!(self.class, Class::Missing | Class::Unexplained) && !self.object.database.is_empty()
+    }
+
     /// Names the object and what differs in it.
     pub fn describe(&self) -> String {
         let ObjectName { database, kind, name } = &self.object;

@@ -144,7 +144,8 @@ fn maintenance_from_before_a_switchover_stays_maintenance() {
     let differences = States { old: table(ID), new, earlier: Some(earlier) }.compare(Side::New);
     let classes: Vec<Class> = differences.iter().map(|difference| difference.class).collect();
     assert_eq!(classes, [Class::Missing, Class::ClosesWayBack]);
-    assert_eq!(missing(&differences), ["table public.x in database \"app\": column note"]);
+    assert_eq!(differences[0].describe(), "table public.x in database \"app\": column note");
+    assert!(differences[0].blocks_switchover() && !differences[1].blocks_switchover());
 }
 
 #[test]
@@ -154,5 +155,5 @@ fn without_earlier_definitions_nobody_is_named() {
     assert_eq!(differences[0].class, Class::Unexplained);
     let change = &differences[0].changes[0];
     assert_eq!((change.old.as_deref(), change.new.as_deref()), (Some("integer"), Some("bigint")));
-    assert!(missing(&differences).is_empty());
+    assert!(differences[0].blocks_switchover());
 }

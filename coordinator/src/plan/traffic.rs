@@ -70,6 +70,14 @@ impl Plan {
         })
     }
 
+    /// Whether agents record the definitions at the conversion. The first release did not; its plans have no
+    /// DDL policy.
+    pub fn records_definitions(&self) -> bool {
+        self.steps.iter().any(|step| {
+            matches!(&step.action.kind, Some(Kind::CreateMarker(create)) if create.ddl() != DdlPolicy::Unspecified)
+        })
+    }
+
     /// The side in whose catalogs an action works. None: it works elsewhere.
     pub fn side_of_catalogs(&self, action: &Action) -> Option<Side> {
         let node = catalogs(&mut action.clone())?.name.clone();

@@ -72,6 +72,8 @@ struct Inner {
     offers: Mutex<Vec<OfferRequest>>,
     /// Definitions, by their time (`definitions_request::State`).
     definitions: Mutex<HashMap<i32, Vec<Definition>>>,
+    /// The error with which it answers every request for definitions.
+    definitions_error: Mutex<Option<Status>>,
     compared: Mutex<Vec<CompareRequest>>,
 }
 
@@ -120,6 +122,11 @@ impl FakeAgent {
     /// Sets the definitions of one time, with their parts.
     pub(crate) fn defines(&self, state: definitions_request::State, definitions: Vec<Definition>) {
         self.0.definitions.lock().unwrap().insert(state.into(), definitions);
+    }
+
+    /// Fails every request for definitions from now on.
+    pub(crate) fn fails_definitions(&self, error: Status) {
+        *self.0.definitions_error.lock().unwrap() = Some(error);
     }
 
     /// Adds what the next runs of this step do.
@@ -401,6 +408,9 @@ impl Agent for FakeAgent {
         &self,
         request: Request<DefinitionsRequest>,
     ) -> Result<Response<Self::DefinitionsStream>, Status> {
+        if let Some(error) = self.0.definitions_error.lock().unwrap().clone() {
+            return Err(error);
+        }
         let DefinitionsRequest { state, objects, .. } = request.into_inner();
         let known = self.0.definitions.lock().unwrap().get(&state).cloned();
         let missing = known.is_none() && state != i32::from(definitions_request::State::Now);
