@@ -22,6 +22,8 @@ const EVERY: Duration = Duration::from_secs(10);
 const UNFINISHED: &str = "unfinished";
 /// Names of the latest results: of everything, and of a part.
 const RESULTS: [&str; 2] = ["whole", "part"];
+/// Number of differing tables that a status reply names.
+const NAMED: usize = 10;
 
 /// How far a comparison has come. Only tables without a difference count, so that differences are looked at
 /// again.
@@ -57,6 +59,10 @@ struct Ended {
     rows: u64,
     differing: u64,
     scope: String,
+    /// Tables that differed and were not found equal since, by database and name. `None`: an older agent wrote
+    /// the record.
+    #[serde(default)]
+    unresolved: Option<BTreeSet<(String, String)>>,
 }
 
 impl Record for Ended {
@@ -177,16 +183,34 @@ impl Progress {
     /// When the record cannot be written.
     pub fn end(&self, output: &ValidatedOutput) -> Result<()> {
         let Some((state_dir, operation)) = &self.place else { return Ok(()) };
-        let scope = self.scope().text();
+        let Unfinished { scope, finished, .. } = self.lock().0.clone();
+        let is_whole = scope.text().is_empty();
+        // Only a comparison of all its rows clears a table that differed.
+        let is_cleared = |(database, table): &(String, String)| {
+            is_whole
+                || scope.is_without_sample()
+                    && finished.get(database).is_some_and(|equal| equal.contains(table))
+        };
+        let remaining = |name: &str| {
+            let mut earlier = records::load::<Ended>(state_dir, operation, name).ok()??;
+            earlier.unresolved.as_mut()?.retain(|table| !is_cleared(table));
+            Some(earlier)
+        };
+        let [name, other] = [!is_whole, is_whole].map(|is_part| RESULTS[usize::from(is_part)]);
+        let mut unresolved = remaining(name).and_then(|earlier| earlier.unresolved).unwrap_or_default();
+        unresolved.extend(output.differing.iter().map(|one| (one.database.clone(), one.table.clone())));
         let ended = Ended {
             at: now(),
             tables: output.tables,
             rows: output.rows,
             differing: output.differing.len() as u64,
-            scope,
+            scope: scope.text(),
+            unresolved: Some(unresolved),
         };
-        let name = RESULTS[usize::from(!ended.scope.is_empty())];
         records::save(state_dir, operation, name, &ended)?;
+        if let Some(earlier) = remaining(other) {
+            records::save(state_dir, operation, other, &earlier)?;
+        }
         records::remove::<Unfinished>(state_dir, operation, UNFINISHED)
     }
 
@@ -223,12 +247,19 @@ impl Progress {
 pub fn latest(state_dir: &Path, operation: &str) -> Vec<Comparison> {
     let now = now();
     let read = RESULTS.iter().filter_map(|name| records::load::<Ended>(state_dir, operation, name).ok()?);
-    let comparison = |Ended { at, tables, rows, differing, scope }| Comparison {
+    let comparison = |Ended { at, tables, rows, differing, scope, unresolved }| Comparison {
         seconds_ago: now.saturating_sub(at),
         tables,
         rows,
         differing,
         scope,
+        unresolved: unresolved.as_ref().map(|tables| tables.len() as u64),
+        unresolved_tables: unresolved
+            .iter()
+            .flatten()
+            .take(NAMED)
+            .map(|(database, table)| format!("{database}: {table}"))
+            .collect(),
     };
     read.map(comparison).collect()
 }
@@ -256,6 +287,8 @@ fn now() -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use pgleap_proto::step::TableDifference;
+
     use super::*;
 
     #[test]
@@ -293,5 +326,35 @@ mod tests {
         assert_eq!((results.len(), results[0].rows, results[0].scope.as_str()), (1, 90, "tables a*"));
         forget(at, "op-1").unwrap();
         assert!(latest(at, "op-1").is_empty());
+    }
+
+    #[test]
+    fn a_differing_table_is_unresolved_until_all_its_rows_are_equal() {
+        let directory = tempfile::tempdir().unwrap();
+        let compare = |tables: &[&str], sample_percent, equal: &[&str], differing: &[&str]| {
+            let scope = Scope { tables: tables.iter().map(|&table| table.into()).collect(), sample_percent };
+            let progress = Progress::begin(directory.path(), "op-1", scope);
+            for table in equal {
+                progress.table(("d", table), 1).unwrap();
+            }
+            let differs = |&table: &&str| TableDifference {
+                database: "d".into(),
+                table: table.into(),
+                ..Default::default()
+            };
+            let differing = differing.iter().map(differs).collect();
+            progress.end(&ValidatedOutput { differing, ..Default::default() }).unwrap();
+            let results = latest(directory.path(), "op-1");
+            results.into_iter().flat_map(|result| result.unresolved_tables).collect::<Vec<_>>()
+        };
+        assert_eq!(compare(&[], 0, &["c"], &["a", "b"]), ["d: a", "d: b"]);
+        assert_eq!(compare(&["a", "c"], 0, &["a"], &["c"]), ["d: b", "d: c"]);
+        assert_eq!(
+            compare(&["a"], 0, &["a"], &[]),
+            ["d: b", "d: c"],
+            "another table says nothing about them"
+        );
+        assert_eq!(compare(&[], 5, &["a", "b", "c"], &[]), ["d: b", "d: c"], "nor does a sample");
+        assert_eq!(compare(&[], 0, &["a"], &[]), [""; 0], "they were dropped");
     }
 }

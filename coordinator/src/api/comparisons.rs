@@ -1,13 +1,24 @@
 //! The comparisons that must pass before a switchover. A comparison without a complete result refuses it.
 
+use std::collections::{BTreeSet, HashMap};
+use std::time::Duration;
+
+use pgleap_proto::traffic::Comparison;
+
 use super::Api;
 use super::diff::{Compared, NotCompared};
 use crate::apply_health::DDL;
 use crate::definitions::{Class, Difference};
+use crate::driver::observe;
 use crate::plan::TrafficTopology;
 use crate::state::Operation;
 use crate::state::audit::shortened;
 
+/// The name for `--accept`: a validation found tables whose rows differ.
+pub(super) const DIFFERING_ROWS: &str = "differing-rows";
+
+/// Longest wait for the validation results of one agent.
+const ANSWER: Duration = Duration::from_secs(5);
 /// Number of objects that a refusal names.
 const NAMED: usize = 10;
 /// Longest description of one object, so that the end of a refusal is not cut off.
@@ -34,6 +45,54 @@ impl Api {
         }
         schema_verdict(compared, &operation.plan.cluster, operation.plan.records_definitions())
     }
+
+    /// Reads the results of the latest validations, unless differing rows are accepted. The error is the refusal.
+    pub(super) async fn check_rows(
+        &self,
+        operation: &Operation,
+        topology: &TrafficTopology,
+        accept: &[String],
+    ) -> Result<(), String> {
+        if accept.iter().any(|accepted| accepted == DIFFERING_ROWS) {
+            return Ok(());
+        }
+        // A result stays on the host that ran the validation, which may be that of a former primary.
+        let mut by_host = HashMap::new();
+        let known = self.live.traffic_now(&operation.id).nodes;
+        for (_, at) in &topology.nodes {
+            if let Some(Ok(seen)) = known.get(&at.what.name) {
+                by_host.insert(&at.host, seen.comparisons.clone());
+            }
+        }
+        // Ask the primaries again: a validation may have ended a moment ago.
+        let ask = |at| observe(&self.agents, &operation.id, at, ANSWER);
+        let (old, new) = tokio::join!(ask(&topology.old), ask(&topology.new));
+        for (at, seen) in [(&topology.old, old), (&topology.new, new)] {
+            by_host.extend(seen.map(|seen| (&at.host, seen.comparisons)));
+        }
+        rows_verdict(by_host.into_values().flatten().collect(), &operation.plan.cluster)
+    }
+}
+
+/// PURE: refuses while tables differ according to the latest validation of everything, or to a later one.
+fn rows_verdict(mut results: Vec<Comparison>, cluster: &str) -> Result<(), String> {
+    let whole =
+        results.iter().filter(|result| result.scope.is_empty()).map(|result| result.seconds_ago).min();
+    results.retain(|result| whole.is_none_or(|whole| result.seconds_ago <= whole));
+    let most = results.iter().map(|result| result.unresolved.unwrap_or(result.differing)).max().unwrap_or(0);
+    if most == 0 {
+        return Ok(());
+    }
+    let names: BTreeSet<String> = results.into_iter().flat_map(|result| result.unresolved_tables).collect();
+    let tables = match names.len() {
+        0 => format!("  {most} tables, whose names an older agent did not record"),
+        named => list(names.into_iter(), named.max(usize::try_from(most).unwrap_or(usize::MAX))),
+    };
+    Err(format!(
+        "the last validation found tables whose rows differ between the two clusters:\n{tables}\nNothing was changed. See the keys \
+         with `pgleap evidence {cluster}`, repair the rows and run `pgleap validate {cluster}` again, or move the writes anyway with \
+         --accept {DIFFERING_ROWS}."
+    ))
 }
 
 /// PURE: refuses unless the comparison is complete and found nothing that blocks a switchover.
@@ -125,5 +184,33 @@ mod tests {
         assert_eq!(schema_verdict(Err(too_old), "shop", true), Ok(()));
         let unexplained = found(&[difference(Class::Unexplained, "app", "public.t")]);
         assert_eq!(schema_verdict(unexplained, "shop", false), Ok(()));
+    }
+
+    #[test]
+    fn differing_rows_refuse_until_a_later_validation_clears_them() {
+        let result = |seconds_ago, scope: &str, tables: &[&str]| Comparison {
+            seconds_ago,
+            scope: scope.into(),
+            differing: 1,
+            unresolved: Some(tables.len() as u64),
+            unresolved_tables: tables.iter().map(|&table| table.into()).collect(),
+            ..Comparison::default()
+        };
+        let of_older_agent = Comparison { unresolved: None, ..result(9, "", &[]) };
+        for (results, named) in [
+            (vec![], None),
+            (vec![result(9, "", &["app: public.t"])], Some("app: public.t")),
+            (vec![result(9, "", &["app: public.t"]), result(1, "tables u", &[])], Some("app: public.t")),
+            (vec![result(9, "", &[]), result(1, "tables t", &["app: public.t"])], Some("app: public.t")),
+            (vec![result(9, "tables t", &["app: public.t"]), result(1, "", &[])], None),
+            (vec![result(9, "", &["app: public.t"]), result(1, "", &[])], None),
+            (vec![of_older_agent], Some("1 tables")),
+        ] {
+            match (rows_verdict(results.clone(), "shop"), named) {
+                (Ok(()), None) => {}
+                (Err(refusal), Some(named)) if refusal.contains(named) => {}
+                (verdict, _) => panic!("{results:?}: {verdict:?}"),
+            }
+        }
     }
 }

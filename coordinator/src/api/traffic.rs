@@ -12,6 +12,7 @@ use pgleap_proto::fleet::{
 use tokio::time::Instant;
 use tonic::Status;
 
+use super::comparisons::DIFFERING_ROWS;
 use super::error::{find, operation_of, refused};
 use super::propose::Target;
 use super::{Api, consents};
@@ -150,7 +151,9 @@ impl Api {
             })
         };
         let schema = async { Ok(self.check_schema(found, topology, accept).await) };
-        let (.., schema) = tokio::try_join!(carries, applies, schema)?;
+        let rows = async { Ok(self.check_rows(found, topology, accept).await) };
+        let (.., schema, rows) = tokio::try_join!(carries, applies, schema, rows)?;
+        rows.map_err(Status::failed_precondition)?;
         // Compare once more: recent DDL has been applied by now, and may have made the first comparison fail.
         if schema.is_err() {
             self.check_schema(found, topology, accept).await.map_err(Status::failed_precondition)?;
@@ -309,7 +312,7 @@ fn stays_on(operation: &Operation, stay_on: u32) -> Result<(), String> {
 
 /// The values of `--accept`.
 pub(crate) fn acceptable() -> Vec<&'static str> {
-    let here = [NEW_DATABASES, READS, CONFLICTS, LAG, DDL].into_iter().chain(consents::NAMES);
+    let here = [NEW_DATABASES, READS, CONFLICTS, LAG, DDL, DIFFERING_ROWS].into_iter().chain(consents::NAMES);
     UNCARRIED.iter().map(|kind| kind.name).chain(here).collect()
 }
 

@@ -4,7 +4,7 @@ use pgleap_common::tls::Role;
 use pgleap_proto::agent::Verb as Asked;
 use pgleap_proto::fleet::fleet_client::FleetClient;
 use pgleap_proto::fleet::*;
-use pgleap_proto::traffic::Side;
+use pgleap_proto::traffic::{Comparison, Side};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
@@ -63,6 +63,30 @@ async fn a_failed_schema_comparison_needs_consent() {
     // As an agent of the first release answers.
     fixture.agents[2].fails_definitions(Status::unimplemented(""));
     assert_eq!(switch(&mut client, to(Side::Old, "w-2", &[])).await.traffic.unwrap().writer, "old");
+    serving.stop().await;
+}
+
+#[tokio::test]
+async fn differing_rows_need_consent_in_both_directions() {
+    let fixture = Fixture::movable().await;
+    let (serving, mut client) = ready(&fixture).await;
+    fixture.agents[2].inspected(fixture.facts("db1"));
+    let unresolved_tables = vec!["app: public.orders".into()];
+    fixture.agents[2].validated(Comparison {
+        unresolved: Some(1),
+        unresolved_tables,
+        ..Comparison::default()
+    });
+    for (side, name) in [(Side::New, "new"), (Side::Old, "old")] {
+        let refused = client.switchover(to(side, &format!("{name}-0"), &["ddl"])).await.unwrap_err();
+        let message = refused.message();
+        assert!(
+            message.contains("app: public.orders") && message.contains("--accept differing-rows"),
+            "{message}"
+        );
+        let switched = switch(&mut client, to(side, &format!("{name}-1"), &["differing-rows"])).await;
+        assert_eq!(switched.traffic.unwrap().writer, name);
+    }
     serving.stop().await;
 }
 

@@ -22,6 +22,7 @@ pub struct Switchover {
     /// reads: no server of that cluster can take the reads. conflicts: changes found no row there.
     /// lag: more is left to apply than fits into the pause.
     /// ddl: all schema differences, DDL that was not replayed, and a schema comparison that fails.
+    /// differing-rows: the last validation found tables that differ.
     /// direct-clients, pooler-logins: clients lose access.
     /// no-synchronous-standby, no-archive: that cluster protects its data less.
     #[arg(long, value_delimiter = ',', value_name = "WHAT")]

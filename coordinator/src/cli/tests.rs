@@ -316,7 +316,14 @@ fn the_status_screen() {
         reads: 100,
         nodes: vec![node("o1", "old", true, 25_800, 225), node("n1", "new", false, -1, -1)],
         comparisons: vec![
-            Comparison { seconds_ago: 185, tables: 2, differing: 1, scope: "tables o*".into(), rows: 7 },
+            Comparison {
+                seconds_ago: 185,
+                tables: 2,
+                differing: 1,
+                scope: "tables o*".into(),
+                rows: 7,
+                ..Comparison::default()
+            },
             Comparison { seconds_ago: 7620, tables: 120, rows: 6_000_000, ..Comparison::default() },
         ],
         ..TrafficStatus::default()

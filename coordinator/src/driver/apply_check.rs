@@ -76,7 +76,8 @@ pub(crate) async fn certain_failures(
     found
 }
 
-async fn observe(
+/// What the agent of a node reports about it. None: it did not answer within `limit`.
+pub(crate) async fn observe(
     agents: &Agents,
     operation: &str,
     at: &OnHost<pgleap_proto::node::Node>,

@@ -56,6 +56,7 @@ pub(crate) struct Traffics {
     reads_stay: Mutex<bool>,
     wal: Mutex<Option<KeptWal>>,
     apply: Mutex<Vec<ApplyState>>,
+    comparisons: Mutex<Vec<pgleap_proto::traffic::Comparison>>,
 }
 
 impl FakeAgent {
@@ -101,6 +102,11 @@ impl FakeAgent {
     /// Sets how every server of this host applies the other side's changes.
     pub(crate) fn applies(&self, state: ApplyState) {
         *self.traffics().apply.lock().unwrap() = vec![state];
+    }
+
+    /// Sets the result of the latest validation on this host.
+    pub(crate) fn validated(&self, result: pgleap_proto::traffic::Comparison) {
+        *self.traffics().comparisons.lock().unwrap() = vec![result];
     }
 
     /// Leaves this host's balancer without a usable server of the new side.
@@ -195,6 +201,7 @@ macro_rules! calls {
                     writer: *self.traffics().writer.lock().unwrap(),
                     wal: self.traffics().wal.lock().unwrap().clone(),
                     apply: self.traffics().apply.lock().unwrap().clone(),
+                    comparisons: self.traffics().comparisons.lock().unwrap().clone(),
                     ..ObserveReply::default()
                 }))
             }
