@@ -73,15 +73,20 @@ impl Api {
     ) -> Result<Option<Consent>, Status> {
         let declared = topology.poolers.len();
         let first = direct_clients(source, &self.pooler_facts(topology).await, declared).unwrap_or_default();
-        if first.is_empty() {
-            return Ok(None);
+        let (from, address) = (to.other(), topology.address(to));
+        let consent = |found: &BTreeMap<Group, usize>| {
+            locked_out(found, declared, from, &address).map(|text| Consent { name: DIRECT_CLIENTS, text })
+        };
+        // Without a pooler, every client is direct, including those that are not connected at this moment.
+        if declared == 0 || first.is_empty() {
+            return Ok(consent(&first));
         }
         tokio::time::sleep(AGAIN).await;
         let source = self.source_facts(topology, to.other()).await?;
         let mut again =
             direct_clients(&source, &self.pooler_facts(topology).await, declared).unwrap_or_default();
         again.retain(|group, _| first.contains_key(group));
-        Ok(locked_out(&again, declared, to.other()).map(|text| Consent { name: DIRECT_CLIENTS, text }))
+        Ok(consent(&again))
     }
 
     /// Facts about every declared pooler whose agent answers.
@@ -97,18 +102,21 @@ impl Api {
 }
 
 /// PURE: the text that says which clients lose access, and what to do about it.
-fn locked_out(found: &BTreeMap<Group, usize>, poolers: usize, from: Side) -> Option<String> {
-    if found.is_empty() {
+fn locked_out(found: &BTreeMap<Group, usize>, poolers: usize, from: Side, address: &str) -> Option<String> {
+    if found.is_empty() && poolers > 0 {
         return None;
     }
     let why = match poolers {
         0 => "no pooler is declared for this cluster, so nobody leads its clients to the other side",
         _ => "these clients do not come through a declared pooler, so nobody leads them to the other side",
     };
-    let lines: Vec<String> = found.iter().map(|(group, count)| format!("  {count} of {group}")).collect();
+    let mut lines: Vec<String> = found.iter().map(|(group, count)| format!("  {count} of {group}")).collect();
+    if lines.is_empty() {
+        lines.push("  every client, although none is connected at this moment".to_owned());
+    }
     Some(format!(
         "{why}; the leader of the {from} cluster refuses them from then on:\n{}\nDeclare their pooler or a hook in the fleet file and start \
-         the operation again, or lead them yourself and say --accept {DIRECT_CLIENTS}.",
+         the operation again, or point them to {address} yourself and say --accept {DIRECT_CLIENTS}.",
         lines.join("\n")
     ))
 }

@@ -32,7 +32,11 @@ pub(super) fn present(operation: &Operation, now: &TrafficNow, at: Timestamp) ->
         switchovers: count,
         reads: u32::from(reads),
         switchover: switchover(operation, now),
-        last: operation.traffic.last.as_ref().map(last),
+        last: operation.traffic.last.as_ref().map(|known| {
+            let is_direct = known.decided && topology.poolers.is_empty();
+            let connect_to = if is_direct { topology.address(writer) } else { String::new() };
+            LastSwitchover { connect_to, ..last(known) }
+        }),
         balancers: topology.balancers.iter().map(|at| balancer(&at.what.name, now, settled)).collect(),
         nodes: nodes(&topology, now, settled),
         comparisons: comparisons(now),
@@ -95,6 +99,7 @@ fn last(known: &crate::state::traffic::LastSwitchover) -> LastSwitchover {
         code: code(Occasion::Try, &known.reason),
         timings: known.timings.clone(),
         longest_wait_ms: known.longest_us.map(|us| us as f64 / 1000.0),
+        connect_to: String::new(),
     }
 }
 

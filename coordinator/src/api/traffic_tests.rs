@@ -91,6 +91,19 @@ async fn differing_rows_need_consent_in_both_directions() {
 }
 
 #[tokio::test]
+async fn without_a_pooler_consent_is_needed_even_if_no_client_is_connected() {
+    let fixture = Fixture::new().await;
+    let (serving, mut client) = ready(&fixture).await;
+    assert_eq!(fixture.facts("db1").nodes[0].server.as_ref().unwrap().sessions, []);
+    let refused = client.switchover(to(Side::New, "w-0", &[])).await.unwrap_err();
+    assert!(refused.message().contains("--accept direct-clients"), "{refused}");
+    let switched = switch(&mut client, to(Side::New, "w-1", &["direct-clients"])).await;
+    let address = switched.traffic.unwrap().last.unwrap().connect_to;
+    assert!(address.starts_with("host=127.0.0.3 port=") && refused.message().contains(&address), "{address}");
+    serving.stop().await;
+}
+
+#[tokio::test]
 async fn there_and_back_and_there_for_good() {
     let fixture = Fixture::movable().await;
     let (serving, mut client) = ready(&fixture).await;

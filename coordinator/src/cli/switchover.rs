@@ -23,7 +23,7 @@ pub struct Switchover {
     /// lag: more is left to apply than fits into the pause.
     /// ddl: all schema differences, DDL that was not replayed, and a schema comparison that fails.
     /// differing-rows: the last validation found tables that differ.
-    /// direct-clients, pooler-logins: clients lose access.
+    /// direct-clients, pooler-logins: clients lose access, or no pooler is declared.
     /// no-synchronous-standby, no-archive: that cluster protects its data less.
     #[arg(long, value_delimiter = ',', value_name = "WHAT")]
     accept: Vec<String>,
@@ -172,5 +172,11 @@ pub(super) fn render_result(out: &Out, last: &LastSwitchover) -> String {
     } else {
         "how long clients waited is unknown: an agent was restarted or is of an older version".to_owned()
     };
-    out.paint(Tone::Good, &format!("the {} cluster takes the writes; {pause}; {tries}", last.to))
+    let mut text =
+        out.paint(Tone::Good, &format!("the {} cluster takes the writes; {pause}; {tries}", last.to));
+    if !last.connect_to.is_empty() {
+        let direct = format!("no pooler is declared: clients must connect to {}", last.connect_to);
+        text.push_str(&format!("\n    {}", out.paint(Tone::Warn, &direct)));
+    }
+    text
 }

@@ -130,6 +130,12 @@ impl TrafficTopology {
             Side::New => self.cluster.new_leader.clone(),
         }
     }
+
+    /// Where clients reach the primary of a side, as libpq parameters.
+    pub fn address(&self, side: Side) -> String {
+        let Node { address, port, .. } = &self.leader(side).what;
+        format!("host={address} port={port}")
+    }
 }
 
 fn placed<T>(step: &PlannedStep, what: T) -> OnHost<T> {

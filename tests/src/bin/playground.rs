@@ -152,6 +152,7 @@ async fn keep(scenario: &mut Scenario, clients: &Clients) -> Result<()> {
 /// Returns the text that suggests commands to try first.
 fn guide(wanted: &Wanted, env: &str) -> String {
     let Wanted { old, new, .. } = wanted;
+    let accept = if wanted.no_traffic { " --accept direct-clients" } else { "" };
     format!(
         "
 It runs. The cluster \"ledger\" is PostgreSQL {old} (o1 leads, o2 follows) and clients write to it; n1 and n2 are to become PostgreSQL {new}.
@@ -165,8 +166,8 @@ Open a second terminal, keep this one in sight, and type there:
   pgleap status ledger                    who takes the writes, how far the other side is behind, what to type next
   pgleap web                              a link to the same in a browser, with buttons
 
-  pgleap switchover ledger              the clients' writes move to PostgreSQL {new}: they wait for a moment, and none fails
-  pgleap reverse ledger
+  pgleap switchover ledger{accept}              the clients' writes move to PostgreSQL {new}: they wait for a moment, and none fails
+  pgleap reverse ledger{accept}
                                           back to PostgreSQL {old}, with every row that was written meanwhile
   pgleap cancel ledger --wait             takes everything back: the cluster is as it was before `start`
 

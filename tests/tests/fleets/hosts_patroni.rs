@@ -75,7 +75,7 @@ async fn upgrade_of_real_hosts_with_patroni_survives_power_failure() -> Result<(
 
     for (verb, writes, host) in [("switchover", "h3", "n"), ("reverse", "h1", "o"), ("switchover", "h3", "m")]
     {
-        operator.pgleap(&[verb, "ledger"])?;
+        operator.pgleap(&[verb, "ledger", "--accept", "direct-clients"])?;
         let text = format!("by {verb} {host}");
         hosts.machine(writes).ssh(&psql(&format!("INSERT INTO entry (what) VALUES ('{text}')")))?;
         everywhere(&hosts, &text).await.with_context(|| format!("after {verb}"))?;

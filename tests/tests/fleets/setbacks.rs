@@ -84,7 +84,8 @@ async fn operation_goes_on_after_full_disk_dead_server_and_late_fault() -> Resul
     fleet.wait_done(LIMIT).await?;
     let count = new.value("postgres", "SELECT count(*) FROM public.late").await?;
     ensure!(count.as_deref() == Some("40000"), "{count:?} rows");
-    fleet.pgleap_ok(&["switchover", &name, "--accept", "direct-clients"]).await?;
+    let moved = fleet.pgleap_ok(&["switchover", &name, "--accept", "direct-clients"]).await?;
+    ensure!(moved.contains("clients must connect to host="), "{moved}");
     let read_only = new.value("archive", "SHOW default_transaction_read_only").await?;
     ensure!(read_only.as_deref() == Some("on"), "the archive has become writable");
     fleet.passed();
