@@ -8,7 +8,7 @@ use pgleap_proto::traffic::Comparison;
 use super::Api;
 use super::diff::{Compared, NotCompared};
 use crate::apply_health::DDL;
-use crate::definitions::{Class, Difference};
+use crate::definitions::{Class, Difference, accept};
 use crate::driver::observe;
 use crate::plan::TrafficTopology;
 use crate::state::Operation;
@@ -43,7 +43,7 @@ impl Api {
                 "the schemas were not compared before a switchover"
             );
         }
-        schema_verdict(compared, &operation.plan.cluster, operation.plan.records_definitions())
+        schema_verdict(compared, &operation.plan.cluster, operation.plan.records_definitions(), accept)
     }
 
     /// Reads the results of the latest validations, unless differing rows are accepted. The error is the refusal.
@@ -103,6 +103,7 @@ fn schema_verdict(
     compared: Result<Compared, NotCompared>,
     cluster: &str,
     recorded: bool,
+    accepted: &[String],
 ) -> Result<(), String> {
     let incomplete = |why: String| {
         Err(format!(
@@ -118,10 +119,17 @@ fn schema_verdict(
             return incomplete(format!("{left_out} differing objects were left out"));
         }
     };
-    let blocking: Vec<&Difference> = differences
+    let values = accept::values(&differences);
+    let mut blocking: Vec<&Difference> = differences
         .iter()
         .filter(|one| one.blocks_switchover() && (recorded || one.class != Class::Unexplained))
         .collect();
+    for value in accepted.iter().filter(|value| value.starts_with(accept::PREFIX)) {
+        let object = accept::find(value, &values).map_err(|why| {
+            format!("\"{value}\" {why}; `pgleap diff {cluster}` prints the value for each one. Nothing was changed.")
+        })?;
+        blocking.retain(|one| one.object != *object);
+    }
     if blocking.is_empty() {
         return Ok(());
     }
@@ -129,10 +137,12 @@ fn schema_verdict(
         true => "the other side lacks definitions that were made or changed where the writes are",
         false => "the schemas of the two clusters differ",
     };
-    let lines = blocking.iter().map(|one| shortened(one.describe(), DESCRIPTION_BYTES));
+    let lines = blocking.iter().map(|one| {
+        format!("{}   (--accept {})", shortened(one.describe(), DESCRIPTION_BYTES), values[&one.object])
+    });
     Err(format!(
-        "{what}:\n{}\nNothing was changed. See them with `pgleap diff {cluster}` and correct them, or accept all of them with \
-         --accept {DDL}.",
+        "{what}:\n{}\nNothing was changed. See them with `pgleap diff {cluster}` and correct them, accept each one by its value, or \
+         accept all of them with --accept {DDL}.",
         list(lines, blocking.len())
     ))
 }
@@ -170,20 +180,20 @@ mod tests {
             (found(&[difference(Class::Unexplained, "app", "public.t")]), "table public.t"),
             (found(&[difference(Class::Missing, "app", "public.t")]), "lacks definitions"),
         ] {
-            let refusal = schema_verdict(compared, "shop", true).unwrap_err();
+            let refusal = schema_verdict(compared, "shop", true, &[]).unwrap_err();
             assert!(refusal.contains(why) && refusal.ends_with("--accept ddl."), "{refusal}");
         }
         let harmless =
             [difference(Class::Maintenance, "app", "public.t"), difference(Class::Missing, "", "role")];
-        assert_eq!(schema_verdict(found(&harmless), "shop", true), Ok(()));
+        assert_eq!(schema_verdict(found(&harmless), "shop", true, &[]), Ok(()));
     }
 
     #[test]
     fn agents_and_operations_of_the_first_release_are_not_refused() {
         let too_old = NotCompared { why: String::new(), agent_too_old: true };
-        assert_eq!(schema_verdict(Err(too_old), "shop", true), Ok(()));
+        assert_eq!(schema_verdict(Err(too_old), "shop", true, &[]), Ok(()));
         let unexplained = found(&[difference(Class::Unexplained, "app", "public.t")]);
-        assert_eq!(schema_verdict(unexplained, "shop", false), Ok(()));
+        assert_eq!(schema_verdict(unexplained, "shop", false, &[]), Ok(()));
     }
 
     #[test]
@@ -212,5 +222,21 @@ mod tests {
                 (verdict, _) => panic!("{results:?}: {verdict:?}"),
             }
         }
+    }
+
+    #[test]
+    fn a_named_difference_is_accepted_and_no_other() {
+        let both = ["public.t", "public.u"].map(|name| difference(Class::Missing, "app", name));
+        let verdict = |accepted: &[&str]| {
+            let accepted: Vec<String> = accepted.iter().map(|&value| value.into()).collect();
+            schema_verdict(found(&both), "shop", true, &accepted)
+        };
+        let refusal = verdict(&["ddl:public.t"]).unwrap_err();
+        assert!(refusal.contains("(--accept ddl:public.u)") && !refusal.contains("public.t"), "{refusal}");
+        assert_eq!(verdict(&["ddl:public.t", "lag", "ddl:public.u"]), Ok(()));
+        let refusal = verdict(&["ddl:public.t", "ddl:public.u", "ddl:public.v"]).unwrap_err();
+        assert!(refusal.starts_with("\"ddl:public.v\" names no schema difference"), "{refusal}");
+        let failed = Err(NotCompared::failed(String::new()));
+        assert!(schema_verdict(failed, "shop", true, &["ddl:public.t".into()]).is_err());
     }
 }

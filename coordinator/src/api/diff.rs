@@ -13,7 +13,7 @@ use tonic::{Code, Request, Status};
 
 use super::Api;
 use super::error::{find, refused};
-use crate::definitions::{Difference, Earlier, Objects, States};
+use crate::definitions::{Difference, Earlier, Objects, States, accept};
 use crate::explain::explain_status;
 use crate::plan::{OnHost, TrafficTopology};
 use crate::raft::audit::Asked;
@@ -82,8 +82,10 @@ impl Api {
             ..DiffReply::default()
         };
         let mut bytes = 0;
+        let values = accept::values(&differences);
         for difference in differences {
-            let difference = difference.present();
+            let value = values.get(&difference.object).filter(|_| difference.blocks_switchover());
+            let difference = difference.present(value.cloned().unwrap_or_default());
             bytes += difference.encoded_len();
             if bytes > MOST_BYTES {
                 reply.left_out += 1;

@@ -19,6 +19,7 @@ use super::{Api, consents};
 use crate::apply_health::{CONFLICTS, DDL, LAG, refusal};
 use crate::check;
 use crate::codes::{Occasion, code};
+use crate::definitions::accept::PREFIX;
 use crate::driver::{DryRun, dry_run, wait_until_applied};
 use crate::explain::explain_status;
 use crate::plan::{Side, TrafficTopology};
@@ -316,10 +317,10 @@ pub(crate) fn acceptable() -> Vec<&'static str> {
     UNCARRIED.iter().map(|kind| kind.name).chain(here).collect()
 }
 
-/// Refuses names that nobody can accept.
+/// Refuses names that nobody can accept. The schema comparison checks those of single differences.
 fn known(accept: &[String]) -> Result<(), Status> {
     let names = acceptable();
-    match accept.iter().find(|name| !names.contains(&name.as_str())) {
+    match accept.iter().find(|name| !names.contains(&name.as_str()) && !name.starts_with(PREFIX)) {
         None => Ok(()),
         Some(name) => Err(Status::invalid_argument(format!(
             "\"{name}\" is nothing to accept; known are {}",
@@ -440,6 +441,7 @@ mod tests {
         assert_eq!(carried(&later, &traffic_topology(), &[NEW_DATABASES.into()]), Ok(()));
         let all = UNCARRIED.map(|kind| kind.name.to_owned());
         assert_eq!(carried(&server, &traffic_topology(), &all), Ok(()));
+        assert!(known(&["ddl:public.orders".into()]).is_ok());
         assert!(known(&all).is_ok() && known(&["everything".into()]).is_err());
     }
 

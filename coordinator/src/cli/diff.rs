@@ -54,9 +54,10 @@ fn screen(reply: &DiffReply, out: &Out) -> Vec<String> {
         if found.peek().is_some() {
             lines.extend([String::new(), out.paint(tone, title)]);
         }
-        for Difference { database, kind, name, changes, .. } in found {
+        for Difference { database, kind, name, changes, accept, .. } in found {
             let place = if database.is_empty() { String::new() } else { format!("{database}: ") };
-            lines.push(format!("  {place}{kind} {name}"));
+            let accept = if accept.is_empty() { String::new() } else { format!("   (--accept {accept})") };
+            lines.push(format!("  {place}{kind} {name}{accept}"));
             lines.extend(changes.iter().flat_map(|change| changed(change, out)));
         }
     }
@@ -113,6 +114,7 @@ mod tests {
             name: "public.x".into(),
             class: class.into(),
             changes,
+            accept: if (class, kind) == ("missing", "table") { "ddl:public.x".into() } else { String::new() },
         };
         let reply = DiffReply {
             old_major: 15,
@@ -143,7 +145,7 @@ mod tests {
 +++ new cluster, PostgreSQL 18
 
 Has to come along: changed where the writes are, and missing on the other side
-  app: table public.x
+  app: table public.x   (--accept ddl:public.x)
 -   column note text NOT NULL
   app: function public.x
     CREATE f

@@ -22,6 +22,7 @@ pub struct Switchover {
     /// reads: no server of that cluster can take the reads. conflicts: changes found no row there.
     /// lag: more is left to apply than fits into the pause.
     /// ddl: all schema differences, DDL that was not replayed, and a schema comparison that fails.
+    /// ddl:NAME: the schema differences of one object, as `pgleap diff` prints it.
     /// differing-rows: the last validation found tables that differ.
     /// direct-clients, pooler-logins: clients lose access, or no pooler is declared.
     /// no-synchronous-standby, no-archive: that cluster protects its data less.

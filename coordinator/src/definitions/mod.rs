@@ -6,6 +6,7 @@
 //! however the two majors print it. After a switchover there is a fourth state: what the write owner had when
 //! it took over. What it changed before that, it changed as the side that follows.
 
+pub mod accept;
 mod fit;
 #[cfg(test)]
 mod tests;
@@ -127,9 +128,9 @@ impl Difference {
     }
 
     /// The message for the command line.
-    pub fn present(self) -> fleet::Difference {
+    pub fn present(self, accept: String) -> fleet::Difference {
         let Difference { object: ObjectName { database, kind, name }, class, changes } = self;
-        fleet::Difference { database, kind, name, class: class.name().to_owned(), changes }
+        fleet::Difference { database, kind, name, class: class.name().to_owned(), changes, accept }
     }
 }
 

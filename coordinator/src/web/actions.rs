@@ -179,11 +179,10 @@ pub(super) fn situation(status: &OperationStatus) -> String {
 
 /// PURE: what a refusal offers to accept: `--accept NAME`, `--accept-warnings`.
 pub(super) fn acceptable(refusal: &str) -> impl Iterator<Item = &str> {
-    let names = refusal
-        .split("--accept")
-        .skip(1)
-        .filter_map(|rest| rest.get(1..)?.split(|c: char| !c.is_ascii_lowercase() && c != '-').next());
-    names.filter(|name| !name.is_empty())
+    let names = refusal.split("--accept").skip(1).filter_map(|rest| {
+        rest.get(1..)?.split(|c: char| !c.is_alphanumeric() && !"-_.:@".contains(c)).next()
+    });
+    names.map(|name| name.trim_end_matches(['.', ':'])).filter(|name| !name.is_empty())
 }
 
 #[cfg(test)]
@@ -210,5 +209,7 @@ mod tests {
         assert_eq!(offered("queued", "pgleap proceed rollout-7"), []);
         let refusal = "with --accept no-archive. Or start with --accept-warnings.";
         assert_eq!(acceptable(refusal).collect::<Vec<_>>(), ["no-archive", WARNINGS]);
+        let refusal = "(--accept ddl:public.t_1@0a1b2c3d) or --accept ddl.";
+        assert_eq!(acceptable(refusal).collect::<Vec<_>>(), ["ddl:public.t_1@0a1b2c3d", "ddl"]);
     }
 }

@@ -80,8 +80,8 @@ async fn lacking_definitions_are_told(scenario: &Scenario, database: &str) -> Re
     let create = "CREATE FUNCTION shop.left_behind() RETURNS int LANGUAGE sql AS 'SELECT 1'";
     leader.execute(database, &format!("{here}; {create}")).await?;
     let refused = scenario.try_switch(Side::New).await?;
-    let told =
-        refused.text().contains("function shop.left_behind()") && refused.text().contains("--accept ddl");
+    let told = refused.text().contains("function shop.left_behind()")
+        && refused.text().contains("--accept ddl:shop.left_behind");
     ensure!(refused.code == 1 && told, "{}: {}", refused.code, refused.text());
     leader.execute(database, &format!("{here}; DROP FUNCTION shop.left_behind()")).await
 }
