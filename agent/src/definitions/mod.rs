@@ -53,6 +53,15 @@ pub struct Part {
     /// The property in SQL.
     #[serde(rename = "t")]
     pub text: String,
+    /// What to compare with the other cluster instead of the text. It is not recorded.
+    #[serde(skip)]
+    pub meaning: Option<String>,
+}
+
+impl Part {
+    fn normal(&self) -> String {
+        self.meaning.clone().unwrap_or_else(|| plain::normal(&self.aspect, &self.text))
+    }
 }
 
 /// Names one object.
@@ -130,8 +139,15 @@ fn add(row: &Row, database: &str, query: &Query, all: &mut Definitions) {
     let subject = format!("{} {}", text(4), shown(text(5))).trim().to_owned();
     let parts = all.entry(object).or_default();
     for (at, aspect) in query.aspects.iter().enumerate() {
-        if let Some(found) = row.get::<_, Option<String>>(6 + at) {
-            parts.push(Part { subject: subject.clone(), aspect: (*aspect).to_owned(), text: found });
+        let Some(text) = row.get::<_, Option<String>>(6 + at) else { continue };
+        match parts.last_mut() {
+            Some(last) if *aspect == queries::MEANING => last.meaning = Some(text),
+            _ => parts.push(Part {
+                subject: subject.clone(),
+                aspect: (*aspect).to_owned(),
+                text,
+                meaning: None,
+            }),
         }
     }
 }
@@ -210,19 +226,28 @@ fn define(object: Object, mut parts: Vec<Part>, whole: bool) -> Definition {
         text: if secret { String::new() } else { without_secrets(part.text.as_str()) },
         digest: digest([part.text.as_str()]),
         plain_digest: digest([plain::plain(&part.aspect, &part.text).as_str()]),
+        normal_digest: digest([part.normal().as_str()]),
     };
     let shown = if whole { parts.iter().map(message).collect() } else { Vec::new() };
     // The order of columns and the like does not count.
     parts.sort_unstable();
-    let exact = parts.iter().flat_map(|part| [&part.subject, &part.aspect, &part.text].map(String::as_str));
-    let exact = digest(exact);
-    for part in &mut parts {
-        part.text = plain::plain(&part.aspect, &part.text);
-    }
-    let plain = parts.iter().flat_map(|part| [&part.subject, &part.aspect, &part.text].map(String::as_str));
+    let of_all = |form: fn(&Part) -> String| {
+        let texts: Vec<String> = parts.iter().map(form).collect();
+        digest(
+            parts
+                .iter()
+                .zip(&texts)
+                .flat_map(|(part, text)| [&part.subject, &part.aspect, text].map(String::as_str)),
+        )
+    };
     let Object { database, kind, name } = object;
-    let object = Some(ObjectName { database, kind, name });
-    Definition { object, digest: exact, plain_digest: digest(plain), parts: shown }
+    Definition {
+        object: Some(ObjectName { database, kind, name }),
+        digest: of_all(|part| part.text.clone()),
+        plain_digest: of_all(|part| plain::plain(&part.aspect, &part.text)),
+        normal_digest: of_all(Part::normal),
+        parts: shown,
+    }
 }
 
 fn digest<'a>(texts: impl IntoIterator<Item = &'a str>) -> u64 {
@@ -258,6 +283,7 @@ mod tests {
             subject: subject.into(),
             aspect: "type".into(),
             text: text.into(),
+            meaning: None,
         };
         let object = || Object { database: "app".into(), kind: "table".into(), name: "public.t".into() };
         let [a, b] = [part("column a", "integer"), part("column b", "text")];

@@ -18,6 +18,8 @@ pub(super) struct Query {
 pub(super) const PASSWORD: &str = "password of role";
 /// The name of the property that lists privileges.
 pub(super) const GRANTS: &str = "grants";
+/// In place of a property's name: this column is compared instead of the previous one, unless it is NULL.
+pub(super) const MEANING: &str = "meaning";
 
 /// The objects that count. `n`: schemas of users. `e`: what belongs to an extension, and functions that
 /// PostgreSQL makes for a type, which differ between majors. `r`: relations.
@@ -151,7 +153,8 @@ WHERE a.grantee <> c.relowner GROUP BY 1, 2, 3, 6 ORDER BY 6",
         what: "privileges of columns",
         aspects: &[GRANTS],
         sql: "SELECT r.kind, r.nspname, r.relname, '', 'column', c.attname::text, 'GRANT ' || string_agg(DISTINCT a.privilege_type
-  || ' TO ' || CASE a.grantee WHEN 0 THEN 'public' ELSE pg_get_userbyid(a.grantee) END, ', ')
+  || ' TO ' || CASE a.grantee WHEN 0 THEN 'public' ELSE pg_get_userbyid(a.grantee) END
+  || CASE WHEN a.is_grantable THEN ' WITH GRANT OPTION' ELSE '' END, ', ')
 FROM r JOIN pg_attribute c ON c.attrelid = r.oid AND NOT c.attisdropped AND c.attacl IS NOT NULL CROSS JOIN LATERAL aclexplode(c.attacl) a GROUP BY 1, 2, 3, 6",
     },
     Query {
@@ -183,7 +186,7 @@ WHERE NOT EXISTS (SELECT FROM e WHERE e.classid = 'pg_proc'::regclass AND e.obji
         aspects: &[GRANTS],
         sql: "SELECT CASE p.prokind WHEN 'p' THEN 'procedure' WHEN 'a' THEN 'aggregate' ELSE 'function' END, n.nspname, p.proname::text,
   '(' || oidvectortypes(p.proargtypes) || ')', 'grants to', CASE a.grantee WHEN 0 THEN 'public' ELSE pg_get_userbyid(a.grantee) END,
-  string_agg(DISTINCT a.privilege_type, ', ')
+  string_agg(DISTINCT a.privilege_type || CASE WHEN a.is_grantable THEN ' WITH GRANT OPTION' ELSE '' END, ', ')
 FROM pg_proc p JOIN n ON n.oid = p.pronamespace CROSS JOIN LATERAL aclexplode(coalesce(p.proacl, acldefault('f', p.proowner))) a
 WHERE a.grantee <> p.proowner AND NOT EXISTS (SELECT FROM e WHERE e.classid = 'pg_proc'::regclass AND e.objid = p.oid)
 GROUP BY 1, 2, 3, 4, 6 ORDER BY 6",
@@ -218,17 +221,19 @@ WHERE k.contype = 'c' AND NOT EXISTS (SELECT FROM e WHERE e.classid = 'pg_type':
         what: "privileges of schemas and types",
         aspects: &[GRANTS],
         sql: "SELECT g.kind, g.nspname, g.name, '', 'grants to', CASE a.grantee WHEN 0 THEN 'public' ELSE pg_get_userbyid(a.grantee) END,
-  string_agg(DISTINCT a.privilege_type, ', ')
+  string_agg(DISTINCT a.privilege_type || CASE WHEN a.is_grantable THEN ' WITH GRANT OPTION' ELSE '' END, ', ')
 FROM (SELECT 'schema' AS kind, '' AS nspname, n.nspname AS name, n.nspowner AS owner, n.nspacl AS acl FROM n
   UNION ALL SELECT CASE t.typtype WHEN 'd' THEN 'domain' ELSE 'type' END, n.nspname, t.typname::text, t.typowner, t.typacl
   FROM pg_type t JOIN n ON n.oid = t.typnamespace WHERE t.typacl IS NOT NULL AND t.typtype IN ('d', 'e', 'r')) g
 CROSS JOIN LATERAL aclexplode(g.acl) a WHERE a.grantee <> g.owner GROUP BY 1, 2, 3, 6 ORDER BY 6",
     },
+    // CREATE EXTENSION installs the default version, which differs between majors.
     Query {
         what: "extensions",
-        aspects: &["version", "schema"],
-        sql: "SELECT 'extension', '', x.extname::text, '', '', '', 'VERSION ' || x.extversion, 'SCHEMA ' || s.nspname
-FROM pg_extension x JOIN pg_namespace s ON s.oid = x.extnamespace",
+        aspects: &["version", MEANING, "schema"],
+        sql: "SELECT 'extension', '', x.extname::text, '', '', '', 'VERSION ' || x.extversion,
+  CASE WHEN x.extversion = a.default_version THEN 'default version' END, 'SCHEMA ' || s.nspname
+FROM pg_extension x JOIN pg_namespace s ON s.oid = x.extnamespace LEFT JOIN pg_available_extensions() a ON a.name = x.extname",
     },
     Query {
         what: "default privileges",
@@ -236,7 +241,8 @@ FROM pg_extension x JOIN pg_namespace s ON s.oid = x.extnamespace",
         sql: "SELECT 'default privileges', '', pg_get_userbyid(d.defaclrole),
   ' ON ' || CASE d.defaclobjtype WHEN 'r' THEN 'TABLES' WHEN 'S' THEN 'SEQUENCES' WHEN 'f' THEN 'FUNCTIONS' WHEN 'T' THEN 'TYPES'
     WHEN 'n' THEN 'SCHEMAS' ELSE 'LARGE OBJECTS' END || coalesce(' IN SCHEMA ' || s.nspname, ''),
-  'grants to', CASE a.grantee WHEN 0 THEN 'public' ELSE pg_get_userbyid(a.grantee) END, string_agg(DISTINCT a.privilege_type, ', ')
+  'grants to', CASE a.grantee WHEN 0 THEN 'public' ELSE pg_get_userbyid(a.grantee) END,
+  string_agg(DISTINCT a.privilege_type || CASE WHEN a.is_grantable THEN ' WITH GRANT OPTION' ELSE '' END, ', ')
 FROM pg_default_acl d LEFT JOIN pg_namespace s ON s.oid = d.defaclnamespace CROSS JOIN LATERAL aclexplode(d.defaclacl) a
 GROUP BY 3, 4, 6 ORDER BY 6",
     },
@@ -317,7 +323,8 @@ FROM pg_publication p WHERE p.pubname !~ '^pgleap_'",
         what: "tables of publications",
         aspects: &["table"],
         sql: "SELECT 'publication', '', p.pubname::text, '', 'table', r.nspname || '.' || r.relname, ''
-FROM pg_publication_rel t JOIN pg_publication p ON p.oid = t.prpubid JOIN r ON r.oid = t.prrelid ORDER BY 6",
+FROM pg_publication_rel t JOIN pg_publication p ON p.oid = t.prpubid JOIN r ON r.oid = t.prrelid
+WHERE p.pubname !~ '^pgleap_' ORDER BY 6",
     },
 ];
 
@@ -334,11 +341,14 @@ pub(super) const OF_SERVER: [Query; 5] = [
   'COMMENT ' || quote_literal(shobj_description(o.oid, 'pg_authid'))
 FROM pg_roles o WHERE o.rolname !~ '^(pg_|pgleap_)'",
     },
-    // From 16 on a role may be a member several times, by several grantors.
+    // From 16 on a role may be a member several times, by several grantors, and each membership has the options
+    // INHERIT and SET. They are listed only where their effect differs from that of a membership in 15.
     Query {
         what: "memberships",
-        aspects: &["membership"],
-        sql: "SELECT 'role', '', o.rolname::text, '', 'member of', g.rolname::text, CASE WHEN bool_or(m.admin_option) THEN 'WITH ADMIN OPTION' ELSE '' END
+        aspects: &["membership", "inherit", "set"],
+        sql: "SELECT 'role', '', o.rolname::text, '', 'member of', g.rolname::text, CASE WHEN bool_or(m.admin_option) THEN 'WITH ADMIN OPTION' ELSE '' END,
+  'INHERIT ' || upper(nullif(bool_or((to_jsonb(m) ->> 'inherit_option')::boolean), bool_or(o.rolinherit))::text),
+  CASE WHEN NOT bool_or((to_jsonb(m) ->> 'set_option')::boolean) THEN 'SET FALSE' END
 FROM pg_auth_members m JOIN pg_roles o ON o.oid = m.member JOIN pg_roles g ON g.oid = m.roleid
 WHERE o.rolname !~ '^(pg_|pgleap_)' AND g.rolname !~ '^pgleap_' GROUP BY 3, 6 ORDER BY 6",
     },
@@ -354,7 +364,7 @@ FROM pg_database d WHERE NOT d.datistemplate AND d.datconnlimit <> -2",
         what: "privileges of databases",
         aspects: &[GRANTS],
         sql: "SELECT 'database', '', d.datname::text, '', 'grants to', CASE a.grantee WHEN 0 THEN 'public' ELSE pg_get_userbyid(a.grantee) END,
-  string_agg(DISTINCT a.privilege_type, ', ')
+  string_agg(DISTINCT a.privilege_type || CASE WHEN a.is_grantable THEN ' WITH GRANT OPTION' ELSE '' END, ', ')
 FROM pg_database d CROSS JOIN LATERAL aclexplode(coalesce(d.datacl, acldefault('d', d.datdba))) a
 WHERE a.grantee <> d.datdba AND NOT d.datistemplate AND d.datconnlimit <> -2 GROUP BY 3, 6 ORDER BY 6",
     },

@@ -76,6 +76,7 @@ async fn states(pair: &Pair, objects: &[ObjectName]) -> States {
         old: read(pair, old, State::Now, objects).await,
         new: read(pair, new, State::Now, objects).await,
         earlier: Some(earlier),
+        old_major: old.node.major,
     }
 }
 
@@ -122,5 +123,50 @@ fn changes_of_the_application_are_told_from_maintenance() {
         ];
         let found = found(&pair).await;
         assert_eq!(found, expected, "{found:#?}");
+    });
+}
+
+/// Definitions whose text changes when it is parsed again, as in a restore.
+const REPARSED: &str = "
+CREATE DOMAIN state AS varchar CHECK (VALUE IN ('a', 'b'));
+CREATE TABLE page (id int PRIMARY KEY, status varchar(20) CHECK (status NOT IN ('x', NULL)), n bigint,
+    live boolean GENERATED ALWAYS AS (status IN ('a', 'b')) STORED,
+    CHECK (id BETWEEN 1 AND 5 AND n > 0), CHECK (id IN (1, 2, n) OR n > 0));
+CREATE UNIQUE INDEX page_live ON page (n) WHERE status IN ('a', 'b');
+CREATE VIEW pages AS SELECT id, abs(n - 1) FROM page WHERE status IN ('a', 'b') AND id BETWEEN 1 AND 2;
+CREATE POLICY own ON page USING (status IN ('a', 'b'));
+CREATE FUNCTION is_live() RETURNS boolean LANGUAGE sql BEGIN ATOMIC SELECT status IN ('a', 'b') FROM page; END;
+CREATE EXTENSION pgcrypto;";
+
+#[test]
+fn restored_schema_is_equal_and_extra_privileges_are_not() {
+    scenario("definitions::restored_schema_is_equal_and_extra_privileges_are_not", async || {
+        let pair = Pair::new(15, 18).await;
+        let (old, new) = (&pair.old, &pair.new);
+        for server in [old, new] {
+            server.sql(
+                "app",
+                &format!("{HERE} CREATE ROLE payments; CREATE ROLE helpdesk; CREATE SCHEMA restored"),
+            );
+        }
+        definitions::keep(&pair.place.context(), &old.node, State::OldAtConversion).await;
+        definitions::keep(&pair.place.context(), &new.node, State::NewAtConversion).await;
+
+        old.sql("app", &format!("{HERE} SET search_path = restored; {REPARSED}"));
+        let dump = old.run("pg_dump", &["-s", "-n", "restored", "-e", "pgcrypto", "app"]);
+        let is_sql = |line: &&str| !line.starts_with('\\') && !line.starts_with("CREATE SCHEMA");
+        new.sql("app", &format!("{HERE} {}", dump.lines().filter(is_sql).collect::<Vec<_>>().join("\n")));
+        // A table with a generated column and no key makes pgleap list the tables of its publication.
+        new.sql("app", &format!("{HERE} CREATE PUBLICATION pgleap_listed FOR TABLE restored.page"));
+        assert_eq!(found(&pair).await, [""; 0]);
+
+        old.sql("app", &format!("{HERE} ALTER ROLE helpdesk NOINHERIT; GRANT payments TO helpdesk"));
+        let of_subscriber = "GRANT payments TO helpdesk; ALTER ROLE helpdesk NOINHERIT; GRANT SELECT ON restored.pages TO PUBLIC";
+        new.sql("app", &format!("{HERE} {of_subscriber}"));
+        let expected = [
+            "missing more permissive on the subscriber: role helpdesk: member of payments",
+            "missing more permissive on the subscriber: view restored.pages in database \"app\": grants to public",
+        ];
+        assert_eq!(found(&pair).await, expected);
     });
 }

@@ -102,7 +102,7 @@ impl Api {
         operation: &Operation,
         topology: &TrafficTopology,
     ) -> Result<Compared, NotCompared> {
-        let writer = operation.traffic.writer;
+        let (writer, old_major) = (operation.traffic.writer, operation.plan.old_major);
         // Both records of the conversion are on the host where the seed was upgraded.
         let seed = &seed_of(operation).unwrap_or_else(|| topology.new.clone());
         let mut sources = vec![
@@ -122,7 +122,7 @@ impl Api {
             salt: uuid::Uuid::new_v4().to_string(),
             ..DefinitionsRequest::default()
         };
-        let states = self.read(&sources, &request).await?;
+        let states = self.read(&sources, &request, old_major).await?;
         let mut objects = states.differing();
         let left_out = objects.len().saturating_sub(MOST_OBJECTS);
         objects.truncate(MOST_OBJECTS);
@@ -131,7 +131,7 @@ impl Api {
             Vec::new()
         } else {
             let request = DefinitionsRequest { objects, ..request };
-            self.read(&sources, &request).await?.compare(writer)
+            self.read(&sources, &request, old_major).await?.compare(writer)
         };
         Ok(Compared { differences, unexplained, left_out })
     }
@@ -142,6 +142,7 @@ impl Api {
         &self,
         sources: &[Source<'_>],
         request: &DefinitionsRequest,
+        old_major: u32,
     ) -> Result<States, NotCompared> {
         let all = sources.iter().map(|source| self.read_one(source, request.clone()));
         let mut all = futures::future::try_join_all(all).await?.into_iter();
@@ -151,7 +152,7 @@ impl Api {
         let takeover = next();
         let is_known = sources.len() == 4 || takeover.is_some();
         let earlier = at_conversion.filter(|_| is_known).map(|(old, new)| Earlier { old, new, takeover });
-        Ok(States { old, new, earlier })
+        Ok(States { old, new, earlier, old_major })
     }
 
     async fn read_one(

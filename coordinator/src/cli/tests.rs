@@ -169,9 +169,16 @@ async fn diff_fails_only_for_definitions_that_have_to_come_along() {
             text: kind.into(),
             digest: number,
             plain_digest: number,
+            normal_digest: number,
         };
         let object = ObjectName { database: "app".into(), kind: "table".into(), name: "public.t".into() };
-        vec![Definition { object: Some(object), digest: number, plain_digest: number, parts: vec![part] }]
+        vec![Definition {
+            object: Some(object),
+            digest: number,
+            plain_digest: number,
+            normal_digest: number,
+            parts: vec![part],
+        }]
     };
     let (old, new) = (&fixture.agents[0], &fixture.agents[2]);
     old.defines(State::Now, table("integer", 4));

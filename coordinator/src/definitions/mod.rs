@@ -8,6 +8,7 @@
 
 pub mod accept;
 mod fit;
+mod privileges;
 #[cfg(test)]
 mod tests;
 
@@ -21,6 +22,8 @@ use crate::plan::Side;
 /// What a difference means for the operator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Class {
+    /// A role can do more on the subscriber than on the publisher.
+    Permissive,
     /// Changed on the side that takes the writes, and not on the other one: it has to come along.
     Missing,
     /// Nobody knows which side changed it.
@@ -35,7 +38,8 @@ impl Class {
     /// The name in `--json` output.
     pub fn name(self) -> &'static str {
         match self {
-            Class::Missing => "missing",
+            // Released command lines ignore a class that they do not know.
+            Class::Permissive | Class::Missing => "missing",
             Class::Unexplained => "unexplained",
             Class::ClosesWayBack => "closes-way-back",
             Class::Maintenance => "maintenance",
@@ -55,6 +59,8 @@ pub struct States {
     pub new: Objects,
     /// What is known of earlier times. None: nobody kept it.
     pub earlier: Option<Earlier>,
+    /// The major version of the old cluster.
+    pub old_major: u32,
 }
 
 /// All objects at earlier times.
@@ -73,12 +79,13 @@ impl States {
     pub fn differing(&self) -> Vec<ObjectName> {
         let only_new = self.new.keys().filter(|object| !self.old.contains_key(object));
         let is_different = |object: &&ObjectName| {
-            let plain = |of: &Objects| of.get(object).map(|definition| definition.plain_digest);
+            let digests =
+                |of: &Objects| of.get(object).map(|one| [one.digest, one.normal_digest, one.plain_digest]);
             let exact = |of: &Objects| of.get(object).map(|definition| definition.digest);
             let is_unchanged = self.earlier.as_ref().is_some_and(|earlier| {
                 exact(&self.old) == exact(&earlier.old) && exact(&self.new) == exact(&earlier.new)
             });
-            plain(&self.old) != plain(&self.new) && !is_unchanged
+            !is_equal(digests(&self.old), digests(&self.new)) && !is_unchanged
         };
         let mut found: Vec<ObjectName> =
             self.old.keys().chain(only_new).filter(is_different).cloned().collect();
@@ -99,6 +106,17 @@ impl States {
     }
 }
 
+/// Whether two definitions are equal, by the digests of their exact, normal and plain forms. Older agents have
+/// no normal form.
+fn is_equal(one: Option<[u64; 3]>, other: Option<[u64; 3]>) -> bool {
+    match (one, other) {
+        (Some([one, ..]), Some([other, ..])) if one == other => true,
+        (Some([_, 0, one]), Some([_, _, other])) | (Some([_, _, one]), Some([_, 0, other])) => one == other,
+        (Some([_, one, _]), Some([_, other, _])) => one == other,
+        _ => one == other,
+    }
+}
+
 /// What differs in one object, for one reason.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Difference {
@@ -113,8 +131,9 @@ pub struct Difference {
 impl Difference {
     /// Whether a switchover is refused because of it.
     pub fn blocks_switchover(&self) -> bool {
-        // The switchover itself replicates roles and the settings of databases.
-        matches!(self.class, Class::Missing | Class::Unexplained) && !self.object.database.is_empty()
+        // The switchover itself replicates what the publisher changed in roles and the settings of databases.
+        self.class == Class::Permissive
+            || matches!(self.class, Class::Missing | Class::Unexplained) && !self.object.database.is_empty()
     }
 
     /// Names the object and what differs in it.
@@ -124,7 +143,8 @@ impl Difference {
         let what: Vec<&str> =
             self.changes.iter().map(|change| change.what.as_str()).filter(|what| !what.is_empty()).collect();
         let what = if what.is_empty() { String::new() } else { format!(": {}", what.join(", ")) };
-        format!("{kind} {name}{place}{what}")
+        let class = if self.class == Class::Permissive { "more permissive on the subscriber: " } else { "" };
+        format!("{class}{kind} {name}{place}{what}")
     }
 
     /// The message for the command line.
@@ -170,6 +190,7 @@ fn key(part: &DefinitionPart) -> Key<'_> {
 struct Compared<'a> {
     kind: &'a str,
     writer: Side,
+    old_major: u32,
     old: Parts<'a>,
     new: Parts<'a>,
     /// At the conversion, and on the write owner when it took over.
@@ -186,8 +207,11 @@ impl<'a> Compared<'a> {
 
     /// The class of one property, and why it closes the way back. None: it is equal.
     fn judge(&self, key: Key) -> Option<(Class, String)> {
-        let plain = |side| self.now(side).get(key).map(|part| part.plain_digest);
-        if plain(Side::Old) == plain(Side::New) {
+        let digests =
+            |side| self.now(side).get(key).map(|one| [one.digest, one.normal_digest, one.plain_digest]);
+        if is_equal(digests(Side::Old), digests(Side::New))
+            || self.old_major < 16 && privileges::is_implied_by_createrole(key.0, &self.old, &self.new)
+        {
             return None;
         }
         let quiet = |class| Some((class, String::new()));
@@ -204,6 +228,15 @@ impl<'a> Compared<'a> {
             Some(before) => self.now(writer).digest(key) != before.digest(key),
             None => changed(writer),
         };
+        // The subscriber got a privilege of its own, or cannot express the options of a membership.
+        let (subscriber, publisher) = (self.now(follower), self.now(writer));
+        let stays = match since_takeover {
+            false => changed(follower),
+            true => privileges::is_membership_on_both(key.0, subscriber, publisher),
+        };
+        if stays && privileges::is_more_permissive(self.kind, key, subscriber, publisher) {
+            return quiet(Class::Permissive);
+        }
         let lacks = changed(follower) && fit::cannot_apply(self.kind, key, self.now(follower));
         if since_takeover || lacks {
             return quiet(Class::Missing);
@@ -227,8 +260,14 @@ impl States {
             )
         });
         let (old, new) = (parts(&self.old), parts(&self.new));
-        let compared =
-            Compared { kind: &object.kind, writer, old: Parts::of(old), new: Parts::of(new), earlier };
+        let compared = Compared {
+            kind: &object.kind,
+            writer,
+            old_major: self.old_major,
+            old: Parts::of(old),
+            new: Parts::of(new),
+            earlier,
+        };
         let only_new = new.iter().filter(|part| compared.old.get(key(part)).is_none());
         // One line for everything that differs in a column, with the class that matters most.
         let mut lines: Vec<(Class, fleet::Change)> = Vec::new();
@@ -253,8 +292,12 @@ impl States {
         }
         let mut found: BTreeMap<Class, Vec<fleet::Change>> = BTreeMap::new();
         for (class, mut line) in lines {
-            if class != Class::ClosesWayBack {
-                line.reason.clear();
+            match class {
+                Class::ClosesWayBack => {}
+                Class::Permissive => {
+                    line.reason = format!("the {} cluster is more permissive", writer.other())
+                }
+                _ => line.reason.clear(),
             }
             found.entry(class).or_default().push(line);
         }

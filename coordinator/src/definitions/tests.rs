@@ -14,7 +14,7 @@ fn parts(text: &str) -> Vec<DefinitionPart> {
         let mut next = || fields.next().unwrap().to_owned();
         let (subject, aspect, text) = (next(), next(), next());
         let (digest, plain_digest) = (number(&text), number(text.trim_matches(['<', '>'])));
-        DefinitionPart { subject, aspect, text, digest, plain_digest }
+        DefinitionPart { subject, aspect, text, digest, plain_digest, normal_digest: plain_digest }
     };
     text.split(';').filter(|line| !line.trim().is_empty()).map(part).collect()
 }
@@ -27,7 +27,7 @@ fn one(kind: &str, text: &str) -> Objects {
         parts.iter().map(|part| number(&part.subject).wrapping_mul(digest(part))).fold(0, u64::wrapping_add)
     };
     let (digest, plain_digest) = (sum(|part| part.digest), sum(|part| part.plain_digest));
-    let definition = Definition { object: None, digest, plain_digest, parts };
+    let definition = Definition { object: None, digest, plain_digest, normal_digest: plain_digest, parts };
     if text.is_empty() { Objects::new() } else { [(object, definition)].into() }
 }
 
@@ -37,7 +37,7 @@ type Case<'a> = (&'a str, &'a str, [&'a str; 3], Vec<(Class, &'a str)>);
 /// Compares one object: at the conversion, on the old cluster now, on the new cluster now.
 fn found(writer: Side, kind: &str, [before, old, new]: [&str; 3]) -> Vec<(Class, String)> {
     let earlier = Earlier { old: one(kind, before), new: one(kind, before), takeover: None };
-    let states = States { old: one(kind, old), new: one(kind, new), earlier: Some(earlier) };
+    let states = States { old: one(kind, old), new: one(kind, new), earlier: Some(earlier), old_major: 15 };
     let differences = states.compare(writer);
     assert_eq!(states.differing().len(), usize::from(!differences.is_empty()), "digests tell the same");
     let line = |difference: &Difference| {
@@ -141,7 +141,8 @@ fn maintenance_from_before_a_switchover_stays_maintenance() {
     let table = |text: &str| one("table", text);
     let earlier = Earlier { old: table(ID), new: table(ID), takeover: Some(table(&wide)) };
     let new = table(&format!("{wide}; column note|type|text"));
-    let differences = States { old: table(ID), new, earlier: Some(earlier) }.compare(Side::New);
+    let differences =
+        States { old: table(ID), new, earlier: Some(earlier), old_major: 15 }.compare(Side::New);
     let classes: Vec<Class> = differences.iter().map(|difference| difference.class).collect();
     assert_eq!(classes, [Class::Missing, Class::ClosesWayBack]);
     assert_eq!(differences[0].describe(), "table public.x in database \"app\": column note");
@@ -151,9 +152,77 @@ fn maintenance_from_before_a_switchover_stays_maintenance() {
 #[test]
 fn without_earlier_definitions_nobody_is_named() {
     let new = one("table", &ID.replace("integer", "bigint"));
-    let differences = States { old: one("table", ID), new, earlier: None }.compare(Side::Old);
+    let differences = States { old: one("table", ID), new, earlier: None, old_major: 15 }.compare(Side::Old);
     assert_eq!(differences[0].class, Class::Unexplained);
     let change = &differences[0].changes[0];
     assert_eq!((change.old.as_deref(), change.new.as_deref()), (Some("integer"), Some("bigint")));
     assert!(differences[0].blocks_switchover());
+}
+
+#[test]
+fn the_normal_form_counts_only_if_both_agents_have_it() {
+    assert!(is_equal(Some([1, 2, 3]), Some([4, 2, 6])) && !is_equal(Some([1, 2, 3]), Some([4, 5, 3])));
+    assert!(is_equal(Some([1, 0, 3]), Some([4, 5, 3])) && !is_equal(Some([1, 0, 3]), Some([4, 0, 6])));
+    assert!(is_equal(Some([1, 2, 3]), Some([1, 5, 6])), "the same text");
+    assert!(is_equal(None, None) && !is_equal(Some([0; 3]), None));
+}
+
+#[test]
+fn a_change_of_the_subscriber_is_maintenance_unless_it_allows_more() {
+    let (select, member) = ("grants to a|grants|SELECT", "member of g|membership|");
+    // Each case is more permissive in this direction and maintenance in the opposite one.
+    for (kind, less, more) in [
+        ("table", "", "grants to public|grants|SELECT"),
+        ("table", select, "grants to a|grants|INSERT, SELECT"),
+        ("table", select, "grants to a|grants|SELECT WITH GRANT OPTION"),
+        ("table", "column c|grants|GRANT UPDATE TO a", "column c|grants|GRANT SELECT TO a, UPDATE TO a"),
+        ("table", "|row security|ENABLE ROW LEVEL SECURITY", ""),
+        ("table", "", "policy p|definition|AS PERMISSIVE FOR ALL TO public"),
+        ("table", "policy p|definition|AS RESTRICTIVE FOR ALL TO public", ""),
+        ("view", "|options|WITH (security_barrier=true)", ""),
+        ("function", "|definition|f()", "|definition|f() SECURITY DEFINER"),
+        ("role", "|attributes|NOLOGIN", "|attributes|LOGIN"),
+        ("role", "|valid until|VALID UNTIL '2030-01-01'", "|valid until|VALID UNTIL 'infinity'"),
+        ("role", "", member),
+        ("role", member, "member of g|membership|WITH ADMIN OPTION"),
+        ("role", "member of g|membership|; member of g|set|SET FALSE", member),
+        ("role", "member of g|membership|; member of g|inherit|INHERIT FALSE", member),
+    ] {
+        let [less, more] = [less, more].map(|parts| format!("column c|type|text; {parts}"));
+        assert_eq!(found(Side::Old, kind, [&less, &less, &more])[0].0, Class::Permissive, "{more}");
+        assert_eq!(found(Side::Old, kind, [&more, &more, &less])[0].0, Class::Maintenance, "{less}");
+    }
+    for (kind, only_on_subscriber, class) in [
+        (
+            "function",
+            "|definition|f(); |owner|OWNER TO a; grants to public|grants|EXECUTE",
+            Class::Maintenance,
+        ),
+        ("function", "|definition|f() SECURITY DEFINER", Class::Permissive),
+        ("view", "|definition|SELECT 1; grants to public|grants|SELECT", Class::Permissive),
+        ("role", "|attributes|NOLOGIN", Class::Maintenance),
+        ("role", "|attributes|LOGIN", Class::Permissive),
+    ] {
+        assert_eq!(found(Side::Old, kind, ["", "", only_on_subscriber])[0].0, class, "{only_on_subscriber}");
+    }
+}
+
+#[test]
+fn memberships_are_compared_by_their_effect() {
+    let member = "|attributes|LOGIN CREATEROLE; member of g|membership|WITH ADMIN OPTION";
+    let admin_only = format!("{member}; member of g|inherit|INHERIT FALSE; member of g|set|SET FALSE");
+    let no_member = "|attributes|LOGIN CREATEROLE";
+    let classes = |old_major, old: &str| {
+        let earlier = Earlier { old: one("role", no_member), new: one("role", no_member), takeover: None };
+        let states = States {
+            old: one("role", old),
+            new: one("role", &admin_only),
+            earlier: Some(earlier),
+            old_major,
+        };
+        states.compare(Side::New).iter().map(|one| one.class).collect::<Vec<_>>()
+    };
+    assert_eq!(classes(15, member), [Class::Permissive]);
+    assert_eq!(classes(15, no_member), [], "in 15, CREATEROLE implies the ADMIN option");
+    assert_eq!(classes(16, no_member), [Class::Missing]);
 }
