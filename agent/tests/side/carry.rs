@@ -169,6 +169,38 @@ fn conflicting_rows_of_wrong_side_are_refused_without_changes() {
     });
 }
 
+/// Both tables of the foreign key are partitioned.
+const PARTITIONED: &str = "
+CREATE TABLE region (id int PRIMARY KEY) PARTITION BY LIST (id);
+CREATE TABLE region_1 PARTITION OF region FOR VALUES IN (1);
+CREATE TABLE region_other PARTITION OF region DEFAULT;
+CREATE TABLE store (id int PRIMARY KEY, region int REFERENCES region);
+CREATE TABLE sale (id int PRIMARY KEY, region int REFERENCES region) PARTITION BY LIST (id);
+CREATE TABLE sale_all PARTITION OF sale DEFAULT;
+INSERT INTO region VALUES (1), (2);";
+
+#[test]
+fn rows_that_reference_a_partitioned_table_are_carried() {
+    scenario("carry::rows_that_reference_a_partitioned_table_are_carried", async || {
+        let (old, new) = (server("old", 15), server("new", 18));
+        for server in [&old, &new] {
+            server.sql("app", PARTITIONED);
+        }
+        let pair = Pair::of(old, new).await;
+        let try_after = async |sql: &str| {
+            write(&pair, Side::New, sql);
+            carry(&pair, Side::New, CarryPart::Offer, &[]).await.unwrap();
+            carry(&pair, Side::Old, CarryPart::Try, &[]).await
+        };
+        try_after("INSERT INTO store VALUES (1, 1), (2, 2); INSERT INTO sale VALUES (1, 1), (2, 2)")
+            .await
+            .unwrap();
+        let dangling = "SET session_replication_role = replica; INSERT INTO sale VALUES (3, 3)";
+        let refused = try_after(dangling).await.unwrap_err();
+        assert!(refused.message.contains("refer to rows of public.region that"), "{refused}");
+    });
+}
+
 /// Who owns a table has functions run when rows are written to it.
 const TRAP: &str = "
 CREATE TABLE acted (who text);

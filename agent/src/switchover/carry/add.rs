@@ -101,7 +101,8 @@ async fn insert(session: &Session, table: &OfferedTable, known: &Known) -> Resul
 }
 
 /// Foreign keys of a table: name, the other table, and conditions in SQL with this table as `c` and the other
-/// one as `p`.
+/// one as `p`. A key to a partitioned table has a child constraint for each referenced partition. These are left
+/// out, because a row is in only one partition.
 const REFERENCES: &str = "SELECT k.conname::text, format('%I.%I', n.nspname, t.relname), \
        string_agg(format('c.%I IS NOT NULL', ca.attname), ' AND '), \
        string_agg(format('p.%I OPERATOR(%I.%s) c.%I', pa.attname, opn.nspname, o.oprname, ca.attname), ' AND ') \
@@ -110,7 +111,9 @@ const REFERENCES: &str = "SELECT k.conname::text, format('%I.%I', n.nspname, t.r
      JOIN pg_attribute pa ON pa.attrelid = k.confrelid AND pa.attnum = u.other \
      JOIN pg_operator o ON o.oid = u.op JOIN pg_namespace opn ON opn.oid = o.oprnamespace \
      JOIN pg_class t ON t.oid = k.confrelid JOIN pg_namespace n ON n.oid = t.relnamespace \
-     WHERE k.contype = 'f' AND k.conrelid = $1 GROUP BY k.oid, k.conname, n.nspname, t.relname";
+     WHERE k.contype = 'f' AND k.conrelid = $1 \
+       AND NOT EXISTS (SELECT FROM pg_constraint parent WHERE parent.oid = k.conparentid AND parent.conrelid = k.conrelid) \
+     GROUP BY k.oid, k.conname, n.nspname, t.relname";
 
 /// Refuses rows whose foreign keys refer to missing rows. The server checks foreign keys by triggers, which
 /// do not fire for replicated rows. This check locks the referenced rows as those triggers do.
