@@ -3,18 +3,38 @@
 //!
 //! `SET ROLE` alone is not enough, because a function of the owner (of a trigger, a check, a type) can reset
 //! it. Within a SECURITY DEFINER function nobody can (guc.c, `GUC_NOT_WHILE_SEC_REST`). The owner could alter
-//! such a function. So each function is called only once, and disappears with the transaction.
+//! such a function. So each function is called only once, and is dropped afterwards.
+//!
+//! The owner's code must not leave anything in the session that the superuser runs later: see [`BODY`] and
+//! [`CLEAN_UP`].
 
 use super::sql::{Session, ident, literal};
 use crate::error::{Result, WithContext};
 
-/// Each row arrives as the text of an array, which the statement uses as `$1`. Deferred constraints run at
-/// once, because at the commit they would run as the superuser.
-const BODY: &str = "DECLARE one text; \
-    BEGIN FOREACH one IN ARRAY given LOOP RETURN QUERY EXECUTE statement USING one::text[]; END LOOP; SET CONSTRAINTS ALL IMMEDIATE; END";
+/// Each row arrives as the text of an array, which the statement uses as `$1`.
+///
+/// Deferred triggers run at once, because at the commit they would run as the superuser. Such a trigger can defer
+/// another one, which takes a write. So a second round must write nothing: its subtransaction must not get a
+/// transaction ID. All names are qualified, because the owner's code can change `search_path`.
+const BODY: &str = "DECLARE one pg_catalog.text; held pg_catalog.int8; BEGIN \
+    FOREACH one IN ARRAY given LOOP RETURN QUERY EXECUTE statement USING one::pg_catalog.text[]; END LOOP; \
+    SET CONSTRAINTS ALL IMMEDIATE; \
+    held := (XIDS); \
+    BEGIN \
+        SET CONSTRAINTS ALL IMMEDIATE; \
+        IF held OPERATOR(pg_catalog.<>) (XIDS) THEN RAISE 'a deferred trigger keeps deferring other triggers'; END IF; \
+    EXCEPTION WHEN raise_exception THEN RAISE; END; END";
 
-/// Runs the statement for each row. Returns the values of its only column, which is text. Call it only once
-/// in a transaction for each `name`.
+/// Counts the transaction IDs of the open transaction and subtransactions.
+const XIDS: &str = "SELECT pg_catalog.count(l.transactionid) FROM pg_catalog.pg_lock_status() l \
+    WHERE l.pid OPERATOR(pg_catalog.=) pg_catalog.pg_backend_pid()";
+
+/// The query of a cursor `WITH HOLD` runs at the commit. Temporary tables and types hide those of the catalog, and
+/// a `SET` outlasts the function.
+const CLEAN_UP: &str = "CLOSE ALL; DISCARD TEMP; SET search_path = ''; SET client_encoding = 'UTF8'";
+
+/// Runs the statement for each row. Returns the values of its only column, which is text. Closes all cursors
+/// of the session and drops its temporary objects.
 ///
 /// # Errors
 /// With the server's words.
@@ -45,11 +65,12 @@ pub async fn try_run(
     let make = format!(
         "CREATE FUNCTION {function}(statement text, given text[]) RETURNS SETOF text LANGUAGE plpgsql SECURITY DEFINER \
          SET search_path = '' AS {}; ALTER FUNCTION {function}(text, text[]) OWNER TO {}",
-        literal(BODY),
+        literal(&BODY.replace("XIDS", XIDS)),
         ident(owner)
     );
     session.batch_execute(&make).await?;
     let told = session.query(&format!("SELECT * FROM {function}($1, $2)"), &[&statement, &rows]).await?;
+    session.batch_execute(CLEAN_UP).await?;
     Ok(told.iter().map(|row| row.get(0)).collect())
 }
 

@@ -1,6 +1,7 @@
 //! Rows that were added on the side that follows are brought to the side that takes the writes.
 
 use pgleap_agent::error::Result;
+use pgleap_agent::pg::{as_owner, sql};
 use pgleap_proto::traffic::{CarryPart, CarryReply, CarryRequest, Side, SlotAt};
 
 use crate::pair::{Pair, other, server};
@@ -232,5 +233,51 @@ fn carried_rows_run_triggers_as_table_owner_not_superuser() {
             carry(&pair, side, part, &[]).await.unwrap();
         }
         assert_eq!(pair.old.sql("app", "SELECT who, count(*) FROM acted GROUP BY who").trim(), "client|2");
+    });
+}
+
+/// A table whose owner runs any SQL in a trigger: `at_once` during the INSERT, `deferred` after it.
+const SCRIPTED: &str = "
+CREATE TABLE acted (who text);
+CREATE FUNCTION act() RETURNS boolean LANGUAGE sql AS 'INSERT INTO public.acted VALUES (current_user) RETURNING true';
+CREATE TABLE script (at_once text, deferred text);
+CREATE FUNCTION run() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN
+    EXECUTE CASE TG_NAME WHEN 'at_once' THEN new.at_once ELSE new.deferred END; RETURN new; END$$;
+CREATE TRIGGER at_once BEFORE INSERT ON script FOR EACH ROW WHEN (new.at_once <> '') EXECUTE FUNCTION run();
+CREATE CONSTRAINT TRIGGER deferred AFTER INSERT ON script INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION run();
+CREATE FUNCTION lower(int) RETURNS boolean LANGUAGE sql AS 'SELECT public.act()';
+CREATE FUNCTION defer(times int) RETURNS void LANGUAGE plpgsql AS $$BEGIN
+    PERFORM public.act(); SET CONSTRAINTS ALL DEFERRED;
+    INSERT INTO public.script SELECT '', format('SELECT public.defer(%s)', times - 1) WHERE times > 0; END$$;
+ALTER TABLE script OWNER TO client; ALTER TABLE acted OWNER TO client;";
+
+#[test]
+fn code_of_the_table_owner_leaves_nothing_for_the_superuser_to_run() {
+    scenario("carry::code_of_the_table_owner_leaves_nothing_for_the_superuser_to_run", async || {
+        for major in [15, 18] {
+            let server = server("one", major);
+            server.sql("app", SCRIPTED);
+            for (script, afterwards, commits) in [
+                ("DECLARE held CURSOR WITH HOLD FOR SELECT public.act()", "", true),
+                ("SELECT public.defer(1)", "", true),
+                ("SELECT public.defer(5)", "", false),
+                (
+                    "CREATE TEMP VIEW pg_constraint AS SELECT public.act()",
+                    "SELECT * FROM pg_constraint",
+                    true,
+                ),
+                ("SET search_path = public", "SELECT lower(1)", false),
+            ] {
+                let session = sql::connect(&server.node, "app").await.unwrap();
+                session.batch_execute("BEGIN").await.unwrap();
+                let insert = "INSERT INTO public.script VALUES ($1[1], 'SELECT') RETURNING ''::text";
+                let ran =
+                    as_owner::run(&session, ("client", "f"), insert, [vec![Some(script)]].into_iter()).await;
+                let ended = session.batch_execute(&format!("{afterwards}; COMMIT")).await;
+                let others = server.sql("app", "SELECT count(*) FROM acted WHERE who <> 'client'");
+                assert_eq!(others.trim(), "0", "{major}: {script}");
+                assert_eq!(ran.is_ok() && ended.is_ok(), commits, "{major}: {script}: {ran:?} {ended:?}");
+            }
+        }
     });
 }
