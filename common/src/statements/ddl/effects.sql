@@ -218,10 +218,11 @@ DECLARE
     || coalesce((SELECT jsonb_object_agg(p.key, p.state) FROM {schema}.describe_all(replay -> 'objects') AS p), '{}');
   -- From version 14 on, EXTRACT, AT TIME ZONE and the like are no longer printed as function calls.
   printed_alike boolean := ((facts ->> 'version')::int < 140000) = (current_setting('server_version_num')::int < 140000);
+  special text := 'extract|date_part|timezone|substring|position|overlay|trim|overlaps|normalize|collation';
 BEGIN
   RETURN QUERY SELECT * FROM (
     SELECT e.key, e.value, states ->> e.key FROM jsonb_each_text(facts -> 'states') AS e
-    WHERE CASE WHEN states ? e.key THEN states ->> e.key <> e.value AND (printed_alike OR e.key !~ 'definition$')
+    WHERE CASE WHEN states ? e.key THEN states ->> e.key <> e.value AND (printed_alike OR e.value !~* special OR states ->> e.key !~* special)
       -- VACUUM FULL, which is not replicated, writes that value into the rows.
       ELSE e.key !~ ': value in existing rows$' END
     UNION ALL SELECT s.key, 'unchanged', 'changed' FROM jsonb_each_text(states) AS s WHERE s.value = 'exists' AND NOT facts -> 'objects' ? s.key
