@@ -202,7 +202,7 @@ impl Step for CreateMarkerStep {
                 }
             }
             let sql = "SELECT c.relname::text FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
-                       WHERE n.nspname::text = $1 AND c.relkind <> 'i' AND c.relname::text <> ALL ($2)";
+                       WHERE n.nspname::text = $1 AND c.relkind NOT IN ('i', 'c') AND c.relname::text <> ALL ($2)";
             let strange =
                 session.query(sql, &[&self.0.tag, &ddl::TABLES.as_slice()]).await.with_context(doing)?;
             if let Some(row) = strange.first() {
