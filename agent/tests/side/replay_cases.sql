@@ -28,6 +28,15 @@ SELECT make('x'::text);
 DROP TABLE made;
 SELECT make(1);
 
+-- case: statement_after_a_prepared_transaction
+BEGIN;
+CREATE TABLE prepared (id int PRIMARY KEY) \; COMMENT ON TABLE prepared IS 'x';
+DROP TABLE prepared;
+PREPARE TRANSACTION 'ddl';
+CREATE TABLE m (id int PRIMARY KEY);
+DROP TABLE m;
+COMMIT PREPARED 'ddl';
+
 -- case: keywords_in_constants
 CREATE TABLE m (id int PRIMARY KEY);
 ALTER TABLE m ADD mode text DEFAULT 'run concurrently' CHECK (mode <> 'concurrently');

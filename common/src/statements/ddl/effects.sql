@@ -2,13 +2,15 @@
 
 -- Marks the present point of the transaction, and returns what `is_written` needs to recognize the catalog rows that were
 -- written since the previous mark. Call it in a new subtransaction, whose ID is then the newest one of the transaction.
-CREATE FUNCTION {schema}.next_span() RETURNS bigint[] LANGUAGE plpgsql AS $$
+CREATE FUNCTION {schema}.next_span() RETURNS bigint[] LANGUAGE plpgsql SET enable_seqscan = off SET enable_tidscan = on AS $$
 DECLARE
-  mark record := {schema}.remember('mark', NULL);
+  mark record;
   top bigint := pg_current_xact_id()::text::bigint;
   top_age int := age((top & 4294967295)::text::xid);
   since bigint := coalesce(nullif(current_setting('pgleap.since', true), ''), '0');
 BEGIN
+  INSERT INTO {schema}.state DEFAULT VALUES RETURNING ctid, xmin, cmin INTO mark;
+  DELETE FROM {schema}.state WHERE ctid = mark.ctid;
   PERFORM set_config('pgleap.since', mark.cmin::text, true);
   RETURN ARRAY[top, top_age, age(mark.xmin), since];
 END $$;

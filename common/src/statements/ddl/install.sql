@@ -4,8 +4,9 @@
 -- not published yet because others have locked them.
 CREATE FUNCTION {schema}.maintain(is_publisher boolean) RETURNS text LANGUAGE plpgsql {settings} SET lock_timeout = '100ms' AS $$
 BEGIN
-  DELETE FROM {schema}.state s WHERE CASE s.pid WHEN 0 THEN NOT is_publisher AND s.key <> 'owners' ELSE s.at < now() - interval '1 min'
-    AND NOT EXISTS (SELECT FROM pg_stat_activity a WHERE a.pid = s.pid AND a.state = 'active' AND a.query_start <= s.at AND s.key <> 'mark') END;
+  DELETE FROM {schema}.state WHERE ctid = ANY (ARRAY(SELECT ctid FROM {schema}.state s
+    WHERE CASE s.pid WHEN 0 THEN NOT is_publisher AND s.key <> 'owners' ELSE s.at < now() - interval '1 min'
+      AND NOT EXISTS (SELECT FROM pg_stat_activity a WHERE a.pid = s.pid AND a.state = 'active' AND a.query_start <= s.at) END FOR UPDATE SKIP LOCKED));
   IF NOT is_publisher THEN RETURN NULL; END IF;
   IF {schema}.publication() IS NULL THEN PERFORM {schema}.list_all_tables(); END IF;
   PERFORM {schema}.send_changed_owners();

@@ -1,16 +1,16 @@
 -- What the triggers remember between two events. Configuration parameters would be cheaper, but any user can set them.
 
-CREATE UNLOGGED TABLE {schema}.state (
-  pid int, key text, seq int, value jsonb, at timestamptz NOT NULL DEFAULT clock_timestamp(), PRIMARY KEY (pid, key, seq));
+CREATE UNLOGGED TABLE {schema}.state (pid int, key text, seq int, value jsonb, at timestamptz NOT NULL DEFAULT clock_timestamp());
+-- Not unique: a session would wait for the rows of a transaction that it has prepared.
+CREATE INDEX ON {schema}.state (pid, key, seq);
 
 -- Rows are only added, because a transaction with thousands of statements would keep passing its own dead rows.
 -- The plans are made while the table is empty, so they must not be sequential scans. Process 0 stands for the whole database.
-CREATE FUNCTION {schema}.remember(of_key text, new_value jsonb, of_pid int DEFAULT pg_backend_pid(), OUT xmin xid, OUT cmin cid)
+CREATE FUNCTION {schema}.remember(of_key text, new_value jsonb, of_pid int DEFAULT pg_backend_pid()) RETURNS void
 LANGUAGE plpgsql SET enable_seqscan = off AS $$
 BEGIN
-  INSERT INTO {schema}.state AS s (pid, key, seq, value)
-  VALUES (of_pid, of_key, coalesce((SELECT seq + 1 FROM {schema}.state WHERE pid = of_pid AND key = of_key ORDER BY seq DESC LIMIT 1), 1), new_value)
-  RETURNING s.xmin, s.cmin INTO xmin, cmin;
+  INSERT INTO {schema}.state (pid, key, seq, value)
+  VALUES (of_pid, of_key, coalesce((SELECT seq + 1 FROM {schema}.state WHERE pid = of_pid AND key = of_key ORDER BY seq DESC LIMIT 1), 1), new_value);
 END $$;
 
 CREATE FUNCTION {schema}.recall(of_key text, of_pid int DEFAULT pg_backend_pid()) RETURNS jsonb LANGUAGE plpgsql SET enable_seqscan = off AS $$

@@ -154,6 +154,11 @@ BEGIN
         THEN (regexp_split_to_array(substr(caller, 16) || E'\nSQL ', '"\n(?:PL/|SQL |COPY |unnamed portal |portal ")'))[1] END, standard_strings);
     found := statements[1];
     IF cardinality(statements) > 1 THEN
+      -- Rows of the session's earlier queries. At a higher isolation level, this could conflict with the agent, which removes the rest.
+      IF current_setting('transaction_isolation') = 'read committed' THEN
+        DELETE FROM {schema}.state WHERE ctid = ANY (ARRAY(
+          SELECT ctid FROM {schema}.state WHERE pid = pg_backend_pid() AND at < statement_timestamp() FOR UPDATE SKIP LOCKED));
+      END IF;
       INSERT INTO {schema}.state (pid, key, seq, value)
       SELECT pg_backend_pid(), 'statement ' || frame, seq, value FROM unnest(statements) WITH ORDINALITY AS u(value, seq);
       PERFORM {schema}.remember('position ' || frame, jsonb_build_array(consume::int, cardinality(statements)));
