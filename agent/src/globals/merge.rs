@@ -41,7 +41,7 @@ pub fn merge(
     for key in changed {
         let (was, now) = (base.get(&key), theirs.get(&key));
         let names_postponed =
-            |value| matches!(value, Some(&Value::Role(ref role)) if postponed.contains(role));
+            |value: Option<&Value>| matches!(value, Some(Value::Role(role)) if postponed.contains(role));
         if key.roles().any(|role| postponed.contains(role)) || names_postponed(was) || names_postponed(now) {
             continue;
         }
