@@ -53,10 +53,13 @@ fn definitions(pair: &Pair, side: Side) -> Vec<String> {
     let mut dump = pair.new.command("pg_dump");
     let node = &pair.server(side).node;
     dump.env("PGHOST", &node.socket_dir).env("PGPORT", node.port.to_string());
-    dump.args(["--schema-only", "--no-publications", "--no-subscriptions", "-N", TAG, "app"]);
-    let text = crate::postgres::succeeded("pg_dump", dump.output().unwrap());
-    // Each server of these tests got its first tables by itself.
-    let own = |line: &String| line.contains("TABLE public.") && line.ends_with(" TO client;");
+    dump.args(["--schema-only", "--no-publications", "--no-subscriptions", "-N", &format!("{TAG}*"), "app"]);
+    // From 17 on, ALL includes MAINTAIN, so pg_dump lists the privileges of an older server.
+    let text = crate::postgres::succeeded("pg_dump", dump.output().unwrap())
+        .replace("SELECT,INSERT,REFERENCES,DELETE,TRIGGER,TRUNCATE,UPDATE", "ALL");
+    // Each server of these tests got its first tables by itself, and has its own event trigger for identities.
+    let own =
+        |line: &String| line.contains("TABLE public.") && line.ends_with(" TO client;") || line.contains(TAG);
     comparable(&text).into_iter().filter(|line| !own(line)).collect()
 }
 

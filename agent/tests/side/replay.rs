@@ -41,6 +41,8 @@ fn every_case_leaves_both_clusters_equal_in_both_directions() {
                 server.sql("app", &ddl::maintain(TAG, true));
                 arrived(&pair, writer, &schema);
             }
+            // No event trigger has seen this table, and it has no key.
+            server.sql("app", &format!("UPDATE tables_from_queries_{side}.without_event SET v = 2"));
             check_same(&pair, writer, side);
             pair.switch(writer).await;
         }

@@ -44,6 +44,7 @@ BEGIN
       PERFORM {schema}.run_as(entry.role, one.repair, '{"search_path": "pg_catalog"}');
     END IF;
   END LOOP;
+  PERFORM {schema}.renew_identity({schema}.relation(t)) FROM jsonb_array_elements(entry.facts -> 'tables') AS t WHERE entry.tag = 'CREATE TABLE';
   mismatch := (SELECT string_agg(format('%s is "%s" instead of "%s"', key, left(coalesce(actual, 'missing'), 200), left(expected, 200)), '; ')
     FROM (SELECT * FROM {schema}.differences(entry.facts, replay) ORDER BY key LIMIT 3) AS first);
   IF mismatch IS NOT NULL THEN RAISE SQLSTATE 'PGLEC' USING MESSAGE = 'its result differs from that on the publisher: ' || mismatch; END IF;

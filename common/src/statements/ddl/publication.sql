@@ -105,6 +105,16 @@ BEGIN
   PERFORM {schema}.list({schema}.unlisted(ARRAY(SELECT oid FROM pg_class WHERE relkind = 'r' AND oid >= 16384)));
 END $$;
 
+-- Gives a table the replica identity that it needs in its present state, where the event trigger of identity.rs has not
+-- seen that state.
+CREATE FUNCTION {schema}.renew_identity(of_table oid) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE functions name := (SELECT nspname FROM unnest(ARRAY[{subscriptions}]) AS publication JOIN pg_namespace ON nspname = publication || '_identity' LIMIT 1);
+BEGIN
+  IF functions IS NULL OR {schema}.unpublishable(ARRAY[of_table]) <> '{}' THEN RETURN; END IF;
+  EXECUTE format('SELECT %I.give_identity_back($1)', functions) USING of_table;
+  EXECUTE format('SELECT %I.replace_identity($1)', functions) USING of_table;
+END $$;
+
 -- Publishes tables that no event has reported (EXPLAIN ANALYZE CREATE TABLE AS), or whose transaction did not see the
 -- publication yet. Returns the names of those that others have locked.
 CREATE FUNCTION {schema}.publish_missing() RETURNS text LANGUAGE plpgsql AS $$
@@ -118,6 +128,7 @@ BEGIN
     BEGIN
       EXECUTE format('LOCK TABLE ONLY %s IN SHARE ROW EXCLUSIVE MODE', id::regclass);
       CONTINUE WHEN {schema}.track(ARRAY[id]) = '{}';
+      PERFORM {schema}.renew_identity(id);
       PERFORM {schema}.send('CREATE TABLE', format('%s; ALTER TABLE %s OWNER TO %I', {schema}.create_table(id, 'IF NOT EXISTS '), id::regclass, owner), '{}',
         jsonb_build_object('object', id::regclass, 'tables', {schema}.names(ARRAY[id]), 'roles', jsonb_build_object(owner, 0), 'unverified', true), NULL)
       FROM {schema}.owner('pg_class'::regclass, id) AS owner;
