@@ -32,6 +32,7 @@ pub mod records;
 pub mod redact;
 pub mod relink;
 pub mod report;
+pub mod resync;
 pub mod run;
 pub mod server;
 pub mod statements;

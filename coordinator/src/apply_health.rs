@@ -4,7 +4,8 @@
 
 use std::time::Duration;
 
-use pgleap_common::quote::ident;
+use pgleap_common::quote::{ident, sh};
+use pgleap_common::statements::ddl::{COMPARE, HAZARD, RESYNC};
 use pgleap_proto::fleet::FollowerProblem;
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{ApplyState, LeftDdl, ObserveReply};
@@ -48,6 +49,10 @@ pub enum Kind {
     DdlRunning,
     /// A setting was changed of which each side has its own value. This keeps nobody from taking over.
     Setting,
+    /// A table that DDL has rewritten is being compared. A switchover waits for that by itself.
+    Comparing,
+    /// An object will stop replication, or make it write other rows, when it is used.
+    Hazard,
 }
 
 /// One problem that keeps a side from taking over, in one database.
@@ -72,6 +77,8 @@ pub struct Problem {
 /// The side that follows, with its leader.
 #[derive(Debug, Clone, Copy)]
 pub struct Follower<'a> {
+    /// The cluster's name, or the operation's, for commands.
+    pub cluster: &'a str,
     /// The side.
     pub side: Side,
     /// Its leader.
@@ -89,6 +96,8 @@ impl Kind {
             Kind::Ddl => "ddl",
             Kind::DdlRunning => "ddl-running",
             Kind::Setting => "setting",
+            Kind::Comparing => "comparing",
+            Kind::Hazard => "hazard",
         }
     }
 
@@ -96,7 +105,7 @@ impl Kind {
     /// anyway.
     fn accepted_as(self) -> Option<&'static str> {
         match self {
-            Kind::Failing | Kind::Disabled | Kind::Setting => None,
+            Kind::Failing | Kind::Disabled | Kind::Setting | Kind::Comparing | Kind::Hazard => None,
             Kind::Slow => Some(LAG),
             Kind::Conflicts => Some(CONFLICTS),
             Kind::Ddl | Kind::DdlRunning => Some(DDL),
@@ -107,13 +116,13 @@ impl Kind {
 impl Problem {
     /// Whether the problem is no obstacle to a switchover, or the operator has accepted it.
     pub fn is_accepted(&self, accepted: &[String]) -> bool {
-        self.kind == Kind::Setting
+        matches!(self.kind, Kind::Setting | Kind::Comparing | Kind::Hazard)
             || self.kind.accepted_as().is_some_and(|name| accepted.iter().any(|accepted| accepted == name))
     }
 
     /// Whether the problem needs a person because it does not pass by itself.
     pub fn needs_attention(&self) -> bool {
-        !matches!(self.kind, Kind::Slow | Kind::DdlRunning | Kind::Setting)
+        !matches!(self.kind, Kind::Slow | Kind::DdlRunning | Kind::Setting | Kind::Comparing | Kind::Hazard)
     }
 
     /// The problem in the form for the status.
@@ -149,9 +158,23 @@ fn left_ddl(follower: Follower<'_>, left: &LeftDdl) -> Problem {
     let (name, writer) = (&follower.node.name, follower.side.other());
     let LeftDdl { database, id, tag, object, reason, schema, only_told } = left;
     let what = if object.is_empty() { tag.clone() } else { format!("{tag} of {object}") };
-    let (kind, message, cure) = if reason.is_empty() {
+    let wait = || "wait until it is done".to_owned();
+    let (kind, message, cure) = if tag == HAZARD {
+        (
+            Kind::Hazard,
+            format!("hazard to replication: {object}"),
+            format!("on the {writer} cluster: {reason}"),
+        )
+    } else if tag == COMPARE {
+        (Kind::Comparing, format!("table {object} was rewritten, and its rows are being compared"), wait())
+    } else if tag == RESYNC && reason.is_empty() {
+        (Kind::DdlRunning, format!("table {object} is being resynchronized on {name}"), wait())
+    } else if tag == RESYNC {
+        let message = format!("table {object} could not be resynchronized on {name}: {reason}");
+        (Kind::Ddl, message, format!("remove the cause, then: {}", resync(follower, database, object)))
+    } else if reason.is_empty() {
         let message = format!("{name} is still running {what}, which the {writer} cluster has done already");
-        (Kind::DdlRunning, message, "wait until it is done".to_owned())
+        (Kind::DdlRunning, message, wait())
     } else if tag == "INSERT" {
         let message = format!("rows of {object} on the {writer} cluster do not reach {name}: {reason}");
         let cure = format!("add a primary key to {object} on the {writer} cluster; its rows come along then");
@@ -174,7 +197,8 @@ fn left_ddl(follower: Follower<'_>, left: &LeftDdl) -> Problem {
     };
     Problem {
         kind,
-        certain: true,
+        // The agent's list is up to three seconds old.
+        certain: tag != RESYNC,
         database: database.clone(),
         table: String::new(),
         message: format!("database \"{database}\": {message}"),
@@ -184,7 +208,7 @@ fn left_ddl(follower: Follower<'_>, left: &LeftDdl) -> Problem {
 }
 
 fn of_database(follower: Follower<'_>, state: &ApplyState, late: Duration) -> Vec<Problem> {
-    let Follower { side, node } = follower;
+    let Follower { side, node, .. } = follower;
     let (database, name) = (&state.database, &node.name);
     let writer = side.other();
     let problem = |kind, certain, what: String, evidence, cure| {
@@ -262,16 +286,43 @@ const FIXES: [(&str, &str); 4] = [
         "run ALTER TABLE … NO FORCE ROW LEVEL SECURITY, and force it again after the switchover",
     ),
     ("permission denied for table", "grant the table's owner all privileges on it"),
-    ("could not identify an equality operator", "add a primary key to the table"),
+    (
+        "could not identify an equality operator",
+        "add a primary key to the table (or add one on the publisher, and run pgleap resync for the table)",
+    ),
     (
         "cannot truncate a table referenced in a foreign key",
         "drop that foreign key, and add it again when the TRUNCATE has been applied",
     ),
 ];
 
+/// The command that resynchronizes a table. Patterns have no quotes, so those of identifiers are removed.
+fn resync(follower: Follower<'_>, database: &str, table: &str) -> String {
+    let (database, table) = (sh(database), sh(&table.replace('"', "")));
+    format!("pgleap resync {} --database {database} --tables {table}", follower.cluster)
+}
+
 /// What to do about a worker that fails.
 fn cure(follower: Follower<'_>, state: &ApplyState) -> String {
-    let Follower { side, node } = follower;
+    let said = state.error.join(" ");
+    // A copy would have the same definition, and fail again.
+    let fails_again = FIXES.iter().any(|(error, _)| said.contains(error));
+    let table = match said.split_once(RESYNC_HINT) {
+        Some((_, rest)) => rest.split_once(": pgleap resync").map_or("", |(table, _)| table),
+        None if fails_again || said.contains("pgleap: this ") => "",
+        None => &state.table,
+    };
+    match table {
+        "" => manual_fix(follower, state),
+        table => format!("{}; or {}", resync(follower, &state.database, table), manual_fix(follower, state)),
+    }
+}
+
+/// Begins the part of a replay's hint that names its table (`apply.sql`).
+const RESYNC_HINT: &str = "Or resynchronize table ";
+
+fn manual_fix(follower: Follower<'_>, state: &ApplyState) -> String {
+    let Follower { side, node, .. } = follower;
     let (name, database) = (&node.name, &state.database);
     let there = format!("on {name}, in database \"{database}\"");
     let said = state.error.join(" ");

@@ -10,7 +10,7 @@ fn judge(side: Side, state: ApplyState) -> Vec<Problem> {
     let node = Node { name: "n1".into(), major: 15, ..Node::default() };
     let state = ApplyState { database: "shop".into(), subscription: "pgleap_a".into(), ..state };
     let seen = ObserveReply { apply: vec![state], ..ObserveReply::default() };
-    problems(Follower { side, node: &node }, &seen, LATE)
+    problems(Follower { cluster: "shop", side, node: &node }, &seen, LATE)
 }
 
 fn failing(error: &[&str]) -> ApplyState {
@@ -26,7 +26,8 @@ fn failing(error: &[&str]) -> ApplyState {
 #[test]
 fn what_is_not_known_is_no_problem() {
     let node = Node::default();
-    let silent = problems(Follower { side: Side::New, node: &node }, &ObserveReply::default(), LATE);
+    let silent =
+        problems(Follower { cluster: "shop", side: Side::New, node: &node }, &ObserveReply::default(), LATE);
     assert_eq!(silent, []);
     assert_eq!(judge(Side::New, ApplyState { running: true, ..ApplyState::default() }), []);
 }
@@ -110,5 +111,20 @@ fn failures_caused_by_ddl_get_a_fix_for_their_cause() {
     ] {
         let found = judge(Side::New, failing(&[&format!("ERROR: {error}"), context]));
         assert!(found[0].cure.contains(fix), "{found:?}");
+    }
+}
+
+#[test]
+fn a_stopped_table_gets_a_resync_command_that_a_shell_accepts() {
+    let duplicate =
+        ApplyState { table: "public.my table".into(), ..failing(&["ERROR: duplicate key value"]) };
+    let replay =
+        failing(&["ERROR: pgleap: this ALTER TABLE …", "HINT: … Or resynchronize table a.b: pgleap resync."]);
+    for (state, table) in [(duplicate, "'public.my table'"), (replay, "a.b")] {
+        let cure = judge(Side::New, state).remove(0).cure;
+        assert!(
+            cure.starts_with(&format!("pgleap resync shop --database shop --tables {table}; or ")),
+            "{cure}"
+        );
     }
 }

@@ -1,6 +1,7 @@
-//! On each primary: does for DDL replication what no event trigger can, and migrates the functions that release
-//! d7a66c2 has installed.
+//! On each primary: does for DDL replication what no event trigger can, looks for hazards that DDL has
+//! created, and migrates the functions that release d7a66c2 has installed.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use super::keeper::MonitoredNode;
 use crate::config::AgentConfig;
 use crate::error::{Result, WithContext};
 use crate::pg::ddl::{self, Installed};
+use crate::pg::hazards;
 use crate::pg::sql::{self, Session};
 use crate::switchover::rush;
 use crate::{fence, globals};
@@ -30,14 +32,18 @@ struct Upkeep {
     side: Side,
     config: Arc<AgentConfig>,
     tls: TlsIdentity,
+    kept: Arc<MonitoredNode>,
+    /// For each database, the number of statements that had arrived when it was last searched for hazards.
+    searched: HashMap<String, i64>,
 }
 
 pub(super) async fn watch(kept: Arc<MonitoredNode>, config: Arc<AgentConfig>, tls: TlsIdentity) {
     let node = kept.record.node.clone().unwrap_or_default();
     let cluster = kept.record.cluster.clone().unwrap_or_default();
-    let upkeep = Upkeep { node, cluster, side: kept.side, config, tls };
+    let databases: Vec<String> = cluster.databases.iter().map(|database| database.database.clone()).collect();
+    let mut upkeep = Upkeep { node, cluster, side: kept.side, config, tls, kept, searched: HashMap::new() };
     loop {
-        for database in upkeep.cluster.databases.iter().map(|database| database.database.as_str()) {
+        for database in &databases {
             if let Err(error) = upkeep.run(database).await {
                 tracing::warn!(database, reason = error.message, "upkeep of DDL replication will be retried");
             }
@@ -47,7 +53,7 @@ pub(super) async fn watch(kept: Arc<MonitoredNode>, config: Arc<AgentConfig>, tl
 }
 
 impl Upkeep {
-    async fn run(&self, database: &str) -> Result<()> {
+    async fn run(&mut self, database: &str) -> Result<()> {
         // A switchover does this itself.
         if rush::lasts(&self.node) {
             return Ok(());
@@ -58,14 +64,33 @@ impl Upkeep {
         }
         session.batch_execute(LIMITS).await.with_context(|| "setting timeouts")?;
         let is_publisher = !fence::state_by(&session).await?.keeps_writes_out();
-        if ddl::installed(&session, schema).await? != Installed::Previous {
-            return ddl::maintain(&session, schema, is_publisher).await.map(drop);
+        match ddl::installed(&session, schema).await? {
+            Installed::Nothing => return Ok(()),
+            Installed::Current => {
+                ddl::maintain(&session, schema, is_publisher).await?;
+                return if is_publisher { Ok(()) } else { self.search(&session, database).await };
+            }
+            Installed::Previous => {}
         }
         let protected = session.batch_execute(&statements::protect_previous(schema)).await;
         protected.with_context(|| "revoking privileges on trigger functions")?;
         // The subscriber gets the migration by replication, and then needs an agent that replicates roles.
         if is_publisher && globals::peer_is_current(&self.cluster, self.side, &self.tls).await? {
             self.migrate(&session, database).await?;
+        }
+        Ok(())
+    }
+
+    /// Searches a database of the subscriber for hazards if statements have arrived.
+    async fn search(&mut self, session: &Session, database: &str) -> Result<()> {
+        let count = format!(
+            "SELECT count(*) FROM {}.ddl WHERE tag <> 'REASSIGN OWNED'",
+            sql::ident(&self.cluster.tag)
+        );
+        let count = session.query_one(&count, &[]).await.with_context(|| "counting statements")?.get(0);
+        if count > 0 && self.searched.get(database) != Some(&count) {
+            self.kept.found_hazards(database, hazards::find(session, self.node.major).await?);
+            self.searched.insert(database.to_owned(), count);
         }
         Ok(())
     }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
+use pgleap_common::statements::ddl::HAZARD;
 use pgleap_common::tls::TlsIdentity;
 use pgleap_proto::node::Node;
 use pgleap_proto::side::Side;
@@ -22,10 +23,11 @@ use super::reads::balancer;
 use super::reads::bounds::Bounds;
 use super::sampler::{Sample, Sampler};
 use super::stale_slots;
-use super::{ddl_upkeep, globals, left_ddl};
+use super::{ddl_upkeep, globals, left_ddl, resync};
 use crate::config::AgentConfig;
 use crate::error::Result;
 use crate::fence::hold;
+use crate::pg::hazards::Hazard;
 use crate::pg::sql;
 use crate::pg::subscriptions::{self, Launcher};
 use crate::records::{self, KeptBalancer};
@@ -54,6 +56,7 @@ pub struct MonitoredNode {
     strays: Mutex<Vec<StrayRows>>,
     ddl: Mutex<Vec<LeftDdl>>,
     globals: Mutex<Vec<LeftDdl>>,
+    hazards: Mutex<Vec<LeftDdl>>,
     /// Those of the heartbeat, by database.
     sessions: Mutex<HashMap<String, Weak<sql::Session>>>,
 }
@@ -110,9 +113,23 @@ impl MonitoredNode {
         *self.globals.lock().unwrap_or_else(PoisonError::into_inner) = changes;
     }
 
-    /// The remembered DDL, and changes of roles and settings.
+    /// Remembers the hazards of one database.
+    pub(super) fn found_hazards(&self, database: &str, hazards: Vec<Hazard>) {
+        let mut known = self.hazards.lock().unwrap_or_else(PoisonError::into_inner);
+        known.retain(|hazard| hazard.database != database);
+        known.extend(hazards.into_iter().map(|Hazard { message, fix }| LeftDdl {
+            database: database.to_owned(),
+            tag: HAZARD.to_owned(),
+            object: message,
+            reason: fix,
+            only_told: true,
+            ..LeftDdl::default()
+        }));
+    }
+
+    /// The remembered DDL, changes of roles and settings, and hazards.
     pub fn left_ddl(&self) -> Vec<LeftDdl> {
-        [&self.ddl, &self.globals]
+        [&self.ddl, &self.globals, &self.hazards]
             .map(|list| list.lock().unwrap_or_else(PoisonError::into_inner).clone())
             .concat()
     }
@@ -213,6 +230,7 @@ impl NodeMonitors {
                     strays: Mutex::default(),
                     ddl: Mutex::default(),
                     globals: Mutex::default(),
+                    hazards: Mutex::default(),
                     sessions: Mutex::default(),
                 });
                 let token = ended.child_token();
@@ -250,6 +268,9 @@ impl NodeMonitors {
             tokio::spawn(async move { ended.run_until_cancelled(task).await });
             let (task, ended) =
                 (ddl_upkeep::watch(kept.clone(), self.config.clone(), self.tls.clone()), token.clone());
+            tokio::spawn(async move { ended.run_until_cancelled(task).await });
+            let (task, ended) =
+                (resync::watch(kept.clone(), self.config.clone(), self.tls.clone()), token.clone());
             tokio::spawn(async move { ended.run_until_cancelled(task).await });
         } else {
             let guarding = guard(kept.clone(), operation.to_owned(), self.config.clone());

@@ -10,6 +10,7 @@ use pgleap_proto::side::Side;
 use pgleap_proto::traffic::LeftDdl;
 
 use super::keeper::MonitoredNode;
+use super::resync::is_task;
 use crate::error::{Result, WithContext, required};
 use crate::globals::user_mappings;
 use crate::pg::sql::{self, Session, ident};
@@ -33,7 +34,7 @@ pub(super) async fn watch(kept: Arc<MonitoredNode>, tls: TlsIdentity) {
     loop {
         match list(&kept, &node, &cluster.tag, subscription, &databases).await {
             Ok(found) => {
-                let next = found.iter().find(|left| left.reason.is_empty()).cloned();
+                let next = found.iter().find(|left| left.reason.is_empty() && !is_task(left)).cloned();
                 kept.left(found);
                 while running.try_join_next().is_some() {}
                 if let Some(next) = next.filter(|_| running.is_empty()) {
@@ -69,7 +70,7 @@ async fn list(
         }
         let sql = format!(
             "SELECT id::text, tag, coalesce(settings ->> 'table', facts ->> 'object', ''), outcome FROM {table} \
-             WHERE {IS_LEFT} ORDER BY at LIMIT {MOST}"
+             WHERE {IS_LEFT} ORDER BY outcome <> 'pending', at LIMIT {MOST}"
         );
         let rows = match session.query(&sql, &[]).await {
             Ok(rows) => rows,
@@ -79,7 +80,11 @@ async fn list(
         left.extend(rows.iter().map(|row| {
             let outcome: &str = row.get(3);
             let told = outcome.strip_prefix(altered_settings::TOLD);
-            let reason = if outcome == "later" { String::new() } else { redacted(told.unwrap_or(outcome)) };
+            let reason = if matches!(outcome, "later" | "pending") {
+                String::new()
+            } else {
+                redacted(told.unwrap_or(outcome))
+            };
             LeftDdl {
                 database: database.clone(),
                 id: row.get(0),

@@ -28,6 +28,7 @@ mod leaders;
 mod left_ddl;
 mod metrics;
 pub mod reads;
+pub mod resync;
 mod sampler;
 pub(crate) mod stale_slots;
 

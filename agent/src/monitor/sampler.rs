@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::path::Path;
 
+use pgleap_common::statements::ddl::RESYNC;
 use pgleap_proto::Lsn;
 use pgleap_proto::node::Node;
 use pgleap_proto::side::Side;
@@ -233,7 +234,8 @@ impl Sampler {
         let mut databases = Vec::new();
         for database in cluster.databases.iter().map(|database| &database.database) {
             match self.mark(&node, database, &cluster.tag, leaders).await {
-                Ok(mark_us) => databases.push(Held {
+                Ok(Err(incomplete)) => return Ok((server, Err(incomplete))),
+                Ok(Ok(mark_us)) => databases.push(Held {
                     database: database.clone(),
                     mark_us,
                     origin: origins.get(database).copied().filter(|lsn| lsn.is_valid()),
@@ -257,21 +259,31 @@ impl Sampler {
         Some(format!("node {} {}", node.name, why?))
     }
 
-    /// The younger of the marker rows whose clock is known, on this agent's clock.
+    /// The younger of the marker rows whose clock is known, on this agent's clock. The inner error names
+    /// a table that lacks rows, however young the marker is; the node must not serve reads then.
     async fn mark(
         &mut self,
         node: &Node,
         database: &str,
         tag: &str,
         leaders: &Leaders,
-    ) -> Result<Option<i64>> {
+    ) -> Result<Result<Option<i64>, String>> {
         let session = session(&mut self.sessions, node, database).await?;
+        let schema = sql::ident(tag);
         let statement = format!(
-            "SELECT side, (extract(epoch FROM at) * 1000000)::bigint FROM {}.marker WHERE isfinite(at)",
-            sql::ident(tag)
+            "SELECT side, (extract(epoch FROM at) * 1000000)::bigint, to_regclass($1) IS NOT NULL FROM {schema}.marker \
+             WHERE isfinite(at)"
         );
         let doing = || format!("reading the marker of database \"{database}\" of node {}", node.name);
-        let rows = session.query(&statement, &[]).await.with_context(doing)?;
+        let rows = session.query(&statement, &[&format!("{schema}.state")]).await.with_context(doing)?;
+        let mut incomplete = None;
+        if rows.first().is_some_and(|row| row.get(2)) {
+            let statement = format!(
+                "SELECT settings ->> 'table' FROM {schema}.ddl WHERE outcome <> 'done' AND tag = '{RESYNC}' \
+                 AND facts ->> 'step' IN ('stale', 'copying') LIMIT 1"
+            );
+            incomplete = session.query_opt(&statement, &[]).await.with_context(doing)?;
+        }
         let times = rows.iter().filter_map(|row| {
             let side =
                 [Side::Old, Side::New].into_iter().find(|side| side.name() == row.get::<_, &str>(0))?;
@@ -282,7 +294,14 @@ impl Sampler {
             // An open session with template1 would make CREATE DATABASE fail.
             self.sessions.remove(database);
         }
-        Ok(youngest)
+        Ok(match incomplete {
+            None => Ok(youngest),
+            Some(row) => Err(format!(
+                "table {} of database \"{database}\" is being resynchronized on node {}",
+                row.get::<_, &str>(0),
+                node.name
+            )),
+        })
     }
 }
 

@@ -7,6 +7,7 @@ pub mod control;
 pub mod ctl;
 pub mod ddl;
 pub mod extensions;
+pub mod hazards;
 pub mod hba;
 pub mod history;
 pub mod identities;

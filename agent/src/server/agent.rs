@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use pgleap_common::tls::TlsIdentity;
 use pgleap_proto::agent::agent_server::Agent;
+use pgleap_proto::agent::compare_request::What;
 use pgleap_proto::agent::{
     CompareRequest, DefinitionsReply, DefinitionsRequest, EvidenceReply, EvidenceRequest, ForgetReply,
     ForgetRequest, HelloReply, HelloRequest, InspectReply, InspectRequest, LagReply, LagRequest, OfferReply,
@@ -158,7 +159,10 @@ impl Agent for AgentService {
         &self,
         request: Request<CompareRequest>,
     ) -> Result<Response<Self::CompareStream>, Status> {
-        let who = self.callers.reads(&request, "compare rows")?;
+        let who = match request.get_ref().what {
+            Some(What::Resync(_)) => self.callers.acts(&request, "resynchronize tables").await?,
+            _ => self.callers.reads(&request, "compare rows")?,
+        };
         let request = request.into_inner();
         tracing::info!(%who, operation = request.operation, "comparison asked for");
         let watch = comparison::run(&self.host, &self.tls, request);

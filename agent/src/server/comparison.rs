@@ -5,13 +5,14 @@ use std::sync::Arc;
 use pgleap_common::tls::TlsIdentity;
 use pgleap_proto::agent::compare_request::What;
 use pgleap_proto::agent::{CompareRequest, Done, Failed, Finished, finished};
-use pgleap_proto::step::{Output, Validate, output};
+use pgleap_proto::step::{Output, ValidatedOutput, output};
 use tokio::sync::watch;
 
 use super::Host;
 use crate::error::{Result, StepError};
 use crate::redact::redacted;
 use crate::report::Reporter;
+use crate::resync::Resync;
 use crate::run::Watch;
 use crate::validate::indexes;
 use crate::validate::request::{Compare, until_switchover};
@@ -47,11 +48,11 @@ async fn compare(
     report: &Reporter,
     CompareRequest { operation, what }: &CompareRequest,
 ) -> Result<output::Kind> {
+    let compare = Compare { config: &host.config, tls, operation, report };
     let work = async {
         match what {
-            Some(What::Rows(params)) => {
-                rows(&Compare { config: &host.config, tls, operation, report }, params).await
-            }
+            Some(What::Rows(params)) => compare.rows(params, compare.progress(params)?).await.map(rows),
+            Some(What::Resync(params)) => Resync { compare, params }.run().await.map(rows),
             Some(What::Indexes(params)) => {
                 indexes::check(params, report).await.map(output::Kind::CheckedIndexes)
             }
@@ -62,10 +63,9 @@ async fn compare(
 }
 
 /// The keys of differing rows stay on this host.
-async fn rows(compare: &Compare<'_>, params: &Validate) -> Result<output::Kind> {
-    let mut output = compare.rows(params, compare.progress(params)?).await?;
+fn rows(mut output: ValidatedOutput) -> output::Kind {
     for difference in &mut output.differing {
         difference.examples = difference.examples.drain(..).map(redacted).collect();
     }
-    Ok(output::Kind::Validated(output))
+    output::Kind::Validated(output)
 }

@@ -1,4 +1,4 @@
-//! The service for other agents. It only reads, and only what was offered to their hosts.
+//! The service for other agents. It gives access only to what was offered to their hosts.
 
 use std::sync::Arc;
 
@@ -6,8 +6,9 @@ use pgleap_common::tls::{Peer, Role};
 use pgleap_proto::agent::peer_server::Peer as PeerMethods;
 use pgleap_proto::agent::{
     GlobalsReply, GlobalsRequest, HashRowsReply, HashRowsRequest, LeadershipReply, LeadershipRequest,
-    ManifestEntry, ManifestRequest, OfferedRowsReply, OfferedRowsRequest, RsyncFrame, SlotPositionsReply,
-    SlotPositionsRequest, TablesReply, TablesRequest, UserMappingsReply, UserMappingsRequest,
+    ManifestEntry, ManifestRequest, OfferedRowsReply, OfferedRowsRequest, ResyncReply, ResyncRequest,
+    RsyncFrame, SlotPositionsReply, SlotPositionsRequest, TablesReply, TablesRequest, UserMappingsReply,
+    UserMappingsRequest,
 };
 use tonic::{Request, Response, Status, Streaming};
 
@@ -81,6 +82,11 @@ impl PeerMethods for PeerService {
     ) -> Result<Response<UserMappingsReply>, Status> {
         let peer = agent(&request, "read user mappings")?;
         rows::user_mappings(&self.host, &peer, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn resync(&self, request: Request<ResyncRequest>) -> Result<Response<ResyncReply>, Status> {
+        let peer = agent(&request, "resynchronize tables")?;
+        rows::resync(&self.host, &peer, request.into_inner()).await.map(Response::new)
     }
 
     async fn leadership(

@@ -4,8 +4,8 @@
 use pgleap_common::tls::Peer;
 use pgleap_proto::agent::{
     GlobalsReply, GlobalsRequest, HashRowsReply, HashRowsRequest, LeadershipReply, LeadershipRequest,
-    SlotPositionsReply, SlotPositionsRequest, TablesReply, TablesRequest, UserMappingsReply,
-    UserMappingsRequest,
+    ResyncReply, ResyncRequest, SlotPositionsReply, SlotPositionsRequest, TablesReply, TablesRequest,
+    UserMappingsReply, UserMappingsRequest,
 };
 use pgleap_proto::node::Node;
 use tonic::Status;
@@ -88,6 +88,12 @@ pub(super) async fn user_mappings(
     let mappings = user_mappings::list(&session).await.map_err(refuse)?;
     session.back();
     Ok(UserMappingsReply { mappings })
+}
+
+/// The publisher's part of a resynchronization. It needs an explicit offer, because it writes.
+pub(super) async fn resync(host: &Host, peer: &Peer, request: ResyncRequest) -> Result<ResyncReply, Status> {
+    let node = offered_secrets(host, peer, request.node.as_ref(), |database| *database == request.database)?;
+    crate::resync::publisher::answer(&node, &request).await.map_err(refuse)
 }
 
 /// The tables of one database that validation compares.

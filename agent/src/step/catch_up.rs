@@ -9,7 +9,7 @@ use pgleap_proto::Lsn;
 use pgleap_proto::agent::peer_client::PeerClient;
 use pgleap_proto::agent::{SlotPosition, SlotPositionsReply, SlotPositionsRequest};
 use pgleap_proto::node::{Conninfo, Node};
-use pgleap_proto::step::{CatchUp, CaughtUpOutput, DatabaseSlot, Output, output};
+use pgleap_proto::step::{CatchUp, CaughtUpOutput, DatabaseSlot, Output, Validate, output};
 use tonic::transport::Channel;
 
 use super::{Probe, Step};
@@ -19,6 +19,8 @@ use crate::peer_client;
 use crate::pg::server_log::ServerLog;
 use crate::pg::subscriptions::Launcher;
 use crate::pg::{relations, sql, subscriptions};
+use crate::resync::Resync;
+use crate::validate::request::Compare;
 use crate::wait::Wait;
 
 /// A subscription may be without a worker for this long before the step fails.
@@ -59,6 +61,16 @@ impl CatchUpStep {
         reply
             .map(tonic::Response::into_inner)
             .map_err(|status| peer_client::refused(&node.host, "reading the positions of the slots", &status))
+    }
+
+    /// Copies the tables whose DDL could not be replayed. No monitor runs yet that would do so.
+    async fn finish_copies(&self, cx: &Context) -> Result<()> {
+        let CatchUp { node, publisher_node, publisher_agent, subscription, slots, .. } = self.0.clone();
+        let params =
+            Validate { node, publisher_node, publisher_agent, subscription, slots, ..Validate::default() };
+        let compare =
+            Compare { config: &cx.config, tls: &cx.tls, operation: &cx.operation, report: &cx.report };
+        Resync { compare, params: &params }.copy_all().await
     }
 
     /// Returns the number of subscribed tables. Fails unless they are exactly the published ones and all
@@ -224,6 +236,7 @@ impl Step for CatchUpStep {
     async fn verify(&self, cx: &Context) -> Result<Output> {
         // A second mark proves that replication goes on. It costs only what was written meanwhile.
         let mark = self.pass_mark(cx).await?;
+        self.finish_copies(cx).await?;
         let relations = self.check_relations().await?;
         let caught_up = CaughtUpOutput { mark_lsn: mark.0, relations };
         Ok(Output { kind: Some(output::Kind::CaughtUp(caught_up)) })

@@ -16,6 +16,7 @@ use crate::context::Context;
 use crate::definitions;
 use crate::error::{Result, StepError, WithContext};
 use crate::globals::{self, Mode};
+use crate::pg::ddl::{Installed, installed};
 use crate::pg::sql::{self, Session, ident};
 
 /// See [`CreateMarker`].
@@ -162,8 +163,8 @@ impl Step for CreateMarkerStep {
             {
                 let logins: Vec<&str> = self.0.logins.iter().map(String::as_str).collect();
                 let subscriptions = [self.0.tag.as_str(), self.0.reverse_tag.as_str()];
-                statements =
-                    format!("{statements};\n{}", ddl::create(&self.0.tag, subscriptions, &logins, policy));
+                let create = ddl::create(&self.0.tag, subscriptions, &logins, policy, !self.0.manual_resync);
+                statements = format!("{statements};\n{create}");
             }
             // The probe has refused a schema that belongs to somebody else.
             if found != Found::Another {
@@ -198,6 +199,9 @@ impl Step for CreateMarkerStep {
                 Found::Nothing | Found::Another => continue,
                 Found::Ours { ddl: false, .. } => {}
                 Found::Ours { ddl: true, .. } => {
+                    if installed(&session, &self.0.tag).await? == Installed::Current {
+                        session.batch_execute(&ddl::end_resyncs(&self.0.tag)).await.with_context(doing)?;
+                    }
                     session.batch_execute(&ddl::give_timeouts_back(&self.0.tag)).await.with_context(doing)?;
                 }
             }

@@ -11,6 +11,7 @@ use super::{Probe, Step};
 use crate::context::Context;
 use crate::error::{Result, StepError};
 use crate::evidence;
+use crate::resync::Resync;
 use crate::validate::record::{self, Progress};
 use crate::validate::request::{Compare, examples};
 use crate::validate::scope::Scope;
@@ -48,6 +49,7 @@ impl Step for ValidateStep {
         let (new, old) = self.nodes()?;
         let (state_dir, operation) = (&cx.config.state_dir, cx.operation.as_str());
         let compare = Compare { config: &cx.config, tls: &cx.tls, operation, report: &cx.report };
+        Resync { compare, params: &self.params }.copy_all().await?;
         // Never goes on with an interrupted comparison: somebody may have repaired rows since.
         let progress = Progress::begin(state_dir, operation, Scope::default());
         let output = compare.rows(&self.params, progress).await?;

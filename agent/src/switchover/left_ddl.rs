@@ -1,6 +1,7 @@
 //! Finds DDL of the source that has arrived on the target and has not run there. The monitor lists such statements
 //! every few seconds, which misses the last ones before the fence.
 
+use pgleap_common::statements::ddl::COMPARE;
 use tokio_postgres::Statement;
 
 use super::sessions::Database;
@@ -24,7 +25,7 @@ impl LeftDdl {
         }
         let told = literal(TOLD);
         let sql = format!(
-            "SELECT tag FROM {table} WHERE {IS_LEFT} AND NOT starts_with(outcome, {told}) ORDER BY at LIMIT 1"
+            "SELECT tag FROM {table} WHERE {IS_LEFT} AND tag <> '{COMPARE}' AND NOT starts_with(outcome, {told}) ORDER BY at LIMIT 1"
         );
         Ok(LeftDdl(Some(database.session.prepare(&sql).await.with_context(|| doing(database))?)))
     }

@@ -7,6 +7,7 @@ use futures::future::{try_join, try_join_all};
 use pgleap_proto::Lsn;
 use pgleap_proto::agent::peer_client::PeerClient;
 use pgleap_proto::agent::{SlotPositionsRequest, TablesRequest};
+use pgleap_proto::side::Side;
 use pgleap_proto::traffic::{
     ArmSourceReply, ArmSourceRequest, ArmTargetReply, ArmTargetRequest, FenceReply, SequenceState,
 };
@@ -284,7 +285,7 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
         globals: Subscriber::connect(
             &call.config,
             &view.cluster,
-            crate::monitor::side(request.side)?,
+            Side::of_message(request.side).ok_or_else(|| StepError::new("the request names no side"))?,
             &call.tls,
         )
         .await?,

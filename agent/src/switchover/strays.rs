@@ -15,6 +15,7 @@ use super::sessions::{Database, Sessions};
 use super::slots;
 use super::view::View;
 use crate::error::{Result, StepError, WithContext};
+use crate::pg::ddl::{self, Installed};
 use crate::pg::sql::ident;
 
 /// Where the operator reads what to do with such rows.
@@ -26,13 +27,15 @@ const MOST: i64 = 20;
 /// Counts changes by table, from messages of pgoutput (version 1). Insert, Update and Delete begin with the
 /// table's oid. Truncate has its first oid behind a count and a byte. Origin follows the Begin of a
 /// transaction that was applied. The numbers are the codes of the messages' letters.
-const COUNT: &str = "WITH found AS MATERIALIZED (SELECT xid, get_byte(data, 0) AS kind, \
+const COUNT: &str = "WITH found AS MATERIALIZED (SELECT xid, lsn, get_byte(data, 0) AS kind, \
        ('x' || encode(substring(data FROM CASE get_byte(data, 0) WHEN 84 THEN 7 ELSE 2 END FOR 4), 'hex'))::bit(32)::bigint AS relation \
        FROM pg_logical_slot_peek_binary_changes($1::text::name, $2::text::pg_lsn, NULL, VARIADIC $3::text[]) \
        WHERE get_byte(data, 0) IN (73, 85, 68, 84, 79)) \
      SELECT CASE WHEN c.oid IS NULL THEN 'that was dropped' ELSE format('%I.%I', n.nspname, c.relname) END, count(*) \
      FROM found f LEFT JOIN pg_class c ON c.oid::bigint = f.relation LEFT JOIN pg_namespace n ON n.oid = c.relnamespace \
      WHERE f.kind <> 79 AND f.xid NOT IN (SELECT xid FROM found WHERE kind = 79) AND n.nspname::text IS DISTINCT FROM $4 \
+       AND NOT EXISTS (SELECT FROM jsonb_to_recordset($6::text::jsonb) AS r(relation bigint, since pg_lsn, until pg_lsn) \
+         WHERE r.relation = f.relation AND f.lsn BETWEEN r.since AND r.until) \
      GROUP BY 1 ORDER BY 2 DESC, 1 LIMIT $5";
 
 /// Options that make pgoutput send what this side publishes.
@@ -49,10 +52,21 @@ pub(super) fn options(view: &View) -> Vec<String> {
 pub(super) async fn count(view: &View, database: &Database, from: Lsn, upto: Lsn) -> Result<Vec<StrayRows>> {
     let slot = view.own_slot(&database.facts);
     let position = upto.to_string();
-    let rows =
-        database.session.fetch(COUNT, &[&slot, &position, &options(view), &view.cluster.tag, &MOST]).await;
-    let rows = rows
-        .with_context(|| format!("looking for rows that were not replicated in replication slot {slot}"))?;
+    let (session, schema, options) = (&database.session, &view.cluster.tag, options(view));
+    let doing = || format!("looking for rows that were not replicated in replication slot {slot}");
+    let count_without = async |replaced: &str| {
+        session
+            .fetch(COUNT, &[&slot, &position, &options, schema, &MOST, &replaced])
+            .await
+            .with_context(doing)
+    };
+    let mut rows = count_without("[]").await?;
+    if !rows.is_empty() && ddl::installed(session, schema).await? == Installed::Current {
+        let sql = format!("SELECT jsonb_agg(r)::text FROM {}.replaced_rows() AS r", ident(schema));
+        if let Some(replaced) = session.query_one(&sql, &[]).await.with_context(doing)?.get(0) {
+            rows = count_without(replaced).await?;
+        }
+    }
     let stray = |row: &tokio_postgres::Row| StrayRows {
         database: database.facts.database.clone(),
         table: row.get(0),
@@ -65,7 +79,7 @@ pub(super) async fn count(view: &View, database: &Database, from: Lsn, upto: Lsn
 
 /// Has the server plan the count. With a limit of no rows, it reads no slot.
 pub(super) async fn warm_up(view: &View, database: &Database) -> Result<()> {
-    let planned = database.session.fetch(COUNT, &[&"", &"0/0", &options(view), &"", &0_i64]).await;
+    let planned = database.session.fetch(COUNT, &[&"", &"0/0", &options(view), &"", &0_i64, &"[]"]).await;
     planned.map(drop).with_context(|| "preparing statements")
 }
 

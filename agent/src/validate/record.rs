@@ -74,6 +74,8 @@ impl Record for Ended {
 pub struct Progress {
     /// State directory and operation. `None`: only in memory.
     place: Option<(PathBuf, String)>,
+    /// No person has asked for it, so it leaves the record of an interrupted comparison alone.
+    pub is_background: bool,
     state: Mutex<(Unfinished, Option<Instant>)>,
 }
 
@@ -83,21 +85,31 @@ impl Progress {
         Progress::of(state_dir, operation, Unfinished { scope, ..Unfinished::default() })
     }
 
+    /// The same comparison, of which only the result is recorded.
+    pub fn in_background(self) -> Progress {
+        Progress { is_background: true, ..self }
+    }
+
+    /// The place for the record of the progress.
+    fn resumable(&self) -> Option<&(PathBuf, String)> {
+        self.place.as_ref().filter(|_| !self.is_background)
+    }
+
     /// Records that the comparison starts. This replaces the record of an interrupted one.
     ///
     /// # Errors
     /// When the record cannot be written.
     pub fn start(&self) -> Result<()> {
-        let Some((state_dir, operation)) = &self.place else { return Ok(()) };
+        let Some((state_dir, operation)) = self.resumable() else { return Ok(()) };
         records::save_compact(state_dir, operation, UNFINISHED, &self.lock().0)
     }
 
-    /// Removes the record of a comparison that has failed, so that it does not go on.
+    /// Removes the record of the progress, so that the comparison cannot be resumed.
     ///
     /// # Errors
     /// When the record cannot be removed.
     pub fn give_up(&self) -> Result<()> {
-        self.place.as_ref().map_or(Ok(()), |(state_dir, operation)| interrupt(state_dir, operation))
+        self.resumable().map_or(Ok(()), |(state_dir, operation)| interrupt(state_dir, operation))
     }
 
     /// Goes on with an interrupted comparison; `None` if there is none.
@@ -111,7 +123,7 @@ impl Progress {
 
     fn of(state_dir: &Path, operation: &str, unfinished: Unfinished) -> Progress {
         let place = Some((state_dir.to_owned(), operation.to_owned()));
-        Progress { place, state: Mutex::new((unfinished, Some(Instant::now()))) }
+        Progress { place, is_background: false, state: Mutex::new((unfinished, Some(Instant::now()))) }
     }
 
     /// What the comparison covers.
@@ -211,7 +223,7 @@ impl Progress {
         if let Some(earlier) = remaining(other) {
             records::save(state_dir, operation, other, &earlier)?;
         }
-        records::remove::<Unfinished>(state_dir, operation, UNFINISHED)
+        self.give_up()
     }
 
     fn finish(
@@ -230,7 +242,7 @@ impl Progress {
     }
 
     fn save(&self, mut state: MutexGuard<'_, (Unfinished, Option<Instant>)>) -> Result<()> {
-        let Some((state_dir, operation)) = &self.place else { return Ok(()) };
+        let Some((state_dir, operation)) = self.resumable() else { return Ok(()) };
         if state.1.is_some_and(|at| at.elapsed() < EVERY) {
             return Ok(());
         }

@@ -27,6 +27,7 @@ const CHUNK_ROWS: u32 = 100_000;
 const ENDING: Duration = Duration::from_secs(5);
 
 /// What a request may use.
+#[derive(Clone, Copy)]
 pub struct Compare<'a> {
     /// The agent's configuration.
     pub config: &'a AgentConfig,
@@ -51,6 +52,7 @@ impl Compare<'_> {
         let writer = Arc::new(Side::new(writer.clone(), Box::new(remote), rate));
         let slots = params.slots.iter().map(|slot| (slot.database.clone(), slot.slot.clone()));
         let or = |given: u32, default: u32| if given == 0 { default } else { given };
+        let is_background = progress.is_background;
         let comparison = Comparison {
             applied: Arc::new(BySlots::new(writer.clone(), slots)),
             writer,
@@ -62,7 +64,9 @@ impl Compare<'_> {
             progress: Arc::new(progress),
         };
         let output = comparison.run(self.report.clone()).await?;
-        evidence::keep(&self.config.state_dir, self.operation, examples(&output).collect())?;
+        if !is_background || !output.differing.is_empty() {
+            evidence::keep(&self.config.state_dir, self.operation, examples(&output).collect())?;
+        }
         Ok(output)
     }
 
@@ -97,16 +101,47 @@ pub fn examples(output: &ValidatedOutput) -> impl Iterator<Item = String> {
     })
 }
 
-/// Operations for which a person has rows or indexes compared now, and how to end that.
-static ASKED: Mutex<Vec<(String, CancellationToken)>> = Mutex::new(Vec::new());
+/// The comparisons that are running: at most one for each operation.
+static RUNNING: Mutex<Vec<Running>> = Mutex::new(Vec::new());
 
-/// Entry in [`ASKED`].
-struct Asked(String);
+struct Running {
+    operation: String,
+    is_background: bool,
+    ended: CancellationToken,
+}
 
-impl Drop for Asked {
-    fn drop(&mut self) {
-        ASKED.lock().unwrap_or_else(PoisonError::into_inner).retain(|(operation, _)| *operation != self.0);
+/// An entry in [`RUNNING`].
+struct Turn(String, CancellationToken);
+
+impl Turn {
+    /// `None` while another comparison runs. One that a person has asked for ends one in the background.
+    fn take(operation: &str, is_background: bool) -> Option<Turn> {
+        let mut running = RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(other) = running.iter().find(|other| other.operation == operation) {
+            if other.is_background && !is_background {
+                other.ended.cancel();
+            }
+            return None;
+        }
+        let ended = CancellationToken::new();
+        running.push(Running { operation: operation.to_owned(), is_background, ended: ended.clone() });
+        Some(Turn(operation.to_owned(), ended))
     }
+}
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        RUNNING.lock().unwrap_or_else(PoisonError::into_inner).retain(|running| running.operation != self.0);
+    }
+}
+
+/// Does the work as long as no person has rows compared, and no switchover begins.
+///
+/// # Errors
+/// Those of the work.
+pub async fn in_background(operation: &str, work: impl Future<Output = Result<()>>) -> Result<()> {
+    let Some(turn) = Turn::take(operation, true) else { return Ok(()) };
+    turn.1.run_until_cancelled(work).await.unwrap_or(Ok(()))
 }
 
 /// Does work that a person asked for, unless a switchover begins. There is only one such work for an operation
@@ -115,27 +150,20 @@ impl Drop for Asked {
 /// # Errors
 /// Those of the work, and when it may not begin or go on.
 pub async fn until_switchover<T>(operation: &str, work: impl Future<Output = Result<T>>) -> Result<T> {
-    let ended = CancellationToken::new();
-    let begin = || {
-        let mut asked = ASKED.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_free = asked.iter().all(|(other, _)| other != operation);
-        if is_free {
-            asked.push((operation.to_owned(), ended.clone()));
-        }
-        is_free
-    };
     let wait = Wait::of(ENDING);
-    while !begin() {
+    let turn = loop {
+        if let Some(turn) = Turn::take(operation, false) {
+            break turn;
+        }
         if !wait.again().await {
             return Err(StepError::new(
                 "the rows of this cluster are being compared already; wait for that, or end it with Ctrl-C where it was started",
             ));
         }
-    }
-    let _asked = Asked(operation.to_owned());
+    };
     tokio::select! {
         outcome = work => outcome,
-        () = ended.cancelled() => Err(StepError::new(
+        () = turn.1.cancelled() => Err(StepError::new(
             "a switchover has begun, so the comparison was ended; compare again after it",
         )),
     }
@@ -144,8 +172,8 @@ pub async fn until_switchover<T>(operation: &str, work: impl Future<Output = Res
 /// Ends such work, so that it does not slow a switchover down, and does not compare with the wrong side. It
 /// cannot go on later.
 pub fn switchover_begins(state_dir: &Path, operation: &str) {
-    let asked = ASKED.lock().unwrap_or_else(PoisonError::into_inner);
-    asked.iter().filter(|(of, _)| of == operation).for_each(|(_, ended)| ended.cancel());
+    let running = RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
+    running.iter().filter(|one| one.operation == operation).for_each(|one| one.ended.cancel());
     if let Err(error) = record::interrupt(state_dir, operation) {
         tracing::warn!(operation, %error, "the record of an interrupted comparison is left");
     }

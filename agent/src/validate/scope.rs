@@ -35,7 +35,11 @@ impl Scope {
 
     /// The scope in words. Empty if it is everything.
     pub fn text(&self) -> String {
-        let tables = (!self.tables.is_empty()).then(|| format!("tables {}", self.tables.join(", ")));
+        let tables = match self.tables.len() {
+            0 => None,
+            1..=10 => Some(format!("tables {}", self.tables.join(", "))),
+            many => Some(format!("{many} tables")),
+        };
         let sample = (!self.is_without_sample()).then(|| format!("{} % of the rows", self.sample_percent));
         tables.into_iter().chain(sample).collect::<Vec<_>>().join(", ")
     }

@@ -9,8 +9,9 @@ use pgleap_common::tls::TlsIdentity;
 use pgleap_proto::agent::peer_server::{Peer, PeerServer};
 use pgleap_proto::agent::{
     GlobalsReply, GlobalsRequest, HashRowsReply, HashRowsRequest, LeadershipReply, LeadershipRequest,
-    ManifestEntry, ManifestRequest, OfferedRowsReply, OfferedRowsRequest, RsyncFrame, SlotPositionsReply,
-    SlotPositionsRequest, TablesReply, TablesRequest, UserMappingsReply, UserMappingsRequest,
+    ManifestEntry, ManifestRequest, OfferedRowsReply, OfferedRowsRequest, ResyncReply, ResyncRequest,
+    RsyncFrame, SlotPositionsReply, SlotPositionsRequest, TablesReply, TablesRequest, UserMappingsReply,
+    UserMappingsRequest,
 };
 use tonic::{Request, Response, Status, Streaming};
 
@@ -91,6 +92,10 @@ impl Peer for Leaders {
         &self,
         _: Request<UserMappingsRequest>,
     ) -> Result<Response<UserMappingsReply>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
+    async fn resync(&self, _: Request<ResyncRequest>) -> Result<Response<ResyncReply>, Status> {
         Err(Status::unimplemented(""))
     }
 

@@ -8,8 +8,9 @@ use pgleap_common::tls::{Role, TlsIdentity};
 use pgleap_proto::agent::peer_server::{Peer, PeerServer};
 use pgleap_proto::agent::{
     GlobalsReply, GlobalsRequest, HashRowsReply, HashRowsRequest, LeadershipReply, LeadershipRequest,
-    ManifestEntry, ManifestRequest, OfferedRowsReply, OfferedRowsRequest, RsyncFrame, SlotPositionsReply,
-    SlotPositionsRequest, TablesReply, TablesRequest, UserMappingsReply, UserMappingsRequest,
+    ManifestEntry, ManifestRequest, OfferedRowsReply, OfferedRowsRequest, ResyncReply, ResyncRequest,
+    RsyncFrame, SlotPositionsReply, SlotPositionsRequest, TablesReply, TablesRequest, UserMappingsReply,
+    UserMappingsRequest,
 };
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::Leader;
@@ -82,6 +83,10 @@ impl Peer for Scripted {
         &self,
         _: Request<UserMappingsRequest>,
     ) -> Result<Response<UserMappingsReply>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
+    async fn resync(&self, _: Request<ResyncRequest>) -> Result<Response<ResyncReply>, Status> {
         Err(Status::unimplemented(""))
     }
 

@@ -16,9 +16,9 @@ use pgleap_common::tls::{Role, TlsFiles, server_name};
 use pgleap_proto::agent::peer_server::{Peer, PeerServer};
 use pgleap_proto::agent::{
     FencingToken, GlobalsReply, GlobalsRequest, HashRowsReply, HashRowsRequest, LeadershipReply,
-    LeadershipRequest, ManifestEntry, ManifestRequest, OfferedRowsReply, OfferedRowsRequest, RsyncFrame,
-    SlotPositionsReply, SlotPositionsRequest, TablesReply, TablesRequest, UserMappingsReply,
-    UserMappingsRequest,
+    LeadershipRequest, ManifestEntry, ManifestRequest, OfferedRowsReply, OfferedRowsRequest, ResyncReply,
+    ResyncRequest, RsyncFrame, SlotPositionsReply, SlotPositionsRequest, TablesReply, TablesRequest,
+    UserMappingsReply, UserMappingsRequest,
 };
 use pgleap_proto::node::{Node, TablespaceMap};
 use pgleap_proto::step::{OfferFiles, Relink, VerifyRelink};
@@ -102,6 +102,10 @@ impl Peer for Service {
         &self,
         _: Request<UserMappingsRequest>,
     ) -> Result<Response<UserMappingsReply>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
+    async fn resync(&self, _: Request<ResyncRequest>) -> Result<Response<ResyncReply>, Status> {
         Err(Status::unimplemented(""))
     }
 

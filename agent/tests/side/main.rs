@@ -20,6 +20,7 @@ mod pair;
 #[path = "../postgres/mod.rs"]
 mod postgres;
 mod replay;
+mod resync;
 mod sequences;
 mod steps;
 #[path = "../support/mod.rs"]

@@ -189,6 +189,7 @@ fn create_marker_in(node: &Node, inherited: bool, databases: &[&str]) -> Kind {
         ddl: DdlPolicy::Carry.into(),
         reverse_tag: format!("{TAG}_r"),
         logins: vec!["follower".into()],
+        manual_resync: true,
     })
 }
 

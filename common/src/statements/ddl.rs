@@ -12,10 +12,17 @@ const LATER_BYTES: u64 = 1 << 30;
 /// The comment of a role that a replayed statement needed before the agent had created it.
 pub const PLACEHOLDER_ROLE: &str = "pgleap: placeholder for a role of the publisher";
 
+/// The tag of a row of table `ddl` that stands for the resynchronization of a table.
+pub const RESYNC: &str = "RESYNC";
+/// The tag of a row that stands for the comparison of a rewritten table.
+pub const COMPARE: &str = "COMPARE";
+/// The tag with which an agent reports an object that endangers replication.
+pub const HAZARD: &str = "HAZARD";
+
 const BASE: &str = include_str!("ddl/base.sql");
 const MIGRATE: &str = include_str!("ddl/migrate.sql");
 /// Functions refer to those of later scripts.
-const SCRIPTS: [&str; 13] = [
+const SCRIPTS: [&str; 16] = [
     "SET LOCAL check_function_bodies = off; SET LOCAL standard_conforming_strings = on;\n",
     include_str!("ddl/state.sql"),
     include_str!("ddl/text.sql"),
@@ -27,6 +34,9 @@ const SCRIPTS: [&str; 13] = [
     include_str!("ddl/capture.sql"),
     include_str!("ddl/sandbox.sql"),
     include_str!("ddl/apply.sql"),
+    include_str!("ddl/definition.sql"),
+    include_str!("ddl/resync.sql"),
+    include_str!("ddl/resync_publisher.sql"),
     include_str!("ddl/install.sql"),
     include_str!("ddl/privileges.sql"),
 ];
@@ -112,8 +122,15 @@ fn fill(mut script: String, schema: &str, subscriptions: [&str; 2]) -> String {
 
 /// Creates everything in the marker's schema. `subscriptions` are the names of the operation's subscriptions and
 /// publications. `logins` are the roles as which they connect. Run the script in one transaction.
-pub fn create(schema: &str, subscriptions: [&str; 2], logins: &[&str], policy: Policy) -> String {
+pub fn create(
+    schema: &str,
+    subscriptions: [&str; 2],
+    logins: &[&str],
+    policy: Policy,
+    auto_resync: bool,
+) -> String {
     fill(format!("{BASE}{}", SCRIPTS.concat()), schema, subscriptions)
+        .replace("{auto_resync}", &auto_resync.to_string())
         .replace("{policy}", &literal(policy.name()))
         .replace("{logins}", &list(logins))
 }
@@ -132,7 +149,7 @@ pub fn migrate(schema: &str, subscriptions: [&str; 2]) -> String {
          INSERT INTO {name}.ddl (tag, statement, settings, facts) VALUES ('CREATE SCHEMA', {}, '{{}}', '{{}}'); \
          SET LOCAL session_replication_role = origin; \
          UPDATE {name}.ddl SET statement = NULL WHERE tag ~ '^(CREATE|ALTER) (USER MAPPING|SUBSCRIPTION)$'",
-        literal(&fill(script, schema, subscriptions))
+        literal(&fill(script, schema, subscriptions).replace("{auto_resync}", "true"))
     )
 }
 
@@ -167,6 +184,11 @@ pub fn give_timeouts_back(schema: &str) -> String {
     format!("SELECT {}.be_patient(false)", ident(schema))
 }
 
+/// Removes the slots and privileges of unfinished resynchronizations. Run it before the schema is dropped.
+pub fn end_resyncs(schema: &str) -> String {
+    format!("SELECT {}.end_resyncs()", ident(schema))
+}
+
 /// Records what has changed in roles and the like on `side`, which takes the writes.
 pub fn share(schema: &str, side: &str) -> String {
     format!("SELECT {}.share({})", ident(schema), literal(side).trim_start())
@@ -183,10 +205,15 @@ mod tests {
 
     #[test]
     fn every_placeholder_is_filled_in() {
-        let script =
-            create("pgleap_ab12cd", ["pgleap_ab12cd", "pgleap_ab12cd_r"], &["replicator"], Policy::Carry);
+        let script = create(
+            "pgleap_ab12cd",
+            ["pgleap_ab12cd", "pgleap_ab12cd_r"],
+            &["replicator"],
+            Policy::Carry,
+            true,
+        );
         let migration = migrate("pgleap_ab12cd", ["pgleap_ab12cd", "pgleap_ab12cd_r"]);
-        let keys = "schema subscriptions logins policy later on_ settings replayed start_ name identifier unusable placeholder";
+        let keys = "schema subscriptions logins policy later on_ settings replayed start_ name} identifier unusable placeholder auto_";
         for key in keys.split(' ').map(|key| format!("{{{key}")) {
             assert!(!script.contains(&key) && !migration.contains(&key), "{key}");
         }

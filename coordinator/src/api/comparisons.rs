@@ -3,7 +3,9 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
+use pgleap_common::statements::ddl::COMPARE;
 use pgleap_proto::traffic::Comparison;
+use tokio::time::Instant;
 
 use super::Api;
 use super::diff::{Compared, NotCompared};
@@ -19,6 +21,9 @@ pub(super) const DIFFERING_ROWS: &str = "differing-rows";
 
 /// Longest wait for the validation results of one agent.
 const ANSWER: Duration = Duration::from_secs(5);
+/// Longest wait for the comparisons of rewritten tables, and the time between two questions.
+const COMPARISONS: Duration = Duration::from_secs(60);
+const AGAIN: Duration = Duration::from_millis(250);
 /// Number of objects that a refusal names.
 const NAMED: usize = 10;
 /// Longest description of one object, so that the end of a refusal is not cut off.
@@ -56,6 +61,7 @@ impl Api {
         if accept.iter().any(|accepted| accepted == DIFFERING_ROWS) {
             return Ok(());
         }
+        self.wait_for_comparisons(operation, topology).await?;
         // A result stays on the host that ran the validation, which may be that of a former primary.
         let mut by_host = HashMap::new();
         let known = self.live.traffic_now(&operation.id).nodes;
@@ -71,6 +77,35 @@ impl Api {
             by_host.extend(seen.map(|seen| (&at.host, seen.comparisons)));
         }
         rows_verdict(by_host.into_values().flatten().collect(), &operation.plan.cluster)
+    }
+
+    /// Waits until the subscriber's agent has compared the tables that DDL has rewritten so far.
+    async fn wait_for_comparisons(
+        &self,
+        operation: &Operation,
+        topology: &TrafficTopology,
+    ) -> Result<(), String> {
+        let at = topology.leader(operation.traffic.writer.other());
+        let due = async || {
+            let seen = observe(&self.agents, &operation.id, at, ANSWER).await.unwrap_or_default();
+            seen.ddl.into_iter().filter(|left| left.tag == COMPARE).collect::<Vec<_>>()
+        };
+        let (mut left, deadline) = (due().await, Instant::now() + COMPARISONS);
+        while !left.is_empty() {
+            if Instant::now() >= deadline {
+                let tables =
+                    list(left.iter().map(|one| format!("{}: {}", one.database, one.object)), left.len());
+                return Err(format!(
+                    "tables that DDL has rewritten are still being compared:\n{tables}\nNothing was changed. Try again when `pgleap \
+                     status {}` no longer names them, or move the writes anyway with --accept {DIFFERING_ROWS}.",
+                    operation.plan.cluster
+                ));
+            }
+            tokio::time::sleep(AGAIN).await;
+            let now = due().await;
+            left.retain(|one| now.contains(one));
+        }
+        Ok(())
     }
 }
 
@@ -90,7 +125,7 @@ fn rows_verdict(mut results: Vec<Comparison>, cluster: &str) -> Result<(), Strin
     };
     Err(format!(
         "the last validation found tables whose rows differ between the two clusters:\n{tables}\nNothing was changed. See the keys \
-         with `pgleap evidence {cluster}`, repair the rows and run `pgleap validate {cluster}` again, or move the writes anyway with \
+         with `pgleap evidence {cluster}`, copy the tables again with `pgleap resync {cluster} --tables TABLE`, or move the writes anyway with \
          --accept {DIFFERING_ROWS}."
     ))
 }

@@ -18,7 +18,11 @@ pub(super) fn add(status: &mut OperationStatus, operation: &Operation, now: &Tra
         |side: Side| now.nodes.get(&topology.leader(side).what.name).and_then(|seen| seen.as_ref().ok());
     let Some(seen) = answer(side) else { return };
     let node = &topology.leader(side).what;
-    let mut found = problems(Follower { side, node }, seen, time_to_apply(&operation.plan.traffic));
+    let mut found = problems(
+        Follower { cluster: &operation.plan.cluster, side, node },
+        seen,
+        time_to_apply(&operation.plan.traffic),
+    );
     // Without its agent the write owner writes no heartbeat, so nobody can tell how old the newest applied
     // change is.
     let beats = answer(side.other()).is_some();

@@ -62,9 +62,10 @@ use pgleap_proto::fleet::{
     CancelRequest, CheckEvent, CheckRequest, CompareStatementsReply, CompareStatementsRequest, DiffReply,
     DiffRequest, EventsRequest, EvidenceReply, EvidenceRequest, FinishReply, FinishRequest, HeldClients,
     HoldReply, HoldRequest, LagStatus, OperationEvent, PlanReply, PlanRequest, ProceedReply, ProceedRequest,
-    RetryReply, RetryRequest, ShowFleetReply, ShowFleetRequest, StartReply, StartRequest, StartRolloutReply,
-    StartRolloutRequest, StatusReply, StatusRequest, SwitchReadsReply, SwitchReadsRequest, SwitchoverReply,
-    SwitchoverRequest, TrySwitchoverReply, TrySwitchoverRequest, ValidateEvent, ValidateRequest,
+    ResyncRequest, RetryReply, RetryRequest, ShowFleetReply, ShowFleetRequest, StartReply, StartRequest,
+    StartRolloutReply, StartRolloutRequest, StatusReply, StatusRequest, SwitchReadsReply, SwitchReadsRequest,
+    SwitchoverReply, SwitchoverRequest, TrySwitchoverReply, TrySwitchoverRequest, ValidateEvent,
+    ValidateRequest,
 };
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
@@ -112,6 +113,7 @@ impl Fleet for Api {
     type CheckStream = Events<CheckEvent>;
     type EventsStream = Events<OperationEvent>;
     type ValidateStream = Events<ValidateEvent>;
+    type ResyncStream = Events<ValidateEvent>;
 
     async fn apply_fleet(
         &self,
@@ -223,6 +225,12 @@ impl Fleet for Api {
     ) -> Result<Response<Self::ValidateStream>, Status> {
         let (asked, request) = self.audit.admit(request, CHANGE, "compare rows").await?;
         let result = self.run_validate(&asked, request).await;
+        asked.answer(result).await
+    }
+
+    async fn resync(&self, request: Request<ResyncRequest>) -> Result<Response<Self::ResyncStream>, Status> {
+        let (asked, request) = self.audit.admit(request, CHANGE, "resynchronize tables").await?;
+        let result = self.run_resync(&asked, request).await;
         asked.answer(result).await
     }
 

@@ -1,10 +1,10 @@
 //! `validate`: has the leader that follows compare its rows with those of the one that takes the writes, and
 //! passes its progress on live. On request, it then has the indexes of the new cluster checked. Both end when
-//! the caller disconnects.
+//! the caller disconnects. `resync` has tables recreated before they are compared.
 
 use pgleap_proto::agent::compare_request::What;
 use pgleap_proto::agent::{CompareRequest, Finished, finished, step_event};
-use pgleap_proto::fleet::{ComparedNodes, ValidateEvent, ValidateRequest, validate_event};
+use pgleap_proto::fleet::{ComparedNodes, ResyncRequest, ValidateEvent, ValidateRequest, validate_event};
 use pgleap_proto::node::Node;
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::{CheckIndexes, DatabaseSlot, Validate, output};
@@ -36,12 +36,51 @@ impl Api {
         if request.sample_percent > 100 {
             return Err(Status::invalid_argument("a sample has from 1 to 100 percent of the rows"));
         }
-        let topology = comparable(operation).map_err(Status::failed_precondition)?;
+        let topology = comparable(operation, |kind| matches!(kind, Kind::Validate(_)))
+            .map_err(Status::failed_precondition)?;
         let writer = operation.traffic.writer;
-        let mut calls = vec![rows(operation, &topology, writer, &request)];
+        let mut calls = vec![to_subscriber(
+            operation,
+            &topology,
+            What::Rows(rows(operation, &topology, writer, &request)),
+        )];
         if request.indexes {
             calls.push(indexes(operation, &topology, &request));
         }
+        self.relay(asked, &topology, writer, calls).await
+    }
+
+    pub(super) async fn run_resync(
+        &self,
+        asked: &Asked,
+        ResyncRequest { name, tables, database }: ResyncRequest,
+    ) -> Result<Events<ValidateEvent>, Status> {
+        let state = self.raft.read().await.map_err(refused)?.state;
+        let operation = find(&state, &name)?;
+        if tables.is_empty() {
+            return Err(Status::invalid_argument("no tables are named for the resynchronization"));
+        }
+        // A table may be what keeps the new cluster from catching up.
+        let topology = comparable(operation, |kind| matches!(kind, Kind::CatchUp(_)));
+        let (topology, writer) = (topology.map_err(Status::failed_precondition)?, operation.traffic.writer);
+        let mut params =
+            rows(operation, &topology, writer, &ValidateRequest { tables, ..Default::default() });
+        params.slots.retain(|slot| database.is_empty() || slot.database == database);
+        if params.slots.is_empty() {
+            return Err(Status::invalid_argument(format!("no replicated database is called \"{database}\"")));
+        }
+        let call = to_subscriber(operation, &topology, What::Resync(params));
+        self.relay(asked, &topology, writer, vec![call]).await
+    }
+
+    /// Makes the calls one after another, and returns their events.
+    async fn relay(
+        &self,
+        asked: &Asked,
+        topology: &TrafficTopology,
+        writer: Side,
+        calls: Vec<Call>,
+    ) -> Result<Events<ValidateEvent>, Status> {
         // The comparison loads the servers, so the audit log has it even if it is interrupted.
         self.audit.done(asked).await?;
         let nodes = ComparedNodes {
@@ -129,8 +168,8 @@ fn result(finished: Finished) -> Result<validate_event::Kind, String> {
     }
 }
 
-/// PURE: both leaders, if one follows the other.
-fn comparable(operation: &Operation) -> Result<TrafficTopology, String> {
+/// PURE: both leaders, if one follows the other and the step `from` may begin.
+fn comparable(operation: &Operation, from: fn(&Kind) -> bool) -> Result<TrafficTopology, String> {
     let cluster = &operation.plan.cluster;
     let (status, topology) = (operation.status_name(), operation.plan.traffic_topology());
     let topology = topology.ok_or("this plan was made by an older pgleap")?;
@@ -146,7 +185,7 @@ fn comparable(operation: &Operation) -> Result<TrafficTopology, String> {
             return Err(format!("the operation of cluster {cluster} is {status}: no side follows the other"));
         }
     }
-    let step = operation.plan.steps.iter().find(|step| matches!(step.action.kind, Some(Kind::Validate(_))));
+    let step = operation.plan.steps.iter().find(|step| step.action.kind.as_ref().is_some_and(from));
     let done = |id: &String| operation.steps.get(id).is_some_and(|record| record.state == StepState::Done);
     if step.is_some_and(|step| step.after.iter().all(done)) {
         return Ok(topology);
@@ -157,8 +196,19 @@ fn comparable(operation: &Operation) -> Result<TrafficTopology, String> {
     ))
 }
 
-/// PURE: the call to the leader that follows.
-fn rows(operation: &Operation, topology: &TrafficTopology, writer: Side, request: &ValidateRequest) -> Call {
+/// PURE: a call to the subscriber's primary.
+fn to_subscriber(operation: &Operation, topology: &TrafficTopology, what: What) -> Call {
+    let request = CompareRequest { operation: operation.id.clone(), what: Some(what) };
+    Call { at: topology.leader(operation.traffic.writer.other()).clone(), request }
+}
+
+/// PURE: the parameters of a comparison of rows.
+fn rows(
+    operation: &Operation,
+    topology: &TrafficTopology,
+    writer: Side,
+    request: &ValidateRequest,
+) -> Validate {
     let planned = operation.plan.steps.iter().find_map(|step| match &step.action.kind {
         Some(Kind::Validate(validate)) => Some(validate.clone()),
         _ => None,
@@ -175,7 +225,7 @@ fn rows(operation: &Operation, topology: &TrafficTopology, writer: Side, request
         lsn: 0,
     });
     let rate = request.rows_per_second;
-    let validate = Validate {
+    Validate {
         node: Some(follower.what.clone()),
         publisher_node: publisher.node,
         publisher_agent: publisher.agent,
@@ -190,9 +240,7 @@ fn rows(operation: &Operation, topology: &TrafficTopology, writer: Side, request
         tables: request.tables.clone(),
         sample_percent: request.sample_percent,
         resume: request.resume,
-    };
-    let request = CompareRequest { operation: operation.id.clone(), what: Some(What::Rows(validate)) };
-    Call { at: follower.clone(), request }
+    }
 }
 
 /// PURE: the call to the new leader, whose indexes an upgrade may have damaged.

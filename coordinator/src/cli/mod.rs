@@ -26,6 +26,7 @@ mod pki;
 mod plan;
 mod rehearse;
 mod rehearse_command;
+mod resync;
 mod retry;
 mod screen;
 mod serve;
@@ -120,7 +121,7 @@ Exit codes:
   5  the operation stopped and waits for you (`watch`, `cancel --wait`, `finish`)
   6  `switchover` or `reverse` was tried and taken back; clients are where they were. Or `rehearse` found that it would be
   7  nothing goes on by itself, and one side does not follow the other as it should (`watch --until-idle`); or it lacks definitions
-     that have to come along (`diff`), or rows differ (`validate`), or a statement gets a dearer plan (`statements`, `rehearse`)
+     that have to come along (`diff`), or rows differ (`validate`, `resync`), or a statement gets a dearer plan (`statements`, `rehearse`)
 
 Environment:
   PGLEAP_COORDINATOR  hosts of the coordinators, separated by commas; port 7430 unless they say another one
@@ -195,6 +196,9 @@ enum Verb {
     Diff(diff::Diff),
     /// Compare the rows on both sides while writes go on, and on request check the indexes of the new cluster. Changes nothing
     Validate(validate::Validate),
+    /// Recreate tables on the subscriber from the publisher, with definition and rows, while replication and clients continue. Then
+    /// compare them
+    Resync(resync::Resync),
     /// Compare the plans that both majors make for the most expensive statements. Changes nothing. For operators; it is noted
     Statements(statements::Statements),
     /// List who asked for what, and what was refused
@@ -276,6 +280,7 @@ async fn run(verb: Verb, connection: &Connection, out: &mut Out) -> Outcome {
         Verb::Evidence(verb) => verb.run(connection, out).await,
         Verb::Diff(verb) => verb.run(connection, out).await,
         Verb::Validate(verb) => verb.run(connection, out).await,
+        Verb::Resync(verb) => verb.run(connection, out).await,
         Verb::Statements(verb) => verb.run(connection, out).await,
         Verb::Audit(verb) => verb.run(connection, out).await,
         Verb::Cancel(verb) => verb.run(connection, out).await,

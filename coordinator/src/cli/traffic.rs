@@ -79,13 +79,17 @@ fn reads(out: &Out, wanted: u32, balancer: &BalancerStatus) -> String {
 
 /// The result of a comparison.
 fn rows(out: &Out, comparison: &Comparison) -> String {
-    let Comparison { seconds_ago, tables, differing, scope, .. } = comparison;
+    let Comparison { seconds_ago, tables, differing, scope, unresolved_tables, .. } = comparison;
     let scope = if scope.is_empty() { String::new() } else { format!(" ({scope})") };
     let result = match differing {
         0 => format!("{tables} tables are the same on both sides"),
         _ => out.paint(Tone::Bad, &format!("{differing} of {tables} tables DIFFER")),
     };
-    format!("compared {} ago{scope}: {result}", format::seconds(*seconds_ago as f64))
+    let fix = match unresolved_tables.as_slice() {
+        [] => String::new(),
+        tables => format!("; repair with `pgleap resync`: {}", tables.join(", ")),
+    };
+    format!("compared {} ago{scope}: {result}{fix}", format::seconds(*seconds_ago as f64))
 }
 
 fn node(out: &Out, node: &NodeStatus) -> String {

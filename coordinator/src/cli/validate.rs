@@ -8,7 +8,7 @@ use pgleap_proto::agent::Progress;
 use pgleap_proto::fleet::{ComparedNodes, ValidateEvent, ValidateRequest, validate_event};
 use pgleap_proto::step::{CheckedIndexesOutput, ValidatedOutput};
 use tokio::time::Instant;
-use tonic::Code;
+use tonic::{Code, Streaming};
 
 use super::format;
 use super::output::{Out, Tone};
@@ -55,69 +55,76 @@ impl Validate {
             indexes: self.indexes,
             rows_per_second: self.rows_per_second.unwrap_or_default(),
         };
-        let mut stream = connection.open().await?.validate(request).await?.into_inner();
-        let spinner =
-            if out.terminal && !out.json { ProgressBar::new_spinner() } else { ProgressBar::hidden() };
-        spinner.enable_steady_tick(Duration::from_millis(120));
-        let mut pace = Pace { first: None, said: Instant::now() };
-        let (mut nodes, mut is_different) = (ComparedNodes::default(), false);
-        let resume = format!("go on with: pgleap validate {} --resume", self.name);
-        loop {
-            let event = tokio::select! {
-                event = stream.message() => event.map_err(|status| match status.code() {
-                    Code::Unavailable | Code::Unknown => Failure::Unreachable(format!(
-                        "the coordinator went away, and the comparison ended with it; {resume}"
-                    )),
-                    _ => status.into(),
-                })?,
-                _ = tokio::signal::ctrl_c() => {
-                    spinner.finish_and_clear();
-                    return Err(Failure::Refused(format!("the comparison was ended; {resume}")));
-                }
-            };
-            let Some(ValidateEvent { kind: Some(kind) }) = event else { break };
-            if out.json {
-                out.value(&ValidateEvent { kind: Some(kind.clone()) })?;
-            }
-            match kind {
-                validate_event::Kind::Nodes(found) => nodes = found,
-                validate_event::Kind::Progress(progress) => {
-                    let text = pace.text(&progress);
-                    if !out.terminal && pace.said.elapsed() >= EVERY {
-                        pace.said = Instant::now();
-                        out.talk(&text);
-                    }
-                    spinner.set_message(text);
-                }
-                validate_event::Kind::Log(_) => {}
-                validate_event::Kind::Rows(found) => {
-                    is_different |= !found.differing.is_empty();
-                    pace.first = None;
-                    if !out.json {
-                        spinner.suspend(|| {
-                            rows(out, &nodes, &found).iter().try_for_each(|line| out.line(line))
-                        })?;
-                    }
-                }
-                validate_event::Kind::Indexes(found) => {
-                    is_different |= !found.damaged.is_empty();
-                    if !out.json {
-                        spinner
-                            .suspend(|| indexes(out, &found).iter().try_for_each(|line| out.line(line)))?;
-                    }
-                }
-            }
-        }
-        spinner.finish_and_clear();
-        if nodes.writer.is_empty() {
-            return Err(Failure::Refused("the comparison was cut off; run it again".to_owned()));
-        }
-        if is_different {
-            out.talk(&format!("to see the keys of rows that differ: pgleap evidence {}", self.name));
-            return Err(Failure::NeedsAttention);
-        }
-        Ok(())
+        let events = connection.open().await?.validate(request).await?.into_inner();
+        show(events, out, &self.name, &format!("go on with: pgleap validate {} --resume", self.name)).await
     }
+}
+
+/// Shows the progress and the result of a comparison. `resume` says what to do after an interruption.
+pub(super) async fn show(
+    mut stream: Streaming<ValidateEvent>,
+    out: &mut Out,
+    name: &str,
+    resume: &str,
+) -> Outcome {
+    let spinner = if out.terminal && !out.json { ProgressBar::new_spinner() } else { ProgressBar::hidden() };
+    spinner.enable_steady_tick(Duration::from_millis(120));
+    let mut pace = Pace { first: None, said: Instant::now() };
+    let (mut nodes, mut is_different) = (ComparedNodes::default(), false);
+    loop {
+        let event = tokio::select! {
+            event = stream.message() => event.map_err(|status| match status.code() {
+                Code::Unavailable | Code::Unknown => Failure::Unreachable(format!(
+                    "the coordinator went away, and the comparison ended with it; {resume}"
+                )),
+                _ => status.into(),
+            })?,
+            _ = tokio::signal::ctrl_c() => {
+                spinner.finish_and_clear();
+                return Err(Failure::Refused(format!("the comparison was ended; {resume}")));
+            }
+        };
+        let Some(ValidateEvent { kind: Some(kind) }) = event else { break };
+        if out.json {
+            out.value(&ValidateEvent { kind: Some(kind.clone()) })?;
+        }
+        match kind {
+            validate_event::Kind::Nodes(found) => nodes = found,
+            validate_event::Kind::Progress(progress) => {
+                let text = pace.text(&progress);
+                if !out.terminal && pace.said.elapsed() >= EVERY {
+                    pace.said = Instant::now();
+                    out.talk(&text);
+                }
+                spinner.set_message(text);
+            }
+            validate_event::Kind::Log(_) => {}
+            validate_event::Kind::Rows(found) => {
+                is_different |= !found.differing.is_empty();
+                pace.first = None;
+                if !out.json {
+                    spinner
+                        .suspend(|| rows(out, &nodes, &found).iter().try_for_each(|line| out.line(line)))?;
+                }
+            }
+            validate_event::Kind::Indexes(found) => {
+                is_different |= !found.damaged.is_empty();
+                if !out.json {
+                    spinner.suspend(|| indexes(out, &found).iter().try_for_each(|line| out.line(line)))?;
+                }
+            }
+        }
+    }
+    spinner.finish_and_clear();
+    if nodes.writer.is_empty() {
+        return Err(Failure::Refused("the comparison was cut off; run it again".to_owned()));
+    }
+    if is_different {
+        out.talk(&format!("to see the keys of rows that differ: pgleap evidence {name}"));
+        out.talk(&format!("to copy a table again: pgleap resync {name} --tables TABLE"));
+        return Err(Failure::NeedsAttention);
+    }
+    Ok(())
 }
 
 impl Pace {

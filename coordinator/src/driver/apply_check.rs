@@ -44,7 +44,7 @@ pub(crate) async fn wait_until_applied(
             continue;
         };
         let waited = began.elapsed();
-        let mut found = problems(Follower { side, node: &at.what }, &seen, waited);
+        let mut found = problems(Follower { cluster: operation, side, node: &at.what }, &seen, waited);
         found.retain(|problem| !problem.is_accepted(accepted));
         if found.is_empty() {
             return Ok(());
@@ -71,7 +71,7 @@ pub(crate) async fn certain_failures(
 ) -> Vec<Problem> {
     let at = topology.leader(side);
     let Some(seen) = observe(agents, operation, at, limit).await else { return Vec::new() };
-    let mut found = problems(Follower { side, node: &at.what }, &seen, Duration::MAX);
+    let mut found = problems(Follower { cluster: operation, side, node: &at.what }, &seen, Duration::MAX);
     found.retain(|problem| problem.certain && matches!(problem.kind, Kind::Failing | Kind::Disabled));
     found
 }

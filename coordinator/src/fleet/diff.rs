@@ -99,6 +99,7 @@ fn cluster_changes(name: &str, old: &ClusterSpec, new: &ClusterSpec, changes: &m
             ("options.verify_sample_percent", p.verify_sample_percent.to_string()),
             ("options.disk_margin_percent", p.disk_margin_percent.to_string()),
             ("options.ddl", p.ddl.name().to_owned()),
+            ("options.resync", if p.manual_resync { "manual" } else { "automatic" }.to_owned()),
             ("options.validate.parallel", p.validate.parallel.to_string()),
             ("options.validate.chunk_rows", p.validate.chunk_rows.to_string()),
             ("options.validate.rows_per_second", p.validate.rows_per_second.to_string()),

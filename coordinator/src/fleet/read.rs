@@ -233,6 +233,7 @@ fn options(mut section: Section<'_, '_>) -> OptionsSpec {
     let margin = section.optional_number("disk_margin_percent", 0, 1000);
     let ddl = section.optional_choice("ddl", &DdlSpec::NAMES.map(|(name, _)| name));
     let ddl = DdlSpec::NAMES.into_iter().find(|(name, _)| Some(*name) == ddl).map(|(_, policy)| policy);
+    let resync = section.optional_choice("resync", &["automatic", "manual"]);
     let mut validate = section.section("validate", None);
     let rows = ValidateSpec {
         parallel: validate.optional_number("parallel", 1, 64).map_or(usual.validate.parallel, small),
@@ -251,6 +252,7 @@ fn options(mut section: Section<'_, '_>) -> OptionsSpec {
         verify_sample_percent: sample.map_or(usual.verify_sample_percent, small),
         disk_margin_percent: margin.map_or(usual.disk_margin_percent, small),
         ddl: ddl.unwrap_or(usual.ddl),
+        manual_resync: resync == Some("manual"),
         validate: rows,
     }
 }

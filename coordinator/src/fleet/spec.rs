@@ -221,6 +221,9 @@ pub struct OptionsSpec {
     /// What happens to DDL on the side that takes the writes.
     #[serde(default)]
     pub ddl: DdlSpec,
+    /// Tables are resynchronized only by `pgleap resync`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub manual_resync: bool,
     /// Options for comparing all rows.
     pub validate: ValidateSpec,
 }
@@ -288,6 +291,7 @@ impl Default for OptionsSpec {
             verify_sample_percent: 5,
             disk_margin_percent: 20,
             ddl: DdlSpec::default(),
+            manual_resync: false,
             validate: ValidateSpec::default(),
         }
     }

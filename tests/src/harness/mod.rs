@@ -42,7 +42,7 @@ pub use cluster::{Cluster, ClusterOptions};
 pub use eventually::eventually;
 pub use fleet::{Fleet, FleetOptions};
 pub use paths::Binaries;
-pub use postgres::{Server, connect};
+pub use postgres::{REPLICATOR, Server, connect};
 pub(crate) use saved::SavedFleets;
 pub use skip::skip;
 pub use traffic::TrafficOptions;

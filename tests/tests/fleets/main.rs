@@ -57,6 +57,7 @@ mod poolers;
 mod programs;
 mod rehearse;
 mod released;
+mod resync;
 mod rooms;
 mod run_twice;
 mod setbacks;

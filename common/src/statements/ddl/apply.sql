@@ -99,13 +99,20 @@ DECLARE
   -- Going on without one of these would lose or change rows.
   shapes_rows boolean := NEW.tag ~ '^(CREATE TABLE|CREATE TABLE AS|SELECT INTO|CREATE SCHEMA|ALTER TABLE|ALTER SCHEMA|DROP TABLE|DROP SCHEMA|(CREATE|ALTER|DROP) (TYPE|DOMAIN)|IMPORT FOREIGN SCHEMA)$'
     OR coalesce(NEW.facts ? 'tables', false);
-  by_hand text := format('do by hand what it does, and then: INSERT INTO {schema}.by_hand VALUES (''%s''). Replication goes on by itself.', NEW.id);
+  by_hand text := format('do by hand what it does, and then: INSERT INTO {schema}.by_hand VALUES (''%s''). Replication goes on by itself.', NEW.id)
+    || coalesce(' Or resynchronize table ' || (NEW.facts #>> '{outlines,0,name,0}') || '.' || (NEW.facts #>> '{outlines,0,name,1}') || ': pgleap resync.', '');
 BEGIN
   -- For the rows that may follow.
   PERFORM set_config('pgleap.keep_readers', CASE WHEN NEW.facts -> 'keep_readers' = 'true' THEN 'on' ELSE 'off' END, true),
     set_config('pgleap.search_path', coalesce(NEW.settings ->> 'search_path', ''), true);
   NEW.outcome := 'done';
-  IF EXISTS (SELECT FROM {schema}.by_hand WHERE id = NEW.id) THEN
+  PERFORM {schema}.before_replay(NEW.facts);
+  IF NEW.tag = 'DEFINITION' THEN
+    PERFORM {schema}.receive_definition(NEW.facts);
+    RETURN NEW;
+  ELSIF EXISTS (SELECT FROM {schema}.by_hand WHERE id = NEW.id) THEN
+    NULL;
+  ELSIF NEW.problem IS NOT NULL AND {schema}.resync_instead(NEW.facts) THEN
     NULL;
   ELSIF NEW.problem IS NOT NULL THEN
     IF shapes_rows THEN
@@ -135,13 +142,18 @@ BEGIN
         RAISE;
       ELSIF SQLSTATE IN ('42P01', '42704') AND EXISTS (SELECT FROM {schema}.ddl WHERE outcome <> 'done' AND outcome = 'later') THEN
         RAISE EXCEPTION USING ERRCODE = SQLSTATE, MESSAGE = format('pgleap: this %s waits for an index that is being built: %s', NEW.tag, SQLERRM);
+      ELSIF {schema}.resync_instead(NEW.facts) THEN
+        RAISE WARNING 'pgleap: % of % could not be replayed, so the table is resynchronized: %', NEW.tag, NEW.facts ->> 'object', SQLERRM;
       ELSIF shapes_rows THEN
         RAISE EXCEPTION USING ERRCODE = SQLSTATE, MESSAGE = format('pgleap: this %s of the other side cannot run here: %s', NEW.tag, SQLERRM),
           DETAIL = NEW.statement, HINT = 'After SET default_transaction_read_only = off, remove what is in its way, or ' || by_hand;
+      ELSE
+        NEW.outcome := 'failed: ' || SQLERRM;
       END IF;
-      NEW.outcome := 'failed: ' || SQLERRM;
     END;
   END IF;
+  IF NEW.facts ? 'resync' THEN PERFORM {schema}.resync(NEW.facts -> 'resync', false); END IF;
+  PERFORM {schema}.after_replay(NEW.facts);
   IF NEW.facts ? 'tables' THEN PERFORM {schema}.follow(NEW.facts -> 'tables'); END IF;
   RETURN NEW;
 END $$;

@@ -93,12 +93,18 @@ BEGIN
     WHEN {schema}.policy() = 'warn' THEN 'the operator wants it done by hand (ddl = "warn")'
     WHEN plan.statements = '{}' THEN 'its text could not be identified' END;
   IF EXISTS (SELECT FROM unnest(plan.copy) AS t WHERE pg_table_size(t) > {later}) THEN
-    problem := 'the rows of a large table would have to be sent with it, because they would not provably be the same';
+    IF {schema}.resyncs_automatically() THEN
+      plan.facts := plan.facts || jsonb_build_object('resync', {schema}.outlines(plan.copy));
+    ELSE
+      problem := 'the rows of a large table would have to be sent with it, because they would not provably be the same';
+    END IF;
     plan.copy := '{}';
   END IF;
   SELECT plan.facts || {schema}.privilege_facts(role, array_to_string(plan.statements, ' '), objects, dropped) || jsonb_build_object(
       'object', coalesce((SELECT object_identity FROM pg_event_trigger_ddl_commands() ORDER BY command_tag <> tag LIMIT 1), dropped #>> '{named,0}'),
       'version', current_setting('server_version_num'), 'alternatives', plan.statements[2:], 'tables', {schema}.names(tables),
+      'outlines', CASE WHEN tag IN ('CREATE TABLE', 'CREATE TABLE AS', 'SELECT INTO', 'CREATE SCHEMA', 'ALTER TABLE') THEN {schema}.outlines(relations) END,
+      'rewritten', {schema}.names(ARRAY(SELECT key::oid FROM jsonb_each_text(rewrites) WHERE value::int & 6 <> 0)),
       'dropped', dropped -> 'keys', 'named', dropped -> 'named', 'objects', coalesce(jsonb_agg(key) FILTER (WHERE state = 'exists'), '[]'),
       'states', coalesce(facts -> 'comment', '{}') || coalesce(jsonb_object_agg(key, state), '{}'), 'repairs', jsonb_object_agg(key, repair))
     INTO facts FROM {schema}.describe_all(objects)

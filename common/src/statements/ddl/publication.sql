@@ -62,12 +62,11 @@ END $$;
 -- Subscribes to these tables from this transaction on, which REFRESH PUBLICATION cannot do. On the publisher the
 -- subscription is disabled, and has to know the tables when it is enabled.
 CREATE FUNCTION {schema}.subscribe(tables oid[], wanted oid[]) RETURNS void LANGUAGE plpgsql AS $$
-DECLARE subscription oid := (SELECT s.oid FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid
-  WHERE s.subname IN ({subscriptions}) AND d.datname = current_database() LIMIT 1);
+DECLARE subscription oid := {schema}.subscription();
 BEGIN
   DELETE FROM pg_subscription_rel WHERE srrelid = ANY (tables) AND srrelid <> ALL (wanted) AND srsubid = subscription;
   INSERT INTO pg_subscription_rel (srsubid, srrelid, srsubstate, srsublsn) SELECT subscription, t, 'r', NULL FROM unnest(wanted) AS t
-  WHERE subscription IS NOT NULL AND NOT EXISTS (SELECT FROM pg_subscription_rel WHERE srrelid = t AND srsubid = subscription);
+  WHERE subscription IS NOT NULL AND NOT EXISTS (SELECT FROM pg_subscription_rel WHERE srrelid = t AND srsubid = subscription) AND NOT {schema}.is_stale(t);
 END $$;
 
 -- Publishes and subscribes to tables that the caller has locked. Returns those that were not published before.

@@ -30,10 +30,13 @@ $$;
 
 -- A table's columns as a statement. Defaults, constraints and indexes follow as repairs.
 CREATE FUNCTION {schema}.create_table(id oid, if_not_exists text DEFAULT '') RETURNS text LANGUAGE sql STABLE AS $$
-  SELECT format('CREATE %sTABLE %s%s (%s)%s%s', CASE c.relpersistence WHEN 'u' THEN 'UNLOGGED ' END, if_not_exists, id::regclass,
+  SELECT format('CREATE %sTABLE %s%s (%s)%s%s%s', CASE c.relpersistence WHEN 'u' THEN 'UNLOGGED ' END, if_not_exists, id::regclass,
     (SELECT string_agg(concat_ws(' ', quote_ident(a.attname), format_type(a.atttypid, a.atttypmod),
-       'COLLATE ' || nullif(a.attcollation, t.typcollation)::regcollation, CASE WHEN a.attnotnull THEN 'NOT NULL' END), ', ' ORDER BY a.attnum)
-     FROM pg_attribute a JOIN pg_type t ON t.oid = a.atttypid WHERE a.attrelid = id AND a.attnum > 0 AND NOT a.attisdropped),
+       'COLLATE ' || nullif(a.attcollation, t.typcollation)::regcollation, CASE WHEN a.attnotnull THEN 'NOT NULL' END,
+       'GENERATED ALWAYS AS (' || pg_get_expr(d.adbin, id) || CASE a.attgenerated WHEN 's' THEN ') STORED' ELSE ') VIRTUAL' END), ', ' ORDER BY a.attnum)
+     FROM pg_attribute a JOIN pg_type t ON t.oid = a.atttypid LEFT JOIN pg_attrdef d ON d.adrelid = id AND d.adnum = a.attnum AND a.attgenerated <> ''
+     WHERE a.attrelid = id AND a.attnum > 0 AND NOT a.attisdropped),
+    CASE c.relkind WHEN 'p' THEN ' PARTITION BY ' || pg_get_partkeydef(id) END,
     (SELECT ' WITH (' || string_agg(format('%I = %L', option_name, option_value), ', ') || ')' FROM pg_options_to_table(c.reloptions)),
     (SELECT ' TABLESPACE ' || quote_ident(spcname) FROM pg_tablespace WHERE oid = c.reltablespace))
   FROM pg_class c WHERE c.oid = id

@@ -60,8 +60,8 @@ DECLARE
   owner name := (SELECT pg_get_userbyid(relowner) FROM pg_class WHERE oid = relation);
   saved jsonb;
 BEGIN
-  IF relation IS NULL THEN
-    -- A materialized view whose CREATE has failed, which `pgleap status` reports. A missing table stops replication earlier.
+  IF relation IS NULL OR {schema}.is_stale(relation) THEN
+    -- A materialized view whose CREATE has failed, which `pgleap status` reports, or a table whose rows will be copied.
     NULL;
   ELSIF NEW.columns IS NOT NULL THEN
     saved := {schema}.empty_without_checks(relation, current_setting('pgleap.keep_readers', true) = 'on');

@@ -29,6 +29,7 @@ pub(in crate::plan) fn create_marker(draft: &Draft<'_>, _: &NewNodeSpec) -> Acti
         ddl: DdlPolicy::from(draft.cluster.options.ddl).into(),
         reverse_tag: draft.reverse_tag(),
         logins: draft.logins().map(str::to_owned).into(),
+        manual_resync: draft.cluster.options.manual_resync,
     }))
 }
 

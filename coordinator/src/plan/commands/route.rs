@@ -18,6 +18,7 @@ pub(in crate::plan) fn create_marker(draft: &Draft<'_>, _: &NewNodeSpec) -> Vec<
         [draft.tag, &draft.reverse_tag()],
         &draft.logins(),
         draft.cluster.options.ddl.into(),
+        !draft.cluster.options.manual_resync,
     );
     for (nth, slot) in draft.slots.iter().enumerate() {
         commands.push(match nth {

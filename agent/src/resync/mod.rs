@@ -1,0 +1,202 @@
+//! Recreates tables on the subscriber from the publisher, and compares them afterwards. The state is in the
+//! subscriber's database, so any number of callers may drive it, and each may be interrupted.
+//! `docs/design/ddl.md` explains the design.
+
+pub mod publisher;
+mod tasks;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use pgleap_common::statements::schema_of;
+use pgleap_proto::agent::ResyncRequest;
+use pgleap_proto::agent::resync_request::Call;
+use pgleap_proto::step::{Validate, ValidatedOutput};
+use serde::Deserialize;
+use tonic::Code;
+
+use self::tasks::{Action, Task, Tasks};
+use crate::error::{Result, StepError, WithContext, required};
+use crate::peer_client;
+use crate::redact::redacted;
+use crate::validate::record::Progress;
+use crate::validate::request::Compare;
+use crate::validate::scope::Scope;
+
+/// Time between two rounds over the tasks.
+const EVERY: Duration = Duration::from_millis(500);
+
+/// One direction of replication, on the subscriber's host.
+pub struct Resync<'a> {
+    /// For the comparison and the connection to the publisher's agent.
+    pub compare: Compare<'a>,
+    /// Both primaries, the subscription and its databases.
+    pub params: &'a Validate,
+}
+
+#[derive(Deserialize)]
+struct Outline {
+    name: (String, String),
+}
+
+impl Resync<'_> {
+    /// Resynchronizes the tables that `params.tables` names, or goes on with that, and compares them.
+    ///
+    /// # Errors
+    /// Before anything changes, when a pattern matches no table. When a table cannot be created or copied.
+    pub async fn run(&self) -> Result<ValidatedOutput> {
+        let databases = self.connect().await?;
+        if databases.len() < self.params.slots.len() {
+            return Err(StepError::new(
+                "tables cannot be resynchronized with the functions of an older release; replace the agents of both primaries. An \
+                 operation that does not replicate DDL cannot resynchronize tables",
+            ));
+        }
+        let (mut found, mut named) = (Vec::new(), BTreeSet::new());
+        for pattern in &self.params.tables {
+            let before = found.len();
+            for tasks in &databases {
+                let text = self.call(tasks, Call::FindTables(pattern.clone())).await??;
+                let outlines: Vec<Outline> =
+                    serde_json::from_str(&text).with_context(|| "reading the publisher's tables")?;
+                found.extend((!outlines.is_empty()).then_some((tasks, text)));
+                let name = |Outline { name: (schema, table) }| (&tasks.database, format!("{schema}.{table}"));
+                named.extend(outlines.into_iter().map(name));
+            }
+            if found.len() == before {
+                return Err(StepError::new(format!(
+                    "no replicated table is called \"{pattern}\"; write schema.table or table, with * for any text"
+                )));
+            }
+        }
+        for (tasks, outlines) in found {
+            tasks.begin(&outlines).await?;
+        }
+        let is_named = |task: &Task| named.contains(&(&task.database, task.table.clone()));
+        let copied = self.copy(&databases, is_named).await?;
+        self.compare(&databases, copied, true).await
+    }
+
+    /// Returns when no table is stale or being copied.
+    ///
+    /// # Errors
+    /// When a table cannot be created or copied.
+    pub async fn copy_all(&self) -> Result<()> {
+        self.copy(&self.connect().await?, |_| true).await.map(drop)
+    }
+
+    /// Compares the tables that have been copied or rewritten.
+    ///
+    /// # Errors
+    /// When the comparison cannot run.
+    pub async fn compare_due(&self) -> Result<()> {
+        let (databases, mut due) = (self.connect().await?, Vec::new());
+        for tasks in &databases {
+            due.extend(tasks.due().await?);
+        }
+        self.compare(&databases, due, false).await.map(drop)
+    }
+
+    async fn connect(&self) -> Result<Vec<Tasks>> {
+        let (node, schema) = (required(&self.params.node, "node")?, schema_of(&self.params.subscription));
+        let mut databases = Vec::new();
+        for slot in &self.params.slots {
+            databases.extend(Tasks::connect(node, &slot.database, schema).await?);
+        }
+        Ok(databases)
+    }
+
+    /// Drives all tasks until the `wanted` ones are copied, and returns those.
+    async fn copy(&self, databases: &[Tasks], wanted: impl Fn(&Task) -> bool) -> Result<Vec<Task>> {
+        loop {
+            let mut all = Vec::new();
+            for tasks in databases {
+                all.extend(self.round(tasks).await?.into_iter().filter(&wanted));
+            }
+            let copying: Vec<&Task> = all.iter().filter(|task| task.is_copying()).collect();
+            let Some(first) = copying.first() else { return failures(&all).map_or(Ok(all), Err) };
+            let doing = if let Action::Wait(doing) = &first.action { doing } else { "asking the publisher" };
+            let (done, total) = ((all.len() - copying.len()) as u64, all.len() as u64);
+            let message = format!("{}: {}: {doing}", first.database, first.table);
+            self.compare.report.progress(done, total, "tables", message);
+            tokio::time::sleep(EVERY).await;
+        }
+    }
+
+    /// Makes the calls that are due in one database, and returns its tasks.
+    async fn round(&self, tasks: &Tasks) -> Result<Vec<Task>> {
+        let mut due = tasks.due().await?;
+        for task in &mut due {
+            let call = match &task.action {
+                Action::DropSlot(slot) => Call::DropSlot(slot.clone()),
+                Action::Ask(request) => Call::SendDefinition(request.clone()),
+                _ => continue,
+            };
+            let is_slot = matches!(call, Call::DropSlot(_));
+            match self.call(tasks, call).await? {
+                Ok(_) => tasks.done(task, false).await?,
+                Err(refusal) => {
+                    task.action = Action::Wait(refusal.message);
+                    // The next copy of that table would use the same slot.
+                    if is_slot {
+                        break;
+                    }
+                }
+            }
+        }
+        Ok(due)
+    }
+
+    /// The inner error is the server's, such as a lock timeout. It may pass.
+    async fn call(&self, tasks: &Tasks, call: Call) -> Result<Result<String>> {
+        let node = required(&self.params.publisher_node, "publisher_node")?;
+        let mut peer =
+            peer_client::connect(&self.params.publisher_agent, &node.host, self.compare.tls).await?;
+        let request = ResyncRequest {
+            node: Some(node.clone()),
+            database: tasks.database.clone(),
+            schema: schema_of(&self.params.subscription).to_owned(),
+            call: Some(call),
+        };
+        match peer.resync(request).await {
+            Ok(reply) => Ok(Ok(reply.into_inner().outlines)),
+            Err(status) if status.code() == Code::FailedPrecondition => {
+                Ok(Err(StepError::new(status.message())))
+            }
+            Err(status) => Err(peer_client::refused(&node.host, "resynchronizing tables", &status)),
+        }
+    }
+
+    async fn compare(&self, databases: &[Tasks], mut due: Vec<Task>, asked: bool) -> Result<ValidatedOutput> {
+        due.retain(|task| task.action == Action::Compare);
+        if due.is_empty() {
+            return Ok(ValidatedOutput::default());
+        }
+        let mut params = self.params.clone();
+        params.slots.retain(|slot| due.iter().any(|task| task.database == slot.database));
+        let scope = Scope { tables: due.iter().map(|task| task.table.clone()).collect(), sample_percent: 0 };
+        let progress = Progress::begin(&self.compare.config.state_dir, self.compare.operation, scope);
+        let output =
+            self.compare.rows(&params, if asked { progress } else { progress.in_background() }).await?;
+        for tasks in databases {
+            for task in due.iter().filter(|task| task.database == tasks.database) {
+                let mut differing = output.differing.iter();
+                tasks
+                    .done(task, differing.any(|one| one.database == task.database && one.table == task.table))
+                    .await?;
+            }
+        }
+        Ok(output)
+    }
+}
+
+/// PURE: one error for all tasks that have failed.
+fn failures(tasks: &[Task]) -> Option<StepError> {
+    let reason = |Task { database, table, action, .. }: &Task| match action {
+        Action::Failed(why) => Some(format!("{database}: {table}: {}", redacted(why))),
+        _ => None,
+    };
+    let reasons: Vec<String> = tasks.iter().filter_map(reason).collect();
+    let message = "tables could not be resynchronized; remove the cause, then run pgleap resync for them";
+    (!reasons.is_empty()).then(|| StepError::new(message).with_evidence(reasons))
+}

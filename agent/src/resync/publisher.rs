@@ -1,0 +1,34 @@
+//! Answers the subscriber's agent during a resynchronization.
+
+use pgleap_proto::agent::resync_request::Call;
+use pgleap_proto::agent::{ResyncReply, ResyncRequest};
+use pgleap_proto::node::Node;
+
+use crate::error::{Result, StepError, WithContext, required};
+use crate::fence;
+use crate::pg::sql::{self, ident};
+
+/// The caller names the schema, and its functions run as superuser.
+const IS_OURS: &str = "SELECT EXISTS (SELECT FROM pg_namespace n JOIN pg_roles r ON r.oid = n.nspowner JOIN pg_proc p ON p.pronamespace = n.oid \
+    WHERE n.nspname::text = $1 AND r.rolsuper AND p.proname = 'send_definition' AND p.proowner = r.oid)";
+
+/// Calls one of the functions of `resync_publisher.sql`.
+///
+/// # Errors
+/// When the node is no publisher of the operation, or the server refuses.
+pub async fn answer(node: &Node, request: &ResyncRequest) -> Result<ResyncReply> {
+    let ResyncRequest { database, schema, call, .. } = request;
+    let doing = || format!("resynchronizing tables of database \"{database}\" from node {}", node.name);
+    let session = sql::connect(node, database).await?;
+    let is_ours: bool = session.query_one(IS_OURS, &[schema]).await.with_context(doing)?.get(0);
+    if !is_ours || fence::state_by(&session).await?.keeps_writes_out() {
+        return Err(StepError::new(format!("{}: it is not the publisher of this operation", doing())));
+    }
+    let (function, argument) = match required(call, "call")? {
+        Call::FindTables(pattern) => ("find_tables($1)", pattern),
+        Call::SendDefinition(request) => ("send_definition($1::text::jsonb)", request),
+        Call::DropSlot(slot) => ("drop_sync_slots($1)", slot),
+    };
+    let row = session.query_one(&format!("SELECT {}.{function}::text", ident(schema)), &[argument]).await;
+    Ok(ResyncReply { outlines: row.with_context(doing)?.get::<_, Option<String>>(0).unwrap_or_default() })
+}

@@ -1,0 +1,88 @@
+//! The tasks of one database of the subscriber. `resync.sql` decides what is due; this module calls it.
+
+use pgleap_proto::node::Node;
+
+use crate::error::{Result, StepError, WithContext};
+use crate::pg::ddl::{self, Installed};
+use crate::pg::sql::{self, Session, ident};
+
+/// What the agent has to do for a task.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Action {
+    /// Have the publisher drop this slot.
+    DropSlot(String),
+    /// Pass this request for a definition to the publisher.
+    Ask(String),
+    Compare,
+    /// Nothing. The text says what is happening.
+    Wait(String),
+    /// Nothing. The text says why the task has failed.
+    Failed(String),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Task {
+    pub database: String,
+    /// As `schema.table`. Empty for a slot.
+    pub table: String,
+    pub token: String,
+    pub action: Action,
+}
+
+impl Task {
+    /// Whether the table is still to be created or copied.
+    pub fn is_copying(&self) -> bool {
+        !matches!(self.action, Action::Compare | Action::Failed(_))
+    }
+}
+
+pub(super) struct Tasks {
+    session: Session,
+    /// Quoted.
+    schema: String,
+    pub database: String,
+}
+
+impl Tasks {
+    /// `None` if the database has the functions of an older release, or none.
+    pub async fn connect(node: &Node, database: &str, schema: &str) -> Result<Option<Tasks>> {
+        let session = sql::connect(node, database).await?;
+        let is_current = ddl::installed(&session, schema).await? == Installed::Current;
+        Ok(is_current.then(|| Tasks { session, schema: ident(schema), database: database.to_owned() }))
+    }
+
+    /// Begins with the tables of these outlines, which the publisher has given.
+    pub async fn begin(&self, outlines: &str) -> Result<()> {
+        let sql = format!("SELECT {}.resync($1::text::jsonb, true)", self.schema);
+        self.session.execute(&sql, &[&outlines]).await.map(drop).with_context(|| self.doing())
+    }
+
+    pub async fn due(&self) -> Result<Vec<Task>> {
+        let sql = format!(
+            "SELECT token, of_table, action, coalesce(argument, '') FROM {}.due_tasks()",
+            self.schema
+        );
+        let rows = self.session.query(&sql, &[]).await.with_context(|| self.doing())?;
+        let task = |row: &tokio_postgres::Row| {
+            let action = match row.get(2) {
+                "drop" => Action::DropSlot(row.get(3)),
+                "ask" => Action::Ask(row.get(3)),
+                "compare" => Action::Compare,
+                "wait" => Action::Wait(row.get(3)),
+                "failed" => Action::Failed(row.get(3)),
+                other => return Err(StepError::new(format!("{}: unknown action {other}", self.doing()))),
+            };
+            Ok(Task { database: self.database.clone(), table: row.get(1), token: row.get(0), action })
+        };
+        rows.iter().map(task).collect()
+    }
+
+    pub async fn done(&self, task: &Task, differs: bool) -> Result<()> {
+        let sql = format!("SELECT {}.task_done($1, $2)", self.schema);
+        self.session.execute(&sql, &[&task.token, &differs]).await.map(drop).with_context(|| self.doing())
+    }
+
+    fn doing(&self) -> String {
+        format!("resynchronizing tables of database \"{}\"", self.database)
+    }
+}

@@ -1,0 +1,182 @@
+//! Tables are recreated on the subscriber while replication continues.
+
+use pgleap_agent::error::Result;
+use pgleap_agent::monitor::resync::replication;
+use pgleap_agent::report::Reporter;
+use pgleap_agent::resync::Resync;
+use pgleap_agent::validate::request::Compare;
+use pgleap_proto::step::{Validate, ValidatedOutput};
+use pgleap_proto::traffic::Side;
+
+use crate::ddl::{arrived, asked_for, check_same, commit, cure, identities, transaction};
+use crate::pair::{OPERATION, Pair, TAG, other};
+use crate::replay::run_strictly;
+use crate::scenario;
+
+async fn with<T>(pair: &Pair, subscriber: Side, tables: &[&str], work: impl AsyncFnOnce(Resync) -> T) -> T {
+    let side = pgleap_proto::side::Side::of_message(subscriber.into()).unwrap();
+    let params = Validate {
+        node: Some(pair.server(subscriber).node.clone()),
+        tables: tables.iter().map(|&table| table.to_owned()).collect(),
+        ..replication(&pair.cluster, side)
+    };
+    let (config, tls, report) = (&pair.place.config, &pair.place.tls, &Reporter::default());
+    work(Resync { compare: Compare { config, tls, operation: OPERATION, report }, params: &params }).await
+}
+
+/// As `pgleap resync`.
+async fn resync(pair: &Pair, subscriber: Side, tables: &[&str]) -> Result<ValidatedOutput> {
+    with(pair, subscriber, tables, async |resync| resync.run().await).await
+}
+
+/// As the monitor.
+async fn finish(pair: &Pair, subscriber: Side) {
+    with(pair, subscriber, &[], async |resync| {
+        resync.copy_all().await.unwrap();
+        resync.compare_due().await.unwrap();
+    })
+    .await;
+}
+
+fn resync_automatically(pair: &Pair) {
+    let function = format!("{TAG}.resyncs_automatically() RETURNS boolean LANGUAGE sql AS 'SELECT true'");
+    for side in [Side::Old, Side::New] {
+        cure(pair, side, &format!("SET pgleap.local = internal; CREATE OR REPLACE FUNCTION {function}"));
+    }
+}
+
+/// Nothing of a resynchronization is left on the publisher.
+fn check_clean(pair: &Pair, publisher: Side) {
+    let left = "SELECT slot_name FROM pg_replication_slots WHERE slot_name ~ '_sync_' \
+        UNION ALL SELECT relname FROM pg_class WHERE relacl::text ~ 'follower' \
+        UNION ALL SELECT nspname FROM pg_namespace WHERE nspacl::text ~ 'follower'";
+    assert_eq!(pair.server(publisher).sql("app", left), "");
+}
+
+async fn damaged_tables_are_recreated(old: u32, new: u32) {
+    let pair = Pair::new(old, new).await;
+    identities(&pair);
+    pair.old.sql("app", "ALTER ROLE follower BYPASSRLS");
+    cure(&pair, Side::New, "ALTER ROLE follower BYPASSRLS");
+    let (schema, damage) = include_str!("resync_cases.sql").split_once("-- damage\n").unwrap();
+    run_strictly(&pair.old, "the tables", schema);
+    for writer in [Side::Old, Side::New] {
+        arrived(&pair, writer, "the tables");
+        cure(&pair, other(writer), damage);
+        // Replication stops at this row.
+        pair.server(writer).sql("app", "INSERT INTO shop.orders (customer, total) VALUES (1, 5)");
+        let found = resync(&pair, other(writer), &["shop.*"]).await.unwrap();
+        assert_eq!((found.tables, found.differing), (9, vec![]));
+        check_same(&pair, writer, "after the resynchronization");
+        check_clean(&pair, writer);
+        // The rows that the damage wrote no longer count as lost writes.
+        pair.switch(writer).await;
+    }
+}
+
+#[test]
+fn damaged_tables_are_recreated_in_both_directions() {
+    let name = "resync::damaged_tables_are_recreated_in_both_directions";
+    scenario(name, async || damaged_tables_are_recreated(15, 18).await);
+}
+
+#[test]
+fn failed_replay_resynchronizes_its_table_and_holds_up_no_other() {
+    scenario("resync::failed_replay_resynchronizes_its_table_and_holds_up_no_other", async || {
+        let pair = Pair::new(15, 18).await;
+        pair.old.sql("app", "CREATE TABLE m (id int PRIMARY KEY); INSERT INTO m VALUES (1)");
+        arrived(&pair, Side::Old, "the table");
+        cure(&pair, Side::New, "ALTER TABLE m ADD a date");
+        pair.old.sql("app", "ALTER TABLE m ADD a int, ADD b int; INSERT INTO m VALUES (2, 2, 2)");
+        asked_for(&pair.new, "this ALTER TABLE of the other side cannot run here").await;
+
+        resync_automatically(&pair);
+        pair.old
+            .sql("app", "ALTER TABLE m DROP b, ADD c float DEFAULT random(); INSERT INTO m VALUES (3, 3)");
+        pair.old
+            .sql("app", "ALTER TABLE m RENAME TO n; UPDATE n SET a = 4; INSERT INTO t (v) VALUES ('other')");
+        arrived(&pair, Side::Old, "the other table's row");
+        let refusal = pair.arm(&pair.token(), Side::Old).await.unwrap_err();
+        assert!(refusal.message.contains("public.n: published but not subscribed"), "{refusal}");
+        finish(&pair, Side::New).await;
+        check_same(&pair, Side::Old, "after the resynchronization");
+    });
+}
+
+/// The copy's snapshot is later than the rewrite, which the subscriber replays afterwards.
+#[test]
+fn rewrite_during_the_copy_changes_the_rows_once() {
+    scenario("resync::rewrite_during_the_copy_changes_the_rows_once", async || {
+        let pair = Pair::new(15, 18).await;
+        pair.old.sql("app", "CREATE TABLE m (id int PRIMARY KEY, v int); INSERT INTO m VALUES (1, 1)");
+        arrived(&pair, Side::Old, "the table");
+        // The slot of the copy waits for this transaction, and the apply worker for the lock.
+        let open = transaction(&pair.old, "app", "SELECT pg_current_xact_id(); SELECT 'open'");
+        pair.old.until("app", "SELECT count(*) = 1 FROM pg_stat_activity WHERE state = 'idle in transaction' AND backend_xid IS NOT NULL");
+        let copying = "SELECT EXISTS (SELECT FROM pg_stat_subscription WHERE relid IS NOT NULL)";
+        let interrupted = async {
+            let session = pgleap_agent::pg::sql::connect(&pair.new.node, "app").await.unwrap();
+            while !session.query_one(copying, &[]).await.unwrap().get::<_, bool>(0) {}
+        };
+        tokio::select! {
+            outcome = resync(&pair, Side::New, &["m"]) => panic!("{outcome:?}"),
+            () = interrupted => {}
+        }
+        let lock = transaction(&pair.new, "app", "LOCK TABLE t");
+        pair.new.until("app", "SELECT count(*) = 1 FROM pg_locks WHERE relation = 't'::regclass AND mode = 'AccessExclusiveLock'");
+        pair.old.sql("app", "INSERT INTO t (v) VALUES ('waits')");
+        pair.old.sql("app", "ALTER TABLE m ALTER v TYPE bigint USING v * 2");
+        commit(open);
+        pair.new.until("app", "SELECT count(*) = 1 FROM m WHERE v = 2");
+        commit(lock);
+        let found = resync(&pair, Side::New, &["m"]).await.unwrap();
+        assert_eq!((found.tables, found.differing), (1, vec![]));
+        check_same(&pair, Side::Old, "after the rewrite");
+        check_clean(&pair, Side::Old);
+    });
+}
+
+#[test]
+fn rewritten_table_is_compared_and_repaired() {
+    scenario("resync::rewritten_table_is_compared_and_repaired", async || {
+        let pair = Pair::new(15, 18).await;
+        resync_automatically(&pair);
+        pair.old.sql("app", "CREATE TABLE m (id int PRIMARY KEY); INSERT INTO m VALUES (1), (2)");
+        arrived(&pair, Side::Old, "the table");
+        cure(&pair, Side::New, "DELETE FROM m WHERE id = 1");
+        pair.old.sql("app", "ALTER TABLE m ALTER id TYPE bigint");
+        arrived(&pair, Side::Old, "the rewrite");
+        finish(&pair, Side::New).await;
+        finish(&pair, Side::New).await;
+        check_same(&pair, Side::Old, "after the comparison");
+    });
+}
+
+#[test]
+fn refusals_name_their_cause_and_lose_nothing() {
+    scenario("resync::refusals_name_their_cause_and_lose_nothing", async || {
+        let pair = Pair::new(15, 18).await;
+        pair.old.sql("app", "CREATE TABLE m (id int PRIMARY KEY); INSERT INTO m VALUES (1)");
+        arrived(&pair, Side::Old, "the table");
+        for pattern in ["nothing", "_", "marker", "pg_class", "m'; --"] {
+            let error = resync(&pair, Side::New, &["m", pattern]).await.unwrap_err();
+            assert!(error.message.starts_with("no replicated table is called"), "{error}");
+        }
+        check_same(&pair, Side::Old, "after bad patterns");
+
+        let refused = async |reason: &str| {
+            let error = resync(&pair, Side::New, &["m"]).await.unwrap_err();
+            assert!(error.evidence.concat().contains(reason), "{error:?}");
+            assert_eq!(pair.new.sql("app", "SELECT id FROM m").trim(), "1");
+        };
+        pair.old.sql("app", "ALTER TABLE m ENABLE ROW LEVEL SECURITY");
+        refused("ALTER ROLE follower BYPASSRLS").await;
+        pair.old.sql("app", "ALTER TABLE m DISABLE ROW LEVEL SECURITY");
+        cure(&pair, Side::New, "ALTER TABLE m ADD a int; CREATE MATERIALIZED VIEW own AS TABLE m");
+        refused("materialized view public.own depends on table public.m").await;
+        cure(&pair, Side::New, "DROP MATERIALIZED VIEW own");
+        resync(&pair, Side::New, &["m"]).await.unwrap();
+        check_same(&pair, Side::Old, "without the causes");
+        check_clean(&pair, Side::Old);
+    });
+}

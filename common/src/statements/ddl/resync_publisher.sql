@@ -1,0 +1,108 @@
+-- The publisher's part of a resynchronization, which the subscriber's agent asks for. See resync.sql.
+
+-- For each of the tables: its name, its ancestors and the columns that replication sends.
+CREATE FUNCTION {schema}.outlines(tables oid[]) RETURNS jsonb LANGUAGE plpgsql STABLE AS $$
+BEGIN
+  RETURN (SELECT jsonb_agg(jsonb_build_object('name', {schema}.names(ARRAY[c.oid]) -> 0, 'ancestors', {schema}.names({schema}.ancestors(c.oid)),
+      'columns', ARRAY(SELECT attname FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped AND attgenerated = '' ORDER BY attnum)))
+    FROM pg_class c WHERE c.oid = ANY (tables) AND c.relkind IN ('r', 'p') AND c.relpersistence = 'p');
+END $$;
+
+CREATE FUNCTION {schema}.ancestors(id oid) RETURNS oid[] LANGUAGE sql STABLE AS $$
+  WITH RECURSIVE above(ancestor) AS (SELECT inhparent FROM pg_inherits WHERE inhrelid = id UNION SELECT inhparent FROM above JOIN pg_inherits ON inhrelid = ancestor)
+  SELECT ARRAY(SELECT ancestor FROM above)
+$$;
+
+-- The outlines of the tables that match `schema.table` or `table`, in which * stands for any text, and of their descendants.
+CREATE FUNCTION {schema}.find_tables(pattern text) RETURNS jsonb LANGUAGE sql STABLE {settings} AS $$
+  SELECT coalesce({schema}.outlines(ARRAY(SELECT unnest({schema}.with_descendants(c.oid))
+    FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace, replace(regexp_replace(pattern, '[\\%_]', '\\\&', 'g'), '*', '%') AS glob
+    WHERE (c.relkind = 'p' OR {schema}.logged(ARRAY[c.oid]) <> '{}') AND {schema}.is_replicated(n.nspname) AND (c.relname LIKE glob OR n.nspname || '.' || c.relname LIKE glob))), '[]')
+$$;
+
+-- Runs one of pgleap's own statements on both clusters, so that their catalogs stay equal.
+CREATE FUNCTION {schema}.run_on_both(statement text, facts jsonb) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  EXECUTE statement;
+  PERFORM {schema}.send(split_part(statement, ' ', 1), format('DO %L', format('BEGIN %s; EXCEPTION WHEN syntax_error_or_access_rule_violation OR invalid_schema_name THEN NULL; END', statement)),
+    '{}', facts || '{"unverified": true}', NULL);
+END $$;
+
+-- Lets the subscription's login read the tables, which it can decode anyway.
+CREATE FUNCTION {schema}.allow_copy(tables oid[]) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+  login name := (SELECT usename FROM pg_replication_slots JOIN pg_stat_activity ON pid = active_pid
+    WHERE database = current_database() AND starts_with(slot_name, {schema_name}) AND backend_type = 'walsender' LIMIT 1);
+  privilege text;
+BEGIN
+  IF login IS NULL THEN RAISE object_in_use USING MESSAGE = 'the subscription is not connected'; END IF;
+  IF EXISTS (SELECT FROM pg_class, pg_roles WHERE pg_class.oid = ANY (tables) AND relrowsecurity AND rolname = login AND NOT (rolsuper OR rolbypassrls)) THEN
+    RAISE 'row-level security would hide rows from the copy; on the publisher, run ALTER ROLE % BYPASSRLS', quote_ident(login);
+  END IF;
+  FOREACH privilege IN ARRAY ARRAY(
+    SELECT 'SELECT ON ' || t::regclass FROM unnest(tables) AS t WHERE NOT has_table_privilege(login, t, 'SELECT')
+    UNION SELECT 'USAGE ON SCHEMA ' || relnamespace::regnamespace FROM pg_class WHERE oid = ANY (tables) AND NOT has_schema_privilege(login, relnamespace, 'USAGE'))
+  LOOP
+    PERFORM {schema}.run_on_both(format('GRANT %s TO %I', privilege, login), jsonb_build_object('revoke', format('REVOKE %s FROM %I', privilege, login)));
+  END LOOP;
+END $$;
+
+-- Revokes what `allow_copy` has granted.
+CREATE FUNCTION {schema}.disallow_copies() RETURNS void LANGUAGE plpgsql AS $$
+DECLARE statement text;
+BEGIN
+  FOREACH statement IN ARRAY ARRAY(SELECT facts ->> 'revoke' FROM {schema}.ddl WHERE tag = 'GRANT' AND facts ? 'revoke'
+    EXCEPT ALL SELECT facts ->> 'revoked' FROM {schema}.ddl WHERE tag = 'REVOKE' AND facts ? 'revoked')
+  LOOP
+    BEGIN
+      PERFORM {schema}.run_on_both(statement, jsonb_build_object('revoked', statement));
+    EXCEPTION WHEN undefined_table OR undefined_object OR invalid_schema_name THEN NULL;
+    END;
+  END LOOP;
+END $$;
+
+-- Drops table synchronization slots of this database whose names match the pattern of LIKE.
+CREATE FUNCTION {schema}.drop_sync_slots(pattern text) RETURNS void LANGUAGE sql {settings} AS $$
+  SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots
+  WHERE database = current_database() AND slot_name LIKE pattern AND pattern ~ '^pg_\d+_sync_(\d+|%)_\d+$'
+$$;
+
+-- Sends the definition of `request`'s table, or why there is none, at this point of the stream.
+CREATE FUNCTION {schema}.send_definition(request jsonb) RETURNS void LANGUAGE plpgsql {settings} SET pgleap.local = 'internal' SET lock_timeout = '200ms' AS $$
+DECLARE
+  root oid;
+  family oid[];
+  definitions jsonb;
+  problem text;
+BEGIN
+  -- No DDL may commit between reading the catalogs and this transaction's commit.
+  LOCK TABLE {schema}.ddl IN SHARE ROW EXCLUSIVE MODE;
+  BEGIN
+    root := (SELECT oid FROM pg_class WHERE oid = {schema}.relation(request -> 'name') AND relkind IN ('r', 'p')
+      AND {schema}.is_replicated(relnamespace::regnamespace::text));
+    IF root IS NULL THEN RAISE 'the publisher has no such table; drop it on the subscriber'; END IF;
+    EXECUTE format('LOCK TABLE %s IN ACCESS SHARE MODE', root::regclass);
+    family := {schema}.logged({schema}.with_descendants(root));
+    IF request ->> 'step' = 'stale' THEN
+      -- The apply worker notices that a table is no longer ready only when the publisher describes it again.
+      PERFORM {schema}.allow_copy(family), {schema}.invalidate(family);
+    ELSIF request -> 'last' = 'true' THEN
+      PERFORM {schema}.disallow_copies();
+    END IF;
+    definitions := {schema}.definitions(root);
+  EXCEPTION WHEN raise_exception THEN
+    problem := SQLERRM;
+  END;
+  PERFORM {schema}.send('DEFINITION', NULL, '{}', jsonb_build_object('request', request, 'definitions', definitions, 'refusal', problem,
+    'roles', {schema}.privilege_facts(current_user, coalesce(definitions::text, ''), '[]', '{}') -> 'roles'), NULL);
+  -- Materialized views that the subscriber had to create again.
+  PERFORM {schema}.send_rows(c.oid) FROM jsonb_array_elements(definitions) AS d JOIN pg_class c ON c.oid = {schema}.relation(d -> 'name')
+  WHERE request ->> 'step' = 'copying' AND c.relispopulated AND d -> 'name' IN (SELECT jsonb_array_elements(nullif(request -> 'unpopulated', 'null')));
+END $$;
+
+-- Removes what unfinished resynchronizations have left outside this schema, before it is dropped.
+CREATE FUNCTION {schema}.end_resyncs() RETURNS void LANGUAGE plpgsql {settings} SET pgleap.local = 'internal' AS $$
+BEGIN
+  PERFORM {schema}.disallow_copies();
+  PERFORM {schema}.drop_sync_slots(slots) FROM (SELECT DISTINCT facts #>> '{request,slots}' FROM {schema}.ddl WHERE tag = 'DEFINITION' AND outcome IS NULL) AS asked(slots);
+END $$;

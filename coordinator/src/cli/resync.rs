@@ -1,0 +1,29 @@
+//! `pgleap resync`: recreates tables on the subscriber from the publisher.
+
+use clap::Args;
+use pgleap_proto::fleet::ResyncRequest;
+
+use super::output::Out;
+use super::{Connection, Outcome, validate};
+
+#[derive(Debug, Args)]
+pub struct Resync {
+    /// Cluster or operation
+    name: String,
+    /// The tables, separated by commas: schema.table or table, with * for any text. A table includes its partitions
+    #[arg(long, value_name = "TABLE", value_delimiter = ',', required = true)]
+    tables: Vec<String>,
+    /// Only in this database [default: in every database that has such tables]
+    #[arg(long, value_name = "NAME")]
+    database: Option<String>,
+}
+
+impl Resync {
+    pub(super) async fn run(self, connection: &Connection, out: &mut Out) -> Outcome {
+        let Resync { name, tables, database } = self;
+        let request = ResyncRequest { name: name.clone(), tables, database: database.unwrap_or_default() };
+        let events = connection.open().await?.resync(request).await?.into_inner();
+        let resume = "the resynchronization continues; to wait for its result, run the same command again";
+        validate::show(events, out, &name, resume).await
+    }
+}
