@@ -13,11 +13,12 @@ use pgleap_proto::traffic::Cluster;
 
 use super::keeper::MonitoredNode;
 use crate::config::AgentConfig;
-use crate::error::{Result, WithContext};
+use crate::error::{Result, StepError, WithContext};
 use crate::pg::ddl::{self, Installed};
 use crate::pg::hazards;
 use crate::pg::sql::{self, Session};
 use crate::switchover::rush;
+use crate::wait::Wait;
 use crate::{fence, globals};
 
 /// Each round logs in to every database.
@@ -25,6 +26,10 @@ const EVERY: Duration = Duration::from_secs(10);
 
 /// The application's DDL waits behind the migration's lock.
 const LIMITS: &str = "SET lock_timeout = '200ms'; SET synchronous_commit = local";
+
+/// The open transactions of this database that are older than a transaction ID.
+const OLDER: &str = "SELECT FROM (SELECT backend_xid, datname FROM pg_stat_activity UNION ALL SELECT transaction, database FROM pg_prepared_xacts) \
+    AS open(id, database) WHERE database = current_database() AND age(id) > age($1::text::xid)";
 
 struct Upkeep {
     node: Node,
@@ -35,13 +40,24 @@ struct Upkeep {
     kept: Arc<MonitoredNode>,
     /// For each database, the number of statements that had arrived when it was last searched for hazards.
     searched: HashMap<String, i64>,
+    /// For each database that is to be migrated, a transaction ID from after its tables were listed.
+    listed: HashMap<String, String>,
 }
 
 pub(super) async fn watch(kept: Arc<MonitoredNode>, config: Arc<AgentConfig>, tls: TlsIdentity) {
     let node = kept.record.node.clone().unwrap_or_default();
     let cluster = kept.record.cluster.clone().unwrap_or_default();
     let databases: Vec<String> = cluster.databases.iter().map(|database| database.database.clone()).collect();
-    let mut upkeep = Upkeep { node, cluster, side: kept.side, config, tls, kept, searched: HashMap::new() };
+    let mut upkeep = Upkeep {
+        node,
+        cluster,
+        side: kept.side,
+        config,
+        tls,
+        kept,
+        searched: HashMap::new(),
+        listed: HashMap::new(),
+    };
     loop {
         for database in &databases {
             if let Err(error) = upkeep.run(database).await {
@@ -76,6 +92,7 @@ impl Upkeep {
         protected.with_context(|| "revoking privileges on trigger functions")?;
         // The subscriber gets the migration by replication, and then needs an agent that replicates roles.
         if is_publisher && globals::peer_is_current(&self.cluster, self.side, &self.tls).await? {
+            self.list_tables(&session, database).await?;
             self.migrate(&session, database).await?;
         }
         Ok(())
@@ -91,6 +108,25 @@ impl Upkeep {
         if count > 0 && self.searched.get(database) != Some(&count) {
             self.kept.found_hazards(database, hazards::find(session, self.node.major).await?);
             self.searched.insert(database.to_owned(), count);
+        }
+        Ok(())
+    }
+
+    /// Lists the publication's tables, and waits for the transactions that were open then. The migration would lose
+    /// their changes (`list_all_tables` in `publication.sql`).
+    async fn list_tables(&mut self, session: &Session, database: &str) -> Result<()> {
+        let doing = || "listing the publication's tables for the migration";
+        if !self.listed.contains_key(database) {
+            let list = statements::list_previous([&self.cluster.tag, &self.cluster.reverse_tag]);
+            session.batch_execute(&list).await.with_context(doing)?;
+            let next = session.query_one("SELECT xid(pg_current_xact_id())::text", &[]).await;
+            self.listed.insert(database.to_owned(), next.with_context(doing)?.get(0));
+        }
+        let (horizon, wait) = (self.listed.get(database), Wait::of(EVERY));
+        while session.execute(OLDER, &[&horizon]).await.with_context(doing)? > 0 {
+            if !wait.again().await {
+                return Err(StepError::new("the migration waits for a long transaction"));
+            }
         }
         Ok(())
     }

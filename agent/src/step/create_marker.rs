@@ -4,6 +4,8 @@
 //! other table; there the step only checks it. It also keeps the definitions that the new leader has at its
 //! first start, for `pgleap diff`, and on both sides the state from which roles and settings are replicated.
 
+use std::time::Duration;
+
 use async_trait::async_trait;
 use pgleap_common::statements::ddl::{self, Policy};
 use pgleap_common::statements::{self, MARKER_COMMENT};
@@ -17,7 +19,11 @@ use crate::definitions;
 use crate::error::{Result, StepError, WithContext};
 use crate::globals::{self, Mode};
 use crate::pg::ddl::{Installed, installed};
+use crate::pg::identities;
 use crate::pg::sql::{self, Session, ident};
+
+/// Longest wait for transactions that were running DDL when the event triggers were created.
+const OLDER_DDL: Duration = Duration::from_secs(600);
 
 /// See [`CreateMarker`].
 pub struct CreateMarkerStep(pub CreateMarker);
@@ -90,10 +96,20 @@ impl CreateMarkerStep {
         }
     }
 
+    /// Whether the publication has yet to get the list of tables that DDL replication needs.
+    async fn lacks_list(&self, session: &Session) -> Result<bool> {
+        let sql = "SELECT FROM pg_publication WHERE pubname::text = $1 AND puballtables";
+        Ok(!self.0.inherited
+            && installed(session, &self.0.tag).await? == Installed::Current
+            && session.execute(sql, &[&self.0.tag]).await.with_context(|| "reading the publication")? > 0)
+    }
+
     async fn missing(&self) -> Result<Vec<&String>> {
         let mut missing = Vec::new();
         for database in &self.0.databases {
-            match self.found(&self.connect(database).await?, database).await? {
+            let session = self.connect(database).await?;
+            match self.found(&session, database).await? {
+                Found::Ours { .. } if self.lacks_list(&session).await? => missing.push(database),
                 Found::Ours { marker: true, ddl } if ddl || self.policy().is_none() => {}
                 Found::Nothing | Found::Ours { .. } => missing.push(database),
                 Found::Another => {
@@ -170,6 +186,13 @@ impl Step for CreateMarkerStep {
             if found != Found::Another {
                 let made = session.batch_execute(&format!("BEGIN; {statements}\n; COMMIT")).await;
                 made.with_context(|| format!("creating {}.marker in database \"{database}\"", self.0.tag))?;
+            }
+            // This is safe only before the slots exist.
+            if self.lacks_list(&session).await? {
+                // Older transactions have not added their new tables to the list.
+                identities::wait_for_older_changes(&session, database, OLDER_DDL, &cx.report).await?;
+                let listed = session.batch_execute(&ddl::list_all_tables(&self.0.tag)).await;
+                listed.with_context(|| format!("listing the published tables of database \"{database}\""))?;
             }
         }
         cx.report.progress(total, total, "databases", "");

@@ -3,7 +3,7 @@
 use pgleap_common::statements::ddl;
 use pgleap_proto::traffic::Side;
 
-use crate::ddl::{arrived, asked_for, check_same, cure, identities};
+use crate::ddl::{arrived, asked_for, check_same, commit, cure, identities, transaction};
 use crate::pair::{Pair, TAG};
 use crate::postgres::{Cluster, succeeded};
 use crate::scenario;
@@ -116,5 +116,23 @@ fn provably_equal_rewrites_send_no_rows() {
             assert_eq!(pair.old.sql("app", &sent).trim() == "t", sends_rows, "{action}");
         }
         check_same(&pair, Side::Old, "after the rewrites");
+    });
+}
+
+/// As the migration of an operation of release d7a66c2, whose publication is FOR ALL TABLES.
+#[test]
+fn open_transaction_loses_nothing_when_the_publication_gets_its_list() {
+    scenario("replay::open_transaction_loses_nothing_when_the_publication_gets_its_list", async || {
+        let pair = Pair::new(15, 18).await;
+        let as_released = "UPDATE pg_publication SET puballtables = true; DELETE FROM pg_publication_rel; \
+            DELETE FROM pg_depend WHERE classid = 'pg_publication_rel'::regclass";
+        pair.old.sql("app", as_released);
+        pair.old.sql("app", &ddl::list_previous([TAG, TAG]));
+        let open = transaction(&pair.old, "app", "INSERT INTO identity (v) VALUES (1)");
+        pair.old.until("app", "SELECT count(*) = 1 FROM pg_stat_activity WHERE state = 'idle in transaction' AND backend_xid IS NOT NULL");
+        pair.old.sql("app", &ddl::list_all_tables(TAG));
+        pair.old.sql("app", "INSERT INTO t (v) VALUES ('fills the cache of the WAL sender')");
+        commit(open);
+        check_same(&pair, Side::Old, "after the transaction");
     });
 }

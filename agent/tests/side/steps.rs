@@ -14,7 +14,11 @@ fn marker_table_is_created_detected_and_removed_by_undo() {
         let server = server("one", 15);
         let error = place.step(create_marker(&server.node, true)).await.unwrap_err();
         assert!(error.message.contains("should have come"), "{error}");
+        server.sql("app", &format!("CREATE PUBLICATION {TAG} FOR ALL TABLES"));
         place.step(create_marker(&server.node, false)).await.unwrap();
+        // Later, when slots are read, this would lose changes.
+        let listed = "SELECT bool_or(puballtables), count(*) > 0 FROM pg_publication, pg_publication_rel";
+        assert_eq!(server.sql("app", listed).trim(), "f|t");
         place.step(create_marker(&server.node, true)).await.unwrap();
         for database in DATABASES {
             let rows =

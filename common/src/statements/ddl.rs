@@ -104,6 +104,7 @@ fn fill(mut script: String, schema: &str, subscriptions: [&str; 2]) -> String {
     }
     let setting = |name| format!("'{name}', pg_catalog.current_setting('{name}', true)");
     script
+        .replace("{list_tables}", include_str!("ddl/list.sql").trim_end())
         .replace("{settings}", SETTINGS)
         .replace(
             "{replayed_settings}",
@@ -135,6 +136,17 @@ pub fn create(
         .replace("{logins}", &list(logins))
 }
 
+/// Prepares [`migrate`], which may run when every transaction that is open at this statement's commit has ended.
+pub fn list_previous(subscriptions: [&str; 2]) -> String {
+    list_previous_with(subscriptions, false)
+}
+
+fn list_previous_with(subscriptions: [&str; 2], lock: bool) -> String {
+    fill(include_str!("ddl/list_previous.sql").to_owned(), "", subscriptions)
+        .replace("{publishable}", super::PUBLISHABLE)
+        .replace("{lock}", &lock.to_string())
+}
+
 /// Replaces what release d7a66c2 installed, on the publisher and, at the same point of the stream, on the subscriber.
 /// Run it in one transaction, as superuser. It inserts the script as a statement, and in replica mode the old
 /// trigger replays that on the publisher too. The tag is one whose failure stops replication.
@@ -145,10 +157,11 @@ pub fn migrate(schema: &str, subscriptions: [&str; 2]) -> String {
         SCRIPTS.concat()
     );
     format!(
-        "LOCK TABLE {name}.ddl IN EXCLUSIVE MODE; SET LOCAL session_replication_role = replica; \
+        "LOCK TABLE {name}.ddl IN EXCLUSIVE MODE; {}; SET LOCAL session_replication_role = replica; \
          INSERT INTO {name}.ddl (tag, statement, settings, facts) VALUES ('CREATE SCHEMA', {}, '{{}}', '{{}}'); \
          SET LOCAL session_replication_role = origin; \
          UPDATE {name}.ddl SET statement = NULL WHERE tag ~ '^(CREATE|ALTER) (USER MAPPING|SUBSCRIPTION)$'",
+        list_previous_with(subscriptions, true),
         literal(&fill(script, schema, subscriptions).replace("{auto_resync}", "true"))
     )
 }
@@ -213,7 +226,7 @@ mod tests {
             true,
         );
         let migration = migrate("pgleap_ab12cd", ["pgleap_ab12cd", "pgleap_ab12cd_r"]);
-        let keys = "schema subscriptions logins policy later on_ settings replayed start_ name} identifier unusable placeholder auto_";
+        let keys = "schema subscriptions logins policy later on_ settings replayed start_ name} identifier unusable placeholder auto_ list_ lock publishable";
         for key in keys.split(' ').map(|key| format!("{{{key}")) {
             assert!(!script.contains(&key) && !migration.contains(&key), "{key}");
         }

@@ -7,8 +7,10 @@ BEGIN
   DELETE FROM {schema}.state WHERE ctid = ANY (ARRAY(SELECT ctid FROM {schema}.state s
     WHERE CASE s.pid WHEN 0 THEN NOT is_publisher AND s.key <> 'owners' ELSE s.at < now() - interval '1 min'
       AND NOT EXISTS (SELECT FROM pg_stat_activity a WHERE a.pid = s.pid AND a.state = 'active' AND a.query_start <= s.at) END FOR UPDATE SKIP LOCKED));
-  IF NOT is_publisher THEN RETURN NULL; END IF;
-  IF {schema}.publication() IS NULL THEN PERFORM {schema}.list_all_tables(); END IF;
+  IF NOT is_publisher THEN
+    PERFORM {schema}.list_all_tables() FROM pg_publication WHERE oid = {schema}.publication() AND puballtables;
+    RETURN NULL;
+  END IF;
   PERFORM {schema}.send_changed_owners();
   RETURN {schema}.publish_missing();
 END $$;

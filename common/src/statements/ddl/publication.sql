@@ -6,7 +6,7 @@
 
 CREATE FUNCTION {schema}.publication() RETURNS oid LANGUAGE plpgsql STABLE AS $$
 BEGIN
-  RETURN (SELECT oid FROM pg_publication WHERE pubname IN ({subscriptions}) AND NOT puballtables LIMIT 1);
+  RETURN (SELECT oid FROM pg_publication WHERE pubname IN ({subscriptions}) LIMIT 1);
 END $$;
 
 CREATE FUNCTION {schema}.is_subscriber() RETURNS boolean LANGUAGE plpgsql STABLE AS $$
@@ -43,13 +43,7 @@ END $$;
 CREATE FUNCTION {schema}.list(tables oid[]) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE publication oid := {schema}.publication();
 BEGIN
-  -- The columns depend on the major version.
-  WITH listed AS (INSERT INTO pg_publication_rel SELECT entry.* FROM unnest(tables) AS t, jsonb_populate_record(NULL::pg_publication_rel,
-      jsonb_build_object('oid', pg_nextoid('pg_publication_rel', 'oid', 'pg_publication_rel_oid_index'), 'prpubid', publication, 'prrelid', t, 'prexcept', false)) AS entry
-    RETURNING oid, prpubid, prrelid)
-  INSERT INTO pg_depend (classid, objid, objsubid, refclassid, refobjid, refobjsubid, deptype)
-    SELECT 'pg_publication_rel'::regclass, l.oid, 0, of.class, of.id, 0, 'a'
-    FROM listed l, LATERAL (VALUES ('pg_publication'::regclass, l.prpubid), ('pg_class'::regclass, l.prrelid)) AS of(class, id);
+  {list_tables}
 END $$;
 
 CREATE FUNCTION {schema}.unlist(of_table oid) RETURNS void LANGUAGE plpgsql AS $$
@@ -97,7 +91,10 @@ BEGIN
 END $$;
 
 -- Gives the publication its list, and adds the tables that it lacks without sending their rows. That is right before the
--- slots exist, on the subscriber, and while the publication is FOR ALL TABLES.
+-- slots exist, and on the subscriber.
+--
+-- A slot that is being read loses changes if an open transaction has written to a table that this adds: the WAL sender
+-- has cached that the publication is no longer FOR ALL TABLES, and looks for the table in that transaction's older snapshot.
 CREATE FUNCTION {schema}.list_all_tables() RETURNS void LANGUAGE plpgsql {settings} AS $$
 BEGIN
   UPDATE pg_publication SET puballtables = false WHERE pubname IN ({subscriptions}) AND puballtables;

@@ -30,8 +30,10 @@ fn publish(node: &Node, slots: &[DatabaseSlot], publication: &str) -> Vec<String
             _ => format!("# the same statements in database {}", slot.database),
         });
     }
-    let list = statements::ddl::list_all_tables(statements::schema_of(publication));
-    let create = [statements::create_publication(publication), list];
+    let mut create = vec![statements::create_publication(publication)];
+    // The forward publication is older than the function, and gets its list with the marker.
+    let schema = statements::schema_of(publication);
+    create.extend((schema != publication).then(|| statements::ddl::list_all_tables(schema)));
     commands.extend(slots.iter().map(|slot| psql(node, &slot.database, &create)));
     commands
 }

@@ -26,6 +26,8 @@ pub(in crate::plan) fn create_marker(draft: &Draft<'_>, _: &NewNodeSpec) -> Vec<
             _ => format!("# the same statements in database {}", slot.database),
         });
     }
+    let list = [ddl::list_all_tables(draft.tag)];
+    commands.extend(draft.slots.iter().map(|slot| psql(&old, &slot.database, &list)));
     commands
 }
 
