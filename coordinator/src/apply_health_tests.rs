@@ -44,7 +44,9 @@ fn a_worker_that_fails_is_told_in_the_servers_words() {
         format!("database \"shop\": n1 cannot apply what the old cluster writes: {missing}")
     );
     assert_eq!(problem.evidence, ["CONTEXT: processing", "failing for 5 s, 2 times"]);
-    assert!(problem.cure.starts_with("add the column to table public.coupon on n1, in database \"shop\""));
+    assert!(problem.cure.starts_with(
+        "pgleap resync shop --database shop --tables public.coupon; or add the column to table public.coupon on n1, in database \"shop\""
+    ));
     assert!(!problem.is_accepted(&[CONFLICTS.into(), LAG.into()]), "it could not succeed");
 
     let unsaid = judge(Side::New, ApplyState { log: "/log/a".into(), ..failing(&[]) });

@@ -49,7 +49,10 @@ impl Printed {
         for step in plan.steps.iter().filter(|step| STEPS.contains(&step.id.as_str())) {
             for command in &step.commands {
                 let mut shell = std::process::Command::new("sh");
-                shell.arg("-c").arg(format!("{PSQL}{command}")).stdin(std::process::Stdio::null());
+                // The functions for DDL are longer than an argument may be.
+                let script = fleet.base.join("planned.sh");
+                std::fs::write(&script, format!("{PSQL}{command}"))?;
+                shell.arg(script).stdin(std::process::Stdio::null());
                 let output = shell.output()?;
                 ensure!(output.status.success(), "{}: {command}", step.id);
                 let texts = String::from_utf8(output.stdout)?;

@@ -18,6 +18,7 @@ use crate::switchover::rush;
 use crate::validate::request::{Compare, in_background};
 
 const EVERY: Duration = Duration::from_secs(1);
+const AFTER_ERROR: Duration = Duration::from_secs(10);
 
 /// Whether this is a task of [`Resync`].
 pub(super) fn is_task(left: &LeftDdl) -> bool {
@@ -42,20 +43,22 @@ pub(super) async fn watch(kept: Arc<MonitoredNode>, config: Arc<AgentConfig>, tl
         }
     };
     let compare = || Compare { config: &config, tls: &tls, operation, report: &report };
-    let log = |outcome: Result<()>| {
+    let log = async |outcome: Result<()>| {
         if let Err(error) = outcome {
             tracing::warn!(reason = error.message, "a resynchronization or its comparison is not finished");
+            tokio::time::sleep(AFTER_ERROR).await;
         }
     };
     let copies = async {
         loop {
-            log(Resync { compare: compare(), params: &due().await }.copy_all().await);
+            log(Resync { compare: compare(), params: &due().await }.copy_all().await).await;
         }
     };
     let comparisons = async {
         loop {
             let params = due().await;
-            log(in_background(operation, Resync { compare: compare(), params: &params }.compare_due()).await);
+            log(in_background(operation, Resync { compare: compare(), params: &params }.compare_due()).await)
+                .await;
         }
     };
     tokio::join!(copies, comparisons);

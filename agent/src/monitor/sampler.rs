@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 use std::path::Path;
 
-use pgleap_common::statements::ddl::RESYNC;
 use pgleap_proto::Lsn;
 use pgleap_proto::node::Node;
 use pgleap_proto::side::Side;
@@ -17,6 +16,7 @@ use super::leaders::Leaders;
 use crate::error::{Result, WithContext};
 use crate::fence::Scheduler;
 use crate::pg::sql::{self, Session};
+use crate::switchover::left_ddl::IS_INCOMPLETE;
 
 /// A node at one moment.
 #[derive(Debug, Clone, PartialEq)]
@@ -279,8 +279,7 @@ impl Sampler {
         let mut incomplete = None;
         if rows.first().is_some_and(|row| row.get(2)) {
             let statement = format!(
-                "SELECT settings ->> 'table' FROM {schema}.ddl WHERE outcome <> 'done' AND tag = '{RESYNC}' \
-                 AND facts ->> 'step' IN ('stale', 'copying') LIMIT 1"
+                "SELECT settings ->> 'table' FROM {schema}.ddl WHERE outcome <> 'done' AND {IS_INCOMPLETE} LIMIT 1"
             );
             incomplete = session.query_opt(&statement, &[]).await.with_context(doing)?;
         }

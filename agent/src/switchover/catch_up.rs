@@ -82,7 +82,7 @@ async fn follow_to_mark(target: &Target, request: &SettleRequest, limit: Wait) -
             if found == mark {
                 drop(asking);
                 let all_ran = async {
-                    if request.refuse_left_ddl { left_ddl.refuse(&target.view, database).await } else { Ok(()) }
+                    left_ddl.refuse(&target.view, database, !request.refuse_left_ddl).await
                 };
                 return try_join(all_ran, writer.set(database, positions)).await;
             }

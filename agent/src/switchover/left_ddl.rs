@@ -1,7 +1,7 @@
 //! Finds DDL of the source that has arrived on the target and has not run there. The monitor lists such statements
 //! every few seconds, which misses the last ones before the fence.
 
-use pgleap_common::statements::ddl::COMPARE;
+use pgleap_common::statements::ddl::{COMPARE, RESYNC};
 use tokio_postgres::Statement;
 
 use super::sessions::Database;
@@ -12,6 +12,9 @@ use crate::upgrade::altered_settings::TOLD;
 
 /// The condition for rows of the table `ddl`. A switchover takes settings over by itself.
 pub(crate) const IS_LEFT: &str = "outcome <> 'done' AND (tag, outcome) <> ('ALTER SYSTEM', 'later')";
+
+/// The condition for rows that stand for a table without all its rows, triggers and keys.
+pub(crate) const IS_INCOMPLETE: &str = "tag = 'RESYNC' AND facts ->> 'step' IN ('stale', 'copying')";
 
 /// The prepared question of one database. None: the operation carries no DDL.
 pub(super) struct LeftDdl(Option<Statement>);
@@ -25,21 +28,24 @@ impl LeftDdl {
         }
         let told = literal(TOLD);
         let sql = format!(
-            "SELECT tag FROM {table} WHERE {IS_LEFT} AND tag <> '{COMPARE}' AND NOT starts_with(outcome, {told}) ORDER BY at LIMIT 1"
+            "SELECT tag FROM {table} WHERE {IS_LEFT} AND tag <> '{COMPARE}' AND NOT starts_with(outcome, {told}) \
+             AND (NOT $1 OR {IS_INCOMPLETE}) ORDER BY at LIMIT 1"
         );
         Ok(LeftDdl(Some(database.session.prepare(&sql).await.with_context(|| doing(database))?)))
     }
 
-    /// The command tag of the oldest such statement.
-    pub async fn first(&self, database: &Database) -> Result<Option<String>> {
+    /// The command tag of the oldest such statement. An incomplete table counts even if they are `accepted`.
+    pub async fn first(&self, database: &Database, accepted: bool) -> Result<Option<String>> {
         let Some(statement) = &self.0 else { return Ok(None) };
-        let row = database.session.query_opt(statement, &[]).await.with_context(|| doing(database))?;
+        let row =
+            database.session.query_opt(statement, &[&accepted]).await.with_context(|| doing(database))?;
         Ok(row.map(|row| row.get(0)))
     }
 
     /// Refuses if there is such a statement.
-    pub async fn refuse(&self, view: &View, database: &Database) -> Result<()> {
-        let Some(tag) = self.first(database).await? else { return Ok(()) };
+    pub async fn refuse(&self, view: &View, database: &Database, accepted: bool) -> Result<()> {
+        let Some(tag) = self.first(database, accepted).await? else { return Ok(()) };
+        let tag = if tag == RESYNC { "a change of a table that is being resynchronized" } else { &tag };
         Err(StepError::new(format!(
             "database \"{}\": {tag} was done on the {} cluster and not on {}; `pgleap status` says what to do, then try again",
             database.facts.database,

@@ -55,7 +55,7 @@ pub(super) async fn target(target: &Target) -> Result<()> {
     let each = databases.map(|(((database, mark), writer), left_ddl)| async move {
         database.session.query(mark, &[&view.other_row()]).await.with_context(|| "preparing statements")?;
         writer.warm_up(database).await?;
-        left_ddl.first(database).await?;
+        left_ddl.first(database, false).await?;
         strays::warm_up(view, database).await
     });
     try_join_all(each).await?;

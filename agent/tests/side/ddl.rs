@@ -56,7 +56,9 @@ fn definitions(pair: &Pair, side: Side) -> Vec<String> {
     dump.args(["--schema-only", "--no-publications", "--no-subscriptions", "-N", &format!("{TAG}*"), "app"]);
     // From 17 on, ALL includes MAINTAIN, so pg_dump lists the privileges of an older server.
     let text = crate::postgres::succeeded("pg_dump", dump.output().unwrap())
-        .replace("SELECT,INSERT,REFERENCES,DELETE,TRIGGER,TRUNCATE,UPDATE", "ALL");
+        .replace("SELECT,INSERT,REFERENCES,DELETE,TRIGGER,TRUNCATE,UPDATE", "ALL")
+        // A keyword from 16 on.
+        .replace("\"system_user\"", "system_user");
     // Each server of these tests got its first tables by itself, and has its own event trigger for identities.
     let own =
         |line: &String| line.contains("TABLE public.") && line.ends_with(" TO client;") || line.contains(TAG);
@@ -80,8 +82,10 @@ pub fn check_same(pair: &Pair, writer: Side, what: &str) {
     assert!(differing.is_empty(), "{what}: {differing:#?}");
     assert_eq!(rows(pair, writer), rows(pair, other(writer)), "{what}");
     let left = format!(
-        "SELECT tag, statement, outcome FROM {TAG}.ddl WHERE outcome <> 'done' AND tag NOT LIKE '% SUBSCRIPTION'"
+        "SELECT tag, statement, outcome FROM {TAG}.ddl WHERE outcome <> 'done' AND tag NOT LIKE '% SUBSCRIPTION' \
+         AND (tag, outcome) <> ('COMPARE', 'pending')"
     );
+    // No monitor runs here that would compare rewritten tables. The rows were compared above.
     assert_eq!(pair.server(other(writer)).sql("app", &left), "", "{what}");
 }
 

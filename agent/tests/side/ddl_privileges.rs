@@ -85,7 +85,7 @@ fn replayed_code_runs_as_its_role_alone() {
             let subscriber = pair.server(other(writer));
             let found = format!(
                 "SELECT to_regrole('escaped') IS NULL, (SELECT count(*) FROM pg_constraint WHERE conrelid = '{schema}.m'::regclass AND contype = 'c'), \
-                 (SELECT count(*) FROM {TAG}.ddl WHERE outcome <> 'done')"
+                 (SELECT count(*) FROM {TAG}.ddl WHERE outcome <> 'done' AND tag <> 'COMPARE')"
             );
             assert_eq!(subscriber.sql("app", &found).trim(), "t|1|0", "{schema}");
             pair.switch(writer).await;

@@ -157,6 +157,10 @@ SELECT 1 \; CREATE TABLE after_select AS SELECT random(), ARRAY['a "b"', NULL] A
 EXPLAIN (ANALYZE) CREATE TABLE without_event AS SELECT 1 AS v;
 INSERT INTO by_variable VALUES (3);
 
+-- case: keywords_of_another_version
+CREATE TABLE m AS SELECT 1 AS "system_user";
+CREATE INDEX ON m ("system_user");
+
 -- case: temporary_tables
 CREATE TABLE m (id int PRIMARY KEY);
 CREATE TABLE other (id int);

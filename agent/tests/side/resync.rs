@@ -5,6 +5,7 @@ use pgleap_agent::monitor::resync::replication;
 use pgleap_agent::report::Reporter;
 use pgleap_agent::resync::Resync;
 use pgleap_agent::validate::request::Compare;
+use pgleap_common::statements::{create_subscription_owner, let_subscription_owner_write, own_subscription};
 use pgleap_proto::step::{Validate, ValidatedOutput};
 use pgleap_proto::traffic::Side;
 
@@ -12,6 +13,18 @@ use crate::ddl::{arrived, asked_for, check_same, commit, cure, identities, trans
 use crate::pair::{OPERATION, Pair, TAG, other};
 use crate::replay::run_strictly;
 use crate::scenario;
+
+/// Workers that start while the new cluster is fenced need the owner that the step `subscribe` gives a subscription.
+async fn pair() -> Pair {
+    let pair = Pair::new(15, 18).await;
+    cure(
+        &pair,
+        Side::New,
+        &[create_subscription_owner(TAG), let_subscription_owner_write(TAG), own_subscription(TAG)]
+            .join("; "),
+    );
+    pair
+}
 
 async fn with<T>(pair: &Pair, subscriber: Side, tables: &[&str], work: impl AsyncFnOnce(Resync) -> T) -> T {
     let side = pgleap_proto::side::Side::of_message(subscriber.into()).unwrap();
@@ -53,8 +66,8 @@ fn check_clean(pair: &Pair, publisher: Side) {
     assert_eq!(pair.server(publisher).sql("app", left), "");
 }
 
-async fn damaged_tables_are_recreated(old: u32, new: u32) {
-    let pair = Pair::new(old, new).await;
+async fn damaged_tables_are_recreated() {
+    let pair = pair().await;
     identities(&pair);
     pair.old.sql("app", "ALTER ROLE follower BYPASSRLS");
     cure(&pair, Side::New, "ALTER ROLE follower BYPASSRLS");
@@ -77,13 +90,13 @@ async fn damaged_tables_are_recreated(old: u32, new: u32) {
 #[test]
 fn damaged_tables_are_recreated_in_both_directions() {
     let name = "resync::damaged_tables_are_recreated_in_both_directions";
-    scenario(name, async || damaged_tables_are_recreated(15, 18).await);
+    scenario(name, damaged_tables_are_recreated);
 }
 
 #[test]
 fn failed_replay_resynchronizes_its_table_and_holds_up_no_other() {
     scenario("resync::failed_replay_resynchronizes_its_table_and_holds_up_no_other", async || {
-        let pair = Pair::new(15, 18).await;
+        let pair = pair().await;
         pair.old.sql("app", "CREATE TABLE m (id int PRIMARY KEY); INSERT INTO m VALUES (1)");
         arrived(&pair, Side::Old, "the table");
         cure(&pair, Side::New, "ALTER TABLE m ADD a date");
@@ -107,7 +120,7 @@ fn failed_replay_resynchronizes_its_table_and_holds_up_no_other() {
 #[test]
 fn rewrite_during_the_copy_changes_the_rows_once() {
     scenario("resync::rewrite_during_the_copy_changes_the_rows_once", async || {
-        let pair = Pair::new(15, 18).await;
+        let pair = pair().await;
         pair.old.sql("app", "CREATE TABLE m (id int PRIMARY KEY, v int); INSERT INTO m VALUES (1, 1)");
         arrived(&pair, Side::Old, "the table");
         // The slot of the copy waits for this transaction, and the apply worker for the lock.
@@ -139,7 +152,7 @@ fn rewrite_during_the_copy_changes_the_rows_once() {
 #[test]
 fn rewritten_table_is_compared_and_repaired() {
     scenario("resync::rewritten_table_is_compared_and_repaired", async || {
-        let pair = Pair::new(15, 18).await;
+        let pair = pair().await;
         resync_automatically(&pair);
         pair.old.sql("app", "CREATE TABLE m (id int PRIMARY KEY); INSERT INTO m VALUES (1), (2)");
         arrived(&pair, Side::Old, "the table");
@@ -155,7 +168,7 @@ fn rewritten_table_is_compared_and_repaired() {
 #[test]
 fn refusals_name_their_cause_and_lose_nothing() {
     scenario("resync::refusals_name_their_cause_and_lose_nothing", async || {
-        let pair = Pair::new(15, 18).await;
+        let pair = pair().await;
         pair.old.sql("app", "CREATE TABLE m (id int PRIMARY KEY); INSERT INTO m VALUES (1)");
         arrived(&pair, Side::Old, "the table");
         for pattern in ["nothing", "_", "marker", "pg_class", "m'; --"] {
@@ -178,5 +191,23 @@ fn refusals_name_their_cause_and_lose_nothing() {
         resync(&pair, Side::New, &["m"]).await.unwrap();
         check_same(&pair, Side::Old, "without the causes");
         check_clean(&pair, Side::Old);
+    });
+}
+
+#[test]
+fn table_that_becomes_stale_in_the_last_moment_stops_any_switchover() {
+    scenario("resync::table_that_becomes_stale_in_the_last_moment_stops_any_switchover", async || {
+        let pair = pair().await;
+        resync_automatically(&pair);
+        cure(&pair, Side::New, "ALTER TABLE t ADD CONSTRAINT taken CHECK (true)");
+        let token = pair.token();
+        pair.arm(&token, Side::Old).await.unwrap();
+        pair.old.sql(
+            "app",
+            "ALTER TABLE t ADD CONSTRAINT taken UNIQUE (v); INSERT INTO t (v) VALUES ('skipped')",
+        );
+        let fenced = pair.fence(&token, 60_000).await.unwrap();
+        let error = pair.settle_with(&token, &fenced, false).await.unwrap_err();
+        assert!(error.message.contains("is being resynchronized"), "{error}");
     });
 }

@@ -17,7 +17,7 @@ CREATE TABLE events (id int, at date, customer int REFERENCES customers, PRIMARY
 CREATE TABLE events_old PARTITION OF events FOR VALUES FROM (MINVALUE) TO ('2020-01-01');
 CREATE TABLE events_new PARTITION OF events DEFAULT;
 CREATE INDEX ON events (customer);
-CREATE TABLE gone (code text NOT NULL);
+CREATE TABLE gone (code text NOT NULL, "system_user" text UNIQUE CHECK ("system_user" <> ''));
 CREATE UNIQUE INDEX "on ON only" ON gone (code);
 ALTER TABLE gone REPLICA IDENTITY USING INDEX "on ON only";
 CREATE TABLE parent (id int PRIMARY KEY);

@@ -47,6 +47,9 @@ const SETTINGS: &str = "SET search_path = pg_catalog, pg_temp SET standard_confo
     SET plan_cache_mode = force_generic_plan SET max_parallel_workers_per_gather = 0 SET \"TimeZone\" = 'UTC' SET \"DateStyle\" = 'ISO, YMD' \
     SET \"IntervalStyle\" = 'postgres' SET extra_float_digits = 1 SET bytea_output = 'hex' SET lc_monetary = 'C' SET xmloption = 'content'";
 
+/// For functions that write statements for the other major version, which has other keywords.
+const PORTABLE: &str = "SET quote_all_identifiers = on";
+
 /// The settings that change the meaning of a statement. The subscriber replays it with the publisher's values.
 const REPLAYED_SETTINGS: &str = "search_path TimeZone DateStyle IntervalStyle standard_conforming_strings array_nulls \
     transform_null_equals row_security extra_float_digits bytea_output xmloption lc_monetary lc_numeric lc_time default_text_search_config \
@@ -106,6 +109,7 @@ fn fill(mut script: String, schema: &str, subscriptions: [&str; 2]) -> String {
     script
         .replace("{list_tables}", include_str!("ddl/list.sql").trim_end())
         .replace("{settings}", SETTINGS)
+        .replace("{portable}", PORTABLE)
         .replace(
             "{replayed_settings}",
             &REPLAYED_SETTINGS.split_whitespace().map(setting).collect::<Vec<_>>().join(", "),
@@ -226,7 +230,7 @@ mod tests {
             true,
         );
         let migration = migrate("pgleap_ab12cd", ["pgleap_ab12cd", "pgleap_ab12cd_r"]);
-        let keys = "schema subscriptions logins policy later on_ settings replayed start_ name} identifier unusable placeholder auto_ list_ lock publishable";
+        let keys = "schema subscriptions logins policy later on_ settings replayed start_ name} identifier unusable placeholder auto_ list_ lock publishable portable";
         for key in keys.split(' ').map(|key| format!("{{{key}")) {
             assert!(!script.contains(&key) && !migration.contains(&key), "{key}");
         }

@@ -4,6 +4,7 @@
 
 use pgleap_proto::agent::compare_request::What;
 use pgleap_proto::agent::{CompareRequest, Finished, finished, step_event};
+use pgleap_proto::caller::Meant;
 use pgleap_proto::fleet::{ComparedNodes, ResyncRequest, ValidateEvent, ValidateRequest, validate_event};
 use pgleap_proto::node::Node;
 use pgleap_proto::step::action::Kind;
@@ -118,7 +119,13 @@ impl Api {
         let failed = |why: String| {
             Some(Err(Status::failed_precondition(format!("node {} on host {host}: {why}", node.name))))
         };
-        let mut client = match self.agents.client(&host, &agent).await {
+        // A resynchronization changes something, so it names the agent that the log knows.
+        let meant = self.raft.latest().state.agents.get(&host).map(Meant::from);
+        let client = match meant.filter(|_| matches!(request.what, Some(What::Resync(_)))) {
+            Some(meant) => self.agents.client_meaning(&host, &agent, &meant).await,
+            None => self.agents.client(&host, &agent).await,
+        };
+        let mut client = match client {
             Ok(client) => client,
             Err(error) => return failed(error.to_string()),
         };

@@ -6,6 +6,9 @@ use pgleap_proto::fleet::{PlanReply, PlanRequest};
 use super::output::{Out, Tone};
 use super::{Connection, Outcome};
 
+/// A command with more lines than this is abbreviated. The script that replicates DDL has thousands.
+const LONG: usize = 200;
+
 #[derive(Debug, Args)]
 pub struct Plan {
     /// Cluster of the fleet file
@@ -49,8 +52,12 @@ fn render(out: &Out, plan: &PlanReply) -> String {
         ));
         for command in &step.commands {
             let prompts = std::iter::once('$').chain(std::iter::repeat('>'));
-            lines
-                .extend(prompts.zip(command.lines()).map(|(prompt, line)| format!("       {prompt} {line}")));
+            let count = command.lines().count();
+            let shown = prompts.zip(command.lines()).take(if count > LONG { 1 } else { count });
+            lines.extend(shown.map(|(prompt, line)| format!("       {prompt} {line}")));
+            if count > LONG {
+                lines.push(format!("       > … {} more lines; --json prints them", count - 1));
+            }
         }
         if !step.waits_for.is_empty() {
             lines.push(format!("     {} {}", out.paint(Tone::Warn, "waits for:"), step.waits_for));

@@ -112,6 +112,9 @@ BEGIN
     RETURN NEW;
   ELSIF EXISTS (SELECT FROM {schema}.by_hand WHERE id = NEW.id) THEN
     NULL;
+  ELSIF NEW.facts ? 'too_large' THEN
+    -- A replay would empty the table while it still serves reads.
+    PERFORM {schema}.resync(NEW.facts -> 'outlines', false);
   ELSIF NEW.problem IS NOT NULL AND {schema}.resync_instead(NEW.facts) THEN
     NULL;
   ELSIF NEW.problem IS NOT NULL THEN
@@ -152,7 +155,6 @@ BEGIN
       END IF;
     END;
   END IF;
-  IF NEW.facts ? 'resync' THEN PERFORM {schema}.resync(NEW.facts -> 'resync', false); END IF;
   PERFORM {schema}.after_replay(NEW.facts);
   IF NEW.facts ? 'tables' THEN PERFORM {schema}.follow(NEW.facts -> 'tables'); END IF;
   RETURN NEW;

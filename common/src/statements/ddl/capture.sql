@@ -94,7 +94,7 @@ BEGIN
     WHEN plan.statements = '{}' THEN 'its text could not be identified' END;
   IF EXISTS (SELECT FROM unnest(plan.copy) AS t WHERE pg_table_size(t) > {later}) THEN
     IF {schema}.resyncs_automatically() THEN
-      plan.facts := plan.facts || jsonb_build_object('resync', {schema}.outlines(plan.copy));
+      plan.facts := plan.facts || '{"too_large": true}';
     ELSE
       problem := 'the rows of a large table would have to be sent with it, because they would not provably be the same';
     END IF;

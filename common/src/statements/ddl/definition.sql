@@ -8,7 +8,7 @@ CREATE FUNCTION {schema}.has_user_code(class oid, ids oid[]) RETURNS boolean LAN
 $$;
 
 -- What ALTER TABLE cannot change, or not for every table. Partitions have identity columns only from version 17 on.
-CREATE FUNCTION {schema}.shape(id oid) RETURNS text LANGUAGE sql STABLE AS $$
+CREATE FUNCTION {schema}.shape(id oid) RETURNS text LANGUAGE sql STABLE {portable} AS $$
   SELECT replace(concat_ws(' ', c.relkind, CASE c.relkind WHEN 'r' THEN c.relpersistence END, CASE c.relkind WHEN 'p' THEN {schema}.normalized(pg_get_partkeydef(id)) END,
     ARRAY(SELECT concat_ws(' ', a.attname, format_type(a.atttypid, a.atttypmod), nullif(a.attcollation, 0)::regcollation,
         CASE WHEN NOT c.relispartition THEN nullif(a.attidentity, '') END, a.attgenerated, {schema}.normalized(pg_get_expr(d.adbin, id)))
@@ -30,7 +30,7 @@ $$;
 -- `role` is NULL where the superuser may run the statement. Parts from stage 10 on would harm the copy of the rows or
 -- need them. A foreign key is a part of both of its tables; `other` is the other one.
 CREATE FUNCTION {schema}.parts(id oid) RETURNS TABLE (key text, state text, stage int, statement text, removal text, role name, other jsonb)
-LANGUAGE sql STABLE AS $$
+LANGUAGE sql STABLE {portable} AS $$
   WITH r AS (SELECT *, oid::regclass AS name, 'ALTER TABLE ' || oid::regclass AS alter_table, pg_get_userbyid(relowner) AS owner FROM pg_class WHERE oid = id),
   a AS (SELECT a.*, format('ALTER TABLE ONLY %s ALTER %I ', r.name, a.attname) AS alter_column
     FROM r, pg_attribute a WHERE a.attrelid = id AND a.attnum > 0 AND NOT a.attisdropped),
@@ -112,7 +112,7 @@ $$;
 
 -- A table with its descendants and the views that depend on them, each after what it depends on. Materialized views are
 -- included if their rows can be sent.
-CREATE FUNCTION {schema}.definitions(root oid) RETURNS jsonb LANGUAGE sql STABLE AS $$
+CREATE FUNCTION {schema}.definitions(root oid) RETURNS jsonb LANGUAGE sql STABLE {portable} AS $$
   WITH RECURSIVE family(id, depth) AS (SELECT root, 0 UNION SELECT inhrelid, depth + 1 FROM family JOIN pg_inherits ON inhparent = id),
   dependent(id, depth) AS (SELECT * FROM family UNION SELECT v.oid, depth + 100 FROM dependent
     JOIN pg_depend d ON d.classid = 'pg_rewrite'::regclass AND d.refclassid = 'pg_class'::regclass AND d.refobjid = id

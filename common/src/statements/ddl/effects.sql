@@ -119,7 +119,7 @@ END $$;
 -- One property of an object. `xmin` and `cmin` are those of its catalog row. `repair` establishes the property.
 CREATE TYPE {schema}.property AS (key text, state text, xmin xid, cmin cid, repair text);
 
-CREATE FUNCTION {schema}.describe_relation(id oid, object text) RETURNS SETOF {schema}.property LANGUAGE plpgsql STABLE AS $$
+CREATE FUNCTION {schema}.describe_relation(id oid, object text) RETURNS SETOF {schema}.property LANGUAGE plpgsql STABLE {portable} AS $$
 DECLARE alter_table text := 'ALTER TABLE ' || id::regclass;
 BEGIN
   RETURN QUERY SELECT object || p.aspect, p.state, c.xmin, c.cmin, NULL FROM pg_class c, LATERAL (VALUES

@@ -19,7 +19,7 @@ END $$;
 CREATE FUNCTION {schema}.logged(tables oid[]) RETURNS oid[] LANGUAGE plpgsql STABLE AS $$
 BEGIN
   RETURN ARRAY(SELECT c.oid FROM pg_class c WHERE c.oid = ANY (tables) AND c.oid >= 16384 AND c.relkind = 'r' AND c.relpersistence = 'p'
-    AND NOT (c.relname ~ '^(log|table)_\d+$' AND c.relnamespace::regnamespace::text = 'repack'));
+    AND NOT (c.relname ~ '^(log|table)_\d+$' AND c.relnamespace IS NOT DISTINCT FROM to_regnamespace('repack')));
 END $$;
 
 -- Those of the tables in which publishing would make UPDATE and DELETE fail.

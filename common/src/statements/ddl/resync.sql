@@ -36,7 +36,7 @@ LANGUAGE plpgsql SET session_replication_role = origin AS $$
 DECLARE
   task uuid := (SELECT id FROM {schema}.tasks() WHERE relation = of_table);
   added jsonb := more || jsonb_build_object('relation', of_table, 'step', new_step, 'token', gen_random_uuid(), 'asked', false,
-    'until', pg_current_wal_insert_lsn());
+    'until', pg_current_wal_insert_lsn(), 'begun', clock_timestamp());
   name jsonb := jsonb_build_object('table', coalesce(of_table::regclass::text, more ->> 'slot'));
 BEGIN
   UPDATE {schema}.ddl SET tag = new_tag, settings = name, facts = facts || added, outcome = 'pending' WHERE id = task;
@@ -105,7 +105,7 @@ BEGIN
     of_table := {schema}.relation(outline -> 'name');
     IF (SELECT relkind NOT IN ('r', 'p') FROM pg_class WHERE oid = of_table) THEN RAISE '% is not a table on the subscriber; drop it there', of_table::regclass; END IF;
     -- The publisher's answer may have been lost in a failover, so it is asked again.
-    UPDATE {schema}.ddl d SET outcome = 'pending', facts = d.facts || '{"asked": false}' FROM {schema}.tasks() AS t
+    UPDATE {schema}.ddl d SET outcome = 'pending', facts = d.facts || '{"asked": false, "since": "0/0"}' FROM {schema}.tasks() AS t
     WHERE is_asked AND d.id = t.id AND t.relation = of_table AND t.tag = 'RESYNC' AND (t.is_pending OR t.step = 'copying');
     IF NOT FOUND THEN PERFORM {schema}.make_stale(of_table, outline - 'columns' - 'name' || CASE WHEN is_asked THEN '{"since": "0/0"}'::jsonb ELSE '{}' END); END IF;
     PERFORM {schema}.add_columns(of_table, outline -> 'columns');
@@ -142,6 +142,14 @@ BEGIN
   WHERE t.step = 'stale' AND (t.relation = {schema}.relation(o -> 'name') OR t.facts -> 'ancestors' @> jsonb_build_array(o -> 'name'));
 END $$;
 
+-- A worker quotes only the keywords of its own version in the COPY that it sends to the publisher. It takes its settings
+-- from the subscription's owner, which is a role of pgleap.
+CREATE FUNCTION {schema}.quote_in_copies(everything boolean) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  EXECUTE format('ALTER ROLE %s IN DATABASE %I %s', (SELECT subowner::regrole FROM pg_subscription WHERE oid = {schema}.subscription()),
+    current_database(), CASE WHEN everything THEN 'SET quote_all_identifiers = on' ELSE 'RESET quote_all_identifiers' END);
+END $$;
+
 -- The publisher's answer to a request of `due_tasks`.
 CREATE FUNCTION {schema}.receive_definition(answer jsonb) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
@@ -165,6 +173,7 @@ BEGIN
       PERFORM {schema}.establish(answer -> 'definitions', false);
       PERFORM {schema}.set_task(t.relation, 'RESYNC', 'comparing') FROM {schema}.tasks() AS t
       WHERE t.step = 'copying' AND t.relation = ANY (ids || {schema}.with_descendants(task.relation)) AND NOT {schema}.is_copying(t.relation);
+      PERFORM {schema}.quote_in_copies(false) WHERE NOT EXISTS (SELECT FROM {schema}.tasks() AS t WHERE t.step = 'copying');
       -- The tables now have what earlier statements failed to give them.
       UPDATE {schema}.ddl SET outcome = 'done' WHERE outcome <> 'done' AND outcome ^@ 'failed' AND facts -> 'objects' <> '[]'
         AND facts -> 'objects' <@ (SELECT jsonb_agg({schema}.key('pg_class'::regclass, t)) FROM unnest(ids) AS t);
@@ -175,6 +184,7 @@ BEGIN
     ids := ARRAY(SELECT {schema}.relation(d -> 'name') FROM jsonb_array_elements(tables) AS d);
     PERFORM {schema}.set_task(t, 'RESYNC', 'copying', jsonb_build_object('failures', {schema}.copy_failures())) FROM unnest(ids) AS t;
     PERFORM {schema}.track(ids);
+    PERFORM {schema}.quote_in_copies(true) FROM jsonb_array_elements_text(answer -> 'keywords') AS word WHERE quote_ident(word) = word LIMIT 1;
     -- In this state, the worker first drops a slot that an earlier copy has left.
     UPDATE pg_subscription_rel SET srsubstate = 'd' FROM jsonb_array_elements(tables) AS d
     WHERE srsubid = {schema}.subscription() AND srrelid = {schema}.relation(d -> 'name') AND d -> 'published' = 'true';
@@ -254,6 +264,9 @@ BEGIN
     ELSIF {schema}.is_copying(task.relation) THEN
       argument := CASE WHEN EXISTS (SELECT FROM pg_stat_subscription WHERE relid = task.relation) THEN 'copying rows' || {schema}.copy_progress(task.relation)
         ELSE 'waiting for a table synchronization worker' END;
+    -- The table is about to be emptied.
+    ELSIF task.step = 'stale' AND (task.facts ->> 'begun')::timestamptz BETWEEN now() - interval '3 s' AND clock_timestamp() THEN
+      argument := 'waiting for the load balancers to send reads elsewhere';
     ELSIF task.facts -> 'asked' = 'true' THEN
       argument := 'waiting for its definition to be replicated';
     ELSIF task.step = 'copying' AND EXISTS (SELECT FROM {schema}.tasks() AS t WHERE NOT t.is_pending AND t.step IN ('stale', 'copying')

@@ -94,6 +94,8 @@ BEGIN
     problem := SQLERRM;
   END;
   PERFORM {schema}.send('DEFINITION', NULL, '{}', jsonb_build_object('request', request, 'definitions', definitions, 'refusal', problem,
+    'keywords', ARRAY(SELECT word FROM pg_get_keywords() WHERE catcode IN ('R', 'T')
+      INTERSECT (SELECT attname::text FROM pg_attribute WHERE attrelid = ANY (family) UNION SELECT request #>> '{name,0}')),
     'roles', {schema}.privilege_facts(current_user, coalesce(definitions::text, ''), '[]', '{}') -> 'roles'), NULL);
   -- Materialized views that the subscriber had to create again.
   PERFORM {schema}.send_rows(c.oid) FROM jsonb_array_elements(definitions) AS d JOIN pg_class c ON c.oid = {schema}.relation(d -> 'name')

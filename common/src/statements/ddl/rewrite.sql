@@ -29,7 +29,7 @@ CREATE FUNCTION {schema}.converts_alike(source jsonb) RETURNS boolean LANGUAGE s
 $$;
 
 -- A table's columns as a statement. Defaults, constraints and indexes follow as repairs.
-CREATE FUNCTION {schema}.create_table(id oid, if_not_exists text DEFAULT '') RETURNS text LANGUAGE sql STABLE AS $$
+CREATE FUNCTION {schema}.create_table(id oid, if_not_exists text DEFAULT '') RETURNS text LANGUAGE sql STABLE {portable} AS $$
   SELECT format('CREATE %sTABLE %s%s (%s)%s%s%s', CASE c.relpersistence WHEN 'u' THEN 'UNLOGGED ' END, if_not_exists, id::regclass,
     (SELECT string_agg(concat_ws(' ', quote_ident(a.attname), format_type(a.atttypid, a.atttypmod),
        'COLLATE ' || nullif(a.attcollation, t.typcollation)::regcollation, CASE WHEN a.attnotnull THEN 'NOT NULL' END,
@@ -112,7 +112,7 @@ $$;
 -- How the subscriber replays the present event: `statements`, of which it takes the first that gives the right result, the
 -- relations whose rows follow (`copy`), and further `facts`. A statement is built from the catalogs where that is simple.
 CREATE FUNCTION {schema}.plan_replay(tag text, sources jsonb[], relations oid[], dropped jsonb, rewrites jsonb, span bigint[],
-  OUT statements text[], OUT copy oid[], OUT facts jsonb) LANGUAGE plpgsql AS $$
+  OUT statements text[], OUT copy oid[], OUT facts jsonb) LANGUAGE plpgsql {portable} AS $$
 DECLARE
   source jsonb := sources[1];
   first oid := {schema}.target(tag);
