@@ -52,6 +52,9 @@ async fn end(mut scenario: Scenario) -> Result<()> {
     }
     scenario.prove_both_sides(Side::Old, &records).await?;
     scenario.cancel().await?;
+    let origin =
+        "SELECT pg_replication_origin_drop(roname) FROM pg_replication_origin WHERE roname = 'repair'";
+    scenario.leader(Side::Old).execute("postgres", origin).await?;
     scenario.nothing_is_left(Side::Old).await?;
     scenario.fleet.passed();
     Ok(())

@@ -34,7 +34,7 @@ CREATE FUNCTION {schema}.privilege_facts(role name, statements text, objects jso
 DECLARE
   lowered text := lower(statements);
   facts jsonb := jsonb_build_object('roles', (SELECT jsonb_object_agg(rolname, oid) FROM pg_authid
-    WHERE oid >= 16384 AND (rolname = role OR strpos(lowered, lower(replace(rolname, '"', '""'))) > 0)));
+    WHERE oid >= 16384 AND NOT starts_with(rolname, {schema_name}) AND (rolname = role OR strpos(lowered, lower(replace(rolname, '"', '""'))) > 0)));
 BEGIN
   IF (SELECT rolsuper FROM pg_authid WHERE rolname = role) THEN RETURN facts || '{"superuser": true}'; END IF;
   RETURN facts || jsonb_build_object('may_create', has_database_privilege(role, current_database(), 'CREATE'),
