@@ -13,7 +13,7 @@ CREATE TABLE orders (id serial PRIMARY KEY, customer int NOT NULL REFERENCES cus
   state state DEFAULT 'new', doubled int GENERATED ALWAYS AS (total * 2 + spy(0)) STORED, note text);
 CREATE TABLE items (id int, of_order int REFERENCES orders);
 CREATE TABLE audit (id int PRIMARY KEY);
-CREATE TABLE events (id int, at date, customer int REFERENCES customers, PRIMARY KEY (id, at)) PARTITION BY RANGE (at);
+CREATE TABLE events (id int, at date, customer int REFERENCES customers, PRIMARY KEY (id, at), CHECK (id > spy(0))) PARTITION BY RANGE (at);
 CREATE TABLE events_old PARTITION OF events FOR VALUES FROM (MINVALUE) TO ('2020-01-01');
 CREATE TABLE events_new PARTITION OF events DEFAULT;
 CREATE INDEX ON events (customer);

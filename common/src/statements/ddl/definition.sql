@@ -39,7 +39,7 @@ LANGUAGE sql STABLE {portable} AS $$
         'ALTER SEQUENCE %1$s OWNER TO %4$I; ALTER SEQUENCE %1$s OWNED BY %5$s.%6$I', sequence, type, options, owner, r.name, of_column), NULL, NULL::name, NULL::oid
       FROM r, {schema}.own_sequences(id) WHERE identity IS NULL
     UNION ALL SELECT 'not null ' || attname, 2, format('%s ALTER %I SET NOT NULL', alter_table, attname),
-        format('%s ALTER %I DROP NOT NULL', alter_table, attname), NULL, NULL FROM r, a WHERE attnotnull
+        format('%s ALTER %I DROP NOT NULL', alter_table, attname), owner, NULL FROM r, a WHERE attnotnull
     UNION ALL SELECT 'default ' || attname, 2, alter_column || 'SET DEFAULT ' || pg_get_expr(adbin, id), alter_column || 'DROP DEFAULT', owner, NULL
       FROM r, a JOIN pg_attrdef ON adrelid = id AND adnum = attnum WHERE attgenerated = ''
     UNION ALL SELECT 'statistics target ' || attname, 2, alter_column || 'SET STATISTICS ' || attstattarget, alter_column || 'SET STATISTICS -1', NULL, NULL
@@ -84,7 +84,7 @@ LANGUAGE sql STABLE {portable} AS $$
     UNION ALL SELECT 'parent ' || parent, 5,
         CASE WHEN relispartition THEN format('ALTER TABLE %s ATTACH PARTITION %s %s', parent, r.name, pg_get_expr(relpartbound, id)) ELSE format('%s INHERIT %s', alter_table, parent) END,
         CASE WHEN relispartition THEN format('ALTER TABLE %s DETACH PARTITION %s', parent, r.name) ELSE format('%s NO INHERIT %s', alter_table, parent) END,
-        CASE WHEN relispartition AND {schema}.has_user_code('pg_class'::regclass, ARRAY[inhparent]) THEN {schema}.owner('pg_class'::regclass, inhparent) END, NULL
+        CASE WHEN relispartition THEN {schema}.owner('pg_class'::regclass, inhparent) END, NULL
       FROM r, pg_inherits, LATERAL (SELECT inhparent::regclass) AS p(parent) WHERE inhrelid = id
     UNION ALL SELECT kind || ' ' || fired.name, 10, definition || CASE WHEN enabled = 'O' THEN '' ELSE format('; %s %s %s %I', alter_table,
           jsonb_object('{D,DISABLE,R,ENABLE REPLICA,A,ENABLE ALWAYS}') ->> enabled::text, kind, fired.name) END,
