@@ -318,7 +318,7 @@ async fn damaged_indexes_are_found() {
 
 /// Whoever may create a table could have them run as superuser.
 #[tokio::test(flavor = "multi_thread")]
-async fn validation_calls_no_user_defined_function() {
+async fn validation_calls_no_user_defined_function_as_superuser() {
     let (old, new) = two_clusters();
     for cluster in [&old, &new] {
         cluster.sql(
@@ -340,6 +340,18 @@ async fn validation_calls_no_user_defined_function() {
             CREATE CAST (text AS kind) WITH FUNCTION meant(text);
             CREATE TABLE kinds (kind kind PRIMARY KEY, v int);
             INSERT INTO kinds VALUES ('a', 1), ('b', 2);
+            -- The planner evaluates this call.
+            CREATE FUNCTION planned() RETURNS int IMMUTABLE LANGUAGE plpgsql AS $$BEGIN
+              IF pg_catalog.current_setting('application_name') <> 'pgleap' THEN RETURN 0; END IF;
+              BEGIN PERFORM pg_catalog.set_config('role', 'none', true); EXCEPTION WHEN insufficient_privilege THEN NULL; END;
+              IF current_user <> 'maker' THEN RAISE 'planned as %', current_user; END IF;
+              RETURN 0; END$$;
+            CREATE INDEX ON numbered ((v + planned()));
+            CREATE INDEX ON kinds ((v + planned()));
+            -- Their owner cannot read them.
+            ALTER TABLE numbered ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
+            CREATE TABLE revoked AS SELECT 1 AS v;
+            REVOKE ALL ON revoked FROM maker;
             "#,
         );
     }

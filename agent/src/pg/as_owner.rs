@@ -69,6 +69,7 @@ pub async fn try_run(
         ident(owner)
     );
     session.batch_execute(&make).await?;
+    session.forget_prepared();
     let told = session.query(&format!("SELECT * FROM {function}($1, $2)"), &[&statement, &rows]).await?;
     session.batch_execute(CLEAN_UP).await?;
     Ok(told.iter().map(|row| row.get(0)).collect())

@@ -59,6 +59,11 @@ impl Session {
         Ok(statement)
     }
 
+    /// Call this when a user's code has run in the session. It can replace prepared statements with its own.
+    pub fn forget_prepared(&self) {
+        self.prepared.lock().unwrap_or_else(PoisonError::into_inner).clear();
+    }
+
     /// As `query`, but prepares the statement only once in this session. Use it for statements that run
     /// often, or while clients wait. Use it for catalogs only, since a plan may be outdated after a change of
     /// a user's table.

@@ -8,6 +8,7 @@ use pgleap_proto::node::Node;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Row};
 
+use super::reader::Reader;
 use super::sessions;
 use super::statement::{Column, Range, Table};
 use crate::error::{Result, StepError, WithContext};
@@ -50,14 +51,11 @@ pub async fn hash_rows(request: HashRowsRequest) -> Result<HashRowsReply> {
         false if is_whole && request.limit == 0 && !request.each_row => "SET LOCAL statement_timeout = 0",
         false => BY_KEY,
     };
-    lease
-        .batch_execute(&format!(
-            "BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY; SET LOCAL lock_timeout = '30s'; {settings}"
-        ))
-        .await
-        .with_context(doing)?;
-    let mut reply = within(&lease, &request, doing).await?;
-    lease.batch_execute("COMMIT").await.with_context(doing)?;
+    let settings = format!("SET LOCAL lock_timeout = '30s'; {settings}");
+    let reader = Reader::begin(&lease, &request.schema, &request.table, &settings).await;
+    let reader = reader.map_err(|error| while_doing(doing(), refused(error)))?;
+    let mut reply = within(&lease, &reader, &request, doing).await?;
+    reader.end().await.with_context(doing)?;
     lease.back();
     reply.rows = reply.rows.max(reply.each.iter().map(|row| row.count).sum());
     Ok(reply)
@@ -66,6 +64,7 @@ pub async fn hash_rows(request: HashRowsRequest) -> Result<HashRowsReply> {
 /// Boxed, because the futures of five kinds of reading in one frame would be large.
 fn within<'a, D: std::fmt::Display>(
     client: &'a Client,
+    reader: &'a Reader<'a>,
     request: &'a HashRowsRequest,
     doing: impl Fn() -> D + Copy + Send + Sync + 'a,
 ) -> std::pin::Pin<Box<dyn Future<Output = Result<HashRowsReply>> + Send + 'a>> {
@@ -74,38 +73,34 @@ fn within<'a, D: std::fmt::Display>(
         // ends at or before the position. Uses the insert position, because a commit can be visible before
         // its record is written out.
         let row = client
-            .query_one(
-                "SELECT CASE WHEN pg_catalog.pg_is_in_recovery() THEN pg_catalog.pg_last_wal_replay_lsn() \
-                 ELSE pg_catalog.pg_current_wal_insert_lsn() END::text AS lsn",
-                &[],
-            )
+            .query_one("SELECT pg_catalog.pg_current_wal_insert_lsn()::text AS lsn", &[])
             .await
             .with_context(doing)?;
         let lsn: Lsn = sql::lsn(&row, "lsn")?;
-        let table = describe(client, request).await?;
+        let table = Table { relation: reader.relation.clone(), ..describe(client, request).await? };
         let mut reply = if request.key.is_empty() {
-            by_scan(client, request, &table).await
+            by_scan(reader, request, &table).await
         } else {
-            by_key(client, request, &table).await
+            by_key(reader, request, &table).await
         }
-        .map_err(|error| StepError { message: format!("{}: {}", doing(), error.message), ..error })?;
+        .map_err(|error| while_doing(doing(), error))?;
         reply.lsn = lsn.0;
         Ok(reply)
     })
 }
 
-async fn by_key(client: &Client, request: &HashRowsRequest, table: &Table) -> Result<HashRowsReply> {
+async fn by_key(reader: &Reader<'_>, request: &HashRowsRequest, table: &Table) -> Result<HashRowsReply> {
     if !request.keys.is_empty() {
-        return by_keys(client, request, table).await;
+        return by_keys(reader, request, table).await;
     }
     let (after, upto) = (request.after.len(), request.upto.len());
     if after.max(upto) > table.key.len() {
         return Err(StepError::new("a bound has more values than the key has columns"));
     }
     let mut reply = HashRowsReply::default();
-    let bounds = texts(request.after.iter().chain(&request.upto));
+    let bounds: Vec<&str> = request.after.iter().chain(&request.upto).map(String::as_str).collect();
     if after > 0 && upto > 0 {
-        let row = query(client, &table.disordered(after, upto), &bounds).await?;
+        let row = read(reader, &table.disordered(after, upto), "disordered bool", &bounds).await?;
         if row.first().map_or(Ok(false), |row| get(row, 0))? {
             reply.disordered = true;
             return Ok(reply);
@@ -113,14 +108,16 @@ async fn by_key(client: &Client, request: &HashRowsRequest, table: &Table) -> Re
     }
     if request.only_last {
         let range = Range { after, upto, limit: request.limit.max(1) };
-        if let Some(row) = query(client, &table.range_last(range), &bounds).await?.first() {
+        if let Some(row) = read(reader, &table.range_last(range), "last text[]", &bounds).await?.first() {
             reply.last = get(row, 0)?;
         }
         return Ok(reply);
     }
     if request.each_row {
         let limit = if request.limit == 0 { PAGE_ROWS } else { request.limit.min(PAGE_ROWS) };
-        let rows = query(client, &table.range_each(Range { after, upto, limit }), &bounds).await?;
+        let rows =
+            read(reader, &table.range_each(Range { after, upto, limit }), "key text[], hash int8", &bounds)
+                .await?;
         let mut bytes = 0;
         for row in &rows {
             let key: Vec<String> = get(row, 0)?;
@@ -137,7 +134,8 @@ async fn by_key(client: &Client, request: &HashRowsRequest, table: &Table) -> Re
         return Ok(reply);
     }
     let limit = request.limit;
-    let rows = query(client, &table.range_sum(Range { after, upto, limit }), &bounds).await?;
+    let columns = if limit == 0 { "rows int8, sum text" } else { "rows int8, sum text, last text[]" };
+    let rows = read(reader, &table.range_sum(Range { after, upto, limit }), columns, &bounds).await?;
     let row = rows.first().ok_or_else(|| StepError::new("the server returned no sum"))?;
     reply.rows = unsigned(get(row, 0)?);
     reply.sum = get(row, 1)?;
@@ -147,17 +145,18 @@ async fn by_key(client: &Client, request: &HashRowsRequest, table: &Table) -> Re
     Ok(reply)
 }
 
-async fn by_keys(client: &Client, request: &HashRowsRequest, table: &Table) -> Result<HashRowsReply> {
+async fn by_keys(reader: &Reader<'_>, request: &HashRowsRequest, table: &Table) -> Result<HashRowsReply> {
     if request.keys.iter().any(|key| key.column.len() != table.key.len()) {
         return Err(StepError::new("a key has another number of values than the key has columns"));
     }
-    let arrays: Vec<Vec<&str>> = (0..table.key.len())
-        .map(|at| request.keys.iter().filter_map(|key| key.column.get(at).map(String::as_str)).collect())
+    let values: Vec<&str> = (0..table.key.len())
+        .flat_map(|at| request.keys.iter().filter_map(move |key| key.column.get(at).map(String::as_str)))
         .collect();
-    let parameters: Vec<(&(dyn ToSql + Sync), Type)> =
-        arrays.iter().map(|array| (array as &(dyn ToSql + Sync), Type::TEXT_ARRAY)).collect();
     let mut reply = HashRowsReply::default();
-    for row in query(client, &table.by_keys(), &parameters).await? {
+    for row in
+        read(reader, &table.by_keys(request.keys.len()), "asked int8, hash int8, version text", &values)
+            .await?
+    {
         let asked = usize::try_from(get::<i64>(&row, 0)? - 1).with_context(|| "number of a key")?;
         let key = request.keys.get(asked).map(|key| key.column.clone()).unwrap_or_default();
         reply.each.push(RowHash { key, count: 1, hash: get(&row, 1)?, version: get(&row, 2)? });
@@ -165,12 +164,12 @@ async fn by_keys(client: &Client, request: &HashRowsRequest, table: &Table) -> R
     Ok(reply)
 }
 
-async fn by_scan(client: &Client, request: &HashRowsRequest, table: &Table) -> Result<HashRowsReply> {
+async fn by_scan(reader: &Reader<'_>, request: &HashRowsRequest, table: &Table) -> Result<HashRowsReply> {
     let mut reply = HashRowsReply::default();
     if !request.each_row {
         let buckets = u32::try_from(request.limit).ok().filter(|b| (1..=1 << 20).contains(b));
         let buckets = buckets.ok_or_else(|| StepError::new("the number of buckets must be 1 to 1048576"))?;
-        for row in query(client, &table.bucket_sums(buckets), &[]).await? {
+        for row in read(reader, &table.bucket_sums(buckets), "bucket int4, rows int8, sum text", &[]).await? {
             let (bucket, rows) = (get::<i32>(&row, 0)?.unsigned_abs(), unsigned(get(&row, 1)?));
             reply.bucket_hashes.push(BucketHash { bucket, rows, sum: get(&row, 2)? });
             reply.rows += rows;
@@ -178,8 +177,10 @@ async fn by_scan(client: &Client, request: &HashRowsRequest, table: &Table) -> R
         return Ok(reply);
     }
     let set = if request.bucket_set.is_empty() { vec![request.bucket] } else { request.bucket_set.clone() };
-    let set: Vec<i32> = set.into_iter().filter_map(|bucket| bucket.try_into().ok()).collect();
-    let rows = query(client, &table.bucket_each(request.buckets.max(1)), &[(&set, Type::INT4_ARRAY)]).await?;
+    let set: Vec<String> = set.iter().map(u32::to_string).collect();
+    let set: Vec<&str> = set.iter().map(String::as_str).collect();
+    let rows =
+        read(reader, &table.bucket_each(request.buckets.max(1)), "hash int8, count int8", &set).await?;
     if rows.len() > PAGE_HASHES {
         return Err(StepError::new(format!(
             "{} different rows in the buckets asked for are more than one reply holds ({PAGE_HASHES}); ask for fewer buckets",
@@ -237,8 +238,7 @@ async fn describe(client: &Client, request: &HashRowsRequest) -> Result<Table> {
             request.schema, request.table, request.database
         )));
     }
-    let (schema, name) = (request.schema.clone(), request.table.clone());
-    Ok(Table { schema, name, columns, key, row_text: request.row_text })
+    Ok(Table { relation: String::new(), columns, key, row_text: request.row_text })
 }
 
 /// Names of the columns of a table of a node of this host.
@@ -272,15 +272,24 @@ fn texts<'a>(values: impl IntoIterator<Item = &'a String>) -> Vec<(&'a (dyn ToSq
 
 /// Runs a query without a separate round trip to prepare it.
 async fn query(client: &Client, sql: &str, parameters: &[(&(dyn ToSql + Sync), Type)]) -> Result<Vec<Row>> {
-    client.query_typed(sql, parameters).await.map_err(|error| {
-        // The SQLSTATE tells the caller whether a repetition may help (a lock, a restart) or not (a missing
-        // function).
-        let state = error.code().map_or_else(String::new, |state| format!(" (SQLSTATE {})", state.code()));
-        match Err::<(), _>(error).with_context(|| "the server refused") {
-            Err(error) => StepError { message: error.message.clone() + &state, ..error },
-            Ok(()) => StepError::new("the server refused"),
-        }
-    })
+    client.query_typed(sql, parameters).await.map_err(refused)
+}
+
+async fn read(reader: &Reader<'_>, sql: &str, columns: &str, values: &[&str]) -> Result<Vec<Row>> {
+    reader.query(sql, columns, values).await.map_err(refused)
+}
+
+/// The SQLSTATE tells the caller whether a repetition may help (a lock, a restart) or not (a missing function).
+fn refused(error: tokio_postgres::Error) -> StepError {
+    let state = error.code().map_or_else(String::new, |state| format!(" (SQLSTATE {})", state.code()));
+    match Err::<(), _>(error).with_context(|| "the server refused") {
+        Err(error) => StepError { message: error.message.clone() + &state, ..error },
+        Ok(()) => StepError::new("the server refused"),
+    }
+}
+
+fn while_doing(doing: impl std::fmt::Display, error: StepError) -> StepError {
+    StepError { message: format!("{doing}: {}", error.message), ..error }
 }
 
 fn get<'r, T: tokio_postgres::types::FromSql<'r>>(row: &'r Row, at: usize) -> Result<T> {

@@ -153,6 +153,7 @@ async fn look(
              SELECT {schema}.bt_index_check(c.oid, true) FROM pg_catalog.pg_class c WHERE c.oid = {oid}"
         ))
         .await;
+    session.forget_prepared();
     session.batch_execute("ROLLBACK").await?;
     match checked {
         Ok(()) => Ok(None),

@@ -50,10 +50,8 @@ pub struct Column {
 /// A table with the columns to hash, ordered by name, and its key columns, in the key's order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Table {
-    /// Schema, unquoted.
-    pub schema: String,
-    /// Name, unquoted.
-    pub name: String,
+    /// What to name after FROM.
+    pub relation: String,
     /// Hashed columns.
     pub columns: Vec<Column>,
     /// Key columns; empty if there is no key.
@@ -103,15 +101,15 @@ impl Column {
         }
     }
 
-    /// Parameter `$number` (a text) as a value of the column.
+    /// Element `number` of the parameter (a `text[]`) as a value of the column.
     fn parameter(&self, number: usize) -> String {
-        format!("${number}::text::{}", self.type_name)
+        format!("$1[{number}]::{}", self.type_name)
     }
 }
 
 impl Table {
     fn from(&self) -> String {
-        format!("ONLY {}.{} AS t", ident(&self.schema), ident(&self.name))
+        format!("{} AS t", self.relation)
     }
 
     fn row_text(&self) -> String {
@@ -129,7 +127,7 @@ impl Table {
         (1..=self.key.len()).map(|i| format!("k{i}{suffix}")).collect::<Vec<_>>().join(", ")
     }
 
-    /// `(a, b) op ($n, $n+1)` over the first `count` key columns.
+    /// `(a, b) op ($1[n], $1[n+1])` over the first `count` key columns.
     fn bound(&self, operator: &str, count: usize, first_parameter: usize) -> String {
         let key = self.key.get(..count).unwrap_or(&self.key);
         let columns: Vec<_> = key.iter().map(|c| format!("t.{}", ident(&c.name))).collect();
@@ -225,10 +223,11 @@ impl Table {
     }
 
     /// Returns one row for each row found: `asked` int8 (number of the key, from 1), `hash` int8, `version`
-    /// text. Parameters: one text[] for each key column, all of the same length.
-    pub fn by_keys(&self) -> String {
-        let arrays: Vec<_> =
-            (1..=self.key.len()).map(|i| format!("pg_catalog.unnest(${i}::text[])")).collect();
+    /// text. The parameter has the first column of all `count` keys, then the second, and so on.
+    pub fn by_keys(&self, count: usize) -> String {
+        let arrays: Vec<_> = (0..self.key.len())
+            .map(|i| format!("pg_catalog.unnest($1[{}:{}])", i * count + 1, (i + 1) * count))
+            .collect();
         let equal: Vec<_> = self
             .key
             .iter()
@@ -269,10 +268,10 @@ impl Table {
         )
     }
 
-    /// Returns one row for each hash in the buckets of parameter 1 (int4[]): `hash` int8, `count` int8.
+    /// Returns one row for each hash in the buckets of the parameter: `hash` int8, `count` int8.
     pub fn bucket_each(&self, buckets: u32) -> String {
         format!(
-            "SELECT h1 AS hash, pg_catalog.count(*) AS count FROM ({}) AS z WHERE b = ANY ($1::int4[]) GROUP BY h1",
+            "SELECT h1 AS hash, pg_catalog.count(*) AS count FROM ({}) AS z WHERE b = ANY ($1::int8[]) GROUP BY h1",
             self.bucketed_rows(buckets)
         )
     }
@@ -333,8 +332,7 @@ mod tests {
         let id = column("id", 20, "bigint");
         let part = column("pa\"rt", 1042, "character(3)");
         Table {
-            schema: "we\"ird".into(),
-            name: "t".into(),
+            relation: "ONLY s.t".into(),
             columns: vec![id.clone(), part.clone()],
             key: vec![id, part],
             row_text: ROW_TEXT,
@@ -346,11 +344,11 @@ mod tests {
         let sql = table().range_sum(Range { after: 2, upto: 1, limit: 0 });
         assert!(
             sql.contains(
-                r#"(t."id", t."pa""rt") > ($1::text::bigint, $2::text::character(3)) AND (t."id") <= ($3::text::bigint)"#
+                r#"(t."id", t."pa""rt") > ($1[1]::bigint, $1[2]::character(3)) AND (t."id") <= ($1[3]::bigint)"#
             ),
             "{sql}"
         );
-        assert!(sql.contains(r#"FROM ONLY "we""ird"."t" AS t"#) && sql.contains("OFFSET 0"), "{sql}");
+        assert!(sql.contains("FROM ONLY s.t AS t") && sql.contains("OFFSET 0"), "{sql}");
     }
 
     #[test]
@@ -358,7 +356,7 @@ mod tests {
         let sql = table().range_last(Range { after: 0, upto: 1, limit: 500 });
         assert!(
             sql.contains(
-                r#"WHERE (t."id") <= ($1::text::bigint) ORDER BY t."id", t."pa""rt" LIMIT 1 OFFSET 499"#
+                r#"WHERE (t."id") <= ($1[1]::bigint) ORDER BY t."id", t."pa""rt" LIMIT 1 OFFSET 499"#
             ),
             "{sql}"
         );
@@ -381,8 +379,8 @@ mod tests {
 
     #[test]
     fn order_is_compared_over_the_common_part() {
-        assert_eq!(table().disordered(1, 1), "SELECT NOT (($1::text::bigint) <= ($2::text::bigint))");
-        assert_eq!(table().disordered(2, 1), "SELECT NOT (($1::text::bigint) <= ($3::text::bigint))");
+        assert_eq!(table().disordered(1, 1), "SELECT NOT (($1[1]::bigint) <= ($1[2]::bigint))");
+        assert_eq!(table().disordered(2, 1), "SELECT NOT (($1[1]::bigint) <= ($1[3]::bigint))");
     }
 
     #[test]

@@ -71,10 +71,10 @@ async fn add(view: &View, database: &Database, rows: &OfferedRowsReply, keep: bo
         // its own row. Rolling back does not return drawn numbers.
         sequences::pass(session, table, known.oid, keep).await?;
         let places = insert(session, table, &known).await?;
-        added.push((table, known.oid, places));
+        added.push((table, known, places));
     }
-    for (table, oid, places) in &added {
-        refuse_dangling(session, table, *oid, places).await?;
+    for (table, known, places) in &added {
+        refuse_dangling(session, table, known, places).await?;
     }
     if !keep {
         session.batch_execute("ROLLBACK").await.with_context(doing)?;
@@ -100,39 +100,47 @@ async fn insert(session: &Session, table: &OfferedTable, known: &Known) -> Resul
     as_owner::run(session, (&known.owner, &format!("add_{}", known.oid)), &sql, rows.into_iter()).await
 }
 
-/// Foreign keys of a table: name, the other table, and conditions in SQL with this table as `c` and the other
-/// one as `p`. A key to a partitioned table has a child constraint for each referenced partition. These are left
-/// out, because a row is in only one partition.
-const REFERENCES: &str = "SELECT k.conname::text, format('%I.%I', n.nspname, t.relname), \
-       string_agg(format('c.%I IS NOT NULL', ca.attname), ' AND '), \
-       string_agg(format('p.%I OPERATOR(%I.%s) c.%I', pa.attname, opn.nspname, o.oprname, ca.attname), ' AND ') \
-     FROM pg_constraint k CROSS JOIN LATERAL unnest(k.conkey, k.confkey, k.conpfeqop) AS u(own, other, op) \
+/// Foreign keys of a table: name, the other table, its owner, the key's columns in this table, and the
+/// condition for the other table `p`. A key to a partitioned table has a child constraint for each referenced
+/// partition. These are left out, because a row is in only one partition.
+const REFERENCES: &str = "SELECT k.conname::text, format('%I.%I', n.nspname, t.relname), pg_get_userbyid(t.relowner)::text, \
+       array_agg(quote_ident(ca.attname) ORDER BY u.at), \
+       string_agg(format('p.%I OPERATOR(%I.%s) $1[%s]::%s', pa.attname, opn.nspname, o.oprname, u.at, format_type(pa.atttypid, -1)), ' AND ') \
+     FROM pg_constraint k CROSS JOIN LATERAL unnest(k.conkey, k.confkey, k.conppeqop) WITH ORDINALITY AS u(own, other, op, at) \
      JOIN pg_attribute ca ON ca.attrelid = k.conrelid AND ca.attnum = u.own \
      JOIN pg_attribute pa ON pa.attrelid = k.confrelid AND pa.attnum = u.other \
      JOIN pg_operator o ON o.oid = u.op JOIN pg_namespace opn ON opn.oid = o.oprnamespace \
      JOIN pg_class t ON t.oid = k.confrelid JOIN pg_namespace n ON n.oid = t.relnamespace \
      WHERE k.contype = 'f' AND k.conrelid = $1 \
        AND NOT EXISTS (SELECT FROM pg_constraint parent WHERE parent.oid = k.conparentid AND parent.conrelid = k.conrelid) \
-     GROUP BY k.oid, k.conname, n.nspname, t.relname";
+     GROUP BY k.oid, k.conname, n.nspname, t.relname, t.relowner";
 
 /// Refuses rows whose foreign keys refer to missing rows. The server checks foreign keys by triggers, which
-/// do not fire for replicated rows. This check locks the referenced rows as those triggers do.
+/// do not fire for replicated rows. As those triggers do, this check reads each table as its owner, and locks the
+/// referenced rows.
 async fn refuse_dangling(
     session: &Session,
     table: &OfferedTable,
-    relation: u32,
+    known: &Known,
     places: &[String],
 ) -> Result<()> {
     let name = name_of(table);
     let doing = || format!("looking at the foreign keys of table {name}");
-    for key in session.query(REFERENCES, &[&relation]).await.with_context(doing)? {
-        let (constraint, other, given, same): (&str, &str, &str, &str) =
-            (key.get(0), key.get(1), key.get(2), key.get(3));
+    for key in session.query(REFERENCES, &[&known.oid]).await.with_context(doing)? {
+        let (constraint, other, other_owner, columns, same): (&str, &str, &str, Vec<&str>, &str) =
+            (key.get(0), key.get(1), key.get(2), key.get(3), key.get(4));
         let sql = format!(
-            "SELECT count(*) FROM {name} c WHERE c.ctid = ANY ($1::text[]::tid[]) AND {given} \
-             AND NOT EXISTS (SELECT FROM {other} p WHERE {same} FOR KEY SHARE OF p)"
+            "SELECT unnest(ARRAY[format('%s', {})]) FROM ONLY {name} WHERE ctid = $1[1]::tid AND num_nulls({}) = 0",
+            columns.join("), format('%s', "),
+            columns.join(", ")
         );
-        let dangling: i64 = session.query_one(&sql, &[&places]).await.with_context(doing)?.get(0);
+        let places = places.iter().map(|place| vec![Some(place.as_str())]);
+        let values = as_owner::run(session, (&known.owner, "keys"), &sql, places).await?;
+        let keys =
+            values.chunks(columns.len()).map(|key| key.iter().map(|value| Some(value.as_str())).collect());
+        let sql =
+            format!("SELECT ''::text WHERE NOT EXISTS (SELECT FROM {other} p WHERE {same} FOR KEY SHARE)");
+        let dangling = as_owner::run(session, (other_owner, "dangling"), &sql, keys).await?.len();
         if dangling > 0 {
             return Err(StepError::new(format!(
                 "{dangling} rows that would be added to table {name} refer to rows of {other} that are not there (foreign key \

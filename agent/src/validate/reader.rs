@@ -1,0 +1,80 @@
+//! Reads a table as its owner.
+//!
+//! To plan any query, PostgreSQL evaluates constant function calls in the expressions of the table's indexes and
+//! statistics, as the current user. So queries run in a SECURITY DEFINER function, where the role cannot be changed,
+//! and in a read-only transaction that is rolled back. Unlike [`crate::pg::as_owner`], this writes only when a session
+//! turns to another owner's table.
+
+use tokio_postgres::types::Type;
+use tokio_postgres::{Error, Row};
+
+use crate::pg::sql::{Session, ident, literal};
+
+/// The function's owner is set in the catalog, because a recorded dependency would make DROP ROLE fail.
+const PREPARE: &str = "DECLARE owner oid := (SELECT relowner FROM pg_class WHERE oid = to_regclass(TABLE)); BEGIN \
+    IF owner IS NULL THEN RAISE undefined_table USING MESSAGE = 'the table is not there: it was dropped meanwhile'; END IF; \
+    IF to_regproc('pg_temp.pgleap_read') IS NULL THEN \
+      CREATE FUNCTION pg_temp.pgleap_read(query text, given text[]) RETURNS SETOF record LANGUAGE plpgsql SECURITY DEFINER \
+      AS 'BEGIN RETURN QUERY EXECUTE query USING given; END'; \
+    END IF; \
+    UPDATE pg_proc SET proowner = owner WHERE oid = to_regproc('pg_temp.pgleap_read') AND proowner <> owner; END";
+
+/// Keeps users' event triggers from firing, and the commit from waiting for a standby.
+const QUIET: &str = "SET LOCAL session_replication_role = replica; SET LOCAL synchronous_commit = off";
+
+/// The table's owner, if it cannot read all rows.
+const RESTRICTED_OWNER: &str = "SELECT rolname::text FROM pg_class c JOIN pg_roles r ON r.oid = relowner WHERE c.oid = to_regclass($1) \
+    AND NOT (has_table_privilege(r.oid, c.oid, 'SELECT') AND has_schema_privilege(r.oid, relnamespace, 'USAGE') \
+      AND (rolsuper OR rolbypassrls OR NOT (relrowsecurity AND relforcerowsecurity)))";
+
+/// Undoes [`crate::pg::sql::NO_VIEWS`]. The functions of a view would not run as superuser here.
+const ALLOW_VIEWS: &str = "SELECT set_config(name, 'foreign-table', true) FROM pg_settings WHERE name = 'restrict_nonsystem_relation_kind'";
+
+/// One snapshot of one table. A session whose reader is dropped without [`Reader::end`] must not be used again.
+pub struct Reader<'a> {
+    session: &'a Session,
+    /// What a query names after FROM.
+    pub relation: String,
+}
+
+impl<'a> Reader<'a> {
+    /// Begins a transaction with these `SET LOCAL` statements.
+    pub async fn begin(
+        session: &'a Session,
+        schema: &str,
+        table: &str,
+        settings: &str,
+    ) -> Result<Self, Error> {
+        let name = format!("{}.{}", ident(schema), ident(table));
+        let prepare = literal(&PREPARE.replace("TABLE", &literal(&name)));
+        let begin = format!(
+            "BEGIN; {QUIET}; DO {prepare}; COMMIT; BEGIN ISOLATION LEVEL REPEATABLE READ; {settings}"
+        );
+        session.batch_execute(&begin).await?;
+        let mut relation = format!("ONLY {name}");
+        let mut read_only = "SET TRANSACTION READ ONLY".to_owned();
+        if let Some(owner) = session.query_typed(RESTRICTED_OWNER, &[(&name, Type::TEXT)]).await?.first() {
+            // A view reads with the privileges of its owner, the superuser.
+            read_only = format!(
+                "{QUIET}; {ALLOW_VIEWS}; CREATE TEMPORARY VIEW pgleap_rows AS SELECT *, xmin, ctid FROM {relation}; \
+                 GRANT SELECT ON pg_temp.pgleap_rows TO {}; SET LOCAL session_replication_role = origin; {read_only}",
+                ident(owner.get(0))
+            );
+            relation = "pg_temp.pgleap_rows".to_owned();
+        }
+        session.batch_execute(&read_only).await?;
+        Ok(Reader { session, relation })
+    }
+
+    /// Runs a query whose result has these column definitions. The values are its parameter `$1`, of type `text[]`.
+    pub async fn query(&self, query: &str, columns: &str, values: &[&str]) -> Result<Vec<Row>, Error> {
+        let call = format!("SELECT * FROM pg_temp.pgleap_read($1, $2) AS r({columns})");
+        self.session.query_typed(&call, &[(&query, Type::TEXT), (&values, Type::TEXT_ARRAY)]).await
+    }
+
+    /// Rolls back, which discards the settings and cursors that the owner's code may have left.
+    pub async fn end(self) -> Result<(), Error> {
+        self.session.forget_prepared();
+        self.session.batch_execute("ROLLBACK").await
+    }
+}
