@@ -78,7 +78,9 @@ pub(super) async fn fill(node: &Node, facts: &mut DatabaseFacts) -> Result<()> {
     facts.large_objects = count(3);
     facts.extensions = extensions(&session).await?;
     (facts.no_replica_identity, facts.cures) = with_cures(&session, NO_REPLICA_IDENTITY).await?;
-    facts.unlogged_tables = names(&session, UNLOGGED).await?;
+    let unlogged = session.query(UNLOGGED, &[]).await.with_context(|| "listing unlogged tables")?;
+    facts.unlogged_tables = unlogged.iter().map(|row| row.get(0)).collect();
+    facts.unlogged_tables_are_empty = unlogged.iter().all(|row| row.get(1));
     facts.unlogged_references = names(&session, UNLOGGED_REFERENCES).await?;
     facts.forced_row_security = names(&session, FORCED_ROW_SECURITY).await?;
     facts.unqualified_functions = names(&session, UNQUALIFIED_FUNCTIONS).await?;
@@ -154,8 +156,9 @@ WHERE c.relkind = 'r' AND c.relpersistence = 'p' AND c.oid >= 16384
 ORDER BY 1";
 
 /// Unlogged tables. WAL does not have their content, and a standby has only the empty init fork.
+/// The second column says whether the table's file is empty, without waiting for a lock.
 const UNLOGGED: &str = "\
-SELECT format('%I.%I', n.nspname, c.relname) FROM pg_catalog.pg_class c
+SELECT format('%I.%I', n.nspname, c.relname), (pg_stat_file(pg_relation_filepath(c.oid), true)).size IS NOT DISTINCT FROM 0 FROM pg_catalog.pg_class c
 JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
 WHERE c.relpersistence = 'u' AND c.relkind = 'r' AND NOT (n.nspname ~ '^pgleap_' AND c.relname = 'state') ORDER BY 1";
 

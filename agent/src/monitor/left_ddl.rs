@@ -28,14 +28,11 @@ const MOST: i64 = 50;
 pub(super) async fn watch(kept: Arc<MonitoredNode>, tls: TlsIdentity) {
     let node = kept.record.node.clone().unwrap_or_default();
     let cluster = kept.record.cluster.clone().unwrap_or_default();
-    let subscription = if kept.side == Side::Old { &cluster.reverse_tag } else { &cluster.tag };
-    let databases: Vec<String> = cluster.databases.iter().map(|database| database.database.clone()).collect();
     let mut running = tokio::task::JoinSet::new();
     loop {
-        match list(&kept, &node, &cluster.tag, subscription, &databases).await {
+        match read(&kept).await {
             Ok(found) => {
                 let next = found.iter().find(|left| left.reason.is_empty() && !is_task(left)).cloned();
-                kept.left(found);
                 while running.try_join_next().is_some() {}
                 if let Some(next) = next.filter(|_| running.is_empty()) {
                     let (kept, tls, node, schema) =
@@ -49,16 +46,13 @@ pub(super) async fn watch(kept: Arc<MonitoredNode>, tls: TlsIdentity) {
     }
 }
 
-/// The statements that are left. Empty on a leader that does not follow, and for operations of older releases.
-async fn list(
-    kept: &MonitoredNode,
-    node: &Node,
-    schema: &str,
-    subscription: &str,
-    databases: &[String],
-) -> Result<Vec<LeftDdl>> {
+/// Reads and remembers the statements that are left. Empty on a publisher, and for operations of older releases.
+pub(super) async fn read(kept: &MonitoredNode) -> Result<Vec<LeftDdl>> {
+    let (node, cluster) = (required(&kept.record.node, "node")?, required(&kept.record.cluster, "cluster")?);
+    let schema = &cluster.tag;
+    let subscription = if kept.side == Side::Old { &cluster.reverse_tag } else { schema };
     let mut left = Vec::new();
-    for database in databases {
+    for database in cluster.databases.iter().map(|database| &database.database) {
         let session = kept.session(node, database).await?;
         let doing = || format!("listing DDL that did not run in database \"{database}\"");
         let table = format!("{}.ddl", ident(schema));
@@ -96,6 +90,7 @@ async fn list(
             }
         }));
     }
+    kept.left(left.clone());
     Ok(left)
 }
 

@@ -138,6 +138,9 @@ impl Monitor {
         // A leader that takes writes has no such rows, whatever was known before.
         if let Some(kept) = kept.filter(|_| reply.fenced) {
             reply.strays = kept.strays(&reply.confirmed);
+            if request.read_ddl {
+                left_ddl::read(&kept).await?;
+            }
             reply.ddl = kept.left_ddl();
         }
         reply.comparisons = record::latest(&self.config.state_dir, &request.operation);

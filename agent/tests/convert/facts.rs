@@ -32,6 +32,7 @@ const SCHEMA: &str = r#"
     CREATE TABLE public.unique_one (a int, "B" int NOT NULL UNIQUE, c int UNIQUE);
     CREATE TABLE public.unseen (id int PRIMARY KEY); ALTER TABLE public.unseen REPLICA IDENTITY NOTHING;
     CREATE UNLOGGED TABLE public.cache (id int REFERENCES public.item);
+    INSERT INTO public.cache VALUES (NULL);
     SET search_path = public;
     CREATE FUNCTION known(int) RETURNS boolean LANGUAGE sql AS 'SELECT EXISTS (SELECT FROM item WHERE id = $1)';
     CREATE FUNCTION known_with_schema(int) RETURNS boolean LANGUAGE sql AS 'SELECT EXISTS (SELECT FROM public.item WHERE id = $1)';
@@ -74,6 +75,7 @@ fn inspect_reports_schema_objects_that_break_replication() {
             ]
         );
         assert_eq!(facts.forced_row_security, ["public.tenants (owner tenant)"]);
+        assert!(!facts.unlogged_tables_are_empty);
         assert_eq!(facts.unlogged_references, ["public.cache refers to public.item"]);
         assert_eq!(
             facts.unqualified_functions,

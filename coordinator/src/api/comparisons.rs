@@ -4,14 +4,14 @@ use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use pgleap_common::statements::ddl::COMPARE;
-use pgleap_proto::traffic::Comparison;
+use pgleap_proto::traffic::{Comparison, ObserveRequest};
 use tokio::time::Instant;
 
 use super::Api;
 use super::diff::{Compared, NotCompared};
 use crate::apply_health::DDL;
 use crate::definitions::{Class, Difference, accept};
-use crate::driver::observe;
+use crate::driver::{observe, observe_with};
 use crate::plan::TrafficTopology;
 use crate::state::Operation;
 use crate::state::audit::shortened;
@@ -87,10 +87,18 @@ impl Api {
     ) -> Result<(), String> {
         let at = topology.leader(operation.traffic.writer.other());
         let due = async || {
-            let seen = observe(&self.agents, &operation.id, at, ANSWER).await.unwrap_or_default();
-            seen.ddl.into_iter().filter(|left| left.tag == COMPARE).collect::<Vec<_>>()
+            let request =
+                ObserveRequest { operation: operation.id.clone(), read_ddl: true, ..Default::default() };
+            let seen = observe_with(&self.agents, request, at, ANSWER).await.ok_or_else(|| {
+                format!(
+                    "the agent of {} did not say whether tables that DDL has rewritten are still being compared.\nNothing was \
+                     changed. Try again, or move the writes anyway with --accept {DIFFERING_ROWS}.",
+                    at.host
+                )
+            })?;
+            Ok::<Vec<_>, String>(seen.ddl.into_iter().filter(|left| left.tag == COMPARE).collect())
         };
-        let (mut left, deadline) = (due().await, Instant::now() + COMPARISONS);
+        let (mut left, deadline) = (due().await?, Instant::now() + COMPARISONS);
         while !left.is_empty() {
             if Instant::now() >= deadline {
                 let tables =
@@ -102,7 +110,7 @@ impl Api {
                 ));
             }
             tokio::time::sleep(AGAIN).await;
-            let now = due().await;
+            let now = due().await?;
             left.retain(|one| now.contains(one));
         }
         Ok(())

@@ -35,6 +35,9 @@ const TAKE_BACK: Duration = Duration::from_secs(20);
 /// asked.
 const REFRESHED: &str = "materialized-views";
 
+/// The name for `--accept` of unlogged tables. Nobody is asked if they are empty on both clusters.
+const UNLOGGED: &str = "unlogged-tables";
+
 /// One kind of data that replication does not carry: its name for `--accept`, how to count it, and what
 /// happens to it in a switchover.
 struct Uncarried {
@@ -52,7 +55,7 @@ const UNCARRIED: [Uncarried; 3] = [
         consequence: "those written since the conversion (or the latest switchover) are missing or old on the other side",
     },
     Uncarried {
-        name: "unlogged-tables",
+        name: UNLOGGED,
         count: |database| u64::try_from(database.unlogged_tables.len()).unwrap_or(u64::MAX),
         what: "unlogged tables",
         consequence: "their rows stay behind: they are empty, or as they were, on the other side",
@@ -135,6 +138,7 @@ impl Api {
                 .iter()
                 .cloned()
                 .chain(found.plan.carries_ddl().then(|| REFRESHED.to_owned()))
+                .chain(unlogged_are_empty(&source, target.as_ref().ok()).then(|| UNLOGGED.to_owned()))
                 .collect();
             carried(&source, topology, &accepted).map_err(Status::failed_precondition)?;
             // If the target cannot be inspected, the switchover itself fails when it prepares the
@@ -152,14 +156,13 @@ impl Api {
             })
         };
         let schema = async { Ok(self.check_schema(found, topology, accept).await) };
-        let rows = async { Ok(self.check_rows(found, topology, accept).await) };
-        let (.., schema, rows) = tokio::try_join!(carries, applies, schema, rows)?;
-        rows.map_err(Status::failed_precondition)?;
+        let (.., schema) = tokio::try_join!(carries, applies, schema)?;
         // Compare once more: recent DDL has been applied by now, and may have made the first comparison fail.
         if schema.is_err() {
             self.check_schema(found, topology, accept).await.map_err(Status::failed_precondition)?;
         }
-        Ok(())
+        // Last, because that DDL may have rewritten tables.
+        self.check_rows(found, topology, accept).await.map_err(Status::failed_precondition)
     }
 
     /// Tries everything up to the pause, and takes it back.
@@ -390,6 +393,13 @@ fn carried(server: &ServerFacts, topology: &TrafficTopology, accept: &[String]) 
     ))
 }
 
+/// PURE: whether both clusters are known to have no row in any unlogged table.
+fn unlogged_are_empty(source: &ServerFacts, target: Option<&ServerFacts>) -> bool {
+    let are_empty =
+        |server: &ServerFacts| check::replicated(server).all(|database| database.unlogged_tables_are_empty);
+    are_empty(source) && target.is_some_and(are_empty)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -415,6 +425,19 @@ mod tests {
             materialized_views: 2,
             unlogged_tables: vec!["public.cache".into()],
             ..DatabaseFacts::default()
+        }
+    }
+
+    #[test]
+    fn unlogged_tables_count_unless_both_clusters_know_them_to_be_empty() {
+        let server = |unlogged_tables_are_empty| {
+            let app = DatabaseFacts { allow_connections: true, unlogged_tables_are_empty, ..database("app") };
+            ServerFacts { databases: vec![app], ..ServerFacts::default() }
+        };
+        let (empty, filled) = (server(true), server(false));
+        assert!(unlogged_are_empty(&empty, Some(&empty)));
+        for (source, target) in [(&empty, Some(&filled)), (&filled, Some(&empty)), (&empty, None)] {
+            assert!(!unlogged_are_empty(source, target));
         }
     }
 

@@ -83,11 +83,18 @@ pub(crate) async fn observe(
     at: &OnHost<pgleap_proto::node::Node>,
     limit: Duration,
 ) -> Option<ObserveReply> {
-    let request = ObserveRequest {
-        operation: operation.to_owned(),
-        node: Some(at.what.clone()),
-        ..ObserveRequest::default()
-    };
+    let request = ObserveRequest { operation: operation.to_owned(), ..ObserveRequest::default() };
+    observe_with(agents, request, at, limit).await
+}
+
+/// As [`observe`], with the other fields of this request.
+pub(crate) async fn observe_with(
+    agents: &Agents,
+    mut request: ObserveRequest,
+    at: &OnHost<pgleap_proto::node::Node>,
+    limit: Duration,
+) -> Option<ObserveReply> {
+    request.node = Some(at.what.clone());
     let ask = async {
         let mut client = agents.traffic(&at.host, &at.agent).await.ok()?;
         client.observe(request).await.ok().map(Response::into_inner)

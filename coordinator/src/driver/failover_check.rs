@@ -79,6 +79,7 @@ pub async fn observe_all_nodes(
             node: Some(at.what.clone()),
             cluster: Some(topology.cluster.clone()),
             side: side.message(),
+            read_ddl: false,
         };
         let reply = handshake.observe(at, request).await?;
         Some((side, at.clone(), reply))

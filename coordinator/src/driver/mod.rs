@@ -55,7 +55,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
 pub use agents::{Agents, Connect, IsClosed, Link, Unreachable};
-pub(crate) use apply_check::{observe, wait_until_applied};
+pub(crate) use apply_check::{observe, observe_with, wait_until_applied};
 pub(crate) use carry::carry_over;
 pub use failover_check::{FailoverVerdict, observe_all_nodes};
 pub use live::{Live, LiveLine, LiveStatus, TrafficNow};
