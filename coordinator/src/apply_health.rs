@@ -280,11 +280,12 @@ fn of_database(follower: Follower<'_>, state: &ApplyState, late: Duration) -> Ve
 const WRITABLE: &str = "SET default_transaction_read_only = off";
 
 /// Errors of apply workers that DDL after `start` can cause, and how to fix them on the subscriber.
-const FIXES: [(&str, &str); 4] = [
+const FIXES: [(&str, &str); 5] = [
     (
         "row-level security enabled",
         "run ALTER TABLE … NO FORCE ROW LEVEL SECURITY, and force it again after the switchover",
     ),
+    ("value for domain", "drop that constraint of the domain, and add it again before the switchover"),
     ("permission denied for table", "grant the table's owner all privileges on it"),
     (
         "could not identify an equality operator",

@@ -101,7 +101,7 @@ impl Upkeep {
     /// Searches a database of the subscriber for hazards if statements have arrived.
     async fn search(&mut self, session: &Session, database: &str) -> Result<()> {
         let count = format!(
-            "SELECT count(*) FROM {}.ddl WHERE tag <> 'REASSIGN OWNED'",
+            "SELECT count(*) FROM {}.ddl WHERE tag NOT IN ('REASSIGN OWNED', 'TRUNCATE')",
             sql::ident(&self.cluster.tag)
         );
         let count = session.query_one(&count, &[]).await.with_context(|| "counting statements")?.get(0);

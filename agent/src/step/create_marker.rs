@@ -223,7 +223,7 @@ impl Step for CreateMarkerStep {
                 Found::Ours { ddl: false, .. } => {}
                 Found::Ours { ddl: true, .. } => {
                     if installed(&session, &self.0.tag).await? == Installed::Current {
-                        session.batch_execute(&ddl::end_resyncs(&self.0.tag)).await.with_context(doing)?;
+                        session.batch_execute(&ddl::clean_up(&self.0.tag)).await.with_context(doing)?;
                     }
                     session.batch_execute(&ddl::give_timeouts_back(&self.0.tag)).await.with_context(doing)?;
                 }

@@ -266,8 +266,8 @@ pub fn commit(mut transaction: std::process::Child) {
     assert!(transaction.wait().unwrap().success());
 }
 
-/// Runs statements on the side that follows, as the operator who cures it.
-pub fn cure(pair: &Pair, follower: Side, sql: &str) {
+/// Runs statements on the subscriber alone, as an operator would.
+pub fn run_locally(pair: &Pair, follower: Side, sql: &str) {
     pair.server(follower)
         .sql("app", &format!("SET transaction_read_only = off; SET pgleap.local = on; {sql}"));
 }
@@ -291,8 +291,8 @@ fn what_cannot_run_there_waits_for_a_person_and_loses_nothing() {
         // PostgreSQL 15 has no virtual columns, and rows depend on the table.
         pair.new.sql("app", "CREATE TABLE area (a int PRIMARY KEY, b int GENERATED ALWAYS AS (a * a) VIRTUAL); INSERT INTO area VALUES (3)");
         let id = asked_for(&pair.old, "this CREATE TABLE of the other side cannot run here").await;
-        cure(&pair, Side::Old, "CREATE TABLE area (a int PRIMARY KEY, b int)");
-        cure(&pair, Side::Old, &format!("INSERT INTO {TAG}.by_hand VALUES ('{id}')"));
+        run_locally(&pair, Side::Old, "CREATE TABLE area (a int PRIMARY KEY, b int)");
+        run_locally(&pair, Side::Old, &format!("INSERT INTO {TAG}.by_hand VALUES ('{id}')"));
         pair.old.until("app", "SELECT count(*) = 1 FROM area WHERE a = 3");
         // A function is noted, and replication goes on.
         pair.new.sql(
@@ -313,7 +313,7 @@ fn what_cannot_run_there_waits_for_a_person_and_loses_nothing() {
 fn ddl_that_fails_in_the_last_moment_stops_the_switchover_unless_accepted() {
     scenario("ddl::ddl_that_fails_in_the_last_moment_stops_the_switchover_unless_accepted", async || {
         let pair = Pair::new(15, 18).await;
-        cure(&pair, Side::New, "SET pgleap.local = on; CREATE VIEW in_the_way AS SELECT 1");
+        run_locally(&pair, Side::New, "SET pgleap.local = on; CREATE VIEW in_the_way AS SELECT 1");
         let token = pair.token();
         pair.arm(&token, Side::Old).await.unwrap();
         pair.old.sql("app", "CREATE UNIQUE INDEX in_the_way ON t (v)");
@@ -350,8 +350,8 @@ fn operator_decides_whether_ddl_travels() {
         decide("warn");
         writer.sql("app", "CREATE TABLE by_person (id int PRIMARY KEY); INSERT INTO by_person VALUES (1)");
         let id = asked_for(follower, "was not carried over: the operator wants it done by hand").await;
-        cure(&pair, Side::Old, "CREATE TABLE by_person (id int PRIMARY KEY)");
-        cure(&pair, Side::Old, &format!("INSERT INTO {TAG}.by_hand VALUES ('{id}')"));
+        run_locally(&pair, Side::Old, "CREATE TABLE by_person (id int PRIMARY KEY)");
+        run_locally(&pair, Side::Old, &format!("INSERT INTO {TAG}.by_hand VALUES ('{id}')"));
         follower.until("app", "SELECT count(*) = 1 FROM by_person");
     });
 }

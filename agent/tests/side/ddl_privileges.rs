@@ -1,10 +1,11 @@
 //! DDL replication gives no role a privilege, on the publisher or on the subscriber.
 
+use pgleap_common::statements::ddl;
 use pgleap_proto::traffic::Side;
 use tokio_postgres::error::SqlState;
 
 use crate::client::connect;
-use crate::ddl::arrived;
+use crate::ddl::{arrived, run_locally};
 use crate::pair::{DATABASES, Pair, SCHEMA, TAG, other, server};
 use crate::replay::run_strictly;
 use crate::scenario;
@@ -66,6 +67,15 @@ CREATE DOMAIN checked AS timestamptz CHECK (leave_behind());
 CREATE TYPE wrapped AS (at checked);
 ALTER TABLE m ADD w wrapped DEFAULT ROW(now());
 ALTER TABLE m ADD CHECK (leave_behind());
+CREATE FUNCTION planned() RETURNS int IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN
+  IF current_user <> 'client' THEN RAISE 'planned as %', current_user; END IF;
+  RETURN 0; END $$;
+CREATE MATERIALIZED VIEW v AS SELECT 1 AS a;
+CREATE UNIQUE INDEX ON v (a);
+CREATE INDEX ON v ((a + planned()));
+CREATE STATISTICS s ON (a + planned()) FROM v;
+SET constraint_exclusion = on;
+REFRESH MATERIALIZED VIEW CONCURRENTLY v;
 SET pgleap.role = postgres;
 SET pgleap.dropped = '{\"named\": [\"x; CREATE ROLE escaped\"], \"keys\": {\"table x\": true}}';
 DROP TABLE IF EXISTS nothing;
@@ -90,6 +100,26 @@ fn replayed_code_runs_as_its_role_alone() {
             assert_eq!(subscriber.sql("app", &found).trim(), "t|1|0", "{schema}");
             pair.switch(writer).await;
         }
+    });
+}
+
+/// A replay can leave such a function behind, or fail to drop it.
+#[test]
+fn function_of_the_subscriber_alone_keeps_its_owner() {
+    scenario("ddl_privileges::function_of_the_subscriber_alone_keeps_its_owner", async || {
+        let pair = Pair::new(15, 18).await;
+        let create = |name| {
+            format!(
+                "CREATE FUNCTION {name}() RETURNS name SECURITY DEFINER LANGUAGE sql AS 'SELECT user'; ALTER FUNCTION {name} OWNER TO author"
+            )
+        };
+        pair.old.sql("app", &format!("CREATE ROLE author; {}", create("shared")));
+        arrived(&pair, Side::Old, "the function");
+        run_locally(&pair, Side::New, &format!("SET pgleap.local = internal; {}", create("own")));
+        pair.old.sql("app", "REASSIGN OWNED BY author TO CURRENT_USER");
+        pair.old.sql("app", &ddl::maintain(TAG, true));
+        arrived(&pair, Side::Old, "the owners");
+        assert_eq!(pair.new.sql("app", "SELECT shared() = user, own()").trim(), "t|author");
     });
 }
 

@@ -3,7 +3,7 @@
 use pgleap_common::statements::ddl;
 use pgleap_proto::traffic::Side;
 
-use crate::ddl::{arrived, asked_for, check_same, commit, cure, identities, transaction};
+use crate::ddl::{arrived, asked_for, check_same, commit, identities, run_locally, transaction};
 use crate::pair::{Pair, TAG};
 use crate::postgres::{Cluster, succeeded};
 use crate::scenario;
@@ -58,7 +58,7 @@ fn replay_with_another_result_is_rolled_back() {
         pair.new.sql("app", "CREATE SCHEMA first; CREATE TABLE m (id int PRIMARY KEY)");
         arrived(&pair, Side::New, "the table");
         // Unlike pgleap.local = on, this does not declare the difference as intended.
-        cure(&pair, Side::Old, "SET pgleap.local = internal; CREATE TABLE first.m (id int)");
+        run_locally(&pair, Side::Old, "SET pgleap.local = internal; CREATE TABLE first.m (id int)");
 
         pair.new.sql("app", "SET search_path = first, public; GRANT SELECT ON m TO PUBLIC");
         arrived(&pair, Side::New, "the grant");
@@ -79,7 +79,7 @@ fn replay_with_another_result_is_rolled_back() {
         asked_for(&pair.old, "this ALTER TABLE of the other side cannot run here: its result differs").await;
         let columns = "SELECT count(*) FROM pg_attribute WHERE attrelid = 'first.m'::regclass AND attnum > 0";
         assert_eq!(pair.old.sql("app", columns).trim(), "1");
-        cure(&pair, Side::Old, "SET pgleap.local = internal; DROP TABLE first.m");
+        run_locally(&pair, Side::Old, "SET pgleap.local = internal; DROP TABLE first.m");
         pair.old.until("app", "SELECT count(*) = 1 FROM m t WHERE to_jsonb(t) ->> 'v' = '2'");
     });
 }
@@ -90,7 +90,7 @@ fn intended_differences_do_not_fail_the_verification() {
         let pair = Pair::new(15, 18).await;
         pair.old.sql("app", "CREATE TABLE m (id int PRIMARY KEY, n int)");
         arrived(&pair, Side::Old, "the table");
-        cure(&pair, Side::New, "ALTER TABLE m ALTER n TYPE bigint");
+        run_locally(&pair, Side::New, "ALTER TABLE m ALTER n TYPE bigint");
         pair.old.sql("app", "ALTER TABLE m ALTER n SET NOT NULL");
         arrived(&pair, Side::Old, "forward");
         pair.switch(Side::Old).await;

@@ -181,3 +181,68 @@ ALTER TABLE m SET UNLOGGED \; ALTER TABLE stays_unlogged SET UNLOGGED;
 INSERT INTO m VALUES (2);
 ALTER TABLE m SET LOGGED;
 INSERT INTO m VALUES (3);
+
+-- case: rows_without_key_or_equality
+CREATE TYPE placed AS (at point, notes json[]);
+CREATE TABLE m (id int, document json, place placed, shape polygon);
+INSERT INTO m SELECT g, '{"a":  1}', ROW(point(0.1, g), ARRAY['[]'::json])::placed, '((0,0),(1,1),(1,0))' FROM generate_series(1, 3) g;
+UPDATE m SET document = '{}' WHERE id = 2;
+DELETE FROM m WHERE id = 3;
+
+-- case: truncate_with_partitioned_foreign_key
+CREATE TABLE c (id int PRIMARY KEY);
+CREATE TABLE o (id int PRIMARY KEY, c int REFERENCES c) PARTITION BY RANGE (id);
+CREATE TABLE o1 PARTITION OF o DEFAULT;
+INSERT INTO c VALUES (1);
+INSERT INTO o VALUES (1, 1);
+TRUNCATE c, o \; INSERT INTO c VALUES (1) \; TRUNCATE c CASCADE \; INSERT INTO c VALUES (2);
+
+-- case: volatile_default_of_an_argument
+CREATE FUNCTION same(float8 DEFAULT random()) RETURNS float8 IMMUTABLE LANGUAGE sql AS 'SELECT $1';
+CREATE TABLE m AS SELECT 1 AS id;
+ALTER TABLE m ADD r float8 DEFAULT same();
+
+-- case: partitions_attached_and_detached
+CREATE TABLE m (id int PRIMARY KEY, parent int CONSTRAINT taken REFERENCES m) PARTITION BY RANGE (id);
+CREATE TABLE m1 (id int NOT NULL, parent int CONSTRAINT taken CHECK (true));
+ALTER TABLE m ATTACH PARTITION m1 FOR VALUES FROM (0) TO (10);
+ALTER TABLE m DROP CONSTRAINT taken;
+ALTER TABLE m DETACH PARTITION m1 CONCURRENTLY;
+
+-- case: changes_without_an_event
+CREATE ROLE giver;
+CREATE ROLE taker;
+GRANT ALL ON SCHEMA :schema TO giver;
+SET ROLE giver;
+CREATE TYPE span AS RANGE (subtype = int);
+RESET ROLE;
+REASSIGN OWNED BY giver TO taker;
+SET ROLE giver;
+CREATE TYPE dropped_span AS RANGE (subtype = int);
+RESET ROLE;
+DROP OWNED BY giver;
+CREATE TABLE m (id int PRIMARY KEY);
+CLUSTER m USING m_pkey;
+ALTER DEFAULT PRIVILEGES IN SCHEMA :schema GRANT SELECT ON TABLES TO taker;
+EXPLAIN (ANALYZE) CREATE TABLE granted AS SELECT 1 AS v;
+ALTER DEFAULT PRIVILEGES IN SCHEMA :schema REVOKE SELECT ON TABLES FROM taker;
+
+-- case: publications_of_users
+CREATE TABLE m (id int PRIMARY KEY, v int);
+CREATE TABLE n (id int PRIMARY KEY);
+CREATE PUBLICATION :schema FOR TABLE m;
+ALTER PUBLICATION :schema SET TABLE m, n;
+ALTER PUBLICATION :schema SET TABLE m (id) WHERE (id > 0);
+ALTER PUBLICATION :schema SET TABLES IN SCHEMA :schema;
+ALTER PUBLICATION :schema SET TABLE m, n;
+ALTER PUBLICATION :schema DROP TABLE m;
+ALTER PUBLICATION :schema ADD TABLE m;
+
+-- case: ddl_within_the_event_trigger_of_a_drop
+CREATE TABLE m (id int);
+CREATE TABLE history (id int);
+CREATE FUNCTION forget() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN
+  IF EXISTS (SELECT FROM pg_event_trigger_dropped_objects() WHERE object_name = 'm') THEN DROP TABLE history; END IF; END $$;
+CREATE EVENT TRIGGER forget ON sql_drop EXECUTE FUNCTION forget();
+DROP TABLE m;
+DROP EVENT TRIGGER forget;

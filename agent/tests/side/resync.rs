@@ -9,7 +9,7 @@ use pgleap_common::statements::{create_subscription_owner, let_subscription_owne
 use pgleap_proto::step::{Validate, ValidatedOutput};
 use pgleap_proto::traffic::Side;
 
-use crate::ddl::{arrived, asked_for, check_same, commit, cure, identities, transaction};
+use crate::ddl::{arrived, asked_for, check_same, commit, identities, run_locally, transaction};
 use crate::pair::{OPERATION, Pair, TAG, other};
 use crate::replay::run_strictly;
 use crate::scenario;
@@ -17,7 +17,7 @@ use crate::scenario;
 /// Workers that start while the new cluster is fenced need the owner that the step `subscribe` gives a subscription.
 async fn pair() -> Pair {
     let pair = Pair::new(15, 18).await;
-    cure(
+    run_locally(
         &pair,
         Side::New,
         &[create_subscription_owner(TAG), let_subscription_owner_write(TAG), own_subscription(TAG)]
@@ -54,7 +54,11 @@ async fn finish(pair: &Pair, subscriber: Side) {
 fn resync_automatically(pair: &Pair) {
     let function = format!("{TAG}.resyncs_automatically() RETURNS boolean LANGUAGE sql AS 'SELECT true'");
     for side in [Side::Old, Side::New] {
-        cure(pair, side, &format!("SET pgleap.local = internal; CREATE OR REPLACE FUNCTION {function}"));
+        run_locally(
+            pair,
+            side,
+            &format!("SET pgleap.local = internal; CREATE OR REPLACE FUNCTION {function}"),
+        );
     }
 }
 
@@ -70,12 +74,12 @@ async fn damaged_tables_are_recreated() {
     let pair = pair().await;
     identities(&pair);
     pair.old.sql("app", "ALTER ROLE follower BYPASSRLS");
-    cure(&pair, Side::New, "ALTER ROLE follower BYPASSRLS");
+    run_locally(&pair, Side::New, "ALTER ROLE follower BYPASSRLS");
     let (schema, damage) = include_str!("resync_cases.sql").split_once("-- damage\n").unwrap();
     run_strictly(&pair.old, "the tables", schema);
     for writer in [Side::Old, Side::New] {
         arrived(&pair, writer, "the tables");
-        cure(&pair, other(writer), damage);
+        run_locally(&pair, other(writer), damage);
         // Replication stops at this row.
         pair.server(writer).sql("app", "INSERT INTO shop.orders (customer, total) VALUES (1, 5)");
         let found = resync(&pair, other(writer), &["shop.*"]).await.unwrap();
@@ -99,7 +103,7 @@ fn failed_replay_resynchronizes_its_table_and_holds_up_no_other() {
         let pair = pair().await;
         pair.old.sql("app", "CREATE TABLE m (id int PRIMARY KEY); INSERT INTO m VALUES (1)");
         arrived(&pair, Side::Old, "the table");
-        cure(&pair, Side::New, "ALTER TABLE m ADD a date");
+        run_locally(&pair, Side::New, "ALTER TABLE m ADD a date");
         pair.old.sql("app", "ALTER TABLE m ADD a int, ADD b int; INSERT INTO m VALUES (2, 2, 2)");
         asked_for(&pair.new, "this ALTER TABLE of the other side cannot run here").await;
 
@@ -156,7 +160,7 @@ fn rewritten_table_is_compared_and_repaired() {
         resync_automatically(&pair);
         pair.old.sql("app", "CREATE TABLE m (id int PRIMARY KEY); INSERT INTO m VALUES (1), (2)");
         arrived(&pair, Side::Old, "the table");
-        cure(&pair, Side::New, "DELETE FROM m WHERE id = 1");
+        run_locally(&pair, Side::New, "DELETE FROM m WHERE id = 1");
         pair.old.sql("app", "ALTER TABLE m ALTER id TYPE bigint");
         arrived(&pair, Side::Old, "the rewrite");
         finish(&pair, Side::New).await;
@@ -185,11 +189,37 @@ fn refusals_name_their_cause_and_lose_nothing() {
         pair.old.sql("app", "ALTER TABLE m ENABLE ROW LEVEL SECURITY");
         refused("ALTER ROLE follower BYPASSRLS").await;
         pair.old.sql("app", "ALTER TABLE m DISABLE ROW LEVEL SECURITY");
-        cure(&pair, Side::New, "ALTER TABLE m ADD a int; CREATE MATERIALIZED VIEW own AS TABLE m");
+        run_locally(&pair, Side::New, "ALTER TABLE m ADD a int; CREATE MATERIALIZED VIEW own AS TABLE m");
         refused("materialized view public.own depends on table public.m").await;
-        cure(&pair, Side::New, "DROP MATERIALIZED VIEW own");
+        run_locally(&pair, Side::New, "DROP MATERIALIZED VIEW own");
         resync(&pair, Side::New, &["m"]).await.unwrap();
         check_same(&pair, Side::Old, "without the causes");
+        check_clean(&pair, Side::Old);
+    });
+}
+
+#[test]
+fn partition_of_another_owner_is_attached_unless_that_runs_untrusted_code() {
+    scenario("resync::partition_of_another_owner_is_attached_unless_that_runs_untrusted_code", async || {
+        let pair = pair().await;
+        pair.old.sql(
+            "app",
+            "CREATE FUNCTION same(int) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT $1'; ALTER FUNCTION same OWNER TO client; \
+             CREATE TABLE m (id int PRIMARY KEY CHECK (same(id) > 0)) PARTITION BY RANGE (id); ALTER TABLE m OWNER TO client; \
+             CREATE TABLE m1 PARTITION OF m DEFAULT; INSERT INTO m VALUES (1)",
+        );
+        arrived(&pair, Side::Old, "the tables");
+        run_locally(&pair, Side::New, "DROP TABLE m1");
+        let error = resync(&pair, Side::New, &["m"]).await.unwrap_err();
+        assert!(
+            error.evidence.concat().contains("would run function public.same(integer) as superuser"),
+            "{error:?}"
+        );
+        // The privilege for the copy follows the table.
+        pair.old.sql("app", "ALTER FUNCTION same OWNER TO CURRENT_USER; ALTER TABLE m1 RENAME TO m2");
+        arrived(&pair, Side::Old, "the owner");
+        resync(&pair, Side::New, &["m"]).await.unwrap();
+        check_same(&pair, Side::Old, "with a trusted function");
         check_clean(&pair, Side::Old);
     });
 }
@@ -199,7 +229,7 @@ fn table_that_becomes_stale_in_the_last_moment_stops_any_switchover() {
     scenario("resync::table_that_becomes_stale_in_the_last_moment_stops_any_switchover", async || {
         let pair = pair().await;
         resync_automatically(&pair);
-        cure(&pair, Side::New, "ALTER TABLE t ADD CONSTRAINT taken CHECK (true)");
+        run_locally(&pair, Side::New, "ALTER TABLE t ADD CONSTRAINT taken CHECK (true)");
         let token = pair.token();
         pair.arm(&token, Side::Old).await.unwrap();
         pair.old.sql(

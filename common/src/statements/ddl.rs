@@ -22,7 +22,7 @@ pub const HAZARD: &str = "HAZARD";
 const BASE: &str = include_str!("ddl/base.sql");
 const MIGRATE: &str = include_str!("ddl/migrate.sql");
 /// Functions refer to those of later scripts.
-const SCRIPTS: [&str; 16] = [
+const SCRIPTS: [&str; 17] = [
     "SET LOCAL check_function_bodies = off; SET LOCAL standard_conforming_strings = on;\n",
     include_str!("ddl/state.sql"),
     include_str!("ddl/text.sql"),
@@ -31,6 +31,7 @@ const SCRIPTS: [&str; 16] = [
     include_str!("ddl/publication.sql"),
     include_str!("ddl/rows.sql"),
     include_str!("ddl/owners.sql"),
+    include_str!("ddl/obstacles.sql"),
     include_str!("ddl/capture.sql"),
     include_str!("ddl/sandbox.sql"),
     include_str!("ddl/apply.sql"),
@@ -201,9 +202,10 @@ pub fn give_timeouts_back(schema: &str) -> String {
     format!("SELECT {}.be_patient(false)", ident(schema))
 }
 
-/// Removes the slots and privileges of unfinished resynchronizations. Run it before the schema is dropped.
-pub fn end_resyncs(schema: &str) -> String {
-    format!("SELECT {}.end_resyncs()", ident(schema))
+/// Removes what is outside the schema: triggers, and the slots and privileges of unfinished resynchronizations.
+/// Run it before the schema is dropped.
+pub fn clean_up(schema: &str) -> String {
+    format!("SELECT {0}.end_resyncs(), {0}.unwatch_truncates()", ident(schema))
 }
 
 /// Records what has changed in roles and the like on `side`, which takes the writes.

@@ -26,14 +26,15 @@ async fn settles(scenario: &Scenario, query: &str) -> Result<()> {
     scenario.explain(settled.await).await
 }
 
-/// `status` names what `check` would have found before `start`, before it harms a row.
+/// `status` names what `check` would have found before `start`, before it harms a row. The column of type `json`
+/// is no hazard in a new table.
 async fn hazards_are_named(scenario: &Scenario) -> Result<()> {
     let (publisher, database) = (scenario.leader(Side::Old), &scenario.databases[0]);
     let hazards = "SET ROLE app; CREATE TABLE shop.hazardous (body json, seen boolean); \
         ALTER TABLE shop.hazardous ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY; \
         CREATE TRIGGER touch BEFORE INSERT ON shop.hazardous FOR EACH ROW EXECUTE FUNCTION shop.touch(); \
         ALTER TABLE shop.hazardous ENABLE ALWAYS TRIGGER touch";
-    for (statements, expected) in [(hazards, 3), ("DROP TABLE shop.hazardous", 0)] {
+    for (statements, expected) in [(hazards, 2), ("DROP TABLE shop.hazardous", 0)] {
         publisher.execute(database, statements).await?;
         let named = eventually("status to name the hazards", LIMIT, || async {
             let status = scenario.fleet.status(&scenario.fleet.name).await?.context("no status")?;

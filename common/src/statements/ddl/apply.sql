@@ -30,16 +30,20 @@ BEGIN
   END IF;
   UPDATE pg_constraint SET convalidated = true FROM jsonb_array_elements(foreign_keys) AS k WHERE conrelid = (k ->> 0)::oid AND conname = (k ->> 1)::name;
   IF entry.facts ? 'unverified' THEN RETURN; END IF;
+  -- A stale table differs anyway, and will get the publisher's definition.
+  IF (SELECT bool_and({schema}.is_stale({schema}.relation(o -> 'name'))) FROM jsonb_array_elements(entry.facts -> 'outlines') AS o) THEN
+    entry.facts := entry.facts - 'states';
+  END IF;
   replay := {schema}.recall('replay');
   IF NOT EXISTS (SELECT FROM {schema}.differences(entry.facts, replay)) THEN RETURN; END IF;
   -- Some properties differ for known reasons: a default was replaced, REASSIGN OWNED has not arrived, the major versions
-  -- treat NOT NULL differently, or a new table was created from its columns alone.
+  -- treat NOT NULL and the names of partitions' foreign keys differently, or a new table was created from its columns alone.
   FOR one IN SELECT d.*, entry.facts -> 'repairs' ->> d.key AS repair FROM {schema}.differences(entry.facts, replay) AS d
       ORDER BY d.expected ~ '^FOREIGNKEY' LOOP
     IF one.key ~ ': owner$' THEN
       PERFORM {schema}.set_owner(class, id, one.expected::name) FROM (SELECT (o ->> 0)::oid, (o ->> 1)::oid FROM jsonb_array_elements(replay -> 'objects') AS o)
         AS object(class, id) WHERE {schema}.key(class, id) || ': owner' = one.key;
-    ELSIF one.repair IS NOT NULL AND (one.key ~ ': (default definition|not null)$') = (one.actual IS NOT NULL)
+    ELSIF one.repair IS NOT NULL AND (one.key ~ ': (default definition|not null|name)$') = (one.actual IS NOT NULL)
         AND (one.actual IS NOT NULL OR entry.tag = 'CREATE TABLE') THEN
       PERFORM {schema}.run_as(entry.role, one.repair, '{"search_path": "pg_catalog"}');
     END IF;
@@ -99,7 +103,7 @@ DECLARE
   -- Going on without one of these would lose or change rows.
   shapes_rows boolean := NEW.tag ~ '^(CREATE TABLE|CREATE TABLE AS|SELECT INTO|CREATE SCHEMA|ALTER TABLE|ALTER SCHEMA|DROP TABLE|DROP SCHEMA|(CREATE|ALTER|DROP) (TYPE|DOMAIN)|IMPORT FOREIGN SCHEMA)$'
     OR coalesce(NEW.facts ? 'tables', false);
-  by_hand text := format('do by hand what it does, and then: INSERT INTO {schema}.by_hand VALUES (''%s''). Replication goes on by itself.', NEW.id)
+  by_hand text := format('do by hand what it does, and then: INSERT INTO {schema}.by_hand VALUES (''%s''). Replication then continues.', NEW.id)
     || coalesce(' Or resynchronize table ' || (NEW.facts #>> '{outlines,0,name,0}') || '.' || (NEW.facts #>> '{outlines,0,name,1}') || ': pgleap resync.', '');
 BEGIN
   -- For the rows that may follow.
@@ -109,6 +113,9 @@ BEGIN
   PERFORM {schema}.before_replay(NEW.facts);
   IF NEW.tag = 'DEFINITION' THEN
     PERFORM {schema}.receive_definition(NEW.facts);
+    RETURN NEW;
+  ELSIF NEW.tag = 'TRUNCATE' THEN
+    PERFORM {schema}.suspend_triggers({schema}.relation(NEW.facts -> 'truncated'));
     RETURN NEW;
   ELSIF EXISTS (SELECT FROM {schema}.by_hand WHERE id = NEW.id) THEN
     NULL;
@@ -129,10 +136,14 @@ BEGIN
   ELSE
     PERFORM {schema}.have_role(key, value::oid) FROM jsonb_each_text(NEW.facts -> 'roles');
     BEGIN
-      IF EXISTS (SELECT FROM {schema}.ddl WHERE outcome <> 'done' AND outcome = 'later' AND NEW.facts -> 'named' ? (facts ->> 'object')) THEN
+      IF NEW.facts ? 'named' AND EXISTS (SELECT FROM {schema}.ddl WHERE outcome <> 'done' AND outcome = 'later' AND NEW.facts -> 'named' ? (facts ->> 'object')) THEN
         RAISE undefined_object USING MESSAGE = 'it drops that object';
       ELSIF NEW.tag = 'REASSIGN OWNED' THEN
         PERFORM {schema}.set_owners(NEW.facts);
+      ELSIF NEW.tag = 'CLUSTER' THEN
+        PERFORM {schema}.set_clustered_indexes(NEW.facts -> 'indexes');
+      ELSIF NEW.facts ? 'definitions' THEN
+        PERFORM {schema}.establish(NEW.facts -> 'definitions', false);
       ELSE
         PERFORM {schema}.replay_any(NEW);
       END IF;
@@ -157,5 +168,6 @@ BEGIN
   END IF;
   PERFORM {schema}.after_replay(NEW.facts);
   IF NEW.facts ? 'tables' THEN PERFORM {schema}.follow(NEW.facts -> 'tables'); END IF;
+  PERFORM {schema}.add_equality({schema}.with_descendants(id)) FROM jsonb_array_elements(NEW.facts -> 'outlines') AS o, {schema}.relation(o -> 'name') AS id;
   RETURN NEW;
 END $$;

@@ -4,7 +4,7 @@
 -- They are the only functions that run for ordinary users, who can neither call an event trigger function nor attach it.
 
 -- Runs as the statement's role, immediately before the triggers that run as superuser and could not see that role. So no
--- user's code can change these parameters in between. The caller's search_path is in force.
+-- user's code can change these parameters in between. The caller's search_path is in effect.
 CREATE FUNCTION {schema}.note_caller() RETURNS event_trigger LANGUAGE plpgsql AS $$
 BEGIN
   PERFORM pg_catalog.set_config('pgleap.role', current_user::pg_catalog.text, true),
@@ -48,8 +48,10 @@ BEGIN
       FROM jsonb_array_elements(nullif(dropped -> 'addresses', 'null')) AS address) AS owners));
 END $$;
 
--- Records the present event. `dropped` and `rewrites` come from the statement's earlier events.
-CREATE FUNCTION {schema}.record(tag text, sources jsonb[], role name, settings jsonb, dropped jsonb, rewrites jsonb) RETURNS void LANGUAGE plpgsql AS $$
+-- Records the present event. `dropped` and `rewrites` come from the statement's earlier events. A long script
+-- keeps the plans of its first statement while the catalogs grow, so they must not be sequential scans.
+CREATE FUNCTION {schema}.record(tag text, sources jsonb[], role name, settings jsonb, dropped jsonb, rewrites jsonb) RETURNS void
+LANGUAGE plpgsql SET enable_seqscan = off AS $$
 DECLARE
   span bigint[] := {schema}.next_span();
   objects jsonb := {schema}.changed_objects(tag, span);
@@ -69,6 +71,10 @@ BEGIN
       || CASE WHEN sources[1] ->> 'outline' ~* '^ALTER.*\mPRIMARY\M' THEN {schema}.with_descendants({schema}.target(tag)) END));
   END IF;
   added := {schema}.track(tables);
+  IF tag IN ('CREATE TABLE', 'ALTER TABLE') AND EXISTS (SELECT FROM pg_partitioned_table WHERE partrelid = ANY (relations)
+      UNION ALL SELECT FROM pg_inherits WHERE inhrelid = ANY (relations)) THEN
+    PERFORM {schema}.watch_truncates();
+  END IF;
   IF tag = 'COMMENT' AND objects <> '[]' THEN facts := jsonb_build_object('comment', {schema}.changed_comment()); END IF;
   IF current_setting('pgleap.applying', true) = 'on' THEN
     PERFORM {schema}.remember('replay', facts || jsonb_build_object('objects', objects, 'dropped', dropped -> 'keys'));
@@ -123,13 +129,15 @@ DECLARE
   role name := current_setting('pgleap.role');
   settings jsonb := current_setting('pgleap.caller_settings');
   is_replay boolean := current_setting('pgleap.applying', true) IS NOT DISTINCT FROM 'on';
-  dropped jsonb := {schema}.take('dropped', '{"keys": {}}');
-  rewrites jsonb := {schema}.take('rewritten', '{}');
+  dropped jsonb;
+  rewrites jsonb;
   context text;
   sources jsonb[] := '{}';
 BEGIN
   IF {schema}.is_internal(TG_TAG) OR TG_TAG = 'REINDEX' THEN RETURN; END IF;
   GET DIAGNOSTICS context = PG_CONTEXT;
+  dropped := {schema}.take('dropped ' || {schema}.frame(context), '{"keys": {}}');
+  rewrites := {schema}.take('rewritten ' || {schema}.frame(context), '{}');
   PERFORM set_config('pgleap.script', '', true);
   IF TG_TAG <> 'SELECT INTO' AND NOT is_replay THEN
     sources := {schema}.current_statements(TG_TAG, context, role, settings, true);
@@ -165,7 +173,7 @@ BEGIN
     FOREACH source IN ARRAY {schema}.current_statements(TG_TAG, context, role, settings, false) LOOP
       IF TG_TAG = 'DROP OWNED' AND {schema}.policy() = 'carry' AND current_setting('pgleap.local', true) IS DISTINCT FROM 'on' THEN
         -- REASSIGN OWNED usually comes first.
-        PERFORM {schema}.send_owners(ARRAY(SELECT rolname FROM pg_authid WHERE rolname <> role AND strpos(lower(source ->> 'statement'), lower(rolname)) = 0));
+        PERFORM {schema}.send_owners();
       ELSIF source ->> 'outline' ~* '\mSET\s+UNLOGGED\M' THEN
         -- PostgreSQL refuses that for a listed table. If the role does not own the table, the statement fails and this is rolled back.
         PERFORM {schema}.unlist(t) FROM {schema}.find_relation({schema}.part(source, '^(ALTER\s+TABLE\s+(?:IF\s+EXISTS\M\s*)?(?:ONLY\M\s*)?)({name})'),
@@ -185,22 +193,28 @@ BEGIN
 END $$;
 
 -- `keys` says of each dropped object whether the statement named it. Of the others, only those with data count.
-CREATE FUNCTION {schema}.note_dropped() RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER {settings} AS $$
+CREATE FUNCTION {schema}.note_dropped() RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER {settings} SET lc_messages = 'C' AS $$
+DECLARE context text;
 BEGIN
   IF {schema}.is_internal(TG_TAG) THEN RETURN; END IF;
-  PERFORM {schema}.remember('dropped', jsonb_build_object('named', jsonb_agg(object_identity) FILTER (WHERE original AND object_type = lower(substr(TG_TAG, 6))),
+  GET DIAGNOSTICS context = PG_CONTEXT;
+  PERFORM {schema}.remember('dropped ' || {schema}.frame(context), jsonb_build_object('named', jsonb_agg(object_identity) FILTER (WHERE original AND object_type = lower(substr(TG_TAG, 6))),
     'addresses', jsonb_agg(jsonb_build_object('type', object_type, 'object_names', address_names, 'object_args', address_args)) FILTER (WHERE original
       AND object_type IN ('table', 'view', 'materialized view', 'sequence', 'foreign table', 'function', 'procedure', 'aggregate', 'type', 'schema')),
-    'keys', coalesce(jsonb_object_agg(object_type || ' ' || replace(object_identity, '"', ''), original), '{}')))
+    'keys', coalesce(jsonb_object_agg({schema}.key(object_type, object_identity), original), '{}')))
   FROM pg_event_trigger_dropped_objects()
-  WHERE NOT is_temporary AND {schema}.is_replicated(schema_name) AND object_identity !~ ' (on|for) pg_temp' AND object_type NOT IN ('large object', 'publication relation')
-    AND (original AND (TG_TAG ^@ 'DROP' OR object_type ~ 'column|constraint') OR object_type IN ('table', 'table column', 'materialized view', 'sequence'))
+  WHERE NOT is_temporary AND {schema}.is_replicated(schema_name) AND object_identity !~ ' (on|for) pg_temp' AND object_type <> 'large object'
+    AND (original AND (TG_TAG ^@ 'DROP' OR object_type ~ 'column|constraint|^publication') OR object_type IN ('table', 'table column', 'materialized view', 'sequence')
+      -- DROP OWNED names a multirange type only before version 17.
+      OR object_type = 'type' AND TG_TAG = 'DROP OWNED')
   HAVING count(*) > 0;
 END $$;
 
-CREATE FUNCTION {schema}.note_rewritten() RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER {settings} AS $$
+CREATE FUNCTION {schema}.note_rewritten() RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER {settings} SET lc_messages = 'C' AS $$
+DECLARE context text;
 BEGIN
   IF {schema}.is_internal(TG_TAG) THEN RETURN; END IF;
-  PERFORM {schema}.remember('rewritten', coalesce({schema}.recall('rewritten'), '{}')
+  GET DIAGNOSTICS context = PG_CONTEXT;
+  PERFORM {schema}.remember('rewritten ' || {schema}.frame(context), coalesce({schema}.recall('rewritten ' || {schema}.frame(context)), '{}')
     || jsonb_build_object(pg_event_trigger_table_rewrite_oid(), pg_event_trigger_table_rewrite_reason()));
 END $$;

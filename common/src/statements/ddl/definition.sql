@@ -1,11 +1,44 @@
 -- Describes a table or view as statements, and makes the subscriber's equal to the publisher's description.
 
--- Whether parsing an object's definition could run a user's code: a function, an operator, or the input of a domain.
-CREATE FUNCTION {schema}.has_user_code(class oid, ids oid[]) RETURNS boolean LANGUAGE sql STABLE AS $$
-  SELECT EXISTS (SELECT FROM pg_depend d WHERE d.classid = class AND d.objid = ANY (ids)
+-- What could run a user's code when these objects' definitions are parsed or planned: functions, operators, and types
+-- other than enums, because of the checks of domains. `of_column` is 0 unless it is a column's type.
+CREATE FUNCTION {schema}.user_code(class oid, ids oid[]) RETURNS TABLE (of_class oid, id oid, of_column int) LANGUAGE sql STABLE AS $$
+  SELECT d.refclassid, d.refobjid, d.objsubid FROM pg_depend d WHERE d.classid = class AND d.objid = ANY (ids)
     AND (d.refclassid IN ('pg_proc'::regclass, 'pg_operator'::regclass) OR d.refclassid = 'pg_type'::regclass
-      AND NOT EXISTS (SELECT FROM pg_type t JOIN pg_type e ON e.oid IN (t.oid, t.typelem) WHERE t.oid = d.refobjid AND e.typtype = 'e')))
+      AND NOT EXISTS (SELECT FROM pg_type t JOIN pg_type e ON e.oid IN (t.oid, t.typelem) WHERE t.oid = d.refobjid AND e.typtype = 'e'))
 $$;
+
+CREATE FUNCTION {schema}.has_user_code(class oid, ids oid[]) RETURNS boolean LANGUAGE sql STABLE AS $$
+  SELECT EXISTS (SELECT FROM {schema}.user_code(class, ids))
+$$;
+
+-- Whether this is a partition whose owner is not that of its parent.
+CREATE FUNCTION {schema}.has_other_owner(id oid) RETURNS boolean LANGUAGE sql STABLE AS $$
+  SELECT EXISTS (SELECT FROM pg_class c JOIN pg_inherits ON inhrelid = c.oid JOIN pg_class parent ON parent.oid = inhparent
+    WHERE c.oid = id AND c.relispartition AND c.relowner <> parent.relowner)
+$$;
+
+-- Refuses if the superuser would run an ordinary role's code because of partitioning. Many statements evaluate parts of
+-- a partition key. Only a superuser can attach a partition to another owner's table, which plans and checks much more.
+CREATE FUNCTION {schema}.refuse_untrusted_partitions(tables oid[], others oid[], has_mixed_owners boolean) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+  above oid[] := ARRAY(SELECT DISTINCT unnest({schema}.ancestors(t) || t) FROM unnest(tables) AS t);
+  related oid[] := ARRAY(SELECT DISTINCT unnest({schema}.with_descendants(t)) FROM (SELECT unnest(above || others)
+    UNION SELECT unnest(ARRAY[conrelid, confrelid]) FROM pg_constraint WHERE contype = 'f' AND ARRAY[conrelid, confrelid] && above) AS found(t));
+  object text;
+BEGIN
+  SELECT pg_describe_object(of_class, id, 0) INTO object FROM (
+    SELECT * FROM {schema}.user_code('pg_class'::regclass, ARRAY(SELECT partrelid FROM pg_partitioned_table
+      WHERE partrelid = ANY (related) AND (has_mixed_owners OR partexprs IS NOT NULL))) WHERE has_mixed_owners OR of_column = 0
+    UNION ALL SELECT code.* FROM (VALUES ('pg_class'::regclass, ARRAY(SELECT indexrelid FROM pg_index WHERE indrelid = ANY (related))),
+      ('pg_constraint', ARRAY(SELECT oid FROM pg_constraint WHERE conrelid = ANY (related))),
+      ('pg_statistic_ext', ARRAY(SELECT oid FROM pg_statistic_ext WHERE stxrelid = ANY (related)))) AS o(class, ids), {schema}.user_code(class, ids) AS code
+    WHERE has_mixed_owners) AS used JOIN pg_roles ON rolname = {schema}.owner(of_class, id) WHERE NOT rolsuper LIMIT 1;
+  IF FOUND THEN
+    RAISE 'its partitioning would run % as superuser; if you trust it, make a superuser its owner on the publisher%', object,
+      CASE WHEN has_mixed_owners THEN ', or give the partitions the owner of their parent' ELSE '' END;
+  END IF;
+END $$;
 
 -- What ALTER TABLE cannot change, or not for every table. Partitions have identity columns only from version 17 on.
 CREATE FUNCTION {schema}.shape(id oid) RETURNS text LANGUAGE sql STABLE {portable} AS $$
@@ -84,7 +117,7 @@ LANGUAGE sql STABLE {portable} AS $$
     UNION ALL SELECT 'parent ' || parent, 5,
         CASE WHEN relispartition THEN format('ALTER TABLE %s ATTACH PARTITION %s %s', parent, r.name, pg_get_expr(relpartbound, id)) ELSE format('%s INHERIT %s', alter_table, parent) END,
         CASE WHEN relispartition THEN format('ALTER TABLE %s DETACH PARTITION %s', parent, r.name) ELSE format('%s NO INHERIT %s', alter_table, parent) END,
-        CASE WHEN relispartition THEN {schema}.owner('pg_class'::regclass, inhparent) END, NULL
+        CASE WHEN relispartition AND NOT {schema}.has_other_owner(id) THEN owner END, NULL
       FROM r, pg_inherits, LATERAL (SELECT inhparent::regclass) AS p(parent) WHERE inhrelid = id
     UNION ALL SELECT kind || ' ' || fired.name, 10, definition || CASE WHEN enabled = 'O' THEN '' ELSE format('; %s %s %s %I', alter_table,
           jsonb_object('{D,DISABLE,R,ENABLE REPLICA,A,ENABLE ALWAYS}') ->> enabled::text, kind, fired.name) END,
@@ -119,6 +152,7 @@ CREATE FUNCTION {schema}.definitions(root oid) RETURNS jsonb LANGUAGE sql STABLE
     JOIN pg_rewrite w ON w.oid = d.objid AND w.rulename = '_RETURN' JOIN pg_class v ON v.oid = w.ev_class AND v.oid <> id
     WHERE depth < 10000 AND (v.relkind = 'v' OR pg_table_size(v.oid) <= {later}))
   SELECT jsonb_agg(jsonb_build_object('name', {schema}.names(ARRAY[id]) -> 0, 'kind', relkind, 'owner', pg_get_userbyid(relowner), 'shape', {schema}.shape(id),
+      'ancestors', {schema}.names({schema}.ancestors(id)), 'has_other_owner', {schema}.has_other_owner(id),
       'published', EXISTS (SELECT FROM pg_publication_rel WHERE prrelid = id AND prpubid = {schema}.publication()),
       'statement', CASE relkind WHEN 'v' THEN format('CREATE VIEW %s AS %s', id::regclass, pg_get_viewdef(id))
         WHEN 'm' THEN format('CREATE MATERIALIZED VIEW %s AS %s WITH NO DATA', id::regclass, rtrim(pg_get_viewdef(id), ';')) ELSE concat({schema}.create_table(id),
@@ -183,11 +217,15 @@ BEGIN
     ids := ids || id;
     wanted := array_append(wanted, coalesce(nullif(definition -> 'parts', 'null'), '[]'));
   END LOOP;
-  FOR one IN SELECT p.removal FROM unnest(ids, wanted) WITH ORDINALITY AS r(id, parts, at), {schema}.parts(r.id) AS p
+  PERFORM {schema}.refuse_untrusted_partitions(
+    ids || ARRAY(SELECT {schema}.relation(name) FROM jsonb_path_query(definitions, '$[*].ancestors[*]') AS name WHERE name <> 'null'),
+    ARRAY(SELECT {schema}.relation(name) FROM jsonb_path_query(definitions, '$[*].parts[*].other') AS name WHERE name <> 'null'),
+    definitions @> '[{"has_other_owner": true}]' OR EXISTS (SELECT FROM unnest(ids) AS t WHERE {schema}.has_other_owner(t)));
+  FOR one IN SELECT p.removal AS statement, CASE p.stage WHEN 5 THEN p.role END AS role FROM unnest(ids, wanted) WITH ORDINALITY AS r(id, parts, at), {schema}.parts(r.id) AS p
       WHERE p.removal IS NOT NULL AND NOT {schema}.is_unusable({schema}.relation(p.other), ids)
         AND (before_copy AND p.stage = 10 OR NOT r.parts @> jsonb_build_array(jsonb_build_object('key', p.key, 'state', p.state)))
       ORDER BY p.stage DESC, r.at LOOP
-    EXECUTE one.removal;
+    PERFORM {schema}.run_part(to_jsonb(one));
   END LOOP;
   -- Partitions come first, so that the parent's indexes and constraints adopt theirs.
   FOR one IN SELECT DISTINCT (p -> 'stage')::int AS stage, r.at, r.id FROM unnest(ids, wanted) WITH ORDINALITY AS r(id, parts, at), jsonb_array_elements(r.parts) AS p

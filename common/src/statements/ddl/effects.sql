@@ -20,11 +20,15 @@ CREATE FUNCTION {schema}.is_written(xmin xid, cmin cid, span bigint[]) RETURNS b
     ELSE pg_xact_status((span[1] + span[2] - age(xmin))::text::xid8) = 'in progress' END
 $$;
 
--- Names are compared without quotes, because each major version quotes its own keywords.
+-- Names are compared without quotes, because each major version quotes its own keywords. They also name transforms differently.
+CREATE FUNCTION {schema}.key(type text, identity text) RETURNS text LANGUAGE sql IMMUTABLE AS $$
+  SELECT type || ' ' || replace(CASE type WHEN 'transform' THEN replace(identity, ' on language ', ' language ') ELSE identity END, '"', '')
+$$;
+
 CREATE FUNCTION {schema}.key(class oid, id oid, sub_id int DEFAULT 0) RETURNS text LANGUAGE plpgsql STABLE AS $$
 DECLARE object record := pg_identify_object(class, id, sub_id);
 BEGIN
-  RETURN object.type || ' ' || replace(object.identity, '"', '');
+  RETURN {schema}.key(object.type, object.identity);
 END $$;
 
 -- Whether objects in this schema are replicated.
@@ -124,7 +128,7 @@ DECLARE alter_table text := 'ALTER TABLE ' || id::regclass;
 BEGIN
   RETURN QUERY SELECT object || p.aspect, p.state, c.xmin, c.cmin, NULL FROM pg_class c, LATERAL (VALUES
       (': properties', concat_ws(' ', CASE c.relkind WHEN 'r' THEN c.relpersistence END, c.relrowsecurity, c.relforcerowsecurity, c.reloptions,
-        nullif(c.reloftype, 0)::regtype, ARRAY(SELECT inhparent::regclass FROM pg_inherits WHERE inhrelid = id ORDER BY inhseqno))),
+        (SELECT amname FROM pg_am WHERE oid = c.relam AND c.relkind <> 'p'), nullif(c.reloftype, 0)::regtype, ARRAY(SELECT inhparent::regclass FROM pg_inherits WHERE inhrelid = id ORDER BY inhseqno))),
       (': partitioning definition', {schema}.normalized(concat(CASE c.relkind WHEN 'p' THEN pg_get_partkeydef(id) END, pg_get_expr(c.relpartbound, id)))),
       (': privileges', {schema}.privileges(coalesce(c.relacl, acldefault(CASE c.relkind WHEN 'S' THEN 's' ELSE 'r' END::"char", c.relowner)))))
     AS p(aspect, state) WHERE c.oid = id;
@@ -147,7 +151,12 @@ BEGIN
   RETURN QUERY SELECT format('%s column %s: default definition', object, a.attname), {schema}.normalized(pg_get_expr(d.adbin, id)), d.xmin, d.cmin,
       CASE WHEN a.attgenerated = '' THEN format('%s ALTER %I SET DEFAULT %s', alter_table, a.attname, pg_get_expr(d.adbin, id)) END
     FROM pg_attrdef d JOIN pg_attribute a ON a.attrelid = id AND a.attnum = d.adnum WHERE d.adrelid = id;
-  -- NOT NULL is a constraint only from version 18 on, and versions name the foreign keys of partitions differently.
+  -- Versions name the foreign keys of partitions differently.
+  RETURN QUERY SELECT format('%s foreign key for %s: name', object, parent.conname), k.conname::text, k.xmin, k.cmin, format('DO %L', format(
+      'BEGIN EXECUTE (SELECT %L || quote_ident(k.conname) || %L FROM pg_constraint k JOIN pg_constraint p ON p.oid = k.conparentid AND p.conrelid <> k.conrelid '
+      'WHERE k.conrelid = %L::regclass AND k.contype = ''f'' AND p.conname = %L); END', alter_table || ' RENAME CONSTRAINT ', ' TO ' || quote_ident(k.conname), id::regclass, parent.conname))
+    FROM pg_constraint k JOIN pg_constraint parent ON parent.oid = k.conparentid WHERE k.conrelid = id AND k.contype = 'f' AND parent.conrelid <> id;
+  -- NOT NULL is a constraint only from version 18 on.
   RETURN QUERY SELECT {schema}.key(k.tableoid, k.oid) || ': definition', {schema}.normalized(definition), k.xmin, k.cmin,
       format('%s ADD CONSTRAINT %I %s', alter_table, k.conname, definition)
     FROM pg_constraint k, pg_get_constraintdef(k.oid) AS definition
@@ -229,7 +238,7 @@ BEGIN
       ELSE e.key !~ ': value in existing rows$' END
     UNION ALL SELECT s.key, 'unchanged', 'changed' FROM jsonb_each_text(states) AS s WHERE s.value = 'exists' AND NOT facts -> 'objects' ? s.key
     UNION ALL SELECT d.key, 'kept', 'dropped' FROM jsonb_each(replay -> 'dropped') AS d
-    WHERE NOT facts -> 'dropped' ? d.key AND d.key !~ '^(table constraint|domain constraint|default value) '
+    WHERE NOT facts -> 'dropped' ? d.key AND d.key !~ '^(table constraint|domain constraint|default value) ' AND NOT (d.key ^@ 'type ' AND d.value = 'false')
     UNION ALL SELECT d.key, 'dropped', 'kept' FROM jsonb_each(facts -> 'dropped') AS d
     WHERE d.value = 'true' AND NOT replay -> 'dropped' ? d.key AND CASE
       WHEN d.key ~ '^(table constraint|domain constraint|default value) ' THEN states ? (d.key || ': definition') AND NOT facts -> 'states' ? (d.key || ': definition')

@@ -1,4 +1,4 @@
--- Replicates REASSIGN OWNED, which fires no event trigger, by sending the owners of objects.
+-- Replicates REASSIGN OWNED and CLUSTER, which fire no event trigger, by sending their results.
 
 -- The bootstrap superuser has no entries in pg_shdepend.
 CREATE FUNCTION {schema}.owner(class oid, id oid) RETURNS name LANGUAGE plpgsql STABLE AS $$
@@ -18,15 +18,28 @@ CREATE FUNCTION {schema}.ownership(class oid, id oid) RETURNS jsonb LANGUAGE sql
   SELECT jsonb_build_object('address', to_jsonb(pg_identify_object_as_address(class, id, 0)), 'owner', {schema}.owner(class, id))
 $$;
 
--- Sends the owners that have changed since the previous call, and the roles that still own something: objects of any
--- other role have gone to the bootstrap superuser. `uncertain` roles are treated as owners.
-CREATE FUNCTION {schema}.send_owners(uncertain name[]) RETURNS void LANGUAGE plpgsql AS $$
+-- The bootstrap superuser's objects whose owner ALTER can change, and whose catalog rows are not older than `horizon`.
+CREATE FUNCTION {schema}.owned_by_bootstrap(horizon xid) RETURNS TABLE (class oid, id oid) LANGUAGE plpgsql AS $$
+DECLARE catalog record;
+BEGIN
+  FOR catalog IN SELECT c.oid::regclass AS name, attname AS owner FROM pg_class c JOIN pg_attribute ON attrelid = c.oid
+    WHERE c.oid < 16384 AND relnamespace = 'pg_catalog'::regnamespace AND relkind = 'r' AND NOT relisshared AND attname ~ 'owner$'
+      AND relname NOT IN ('pg_largeobject_metadata', 'pg_extension')
+  LOOP
+    RETURN QUERY EXECUTE format('SELECT tableoid, oid FROM %s o WHERE oid >= 16384 AND %I = 10 AND age(xmin) <= age($1) %s AND NOT EXISTS ('
+      'SELECT FROM pg_depend WHERE classid = o.tableoid AND objid = o.oid AND objsubid = 0 AND deptype = ''i'')', catalog.name, catalog.owner,
+      CASE catalog.owner WHEN 'relowner' THEN 'AND relkind NOT IN (''i'', ''I'')' END) USING horizon;
+  END LOOP;
+END $$;
+
+-- Sends the owners that may have changed since `send_changed_owners` last did. It names each object, because one that
+-- only the subscriber has must keep its owner.
+CREATE FUNCTION {schema}.send_owners() RETURNS void LANGUAGE plpgsql AS $$
 DECLARE horizon xid := coalesce(({schema}.recall('owners', 0) ->> 'horizon')::xid, (SELECT xmin FROM pg_class WHERE oid = '{schema}.by_hand'::regclass));
 BEGIN
-  PERFORM {schema}.send('REASSIGN OWNED', NULL, '{}', jsonb_build_object(
-    'owners', (SELECT jsonb_agg({schema}.ownership(class, id)) FROM {schema}.owned()
-      WHERE CASE WHEN age(xmin) <= age(horizon) THEN {schema}.is_replicated((pg_identify_object(class, id, 0)).schema) END),
-    'owning_roles', uncertain || ARRAY(SELECT DISTINCT pg_get_userbyid(owner) FROM {schema}.owned())), NULL);
+  PERFORM {schema}.send('REASSIGN OWNED', NULL, '{}', jsonb_build_object('owners', (SELECT jsonb_agg({schema}.ownership(class, id))
+    FROM (SELECT class, id FROM {schema}.owned() WHERE age(xmin) <= age(horizon) UNION SELECT * FROM {schema}.owned_by_bootstrap(horizon) OFFSET 0) AS changed
+    WHERE {schema}.is_replicated((pg_identify_object(class, id, 0)).schema))), NULL);
 END $$;
 
 CREATE FUNCTION {schema}.send_changed_owners() RETURNS void LANGUAGE plpgsql AS $$
@@ -34,12 +47,12 @@ DECLARE
   horizon bigint := pg_snapshot_xmin(pg_current_snapshot())::text::bigint & 4294967295;
   -- An object may have been created and given to the bootstrap superuser in between, so statements count too.
   digest text := (SELECT concat_ws(' ', sum(hashtextextended(concat_ws(' ', class, id, owner), 0)),
-    (SELECT count(*) FROM {schema}.ddl WHERE tag <> 'REASSIGN OWNED')) FROM {schema}.owned());
+    (SELECT count(*) FROM {schema}.ddl WHERE tag NOT IN ('REASSIGN OWNED', 'CLUSTER', 'TRUNCATE'))) FROM {schema}.owned());
 BEGIN
   IF {schema}.policy() <> 'carry' OR {schema}.recall('owners', 0) ->> 'digest' = digest THEN RETURN; END IF;
   -- No other DDL may commit between reading the owners and this transaction's commit.
   LOCK TABLE {schema}.ddl IN SHARE ROW EXCLUSIVE MODE NOWAIT;
-  PERFORM {schema}.send_owners('{}');
+  PERFORM {schema}.send_owners();
   DELETE FROM {schema}.state WHERE pid = 0 AND key = 'owners';
   PERFORM {schema}.remember('owners', jsonb_build_object('digest', digest, 'horizon', horizon), 0);
 EXCEPTION WHEN lock_not_available THEN NULL;
@@ -47,15 +60,20 @@ END $$;
 
 -- Changing an owner runs no user's code.
 CREATE FUNCTION {schema}.set_owner(class oid, id oid, owner name) RETURNS void LANGUAGE plpgsql AS $$
-DECLARE object record := pg_identify_object(class, id, 0);
+DECLARE
+  object record := pg_identify_object(class, id, 0);
+  has_multirange_owners boolean := current_setting('server_version_num')::int < 170000;
 BEGIN
-  -- A sequence that belongs to a column changes with its table.
+  -- A sequence that belongs to a column changes with its table. From version 17 on, so does a multirange with its range.
   IF {schema}.owner(class, id) = owner OR NOT {schema}.is_replicated(object.schema) OR {schema}.is_local({schema}.key(class, id) || ': owner')
     OR object.type = 'sequence' AND EXISTS (SELECT FROM pg_depend WHERE classid = class AND objid = id AND refobjsubid > 0 AND deptype IN ('a', 'i'))
+    OR object.type = 'type' AND NOT has_multirange_owners AND EXISTS (SELECT FROM pg_type WHERE oid = id AND typtype = 'm')
     OR class IN ('pg_extension'::regclass, 'pg_default_acl'::regclass, 'pg_user_mapping'::regclass) THEN RETURN; END IF;
   PERFORM {schema}.have_role(owner);
   EXECUTE format('ALTER %s %s OWNER TO %I', CASE object.type WHEN 'statistics object' THEN 'statistics' WHEN 'composite type' THEN 'type'
     ELSE replace(object.type, '-', ' ') END, object.identity, owner);
+  PERFORM {schema}.set_owner(class, t.oid, set_owner.owner) FROM pg_depend d JOIN pg_type t ON t.oid = d.objid AND t.typtype = 'm'
+  WHERE object.type = 'type' AND has_multirange_owners AND (d.classid, d.refclassid, d.refobjid) = (class, class, id);
 END $$;
 
 CREATE FUNCTION {schema}.set_owners(facts jsonb) RETURNS void LANGUAGE plpgsql AS $$
@@ -77,6 +95,28 @@ BEGIN
       NULL;
     END;
   END LOOP;
-  PERFORM {schema}.set_owner(class, id, pg_get_userbyid(10)) FROM {schema}.owned()
-  WHERE facts ? 'owning_roles' AND NOT facts -> 'owning_roles' ? pg_get_userbyid(owner);
+END $$;
+
+-- Sends the indexes that have become those for CLUSTER since the previous call.
+CREATE FUNCTION {schema}.send_clustered_indexes() RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+  known jsonb := coalesce({schema}.recall('clustered', 0), '[]');
+  added oid[] := ARRAY(SELECT indexrelid FROM pg_index JOIN pg_class c ON c.oid = indexrelid WHERE indisclustered AND relpersistence <> 't'
+    AND indrelid >= 16384 AND relnamespace <> 'pg_toast'::regnamespace AND NOT known @> to_jsonb(indexrelid)
+    AND age(pg_index.xmin) <= (SELECT age(xmin) FROM pg_class WHERE oid = '{schema}.by_hand'::regclass));
+BEGIN
+  IF added = '{}' OR {schema}.policy() <> 'carry' THEN RETURN; END IF;
+  PERFORM {schema}.send('CLUSTER', NULL, '{}', jsonb_build_object('indexes', {schema}.names(added)), NULL);
+  PERFORM {schema}.remember('clustered', to_jsonb(ARRAY(SELECT indexrelid FROM pg_index WHERE indisclustered AND (indexrelid = ANY (added) OR known @> to_jsonb(indexrelid)))), 0);
+END $$;
+
+-- The rows stay in their order, so no user's code runs.
+CREATE FUNCTION {schema}.set_clustered_indexes(names jsonb) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE statement text;
+BEGIN
+  FOREACH statement IN ARRAY ARRAY(SELECT format('ALTER TABLE %s CLUSTER ON %I', indrelid::regclass, name ->> 1)
+    FROM jsonb_array_elements(names) AS name JOIN pg_index ON indexrelid = {schema}.relation(name) WHERE NOT indisclustered)
+  LOOP
+    EXECUTE statement;
+  END LOOP;
 END $$;

@@ -15,7 +15,7 @@ BEGIN
     WHERE s.subname IN ({subscriptions}) AND s.subenabled AND d.datname = current_database());
 END $$;
 
--- Those of the tables whose rows are replicated. pg_repack fills its working tables on each cluster by itself.
+-- Those of the tables whose rows are replicated. pg_repack fills its working tables on each cluster separately.
 CREATE FUNCTION {schema}.logged(tables oid[]) RETURNS oid[] LANGUAGE plpgsql STABLE AS $$
 BEGIN
   RETURN ARRAY(SELECT c.oid FROM pg_class c WHERE c.oid = ANY (tables) AND c.oid >= 16384 AND c.relkind = 'r' AND c.relpersistence = 'p'
@@ -75,7 +75,7 @@ BEGIN
 END $$;
 
 -- The same by name. The replay of release d7a66c2 calls it after the migration.
-CREATE FUNCTION {schema}.follow(tables jsonb) RETURNS void LANGUAGE sql AS $$
+CREATE FUNCTION {schema}.follow(tables jsonb) RETURNS void LANGUAGE sql SET enable_seqscan = off AS $$
   SELECT {schema}.track(ARRAY(SELECT id FROM jsonb_array_elements(tables) AS t, {schema}.relation(t) AS id WHERE id IS NOT NULL))
 $$;
 
@@ -125,9 +125,9 @@ BEGIN
       EXECUTE format('LOCK TABLE ONLY %s IN SHARE ROW EXCLUSIVE MODE', id::regclass);
       CONTINUE WHEN {schema}.track(ARRAY[id]) = '{}';
       PERFORM {schema}.renew_identity(id);
-      PERFORM {schema}.send('CREATE TABLE', format('%s; ALTER TABLE %s OWNER TO %I', {schema}.create_table(id, 'IF NOT EXISTS '), id::regclass, owner), '{}',
-        jsonb_build_object('object', id::regclass, 'tables', {schema}.names(ARRAY[id]), 'roles', jsonb_build_object(owner, 0), 'unverified', true), NULL)
-      FROM {schema}.owner('pg_class'::regclass, id) AS owner;
+      PERFORM {schema}.send('CREATE TABLE', {schema}.create_table(id), '{}', jsonb_build_object('object', id::regclass, 'tables', {schema}.names(ARRAY[id]),
+        'outlines', {schema}.outlines(ARRAY[id]), 'definitions', definitions, 'roles', {schema}.privilege_facts(current_user, definitions::text, '[]', '{}') -> 'roles'), NULL)
+      FROM {schema}.definitions(id) AS definitions;
       PERFORM {schema}.send_rows(id);
     EXCEPTION WHEN lock_not_available OR undefined_table THEN
       locked := concat_ws(', ', locked, id::regclass);

@@ -132,7 +132,7 @@ END $$;
 -- table that the replay has altered starts again.
 CREATE FUNCTION {schema}.after_replay(facts jsonb) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
-  PERFORM {schema}.set_task(id, 'COMPARE', 'comparing') FROM jsonb_array_elements(facts -> 'rewritten') AS name, {schema}.relation(name) AS id
+  PERFORM {schema}.set_task(id, 'COMPARE', 'comparing') FROM jsonb_array_elements(coalesce(facts -> 'empty', facts -> 'rewritten')) AS name, {schema}.relation(name) AS id
   WHERE id IS NOT NULL AND NOT EXISTS (SELECT FROM {schema}.tasks() AS t WHERE t.relation = id.id AND t.tag = 'RESYNC');
   IF NOT EXISTS (SELECT FROM {schema}.tasks() AS t WHERE t.step IN ('stale', 'copying')) THEN RETURN; END IF;
   PERFORM {schema}.make_stale(t.relation) FROM {schema}.tasks() AS t WHERE t.step = 'copying' AND {schema}.is_copying(t.relation)
@@ -183,7 +183,7 @@ BEGIN
     PERFORM {schema}.establish(answer -> 'definitions', true);
     ids := ARRAY(SELECT {schema}.relation(d -> 'name') FROM jsonb_array_elements(tables) AS d);
     PERFORM {schema}.set_task(t, 'RESYNC', 'copying', jsonb_build_object('failures', {schema}.copy_failures())) FROM unnest(ids) AS t;
-    PERFORM {schema}.track(ids);
+    PERFORM {schema}.track(ids), {schema}.add_equality(ids);
     PERFORM {schema}.quote_in_copies(true) FROM jsonb_array_elements_text(answer -> 'keywords') AS word WHERE quote_ident(word) = word LIMIT 1;
     -- In this state, the worker first drops a slot that an earlier copy has left.
     UPDATE pg_subscription_rel SET srsubstate = 'd' FROM jsonb_array_elements(tables) AS d

@@ -20,11 +20,11 @@ CREATE FUNCTION {schema}.find_tables(pattern text) RETURNS jsonb LANGUAGE sql ST
     WHERE (c.relkind = 'p' OR {schema}.logged(ARRAY[c.oid]) <> '{}') AND {schema}.is_replicated(n.nspname) AND (c.relname LIKE glob OR n.nspname || '.' || c.relname LIKE glob))), '[]')
 $$;
 
--- Runs one of pgleap's own statements on both clusters, so that their catalogs stay equal.
+-- Runs one of pgleap's own statements on both clusters, so that their catalogs stay equal. The subscriber may lack the object.
 CREATE FUNCTION {schema}.run_on_both(statement text, facts jsonb) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
   EXECUTE statement;
-  PERFORM {schema}.send(split_part(statement, ' ', 1), format('DO %L', format('BEGIN %s; EXCEPTION WHEN syntax_error_or_access_rule_violation OR invalid_schema_name THEN NULL; END', statement)),
+  PERFORM {schema}.send(split_part(statement, ' ', 1), format('DO %L', format('BEGIN %s; EXCEPTION WHEN undefined_table OR undefined_object OR invalid_schema_name THEN NULL; END', statement)),
     '{}', facts || '{"unverified": true}', NULL);
 END $$;
 
@@ -33,30 +33,34 @@ CREATE FUNCTION {schema}.allow_copy(tables oid[]) RETURNS void LANGUAGE plpgsql 
 DECLARE
   login name := (SELECT usename FROM pg_replication_slots JOIN pg_stat_activity ON pid = active_pid
     WHERE database = current_database() AND starts_with(slot_name, {schema_name}) AND backend_type = 'walsender' LIMIT 1);
-  privilege text;
+  one record;
 BEGIN
   IF login IS NULL THEN RAISE object_in_use USING MESSAGE = 'the subscription is not connected'; END IF;
   IF EXISTS (SELECT FROM pg_class, pg_roles WHERE pg_class.oid = ANY (tables) AND relrowsecurity AND rolname = login AND NOT (rolsuper OR rolbypassrls)) THEN
     RAISE 'row-level security would hide rows from the copy; on the publisher, run ALTER ROLE % BYPASSRLS', quote_ident(login);
   END IF;
-  FOREACH privilege IN ARRAY ARRAY(
-    SELECT 'SELECT ON ' || t::regclass FROM unnest(tables) AS t WHERE NOT has_table_privilege(login, t, 'SELECT')
-    UNION SELECT 'USAGE ON SCHEMA ' || relnamespace::regnamespace FROM pg_class WHERE oid = ANY (tables) AND NOT has_schema_privilege(login, relnamespace, 'USAGE'))
+  FOR one IN SELECT 'SELECT ON ' || t::regclass AS privilege, t AS id FROM unnest(tables) AS t WHERE NOT has_table_privilege(login, t, 'SELECT')
+    UNION SELECT 'USAGE ON SCHEMA ' || relnamespace::regnamespace, relnamespace FROM pg_class WHERE oid = ANY (tables) AND NOT has_schema_privilege(login, relnamespace, 'USAGE')
   LOOP
-    PERFORM {schema}.run_on_both(format('GRANT %s TO %I', privilege, login), jsonb_build_object('revoke', format('REVOKE %s FROM %I', privilege, login)));
+    PERFORM {schema}.run_on_both(format('GRANT %s TO %I', one.privilege, login), jsonb_build_object('for_copy', to_jsonb(one), 'login', login));
   END LOOP;
 END $$;
 
--- Revokes what `allow_copy` has granted.
+-- Revokes what `allow_copy` has granted. The cluster that granted it, where `outcome` is NULL, also finds a renamed object.
 CREATE FUNCTION {schema}.disallow_copies() RETURNS void LANGUAGE plpgsql AS $$
-DECLARE statement text;
+DECLARE one record;
 BEGIN
-  FOREACH statement IN ARRAY ARRAY(SELECT facts ->> 'revoke' FROM {schema}.ddl WHERE tag = 'GRANT' AND facts ? 'revoke'
-    EXCEPT ALL SELECT facts ->> 'revoked' FROM {schema}.ddl WHERE tag = 'REVOKE' AND facts ? 'revoked')
+  FOR one IN SELECT d.id, d.facts ->> 'login' AS login, coalesce(CASE WHEN d.outcome IS NOT NULL THEN NULL
+        WHEN g.privilege ^@ 'SELECT' THEN (SELECT 'SELECT ON ' || oid::regclass FROM pg_class WHERE oid = g.id)
+        ELSE (SELECT 'USAGE ON SCHEMA ' || oid::regnamespace FROM pg_namespace WHERE oid = g.id) END, g.privilege) AS privilege
+      FROM {schema}.ddl d, jsonb_to_record(d.facts -> 'for_copy') AS g(privilege text, id oid)
+      WHERE d.tag = 'GRANT' AND d.facts ? 'for_copy' AND d.id NOT IN (SELECT (facts ->> 'revoked')::uuid FROM {schema}.ddl WHERE tag = 'REVOKE' AND facts ? 'revoked')
   LOOP
     BEGIN
-      PERFORM {schema}.run_on_both(statement, jsonb_build_object('revoked', statement));
-    EXCEPTION WHEN undefined_table OR undefined_object OR invalid_schema_name THEN NULL;
+      PERFORM {schema}.run_on_both(format('REVOKE %s FROM %I', one.privilege, one.login), jsonb_build_object('revoked', one.id));
+    EXCEPTION WHEN undefined_table OR undefined_object OR invalid_schema_name THEN
+      -- The object or the login was dropped.
+      NULL;
     END;
   END LOOP;
 END $$;
@@ -72,6 +76,7 @@ CREATE FUNCTION {schema}.send_definition(request jsonb) RETURNS void LANGUAGE pl
 DECLARE
   root oid;
   family oid[];
+  matview oid;
   definitions jsonb;
   problem text;
 BEGIN
@@ -98,8 +103,11 @@ BEGIN
       INTERSECT (SELECT attname::text FROM pg_attribute WHERE attrelid = ANY (family) UNION SELECT request #>> '{name,0}')),
     'roles', {schema}.privilege_facts(current_user, coalesce(definitions::text, ''), '[]', '{}') -> 'roles'), NULL);
   -- Materialized views that the subscriber had to create again.
-  PERFORM {schema}.send_rows(c.oid) FROM jsonb_array_elements(definitions) AS d JOIN pg_class c ON c.oid = {schema}.relation(d -> 'name')
-  WHERE request ->> 'step' = 'copying' AND c.relispopulated AND d -> 'name' IN (SELECT jsonb_array_elements(nullif(request -> 'unpopulated', 'null')));
+  FOREACH matview IN ARRAY ARRAY(SELECT c.oid FROM jsonb_array_elements(definitions) AS d JOIN pg_class c ON c.oid = {schema}.relation(d -> 'name')
+    WHERE request ->> 'step' = 'copying' AND c.relispopulated AND d -> 'name' IN (SELECT jsonb_array_elements(nullif(request -> 'unpopulated', 'null'))))
+  LOOP
+    PERFORM {schema}.lock_against_ddl(matview), {schema}.send_rows(matview);
+  END LOOP;
 END $$;
 
 -- Removes what unfinished resynchronizations have left outside this schema, before it is dropped.

@@ -1,9 +1,14 @@
 -- Turns a statement into one that gives the same result on the subscriber, and decides which rows have to be sent.
 
+-- Whether calls of a function are immutable. The defaults of its arguments need not be.
+CREATE FUNCTION {schema}.is_immutable(function pg_proc) RETURNS boolean LANGUAGE sql STABLE AS $$
+  SELECT function.provolatile = 'i' AND (function.oid < 16384 OR concat(function.proargdefaults) !~ 'FUNCEXPR|OPEXPR|SQLVALUEFUNCTION|COERCEVIAIO')
+$$;
+
 -- Whether a stored expression is immutable.
 CREATE FUNCTION {schema}.is_immutable(expression text) RETURNS boolean LANGUAGE sql STABLE AS $$
   SELECT expression !~ 'NEXTVALUEEXPR|SQLVALUEFUNCTION|COERCEVIAIO' AND NOT EXISTS (
-    SELECT FROM regexp_matches(expression, ':(?:funcid|opfuncid|aggfnoid|winfnoid) (\d+)', 'g') AS f(id) JOIN pg_proc p ON p.oid = f.id[1]::oid WHERE p.provolatile <> 'i')
+    SELECT FROM regexp_matches(expression, ':(?:funcid|opfuncid|aggfnoid|winfnoid) (\d+)', 'g') AS f(id) JOIN pg_proc p ON p.oid = f.id[1]::oid WHERE NOT {schema}.is_immutable(p))
 $$;
 
 -- Whether a text has a constant that depends on the time at which it is parsed.
@@ -18,14 +23,14 @@ CREATE FUNCTION {schema}.converts_alike(source jsonb) RETURNS boolean LANGUAGE s
     FROM regexp_matches(source ->> 'statement', '((?:"[^"]*")+|(?:[\w$]|[^[:ascii:]])+)(\s*(?:\(|/\*|--))?', 'g') AS m)
   SELECT NOT {schema}.names_a_moment(source ->> 'statement')
     AND source ->> 'code' !~* '\m(current_\w+|localtime(stamp)?|(session_|system_)?user|ctid|[cx]min|[cx]max|tableoid|oid|reg(class|type|role|proc|oper|name|config|dict|coll)\w*)\M|U&|"\s*''|''\s*"'
-    AND NOT EXISTS (SELECT FROM word w JOIN pg_proc p ON p.proname = w.name WHERE p.provolatile <> 'i' AND (p.oid >= 16384 OR w.called
+    AND NOT EXISTS (SELECT FROM word w JOIN pg_proc p ON p.proname = w.name WHERE NOT {schema}.is_immutable(p) AND (p.oid >= 16384 OR w.called
       AND w.name NOT IN ('timestamp', 'timestamptz', 'date', 'time', 'numeric', 'int4', 'int8', 'money', 'text', 'to_char', 'to_date', 'to_number', 'to_timestamp',
         'timezone', 'date_trunc', 'date_part', 'extract', 'concat', 'concat_ws', 'format', 'array_to_string', 'to_json', 'to_jsonb', 'json_build_object',
         'jsonb_build_object', 'json_build_array', 'jsonb_build_array', 'convert_from', 'convert_to', 'length')))
     AND NOT EXISTS (SELECT FROM pg_operator o JOIN pg_proc p ON p.oid = o.oprcode
-      WHERE o.oid >= 16384 AND p.provolatile <> 'i' AND strpos(source ->> 'code', o.oprname) > 0)
+      WHERE o.oid >= 16384 AND NOT {schema}.is_immutable(p) AND strpos(source ->> 'code', o.oprname) > 0)
     AND NOT EXISTS (SELECT FROM pg_cast c JOIN pg_proc p ON p.oid = c.castfunc JOIN pg_language l ON l.oid = p.prolang
-      WHERE c.oid >= 16384 AND p.provolatile <> 'i' AND l.lanname NOT IN ('c', 'internal'))
+      WHERE c.oid >= 16384 AND NOT {schema}.is_immutable(p) AND l.lanname NOT IN ('c', 'internal'))
 $$;
 
 -- A table's columns as a statement. Defaults, constraints and indexes follow as repairs.
@@ -36,7 +41,7 @@ CREATE FUNCTION {schema}.create_table(id oid, if_not_exists text DEFAULT '') RET
        'GENERATED ALWAYS AS (' || pg_get_expr(d.adbin, id) || CASE a.attgenerated WHEN 's' THEN ') STORED' ELSE ') VIRTUAL' END), ', ' ORDER BY a.attnum)
      FROM pg_attribute a JOIN pg_type t ON t.oid = a.atttypid LEFT JOIN pg_attrdef d ON d.adrelid = id AND d.adnum = a.attnum AND a.attgenerated <> ''
      WHERE a.attrelid = id AND a.attnum > 0 AND NOT a.attisdropped),
-    CASE c.relkind WHEN 'p' THEN ' PARTITION BY ' || pg_get_partkeydef(id) END,
+    CASE c.relkind WHEN 'p' THEN ' PARTITION BY ' || pg_get_partkeydef(id) ELSE (SELECT ' USING ' || quote_ident(amname) FROM pg_am WHERE oid = c.relam) END,
     (SELECT ' WITH (' || string_agg(format('%I = %L', option_name, option_value), ', ') || ')' FROM pg_options_to_table(c.reloptions)),
     (SELECT ' TABLESPACE ' || quote_ident(spcname) FROM pg_tablespace WHERE oid = c.reltablespace))
   FROM pg_class c WHERE c.oid = id
@@ -46,6 +51,16 @@ $$;
 CREATE FUNCTION {schema}.with_constant_bound(source jsonb, relations oid[], span bigint[]) RETURNS text LANGUAGE sql AS $$
   SELECT {schema}.replace_part(source, '^(.*)(\mFOR\s+VALUES\s+(?:IN\s*\(_*\)|FROM\s*\(_*\)\s*TO\s*\(_*\)))', pg_get_expr(c.relpartbound, c.oid))
   FROM pg_class c JOIN pg_inherits i ON i.inhrelid = c.oid WHERE c.oid = ANY (relations) AND c.relispartition AND {schema}.is_written(i.xmin, i.cmin, span)
+$$;
+
+-- DETACH PARTITION CONCURRENTLY may leave the bound as a check constraint. Returns what adds the partition's newest one
+-- unless it exists.
+CREATE FUNCTION {schema}.keep_bound(source jsonb) RETURNS text LANGUAGE sql AS $$
+  SELECT coalesce((SELECT format('DO %L; ', format('BEGIN ALTER TABLE %s ADD CONSTRAINT %I %s; EXCEPTION WHEN duplicate_object THEN NULL; END',
+      conrelid::regclass, conname, pg_get_constraintdef(oid)))
+    FROM {schema}.find_relation({schema}.part(source, '^(.*\mDETACH\s+PARTITION\M\s*)({name})'),
+      replace(current_setting('pgleap.caller_settings')::jsonb ->> 'search_path', '"$user"', quote_ident(current_setting('pgleap.role')))) AS id
+    JOIN pg_constraint ON conrelid = id AND contype = 'c' ORDER BY oid DESC LIMIT 1), '')
 $$;
 
 -- The comma-separated parts of ALTER TABLE. Those that add a column have its name.
@@ -128,7 +143,7 @@ BEGIN
   WHEN tag IN ('CREATE TABLE', 'CREATE FOREIGN TABLE', 'ALTER TABLE') AND source ->> 'outline' ~* '\mFOR\s+VALUES\M' THEN
     statements := ARRAY(SELECT coalesce({schema}.with_constant_bound(s, relations, span), s ->> 'statement') FROM unnest(sources) AS s);
   WHEN tag = 'ALTER TABLE' AND source ->> 'outline' ~* '\mDETACH\s+PARTITION\M' THEN
-    statements := ARRAY(SELECT coalesce({schema}.replace_part(s, '^(.*[\s"])(CONCURRENTLY|FINALIZE)$', ''), s ->> 'statement') FROM unnest(sources) AS s);
+    statements := ARRAY(SELECT coalesce({schema}.keep_bound(s) || {schema}.replace_part(s, '^(.*[\s"])(CONCURRENTLY|FINALIZE)$', ''), s ->> 'statement') FROM unnest(sources) AS s);
   WHEN tag = 'ALTER TABLE' THEN
     statements := '{}';
     FOREACH source IN ARRAY sources LOOP
@@ -168,7 +183,7 @@ BEGIN
           THEN 'it is too large to be sent, and its query is not immutable: refresh it on the subscriber if other contents are acceptable' END);
       IF tag ^@ 'REFRESH' THEN statements := ARRAY['']; facts := facts || '{"unverified": true}'; END IF;
     END IF;
-  WHEN tag IN ('DROP TABLE', 'DROP VIEW', 'DROP MATERIALIZED VIEW', 'DROP SEQUENCE', 'DROP INDEX', 'DROP FOREIGN TABLE') THEN
+  WHEN tag IN ('DROP TABLE', 'DROP VIEW', 'DROP MATERIALIZED VIEW', 'DROP SEQUENCE', 'DROP INDEX', 'DROP FOREIGN TABLE', 'DROP FUNCTION', 'DROP PROCEDURE') THEN
     statements := ARRAY[format('%s IF EXISTS %s%s', tag, (SELECT string_agg(value, ', ') FROM jsonb_array_elements_text(dropped -> 'named')),
       CASE WHEN source IS NULL OR source ->> 'outline' ~* '\mCASCADE$' THEN ' CASCADE' END)];
     facts := '{"if_exists": true}';

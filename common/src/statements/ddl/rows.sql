@@ -1,17 +1,42 @@
 -- Sends the contents of a table or materialized view, where replaying a statement would not provably give the same rows.
 
+-- Takes SHARE UPDATE EXCLUSIVE, which also keeps VACUUM away. LOCK TABLE refuses materialized views.
+CREATE FUNCTION {schema}.lock_against_ddl(relation oid) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  EXECUTE format('ALTER TABLE %s RESET (pgleap)', relation::regclass);
+END $$;
+
+-- Opens a cursor over a table that the caller has locked against DDL. The planner would call users' functions in the
+-- expressions of its indexes, statistics and constraints as superuser, so they are hidden meanwhile.
+CREATE FUNCTION {schema}.open_rows(relation oid, query text) RETURNS refcursor LANGUAGE plpgsql SET constraint_exclusion = off AS $$
+DECLARE
+  has_index boolean := (SELECT relhasindex FROM pg_class WHERE oid = relation);
+  hidden oid[];
+  opened refcursor;
+BEGIN
+  WITH changed AS (UPDATE pg_statistic_ext SET stxrelid = 0 WHERE stxrelid = relation RETURNING oid) SELECT array_agg(oid) INTO hidden FROM changed;
+  UPDATE pg_class SET relhasindex = false WHERE oid = relation;
+  OPEN opened NO SCROLL FOR EXECUTE query;
+  UPDATE pg_statistic_ext SET stxrelid = relation WHERE oid = ANY (hidden);
+  UPDATE pg_class SET relhasindex = has_index WHERE oid = relation;
+  RETURN opened;
+END $$;
+
 -- Rows are sent as the text of their output functions, so no user's code runs.
 CREATE FUNCTION {schema}.send_rows(relation oid) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
   name jsonb := {schema}.names(ARRAY[relation]) -> 0;
   columns text[] := ARRAY(SELECT attname FROM pg_attribute WHERE attrelid = relation AND attnum > 0 AND NOT attisdropped AND attgenerated = '' ORDER BY attnum);
+  source refcursor := {schema}.open_rows(relation, format('SELECT format(''%%s'', ROW(%s)) FROM ONLY %s t',
+    (SELECT string_agg('t.' || quote_ident(c), ', ') FROM unnest(columns) AS c), relation::regclass));
   one text;
   batch text[] := '{}';
   bytes bigint := 0;
 BEGIN
   PERFORM {schema}.send_batch(name, columns, NULL);
-  FOR one IN EXECUTE format('SELECT format(''%%s'', ROW(%s)) FROM ONLY %s t',
-      (SELECT string_agg('t.' || quote_ident(c), ', ') FROM unnest(columns) AS c), relation::regclass) LOOP
+  LOOP
+    FETCH source INTO one;
+    EXIT WHEN NOT FOUND;
     batch := array_append(batch, one);
     bytes := bytes + octet_length(one);
     IF bytes > 1000000 THEN
@@ -20,6 +45,7 @@ BEGIN
       bytes := 0;
     END IF;
   END LOOP;
+  CLOSE source;
   IF bytes > 0 THEN PERFORM {schema}.send_batch(name, NULL, batch); END IF;
   PERFORM {schema}.send_batch(name, NULL, NULL);
   DELETE FROM {schema}.state WHERE pid = 0 AND key = 'unpublished ' || relation;
@@ -32,17 +58,16 @@ BEGIN
   DELETE FROM {schema}.copied WHERE id = sent;
 END $$;
 
--- Turns a relation into a plain table without triggers, rules or CHECK constraints, and empties it. The rows have passed
--- all of these on the publisher, where their side effects have happened. Returns what `restore_checks` needs. No other
--- transaction ever sees the change.
+-- Turns a relation into a plain table without triggers, rules or CHECK constraints, and truncates it unless its
+-- readers have to continue. The rows have passed all of these on the publisher, where their side effects have happened.
+-- Returns what `restore_checks` needs. No other transaction ever sees the change.
 CREATE FUNCTION {schema}.empty_without_checks(relation oid, keep_readers boolean) RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE saved jsonb;
 BEGIN
-  -- LOCK TABLE refuses materialized views, and this takes SHARE UPDATE EXCLUSIVE on both, which keeps VACUUM away.
-  EXECUTE format('ALTER TABLE %s RESET (pgleap)', relation::regclass);
+  PERFORM {schema}.lock_against_ddl(relation);
   saved := (SELECT jsonb_build_array(relkind, relhastriggers, relhasrules, relchecks) FROM pg_class WHERE oid = relation);
   UPDATE pg_class SET relkind = 'r', relhastriggers = false, relhasrules = false, relchecks = 0, relispopulated = true WHERE oid = relation;
-  EXECUTE format(CASE WHEN keep_readers THEN 'DELETE FROM ONLY %s' ELSE 'TRUNCATE ONLY %s' END, relation::regclass);
+  IF NOT keep_readers THEN EXECUTE format('TRUNCATE ONLY %s', relation::regclass); END IF;
   RETURN saved;
 END $$;
 ALTER FUNCTION {schema}.empty_without_checks SET pgleap.local = 'internal' SET client_min_messages = error;
@@ -58,19 +83,29 @@ CREATE FUNCTION {schema}.receive_rows() RETURNS trigger LANGUAGE plpgsql {settin
 DECLARE
   relation oid := {schema}.relation(jsonb_build_array(NEW.of_schema, NEW.of_table));
   owner name := (SELECT pg_get_userbyid(relowner) FROM pg_class WHERE oid = relation);
+  keep_readers boolean := current_setting('pgleap.keep_readers', true) IS NOT DISTINCT FROM 'on';
+  path jsonb := jsonb_build_object('search_path', coalesce(nullif(current_setting('pgleap.search_path', true), ''), 'public'));
   saved jsonb;
 BEGIN
   IF relation IS NULL OR {schema}.is_stale(relation) THEN
     -- A materialized view whose CREATE has failed, which `pgleap status` reports, or a table whose rows will be copied.
     NULL;
   ELSIF NEW.columns IS NOT NULL THEN
-    saved := {schema}.empty_without_checks(relation, current_setting('pgleap.keep_readers', true) = 'on');
+    saved := {schema}.empty_without_checks(relation, keep_readers);
     PERFORM {schema}.remember('checks', saved), {schema}.open_sandbox(owner);
-    EXECUTE format('CREATE TEMPORARY VIEW pgleap_rows AS SELECT %s FROM %s; GRANT INSERT ON pg_temp.pgleap_rows TO %I',
+    EXECUTE format('CREATE TEMPORARY VIEW pgleap_rows AS SELECT %s FROM %s; GRANT INSERT, DELETE ON pg_temp.pgleap_rows TO %I',
       (SELECT string_agg(quote_ident(c), ', ') FROM unnest(NEW.columns) AS c), relation::regclass, owner);
+    IF keep_readers THEN PERFORM {schema}.run_as(owner, 'DELETE FROM pg_temp.pgleap_rows', path); END IF;
   ELSIF NEW.present IS NOT NULL THEN
-    PERFORM {schema}.run_as(owner, 'INSERT INTO pg_temp.pgleap_rows OVERRIDING SYSTEM VALUE SELECT * FROM unnest($1::pg_temp.pgleap_rows[])',
-      jsonb_build_object('search_path', coalesce(nullif(current_setting('pgleap.search_path', true), ''), 'public')), NEW.present::text);
+    BEGIN
+      PERFORM {schema}.run_as(owner, 'INSERT INTO pg_temp.pgleap_rows OVERRIDING SYSTEM VALUE SELECT * FROM unnest($1::pg_temp.pgleap_rows[])', path, NEW.present::text);
+    EXCEPTION WHEN OTHERS THEN
+      saved := {schema}.recall('checks');
+      IF {schema}.is_transient(SQLSTATE) OR saved ->> 0 <> 'r' OR NOT {schema}.resyncs_automatically() THEN RAISE; END IF;
+      RAISE LOG 'pgleap: the rows of % could not be inserted, so the table is resynchronized: %', relation::regclass, SQLERRM;
+      DROP VIEW pg_temp.pgleap_rows;
+      PERFORM {schema}.restore_checks(relation, saved), {schema}.make_stale(relation);
+    END;
   ELSE
     DROP VIEW pg_temp.pgleap_rows;
     PERFORM {schema}.restore_checks(relation, {schema}.recall('checks'));

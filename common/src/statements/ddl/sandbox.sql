@@ -55,7 +55,7 @@ END $$;
 -- Only for a superuser's extension scripts, which may need temporary tables.
 CREATE FUNCTION {schema}.run_unrestricted(role name, statement text, settings jsonb) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
-  -- Nothing is looked up by name while the publisher's search_path is in force.
+  -- Nothing is looked up by name while the publisher's search_path is in effect.
   names text[] := ARRAY(SELECT key FROM jsonb_each_text(settings) WHERE current_setting(key, true) <> value) || 'role'::text;
   wanted text[] := ARRAY(SELECT coalesce(settings ->> name, role) FROM unnest(names) AS name);
   previous text[] := ARRAY(SELECT current_setting(name) FROM unnest(names) AS name);

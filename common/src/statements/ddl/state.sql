@@ -1,6 +1,7 @@
 -- What the triggers remember between two events. Configuration parameters would be cheaper, but any user can set them.
 
-CREATE UNLOGGED TABLE {schema}.state (pid int, key text, seq int, value jsonb, at timestamptz NOT NULL DEFAULT clock_timestamp());
+-- A function with an argument of type name compares in collation "C", and could not use an index in another one.
+CREATE UNLOGGED TABLE {schema}.state (pid int, key text COLLATE "C", seq int, value jsonb, at timestamptz NOT NULL DEFAULT clock_timestamp());
 -- Not unique: a session would wait for the rows of a transaction that it has prepared.
 CREATE INDEX ON {schema}.state (pid, key, seq);
 
@@ -27,7 +28,7 @@ BEGIN
 END $$;
 
 -- Objects that were changed on purpose on one cluster only. Replays are not verified against them.
-CREATE TABLE {schema}.local_changes (id uuid PRIMARY KEY DEFAULT gen_random_uuid(), key text NOT NULL);
+CREATE TABLE {schema}.local_changes (id uuid PRIMARY KEY DEFAULT gen_random_uuid(), key text COLLATE "C" NOT NULL);
 CREATE INDEX ON {schema}.local_changes (key);
 
 CREATE FUNCTION {schema}.is_local(of_key text) RETURNS boolean LANGUAGE plpgsql STABLE AS $$

@@ -120,6 +120,14 @@ BEGIN
   RETURN statements;
 END $$;
 
+-- What has run the present statement, from the error context of an event trigger, whose first line is about itself.
+CREATE FUNCTION {schema}.caller(context text) RETURNS text LANGUAGE sql IMMUTABLE AS $$ SELECT substr(context, strpos(context || E'\n', E'\n') + 1) $$;
+
+-- Tells the statement's string from those that functions and other event triggers run within it.
+CREATE FUNCTION {schema}.frame(context text) RETURNS text LANGUAGE sql STABLE AS $$
+  SELECT format('%s %s', statement_timestamp(), hashtextextended({schema}.caller(context), 0))
+$$;
+
 -- The statements that may have fired the present event: one, unless SQL functions share a name; none if it is unknown.
 -- `context` is the error context of the event trigger, in English. `consume` moves on to the next statement of the string.
 CREATE FUNCTION {schema}.current_statements(tag text, context text, role name, settings jsonb, consume boolean) RETURNS jsonb[]
@@ -127,9 +135,8 @@ LANGUAGE plpgsql SET enable_seqscan = off AS $$
 DECLARE
   standard_strings boolean := settings ->> 'standard_conforming_strings' = 'on';
   verb text := '^' || split_part(tag, ' ', 1) || '\M';
-  -- The first line is about the event trigger itself.
-  caller text := substr(context, strpos(context || E'\n', E'\n') + 1);
-  frame text := format('%s %s', statement_timestamp(), hashtextextended(caller, 0));
+  caller text := {schema}.caller(context);
+  frame text := {schema}.frame(context);
   progress jsonb := {schema}.recall('position ' || frame);
   statements jsonb[];
   called text[];

@@ -1,0 +1,101 @@
+-- Lets the apply worker apply changes that it would otherwise refuse.
+
+-- PostgreSQL leaves partitioned tables out of a replicated TRUNCATE. The subscriber would refuse to truncate a table that
+-- one of them references. So an internal trigger of that table announces the TRUNCATE.
+CREATE FUNCTION {schema}.announce_truncate() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER {settings} AS $$
+BEGIN
+  PERFORM {schema}.send('TRUNCATE', NULL, '{}', jsonb_build_object('truncated', {schema}.names(ARRAY[TG_RELID]) -> 0), NULL) WHERE NOT {schema}.is_subscriber();
+  RETURN NULL;
+END $$;
+
+-- Adds that trigger where it is missing. CREATE TRIGGER would lock out writes.
+CREATE FUNCTION {schema}.watch_truncates() RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+  announce oid := '{schema}.announce_truncate'::regproc;
+  referenced regclass;
+  id oid;
+BEGIN
+  FOREACH referenced IN ARRAY {schema}.logged(ARRAY(SELECT confrelid FROM pg_partitioned_table JOIN pg_constraint ON conrelid = partrelid
+    WHERE contype = 'f' AND NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = confrelid AND tgfoid = announce)))
+  LOOP
+    BEGIN
+      EXECUTE format('LOCK TABLE ONLY %s IN SHARE UPDATE EXCLUSIVE MODE NOWAIT', referenced);
+      id := pg_nextoid('pg_trigger', 'oid', 'pg_trigger_oid_index');
+      -- Type 34 is BEFORE TRUNCATE FOR EACH STATEMENT.
+      INSERT INTO pg_trigger (oid, tgrelid, tgparentid, tgname, tgfoid, tgtype, tgenabled, tgisinternal, tgconstrrelid, tgconstrindid, tgconstraint,
+        tgdeferrable, tginitdeferred, tgnargs, tgattr, tgargs)
+      VALUES (id, referenced, 0, 'pgleap_truncate_' || id, announce, 34, 'A', true, 0, 0, 0, false, false, 0, '', '');
+      INSERT INTO pg_depend VALUES ('pg_trigger'::regclass, id, 0, 'pg_class'::regclass, referenced, 0, 'a'), ('pg_trigger'::regclass, id, 0, 'pg_proc'::regclass, announce, 0, 'n');
+      PERFORM {schema}.invalidate(ARRAY[referenced]);
+    EXCEPTION WHEN lock_not_available OR undefined_table THEN
+      -- `maintain` tries again.
+      NULL;
+    END;
+  END LOOP;
+END $$;
+
+-- Removes these triggers before the schema is dropped, which would lock their tables exclusively.
+CREATE FUNCTION {schema}.unwatch_truncates() RETURNS void LANGUAGE plpgsql {settings} AS $$
+DECLARE tables oid[];
+BEGIN
+  WITH gone AS (DELETE FROM pg_trigger WHERE tgfoid = '{schema}.announce_truncate'::regproc RETURNING oid, tgrelid),
+    dependencies AS (DELETE FROM pg_depend d USING gone WHERE d.classid = 'pg_trigger'::regclass AND d.objid = gone.oid)
+  SELECT array_agg(tgrelid) INTO tables FROM gone;
+  PERFORM {schema}.invalidate(tables);
+END $$;
+
+-- TRUNCATE looks for foreign keys only if the table has triggers. The publisher has checked them. A deferred trigger of
+-- table ddl ends this, so no other transaction ever sees it.
+CREATE FUNCTION {schema}.suspend_triggers(relation oid) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  IF relation IS NULL OR {schema}.is_unusable(relation, '{}') THEN RETURN; END IF;
+  PERFORM {schema}.lock_against_ddl(relation);
+  UPDATE pg_class SET relhastriggers = false WHERE oid = relation;
+  PERFORM {schema}.remember('suspended', coalesce({schema}.recall('suspended'), '[]') || to_jsonb(relation));
+END $$;
+ALTER FUNCTION {schema}.suspend_triggers SET pgleap.local = 'internal';
+
+CREATE FUNCTION {schema}.resume_triggers() RETURNS trigger LANGUAGE plpgsql {settings} AS $$
+BEGIN
+  UPDATE pg_class SET relhastriggers = true WHERE oid = ANY (ARRAY(SELECT jsonb_array_elements_text({schema}.take('suspended', '[]'))::oid));
+  RETURN NULL;
+END $$;
+
+-- In a table without a key, the apply worker finds a row by comparing each column with its type's default operator class.
+-- This gives such a class to the built-in types of these tables that lack one (json, point and the like).
+CREATE FUNCTION {schema}.add_equality(tables oid[]) RETURNS void LANGUAGE plpgsql SET enable_seqscan = off AS $$
+DECLARE one record;
+BEGIN
+  FOR one IN WITH RECURSIVE part(id) AS (
+      SELECT atttypid FROM pg_class c JOIN pg_attribute ON attrelid = c.oid AND attnum > 0 AND attgenerated = ''
+      WHERE c.oid = ANY (tables) AND relkind = 'r' AND relreplident = 'f' AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisprimary AND indimmediate)
+      UNION SELECT unnest(ARRAY[typbasetype, typelem] || ARRAY(SELECT atttypid FROM pg_attribute WHERE attrelid = typrelid AND attnum > 0))
+      FROM part JOIN pg_type ON oid = id WHERE id >= 16384 OR typcategory = 'A')
+    SELECT typname, typlen FROM part JOIN pg_type t ON t.oid = id
+    WHERE id < 16384 AND typname IN ('json', 'jsonpath', 'xml', 'point', 'line', 'lseg', 'box', 'path', 'polygon', 'circle', 'refcursor', 'pg_snapshot', 'txid_snapshot')
+      AND NOT EXISTS (SELECT FROM pg_opclass WHERE opcintype = id AND opcdefault AND opcmethod IN (SELECT oid FROM pg_am WHERE amname IN ('btree', 'hash')))
+  LOOP
+    -- ANALYZE uses the operator too, so long values are compared as bytes.
+    EXECUTE format('CREATE FUNCTION {schema}.is_identical(%1$s, %1$s) RETURNS boolean IMMUTABLE STRICT %2$s; '
+      'CREATE OPERATOR {schema}.=== (FUNCTION = {schema}.is_identical, LEFTARG = %1$s, RIGHTARG = %1$s); '
+      'CREATE OPERATOR CLASS {schema}.%1$s DEFAULT FOR TYPE %1$s USING hash AS OPERATOR 1 {schema}.===', one.typname,
+      CASE one.typlen WHEN -1 THEN 'LANGUAGE internal AS ''byteaeq'''
+        ELSE format('LANGUAGE sql AS ''SELECT pg_catalog.byteaeq(pg_catalog.%1$s_send($1), pg_catalog.%1$s_send($2))''', one.typname) END);
+  END LOOP;
+END $$;
+ALTER FUNCTION {schema}.add_equality SET pgleap.local = 'internal';
+
+-- A publisher needs none of them, and its users' views must not come to depend on one.
+CREATE FUNCTION {schema}.drop_equality() RETURNS void LANGUAGE plpgsql AS $$
+DECLARE statement text;
+BEGIN
+  FOREACH statement IN ARRAY ARRAY(SELECT format('DROP OPERATOR FAMILY {schema}.%1$s USING hash; DROP OPERATOR {schema}.=== (%1$s, %1$s); '
+    'DROP FUNCTION {schema}.is_identical(%1$s, %1$s)', opcname) FROM pg_opclass WHERE opcnamespace = '{schema}'::regnamespace)
+  LOOP
+    BEGIN
+      EXECUTE statement;
+    EXCEPTION WHEN dependent_objects_still_exist OR lock_not_available THEN NULL;
+    END;
+  END LOOP;
+END $$;
+ALTER FUNCTION {schema}.drop_equality SET pgleap.local = 'internal';
