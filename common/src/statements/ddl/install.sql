@@ -7,12 +7,14 @@ BEGIN
   DELETE FROM {schema}.state WHERE ctid = ANY (ARRAY(SELECT ctid FROM {schema}.state s
     WHERE CASE s.pid WHEN 0 THEN NOT is_publisher AND s.key NOT IN ('owners', 'clustered') ELSE s.at < now() - interval '1 min'
       AND NOT EXISTS (SELECT FROM pg_stat_activity a WHERE a.pid = s.pid AND a.state = 'active' AND a.query_start <= s.at) END FOR UPDATE SKIP LOCKED));
+  -- Also on the subscriber, which needs the triggers as soon as it becomes the publisher.
+  PERFORM {schema}.watch_truncates();
   IF NOT is_publisher THEN
     PERFORM {schema}.list_all_tables() FROM pg_publication WHERE oid = {schema}.publication() AND puballtables;
     PERFORM {schema}.add_equality(ARRAY(SELECT oid FROM pg_class WHERE relreplident = 'f'));
     RETURN NULL;
   END IF;
-  PERFORM {schema}.send_changed_owners(), {schema}.send_clustered_indexes(), {schema}.watch_truncates(), {schema}.drop_equality();
+  PERFORM {schema}.send_changed_owners(), {schema}.send_clustered_indexes(), {schema}.drop_equality();
   RETURN {schema}.publish_missing();
 END $$;
 

@@ -101,13 +101,14 @@ END $$;
 CREATE FUNCTION {schema}.send_clustered_indexes() RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
   known jsonb := coalesce({schema}.recall('clustered', 0), '[]');
-  added oid[] := ARRAY(SELECT indexrelid FROM pg_index JOIN pg_class c ON c.oid = indexrelid WHERE indisclustered AND relpersistence <> 't'
-    AND indrelid >= 16384 AND relnamespace <> 'pg_toast'::regnamespace AND NOT known @> to_jsonb(indexrelid)
-    AND age(pg_index.xmin) <= (SELECT age(xmin) FROM pg_class WHERE oid = '{schema}.by_hand'::regclass));
+  present oid[] := ARRAY(SELECT indexrelid FROM pg_index JOIN pg_class c ON c.oid = indexrelid WHERE indisclustered AND relpersistence <> 't'
+    AND indrelid >= 16384 AND relnamespace <> 'pg_toast'::regnamespace
+    AND age(pg_index.xmin) <= (SELECT age(xmin) FROM pg_class WHERE oid = '{schema}.by_hand'::regclass) ORDER BY 1);
 BEGIN
-  IF added = '{}' OR {schema}.policy() <> 'carry' THEN RETURN; END IF;
-  PERFORM {schema}.send('CLUSTER', NULL, '{}', jsonb_build_object('indexes', {schema}.names(added)), NULL);
-  PERFORM {schema}.remember('clustered', to_jsonb(ARRAY(SELECT indexrelid FROM pg_index WHERE indisclustered AND (indexrelid = ANY (added) OR known @> to_jsonb(indexrelid)))), 0);
+  IF to_jsonb(present) = known OR {schema}.policy() <> 'carry' THEN RETURN; END IF;
+  PERFORM {schema}.remember('clustered', to_jsonb(present), 0);
+  PERFORM {schema}.send('CLUSTER', NULL, '{}', jsonb_build_object('indexes', {schema}.names(array_agg(id))), NULL)
+  FROM unnest(present) AS id WHERE NOT known @> to_jsonb(id) HAVING count(*) > 0;
 END $$;
 
 -- The rows stay in their order, so no user's code runs.
