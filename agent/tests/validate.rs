@@ -360,6 +360,9 @@ async fn validation_calls_no_user_defined_function_as_superuser() {
     let found = differing(&different);
     assert_eq!(found.keys().copied().collect::<Vec<_>>(), ["public.kinds", "public.numbered"], "{found:#?}");
     assert!(found["public.numbered"].1.contains("key (1234): another content"), "{found:#?}");
+    let callable = "SELECT bool_or(has_function_privilege('pg_read_all_data', oid, 'EXECUTE')) FROM pg_proc \
+        WHERE proname = 'pgleap_read'";
+    assert_eq!(old.sql(DATABASE, callable).trim(), "f");
     // Put in a table's place just before it is read.
     old.sql(DATABASE, "CREATE VIEW instead AS SELECT called()");
     let session = sessions::lease(&old.node, DATABASE).await.unwrap();

@@ -11,13 +11,17 @@ use tokio_postgres::{Error, Row};
 use crate::pg::sql::{Session, ident, literal};
 
 /// The function's owner is set in the catalog, because a recorded dependency would make DROP ROLE fail.
-const PREPARE: &str = "DECLARE owner oid := (SELECT relowner FROM pg_class WHERE oid = to_regclass(TABLE)); BEGIN \
+/// Members of `pg_read_all_data` can use this session's temporary schema. So only the bootstrap superuser (10) gets
+/// EXECUTE, and what a previous owner may have altered is reset.
+const PREPARE: &str = "DECLARE owner oid := (SELECT relowner FROM pg_class WHERE oid = to_regclass(TABLE)); \
+    acl aclitem[] := ARRAY[makeaclitem(10::oid, 10::oid, 'EXECUTE', false)]; BEGIN \
     IF owner IS NULL THEN RAISE undefined_table USING MESSAGE = 'the table is not there: it was dropped meanwhile'; END IF; \
     IF to_regproc('pg_temp.pgleap_read') IS NULL THEN \
       CREATE FUNCTION pg_temp.pgleap_read(query text, given text[]) RETURNS SETOF record LANGUAGE plpgsql SECURITY DEFINER \
       AS 'BEGIN RETURN QUERY EXECUTE query USING given; END'; \
     END IF; \
-    UPDATE pg_proc SET proowner = owner WHERE oid = to_regproc('pg_temp.pgleap_read') AND proowner <> owner; END";
+    UPDATE pg_proc SET proowner = owner, proacl = acl, prosecdef = true, proconfig = NULL WHERE oid = to_regproc('pg_temp.pgleap_read') \
+      AND (proowner = owner AND proacl = acl AND prosecdef AND proconfig IS NULL) IS NOT TRUE; END";
 
 /// Keeps users' event triggers from firing, and the commit from waiting for a standby.
 const QUIET: &str = "SET LOCAL session_replication_role = replica; SET LOCAL synchronous_commit = off";
