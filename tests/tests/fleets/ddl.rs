@@ -152,8 +152,17 @@ async fn applications_deploy_from_start_to_finish() -> Result<()> {
     }
     lacking_definitions_are_told(&scenario, &database).await?;
     scenario.write_more(200).await?;
-    let status = scenario.fleet.status(&scenario.fleet.name).await?.context("no status")?;
-    ensure!(!status.needs_attention && status.problems.is_empty(), "{status:#?}");
+    let compared = eventually("the table that the last migration rewrote to be compared", LIMIT, || async {
+        let status = scenario.fleet.status(&scenario.fleet.name).await?.context("no status")?;
+        Ok(status.problems.iter().all(|problem| problem.kind != "comparing").then_some(status))
+    });
+    let status = compared.await?;
+    ensure!(
+        !status.needs_attention && status.problems.is_empty(),
+        "{}: {:#?}",
+        status.reason,
+        status.problems
+    );
     settings_of_each_side_are_told(&scenario, &database).await?;
     let records = scenario.stop_load().await?;
     for record in &records {
