@@ -15,6 +15,7 @@ use pgleap_agent::context::Context;
 use pgleap_agent::error::Result;
 use pgleap_agent::evidence;
 use pgleap_agent::jobs::Jobs;
+use pgleap_agent::pg::sql;
 use pgleap_agent::readers;
 use pgleap_agent::report::Reporter;
 use pgleap_agent::server::{Server, prepare};
@@ -22,6 +23,7 @@ use pgleap_agent::step::validate::ValidateStep;
 use pgleap_agent::step::{Probe, Step};
 use pgleap_agent::validate::applied::{Applied, AtOnce, BySlots};
 use pgleap_agent::validate::indexes;
+use pgleap_agent::validate::reader::Reader;
 use pgleap_agent::validate::record::Progress;
 use pgleap_agent::validate::run::Comparison;
 use pgleap_agent::validate::scope::Scope;
@@ -368,6 +370,37 @@ async fn validation_calls_no_user_defined_function_as_superuser() {
     let session = sessions::lease(&old.node, DATABASE).await.unwrap();
     let refused = session.batch_execute("SELECT * FROM public.instead").await.unwrap_err();
     assert!(refused.as_db_error().unwrap().message().contains("restricted"), "{refused:?}");
+}
+
+/// A member of `pg_read_all_data` can name the functions in other sessions' temporary schemas.
+#[tokio::test(flavor = "multi_thread")]
+async fn table_owner_cannot_misuse_the_function_that_reads_its_table() {
+    let (old, _new) = two_clusters();
+    old.sql(
+        DATABASE,
+        "CREATE ROLE maker IN ROLE pg_read_all_data; CREATE TABLE own (); ALTER TABLE own OWNER TO maker",
+    );
+    let session = sql::connect(&old.node, DATABASE).await.unwrap();
+    let maker = sql::connect(&old.node, DATABASE).await.unwrap();
+    maker.batch_execute("SET SESSION AUTHORIZATION maker").await.unwrap();
+    let is_refused = |error: Option<tokio_postgres::Error>| {
+        error.is_some_and(|error| error.as_db_error().unwrap().message().contains("was altered"))
+    };
+    for change in ["", "SET role = maker", "SET session_authorization = maker"] {
+        let reader = Reader::begin(&session, "public", "own", "").await.unwrap();
+        let who = async || reader.query("SELECT current_user::text", "name text", &[]).await;
+        assert_eq!(who().await.unwrap()[0].get::<_, &str>(0), "maker");
+        let schema = session.query_one("SELECT pg_my_temp_schema()::regnamespace::text", &[]).await.unwrap();
+        let function = format!("{}.pgleap_read", schema.get::<_, &str>(0));
+        maker.batch_execute(&format!("GRANT EXECUTE ON FUNCTION {function} TO maker")).await.unwrap();
+        let call = format!("SELECT FROM {function}('SELECT 1', NULL) AS r(one int)");
+        assert!(is_refused(maker.batch_execute(&call).await.err()));
+        maker.batch_execute(&format!("ALTER FUNCTION {function} SECURITY INVOKER {change}")).await.unwrap();
+        // A new lock makes the session see the change.
+        session.batch_execute("LOCK TABLE pg_catalog.pg_ts_parser IN ACCESS SHARE MODE").await.unwrap();
+        assert!(is_refused(who().await.err()), "{change}");
+        reader.end().await.unwrap();
+    }
 }
 
 /// Keys that sort otherwise on the new side: ranges are of no use, and no row may get lost between them.

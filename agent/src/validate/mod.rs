@@ -27,7 +27,7 @@ pub mod keyless;
 pub mod limit;
 mod pairing;
 pub mod positions;
-mod reader;
+pub mod reader;
 pub mod record;
 pub mod request;
 pub mod run;

@@ -18,10 +18,19 @@ const PREPARE: &str = "DECLARE owner oid := (SELECT relowner FROM pg_class WHERE
     IF owner IS NULL THEN RAISE undefined_table USING MESSAGE = 'the table is not there: it was dropped meanwhile'; END IF; \
     IF to_regproc('pg_temp.pgleap_read') IS NULL THEN \
       CREATE FUNCTION pg_temp.pgleap_read(query text, given text[]) RETURNS SETOF record LANGUAGE plpgsql SECURITY DEFINER \
-      AS 'BEGIN RETURN QUERY EXECUTE query USING given; END'; \
+      AS BODY; \
     END IF; \
     UPDATE pg_proc SET proowner = owner, proacl = acl, prosecdef = true, proconfig = NULL WHERE oid = to_regproc('pg_temp.pgleap_read') \
       AND (proowner = owner AND proacl = acl AND prosecdef AND proconfig IS NULL) IS NOT TRUE; END";
+
+/// The owner may alter the function from another session at any time. So it runs only in a superuser's session, and only
+/// as its owner, which together prove that it still is SECURITY DEFINER. The owner may also have set `search_path`.
+const BODY: &str = "BEGIN \
+    IF pg_catalog.current_setting('is_superuser') OPERATOR(pg_catalog.<>) 'on' OR NOT EXISTS (SELECT FROM pg_catalog.pg_proc \
+      WHERE proname OPERATOR(pg_catalog.=) 'pgleap_read' AND pronamespace OPERATOR(pg_catalog.=) pg_catalog.pg_my_temp_schema() \
+        AND pg_catalog.pg_get_userbyid(proowner) OPERATOR(pg_catalog.=) CURRENT_USER) \
+    THEN RAISE insufficient_privilege USING MESSAGE = 'function pgleap_read was altered, or called from another session'; END IF; \
+    RETURN QUERY EXECUTE query USING given; END";
 
 /// Keeps users' event triggers from firing, and the commit from waiting for a standby.
 const QUIET: &str = "SET LOCAL session_replication_role = replica; SET LOCAL synchronous_commit = off";
@@ -50,7 +59,7 @@ impl<'a> Reader<'a> {
         settings: &str,
     ) -> Result<Self, Error> {
         let name = format!("{}.{}", ident(schema), ident(table));
-        let prepare = literal(&PREPARE.replace("TABLE", &literal(&name)));
+        let prepare = literal(&PREPARE.replace("BODY", &literal(BODY)).replace("TABLE", &literal(&name)));
         let begin = format!(
             "BEGIN; {QUIET}; DO {prepare}; COMMIT; BEGIN ISOLATION LEVEL REPEATABLE READ; {settings}"
         );
