@@ -169,6 +169,29 @@ impl Program {
             .with_evidence(last.iter().copied()))
     }
 
+    /// Reads the start of the output of a program that changes nothing, and terminates it if it prints more.
+    ///
+    /// # Errors
+    /// When the program cannot be started, or fails before it has printed that much.
+    pub async fn first_bytes(&self, bytes: u64) -> Result<Vec<u8>> {
+        self.check()?;
+        let doing = || format!("running {}", self.path.display());
+        let mut command = tokio::process::Command::from(self.command());
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+        let mut child = command.spawn().with_context(doing)?;
+        let output = async {
+            let stdout = read(child.stdout.as_mut(), bytes).await.with_context(doing)?;
+            if stdout.len() as u64 > bytes {
+                return Ok(stdout);
+            }
+            let ended = child.wait_with_output().await.with_context(doing)?;
+            let error = String::from_utf8_lossy(&ended.stderr);
+            let failed = || StepError::new(format!("{} failed: {}", self.path.display(), error.trim()));
+            ended.status.success().then_some(stdout).ok_or_else(failed)
+        };
+        tokio::time::timeout(self.limit.unwrap_or(LIMIT), output).await.with_context(doing)?
+    }
+
     async fn perform(self) -> Result<(ExitStatus, Vec<u8>, Vec<u8>)> {
         let path = self.path.display();
         let doing = || format!("starting {path}");

@@ -7,6 +7,7 @@ use serde::de::DeserializeOwned;
 
 use super::{conninfo, program};
 use crate::error::{Result, StepError, WithContext};
+use crate::program::Program;
 
 /// What a server says about itself over the replication protocol.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -71,17 +72,57 @@ pub async fn query<T: DeserializeOwned>(
     database: &str,
     sql: &str,
 ) -> Result<T> {
-    let target = format!("{} connect_timeout='10'", conninfo(upstream, Some(database), "pgleap"));
-    let psql = program(node, "psql")
-        .env("PGCLIENTENCODING", "UTF8")
-        .env("PGOPTIONS", "-c search_path= -c statement_timeout=60000")
-        .args(["-XAtqw", "-v", "ON_ERROR_STOP=1", "-d", &target, "-c", sql]);
-    let printed = psql
+    let printed = psql(node, upstream, database, sql)
         .run()
         .await
         .map_err(|e| unreachable(node, upstream, &format!("in database \"{database}\""), e))?;
     serde_json::from_str(printed.stdout.trim())
         .with_context(|| format!("reading the answer of {} in database \"{database}\"", place(upstream)))
+}
+
+/// The first rows of a table, within about `bytes`, as text. Unlike a query, `COPY` of a table involves neither the
+/// planner nor casts, so it runs no function of the table's owner. Row-level security would, and is an error.
+///
+/// # Errors
+/// As [`query`].
+pub async fn first_rows(
+    (node, upstream, database): (&Node, &Conninfo, &str),
+    table_and_columns: &str,
+    bytes: u64,
+) -> Result<Vec<Vec<Option<String>>>> {
+    let sql = format!("SET row_security = off; COPY {table_and_columns} TO STDOUT");
+    let printed = psql(node, upstream, database, &sql).first_bytes(bytes).await?;
+    Ok(parse_copy(&String::from_utf8_lossy(&printed)))
+}
+
+/// The complete lines of `COPY`'s text format.
+fn parse_copy(text: &str) -> Vec<Vec<Option<String>>> {
+    let value = |field: &str| {
+        let (mut chars, mut value) = (field.chars(), String::new());
+        while let Some(c) = chars.next() {
+            value.push(match (c == '\\').then(|| chars.next()).flatten() {
+                Some('N') => return None,
+                Some('b') => '\x08',
+                Some('f') => '\x0c',
+                Some('n') => '\n',
+                Some('r') => '\r',
+                Some('t') => '\t',
+                Some('v') => '\x0b',
+                escaped => escaped.unwrap_or(c),
+            });
+        }
+        Some(value)
+    };
+    let lines = text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n'));
+    lines.map(|line| line.split('\t').map(value).collect()).collect()
+}
+
+fn psql(node: &Node, upstream: &Conninfo, database: &str, sql: &str) -> Program {
+    let target = format!("{} connect_timeout='10'", conninfo(upstream, Some(database), "pgleap"));
+    program(node, "psql")
+        .env("PGCLIENTENCODING", "UTF8")
+        .env("PGOPTIONS", "-c search_path= -c statement_timeout=60000")
+        .args(["-XAtqw", "-v", "ON_ERROR_STOP=1", "-d", &target, "-c", sql])
 }
 
 /// Refuses a publisher that is not the leader any more. Its slots would send nothing to a worker that waits
@@ -122,6 +163,12 @@ pub fn place(upstream: &Conninfo) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn copy_text_is_unescaped_and_a_truncated_row_is_left_out() {
+        let rows = parse_copy("\\N\t\\\\N\t\ta\\tb\\nc\ntrunc");
+        assert_eq!(rows, [[None, Some("\\N".into()), Some(String::new()), Some("a\tb\nc".into())]]);
+    }
 
     #[test]
     fn reads_what_identify_system_prints() {

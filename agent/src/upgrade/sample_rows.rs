@@ -14,11 +14,9 @@ use crate::pg::sql::{self, Session, ident};
 use crate::pg::{as_owner, upstream};
 
 /// Rows of each table.
-const ROWS: u32 = 20;
-/// The largest row to copy, in bytes of text.
-const LARGEST: u32 = 100_000;
-/// Tables whose rows are read by one query, which has to fit into one argument of a program.
-const AT_ONCE: usize = 10;
+const ROWS: usize = 20;
+/// The most text to read of each table.
+const BYTES: u64 = 200_000;
 /// Tables of each database.
 const TABLES: i64 = 1000;
 
@@ -53,6 +51,12 @@ struct Table {
     types: Vec<String>,
 }
 
+impl Table {
+    fn column_list(&self) -> String {
+        self.columns.iter().map(|column| ident(column)).collect::<Vec<_>>().join(", ")
+    }
+}
+
 type Rows = Vec<Vec<Option<String>>>;
 
 /// Tries the tables of one database. Returns a sentence for each one whose rows cannot be written.
@@ -77,37 +81,16 @@ pub async fn failures(
     };
     let tables: Vec<Table> = rows.iter().map(table).filter(|table| !table.columns.is_empty()).collect();
     let mut failures = Vec::new();
-    for some in tables.chunks(AT_ONCE) {
-        let read = upstream::query::<Vec<Rows>>(node, upstream, database, &sample(some)).await;
-        let samples = match read {
-            Ok(samples) => samples,
+    for table in &tables {
+        let source = format!("{} ({})", table.name, table.column_list());
+        match upstream::first_rows((node, upstream, database), &source, BYTES).await {
+            Ok(rows) => failures.extend(write(&session, table, &rows).await.with_context(doing)?),
             Err(error) => {
-                let told = format!("rows of {} tables are not tried: {}", some.len(), error.message);
-                cx.report.log("pgleap", told);
-                continue;
+                cx.report.log("pgleap", format!("rows of {} are not tried: {}", table.name, error.message))
             }
-        };
-        for (table, rows) in some.iter().zip(samples).filter(|(_, rows)| !rows.is_empty()) {
-            failures.extend(write(&session, table, &rows).await.with_context(doing)?);
         }
     }
     Ok(failures)
-}
-
-/// The query for some rows of each table: a list of tables, with a list of rows each, with the text of each value.
-fn sample(tables: &[Table]) -> String {
-    let of = |table: &Table| {
-        let values: Vec<String> =
-            table.columns.iter().map(|column| format!("r.{}::text", ident(column))).collect();
-        format!(
-            "(SELECT coalesce(json_agg(ARRAY[{}]::text[]), '[]') FROM (SELECT * FROM ONLY {} LIMIT {ROWS}) r \
-             WHERE octet_length(r::text) < {LARGEST})",
-            values.join(", "),
-            table.name
-        )
-    };
-    // An array of all of them, since a function takes no more than 100 arguments.
-    format!("SELECT array_to_json(ARRAY[{}]::json[])", tables.iter().map(of).collect::<Vec<_>>().join(", "))
 }
 
 /// Why rows of the table cannot be written; `None` if they can, or for a reason that the sample itself may be.
@@ -116,18 +99,17 @@ async fn write(
     table: &Table,
     rows: &Rows,
 ) -> std::result::Result<Option<String>, tokio_postgres::Error> {
-    let columns: Vec<String> = table.columns.iter().map(|column| ident(column)).collect();
     let value = |(at, kind): (usize, &String)| format!("$1[{}]::{kind}", at + 1);
     let values: Vec<String> = table.types.iter().enumerate().map(value).collect();
     let insert = format!(
         "INSERT INTO {} ({}) OVERRIDING SYSTEM VALUE VALUES ({}) RETURNING ''::text",
         table.name,
-        columns.join(", "),
+        table.column_list(),
         values.join(", ")
     );
     // Foreign keys and triggers see the other tables, which are empty here.
     session.batch_execute("BEGIN; SET LOCAL session_replication_role = replica").await?;
-    let rows = rows.iter().map(|row| row.iter().map(Option::as_deref).collect());
+    let rows = rows.iter().take(ROWS).map(|row| row.iter().map(Option::as_deref).collect());
     let written = as_owner::try_run(session, (&table.owner, "pgleap_sample"), &insert, rows).await;
     session.batch_execute("ROLLBACK").await?;
     let Err(error) = written else { return Ok(None) };
@@ -149,23 +131,6 @@ fn describe(table: &Table, error: &DbError) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn names_are_quoted_and_every_table_has_its_rows() {
-        let table = |name: &str| Table {
-            name: name.into(),
-            owner: "app".into(),
-            callers: "index i".into(),
-            columns: vec!["id".into(), "Order".into()],
-            types: vec!["integer".into(), "text".into()],
-        };
-        let sql = sample(&[table("public.a"), table("public.\"B\"")]);
-        assert!(
-            sql.contains("r.\"Order\"::text") && sql.contains("FROM ONLY public.\"B\" LIMIT 20"),
-            "{sql}"
-        );
-        assert_eq!(sql.matches("json_agg").count(), 2);
-    }
 
     #[test]
     fn what_the_sample_itself_may_cause_is_no_failure() {

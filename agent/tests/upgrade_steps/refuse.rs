@@ -53,6 +53,13 @@ async fn rehearsal_writes_real_rows() {
     let index = [
         "CREATE INDEX by_key ON public.keyed (public.key(\"Name\"))",
         "ALTER TABLE public.keyed OWNER TO bob",
+        // More rows than are read.
+        "INSERT INTO public.keyed SELECT g, 'row ' || g FROM generate_series(3, 50000) g",
+        // If a query on the old cluster read the rows, its planner would call this function, and they would be left out.
+        &function("planned", "RETURN $1;"),
+        "CREATE INDEX ON public.keyed ((id::text || public.planned('')))",
+        &function("planned", "ASSERT current_setting('server_version_num')::int >= 180000; RETURN $1;")
+            .replace("CREATE", "CREATE OR REPLACE"),
     ];
     world.sql(&world.old, "app", &index).await;
     let error = world.run("rehearse", rehearse(&world, &node, &world.old)).await.unwrap_err();
