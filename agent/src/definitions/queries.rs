@@ -100,44 +100,51 @@ WHERE r.relkind IN ('r', 'p', 'f', 'c') ORDER BY a.attrelid, a.attnum",
     // partitioned table have more of them, one for each partition.
     Query {
         what: "constraints",
-        aspects: &["definition"],
-        sql: "SELECT r.kind, r.nspname, r.relname, '', 'constraint', k.conname::text, pg_get_constraintdef(k.oid)
+        aspects: &["definition", "comment", "comment of its index"],
+        sql: "SELECT r.kind, r.nspname, r.relname, '', 'constraint', k.conname::text, pg_get_constraintdef(k.oid),
+  'COMMENT ' || quote_literal(d.description), 'COMMENT ON INDEX ' || quote_literal(x.description)
 FROM r JOIN pg_constraint k ON k.conrelid = r.oid
+LEFT JOIN pg_description d ON d.classoid = k.tableoid AND d.objoid = k.oid
+LEFT JOIN pg_description x ON x.classoid = 'pg_class'::regclass AND x.objoid = k.conindid AND k.contype <> 'f'
 WHERE k.contype IN ('c', 'p', 'u', 'x') OR k.contype = 'f' AND k.conparentid = 0 ORDER BY k.conname",
     },
     // A constraint stands for its index.
     Query {
         what: "indexes",
-        aspects: &["definition", "valid"],
+        aspects: &["definition", "valid", "comment"],
         sql: "SELECT r.kind, r.nspname, r.relname, '', 'index', x.relname::text,
   CASE WHEN i.indisunique THEN 'UNIQUE ' ELSE '' END || regexp_replace(pg_get_indexdef(x.oid), '^.*? USING ', 'USING '),
-  CASE WHEN NOT i.indisvalid THEN 'INVALID' END
+  CASE WHEN NOT i.indisvalid THEN 'INVALID' END, 'COMMENT ' || quote_literal(d.description)
 FROM r JOIN pg_index i ON i.indrelid = r.oid JOIN pg_class x ON x.oid = i.indexrelid
+LEFT JOIN pg_description d ON d.classoid = x.tableoid AND d.objoid = x.oid
 WHERE x.oid NOT IN (SELECT conindid FROM pg_constraint WHERE contype IN ('p', 'u', 'x')) ORDER BY x.relname",
     },
     Query {
         what: "triggers",
-        aspects: &["definition", "enabled"],
+        aspects: &["definition", "enabled", "comment"],
         sql: "SELECT r.kind, r.nspname, r.relname, '', 'trigger', t.tgname::text,
   regexp_replace(pg_get_triggerdef(t.oid), '^.*? (BEFORE|AFTER|INSTEAD OF) ', '\\1 '),
-  CASE t.tgenabled WHEN 'D' THEN 'DISABLED' WHEN 'R' THEN 'ENABLE REPLICA' WHEN 'A' THEN 'ENABLE ALWAYS' END
+  CASE t.tgenabled WHEN 'D' THEN 'DISABLED' WHEN 'R' THEN 'ENABLE REPLICA' WHEN 'A' THEN 'ENABLE ALWAYS' END,
+  'COMMENT ' || quote_literal(obj_description(t.oid, 'pg_trigger'))
 FROM r JOIN pg_trigger t ON t.tgrelid = r.oid WHERE NOT t.tgisinternal AND t.tgparentid = 0 ORDER BY t.tgname",
     },
     Query {
         what: "policies",
-        aspects: &["definition"],
+        aspects: &["definition", "comment"],
         sql: "SELECT r.kind, r.nspname, r.relname, '', 'policy', p.polname::text, concat_ws(' ',
   CASE WHEN p.polpermissive THEN 'AS PERMISSIVE' ELSE 'AS RESTRICTIVE' END,
   'FOR ' || CASE p.polcmd WHEN 'r' THEN 'SELECT' WHEN 'a' THEN 'INSERT' WHEN 'w' THEN 'UPDATE' WHEN 'd' THEN 'DELETE' ELSE 'ALL' END,
   'TO ' || (SELECT string_agg(CASE o WHEN 0 THEN 'public' ELSE pg_get_userbyid(o) END, ', ' ORDER BY o = 0, pg_get_userbyid(o))
     FROM unnest(p.polroles) o),
-  'USING (' || pg_get_expr(p.polqual, p.polrelid) || ')', 'WITH CHECK (' || pg_get_expr(p.polwithcheck, p.polrelid) || ')')
+  'USING (' || pg_get_expr(p.polqual, p.polrelid) || ')', 'WITH CHECK (' || pg_get_expr(p.polwithcheck, p.polrelid) || ')'),
+  'COMMENT ' || quote_literal(obj_description(p.oid, 'pg_policy'))
 FROM r JOIN pg_policy p ON p.polrelid = r.oid ORDER BY p.polname",
     },
     Query {
         what: "rules",
-        aspects: &["definition"],
-        sql: "SELECT r.kind, r.nspname, r.relname, '', 'rule', w.rulename::text, pg_get_ruledef(w.oid)
+        aspects: &["definition", "comment"],
+        sql: "SELECT r.kind, r.nspname, r.relname, '', 'rule', w.rulename::text, pg_get_ruledef(w.oid),
+  'COMMENT ' || quote_literal(obj_description(w.oid, 'pg_rewrite'))
 FROM r JOIN pg_rewrite w ON w.ev_class = r.oid WHERE w.rulename <> '_RETURN' ORDER BY w.rulename",
     },
     // An owner's own privileges are left out here and below.

@@ -170,3 +170,44 @@ fn restored_schema_is_equal_and_extra_privileges_are_not() {
         assert_eq!(found(&pair).await, expected);
     });
 }
+
+/// A replay is not verified against all of these.
+#[test]
+fn comments_on_parts_of_a_table_and_the_access_method_of_a_partitioned_one_are_compared() {
+    scenario(
+        "definitions::comments_on_parts_of_a_table_and_the_access_method_of_a_partitioned_one_are_compared",
+        async || {
+            let pair = Pair::new(15, 18).await;
+            let create = "CREATE TABLE c (id int PRIMARY KEY, v int CHECK (v > 0)); CREATE INDEX ON c (v); \
+            CREATE POLICY p ON c USING (true); CREATE RULE r AS ON DELETE TO c DO NOTHING; \
+            CREATE TRIGGER t BEFORE UPDATE ON c FOR EACH ROW EXECUTE FUNCTION suppress_redundant_updates_trigger(); \
+            CREATE ACCESS METHOD other TYPE TABLE HANDLER heap_tableam_handler; CREATE TABLE parted (id int) PARTITION BY LIST (id)";
+            for (server, state) in [(&pair.old, State::OldAtConversion), (&pair.new, State::NewAtConversion)]
+            {
+                server.sql("app", &format!("{HERE} {create}"));
+                definitions::keep(&pair.place.context(), &server.node, state).await;
+            }
+            for object in [
+                "INDEX c_pkey",
+                "INDEX c_v_idx",
+                "CONSTRAINT c_v_check ON c",
+                "POLICY p ON c",
+                "RULE r ON c",
+                "TRIGGER t ON c",
+            ] {
+                pair.old.sql("app", &format!("{HERE} COMMENT ON {object} IS 'new'"));
+                let found = found(&pair).await;
+                let name = object.split(' ').nth(1).unwrap();
+                assert!(
+                    matches!(&found[..], [one] if one.starts_with("missing table public.c ") && one.ends_with(name)),
+                    "{object}: {found:?}"
+                );
+                pair.new.sql("app", &format!("{HERE} COMMENT ON {object} IS 'new'"));
+            }
+            assert_eq!(found(&pair).await, [""; 0]);
+            pair.new.sql("app", &format!("{HERE} ALTER TABLE parted SET ACCESS METHOD other"));
+            let found = found(&pair).await;
+            assert!(matches!(&found[..], [one] if one.contains("table public.parted")), "{found:?}");
+        },
+    );
+}

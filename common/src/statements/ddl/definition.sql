@@ -104,9 +104,17 @@ LANGUAGE sql STABLE {portable} AS $$
           jsonb_object('{*,ALL,r,SELECT,a,INSERT,w,UPDATE,d,DELETE}') ->> polcmd::text, CASE polroles WHEN '{0}' THEN 'PUBLIC' ELSE array_to_string(polroles::regrole[], ', ') END),
           ' USING (' || pg_get_expr(polqual, id) || ')', ' WITH CHECK (' || pg_get_expr(polwithcheck, id) || ')'),
         format('DROP POLICY IF EXISTS %I ON %s', polname, r.name), owner, NULL FROM r, pg_policy WHERE polrelid = id
-    UNION ALL SELECT 'comment ' || object, 4, format('COMMENT ON %s IS %L', object, description), format('COMMENT ON %s IS NULL', object), NULL, NULL
-      FROM r, pg_description, pg_identify_object(classoid, objoid, objsubid) AS o,
-        concat(CASE objsubid WHEN 0 THEN o.type ELSE 'column' END, ' ', o.identity) AS object WHERE classoid = 'pg_class'::regclass AND objoid = id
+    UNION ALL SELECT 'comment ' || object, CASE classoid WHEN 'pg_class'::regclass THEN 4 ELSE 12 END, format('COMMENT ON %s IS %L', object, description),
+        format('COMMENT ON %s IS NULL', object), NULL, other
+      FROM (SELECT tableoid, oid, NULL::oid FROM pg_class WHERE oid = id
+          UNION ALL SELECT r.tableoid, indexrelid, NULL FROM pg_class r, pg_index WHERE r.oid = id AND indrelid = id AND (indisvalid OR relkind = 'p')
+          UNION ALL SELECT tableoid, oid, nullif(CASE conrelid WHEN id THEN confrelid ELSE conrelid END, 0) FROM pg_constraint
+            WHERE id IN (conrelid, confrelid) AND (contype IN ('c', 'p', 'u', 'x') OR contype = 'f' AND conparentid = 0)
+          UNION ALL SELECT tableoid, oid, NULL FROM pg_trigger WHERE tgrelid = id AND NOT tgisinternal AND tgparentid = 0
+          UNION ALL SELECT tableoid, oid, NULL FROM pg_rewrite WHERE ev_class = id
+          UNION ALL SELECT tableoid, oid, NULL FROM pg_policy WHERE polrelid = id) AS described(classoid, objoid, other)
+        JOIN pg_description USING (classoid, objoid), pg_identify_object(classoid, objoid, objsubid) AS o,
+        concat(CASE WHEN objsubid > 0 THEN 'column' ELSE replace(o.type, 'table constraint', 'constraint') END, ' ', o.identity) AS object
     UNION ALL SELECT concat_ws(' ', privilege, grantee_name), 4, format('GRANT %s TO %s%s', privilege, grantee_name, CASE WHEN bool_or(is_grantable) THEN ' WITH GRANT OPTION' END),
         format('REVOKE %s FROM %s CASCADE', privilege, grantee_name), NULL, NULL
       FROM (SELECT coalesce(relacl, acldefault('r', relowner)), ' ON ' || name FROM r
@@ -185,7 +193,7 @@ BEGIN
     (SELECT format('DROP %sVIEW %s', CASE d ->> 'kind' WHEN 'm' THEN 'MATERIALIZED ' END, id::regclass)
       FROM jsonb_array_elements(definitions) WITH ORDINALITY AS e(d, at), {schema}.relation(d -> 'name') AS id
       WHERE d ->> 'kind' IN ('v', 'm') AND id IS NOT NULL ORDER BY at DESC)
-    UNION ALL SELECT removal FROM unnest(tables) AS t, {schema}.parts(t) WHERE other IS NOT NULL
+    UNION ALL SELECT removal FROM unnest(tables) AS t, {schema}.parts(t) WHERE key ^@ 'foreign key '
     UNION ALL SELECT format('ALTER SEQUENCE %s OWNED BY NONE', sequence) FROM unnest(tables) AS t, {schema}.own_sequences(t) WHERE identity IS NULL)
   LOOP
     EXECUTE statement;
