@@ -21,6 +21,8 @@ pub const LAG: &str = "lag";
 
 /// The name for `--accept`: DDL of the write owner did not run on the side that will take the writes.
 pub const DDL: &str = "ddl";
+/// The name for `--accept` of unlogged tables. Nobody is asked if they are empty on both clusters.
+pub const UNLOGGED: &str = "unlogged-tables";
 
 /// A failure is certain after this many in a row over one table, or after this time. A broken connection is
 /// restored after five seconds (`wal_retrieve_retry_interval`).

@@ -11,7 +11,9 @@ use super::refusals;
 use crate::error::{Result, WithContext};
 use crate::pg::collations;
 use crate::pg::extensions::content_of_extensions;
-use crate::pg::hazards::{FORCED_ROW_SECURITY, NO_REPLICA_IDENTITY, REPLICA_TRIGGERS, UNQUALIFIED_FUNCTIONS};
+use crate::pg::hazards::{
+    FORCED_ROW_SECURITY, NO_REPLICA_IDENTITY, REPLICA_TRIGGERS, UNLOGGED, UNQUALIFIED_FUNCTIONS,
+};
 use crate::pg::sql::{self, Session};
 
 /// Number of names to list for each kind of problem. The last entry counts the rest.
@@ -154,13 +156,6 @@ WHERE c.relkind = 'r' AND c.relpersistence = 'p' AND c.oid >= 16384
     AND NOT EXISTS (SELECT FROM pg_catalog.pg_attribute a WHERE a.attrelid = c.oid
       AND a.attgenerated <> '' AND a.attnum = ANY ((i.indkey::int2[])[0:i.indnkeyatts - 1])))
 ORDER BY 1";
-
-/// Unlogged tables. WAL does not have their content, and a standby has only the empty init fork.
-/// The second column says whether the table's file is empty, without waiting for a lock.
-const UNLOGGED: &str = "\
-SELECT format('%I.%I', n.nspname, c.relname), (pg_stat_file(pg_relation_filepath(c.oid), true)).size IS NOT DISTINCT FROM 0 FROM pg_catalog.pg_class c
-JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
-WHERE c.relpersistence = 'u' AND c.relkind = 'r' AND NOT (n.nspname ~ '^pgleap_' AND c.relname = 'state') ORDER BY 1";
 
 /// Columns whose types pg_upgrade refuses from 13 on (pg_upgrade/check.c, `data_types_usage_checks`, and the
 /// version-specific checks before 17). These are types that keep objects as their OIDs, which change, rows of

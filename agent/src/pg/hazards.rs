@@ -37,6 +37,12 @@ pub async fn find(session: &Session, major: u32) -> Result<Vec<Hazard>> {
         ),
         (
             true,
+            UNVALIDATED_DOMAINS,
+            "changing a row that violates a NOT VALID constraint may stop replication",
+            "drop the constraint, correct these rows, and add it again without NOT VALID",
+        ),
+        (
+            true,
             REPLICA_TRIGGERS,
             "a trigger fires again when its row is replicated",
             "if it writes to tables, ALTER TABLE … ENABLE TRIGGER, then validate these tables",
@@ -134,6 +140,18 @@ SELECT format('%I.%I (owner %I)', n.nspname, c.relname, r.rolname) FROM pg_catal
 JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace JOIN pg_catalog.pg_roles r ON r.oid = c.relowner
 WHERE c.relkind = 'r' AND c.relpersistence = 'p' AND c.relrowsecurity AND c.relforcerowsecurity AND NOT r.rolsuper AND NOT r.rolbypassrls
 ORDER BY 1";
+
+/// Unlogged tables. WAL does not have their content, and a standby has only the empty init fork.
+/// The second column says whether the table's file is empty, without waiting for a lock.
+pub const UNLOGGED: &str = "\
+SELECT format('%I.%I', n.nspname, c.relname), (pg_stat_file(pg_relation_filepath(c.oid), true)).size IS NOT DISTINCT FROM 0 FROM pg_catalog.pg_class c
+JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+WHERE c.relpersistence = 'u' AND c.relkind = 'r' AND NOT (n.nspname ~ '^pgleap_' AND c.relname = 'state') ORDER BY 1";
+
+/// Constraints of domains that existing rows may violate. The subscriber checks every value that it receives.
+const UNVALIDATED_DOMAINS: &str = "\
+SELECT format('constraint %I of domain %s', conname, contypid::regtype) FROM pg_catalog.pg_constraint
+WHERE contypid <> 0 AND NOT convalidated ORDER BY 1";
 
 /// Functions that run while a row is written, and whose text names a user's object without its schema.
 /// Subscriptions apply changes with an empty search_path, and maintenance commands run with one. Any word in

@@ -32,6 +32,10 @@ pub(super) async fn run(call: &Call, source: &Source, request: SealRequest) -> R
     check_time(source, *deadline)?;
     nobody(source).await?;
     nothing_left(source, Lsn(request.lsn), limit).await?;
+    if request.refuse_unlogged_rows {
+        let databases = source.sessions.0.iter().zip(&source.unlogged);
+        try_join_all(databases.map(|(database, unlogged)| unlogged.refuse_rows(database))).await?;
+    }
     watch.lap("checked");
     let mut record = call.records.read(&call.token.operation)?.filter(|record| record.is_of(&call.token));
     let Some(record) = &mut record else {

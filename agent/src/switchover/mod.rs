@@ -7,7 +7,7 @@
 //! | `warm_up.rs` | WarmUp: what has to be fresh when the pause begins |
 //! | `lock_out.rs`, `lockout_record.rs`, `memory.rs` | Fence, and lifting it if no Seal follows |
 //! | `catch_up.rs`, `left_ddl.rs`, `globals.rs` | Settle, on the target |
-//! | `confirm_lockout.rs` | Seal, on the source: the last call before the decision |
+//! | `confirm_lockout.rs`, `unlogged.rs` | Seal, on the source: the last call before the decision |
 //! | `open.rs`, `reverse_replication.rs` | Lead and Follow, after the decision |
 //! | `abort.rs` | Abort: brings a leader from any state into the one that fits the write owner |
 //! | `blockers.rs`, `leadership.rs` | answers to coordinators and to agents of other hosts |
@@ -45,6 +45,7 @@ mod slots;
 mod standbys;
 mod strays;
 mod tables;
+mod unlogged;
 mod view;
 mod warm_up;
 mod workers;

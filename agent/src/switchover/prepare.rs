@@ -19,6 +19,7 @@ use super::left_ddl::LeftDdl;
 use super::sequences::{Reader, Writer, differences};
 use super::sessions::{Database, Sessions, check_none_prepared, check_primary, flushed};
 use super::tables::Tables;
+use super::unlogged::Unlogged;
 use super::view::View;
 use super::workers::{self, STOP, Workers};
 use super::{Call, own_subscriptions, refresh_sequences, running_transactions, slots, standbys, tables};
@@ -47,6 +48,7 @@ pub(super) struct Source {
     pub readers: Vec<Reader>,
     pub marks: Vec<Statement>,
     pub tables: Vec<Tables>,
+    pub unlogged: Vec<Unlogged>,
     /// Whether changes of roles go through the table `shared`.
     pub shares: bool,
     /// Set when the node is fenced: the time until which the fence holds unless it is sealed, and the reply
@@ -125,6 +127,7 @@ pub(super) async fn source(call: &Call, request: ArmSourceRequest) -> Result<(So
     let mut fence = fence::prepare(&call.config, node, &view.cluster.operation, &view.logins()).await?;
     // Before the sequences are listed, and before the target compares the tables with its own.
     let tables = tables::read_all(&sessions).await?;
+    let unlogged = try_join_all(sessions.0.iter().map(Unlogged::prepare)).await?;
     let readers = sessions.0.iter().map(|database| Reader::prepare(database, node.major, &tag));
     let readers = try_join_all(readers).await?;
     let read = sessions.0.iter().zip(&readers).map(|(database, reader)| reader.read(database));
@@ -151,7 +154,10 @@ pub(super) async fn source(call: &Call, request: ArmSourceRequest) -> Result<(So
     let shares = Mode::of(session, &tag).await? == Mode::Table;
     // What is left for the pause is less then, and the server has planned it.
     legacy::share(session, &tag, view.row()).await?;
-    Ok((Source { token, view, sessions, fence, readers, marks, tables, shares, fenced: None }, reply))
+    Ok((
+        Source { token, view, sessions, fence, readers, marks, tables, unlogged, shares, fenced: None },
+        reply,
+    ))
 }
 
 async fn prepare_all(view: &View, sessions: &Sessions, sql: &str) -> Result<Vec<Statement>> {

@@ -79,6 +79,30 @@ fn unsealed_fence_is_lifted_after_timeout_or_restart_sealed_one_stays() {
 
 /// The workers of disabled subscriptions are still there at the decision, unless they are in a transaction.
 #[test]
+fn rows_written_to_an_unlogged_table_before_the_fence_need_consent() {
+    scenario("crash::rows_written_to_an_unlogged_table_before_the_fence_need_consent", async || {
+        let pair = Pair::new(15, 18).await;
+        pair.old.sql("app", "CREATE UNLOGGED TABLE locks (id int PRIMARY KEY)");
+        for (write, needs_empty, is_refused) in
+            [("SELECT", true, false), ("INSERT INTO locks VALUES (1)", true, true), ("SELECT", false, false)]
+        {
+            let token = pair.token();
+            pair.arm(&token, Side::Old).await.unwrap();
+            pair.old.sql("app", write);
+            let fenced = pair.fence(&token, 600_000).await.unwrap();
+            pair.settle(&token, &fenced).await.unwrap();
+            match pair.seal_with(&token, fenced.lsn, needs_empty).await {
+                Ok(()) => assert!(!is_refused),
+                Err(error) => assert!(is_refused && error.message.contains("public.locks"), "{error}"),
+            }
+            for side in [Side::New, Side::Old] {
+                pair.abort(&token, side, Side::Old).await.unwrap();
+            }
+        }
+    });
+}
+
+#[test]
 fn apply_workers_end_after_the_decision_and_apply_nothing_before() {
     scenario("crash::apply_workers_end_after_the_decision_and_apply_nothing_before", async || {
         let pair = Pair::new(15, 18).await;

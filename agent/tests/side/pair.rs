@@ -335,7 +335,11 @@ impl Pair {
     }
 
     pub async fn seal(&self, token: &FencingToken, lsn: u64) -> Result<()> {
-        let request = SealRequest { token: None, lsn, timeout_ms: 5_000 };
+        self.seal_with(token, lsn, false).await
+    }
+
+    pub async fn seal_with(&self, token: &FencingToken, lsn: u64, refuse_unlogged_rows: bool) -> Result<()> {
+        let request = SealRequest { token: None, lsn, timeout_ms: 5_000, refuse_unlogged_rows };
         let sealed = self.sides.seal(token.clone(), request).await?;
         println!("seal: {:?}", sealed.timings);
         Ok(())

@@ -16,7 +16,7 @@ use super::comparisons::DIFFERING_ROWS;
 use super::error::{find, operation_of, refused};
 use super::propose::Target;
 use super::{Api, consents};
-use crate::apply_health::{CONFLICTS, DDL, LAG, refusal};
+use crate::apply_health::{CONFLICTS, DDL, LAG, UNLOGGED, refusal};
 use crate::check;
 use crate::codes::{Occasion, code};
 use crate::definitions::accept::PREFIX;
@@ -34,9 +34,6 @@ const TAKE_BACK: Duration = Duration::from_secs(20);
 /// The name for `--accept` of materialized views. Where DDL travels, so do their refreshes, and nobody is
 /// asked.
 const REFRESHED: &str = "materialized-views";
-
-/// The name for `--accept` of unlogged tables. Nobody is asked if they are empty on both clusters.
-const UNLOGGED: &str = "unlogged-tables";
 
 /// One kind of data that replication does not carry: its name for `--accept`, how to count it, and what
 /// happens to it in a switchover.

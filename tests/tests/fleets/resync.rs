@@ -33,8 +33,9 @@ async fn hazards_are_named(scenario: &Scenario) -> Result<()> {
     let hazards = "SET ROLE app; CREATE TABLE shop.hazardous (body json, seen boolean); \
         ALTER TABLE shop.hazardous ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY; \
         CREATE TRIGGER touch BEFORE INSERT ON shop.hazardous FOR EACH ROW EXECUTE FUNCTION shop.touch(); \
-        ALTER TABLE shop.hazardous ENABLE ALWAYS TRIGGER touch";
-    for (statements, expected) in [(hazards, 2), ("DROP TABLE shop.hazardous", 0)] {
+        ALTER TABLE shop.hazardous ENABLE ALWAYS TRIGGER touch; \
+        CREATE DOMAIN shop.small AS int; ALTER DOMAIN shop.small ADD CHECK (VALUE < 9) NOT VALID";
+    for (statements, expected) in [(hazards, 3), ("DROP TABLE shop.hazardous; DROP DOMAIN shop.small", 0)] {
         publisher.execute(database, statements).await?;
         let named = eventually("status to name the hazards", LIMIT, || async {
             let status = scenario.fleet.status(&scenario.fleet.name).await?.context("no status")?;

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::prepare::Participants;
 use super::{Attempt, Failure, Measured, Superseded, checkpoint, millis, reach};
-use crate::apply_health::DDL;
+use crate::apply_health::{DDL, UNLOGGED};
 use crate::state::Command;
 
 /// Time between `until` and `give_way` in [`Window`]: at least this, and a fifth of `hold`, but never more
@@ -130,6 +130,7 @@ impl Attempt<'_> {
             token: Some(self.token.clone()),
             lsn: lockout.lsn,
             timeout_ms: agent_timeout_ms(window.until)?,
+            refuse_unlogged_rows: !self.switchover.accepted.iter().any(|accepted| accepted == UNLOGGED),
         };
         let (mut client, mut other) = (source.client.clone(), target.client.clone());
         let seal = source.answer(window.until, "prove that nothing is left to send", client.seal(request));

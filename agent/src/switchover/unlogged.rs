@@ -1,0 +1,35 @@
+//! Finds rows in unlogged tables of the fenced source. The coordinator asks for no consent if these tables are empty,
+//! but clients can write to them until the fence.
+
+use tokio_postgres::Statement;
+
+use super::sessions::Database;
+use crate::error::{Result, StepError, WithContext};
+use crate::pg::hazards::UNLOGGED;
+
+/// The prepared query of one database. None: it has no unlogged table, so the pause needs no query.
+pub(super) struct Unlogged(Option<Statement>);
+
+impl Unlogged {
+    pub async fn prepare(database: &Database) -> Result<Unlogged> {
+        let statement = database.session.prepare(UNLOGGED).await.with_context(|| doing(database))?;
+        let tables = database.session.query(&statement, &[]).await.with_context(|| doing(database))?;
+        Ok(Unlogged((!tables.is_empty()).then_some(statement)))
+    }
+
+    pub async fn refuse_rows(&self, database: &Database) -> Result<()> {
+        let Some(statement) = &self.0 else { return Ok(()) };
+        let tables = database.session.query(statement, &[]).await.with_context(|| doing(database))?;
+        let Some(table) = tables.iter().find(|table| !table.get::<_, bool>(1)) else { return Ok(()) };
+        Err(StepError::new(format!(
+            "unlogged table {} in database \"{}\" is no longer empty, and its rows are not replicated; use --accept \
+             unlogged-tables to switch over without them",
+            table.get::<_, &str>(0),
+            database.facts.database
+        )))
+    }
+}
+
+fn doing(database: &Database) -> String {
+    format!("listing the unlogged tables of database \"{}\"", database.facts.database)
+}
