@@ -15,11 +15,11 @@ use pgleap_common::service;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
 
-/// The pgleap daemon of one database host.
+/// The pgleap daemon for one database host.
 ///
-/// It does what the coordinator asks for on this host: it starts, stops and upgrades PostgreSQL in the
-/// directories that its configuration allows. It runs as the operating system user that owns them, and talks
-/// mutual TLS only.
+/// The agent executes the coordinator's requests on this host: it starts, stops and upgrades PostgreSQL in
+/// the directories that its configuration allows. It runs as the operating system user that owns them, and
+/// communicates only over mutual TLS.
 #[derive(Parser)]
 #[command(name = "pgleap-agent", version = pgleap_common::version!(), propagate_version = true)]
 struct Arguments {
@@ -29,119 +29,118 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Serves until it gets SIGTERM or SIGINT.
+    /// Run the agent until it receives SIGTERM or SIGINT.
     ///
-    /// Programs under way (pg_basebackup, pg_upgrade, rsync, vacuumdb) go on when the agent ends, however it
-    /// ends, and are joined by the next start. A service manager must therefore end the agent's own process
-    /// only (systemd: KillMode=process).
+    /// Running programs (`pg_basebackup`, `pg_upgrade`, `rsync`, `vacuumdb`) continue when the agent exits
+    /// for any reason, and the agent reattaches to them when it restarts. A service manager must therefore
+    /// terminate only the agent's own process (systemd: `KillMode=process`).
     #[command(after_help = RUN_HELP)]
     Run {
         /// Configuration file.
         #[arg(long, value_name = "FILE", default_value = "/etc/pgleap/agent.toml")]
         config: PathBuf,
-        /// How log lines on standard error look. Text goes to the journal with its fields when standard error
-        /// is the journal: `journalctl PGLEAP_OPERATION=NAME`, also PGLEAP_STEP and PGLEAP_CLUSTER.
+        /// Format of the log on standard error. If standard error is the journal, text logs have fields that
+        /// you can filter by: `journalctl PGLEAP_OPERATION=NAME`, `PGLEAP_STEP` or `PGLEAP_CLUSTER`.
         #[arg(long, value_name = "FORMAT", default_value = "text")]
         log_format: LogFormat,
-        /// What to log: error, warn, info, debug, trace, or a filter such as "info,pgleap_agent=debug".
+        /// Log level: error, warn, info, debug, trace, or a filter such as `info,pgleap_agent=debug`.
         #[arg(long, value_name = "FILTER", env = "PGLEAP_LOG", default_value = "info")]
         log: String,
     },
-    /// Looks at the configuration, the certificate and the directories, and says what is wrong with them.
+    /// Check the configuration, the certificate and the directories, and report any problems.
     ///
-    /// Run it as the agent's user. It changes nothing, also while the agent runs.
+    /// Run it as the agent's user. It changes nothing and is safe while the agent is running.
     #[command(after_help = CHECK_HELP)]
     Check {
         /// Configuration file.
         #[arg(long, value_name = "FILE", default_value = "/etc/pgleap/agent.toml")]
         config: PathBuf,
     },
-    /// Lets another group of coordinators drive this host: the next one that gives orders.
+    /// Release this host from its coordinator group, so that the next group to send a request controls it.
     ///
-    /// An agent obeys the first group of coordinators that has it do anything, and refuses every other. When
-    /// that group is gone for good (all its members lost, or the host moved to another fleet), stop the
-    /// agent, run this as the user it runs as, and start it again. Refused while the agent or a program of a
-    /// step runs.
+    /// An agent binds to the first coordinator group that asks it to act, and rejects all others. If that
+    /// group is permanently gone (all its members are lost, or the host moved to another fleet), stop the
+    /// agent, run this command as the agent's user, and start the agent again. The command refuses to run
+    /// while the agent or a program started by a step is running.
     #[command(after_help = FORGET_HELP)]
     ForgetGroup {
         /// Configuration file.
         #[arg(long, value_name = "FILE", default_value = "/etc/pgleap/agent.toml")]
         config: PathBuf,
-        /// Also when steps of the old group were cut off: nobody will take them up again.
+        /// Proceed even if steps of the old group were interrupted; they will never be resumed.
         #[arg(long)]
         abandon_steps: bool,
     },
-    /// Runs one long program and outlives the agent; only the agent starts it.
+    /// Run one long-running program that outlives the agent. Started only by the agent.
     #[command(hide = true)]
     ExecJob {
         /// The job's directory.
         directory: PathBuf,
-        /// Become the program itself, as child of this supervisor.
+        /// Replace this process with the program, as a child of this supervisor.
         #[arg(long)]
         parent: Option<i32>,
     },
-    /// Starts PostgreSQL in a service of its own; only systemd starts it, for a request on
-    /// pgleap-postgres.socket.
+    /// Start PostgreSQL in its own service. Started only by systemd, for a request on pgleap-postgres.socket.
     #[command(hide = true)]
     Launch,
-    /// The remote shell of a relink's rsync; only rsync starts it.
+    /// Act as the remote shell for rsync during a relink. Started only by rsync.
     #[command(hide = true)]
     Rsh(pgleap_agent::relink::RshArguments),
 }
 
 const RUN_HELP: &str = "\
-Configuration (unknown keys are refused):
+Configuration (unknown keys are rejected):
   host = \"db1\"                        # this host's name in the fleet file and in the certificate
-  listen = \"10.0.0.1:7432\"            # where coordinators and other agents reach it
-  state_dir = \"/var/lib/pgleap/agent\" # journal and jobs; mode 0700, made when absent
-  tls_dir = \"/etc/pgleap/tls\"         # ca.crt, tls.crt and tls.key, by `pgleap pki issue`
-  roots = [\"/var/lib/postgresql\"]     # steps touch nothing outside these directories
-  programs = [\"/usr/lib/postgresql\"] # PostgreSQL's programs come from nowhere else; without it from anywhere
+  listen = \"10.0.0.1:7432\"            # address for coordinators and other agents
+  state_dir = \"/var/lib/pgleap/agent\" # journal and jobs; mode 0700, created if missing
+  tls_dir = \"/etc/pgleap/tls\"         # ca.crt, tls.crt and tls.key, from `pgleap pki issue`
+  roots = [\"/var/lib/postgresql\"]     # steps are confined to these directories
+  programs = [\"/usr/lib/postgresql\"]  # allowed locations of PostgreSQL binaries; any if omitted
 
-  # Not needed:
-  health_listen = \"10.0.0.1:8009\"     # HTTP /primary, /replica?lag=16MB&age=5s, /read-only, /health and /lag of the
-                                      # nodes whose traffic is kept; with several, /NODE/replica and so on
+  # Optional:
+  health_listen = \"10.0.0.1:8009\"     # HTTP /primary, /replica?lag=16MB&age=5s, /read-only, /health and /lag
+                                      # for nodes whose traffic pgleap manages; with several: /NODE/replica
   agent_check_listen = \"10.0.0.1:8010\" # HAProxy's agent-check; with several nodes, agent-send \"NODE\\n\"
 
-  [[hook]]                            # an application that moves its own connections: docs/hooks.md
+  [[hook]]                            # an application that switches its own connections: docs/hooks.md
   name = \"shop\"
   exec = [\"/opt/shop/flip\"]         # or url = \"http://127.0.0.1:8080/pgleap\"
 
-  [[patroni]]                         # how Patroni is reached, and started when a new node is handed over to it: docs/patroni.md
+  [[patroni]]                         # how to reach Patroni and start it for a new node: docs/patroni.md
   user = \"admin\"                    # also scope, ca, cert, key
   password_file = \"/etc/pgleap/patroni-password\"
   config = \"/etc/patroni/ledger18.yml\"
   start = [\"/usr/bin/systemctl\", \"start\", \"patroni\"]
   stop = [\"/usr/bin/systemctl\", \"stop\", \"patroni\"]
-  # [patroni.seed] with template, config, start, stop: a Patroni that makes the new node
+  # [patroni.seed] with template, config, start, stop: a Patroni that creates the new node
 
 Environment:
-  PGLEAP_LAUNCH_SOCKET  socket of pgleap-postgres.socket: PostgreSQL is started through it, in a service of its own
+  PGLEAP_LAUNCH_SOCKET  path of pgleap-postgres.socket, which starts PostgreSQL in its own service
 
 Exit codes:
-  0  ended by SIGTERM or SIGINT
-  1  could not start, or could not go on; the reason is on standard error
-  2  wrong command line";
+  0  stopped by SIGTERM or SIGINT
+  1  could not start or continue; the reason is on standard error
+  2  invalid usage";
 
 const CHECK_HELP: &str = "\
 Exit codes:
   0  the agent can start
-  1  something is wrong; each line on standard error says what, and what to do
-  2  wrong command line";
+  1  problems were found; each line on standard error gives a problem and its fix
+  2  invalid usage";
 
 const FORGET_HELP: &str = "\
-The group is printed on standard output; nothing is, when there was none.
+Prints the previous group, if any, on standard output.
 
 Exit codes:
-  0  forgotten, or there was none
+  0  the host was released, or had no group
   1  refused; the reason is on standard error
-  2  wrong command line";
+  2  invalid usage";
 
 #[derive(Clone, Copy, ValueEnum)]
 enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 

@@ -29,16 +29,16 @@ pub struct RshArguments {
     /// Directory with ca.crt, tls.crt and tls.key.
     #[arg(long)]
     pub tls_dir: PathBuf,
-    /// Address of the leader's agent.
+    /// Address of the primary's agent.
     #[arg(long)]
     pub agent: String,
-    /// Name of the leader's host.
+    /// Name of the primary's host.
     #[arg(long)]
     pub host: String,
     /// The operation whose files are offered.
     #[arg(long)]
     pub operation: String,
-    /// What rsync adds: a host name, then the command for the other side.
+    /// Arguments that rsync appends: a host name, then the remote command.
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, required = true)]
     pub command: Vec<String>,
 }

@@ -9,11 +9,11 @@ use super::{Connection, Outcome};
 
 #[derive(Debug, Args)]
 pub struct Abandon {
-    /// Cluster or operation, which is being cancelled or finished, or whose switchover cannot end without the host
+    /// Cluster or operation that is being cancelled or finished, or whose switchover is waiting for the host
     name: String,
-    /// Host that never comes back, as in the fleet file
+    /// Name of the permanently lost host, as in the fleet file
     host: String,
-    /// Do not ask; needed where there is no terminal
+    /// Do not ask for confirmation; required without a terminal
     #[arg(long, short)]
     yes: bool,
 }

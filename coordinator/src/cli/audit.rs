@@ -9,10 +9,10 @@ use super::{Connection, Outcome};
 
 #[derive(Debug, Args)]
 pub struct Audit {
-    /// Only what was asked since then: a time (2026-11-27T18:00:00Z) or how long ago (2h, 3d)
+    /// Show only requests since this time (2026-11-27T18:00:00Z) or within this period (2h, 3d)
     #[arg(long, value_name = "WHEN", value_parser = since)]
     since: Option<Timestamp>,
-    /// Only what is about this cluster or operation
+    /// Show only requests for this cluster or operation
     #[arg(long, value_name = "NAME")]
     cluster: Option<String>,
 }

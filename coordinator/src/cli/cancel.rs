@@ -9,12 +9,12 @@ use super::{Connection, Outcome, watch};
 
 #[derive(Debug, Args)]
 pub struct Cancel {
-    /// Cluster or operation; of a rollout, everything that has not begun yet is given up
+    /// Cluster, operation or rollout. For a rollout, only operations that have not started are cancelled
     name: String,
-    /// Do not ask on a terminal
+    /// Do not ask for confirmation
     #[arg(long, short)]
     yes: bool,
-    /// Follow it until everything is taken back
+    /// Wait until every step is undone
     #[arg(long)]
     wait: bool,
 }

@@ -13,15 +13,15 @@ use super::{Connection, Failure, Outcome};
 
 #[derive(Debug, Args)]
 pub struct Check {
-    /// Cluster of the fleet file
+    /// Cluster name in the fleet file
     cluster: String,
-    /// Leave out what takes minutes: the schema-restore rehearsal against the new binaries
+    /// Skip the test restore of the schema with the new binaries, which can take minutes
     #[arg(long)]
     quick: bool,
-    /// Print what is as it should be, too
+    /// Also print the checks that passed
     #[arg(long, short)]
     all: bool,
-    /// Print the statements that cure what was found, as a file for psql, and nothing else
+    /// Print only the SQL statements that fix the findings, as a script for psql
     #[arg(long)]
     cures: bool,
 }

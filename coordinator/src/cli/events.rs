@@ -9,12 +9,12 @@ use crate::codes::with_code;
 
 #[derive(Debug, Args)]
 pub struct Events {
-    /// Cluster or operation; all when left out
+    /// Cluster or operation [default: all]
     name: Option<String>,
-    /// Go on printing as things happen
+    /// Keep printing events as they occur
     #[arg(long, short)]
     follow: bool,
-    /// The tools' own output too (pg_basebackup, pg_upgrade, rsync, vacuumdb)
+    /// Include the output of `pg_basebackup`, `pg_upgrade`, `rsync` and `vacuumdb`
     #[arg(long)]
     logs: bool,
 }

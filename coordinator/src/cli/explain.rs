@@ -13,7 +13,8 @@ use crate::plan::table::rows;
 
 #[derive(Debug, Args)]
 pub struct Explain {
-    /// A code such as PGL-2302, the name of a step or check, or a message in quotes; lists all codes when left out
+    /// A code such as PGL-2302, the name of a step or check, or a quoted message. If omitted, all codes are
+    /// listed
     code: Option<String>,
 }
 

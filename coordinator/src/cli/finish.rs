@@ -11,16 +11,16 @@ use super::{Connection, Outcome, watch};
 pub struct Finish {
     /// Cluster or operation
     name: String,
-    /// Do not ask; needed where there is no terminal
+    /// Do not ask for confirmation; required without a terminal
     #[arg(long, short)]
     yes: bool,
-    /// Stop the servers of the side that does not take writes, too; data directories stay
+    /// Also stop the servers of the cluster that does not accept writes; data directories are kept
     #[arg(long)]
     decommission: bool,
-    /// The major version that is to stay; needed when writes were never moved to the new cluster
+    /// Major version to keep; required if writes never moved to the new cluster
     #[arg(long, value_name = "MAJOR")]
     stay_on: Option<u32>,
-    /// Do not wait for the end
+    /// Do not wait for completion
     #[arg(long)]
     no_wait: bool,
 }

@@ -19,17 +19,18 @@ pub struct Fleet {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Check a fleet file and make it the one in force
+    /// Validate a fleet file and make it the active one
     Apply {
         /// The fleet file (TOML)
         file: PathBuf,
-        /// Only say what is wrong with it, and what it would change; without a coordinator, only the former
+        /// Only report errors and what would change. Without a coordinator, only errors are reported
         #[arg(long)]
         dry_run: bool,
     },
-    /// Print the fleet file in force, and whether each agent answers
+    /// Print the active fleet file and whether each agent is reachable
     Show,
-    /// Ask Patroni, or PostgreSQL without Patroni, what a cluster is, and print its part of a fleet file for review; needs no coordinator, changes nothing
+    /// Query Patroni, or PostgreSQL without Patroni, and print the cluster's section of a fleet file for
+    /// review. Needs no coordinator and changes nothing
     Import(Import),
 }
 

@@ -9,9 +9,9 @@ use super::{Connection, Outcome};
 
 #[derive(Debug, Args)]
 pub struct Hold {
-    /// Cluster, operation or rollout. A rollout is held as a whole: nothing further of it begins
+    /// Cluster, operation or rollout. A rollout is held as a whole: no further operations start
     name: String,
-    /// Hold when this phase would begin (seed, convert, upgrade, replicate, route); else before the next step
+    /// Hold before this phase (seed, convert, upgrade, replicate, route) [default: before the next step]
     #[arg(long, value_name = "PHASE")]
     at: Option<String>,
 }
@@ -35,8 +35,8 @@ impl Hold {
 
 #[derive(Debug, Args)]
 pub struct Proceed {
-    /// Cluster, operation or rollout. A rollout that is not held goes on in spite of the operations that failed, or without
-    /// waiting for the soak time of its wave
+    /// Cluster, operation or rollout. A rollout that is not held continues despite failed operations, or
+    /// skips the remaining soak time of its wave
     name: String,
 }
 

@@ -17,27 +17,29 @@ const PASSWORD: &str = "PGLEAP_PATRONI_PASSWORD";
 
 #[derive(Debug, Args)]
 pub struct Import {
-    /// A member's configuration file (patroni.yml), or the address of a member's REST API: http://10.0.0.1:8008,
-    /// https://db1:8008, http://[fd00::1]:8008. Without Patroni, a connection string of the primary: postgresql://postgres@db1
+    /// A Patroni member's configuration file (patroni.yml) or REST API address: http://10.0.0.1:8008,
+    /// https://db1:8008, http://[fd00::1]:8008. Without Patroni, a connection string for the primary:
+    /// postgresql://postgres@db1
     source: String,
 
-    /// CAs that the REST API's certificate is checked against (PEM) [default: ctl.cacert of the file, or the system's]
+    /// CA certificates for verifying the REST API (PEM) [default: ctl.cacert in patroni.yml, or the system
+    /// CAs]
     #[arg(long, value_name = "FILE")]
     cacert: Option<PathBuf>,
 
-    /// Certificate to show to the REST API (PEM) [default: ctl.certfile of the file]
+    /// Client certificate for the REST API (PEM) [default: ctl.certfile in patroni.yml]
     #[arg(long, value_name = "FILE")]
     cert: Option<PathBuf>,
 
-    /// Key of that certificate (PEM) [default: ctl.keyfile of the file]
+    /// Private key of the client certificate (PEM) [default: ctl.keyfile in patroni.yml]
     #[arg(long, value_name = "FILE")]
     key: Option<PathBuf>,
 
-    /// User of the REST API, where it wants one [default: restapi.authentication of the file]
+    /// User name, if the REST API requires one [default: restapi.authentication in patroni.yml]
     #[arg(long, value_name = "USER")]
     user: Option<String>,
 
-    /// File with that user's password; without it, the environment variable PGLEAP_PATRONI_PASSWORD
+    /// File containing that user's password. If omitted, `PGLEAP_PATRONI_PASSWORD` is used
     #[arg(long, value_name = "FILE", requires = "user")]
     password_file: Option<PathBuf>,
 }

@@ -8,7 +8,7 @@ use super::{Cli, Failure, Outcome};
 
 #[derive(Debug, Args)]
 pub struct Manual {
-    /// Directory for the pages; made if absent
+    /// Output directory; created if it does not exist
     dir: PathBuf,
 }
 

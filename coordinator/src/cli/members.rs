@@ -21,26 +21,26 @@ pub struct Members {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Show the members, who leads and how the others keep up; any member answers
+    /// List the members, the Raft leader and each member's progress; any member can respond
     List,
-    /// Expect a new member; then start it there: pgleap serve --member N --join HOST:PORT
+    /// Register a new member. Then start it on its host: pgleap serve --member N --join HOST:PORT
     Add {
-        /// Its number: one that no member has
+        /// Member number; must not be in use
         #[arg(long)]
         member: u64,
-        /// Address at which the other members and the command line will reach it
+        /// Address at which other members and the command line will reach the new member
         #[arg(long, value_name = "HOST:PORT")]
         address: String,
     },
-    /// Let a member go; with its data directory it is never let in again
+    /// Remove a member. It can never rejoin with the same data directory
     Remove {
-        /// Its number
+        /// Member number
         #[arg(long)]
         member: u64,
     },
-    /// Give leadership to another member, before maintenance of the leader's host
+    /// Transfer leadership to another member, for example before maintenance on the leader's host
     Transfer {
-        /// Number of the member that is to lead
+        /// Member number of the new leader
         #[arg(long)]
         to: u64,
     },

@@ -109,35 +109,37 @@ impl From<std::io::Error> for Failure {
 pub type Outcome = Result<(), Failure>;
 
 const EXIT_CODES: &str = "\
-To begin: `pgleap fleet import` describes a cluster that Patroni runs, `pgleap fleet apply FILE` takes the description, and
-`pgleap check CLUSTER` says what to do next. Certificates: `pgleap pki --help`
+Getting started: `pgleap fleet import` describes a Patroni cluster, `pgleap fleet apply FILE` loads that
+description, and `pgleap check CLUSTER` tells you what to do next. For certificates, see `pgleap pki --help`.
 
 Exit codes:
-  0  done
-  1  refused or failed; stderr says what, where, why and what to do, with a code for `pgleap explain`
-  2  wrong usage
+  0  success
+  1  refused or failed; stderr gives the cause, a hint and a code for `pgleap explain`
+  2  invalid usage
   3  `check` found errors
-  4  no coordinator could be reached
-  5  the operation stopped and waits for you (`watch`, `cancel --wait`, `finish`)
-  6  `switchover` or `reverse` was tried and taken back; clients are where they were. Or `rehearse` found that it would be
-  7  nothing goes on by itself, and one side does not follow the other as it should (`watch --until-idle`); or it lacks definitions
-     that have to come along (`diff`), or rows differ (`validate`, `resync`), or a statement gets a dearer plan (`statements`, `rehearse`)
+  4  no coordinator is reachable
+  5  the operation stopped and needs an operator (`watch`, `cancel --wait`, `finish`)
+  6  `switchover` or `reverse` was aborted and clients remain on the same cluster, or `rehearse` found
+     that the switchover would be aborted
+  7  the operation is idle and has a replication problem (`watch --until-idle`), the subscriber lacks
+     schema changes (`diff`), rows differ (`validate`, `resync`), or a statement has a more expensive
+     plan (`statements`, `rehearse`)
 
 Environment:
-  PGLEAP_COORDINATOR  hosts of the coordinators, separated by commas; port 7430 unless they say another one
-  PGLEAP_TLS_DIR      directory with ca.crt, tls.crt and tls.key of an operator or viewer
-  PGLEAP_CONTEXT      fleet of ~/.config/pgleap/config.toml, instead of both
-  PGLEAP_PATRONI_PASSWORD  password of `fleet import --user`
-  NO_COLOR            no colours";
+  PGLEAP_COORDINATOR       comma-separated coordinator hosts; the default port is 7430
+  PGLEAP_TLS_DIR           directory with an operator's or viewer's ca.crt, tls.crt and tls.key
+  PGLEAP_CONTEXT           fleet in ~/.config/pgleap/config.toml; replaces the two variables above
+  PGLEAP_PATRONI_PASSWORD  password for `fleet import --user`
+  NO_COLOR                 disables colored output";
 
-/// Upgrades PostgreSQL clusters across major versions while they serve traffic, and can take every step back.
+/// Upgrades PostgreSQL clusters across major versions while they serve traffic. Every step can be undone.
 #[derive(Debug, Parser)]
 #[command(name = "pgleap", version, after_help = EXIT_CODES, max_term_width = 110)]
 pub struct Cli {
     #[command(flatten)]
     connection: Connection,
 
-    /// Print data as JSON on stdout (one object; one a line for streams)
+    /// Print JSON on stdout (one object, or one object per line for streams)
     #[arg(long, global = true)]
     json: bool,
 
@@ -148,8 +150,8 @@ pub struct Cli {
 /// Where the coordinator is and who asks.
 #[derive(Debug, Clone, Args)]
 pub struct Connection {
-    /// Coordinators: host or host:port, separated by commas; any member of the group leads to its leader
-    /// [env: PGLEAP_COORDINATOR] [default: 127.0.0.1:7430]
+    /// Comma-separated coordinators, as host or host:port; any member redirects to the Raft leader [env:
+    /// PGLEAP_COORDINATOR] [default: 127.0.0.1:7430]
     #[arg(long, global = true, value_name = "ADDR")]
     coordinator: Option<String>,
 
@@ -157,7 +159,8 @@ pub struct Connection {
     #[arg(long, global = true, value_name = "DIR")]
     tls_dir: Option<PathBuf>,
 
-    /// Fleet of ~/.config/pgleap/config.toml, which has the coordinators and the certificate [env: PGLEAP_CONTEXT]
+    /// Fleet in ~/.config/pgleap/config.toml that provides the coordinators and the certificate [env:
+    /// PGLEAP_CONTEXT]
     #[arg(long, global = true, value_name = "NAME")]
     context: Option<String>,
 }
@@ -166,67 +169,72 @@ pub struct Connection {
 enum Verb {
     /// Run a coordinator
     Serve(serve::Serve),
-    /// Make the fleet's CA and certificates
+    /// Create the fleet's CA and certificates
     Pki(pki::Pki),
-    /// Tell the coordinator what hosts and clusters there are, or show it
+    /// Apply, show or import the description of hosts and clusters
     Fleet(fleet::Fleet),
-    /// Look at every precondition of a cluster's upgrade; changes nothing
+    /// Check all prerequisites for a cluster's upgrade. Changes nothing
     Check(check::Check),
-    /// Print every step of a cluster's upgrade: commands, where each runs, how it is taken back; changes nothing
+    /// Print every step of a cluster's upgrade, with its commands, its host and how it is undone. Changes
+    /// nothing
     Plan(plan::Plan),
-    /// Carry out a cluster's whole upgrade up to the switchover, say how long each phase took, try the switchover, compare the plans of the
-    /// most expensive statements, and take everything back. No client is moved
+    /// Run an upgrade up to a dry run of the switchover, report the duration of each phase, compare the plans
+    /// of the most expensive statements, and undo everything. No clients are moved
     Rehearse(rehearse::Rehearse),
-    /// Start a cluster's upgrade, or a rollout of many; what may not begin yet is queued and begins by itself
+    /// Start a cluster's upgrade or a rollout. Operations that cannot start yet are queued and start
+    /// automatically
     Start(start::Start),
-    /// Show what operations do, what they wait for, and the next command to type
+    /// Show the state of operations, what they are waiting for, and the next command to run
     Status(status::Status),
-    /// Follow an operation on the screen
+    /// Show the progress of an operation continuously
     Watch(watch::Watch),
     /// Print a link that logs one browser in to the web page
     Web(web::Web),
-    /// Say what a code such as PGL-2302 means, what to look at and what to type; asks no coordinator
+    /// Explain a code such as PGL-2302: what it means, what to check and how to fix it. Needs no coordinator
     Explain(explain::Explain),
-    /// List what happened, by whom
+    /// List events and who caused them
     Events(events::Events),
-    /// Show what messages leave out because rows hold it: keys that differ, rows that could not be applied. For operators; it is noted
+    /// Show the row data that messages omit: differing keys and rows that could not be applied. Operators
+    /// only; recorded in the audit log
     Evidence(evidence::Evidence),
-    /// Compare the definitions on both sides, such as tables, functions and roles: what has to come along, what is maintenance, and what
-    /// closes the way back. For operators; it is noted
+    /// Compare the schemas and roles of both clusters, and report missing changes, maintenance, and changes
+    /// that can prevent rollback. Operators only; recorded in the audit log
     Diff(diff::Diff),
-    /// Compare the rows on both sides while writes go on, and on request check the indexes of the new cluster. Changes nothing
+    /// Compare the rows of both clusters while writes continue, and optionally check the new cluster's
+    /// indexes. Changes nothing
     Validate(validate::Validate),
-    /// Recreate tables on the subscriber from the publisher, with definition and rows, while replication and clients continue. Then
-    /// compare them
+    /// Recreate tables on the subscriber with the publisher's schema and rows, then compare them. Replication
+    /// and clients keep running
     Resync(resync::Resync),
-    /// Compare the plans that both majors make for the most expensive statements. Changes nothing. For operators; it is noted
+    /// Compare the query plans of the most expensive statements on both major versions. Changes nothing.
+    /// Operators only; recorded in the audit log
     Statements(statements::Statements),
-    /// List who asked for what, and what was refused
+    /// Show the audit log: who requested what, and which requests were refused
     Audit(audit::Audit),
-    /// Let the new side serve a share of the reads
+    /// Send a percentage of reads to the new cluster
     SwitchReads(switch_reads::SwitchReads),
-    /// Move the writes to the new cluster; the old one follows it from then on
+    /// Move writes to the new cluster (the cutover) and start reverse replication to the old cluster
     Switchover(switchover::Switchover),
-    /// Move the writes back to the old cluster, losing nothing
+    /// Roll back: move writes back to the old cluster without data loss
     Reverse(switchover::Switchover),
-    /// Give up the way back: the side that takes the writes stays
+    /// End an operation and keep the cluster that accepts writes. Rollback is impossible afterwards
     Finish(finish::Finish),
-    /// Undo an operation: the old cluster is left as it was found. If a switchover waits for its next try, only that is given up; of a
-    /// rollout, what has not begun
+    /// Undo an operation and restore the old cluster's original state. If a switchover is waiting for its
+    /// next attempt, abort only the switchover. For a rollout, cancel the operations that have not started
     Cancel(cancel::Cancel),
-    /// Try the step at which an operation stopped again
+    /// Retry the step at which an operation stopped
     Retry(retry::Retry),
-    /// Give up a host that never comes back: nothing more is undone there, and no switchover waits for it
+    /// Declare a host permanently lost: no more steps are undone on it, and switchovers do not wait for it
     Abandon(abandon::Abandon),
-    /// Begin nothing further of an operation or a rollout; what is under way goes on to its end
+    /// Start no further steps of an operation or rollout; steps in progress run to completion
     Hold(hold::Hold),
-    /// Let a held operation or rollout go on, or a rollout in spite of what failed in it
+    /// Resume a held operation or rollout, or continue a rollout despite failed operations
     Proceed(hold::Proceed),
-    /// The group of coordinators: list, add, remove, move leadership
+    /// Manage the coordinator group: list, add or remove members, or transfer leadership
     Members(members::Members),
     /// Print a completion script for a shell
     Completions(completions::Completions),
-    /// Write manual pages, one for each verb
+    /// Write a man page for each subcommand
     Manual(manual::Manual),
 }
 

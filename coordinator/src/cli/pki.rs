@@ -18,39 +18,39 @@ pub struct Pki {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Make the CA: ca.crt and ca.key. Keep ca.key off the fleet's hosts
+    /// Create the CA (ca.crt and ca.key). Do not store ca.key on the fleet's hosts
     Init {
-        /// Directory to make it in
+        /// Directory in which to create the CA
         #[arg(long)]
         dir: PathBuf,
     },
-    /// Make ca.crt, tls.crt and tls.key for one holder; calling it again renews them
+    /// Issue ca.crt, tls.crt and tls.key for one holder. Run it again to renew them
     Issue {
         /// Directory of the CA
         #[arg(long)]
         dir: PathBuf,
-        /// What the holder may do: coordinator, agent, operator (every verb) or viewer (only reads)
+        /// Role of the holder: coordinator, agent, operator (all subcommands) or viewer (read-only)
         #[arg(long, value_parser = parse_role)]
         role: Role,
-        /// Host name of an agent as in the fleet file, member name of a coordinator, or a person's name
+        /// An agent's host name as in the fleet file, a coordinator's member name, or a person's name
         #[arg(long)]
         name: String,
-        /// Directory to write the three files to
+        /// Output directory for the three files
         #[arg(long)]
         out: PathBuf,
-        /// How long it lasts
+        /// Validity period in days
         #[arg(long, default_value_t = pki::CERTIFICATE_DAYS)]
         days: u32,
-        /// CA that the holder trusts instead of the one in --dir; give it several times while one CA replaces another
+        /// CA to trust instead of the one in --dir; repeat the option during a CA rotation
         #[arg(long, value_name = "CA.CRT")]
         trust: Vec<PathBuf>,
     },
-    /// Say which CAs a holder trusts: replaces its ca.crt; daemons take it up without restart
+    /// Set the CAs that a holder trusts by replacing its ca.crt. Daemons reload it without a restart
     Trust {
         /// Directory of the holder's ca.crt, tls.crt and tls.key
         #[arg(long)]
         out: PathBuf,
-        /// A CA's ca.crt; give it several times while one CA replaces another
+        /// The ca.crt of a CA to trust; repeat the option during a CA rotation
         #[arg(long, required = true, value_name = "CA.CRT")]
         ca: Vec<PathBuf>,
     },

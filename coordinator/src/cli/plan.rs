@@ -11,7 +11,7 @@ const LONG: usize = 200;
 
 #[derive(Debug, Args)]
 pub struct Plan {
-    /// Cluster of the fleet file
+    /// Cluster name in the fleet file
     cluster: String,
 }
 

@@ -18,22 +18,22 @@ use super::{Connection, Failure, Outcome, format, rehearse_command, statements, 
 
 #[derive(Debug, Args)]
 pub struct Rehearse {
-    /// Cluster of the fleet file
+    /// Cluster name in the fleet file
     cluster: String,
-    /// Start although `check` has warnings
+    /// Start even if `check` reports warnings
     #[arg(long)]
     accept_warnings: bool,
-    /// What the switchover may leave as it is on the other side, as for `switchover`
+    /// Findings to accept in the dry run of the switchover; see `pgleap switchover --help` for the values
     #[arg(long, value_delimiter = ',', value_name = "WHAT")]
     accept: Vec<String>,
-    /// Run this command of the shell while the new cluster is there, against a replica of it: PGHOST and PGPORT lead there. It
-    /// may read; an exit code other than 0 counts as a finding
+    /// Run this shell command with PGHOST and PGPORT pointing to a standby of the new cluster. Access is
+    /// read-only; a nonzero exit code counts as a finding
     #[arg(long, value_name = "COMMAND")]
     run: Option<String>,
-    /// Take nothing back: the operation stays where `switchover` could begin
+    /// Do not undo the operation; leave it ready for switchover
     #[arg(long)]
     keep: bool,
-    /// Do not ask on a terminal
+    /// Do not ask for confirmation
     #[arg(long, short)]
     yes: bool,
     #[command(flatten)]

@@ -10,10 +10,10 @@ use super::{Connection, Outcome, validate};
 pub struct Resync {
     /// Cluster or operation
     name: String,
-    /// The tables, separated by commas: schema.table or table, with * for any text. A table includes its partitions
+    /// Comma-separated tables: schema.table or table, with * as a wildcard. A table includes its partitions
     #[arg(long, value_name = "TABLE", value_delimiter = ',', required = true)]
     tables: Vec<String>,
-    /// Only in this database [default: in every database that has such tables]
+    /// Only in this database [default: every database with matching tables]
     #[arg(long, value_name = "NAME")]
     database: Option<String>,
 }

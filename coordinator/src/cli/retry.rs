@@ -11,7 +11,7 @@ use super::{Connection, Outcome};
 pub struct Retry {
     /// Cluster or operation
     name: String,
-    /// First add the rows that were added on the side that follows where the writes are
+    /// First copy rows that were inserted locally on the subscriber to the publisher
     #[arg(long)]
     carry: bool,
 }

@@ -19,55 +19,58 @@ enum LogFormat {
 }
 
 const GROUP: &str = "\
-One coordinator: pgleap serve --begin, and from then on without --begin.
-A group of three survives the loss of one coordinator, of five the loss of two:
+For a single coordinator, run `pgleap serve --begin` the first time and omit --begin afterwards.
+A group of three tolerates the loss of one coordinator, and a group of five the loss of two:
   host1$ pgleap serve --begin --listen 0.0.0.0:7430 --advertise host1:7430
   alice$ pgleap members add --member 2 --address host2:7430
   host2$ pgleap serve --member 2 --listen 0.0.0.0:7430 --advertise host2:7430 --join host1:7430
   alice$ pgleap members add --member 3 --address host3:7430
   host3$ pgleap serve --member 3 --listen 0.0.0.0:7430 --advertise host3:7430 --join host1:7430
-A member that lost its disk is refused, and none begins a second group by mistake. To replace it: pgleap members remove, add
-again, start it with an empty directory and --join.";
+A member that lost its disk is rejected and does not create a second group by mistake. To replace it, run
+`pgleap members remove` and `pgleap members add`, then start it with an empty data directory and --join.";
 
 #[derive(Debug, Args)]
 #[command(after_help = GROUP)]
 pub struct Serve {
-    /// Directory of the coordinator's state (one redb file); made if absent, private to its owner
+    /// Directory for the coordinator's state (one redb file); if missing, it is created with owner-only
+    /// access
     #[arg(long, env = "PGLEAP_DATA_DIR", default_value = "/var/lib/pgleap/coordinator", value_name = "DIR")]
     data_dir: PathBuf,
-    /// Address and port to serve the command line on
+    /// Address and port to listen on for command-line clients
     #[arg(long, env = "PGLEAP_LISTEN", default_value = "127.0.0.1:7430", value_name = "ADDR")]
     listen: SocketAddr,
-    /// This member's number in the group of coordinators; it never changes
+    /// Member number in the coordinator group; must never change
     #[arg(long, env = "PGLEAP_MEMBER", default_value_t = 1)]
     member: u64,
-    /// Address at which the other members and the command line reach this one [default: that of --listen]
+    /// Address at which other members and the command line reach this member [default: same as --listen]
     #[arg(long, env = "PGLEAP_ADVERTISE", value_name = "HOST:PORT")]
     advertise: Option<String>,
-    /// Begin a new group if there is no data yet. Only for the first start of member 1: if it lost its disk later, it would begin a
-    /// second group, of which the others know nothing
+    /// Create a new group if there is no data yet. Use it only for the first start of member 1: after a disk
+    /// loss, it would create a second group that the other members do not know about
     #[arg(long, env = "PGLEAP_BEGIN", value_parser = clap::builder::FalseyValueParser::new())]
     begin: bool,
-    /// Members of the group that is to take this one in, separated by commas; may stay when it has joined
+    /// Comma-separated members of the group to join; can remain set after joining
     #[arg(long, env = "PGLEAP_JOIN", value_delimiter = ',', value_name = "HOST:PORT")]
     join: Vec<String>,
-    /// Address and port to serve metrics for Prometheus on, by plain HTTP at /metrics [default: none are served]
+    /// Address and port for Prometheus metrics, served over plain HTTP at /metrics [default: disabled]
     #[arg(long, env = "PGLEAP_METRICS", value_name = "ADDR")]
     metrics: Option<SocketAddr>,
-    /// Address and port to serve the web page on, by HTTPS [default: it is not served]
+    /// Address and port for the web page, served over HTTPS [default: disabled]
     #[arg(long, env = "PGLEAP_WEB", value_name = "ADDR")]
     web: Option<SocketAddr>,
-    /// What people's browsers call the page, for the links of `pgleap web` [default: the host of --advertise, the port of --web]
+    /// Address of the web page in the links that `pgleap web` prints [default: the host of --advertise and
+    /// the port of --web]
     #[arg(long, env = "PGLEAP_WEB_HOST", value_name = "HOST:PORT")]
     web_host: Option<hyper::http::uri::Authority>,
-    /// Directory with tls.crt and tls.key that browsers trust [default: the coordinator's own, of which they warn]
+    /// Directory with a tls.crt and tls.key that browsers trust [default: the coordinator's certificate,
+    /// which causes a browser warning]
     #[arg(long, env = "PGLEAP_WEB_TLS_DIR", value_name = "DIR")]
     web_tls_dir: Option<PathBuf>,
-    /// Directory of the programs and secrets that notifications of the fleet file may name
+    /// Directory with the programs and secrets that notifications in the fleet file may use
     #[arg(long, env = "PGLEAP_NOTIFY_DIR", default_value = "/etc/pgleap/notify", value_name = "DIR")]
     notify_dir: PathBuf,
-    /// Log lines as text or JSON, on stderr; RUST_LOG filters them. Text goes to the journal with its fields when stderr is the
-    /// journal: `journalctl PGLEAP_OPERATION=NAME`, also PGLEAP_STEP and PGLEAP_CLUSTER
+    /// Format of the log on stderr; `RUST_LOG` sets the filter. If stderr is the journal, text logs have
+    /// fields that you can filter by: `journalctl PGLEAP_OPERATION=NAME`, `PGLEAP_STEP` or `PGLEAP_CLUSTER`
     #[arg(long, default_value = "text")]
     log_format: LogFormat,
 }

@@ -9,16 +9,17 @@ use super::{Connection, Outcome};
 
 #[derive(Debug, Args)]
 pub struct Start {
-    /// Cluster of the fleet file; several make a rollout, in the waves of the fleet file
+    /// Cluster name in the fleet file. Several names start a rollout, in the waves that the fleet file
+    /// defines
     #[arg(required_unless_present = "all", conflicts_with = "all", value_name = "CLUSTER")]
     clusters: Vec<String>,
-    /// A rollout of every cluster that is in no operation and was not finished
+    /// Start a rollout of all clusters that have no active or finished operation
     #[arg(long)]
     all: bool,
-    /// Start although `check` has warnings
+    /// Start even if `check` reports warnings
     #[arg(long)]
     accept_warnings: bool,
-    /// Of many, start those that are ready, and only tell of the others
+    /// With several clusters, start those that are ready and only report the others
     #[arg(long)]
     ready_only: bool,
 }

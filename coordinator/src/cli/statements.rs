@@ -22,10 +22,10 @@ pub struct Statements {
 /// What is compared, also for `rehearse`.
 #[derive(Debug, Args)]
 pub(super) struct Options {
-    /// How many statements, those that took most time first, by pg_stat_statements [default: 50]
+    /// Number of statements to compare, by total time in `pg_stat_statements` [default: 50]
     #[arg(long, value_name = "N")]
     top: Option<u32>,
-    /// First run this SQL on the side that follows, in a transaction that may not write. Its times are compared, too
+    /// First run this SQL file on the subscriber in a read-only transaction, and also compare its run times
     #[arg(long, value_name = "FILE", requires = "database")]
     sql: Option<PathBuf>,
     /// Database for --sql

@@ -14,12 +14,12 @@ use crate::leading::Leading;
 
 #[derive(Debug, Args)]
 pub struct Status {
-    /// Cluster, operation or rollout; all when left out
+    /// Cluster, operation or rollout [default: all]
     name: Option<String>,
-    /// Every step, not only those under way
+    /// Show all steps, not only those in progress
     #[arg(long, short)]
     steps: bool,
-    /// Leave out what is long, as it is done for people anyway when there are many: steps, phases, lag, traffic
+    /// Omit steps, phases, lag and traffic. Text output does this automatically if there are many operations
     #[arg(long, conflicts_with = "steps")]
     brief: bool,
 }

@@ -11,7 +11,7 @@ use super::{Connection, Outcome};
 pub struct SwitchReads {
     /// Cluster or operation
     name: String,
-    /// Share of reads for the new side, from 0 to 100
+    /// Percentage of reads to send to the new cluster, from 0 to 100
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=100))]
     percent: u32,
 }

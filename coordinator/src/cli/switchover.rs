@@ -16,22 +16,35 @@ use crate::codes::with_code;
 pub struct Switchover {
     /// Cluster or operation
     name: String,
-    /// Move the writes despite these findings; a refusal names the value that it needs
+    /// Move writes despite these findings (comma-separated); the error message names the value that you need
     ///
-    /// large-objects, unlogged-tables, materialized-views, new-databases: data that is not replicated.
-    /// reads: no server of that cluster can take the reads. conflicts: changes found no row there.
-    /// lag: more is left to apply than fits into the pause.
-    /// ddl: all schema differences, DDL that was not replayed, and a schema comparison that fails.
-    /// ddl:NAME: the schema differences of one object, as `pgleap diff` prints it.
-    /// differing-rows: the last validation found tables that differ.
-    /// direct-clients, pooler-logins: clients lose access, or no pooler is declared.
-    /// no-synchronous-standby, no-archive: that cluster protects its data less.
+    /// large-objects, unlogged-tables, materialized-views, new-databases: this data is not replicated.
+    ///
+    /// reads: no server of the target cluster can serve reads.
+    ///
+    /// conflicts: replicated changes found no matching row on the target.
+    ///
+    /// lag: the target cannot catch up within the pause.
+    ///
+    /// ddl: the schemas differ, DDL was not replayed, or the schema comparison failed.
+    ///
+    /// ddl:NAME: the schema of one object differs; `pgleap diff` prints the value.
+    ///
+    /// differing-rows: a validation found tables that differ.
+    ///
+    /// direct-clients: sessions bypass the poolers and will lose access, or no pooler is declared.
+    ///
+    /// pooler-logins: the target would reject a pooler's login.
+    ///
+    /// no-synchronous-standby: commits would not wait for a synchronous standby on the target.
+    ///
+    /// no-archive: WAL would not be archived on the target.
     #[arg(long, value_delimiter = ',', value_name = "WHAT")]
     accept: Vec<String>,
-    /// Do not wait for the end
+    /// Do not wait for completion
     #[arg(long)]
     no_wait: bool,
-    /// Do everything up to the pause, say what would happen, and take it back. No client notices
+    /// Run everything up to the pause, report what would happen, and undo it. Clients are not affected
     #[arg(long, conflicts_with = "no_wait")]
     dry_run: bool,
 }

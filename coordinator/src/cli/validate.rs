@@ -21,19 +21,19 @@ const EVERY: Duration = Duration::from_secs(60);
 pub struct Validate {
     /// Cluster or operation
     name: String,
-    /// Only these tables, separated by commas: schema.table or table, with * for any text
+    /// Compare only these comma-separated tables: schema.table or table, with * as a wildcard
     #[arg(long, value_name = "TABLE", value_delimiter = ',')]
     tables: Vec<String>,
-    /// Compare only about this share of each large table, in percent, and another one each time
+    /// Compare only about this percentage of each large table, with a different sample each time
     #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u32).range(1..=100))]
     sample: Option<u32>,
-    /// Go on where the last comparison was interrupted
+    /// Resume the last comparison where it was interrupted
     #[arg(long, conflicts_with_all = ["tables", "sample"])]
     resume: bool,
     /// Also check the indexes of the new cluster with amcheck
     #[arg(long)]
     indexes: bool,
-    /// Read at most so many rows a second on each side [default: as in the fleet file]
+    /// Maximum number of rows to read per second on each cluster [default: from the fleet file]
     #[arg(long, value_name = "ROWS", value_parser = clap::value_parser!(u64).range(1..))]
     rows_per_second: Option<u64>,
 }

@@ -21,10 +21,11 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Args)]
 pub struct Watch {
-    /// Cluster, operation or rollout; all when left out
+    /// Cluster, operation or rollout [default: all]
     name: Option<String>,
-    /// End when nothing goes on by itself any more: at a gate, cancelled, held, (exit code 5) stopped, or (7) in need of
-    /// attention: one side does not follow the other
+    /// Exit when nothing more happens automatically: the operation is ready for switchover or rollback,
+    /// cancelled, held, stopped (exit code 5), or needs attention because of a replication problem (exit code
+    /// 7)
     #[arg(long)]
     until_idle: bool,
 }

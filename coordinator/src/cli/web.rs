@@ -9,13 +9,13 @@ use crate::state::sessions::LINK_LIFE;
 
 #[derive(Debug, Args)]
 pub struct Web {
-    /// The browser may only look, as for a screen on the wall
+    /// Create a read-only session, for example for a wall display
     #[arg(long)]
     view_only: bool,
-    /// How long the session lasts: at most 24, or 720 if it only looks
+    /// Session lifetime in hours: at most 24, or 720 with --view-only
     #[arg(long, default_value_t = 12)]
     hours: u32,
-    /// Make no link, and end everybody's sessions and links. For operators
+    /// Revoke all users' sessions and links instead of creating a link. Operators only
     #[arg(long, conflicts_with_all = ["view_only", "hours"])]
     end_sessions: bool,
 }
