@@ -1,4 +1,4 @@
-# Alert rules for Prometheus. docs/metrics.md has all metrics.
+# Prometheus alert rules. See docs/metrics.md for all metrics.
 groups:
   - name: pgleap
     rules:
@@ -7,50 +7,50 @@ groups:
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: "The operation of cluster {{ $labels.cluster }} needs a person"
-          description: "pgleap status {{ $labels.cluster }} says why, and what to type"
+          summary: "The operation of cluster {{ $labels.cluster }} needs attention"
+          description: "For the cause and the next command, run: pgleap status {{ $labels.cluster }}"
       - alert: PgleapDiskFills
         expr: pgleap_wal_disk_full_seconds < 4 * 3600
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: "The disk of node {{ $labels.node }} (cluster {{ $labels.cluster }}) is full in {{ $value | humanizeDuration }}"
-          description: "Slots of the operation keep WAL there. pgleap status {{ $labels.cluster }}"
+          summary: "The disk of node {{ $labels.node }} (cluster {{ $labels.cluster }}) will be full in {{ $value | humanizeDuration }}"
+          description: "The operation's replication slots retain WAL on this disk. Run: pgleap status {{ $labels.cluster }}"
       - alert: PgleapFollowsLate
         expr: pgleap_node_lag_seconds > 300
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "Node {{ $labels.node }} of cluster {{ $labels.cluster }} is {{ $value | humanizeDuration }} behind"
-          description: "No switchover is possible while it is. pgleap status {{ $labels.cluster }}"
+          description: "A switchover is not possible until it catches up. Run: pgleap status {{ $labels.cluster }}"
       - alert: PgleapRowsDiffer
         expr: pgleap_comparison_differing_tables > 0
         labels: {severity: page}
         annotations:
-          summary: "{{ $value }} tables of cluster {{ $labels.cluster }} differ between both sides"
-          description: "pgleap evidence {{ $labels.cluster }} shows which rows"
+          summary: "{{ $value }} tables of cluster {{ $labels.cluster }} differ between the old and the new cluster"
+          description: "To list the differing rows, run: pgleap evidence {{ $labels.cluster }}"
       - alert: PgleapStrayWrites
         expr: pgleap_node_has_strays == 1
         labels: {severity: page}
         annotations:
-          summary: "Somebody wrote on node {{ $labels.node }} of cluster {{ $labels.cluster }}, which follows"
-          description: "These rows are missing on the other side. pgleap status {{ $labels.cluster }}"
+          summary: "Local writes were detected on subscriber node {{ $labels.node }} of cluster {{ $labels.cluster }}"
+          description: "These rows are missing on the publisher. Run: pgleap status {{ $labels.cluster }}"
       - alert: PgleapNobodyLeads
         expr: sum(pgleap_raft_is_leader) < 1 or absent(pgleap_raft_is_leader)
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: "No coordinator of pgleap leads"
-          description: "Operations stand still; clients are served. pgleap members"
+          summary: "The pgleap coordinators have no Raft leader"
+          description: "Operations cannot progress, but clients are still served. Run: pgleap members"
       - alert: PgleapCertificateEnds
         expr: pgleap_coordinator_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels: {severity: warning}
         annotations:
-          summary: "The certificate of coordinator {{ $labels.member }} ends in {{ $value | humanizeDuration }}"
+          summary: "The certificate of coordinator {{ $labels.member }} expires in {{ $value | humanizeDuration }}"
           description: "Renew it with pgleap pki issue; no restart is needed"
       - alert: PgleapAgentCertificateEnds
         expr: pgleap_agent_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels: {severity: warning}
         annotations:
-          summary: "The certificate of the agent on {{ $labels.host }} ends in {{ $value | humanizeDuration }}"
+          summary: "The certificate of the agent on {{ $labels.host }} expires in {{ $value | humanizeDuration }}"
           description: "Renew it with pgleap pki issue; no restart is needed"

@@ -250,20 +250,22 @@ mod tests {
     fn the_documentation_is_the_table() {
         let mut text = String::from(
             "# Metrics\n\n\
-             Each coordinator serves metrics for Prometheus as soon as it has an address for them: `PGLEAP_METRICS=0.0.0.0:7431` in\n\
-             `/etc/pgleap/coordinator.conf` (`coordinator_settings` of the Ansible role), or `pgleap serve --metrics`. The page is\n\
-             `http://HOST:7431/metrics`. It is plain HTTP: let only Prometheus reach the port. It has names of clusters, hosts' nodes\n\
-             and figures, and nothing of your data.\n\n\
-             Name all coordinators as targets. Only the leading one shows operations, so no series comes twice.\n\
-             Agents serve `pgleap_agent_…` at `/metrics` of `health_listen` in `agent.toml`, also while no coordinator leads.\n\
-             `scope` is Patroni's name for a cluster, as in Patroni's own metrics; that of an operation is the write owner's.\n\n\
+             A coordinator serves Prometheus metrics if you give it an address: set `PGLEAP_METRICS=0.0.0.0:7431` in\n\
+             `/etc/pgleap/coordinator.conf` (`coordinator_settings` in the Ansible role), or use `pgleap serve --metrics`.\n\
+             The endpoint is `http://HOST:7431/metrics`. It uses plain HTTP, so allow only Prometheus to reach the port.\n\
+             It exposes cluster, host and node names and measurements, but none of your data.\n\n\
+             List all coordinators as targets. Only the Raft leader reports operations, so no series is duplicated.\n\
+             Agents serve `pgleap_agent_…` at `/metrics` on `health_listen` (in `agent.toml`), even without a Raft leader.\n\
+             The `scope` label is Patroni's cluster name, as in Patroni's own metrics. For an operation, it is the scope of\n\
+             the cluster that accepts writes.\n\n\
              ```\n\
              scrape_configs:\n  - job_name: pgleap\n    static_configs:\n      - targets: [coord1:7431, coord2:7431, coord3:7431]\n\
              rule_files:\n  - /usr/share/pgleap/prometheus-rules.yml\n\
              ```\n\
-             The rules are in the package. They warn when an operation needs a person, a disk fills, a side falls behind, rows differ,\n\
-             no coordinator leads, or a certificate ends. Beside them lies `grafana-dashboard.json`, to be imported into Grafana.\n\n\
-             Generated from `common/src/metrics/catalogue.rs`; a test fails when this page is stale.\n\n\
+             The package includes these alert rules. They fire when an operation needs attention, a disk is filling up,\n\
+             a node lags, rows differ, the subscriber has local writes, there is no Raft leader, or a certificate is about\n\
+             to expire. The same directory contains `grafana-dashboard.json`, which you can import into Grafana.\n\n\
+             This page is generated from `common/src/metrics/catalogue.rs`; a test fails if it is out of date.\n\n\
              | metric | labels | meaning |\n| --- | --- | --- |\n",
         );
         for (name, labels, help) in COORDINATOR.iter().chain(AGENT) {
