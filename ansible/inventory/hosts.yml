@@ -1,8 +1,8 @@
 ---
-# An example: three coordinators, the hosts of two clusters (old and new ones), and a pooler host.
+# Example: three coordinators, the old and new hosts of two clusters, and a pooler host.
 all:
   children:
-    pgleap_coordinators: # the first one begins the group
+    pgleap_coordinators: # the first host creates the group
       hosts:
         coord1:
           coordinator_member: 1
@@ -16,7 +16,7 @@ all:
         db2:
         db3:
         db4:
-        # A host with poolers only: the agent runs as the user that owns PgBouncer's configuration.
+        # On a pooler-only host, the agent runs as the user that owns PgBouncer's configuration.
         pool1:
           agent_user: pgbouncer
           agent_roots:

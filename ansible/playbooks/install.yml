@@ -1,5 +1,5 @@
 ---
-# Second runs change nothing. The group of coordinators is formed one by one.
+# This playbook is idempotent. Coordinators join the group one at a time.
 - name: Install the coordinators
   hosts: pgleap_coordinators
   become: true

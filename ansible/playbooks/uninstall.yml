@@ -1,6 +1,6 @@
 ---
-# PostgreSQL goes on, also where an agent has started it. What pgleap knows stays on the hosts unless
-# -e agent_purge=true -e coordinator_purge=true; finish or cancel operations first.
+# Finish or cancel all operations first. PostgreSQL keeps running, even if an agent started it. pgleap's state stays on
+# the hosts unless you pass -e agent_purge=true -e coordinator_purge=true.
 - name: Remove the agents
   hosts: pgleap_agents
   become: true

@@ -1,7 +1,7 @@
 ---
-# While operations run: a coordinator that leads hands that over first, and programs that an agent has under way go on and are joined.
-# The first host that fails ends it.
-- name: Upgrade the coordinators, one by one
+# Safe while operations are running: the Raft leader transfers leadership first, and each agent reattaches to its
+# running jobs. The playbook stops at the first host that fails.
+- name: Upgrade the coordinators one at a time
   hosts: pgleap_coordinators
   become: true
   serial: 1
@@ -12,7 +12,7 @@
         name: pgleap.pgleap.coordinator
         tasks_from: upgrade.yml
 
-- name: Upgrade the agents, one by one
+- name: Upgrade the agents one at a time
   hosts: pgleap_agents
   become: true
   serial: 1

@@ -1,12 +1,12 @@
 ---
-# The packages that `make deb` (or `make rpm`) has made; empty: from the hosts' own repositories. The path is right for a copy of this
-# inventory in the root of the repository (docs/install.md: cp -r ansible/inventory fleet).
+# Packages built by `make deb` (or `make rpm`). Leave empty to install from the hosts' repositories. The paths assume a
+# copy of this inventory in the repository root (docs/install.md: cp -r ansible/inventory fleet).
 coordinator_package: "{{ inventory_dir }}/../target/packages/pgleap_0.1.0-1_amd64.deb"
 agent_package: "{{ inventory_dir }}/../target/packages/pgleap-agent_0.1.0-1_amd64.deb"
 
-# PostgreSQL's programs are started from these directories only; with the packages for RHEL: /usr/pgsql-15 and /usr/pgsql-18.
+# PostgreSQL binaries may run only from these directories. With the RHEL packages, use /usr/pgsql-15 and /usr/pgsql-18.
 agent_programs: [/usr/lib/postgresql]
 
-# On the machine that runs Ansible. The CA's key never leaves it.
+# These apply to the control host. The CA's private key never leaves it.
 certificates_dir: "{{ lookup('env', 'HOME') }}/.config/pgleap/fleet"
 certificates_command: pgleap

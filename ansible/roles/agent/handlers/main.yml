@@ -1,5 +1,5 @@
 ---
-# The socket too, whose user may be another one now; servers that were started through it are not touched.
+# Also restart the socket, because its user may have changed. Servers that were started through it are not affected.
 - name: Restart pgleap agent
   ansible.builtin.systemd_service:
     name: "{{ item }}"

@@ -4,14 +4,14 @@ argument_specs:
     short_description: Installs the agent of a database or pooler host
     description:
       - Installs the package, the certificate and the configuration, and starts the agent as the user that owns the data directories.
-      - PostgreSQL is neither installed nor started or stopped by this role.
+      - This role does not install, start or stop PostgreSQL.
     options: &options
       agent_package:
-        description: Package file on the control host (.deb or .rpm). Empty takes it from the host's repositories.
+        description: Package file on the control host (.deb or .rpm). If empty, the host's repositories are used.
         type: str
         default: ""
       agent_update_cache:
-        description: Whether apt's lists are brought up to date first.
+        description: Whether to update the apt cache first.
         type: bool
         default: false
       agent_check_signature:
@@ -19,10 +19,10 @@ argument_specs:
         type: bool
         default: false
       agent_host:
-        description: Name of the host in the fleet file and in the certificate; the inventory's when left out.
+        description: Host name in the fleet file and in the certificate. Defaults to the inventory name.
         type: str
       agent_address:
-        description: IP address to listen on; the host's address in the inventory when left out.
+        description: IP address to listen on. Defaults to the host's address in the inventory.
         type: str
       agent_port:
         description: Port to listen on.
@@ -33,41 +33,41 @@ argument_specs:
         type: str
         default: postgres
       agent_roots:
-        description: Directories below which it may act. The distribution's data directory when left out.
+        description: Directories in which the agent may operate. Defaults to the distribution's data directory.
         type: list
         elements: path
       agent_programs:
-        description: Directories below which PostgreSQL's programs lie, for example /usr/lib/postgresql; it starts them from nowhere else.
+        description: Directories from which the agent may run PostgreSQL binaries, for example /usr/lib/postgresql.
         type: list
         elements: path
         default: []
       agent_writable:
-        description: More directories that PostgreSQL's programs or the agent have to write to, for example of sockets.
+        description: Additional directories that PostgreSQL or the agent must write to, for example socket directories.
         type: list
         elements: path
         default: []
       agent_units:
-        description: Units that the agent may start and stop, for example `patroni.service`; needs polkit on the host.
+        description: Units that the agent may start and stop, for example `patroni.service`. Requires polkit on the host.
         type: list
         elements: str
         default: []
       agent_any_unit:
         description: >-
-          Where polkit is older than 0.106 (Ubuntu 22.04) and cannot allow single units, let the agent's user manage every unit of the
-          host. Without it the role refuses `agent_units` there.
+          Allow the agent's user to manage every unit on hosts where polkit is older than 0.106 (Ubuntu 22.04) and cannot authorize
+          individual units. Without this option, the role rejects `agent_units` on such hosts.
         type: bool
         default: false
       agent_settings:
-        description: More lines for agent.toml, for example of hooks.
+        description: Additional lines for agent.toml, for example hooks.
         type: str
         default: ""
   upgrade:
-    short_description: Upgrades the agent of one host; programs under way go on and are joined
+    short_description: Upgrades the agent on one host without interrupting running jobs
     options: *options
   uninstall:
-    short_description: Removes the agent from the host; PostgreSQL goes on
+    short_description: Removes the agent from the host; PostgreSQL keeps running
     options:
       agent_purge:
-        description: Whether its journal, configuration and certificate are removed, too.
+        description: Whether to also remove the agent's journal, configuration and certificate.
         type: bool
         default: false

@@ -1,10 +1,10 @@
 ---
-- name: Look for the agent's user
+- name: Check that the agent's user exists
   ansible.builtin.getent:
     database: passwd
     key: "{{ agent_user }}"
 
-- name: Make the directory for configuration
+- name: Create the configuration directory
   ansible.builtin.file:
     path: /etc/pgleap
     state: directory
@@ -30,7 +30,7 @@
     mode: "0644"
   notify: Restart pgleap agent
 
-- name: Make the directories for the units' settings
+- name: Create the systemd drop-in directories
   ansible.builtin.file:
     path: "/etc/systemd/system/{{ item }}.d"
     state: directory
@@ -42,7 +42,7 @@
     - pgleap-postgres@.service
     - pgleap-postgres.socket
 
-- name: Say as whom and where the units may act
+- name: Set the user and writable paths of the units
   ansible.builtin.template:
     src: "{{ item.template }}"
     dest: "/etc/systemd/system/{{ item.unit }}.d/ansible.conf"
@@ -58,7 +58,7 @@
       template: socket-unit.conf.j2
   notify: Restart pgleap agent
 
-- name: Ask which rules polkit reads
+- name: Get the polkit version
   ansible.builtin.command: pkaction --version
   register: agent_polkit
   changed_when: false
@@ -66,17 +66,17 @@
   check_mode: false
   when: agent_units | length > 0
 
-# Such as Ubuntu 22.04's: it knows neither units nor verbs.
-- name: Refuse a polkit that cannot allow single units
+# Older polkit, as on Ubuntu 22.04, cannot distinguish units or actions.
+- name: Check that polkit can authorize individual units
   ansible.builtin.assert:
     that: agent_units_by_rule or agent_any_unit | bool
     fail_msg: >-
-      polkit of this host is older than 0.106 and cannot allow {{ agent_user }} to manage {{ agent_units | join(', ') }} alone.
-      With `agent_any_unit: true` it may manage every unit of this host. Or leave `agent_units` empty, and start and stop them
+      polkit on this host is older than 0.106 and cannot restrict {{ agent_user }} to managing {{ agent_units | join(', ') }}.
+      Set `agent_any_unit: true` to let it manage every unit on this host, or leave `agent_units` empty and start and stop the units
       yourself.
   when: agent_units | length > 0
 
-- name: Let it start and stop the units that it may
+- name: Allow the agent to start and stop the listed units
   ansible.builtin.template:
     src: polkit.rules.j2
     dest: /etc/polkit-1/rules.d/50-pgleap.rules
@@ -85,7 +85,7 @@
     mode: "0644"
   when: agent_units | length > 0 and agent_units_by_rule
 
-- name: Let it start and stop every unit
+- name: Allow the agent to start and stop all units
   ansible.builtin.template:
     src: polkit.pkla.j2
     dest: /etc/polkit-1/localauthority/50-local.d/50-pgleap.pkla
@@ -94,7 +94,7 @@
     mode: "0644"
   when: agent_units | length > 0 and not agent_units_by_rule
 
-- name: Take back what it may no longer do
+- name: Remove obsolete polkit rules
   ansible.builtin.file:
     path: "{{ item.path }}"
     state: absent
@@ -105,19 +105,19 @@
     - path: /etc/polkit-1/localauthority/50-local.d/50-pgleap.pkla
       by_rule: false
 
-- name: Listen for its requests to start PostgreSQL
+- name: Enable and start the socket that launches PostgreSQL
   ansible.builtin.systemd_service:
     name: pgleap-postgres.socket
     daemon_reload: true
     enabled: true
     state: started
 
-- name: Start it, now and with the host
+- name: Enable and start the agent
   ansible.builtin.systemd_service:
     name: pgleap-agent.service
     enabled: true
     state: started
   register: agent_started
 
-- name: Restart it when that is due
+- name: Restart the agent if needed
   ansible.builtin.meta: flush_handlers

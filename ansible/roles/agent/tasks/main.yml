@@ -2,13 +2,13 @@
 - name: Install the package
   ansible.builtin.import_tasks: package.yml
 
-- name: Look for the program
+- name: Check whether the binary is installed
   ansible.builtin.stat:
     path: /usr/bin/pgleap-agent
     get_checksum: false
   register: agent_program
 
-# A dry run on a new host ends here: what the package brings is not there yet.
-- name: Configure and start it
+# In check mode on a new host, the role ends here because the package is not installed yet.
+- name: Configure and start the agent
   ansible.builtin.include_tasks: configure.yml
   when: agent_program.stat.exists

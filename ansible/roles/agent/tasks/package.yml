@@ -7,10 +7,10 @@
   register: agent_from_repository
   notify: Restart pgleap agent
 
-- name: Install the package of the control host
+- name: Install the package file from the control host
   when: agent_package | length > 0
   block:
-    - name: Make the directory for packages
+    - name: Create the package cache directory
       ansible.builtin.file:
         path: /var/cache/pgleap
         state: directory
@@ -18,13 +18,13 @@
         group: root
         mode: "0755"
 
-    - name: Look at the directory
+    - name: Check whether the package cache directory exists
       ansible.builtin.stat:
         path: /var/cache/pgleap
         get_checksum: false
       register: agent_cache
 
-    # In a dry run the first time, there is nowhere to copy to.
+    # In check mode on a new host, the directory does not exist yet.
     - name: Copy the package
       ansible.builtin.copy:
         src: "{{ agent_package }}"
@@ -35,13 +35,13 @@
       diff: false
       when: agent_cache.stat.exists
 
-    - name: Look at the copy
+    - name: Check whether the package was copied
       ansible.builtin.stat:
         path: "{{ agent_package_on_host }}"
         get_checksum: false
       register: agent_copy
 
-    - name: Install it (Debian)
+    - name: Install the package (Debian)
       ansible.builtin.apt:
         deb: "{{ agent_package_on_host }}"
         install_recommends: false
@@ -52,7 +52,7 @@
       register: agent_from_deb
       notify: Restart pgleap agent
 
-    - name: Install it (RHEL)
+    - name: Install the package (RHEL)
       ansible.builtin.dnf:
         name: "{{ agent_package_on_host }}"
         disable_gpg_check: "{{ not agent_check_signature }}"

@@ -1,10 +1,10 @@
 ---
-- name: Remove the package, which stops the agent and nothing else
+- name: Remove the package, which stops only the agent
   ansible.builtin.package:
     name: pgleap-agent
     state: absent
 
-- name: Remove its configuration
+- name: Remove the agent's configuration
   ansible.builtin.file:
     path: "{{ item }}"
     state: absent
@@ -16,7 +16,7 @@
     - /etc/polkit-1/rules.d/50-pgleap.rules
     - /etc/polkit-1/localauthority/50-local.d/50-pgleap.pkla
 
-- name: Remove its journal and its certificate
+- name: Remove the agent's journal and certificate
   ansible.builtin.file:
     path: "{{ item }}"
     state: absent

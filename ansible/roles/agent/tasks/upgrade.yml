@@ -1,9 +1,9 @@
 ---
-- name: Install the new package; the running agent is not touched by that
+- name: Install the new package without restarting the agent
   ansible.builtin.import_tasks: package.yml
   vars:
     agent_package_state: latest
 
-# It serves again when this returns: the unit says so itself. Jobs under way are joined.
-- name: Restart it when the package is new
+# The restart returns once the unit reports that it is ready. The agent reattaches to running jobs.
+- name: Restart the agent if the package changed
   ansible.builtin.meta: flush_handlers

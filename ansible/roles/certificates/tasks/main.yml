@@ -1,5 +1,5 @@
 ---
-- name: Make the CA on the control host
+- name: Create the CA on the control host
   ansible.builtin.command:
     argv:
       - "{{ certificates_command }}"
@@ -12,7 +12,7 @@
   become: false
   run_once: true
 
-- name: Look at the certificate that was issued before
+- name: Check for an existing certificate
   ansible.builtin.stat:
     path: "{{ certificates_issued }}/tls.crt"
     get_checksum: false
@@ -45,13 +45,13 @@
     or certificates_before.stat.mtime
     < (now().timestamp() - certificates_renew_after_days * 86400)
 
-# A dry run has issued nothing that could be brought.
-- name: Bring it to the host
+# In check mode, no certificate was issued, so there may be nothing to copy.
+- name: Install the certificate on the host
   when:
     - certificates_dest is defined
     - certificates_before.stat.exists or not ansible_check_mode
   block:
-    - name: Make the directory
+    - name: Create the certificate directory
       ansible.builtin.file:
         path: "{{ certificates_dest }}"
         state: directory
@@ -59,7 +59,7 @@
         group: "{{ certificates_group }}"
         mode: "0700"
 
-    - name: Copy certificate and key
+    - name: Copy the certificates and the key
       ansible.builtin.copy:
         src: "{{ certificates_issued }}/{{ item }}"
         dest: "{{ certificates_dest }}/{{ item }}"

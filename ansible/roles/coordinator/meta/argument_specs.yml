@@ -1,18 +1,18 @@
 ---
 argument_specs:
   main:
-    short_description: Installs a coordinator and takes it into the group
+    short_description: Installs a coordinator and adds it to the group
     description:
-      - All coordinators of the inventory group form one Raft group. Run it with `serial` 1; the first host begins the group when
+      - All coordinators in the inventory group form one Raft group. Run the role with `serial` 1. The first host creates the group if
         none of them has data yet.
-      - The control host asks with an operator's certificate, which it issues to itself.
+      - The control host issues itself an operator certificate and uses it for its requests.
     options: &options
       coordinator_package:
-        description: Package file on the control host (.deb or .rpm). Empty takes it from the host's repositories.
+        description: Package file on the control host (.deb or .rpm). If empty, the host's repositories are used.
         type: str
         default: ""
       coordinator_update_cache:
-        description: Whether apt's lists are brought up to date first.
+        description: Whether to update the apt cache first.
         type: bool
         default: false
       coordinator_check_signature:
@@ -20,14 +20,14 @@ argument_specs:
         type: bool
         default: false
       coordinator_member:
-        description: Number in the group, from 1; never changes.
+        description: Member number in the group, starting at 1. It must never change.
         type: int
         default: 1
       coordinator_address:
-        description: Address at which the others reach it; the host's address in the inventory when left out.
+        description: Address at which other members reach this one. Defaults to the host's address in the inventory.
         type: str
       coordinator_port:
-        description: Port it serves on.
+        description: Port to listen on.
         type: int
         default: 7430
       coordinator_group:
@@ -35,26 +35,26 @@ argument_specs:
         type: str
         default: pgleap_coordinators
       coordinator_settings:
-        description: More environment variables for coordinator.conf, for example RUST_LOG.
+        description: Additional environment variables for coordinator.conf, for example RUST_LOG.
         type: dict
         default: {}
       coordinator_operator:
-        description: Name in the operator's certificate of the control host.
+        description: Name in the control host's operator certificate.
         type: str
         default: ansible
       coordinator_command:
-        description: The `pgleap` program on the control host; that of the certificates role when left out.
+        description: The `pgleap` binary on the control host. Defaults to `certificates_command`.
         type: str
       coordinator_certificates_dir:
-        description: Directory of the certificates role on the control host; its `certificates_dir` when left out.
+        description: Directory of the certificates role on the control host. Defaults to `certificates_dir`.
         type: path
   upgrade:
-    short_description: Upgrades one coordinator, handing leadership over first
+    short_description: Upgrades one coordinator, transferring leadership first
     options: *options
   uninstall:
     short_description: Removes a coordinator from the host
     options:
       coordinator_purge:
-        description: Whether its data, configuration and certificate are removed, too.
+        description: Whether to also remove the coordinator's data, configuration and certificate.
         type: bool
         default: false

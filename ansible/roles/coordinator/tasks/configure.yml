@@ -1,12 +1,12 @@
 ---
-- name: Issue the control host's own certificate
+- name: Issue the control host's operator certificate
   ansible.builtin.include_role:
     name: pgleap.pgleap.certificates
   vars:
     certificates_role: operator
     certificates_name: "{{ coordinator_operator }}"
 
-- name: Make the directory for configuration
+- name: Create the configuration directory
   ansible.builtin.file:
     path: /etc/pgleap
     state: directory
@@ -24,7 +24,7 @@
     certificates_owner: pgleap
     certificates_group: pgleap
 
-- name: Look for data of any coordinator
+- name: Check whether any coordinator has data
   ansible.builtin.stat:
     path: "{{ coordinator_data }}/coordinator.redb"
     get_checksum: false
@@ -32,13 +32,13 @@
   loop: "{{ coordinator_hosts }}"
   register: coordinator_found
 
-- name: Decide whether it begins a new group
+- name: Decide whether to create a new group
   ansible.builtin.set_fact:
     coordinator_begins: >-
       {{ inventory_hostname == coordinator_hosts[0]
       and coordinator_found.results | selectattr('stat.exists') | length == 0 }}
 
-- name: Ask the group who is in it
+- name: List the members of the group
   ansible.builtin.command:
     argv: "{{ coordinator_ask + ['members', 'list'] }}"
   delegate_to: localhost
@@ -51,7 +51,7 @@
   retries: 30
   delay: 1
 
-- name: Have the group expect it
+- name: Add the coordinator to the group
   ansible.builtin.command:
     argv: >-
       {{ coordinator_ask + ['members', 'add', '--member', coordinator_member | string, '--address', coordinator_endpoint] }}
@@ -73,7 +73,7 @@
     coordinator_join: "{{ '' if coordinator_begins else coordinator_others }}"
   notify: Restart pgleap coordinator
 
-- name: Start it, now and with the host
+- name: Enable and start the coordinator
   ansible.builtin.systemd_service:
     name: pgleap-coordinator.service
     daemon_reload: true
@@ -81,14 +81,15 @@
     state: started
   register: coordinator_started
 
-- name: Restart it when that is due
+- name: Restart the coordinator if needed
   ansible.builtin.meta: flush_handlers
 
-- name: Wait until it is part of the group
+- name: Wait until the coordinator has joined the group
   ansible.builtin.import_tasks: wait.yml
 
-# Only a member without data reads either: from now on it would be refused, instead of beginning a second group, when it lost its disk.
-- name: Name the others for the case that it loses its disk
+# Only a member without data reads PGLEAP_BEGIN or PGLEAP_JOIN. After this change, a member that loses its disk is
+# rejected instead of creating a second group.
+- name: Configure the other members as join addresses in case of disk loss
   ansible.builtin.template:
     src: coordinator.conf.j2
     dest: /etc/pgleap/coordinator.conf

@@ -1,15 +1,15 @@
 ---
-- name: Remove the package, which stops it
+- name: Remove the package, which stops the coordinator
   ansible.builtin.package:
     name: pgleap
     state: absent
 
-- name: Remove its configuration
+- name: Remove the coordinator's configuration
   ansible.builtin.file:
     path: /etc/pgleap/coordinator.conf
     state: absent
 
-- name: Remove its data and its certificate
+- name: Remove the coordinator's data and certificate
   ansible.builtin.file:
     path: "{{ item }}"
     state: absent

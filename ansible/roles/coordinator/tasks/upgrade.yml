@@ -1,5 +1,5 @@
 ---
-- name: Ask who leads
+- name: Find the Raft leader
   ansible.builtin.command:
     argv: "{{ coordinator_ask + ['members', 'list'] }}"
   delegate_to: localhost
@@ -11,12 +11,12 @@
   retries: 60
   delay: 1
 
-- name: Install the new package; the running coordinator is not touched by that
+- name: Install the new package without restarting the coordinator
   ansible.builtin.import_tasks: package.yml
   vars:
     coordinator_package_state: latest
 
-- name: Hand leadership over
+- name: Transfer leadership
   when:
     - coordinator_package_changed
     - (coordinator_group_before.stdout | from_json).leader | int == coordinator_member | int
@@ -26,14 +26,14 @@
       {{ (coordinator_group_before.stdout | from_json).members | selectattr('role', 'equalto', 'voter')
       | map(attribute='id') | map('int') | reject('equalto', coordinator_member | int) | list }}
   block:
-    - name: Ask another one to lead
+    - name: Request the transfer to another member
       ansible.builtin.command:
         argv: "{{ coordinator_ask + ['members', 'transfer', '--to', coordinator_successors[0] | string] }}"
       delegate_to: localhost
       become: false
       changed_when: true
 
-    - name: Wait until it does
+    - name: Wait until another member is the leader
       ansible.builtin.command:
         argv: "{{ coordinator_ask + ['members', 'list'] }}"
       delegate_to: localhost
@@ -47,8 +47,8 @@
       retries: 60
       delay: 1
 
-- name: Restart it when the package is new
+- name: Restart the coordinator if the package changed
   ansible.builtin.meta: flush_handlers
 
-- name: Wait until it is back
+- name: Wait until the coordinator has rejoined the group
   ansible.builtin.import_tasks: wait.yml

@@ -1,5 +1,5 @@
 ---
-- name: Ask until it votes and somebody leads
+- name: Wait until the coordinator is a voter and the group has a leader
   ansible.builtin.command:
     argv: "{{ coordinator_ask + ['members', 'list'] }}"
   delegate_to: localhost

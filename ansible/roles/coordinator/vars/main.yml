@@ -4,7 +4,7 @@ coordinator_data: /var/lib/pgleap/coordinator
 coordinator_hosts: "{{ groups[coordinator_group] }}"
 coordinator_endpoint: >-
   {{ ('[' ~ coordinator_address ~ ']' if ':' in coordinator_address else coordinator_address) ~ ':' ~ coordinator_port }}
-# Where each of the others is, by its own variables: its role defaults are not seen from here.
+# The other members' addresses come from their host variables, because their role defaults are not visible here.
 coordinator_others: >-
   {%- set found = [] -%}
   {%- for host in coordinator_hosts if host != inventory_hostname -%}
