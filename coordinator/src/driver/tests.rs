@@ -221,6 +221,8 @@ async fn cancel_takes_back_what_was_started_last_first() {
             op.steps["s.b/n1"].state == StepState::Done && started(op, "s.b/n2")
         })
         .await;
+    // Otherwise the undo could arrive first, and be held instead.
+    poll("the agent runs the step", || !fixture.second.acts(Asked::Do).is_empty()).await;
     coordinator.propose(Command::Cancel { operation: OP.into() }).await;
     coordinator.until("cancelled", |op| op.status == Status::Cancelled).await;
     assert_eq!(fixture.second.acts(Asked::Undo), ["s.b:n2"]);
