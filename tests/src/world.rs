@@ -51,10 +51,13 @@ pub async fn require_still(fleet: &Fleet, files: Files, as_it_was: &Snapshot) ->
 
 async fn look(fleet: &Fleet, files: Files) -> Result<Snapshot> {
     let mut world = Snapshot::default();
-    let new = fleet.new.iter().flat_map(|node| [fleet.seed(node), node.clone()]);
-    let servers = fleet.old.nodes.iter().cloned().chain(new).map(|server| async move {
+    // The relation files of an upgraded seed are hard links to those of its node, which writes to them while it runs.
+    let seed_depth = |node: &Server| if node.is_running() { 2 } else { usize::MAX };
+    let seeds = fleet.new.iter().map(|node| (fleet.seed(node), seed_depth(node)));
+    let nodes = fleet.old.nodes.iter().chain(&fleet.new).map(|node| (node.clone(), usize::MAX));
+    let servers = nodes.chain(seeds).map(|(server, depth)| async move {
         let place = server.data_dir.display().to_string();
-        let found = one(&server, files).await.with_context(|| place.clone())?;
+        let found = one(&server, depth, files).await.with_context(|| place.clone())?;
         anyhow::Ok((place, found))
     });
     for (place, found) in futures::future::try_join_all(servers).await? {
@@ -86,15 +89,15 @@ async fn look(fleet: &Fleet, files: Files) -> Result<Snapshot> {
     Ok(world)
 }
 
-/// Describes a running server by queries, and a stopped server by all its files.
-async fn one(server: &Server, files: Files) -> Result<Snapshot> {
+/// Describes a running server by queries, and a stopped server by its files down to `depth`.
+async fn one(server: &Server, depth: usize, files: Files) -> Result<Snapshot> {
     if server.is_running() {
         let mut found = Snapshot::glance(server).await?;
         found.note("process", process(server)?);
         return Ok(found);
     }
     let mut found = Snapshot::default();
-    found.note("files", tree(&server.data_dir, usize::MAX, files)?);
+    found.note("files", tree(&server.data_dir, depth, files)?);
     Ok(found)
 }
 
