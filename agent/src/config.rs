@@ -5,7 +5,7 @@ use std::path::{Component, Path, PathBuf};
 
 use serde::Deserialize;
 
-use crate::error::{Result as StepResult, StepError};
+use crate::error::{Code, Result as StepResult, StepError};
 
 /// `agent.toml`. Unknown keys are refused.
 #[derive(Debug, Clone, Deserialize)]
@@ -287,13 +287,16 @@ impl AgentConfig {
         if self.allows(candidate) {
             return Ok(candidate);
         }
-        Err(StepError::new(format!(
-            "{path} on host {} lies outside the directories this agent may touch ({}); \
+        Err(StepError::new(
+            Code::DirectoryNotPermitted,
+            format!(
+                "{path} on host {} lies outside the directories this agent may touch ({}); \
              add its parent to `roots` in agent.toml and restart the agent, then try again; if the path is wrong, cancel, \
              correct the fleet file and apply it, start again",
-            self.host,
-            self.roots.iter().map(|r| r.display().to_string()).collect::<Vec<_>>().join(", "),
-        )))
+                self.host,
+                self.roots.iter().map(|r| r.display().to_string()).collect::<Vec<_>>().join(", "),
+            ),
+        ))
     }
 
     /// Whether a step may touch this path: it is below a root and contains no `..`.

@@ -1,79 +1,186 @@
-//! Why a step failed, in the words that the operator reads.
+//! The error type of steps and requests.
 
+use std::error::Error;
 use std::fmt::Display;
+use std::ops::Deref;
 
-use crate::redact::redacted;
+use pgleap_proto::agent::Failed;
+pub use pgleap_proto::{Code, Diagnostic};
+use tokio_postgres::error::SqlState;
+use tonic::Status;
 
-/// The reason why a step stopped. The message has one or two sentences: what, where, why, and what to do.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{message}")]
+use crate::reporting::redact::redacted;
+
+/// Why a step or a request failed. Secrets and row contents are masked in every field.
+#[derive(Debug, Clone, PartialEq, thiserror::Error)]
+#[error("{diagnostic}")]
 pub struct StepError {
-    /// For the operator.
-    pub message: String,
+    /// Code, message, detail, hint and SQLSTATE.
+    pub diagnostic: Diagnostic,
     /// Log lines, control data, or the last output of a program.
     pub evidence: Vec<String>,
-    /// Whether the step only ran out of time, so that another try may succeed.
-    pub late: bool,
+    /// Whether the only cause is a time limit, so that another attempt may succeed.
+    pub timed_out: bool,
 }
 
 /// The result of everything that a step does.
 pub type Result<T, E = StepError> = std::result::Result<T, E>;
 
 impl StepError {
-    /// An error without evidence. Masks secrets in the message.
-    pub fn new(message: impl Into<String>) -> StepError {
-        StepError { message: redacted(message), evidence: Vec::new(), late: false }
+    /// An error with a code.
+    pub fn new(code: Code, message: impl Into<String>) -> StepError {
+        Diagnostic::new(code, message).into()
     }
 
-    /// An error because the time was too short.
-    pub fn late(message: impl Into<String>) -> StepError {
-        StepError { late: true, ..StepError::new(message) }
+    /// An error that has no code of its own. A caller can supply one with [`StepError::or_code`].
+    pub fn unspecified(message: impl Into<String>) -> StepError {
+        Diagnostic::unspecified(message).into()
     }
 
-    /// Adds lines of evidence. Masks secrets in them.
+    /// An error whose only cause is a time limit.
+    pub fn timeout(code: Code, message: impl Into<String>) -> StepError {
+        StepError { timed_out: true, ..StepError::new(code, message) }
+    }
+
+    /// Replaces the code.
+    #[must_use]
+    pub fn with_code(self, code: Code) -> StepError {
+        StepError { diagnostic: self.diagnostic.with_code(code), ..self }
+    }
+
+    /// Sets the code unless the error has one already.
+    #[must_use]
+    pub fn or_code(self, code: Code) -> StepError {
+        StepError { diagnostic: self.diagnostic.or_code(code), ..self }
+    }
+
+    /// Appends sentences to the detail.
+    #[must_use]
+    pub fn with_detail(self, detail: impl Into<String>) -> StepError {
+        StepError { diagnostic: self.diagnostic.with_detail(redacted(detail)), ..self }
+    }
+
+    /// Appends sentences to the hint.
+    #[must_use]
+    pub fn with_hint(self, hint: impl Into<String>) -> StepError {
+        StepError { diagnostic: self.diagnostic.with_hint(redacted(hint)), ..self }
+    }
+
+    /// Puts `context: ` before the message, and keeps everything else.
+    #[must_use]
+    pub fn context(self, context: impl Display) -> StepError {
+        StepError { diagnostic: self.diagnostic.context(redacted(context.to_string())), ..self }
+    }
+
+    /// Appends lines of evidence.
     #[must_use]
     pub fn with_evidence<L: Into<String>>(mut self, lines: impl IntoIterator<Item = L>) -> StepError {
         self.evidence.extend(lines.into_iter().map(redacted));
         self
     }
-}
 
-/// Adds to a lower layer's error what the agent was doing.
-pub trait WithContext<T> {
-    /// Turns the error into a [`StepError`] that reads `with_context: error`.
-    ///
-    /// # Errors
-    /// The given one, with its context.
-    fn with_context<D: Display>(self, doing: impl FnOnce() -> D) -> Result<T>;
-}
+    /// Whether PostgreSQL reported this SQLSTATE.
+    pub fn has_sqlstate(&self, state: &SqlState) -> bool {
+        self.sqlstate == state.code()
+    }
 
-impl<T, E: std::error::Error> WithContext<T> for std::result::Result<T, E> {
-    fn with_context<D: Display>(self, doing: impl FnOnce() -> D) -> Result<T> {
-        self.map_err(|error| {
-            let mut message = format!("{}: {error}", doing());
-            // Often only the cause is useful, above all with tokio-postgres' "db error".
-            let mut source = error.source();
-            while let Some(cause) = source {
-                let cause_text = cause.to_string();
-                if !message.contains(&cause_text) {
-                    message.push_str(": ");
-                    message.push_str(&cause_text);
-                }
-                source = cause.source();
-            }
-            StepError::new(message)
-        })
+    /// The error as the result of a unary call. The evidence follows the text, on lines of its own.
+    pub fn into_status(self, code: tonic::Code) -> Status {
+        let status = self.diagnostic.into_status(code);
+        let text = std::iter::once(status.message().to_owned()).chain(self.evidence).collect::<Vec<_>>();
+        Status::with_details(code, text.join("\n"), status.details().to_vec().into())
+    }
+
+    /// Converts the error of a lower layer, including its causes.
+    pub fn from_error(error: &(dyn Error + 'static)) -> StepError {
+        if let Some(error) = error.downcast_ref::<StepError>() {
+            return StepError { timed_out: false, ..error.clone() };
+        }
+        if let Some(diagnostic) = error.downcast_ref::<Diagnostic>() {
+            return diagnostic.clone().into();
+        }
+        let postgres = error.downcast_ref::<tokio_postgres::Error>();
+        let Some(report) = postgres.and_then(tokio_postgres::Error::as_db_error) else {
+            let error = StepError::unspecified(pgleap_common::error_chain(error));
+            let closed = postgres.is_some_and(tokio_postgres::Error::is_closed);
+            return if closed { error.with_code(Code::StatementInterrupted) } else { error };
+        };
+        // The label makes the redaction treat every parenthesis as row contents, whatever the server's language.
+        let detail = redacted(format!("DETAIL: {}", report.detail().unwrap_or_default()));
+        let error = StepError::from(Diagnostic {
+            detail: detail.trim_start_matches("DETAIL: ").to_owned(),
+            hint: report.hint().unwrap_or_default().to_owned(),
+            sqlstate: report.code().code().to_owned(),
+            ..Diagnostic::unspecified(report.message())
+        });
+        let interrupted = [SqlState::LOCK_NOT_AVAILABLE, SqlState::QUERY_CANCELED].contains(report.code());
+        if interrupted { error.with_code(Code::StatementInterrupted) } else { error }
     }
 }
 
-/// Returns a part of an action that the coordinator has to send.
-///
-/// # Errors
-/// Names the missing part. The coordinator then is older or newer than this agent.
+impl Deref for StepError {
+    type Target = Diagnostic;
+
+    fn deref(&self) -> &Diagnostic {
+        &self.diagnostic
+    }
+}
+
+impl From<Diagnostic> for StepError {
+    fn from(diagnostic: Diagnostic) -> StepError {
+        let diagnostic = Diagnostic {
+            message: redacted(diagnostic.message),
+            detail: redacted(diagnostic.detail),
+            hint: redacted(diagnostic.hint),
+            ..diagnostic
+        };
+        StepError { diagnostic, evidence: Vec::new(), timed_out: false }
+    }
+}
+
+impl From<StepError> for Failed {
+    fn from(error: StepError) -> Failed {
+        Failed::new(error.diagnostic, error.evidence)
+    }
+}
+
+/// Adds what the agent was doing to the error of a lower layer.
+pub trait WithContext<T> {
+    /// Converts the error into a [`StepError`] with the message `context: error`.
+    fn with_context<D: Display>(self, context: impl FnOnce() -> D) -> Result<T>;
+}
+
+impl<T, E: Error + 'static> WithContext<T> for std::result::Result<T, E> {
+    fn with_context<D: Display>(self, context: impl FnOnce() -> D) -> Result<T> {
+        self.map_err(|error| StepError::from_error(&error).context(context()))
+    }
+}
+
+/// The methods of [`StepError`] that choose its code, for a result.
+pub trait WithCode {
+    /// Replaces the error's code.
+    #[must_use]
+    fn with_code(self, code: Code) -> Self;
+
+    /// Sets the error's code unless it has one already.
+    #[must_use]
+    fn or_code(self, code: Code) -> Self;
+}
+
+impl<T> WithCode for Result<T> {
+    fn with_code(self, code: Code) -> Self {
+        self.map_err(|error| error.with_code(code))
+    }
+
+    fn or_code(self, code: Code) -> Self {
+        self.map_err(|error| error.or_code(code))
+    }
+}
+
+/// Returns a field of a request that the coordinator has to set.
 pub fn required<'m, T>(field: &'m Option<T>, name: &str) -> Result<&'m T> {
     field.as_ref().ok_or_else(|| {
-        StepError::new(format!(
-            "the request lacks \"{name}\": coordinator and agent are of different versions; install the same on both"
-        ))
+        StepError::new(Code::IncompatibleRequest, format!("the request has no field \"{name}\""))
+            .with_hint("Install the same pgleap version on the coordinators and the agent.")
     })
 }

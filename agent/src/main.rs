@@ -152,11 +152,11 @@ fn main() -> ExitCode {
             ended(forget_group(&config, abandon_steps), REFUSED)
         }
         // Both run without a runtime, because they must stay single-threaded.
-        Command::ExecJob { directory, parent: None } => pgleap_agent::jobs::supervise(directory),
+        Command::ExecJob { directory, parent: None } => pgleap_agent::host::jobs::supervise(directory),
         Command::ExecJob { directory, parent: Some(pid) } => {
-            pgleap_agent::jobs::become_program(directory, pid)
+            pgleap_agent::host::jobs::become_program(directory, pid)
         }
-        Command::Launch => pgleap_agent::program::launch::serve(),
+        Command::Launch => pgleap_agent::host::program::launch::serve(),
         Command::Rsh(arguments) => pgleap_agent::relink::rsh_main(arguments),
     }
 }
@@ -185,7 +185,7 @@ fn check(file: &std::path::Path) -> anyhow::Result<()> {
 }
 
 fn forget_group(config: &std::path::Path, abandon_steps: bool) -> anyhow::Result<()> {
-    let forgotten = pgleap_agent::group::forget(&AgentConfig::load(config)?, abandon_steps)?;
+    let forgotten = pgleap_agent::state::group::forget(&AgentConfig::load(config)?, abandon_steps)?;
     match forgotten {
         Some(group) => writeln!(io::stdout(), "{group}")?,
         None => writeln!(io::stderr(), "no group of coordinators has given orders to this agent yet")?,

@@ -54,14 +54,14 @@ pub async fn connect(address: &str, host: &str, identity: &TlsIdentity) -> Resul
 }
 
 fn timed_out(doing: impl FnOnce() -> String) -> StepError {
-    StepError::new(format!("{}: no answer within {} seconds", doing(), CONNECT.as_secs()))
+    StepError::unspecified(format!("{}: no answer within {} seconds", doing(), CONNECT.as_secs()))
 }
 
 /// Says which host refused what, and why.
 pub fn refused(host: &str, doing: &str, status: &Status) -> StepError {
     let lost = matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Cancelled);
     let cure = if lost { "; the connection was lost: retry when that agent is back" } else { "" };
-    StepError::new(format!("{doing} on host {host}: {}{cure}", status.message()))
+    StepError::unspecified(format!("{doing} on host {host}: {}{cure}", status.message()))
 }
 
 #[cfg(test)]

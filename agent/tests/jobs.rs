@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use pgleap_agent::jobs::{JobStatus, Jobs};
-use pgleap_agent::program::Program;
-use pgleap_agent::report::Reporter;
+use pgleap_agent::host::jobs::{JobStatus, Jobs};
+use pgleap_agent::host::program::Program;
+use pgleap_agent::reporting::report::Reporter;
 use support::until;
 
 const AGENT: &str = env!("CARGO_BIN_EXE_pgleap-agent");

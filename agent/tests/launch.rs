@@ -12,7 +12,7 @@ use std::process::{Child, Command, Stdio};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use pgleap_agent::program::Program;
+use pgleap_agent::host::program::Program;
 
 /// A `pg_ctl` whose "server" leaves it as a postmaster does, says in `ended` that SIGINT ended it, and then ends. Whoever runs tests in
 /// the background may have them ignore SIGINT, and a shell cannot trap what was ignored when it began, as a postmaster can: hence `env`.

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fake::{Behaviour, Fake, World, request};
-use pgleap_agent::journal::{Journal, JournalError, State};
 use pgleap_agent::run::{RunError, Runner, Watch};
+use pgleap_agent::state::journal::{Journal, JournalError, State};
 use pgleap_proto::agent::{Finished, Verb, finished::Outcome};
 use support::until;
 

@@ -13,4 +13,14 @@ pub mod quote;
 pub mod service;
 pub mod statements;
 pub mod tls;
+pub mod units;
 pub mod version;
+
+/// Formats an error with its causes, `outer: inner`. Omits a cause that an outer error has already quoted.
+pub fn error_chain(error: &dyn std::error::Error) -> String {
+    let causes = std::iter::successors(error.source(), |cause| cause.source()).map(ToString::to_string);
+    causes.fold(
+        error.to_string(),
+        |text, cause| if text.contains(&cause) { text } else { format!("{text}: {cause}") },
+    )
+}

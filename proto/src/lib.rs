@@ -3,18 +3,27 @@
 
 pub mod bounds;
 pub mod caller;
+mod code;
+mod diagnostic;
 pub mod fencing_token;
 pub mod lsn;
 mod pooler;
 pub mod side;
 
 pub use bounds::MAX_MESSAGE_BYTES;
+pub use code::{Code, UnknownCode};
+pub use generated::pgleap::diagnostic::v1::Diagnostic;
 pub use lsn::Lsn;
 
 /// Generated from `proto/pgleap/*.proto`; the documentation is there.
 #[allow(missing_docs, clippy::all, clippy::pedantic)]
 mod generated {
     pub mod pgleap {
+        pub mod diagnostic {
+            pub mod v1 {
+                tonic::include_proto!("pgleap.diagnostic.v1");
+            }
+        }
         pub mod node {
             pub mod v1 {
                 tonic::include_proto!("pgleap.node.v1");

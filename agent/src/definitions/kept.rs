@@ -15,7 +15,7 @@ use super::{Definitions, Object, Part};
 use crate::context::Context;
 use crate::error::{Result, StepError, WithContext};
 use crate::pg::sql;
-use crate::records::{self, Record};
+use crate::state::records::{self, Record};
 
 /// The definitions of one time.
 #[derive(Debug, Serialize, Deserialize)]
@@ -76,7 +76,7 @@ async fn keep_now(state_dir: &Path, operation: &str, node: &Node, state: State) 
 /// Files of large databases have tens of megabytes, so they are written and read beside the runtime's threads.
 async fn off_runtime<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
     let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(|error| StepError::new(format!("the agent shuts down: {error}")))?
+    done.map_err(|error| StepError::unspecified(format!("the agent shuts down: {error}")))?
 }
 
 /// Whether definitions are kept for this state.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::future::{try_join, try_join_all};
 
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::sql::Session;
 use crate::wait::Wait;
 
@@ -48,11 +48,14 @@ pub(super) async fn reload(session: &Session) -> Result<()> {
     while load_time_us(session).await? <= before {
         if !wait.again().await {
             let evidence = errors(session).await?;
-            return Err(StepError::new(format!(
-                "the server did not reload its configuration within {} seconds; {}",
-                LIMIT.as_secs(),
-                evidence.first().map_or("its log says why", String::as_str)
-            ))
+            return Err(StepError::new(
+                Code::FenceIneffective,
+                format!(
+                    "the server did not reload its configuration within {} seconds; {}",
+                    LIMIT.as_secs(),
+                    evidence.first().map_or("its log says why", String::as_str)
+                ),
+            )
             .with_evidence(evidence));
         }
     }
@@ -73,7 +76,7 @@ pub(super) async fn ask_to_reload(session: &Session) -> Result<()> {
     let (wrong, _) = try_join(hba_errors(session), asked).await?;
     match wrong.first() {
         None => Ok(()),
-        Some(first) => Err(StepError::new(format!(
+        Some(first) => Err(StepError::new(Code::FenceIneffective, format!(
             "the server does not take its client authentication file and goes on by the rules it had before: {first}"
         ))
         .with_evidence(wrong)),

@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
+use crate::host::processes::Child;
 use crate::pg::hba::Kept;
 use crate::pg::sql::{Session, TERMINATE};
-use crate::processes::Child;
 use crate::wait::Wait;
 
 /// A new process may take this long to appear in `pg_stat_activity`, where pgleap can judge it.
@@ -219,12 +219,15 @@ fn still_there(left: &[Child], known: &BTreeMap<i32, Activity>, limit: Duration)
         None => format!("process {} (\"{}\"), which has not logged in yet", child.pid, child.title()),
     };
     let who: Vec<String> = left.iter().map(describe).collect();
-    StepError::new(format!(
-        "{} of the clients' processes did not end within {} ms of being told to, first: {}",
-        who.len(),
-        limit.as_millis(),
-        who.first().map_or("", String::as_str)
-    ))
+    StepError::new(
+        Code::FenceIneffective,
+        format!(
+            "{} of the clients' processes did not end within {} ms of being told to, first: {}",
+            who.len(),
+            limit.as_millis(),
+            who.first().map_or("", String::as_str)
+        ),
+    )
     .with_evidence(who)
 }
 

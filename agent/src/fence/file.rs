@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
 
 /// Begins the first line of a fenced file. The operation and a digest follow.
 const MARK: &str = "# pgleap fence ";
@@ -121,10 +121,13 @@ impl HbaFile {
             }
         };
         String::from_utf8(bytes).map_err(|_| {
-            StepError::new(format!(
-                "{} holds bytes that are not UTF-8, so pgleap cannot narrow it: write it in UTF-8",
-                path.display()
-            ))
+            StepError::new(
+                Code::CannotFence,
+                format!(
+                    "{} holds bytes that are not UTF-8, so pgleap cannot narrow it: write it in UTF-8",
+                    path.display()
+                ),
+            )
         })
     }
 
@@ -150,20 +153,26 @@ impl HbaFile {
             return Ok(notes);
         }
         if self.original()? != made_from {
-            return Err(StepError::new(format!(
-                "{} was changed by somebody while it was about to be fenced; try again",
-                self.path.display()
-            )));
+            return Err(StepError::new(
+                Code::FenceOverwritten,
+                format!(
+                    "{} was changed by somebody while it was about to be fenced; try again",
+                    self.path.display()
+                ),
+            ));
         }
         match (content(&current), content(text.as_bytes())) {
             (Content::Open, _) if self.keep_original(text, &mut notes)? => return Ok(notes),
             (Content::Fenced { operation: found, .. }, Content::Fenced { operation, .. })
                 if found != operation =>
             {
-                return Err(StepError::new(format!(
-                    "{} is a fence of another operation, {found}; cancel or finish that one first",
-                    self.path.display()
-                )));
+                return Err(StepError::new(
+                    Code::OtherOperationsFence,
+                    format!(
+                        "{} is a fence of another operation, {found}; cancel or finish that one first",
+                        self.path.display()
+                    ),
+                ));
             }
             (Content::Fenced { intact: false, .. }, _) => self.keep_edited(&current, &mut notes)?,
             _ => {}

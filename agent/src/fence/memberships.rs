@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::error::{Result, WithContext};
 use crate::pg::hba::{self, Answers, Kept};
 use crate::pg::sql::Session;
-use crate::records::{self, Record};
+use crate::state::records::{self, Record};
 
 /// What a server has said about all roles that a fence may let in.
 #[derive(Debug, Default, Serialize, Deserialize)]

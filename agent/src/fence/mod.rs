@@ -36,12 +36,12 @@ pub(crate) use rewritten::resume;
 pub use schedulers::Scheduler;
 
 use crate::config::AgentConfig;
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
+use crate::host::processes::{self, Bystanders};
 use crate::pg::ctl::{self, ServerState};
 use crate::pg::hba::{self, Kept};
 use crate::pg::settings::configured;
 use crate::pg::sql::{self, Session};
-use crate::processes::{self, Bystanders};
 
 /// Whether clients are kept out of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -207,7 +207,7 @@ pub async fn prepare(config: &AgentConfig, node: &Node, operation: &str, logins:
     };
     confine(config, file.path())?;
     if operation.is_empty() || operation.contains(|c: char| c.is_whitespace() || c.is_control() || c == ':') {
-        return Err(StepError::new(format!("\"{operation}\" is not the name of an operation")));
+        return Err(StepError::unspecified(format!("\"{operation}\" is not the name of an operation")));
     }
     let made_from = file.original()?;
     let cannot =
@@ -234,12 +234,15 @@ fn confine(config: &AgentConfig, path: &Path) -> Result<()> {
     if config.allows(path) {
         return Ok(());
     }
-    Err(StepError::new(format!(
-        "the client authentication file {} on host {} lies outside the directories this agent may touch; add its \
+    Err(StepError::new(
+        Code::DirectoryNotPermitted,
+        format!(
+            "the client authentication file {} on host {} lies outside the directories this agent may touch; add its \
          directory to `roots` in agent.toml and restart the agent",
-        path.display(),
-        config.host
-    )))
+            path.display(),
+            config.host
+        ),
+    ))
 }
 
 impl Fence {
@@ -279,7 +282,7 @@ impl Fence {
     /// caller then has to [`lift`] the fence or to try again.
     pub async fn apply(&self, session: &Session, limit: Duration) -> Result<Applied> {
         let ServerState::Running { pid } = ctl::state(&self.node).await? else {
-            return Err(StepError::new(format!("node {} does not run", self.node.name)));
+            return Err(StepError::unspecified(format!("node {} does not run", self.node.name)));
         };
         let notes = self.put()?;
         // Both locks come before any session is ended, so that they bind every later session.
@@ -408,10 +411,13 @@ pub async fn open_clone(node: &Node) -> Result<Vec<String>> {
 
 fn check_operation(file: &HbaFile, node: &Node, operation: &str) -> Result<()> {
     match file.content()? {
-        Content::Fenced { operation: found, .. } if found != operation => Err(StepError::new(format!(
-            "node {} is fenced for operation {found}, not for {operation}; that one has to lift it",
-            node.name
-        ))),
+        Content::Fenced { operation: found, .. } if found != operation => Err(StepError::new(
+            Code::OtherOperationsFence,
+            format!(
+                "node {} is fenced for operation {found}, not for {operation}; that one has to lift it",
+                node.name
+            ),
+        )),
         _ => Ok(()),
     }
 }

@@ -7,9 +7,9 @@ use std::net::IpAddr;
 use pgleap_proto::node::Node;
 
 use super::Activity;
-use crate::addresses::own_addresses;
 use crate::config::AgentConfig;
 use crate::error::{Result, WithContext};
+use crate::host::addresses::own_addresses;
 use crate::patroni;
 use crate::pg::hba::{Kept, OwnPatroni};
 use crate::pg::sql::Session;

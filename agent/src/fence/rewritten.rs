@@ -28,11 +28,11 @@ use tokio::time::sleep;
 use super::{Content, Fence, HbaFile, apply, children};
 use crate::config::AgentConfig;
 use crate::error::{Result, WithContext};
+use crate::host::processes;
 use crate::patroni::is_written_by_patroni;
 use crate::pg::ctl::{self, ServerState};
 use crate::pg::sql;
-use crate::processes;
-use crate::records::{self, Record};
+use crate::state::records::{self, Record};
 
 /// Time between two checks of the file when no event arrives.
 const LOOK: Duration = Duration::from_secs(1);

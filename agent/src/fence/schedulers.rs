@@ -109,7 +109,7 @@ pub(crate) async fn running(session: &Session) -> Result<Option<Scheduler>> {
 /// Then, with the cure, or when the server does not answer.
 pub(crate) async fn refuse(node: &Node, session: &Session) -> Result<()> {
     match running(session).await? {
-        Some(scheduler) => Err(StepError::new(format!(
+        Some(scheduler) => Err(StepError::unspecified(format!(
             "node {} is not safe from writes: {scheduler}; stop that there, then try again",
             node.name
         ))),

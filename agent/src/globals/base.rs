@@ -11,7 +11,7 @@ use super::read;
 use super::renames::Renames;
 use super::state::{Key, State, Value};
 use crate::error::Result;
-use crate::records::{self, Record};
+use crate::state::records::{self, Record};
 
 /// A primary's own state from before it became the publisher. Differences that existed then are not replicated.
 #[derive(Debug, Serialize, Deserialize)]

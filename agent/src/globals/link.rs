@@ -80,7 +80,7 @@ impl Link {
         let host = &self.publisher.host;
         match tokio::time::timeout(ANSWER, call).await.with_context(|| format!("{doing} on host {host}"))? {
             Ok(reply) => Ok(reply.into_inner()),
-            Err(status) if status.code() == Code::Unimplemented => Err(StepError::new(format!(
+            Err(status) if status.code() == Code::Unimplemented => Err(StepError::unspecified(format!(
                 "{doing} on host {host}: its agent is too old for this operation; replace the agent on host {host}"
             ))),
             Err(status) => Err(peer_client::refused(host, doing, &status)),

@@ -5,7 +5,7 @@ use pgleap_proto::traffic::LeftDdl;
 use super::state::{Key, Property};
 use super::statements::granted;
 use crate::pg::sql::ident;
-use crate::redact::redacted;
+use crate::reporting::redact::redacted;
 
 /// A change that was not applied. Each merge finds its problems anew.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -8,7 +8,7 @@ use pgleap_proto::node::Node;
 use super::base::Initial;
 use super::read;
 use crate::error::{Result, WithContext};
-use crate::records;
+use crate::state::records;
 
 pub async fn globals(state_dir: &Path, node: &Node, request: &GlobalsRequest) -> Result<GlobalsReply> {
     let doing = || "encoding roles and settings";

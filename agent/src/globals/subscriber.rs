@@ -19,9 +19,11 @@ use super::state::{Key, Snapshot, State};
 use super::{Mode, legacy, read, versions};
 use crate::config::AgentConfig;
 use crate::error::{Result, StepError, WithContext, required};
+use crate::fence;
+use crate::patroni;
 use crate::pg::sql::{self, Session, ident};
+use crate::state::records;
 use crate::upgrade::altered_settings::{self, Outcome};
-use crate::{fence, patroni, records};
 
 /// When a merge runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -193,7 +195,7 @@ pub(crate) async fn subscribes(session: &Session, cluster: &Cluster, side: Side)
 /// The parser's own message could quote a secret.
 fn decode<T: serde::de::DeserializeOwned>(json: &[u8]) -> Result<T> {
     serde_json::from_slice(json).map_err(|_| {
-        StepError::new("the roles and settings from the other agent cannot be read; install the same version on both hosts")
+        StepError::unspecified("the roles and settings from the other agent cannot be read; install the same version on both hosts")
     })
 }
 

@@ -46,7 +46,7 @@ pub async fn copy_options(
             // The error's context could contain the statement.
             let reason =
                 error.as_db_error().map_or_else(|| error.to_string(), |error| error.message().to_owned());
-            result = Err(StepError::new(format!(
+            result = Err(StepError::unspecified(format!(
                 "user mapping for {} on server {}: {reason}",
                 own.role, own.server
             )));

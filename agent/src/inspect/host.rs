@@ -3,7 +3,7 @@
 use pgleap_proto::agent::HostFacts;
 
 use crate::config::AgentConfig;
-use crate::program::Program;
+use crate::host::program::Program;
 
 pub(super) async fn facts(config: &AgentConfig) -> HostFacts {
     let first_line = |text: &str| text.lines().next().unwrap_or_default().trim().to_owned();

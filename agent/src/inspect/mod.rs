@@ -6,11 +6,13 @@ mod binaries;
 mod database;
 mod directory;
 mod host;
+pub mod lag;
 mod outage;
 mod patroni;
 mod reach;
 mod refusals;
 mod server;
+pub mod statements;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -29,8 +31,8 @@ use pgleap_proto::traffic::{Balancer, Pooler, Side};
 use crate::config::AgentConfig;
 use crate::error::{Result, WithContext};
 use crate::fence;
+use crate::host::mounts;
 use crate::monitor::reads::balancer;
-use crate::mounts;
 use crate::pg::{control, hba, sql};
 use crate::pooler::{self, Ends, SessionPools};
 

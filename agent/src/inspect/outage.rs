@@ -7,11 +7,11 @@ use pgleap_proto::agent::Outage;
 use pgleap_proto::node::Node;
 
 use crate::config::AgentConfig;
-use crate::mounts;
+use crate::host::mounts;
 use crate::pg::ctl::{self, ServerState};
 use crate::pg::marker;
 use crate::pg::server_log::{ServerLog, complaint};
-use crate::redact::redacted;
+use crate::reporting::redact::redacted;
 
 /// With fewer free bytes a server cannot make another file of WAL.
 const SEGMENT: u64 = 16 << 20;

@@ -11,8 +11,8 @@ use tokio_postgres::Row;
 use super::database;
 use crate::error::{Result, WithContext};
 use crate::pg::sql::Session;
-use crate::redact::without_secrets;
-use crate::values::statement;
+use crate::reporting::redact::without_secrets;
+use crate::reporting::values::statement;
 
 /// Number of databases to read at the same time.
 const PARALLEL: usize = 4;
@@ -47,7 +47,7 @@ pub(super) async fn facts(node: &Node, session: &Session, contents: bool) -> Res
         |row: &Row| PatroniSession { user: row.get(0), client_addr: row.get(1), let_in: row.get(2) };
     facts.patroni_sessions = query(session, PATRONI).await?.iter().map(patroni).collect();
     // Patronis of other members also have sessions here, and do not count.
-    facts.patroni_sessions.retain(|found| crate::addresses::is_of_own_host(&found.client_addr));
+    facts.patroni_sessions.retain(|found| crate::host::addresses::is_of_own_host(&found.client_addr));
     facts.sessions = query(session, SESSIONS).await?.iter().map(client).collect();
     if let Some(row) = query(session, UPSTREAM).await?.first() {
         facts.upstream_host = row.get(0);

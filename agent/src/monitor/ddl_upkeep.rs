@@ -14,12 +14,13 @@ use pgleap_proto::traffic::Cluster;
 use super::keeper::MonitoredNode;
 use crate::config::AgentConfig;
 use crate::error::{Result, StepError, WithContext};
+use crate::fence;
+use crate::globals;
 use crate::pg::ddl::{self, Installed};
 use crate::pg::hazards;
 use crate::pg::sql::{self, Session};
 use crate::switchover::rush;
 use crate::wait::Wait;
-use crate::{fence, globals};
 
 /// Each round logs in to every database.
 const EVERY: Duration = Duration::from_secs(10);
@@ -125,7 +126,7 @@ impl Upkeep {
         let (horizon, wait) = (self.listed.get(database), Wait::of(EVERY));
         while session.execute(OLDER, &[&horizon]).await.with_context(doing)? > 0 {
             if !wait.again().await {
-                return Err(StepError::new("the migration waits for a long transaction"));
+                return Err(StepError::unspecified("the migration waits for a long transaction"));
             }
         }
         Ok(())

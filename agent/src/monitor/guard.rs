@@ -23,7 +23,7 @@ use crate::error::Result;
 use crate::fence;
 use crate::fence::hold;
 use crate::pg::{sql, subscription_owner};
-use crate::records::{self, Guarded};
+use crate::state::records::{self, Guarded};
 
 /// Time between two checks of the newest sample.
 const JUDGE: Duration = Duration::from_millis(250);

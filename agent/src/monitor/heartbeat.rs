@@ -63,8 +63,9 @@ impl HeartbeatWriter {
         // Connects before it takes the lock, because connecting takes longer than a fence should wait.
         self.open(node, databases).await;
         let any = databases.iter().find_map(|database| self.sessions.get(database));
-        let any =
-            any.ok_or_else(|| StepError::new(format!("no database of node {} can be reached", node.name)))?;
+        let any = any.ok_or_else(|| {
+            StepError::unspecified(format!("no database of node {} can be reached", node.name))
+        })?;
         if sql::in_recovery(any).await? {
             return Ok(Found::Standby);
         }
@@ -126,7 +127,7 @@ impl HeartbeatWriter {
         let beats = databases.iter().map(|database| async move {
             let doing = || format!("writing the marker of database \"{database}\" of node {}", node.name);
             let Some(session) = sessions.get(database) else {
-                return Err(StepError::new(format!("{}: no session can be had", doing())));
+                return Err(StepError::unspecified(format!("{}: no session can be had", doing())));
             };
             tokio::time::timeout(2 * LIMIT, session.batch_execute(update))
                 .await

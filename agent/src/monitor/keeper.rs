@@ -30,7 +30,7 @@ use crate::fence::hold;
 use crate::pg::hazards::Hazard;
 use crate::pg::sql;
 use crate::pg::subscriptions::{self, Launcher};
-use crate::records::{self, KeptBalancer};
+use crate::state::records::{self, KeptBalancer};
 
 /// Time between two scans of the records. Each node is sampled equally often.
 const SCAN: Duration = Duration::from_millis(500);

@@ -170,7 +170,11 @@ impl Asker {
     async fn ask(&mut self) -> Result<Answer, String> {
         let answered = tokio::time::timeout(PATIENCE, self.exchange()).await;
         let answered = answered.unwrap_or_else(|_| {
-            Err(StepError::new(format!("{} gave no answer in {} s", self.leader.agent, PATIENCE.as_secs())))
+            Err(StepError::unspecified(format!(
+                "{} gave no answer in {} s",
+                self.leader.agent,
+                PATIENCE.as_secs()
+            )))
         });
         answered.map_err(|error| {
             self.client = None;

@@ -45,9 +45,9 @@ use tokio::net::TcpListener;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::config::AgentConfig;
-use crate::error::{Result, StepError};
-use crate::fencing_tokens::FencingToken;
+use crate::error::{Code, Result, StepError};
 use crate::pg::history;
+use crate::state::fencing_tokens::FencingToken;
 use crate::validate::record;
 
 use crate::wal_guard::WalGuards;
@@ -217,7 +217,7 @@ fn listen(address: SocketAddr) -> std::result::Result<TcpListener, NoPort> {
 /// When the request names no side.
 pub fn side(value: i32) -> Result<Side> {
     Side::of_message(value).ok_or_else(|| {
-        StepError::new(
+        StepError::new(Code::IncompatibleRequest,
             "the request names no side: coordinator and agent are of different versions; install the same on both",
         )
     })

@@ -12,7 +12,7 @@ use pgleap_proto::traffic::{Cluster, LeftDdl};
 use super::keeper::MonitoredNode;
 use crate::config::AgentConfig;
 use crate::error::Result;
-use crate::report::Reporter;
+use crate::reporting::report::Reporter;
 use crate::resync::Resync;
 use crate::switchover::rush;
 use crate::validate::request::{Compare, in_background};

@@ -17,9 +17,9 @@ use super::{check_scope, entry, rest};
 use crate::config::{AgentConfig, PatroniConfig, SeedConfig};
 use crate::context::Context;
 use crate::error::required;
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
+use crate::host::program::Program;
 use crate::pg::sql;
-use crate::program::Program;
 use crate::wait::Wait;
 
 /// Longest time for one of the commands.
@@ -126,10 +126,13 @@ impl<'n> Daemon<'n> {
         let (_, complaints) = read(&self.own, self.node, &self.patroni);
         let Some(first) = complaints.first() else { return Ok(()) };
         let lines = complaints.iter().map(|one| format!("{}; {}", one.what, one.cure));
-        Err(StepError::new(format!(
-            "node {} cannot be handed over to Patroni: {}; {}, then retry",
-            self.node.name, first.what, first.cure
-        ))
+        Err(StepError::new(
+            Code::PatroniFileMismatch,
+            format!(
+                "node {} cannot be handed over to Patroni: {}; {}, then retry",
+                self.node.name, first.what, first.cure
+            ),
+        )
         .with_evidence(lines))
     }
 
@@ -246,13 +249,16 @@ impl<'n> Daemon<'n> {
     }
 
     fn stuck(&self, state: &str) -> StepError {
-        StepError::new(format!(
-            "Patroni of node {} on host {} was started and has not taken the node over: {state}; its log says why, repair that and retry. \
+        StepError::new(
+            Code::PatroniTakeoverFailed,
+            format!(
+                "Patroni of node {} on host {} was started and has not taken the node over: {state}; its log says why, repair that and retry. \
              \"system ID mismatch\" there: the store has keys of an earlier try, remove them ({})",
-            self.node.name,
-            self.node.host,
-            self.removal()
-        ))
+                self.node.name,
+                self.node.host,
+                self.removal()
+            ),
+        )
     }
 
     /// Name of its cluster in the store.
@@ -288,14 +294,17 @@ impl<'n> Daemon<'n> {
         let wait = Wait::of(PATIENCE);
         while self.is_running().await.unwrap_or(true) {
             if !wait.again().await {
-                return Err(StepError::new(format!(
-                    "Patroni of node {} still answers on {} after its stop command ({} in agent.toml) has ended; stop it on host {}, \
+                return Err(StepError::new(
+                    Code::PatroniNotStopped,
+                    format!(
+                        "Patroni of node {} still answers on {} after its stop command ({} in agent.toml) has ended; stop it on host {}, \
                      then retry",
-                    self.node.name,
-                    self.rest.address(),
-                    self.section,
-                    self.node.host
-                )));
+                        self.node.name,
+                        self.rest.address(),
+                        self.section,
+                        self.node.host
+                    ),
+                ));
             }
         }
         Ok(())
@@ -304,16 +313,19 @@ impl<'n> Daemon<'n> {
     async fn command(&self, cx: &Context, verb: &str, command: &[String]) -> Result<()> {
         let Patroni { scope, .. } = &self.patroni;
         let Some((path, arguments)) = command.split_first() else {
-            return Err(StepError::new(format!(
-                "agent.toml of host {} has no {verb} command for Patroni of cluster {scope}; add what {} wants there, \
+            return Err(StepError::new(
+                Code::PatroniCommandMissing,
+                format!(
+                    "agent.toml of host {} has no {verb} command for Patroni of cluster {scope}; add what {} wants there, \
                  restart the agent, then retry",
-                self.node.host, self.section
-            )));
+                    self.node.host, self.section
+                ),
+            ));
         };
         let program = Program::new(path).args(arguments.iter().cloned());
         let ended = tokio::time::timeout(COMMAND, program.run()).await;
         let printed = ended.unwrap_or_else(|_| {
-            Err(StepError::new(format!("{path} did not end within {} seconds", COMMAND.as_secs())))
+            Err(StepError::unspecified(format!("{path} did not end within {} seconds", COMMAND.as_secs())))
         });
         let printed = printed.map_err(|error| StepError {
             message: format!(

@@ -8,7 +8,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
 
 /// The key with the records of the operations.
 const KEY: &str = "pgleap";
@@ -75,10 +75,13 @@ fn spared(config: &Value) -> Result<Vec<Value>> {
     match &config["ignore_slots"] {
         Value::Null => Ok(Vec::new()),
         Value::Array(entries) => Ok(entries.clone()),
-        other => Err(StepError::new(format!(
-            "ignore_slots in Patroni's configuration is no list ({other}), so that Patroni spares no slot; correct it with patronictl \
+        other => Err(StepError::new(
+            Code::PatroniConfigurationChanged,
+            format!(
+                "ignore_slots in Patroni's configuration is no list ({other}), so that Patroni spares no slot; correct it with patronictl \
              edit-config, then retry"
-        ))),
+            ),
+        )),
     }
 }
 

@@ -22,7 +22,7 @@ use pgleap_common::patroni::{Access, Address, Cluster, Config, Rest, Status};
 use pgleap_proto::node::{Node, Patroni};
 
 use crate::config::{AgentConfig, PatroniConfig};
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
 use crate::wait::Wait;
 
 pub use daemon::{Daemon, Role, Seen, to_come};
@@ -83,12 +83,15 @@ fn access(config: &AgentConfig, scope: &str) -> Result<Access> {
 pub async fn check_scope(rest: &Rest, patroni: &Patroni) -> Result<Status> {
     let status: Status = rest.get("/patroni").await.with_context(|| "asking Patroni who it is")?;
     if status.patroni.scope != patroni.scope {
-        return Err(StepError::new(format!(
-            "the REST API at {} is of cluster \"{}\", not of \"{}\"; cancel, correct rest or scope in the fleet file and apply it, start again",
-            rest.address(),
-            status.patroni.scope,
-            patroni.scope
-        )));
+        return Err(StepError::new(
+            Code::WrongPatroni,
+            format!(
+                "the REST API at {} is of cluster \"{}\", not of \"{}\"; cancel, correct rest or scope in the fleet file and apply it, start again",
+                rest.address(),
+                status.patroni.scope,
+                patroni.scope
+            ),
+        ));
     }
     Ok(status)
 }
@@ -126,10 +129,13 @@ pub async fn cycles(config: &AgentConfig, entry: &str, rest: &Rest, limit: Durat
         match went_on {
             Ok(true) => {}
             Ok(false) => {
-                return Err(StepError::new(format!(
-                    "Patroni of member {name} answers, but has not looked into its store for {} seconds; see its log, then retry",
-                    limit.as_secs()
-                )));
+                return Err(StepError::new(
+                    Code::PatroniConfigurationNotApplied,
+                    format!(
+                        "Patroni of member {name} answers, but has not looked into its store for {} seconds; see its log, then retry",
+                        limit.as_secs()
+                    ),
+                ));
             }
             Err(_) => silent.push(name),
         }

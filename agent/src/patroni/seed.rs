@@ -16,7 +16,7 @@ use super::template::{Part, Template};
 use super::{cycles, entry};
 use crate::config::{AgentConfig, SeedConfig};
 use crate::context::Context;
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
 use crate::wait::Wait;
 
 /// Name of the template's copy, in the directory that pgleap creates.
@@ -43,7 +43,7 @@ impl<'n> Seed<'n> {
     pub fn of(config: &AgentConfig, node: &'n Node, patroni: &'n SeedPatroni) -> Result<Seed<'n>> {
         let Some(own) = entry(config, &patroni.entry).and_then(|entry| entry.seed.clone()) else {
             let Complaint { what, cure } = no_entry(node, patroni);
-            return Err(StepError::new(format!("{what}; {cure}, then retry")));
+            return Err(StepError::unspecified(format!("{what}; {cure}, then retry")));
         };
         let daemon = Daemon::of_seed(config, node, patroni, &own)?;
         Ok(Seed { node, patroni, own, daemon })
@@ -60,10 +60,13 @@ impl<'n> Seed<'n> {
         };
         let Some(first) = complaints.first() else { return Ok(()) };
         let lines = complaints.iter().map(|one| format!("{}; {}", one.what, one.cure));
-        Err(StepError::new(format!(
-            "Patroni cannot make node {}: {}; {}, then retry",
-            self.node.name, first.what, first.cure
-        ))
+        Err(StepError::new(
+            Code::PatroniTemplateUnusable,
+            format!(
+                "Patroni cannot make node {}: {}; {}, then retry",
+                self.node.name, first.what, first.cure
+            ),
+        )
         .with_evidence(lines))
     }
 
@@ -75,7 +78,8 @@ impl<'n> Seed<'n> {
         self.check_template()?;
         let (Some(template), Some(directory)) = (&self.own.template, &self.own.config) else { return Ok(()) };
         let text = std::fs::read_to_string(template).with_context(|| template.display().to_string())?;
-        let parsed = Template::parse(&text, &template.display().to_string()).map_err(StepError::new)?;
+        let parsed =
+            Template::parse(&text, &template.display().to_string()).map_err(StepError::unspecified)?;
         let part = parsed.part(&Part { node: self.node, patroni: self.patroni, remote, slot, settings });
         let part = serde_json::to_string_pretty(&part).with_context(|| "writing Patroni's configuration")?;
         // JSON is valid YAML.
@@ -89,9 +93,9 @@ impl<'n> Seed<'n> {
                 directory.display()
             )
         };
-        crate::durable::private_directory(directory).with_context(doing)?;
-        crate::durable::write(&directory.join(TEMPLATE), text.as_bytes()).with_context(doing)?;
-        crate::durable::write(&directory.join(PART), part.as_bytes()).with_context(doing)
+        crate::host::durable::private_directory(directory).with_context(doing)?;
+        crate::host::durable::write(&directory.join(TEMPLATE), text.as_bytes()).with_context(doing)?;
+        crate::host::durable::write(&directory.join(PART), part.as_bytes()).with_context(doing)
     }
 
     /// Whether Patroni's configuration is written.
@@ -107,7 +111,7 @@ impl<'n> Seed<'n> {
         let Some(directory) = &self.own.config else { return Ok(()) };
         for name in [PART, TEMPLATE] {
             let path = directory.join(name);
-            crate::durable::remove(&path).with_context(|| format!("removing {}", path.display()))?;
+            crate::host::durable::remove(&path).with_context(|| format!("removing {}", path.display()))?;
         }
         // The directory stays if it contains other files.
         let _ = std::fs::remove_dir(directory);
@@ -167,7 +171,7 @@ impl<'n> Seed<'n> {
         if status.pause == pause {
             return Ok(());
         }
-        Err(StepError::new(format!(
+        Err(StepError::unspecified(format!(
             "Patroni of node {} does not say that it is {}; somebody else may have changed it back (patronictl {}), then retry",
             self.node.name,
             if pause { "paused" } else { "resumed" },

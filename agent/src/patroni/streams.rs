@@ -13,7 +13,7 @@ use pgleap_proto::node::{Conninfo, Node};
 use super::daemon::{Role, Seen};
 use super::seed::Seed;
 use crate::context::Context;
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::{sql, standby};
 use crate::wait::Wait;
 
@@ -117,12 +117,15 @@ impl Streams<'_> {
 
     fn stuck(&self, seed: &Seed<'_>, why: &str) -> StepError {
         let Node { name, host, .. } = self.node;
-        StepError::new(format!(
-            "Patroni of node {name} on host {host} was started, and the node does not stream: {why}; its log says why, repair that and \
+        StepError::new(
+            Code::PatroniSeedFailed,
+            format!(
+                "Patroni of node {name} on host {host} was started, and the node does not stream: {why}; its log says why, repair that and \
              retry. \"waiting for standby_leader to bootstrap\" there: it was killed while it made the first node; remove its keys ({}), \
              then retry",
-            seed.removal()
-        ))
+                seed.removal()
+            ),
+        )
     }
 }
 

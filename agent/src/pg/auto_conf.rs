@@ -20,7 +20,8 @@ pub fn edit(data_dir: &Path, changes: &[(&str, Option<&str>)]) -> Result<()> {
         Err(e) => return Err(e).with_context(|| path.display().to_string()),
     };
     let new = edited(&old, changes);
-    crate::durable::rewrite(&path, new.as_bytes()).with_context(|| format!("replacing {}", path.display()))
+    crate::host::durable::rewrite(&path, new.as_bytes())
+        .with_context(|| format!("replacing {}", path.display()))
 }
 
 fn edited(old: &str, changes: &[(&str, Option<&str>)]) -> String {

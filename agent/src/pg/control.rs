@@ -7,7 +7,7 @@ use pgleap_proto::Lsn;
 use pgleap_proto::node::{ControlData, Node};
 
 use super::program;
-use crate::error::{Result, StepError};
+use crate::error::{Code, Result, StepError};
 
 /// Reads the control file of a data directory with the node's own `pg_controldata`. The server may run.
 ///
@@ -17,8 +17,11 @@ pub async fn read(node: &Node, data_dir: &Path) -> Result<ControlData> {
     let data_dir = data_dir.to_string_lossy();
     let printed = program(node, "pg_controldata").arg("-D").arg(data_dir.as_ref()).run().await?;
     parse(&printed.stdout).map_err(|missing| {
-        StepError::new(format!("pg_controldata of {data_dir} printed no usable \"{missing}\""))
-            .with_evidence(printed.stdout.lines())
+        StepError::new(
+            Code::BinariesMismatch,
+            format!("pg_controldata of {data_dir} printed no usable \"{missing}\""),
+        )
+        .with_evidence(printed.stdout.lines())
     })
 }
 

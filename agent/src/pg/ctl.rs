@@ -9,7 +9,7 @@ use pgleap_proto::node::Node;
 use super::log_target::{self, LogTarget};
 use super::server_log::{ServerLog, complaint};
 use super::{primary_limits, program, sql};
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
 use crate::wait::Wait;
 
 /// Whether a server runs in a data directory.
@@ -79,10 +79,13 @@ pub async fn state(node: &Node) -> Result<ServerState> {
             Some(pid) => break pid,
             None if wait.again().await => {}
             None => {
-                return Err(StepError::new(format!(
-                    "{} does not begin with a process id; if no PostgreSQL runs in that directory, remove the file",
-                    file.display()
-                )));
+                return Err(StepError::new(
+                    Code::WrongServerConfiguration,
+                    format!(
+                        "{} does not begin with a process id; if no PostgreSQL runs in that directory, remove the file",
+                        file.display()
+                    ),
+                ));
             }
         }
     };
@@ -114,7 +117,7 @@ struct PgCtl {
 }
 
 impl PgCtl {
-    fn ctl(&self, verb: &str) -> crate::program::Program {
+    fn ctl(&self, verb: &str) -> crate::host::program::Program {
         program(&self.node, "pg_ctl").args([verb, "-D", &self.node.data_dir]).within(WAIT + SPARE)
     }
 
@@ -144,10 +147,10 @@ impl PgCtl {
         start.launch().await.map_err(|error| {
             let lines = said.lines();
             let why = complaint(&lines).map(|why| format!(": {why}")).unwrap_or_default();
-            StepError::new(format!(
-                "PostgreSQL of node {} did not start in {}{why}",
-                self.node.name, self.node.data_dir
-            ))
+            StepError::new(
+                Code::ServerStartFailed,
+                format!("PostgreSQL of node {} did not start in {}{why}", self.node.name, self.node.data_dir),
+            )
             .with_evidence(error.evidence)
             .with_evidence(lines.into_iter().rev().take(40).collect::<Vec<_>>().into_iter().rev())
         })?;
@@ -225,7 +228,7 @@ impl UnderPatroni {
     fn refuse(&self, what: &str, cure: &str, order: &str) -> StepError {
         let Node { name, host, patroni, .. } = &self.ctl.node;
         let scope = patroni.as_ref().map(|patroni| patroni.scope.as_str()).unwrap_or_default();
-        StepError::new(format!(
+        StepError::unspecified(format!(
             "node {name} is run by Patroni (cluster {scope}), which would undo it if pgleap {what} its server; {cure} on host {host}, then \
              retry{order}"
         ))

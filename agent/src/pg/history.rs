@@ -55,7 +55,7 @@ impl Fork {
 pub fn read(data_dir: &Path, timeline: u32) -> Result<Fork> {
     let fork = all(data_dir, timeline)?.pop();
     fork.ok_or_else(|| {
-        StepError::new(format!("{} names no parent timeline", path(data_dir, timeline).display()))
+        StepError::unspecified(format!("{} names no parent timeline", path(data_dir, timeline).display()))
     })
 }
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 use pgleap_common::statements::identity;
 
 use super::sql::Session;
-use crate::error::{Result, StepError, WithContext};
-use crate::report::Reporter;
+use crate::error::{Code, Result, StepError, WithContext};
+use crate::reporting::report::Reporter;
 use crate::wait::Wait;
 
 /// How long to try again if a table is in use. Each try waits 100 ms for the lock: an exclusive lock that
@@ -72,7 +72,7 @@ pub async fn keep(
     for row in &rows {
         let (oid, table): (u32, String) = (row.get(0), row.get(1));
         patiently(session, &replace, oid).await.map_err(|error| {
-            StepError::new(format!(
+            StepError::new(Code::NoReplicaIdentity, format!(
                 "UPDATE and DELETE would fail in table {table} of database \"{database}\" once it is published, and it cannot get \
                  another replica identity: {}; add a primary key, or wait until nobody holds it, then retry",
                 error.message
@@ -119,11 +119,14 @@ pub async fn wait_for_older_changes(
             told.restart();
         }
         if !wait.again().await {
-            return Err(StepError::new(format!(
-                "{who} has changed tables of database \"{database}\" and is still open after {} s: a table that it makes could not be \
+            return Err(StepError::new(
+                Code::UncapturedDdl,
+                format!(
+                    "{who} has changed tables of database \"{database}\" and is still open after {} s: a table that it makes could not be \
                  updated once it is published; end that transaction or wait for it, then retry",
-                limit.as_secs()
-            )));
+                    limit.as_secs()
+                ),
+            ));
         }
         let now = look().await?;
         older.retain(|one| now.iter().any(|(transaction, _)| *transaction == one.0));
@@ -146,7 +149,7 @@ pub async fn let_go(session: &Session, publication: &str, database: &str, report
     for row in session.query(identity::REPLACED, &[]).await.with_context(doing)? {
         let (oid, table): (u32, String) = (row.get(0), row.get(1));
         patiently(session, &give_back, oid).await.map_err(|error| {
-            StepError::new(format!(
+            StepError::new(Code::ReplicaIdentityNotRestored, format!(
                 "table {table} of database \"{database}\" does not get its replica identity back: {}; retry when it is not in use",
                 error.message
             ))

@@ -7,8 +7,8 @@ use std::path::Path;
 use pgleap_proto::node::Node;
 
 use super::{auto_conf, paths, settings};
-use crate::addresses::own_addresses;
 use crate::error::{Result, WithContext};
+use crate::host::addresses::own_addresses;
 
 const SETTING: &str = "listen_addresses";
 

@@ -88,7 +88,7 @@ pub fn write(directory: &Path, marker: &Marker) -> Result<()> {
 /// When the file cannot be written.
 pub fn write_file<T: Serialize>(path: &Path, content: &T) -> Result<()> {
     let bytes = serde_json::to_vec_pretty(content).with_context(|| path.display().to_string())?;
-    crate::durable::write(path, &bytes).with_context(|| format!("writing {}", path.display()))
+    crate::host::durable::write(path, &bytes).with_context(|| format!("writing {}", path.display()))
 }
 
 /// Whether any step of this operation made the directory.

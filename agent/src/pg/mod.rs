@@ -36,7 +36,7 @@ use pgleap_proto::node::Node;
 
 pub use pgleap_common::quote::conninfo;
 
-use crate::program::Program;
+use crate::host::program::Program;
 
 /// A program of the node's binaries, with the node's environment.
 pub fn program(node: &Node, name: &str) -> Program {

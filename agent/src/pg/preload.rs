@@ -5,7 +5,7 @@ use std::path::Path;
 
 use pgleap_proto::node::Node;
 
-use crate::error::{Result, StepError};
+use crate::error::{Code, Result, StepError};
 use crate::pg::program;
 
 /// The names in a list, read as `SplitDirectoriesString` (varlena.c) does: commas, blanks, double quotes.
@@ -45,10 +45,13 @@ pub async fn check(node: &Node, data_dir: &Path, list: &str) -> Result<()> {
         }
     }
     // Each library loads alone, so they do not work together, or not in this order.
-    Err(StepError::new(format!(
-        "shared_preload_libraries = {list} of node {} does not load with PostgreSQL {} of {}: {}",
-        node.name, node.major, node.bin_dir, whole.message
-    ))
+    Err(StepError::new(
+        Code::SettingRejected,
+        format!(
+            "shared_preload_libraries = {list} of node {} does not load with PostgreSQL {} of {}: {}",
+            node.name, node.major, node.bin_dir, whole.message
+        ),
+    )
     .with_evidence(whole.evidence))
 }
 
@@ -59,7 +62,7 @@ async fn load(node: &Node, data_dir: &Path, list: &str) -> Result<()> {
 }
 
 fn missing(node: &Node, library: &str, error: &StepError) -> StepError {
-    StepError::new(format!(
+    StepError::new(Code::SettingRejected, format!(
         "the library \"{library}\" of shared_preload_libraries cannot be loaded by PostgreSQL {major} of {bin} on host \
          {host}: install the package that carries it for PostgreSQL {major} (on Debian usually postgresql-{major}-{name}) \
          on every new node, or remove it from shared_preload_libraries of the old cluster and drop its extension",

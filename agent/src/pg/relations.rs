@@ -9,7 +9,7 @@ use pgleap_proto::node::{Conninfo, Node};
 
 use super::sql::{Session, literal};
 use super::upstream;
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
 use crate::wait::Wait;
 
 /// `(schema, table)` and the state in `pg_subscription_rel`; `r` is ready.
@@ -126,7 +126,7 @@ pub fn check_same(database: &str, found: &BTreeSet<String>) -> Result<()> {
         return Ok(());
     }
     let sample = found.iter().take(3).cloned().collect::<Vec<_>>().join("; ");
-    Err(StepError::new(format!(
+    Err(StepError::new(Code::TableSetsDiffer, format!(
         "in database \"{database}\" the subscription does not cover exactly the tables of its publication: {sample}; \
          make these tables the same on both sides, or wait until their rows are copied, then try again"
     ))

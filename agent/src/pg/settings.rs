@@ -5,7 +5,7 @@ use std::path::Path;
 use pgleap_proto::node::Node;
 
 use super::program;
-use crate::error::{Result, StepError};
+use crate::error::{Code, Result, StepError};
 
 /// The value of a setting in the node's configuration files, read by `postgres -C`. Ignores settings on the
 /// command line of a running server.
@@ -42,10 +42,13 @@ pub async fn check_data_directory(node: &Node) -> Result<()> {
         return Ok(());
     }
     let file = if node.config_file.is_empty() { "postgresql.conf" } else { &node.config_file };
-    Err(StepError::new(format!(
-        "the configuration of node {} ({file}) sets data_directory to {configured}, but its data directory is {}; correct \
+    Err(StepError::new(
+        Code::WrongServerConfiguration,
+        format!(
+            "the configuration of node {} ({file}) sets data_directory to {configured}, but its data directory is {}; correct \
          that line and retry; if another server uses the file, cancel, give the node one of its own (config_file in the fleet \
          file) and apply it, start again",
-        node.name, node.data_dir
-    )))
+            node.name, node.data_dir
+        ),
+    ))
 }

@@ -6,7 +6,7 @@ use pgleap_proto::Lsn;
 use tokio_postgres::Row;
 
 use super::sql::{self, Session};
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
 use crate::wait::Wait;
 
 /// How long a slot may stay in use after its walsender was told to end.
@@ -112,10 +112,13 @@ pub async fn check_free(session: &Session, needed: usize) -> Result<()> {
     if free >= needed as i64 {
         return Ok(());
     }
-    Err(StepError::new(format!(
-        "{needed} replication slots are needed, but only {free} of max_replication_slots = {most} are free; \
+    Err(StepError::new(
+        Code::TooFewSlots,
+        format!(
+            "{needed} replication slots are needed, but only {free} of max_replication_slots = {most} are free; \
          raise max_replication_slots (needs a restart), or drop slots that nobody needs (never those of an operation that is not over)"
-    )))
+        ),
+    ))
 }
 
 /// Drops a slot, and ends the process that still uses it. Succeeds if there is no such slot.
@@ -142,11 +145,14 @@ pub async fn drop(session: &Session, name: &str) -> Result<()> {
             }
         }
         if !wait.again().await {
-            return Err(StepError::new(format!(
-                "replication slot {name} stays in use (process {:?}) although that process was told to end; \
+            return Err(StepError::new(
+                Code::SlotNotDropped,
+                format!(
+                    "replication slot {name} stays in use (process {:?}) although that process was told to end; \
                  end what uses it, then retry",
-                found.active_pid
-            )));
+                    found.active_pid
+                ),
+            ));
         }
     }
 }

@@ -239,5 +239,7 @@ pub async fn existing(node: &Node, databases: &[String]) -> Result<Vec<String>> 
 /// When the column is not an LSN.
 pub fn lsn(row: &Row, column: &str) -> Result<Lsn> {
     let text: Option<&str> = row.try_get(column).with_context(|| format!("column {column}"))?;
-    text.map_or(Ok(Lsn::INVALID), |t| t.parse().map_err(|e| StepError::new(format!("column {column}: {e}"))))
+    text.map_or(Ok(Lsn::INVALID), |t| {
+        t.parse().map_err(|e| StepError::unspecified(format!("column {column}: {e}")))
+    })
 }

@@ -13,7 +13,7 @@ use super::sql::{self, Session};
 use super::upstream::{self, Identity};
 use super::{auto_conf, conninfo};
 use crate::context::Context;
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
 use crate::wait::Wait;
 
 /// How long a standby may neither stream nor replay before the step fails. This is longer than
@@ -69,7 +69,7 @@ pub fn write_upstream(node: &Node, upstream: &Conninfo, slot: &str) -> Result<()
     let changes = [("primary_conninfo", Some(conninfo.as_str())), ("primary_slot_name", Some(slot))];
     auto_conf::edit(data_dir, &changes)?;
     let signal = data_dir.join("standby.signal");
-    crate::durable::write(&signal, b"").with_context(|| format!("writing {}", signal.display()))?;
+    crate::host::durable::write(&signal, b"").with_context(|| format!("writing {}", signal.display()))?;
     remove_recovery_signal(node)
 }
 
@@ -84,7 +84,7 @@ pub fn remove_recovery_signal(node: &Node) -> Result<()> {
     if !signal.exists() {
         return Ok(());
     }
-    crate::durable::remove(&signal).with_context(|| format!("removing {}", signal.display()))
+    crate::host::durable::remove(&signal).with_context(|| format!("removing {}", signal.display()))
 }
 
 /// Command-line settings of a standby that pgleap starts. The standby uses no archive, follows its upstream's
@@ -189,12 +189,15 @@ pub async fn wait_for(
     loop {
         if manager.state().await? == ServerState::Stopped {
             let evidence = log.evidence(20);
-            return Err(StepError::new(format!(
-                "the standby {} ended while it was to catch up with {}; {}, repair that and retry",
-                node.name,
-                upstream::place(upstream),
-                complaint(&evidence).unwrap_or("its log says why")
-            ))
+            return Err(StepError::new(
+                Code::StandbyNotStreaming,
+                format!(
+                    "the standby {} ended while it was to catch up with {}; {}, repair that and retry",
+                    node.name,
+                    upstream::place(upstream),
+                    complaint(&evidence).unwrap_or("its log says why")
+                ),
+            )
             .with_evidence(evidence));
         }
         if session.as_ref().is_none_or(|session| session.is_closed()) {
@@ -281,7 +284,7 @@ impl<'a> Watch<'a> {
             wanted => format!(" on timeline {wanted} (it is on {})", now.timeline),
         };
         let how = if now.is_streaming() { "does not reach" } else { "does not stream and so cannot reach" };
-        StepError::new(format!(
+        StepError::unspecified(format!(
             "the standby {} {how} {}{timeline} of {}; it replayed up to {}: {cure}",
             self.node.name,
             self.goal.lsn,

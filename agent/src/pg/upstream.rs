@@ -6,8 +6,8 @@ use pgleap_proto::node::{Conninfo, Node};
 use serde::de::DeserializeOwned;
 
 use super::{conninfo, program};
-use crate::error::{Result, StepError, WithContext};
-use crate::program::Program;
+use crate::error::{Code, Result, StepError, WithContext};
+use crate::host::program::Program;
 
 /// What a server says about itself over the replication protocol.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -34,8 +34,11 @@ pub async fn identify(node: &Node, upstream: &Conninfo) -> Result<Identity> {
     let psql = psql.args(["-c", "IDENTIFY_SYSTEM", "-c", "SHOW server_version_num"]);
     let printed = psql.run().await.map_err(|e| unreachable(node, upstream, "for replication", e))?;
     parse_identity(&printed.stdout).ok_or_else(|| {
-        StepError::new(format!("{} answered IDENTIFY_SYSTEM with something unknown", place(upstream)))
-            .with_evidence(printed.stdout.lines())
+        StepError::new(
+            Code::NotPostgres,
+            format!("{} answered IDENTIFY_SYSTEM with something unknown", place(upstream)),
+        )
+        .with_evidence(printed.stdout.lines())
     })
 }
 
@@ -135,7 +138,7 @@ pub async fn check_leads(node: &Node, upstream: &Conninfo, database: &str) -> Re
     if !standby {
         return Ok(());
     }
-    Err(StepError::new(format!(
+    Err(StepError::unspecified(format!(
         "{} is a standby now: the old cluster has failed over; retry, which goes on if its new leader has the slots (failover slots, from 17 \
          on) or the former one leads again; else cancel, then start again",
         place(upstream)
@@ -151,7 +154,7 @@ fn unreachable(node: &Node, upstream: &Conninfo, how: &str, error: StepError) ->
     } else {
         "check address, pg_hba.conf, user and password file"
     };
-    StepError::new(format!("node {} cannot ask {} {how}: {said}; {cure}", node.name, place(upstream)))
+    StepError::unspecified(format!("node {} cannot ask {} {how}: {said}; {cure}", node.name, place(upstream)))
         .with_evidence(error.evidence)
 }
 

@@ -9,8 +9,8 @@ use nix::unistd::{Group, User, geteuid};
 use pgleap_common::quote::sh;
 
 use crate::config::AgentConfig;
-use crate::durable;
 use crate::error::{Result, StepError, WithContext};
+use crate::host::durable;
 
 /// Names of the files that an operation keeps beside a configuration file.
 #[derive(Debug, Clone, Copy)]
@@ -175,7 +175,7 @@ fn with_cure(error: &io::Error, file: &Path, metadata: &Metadata) -> StepError {
         }
         _ => String::new(),
     };
-    StepError::new(format!("{error}{cure}"))
+    StepError::unspecified(format!("{error}{cure}"))
 }
 
 /// PURE: what lets the agent replace a file, which a group goes on reading. New files get the group of their directory.

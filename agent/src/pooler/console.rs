@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage, SimpleQueryRow};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
 
 /// Longest wait for a connection to a local process.
 const CONNECT: Duration = Duration::from_secs(3);
@@ -44,11 +44,17 @@ impl Console {
         let doing = || format!("connecting to the admin console of {process} as user \"{user}\" ({cure})");
         let connected = tokio::time::timeout(CONNECT, config.connect(NoTls)).await;
         let silent = |_| {
-            StepError::late(format!("{}: it did not answer within {} seconds", doing(), CONNECT.as_secs()))
+            StepError::timeout(
+                Code::PoolerNotStaged,
+                format!("{}: it did not answer within {} seconds", doing(), CONNECT.as_secs()),
+            )
         };
         let (client, connection) = match connected.map_err(silent)? {
             Err(error) if is_crowded(&error) => {
-                return Err(StepError::late(format!("{}: it did not answer those who came before", doing())));
+                return Err(StepError::timeout(
+                    Code::PauseLimitExceeded,
+                    format!("{}: it did not answer those who came before", doing()),
+                ));
             }
             connected => connected.with_context(doing)?,
         };
@@ -89,11 +95,10 @@ impl Console {
     pub async fn ask(&self, command: &str) -> Result<Vec<SimpleQueryRow>> {
         let answer = tokio::time::timeout(ANSWER, self.wait_for(command)).await;
         answer.map_err(|_| {
-            StepError::late(format!(
-                "{} did not answer {command} within {} seconds",
-                self.process,
-                ANSWER.as_secs()
-            ))
+            StepError::timeout(
+                Code::PoolerNotStaged,
+                format!("{} did not answer {command} within {} seconds", self.process, ANSWER.as_secs()),
+            )
         })?
     }
 }

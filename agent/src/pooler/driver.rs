@@ -16,7 +16,7 @@ use super::pgdog::PgDogDriver;
 use super::state::ExcludedEntries;
 use crate::config::AgentConfig;
 use crate::error::required;
-use crate::error::{Result, StepError};
+use crate::error::{Code, Result, StepError};
 
 /// The server that a pooler points to, and the one that it shall point to. Each has the address and port that
 /// the pooler uses, which may be those of a proxy.
@@ -158,7 +158,7 @@ impl Absent {
 pub trait Driver: Send + std::fmt::Debug {
     /// How many clients wait for a server. Changes nothing.
     async fn waiting(&mut self) -> Result<u32> {
-        Err(StepError::new("this kind of pooler does not tell who waits"))
+        Err(StepError::unspecified("this kind of pooler does not tell who waits"))
     }
 
     /// Checks whether the pooler could be moved, and leaves nothing behind. Returns what its clients would notice
@@ -250,7 +250,7 @@ pub fn of(config: &Arc<AgentConfig>, operation: &str, pooler: &Pooler) -> Result
         }
         pooler::Kind::Hook(definition) => {
             let hook = config.hook.iter().find(|hook| hook.name == definition.name).ok_or_else(|| {
-                StepError::new(format!(
+                StepError::new(Code::HookFailed, format!(
                     "host {} has no hook \"{}\": add it as [[hook]] to agent.toml and restart the agent, then try again; \
                      if the name is wrong, cancel, correct the fleet file and apply it, start again",
                     config.host, definition.name

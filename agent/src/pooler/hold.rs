@@ -15,7 +15,7 @@ use tonic::transport::Channel;
 use super::state::PauseLease;
 use super::{Key, Poolers};
 use crate::error::required;
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
 use crate::peer_client;
 
 /// Time between two rounds of questions to the leaders.
@@ -111,13 +111,14 @@ pub(super) async fn keep(poolers: Weak<Poolers>, key: Key, owed: PauseLease, dea
         let (said, opened) = (said(&first, &second), open_end(first.ok(), second.ok()));
         let problem = match (opened, poolers.upgrade()) {
             (_, None) => return,
-            (None, _) => StepError::new(format!("nobody takes writes for certain: {said}")),
+            (None, _) => StepError::unspecified(format!("nobody takes writes for certain: {said}")),
             (Some(end), Some(poolers)) => match poolers.end_lease(&key, &owed, end).await {
                 Ok(true) => return,
                 // The configuration on disk points there already, but the process has to come back.
-                Ok(false) => {
-                    StepError::new("the pooler does not run or does not answer: start it, or let it go on")
-                }
+                Ok(false) => StepError::new(
+                    Code::PatroniUnreachable,
+                    "the pooler does not run or does not answer: start it, or let it go on",
+                ),
                 Err(error) => error,
             },
         };

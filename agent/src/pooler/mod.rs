@@ -45,8 +45,8 @@ use self::state::Lent;
 use self::waited::{Waited, micros};
 use crate::config::AgentConfig;
 use crate::error::required;
-use crate::error::{Result, StepError, WithContext};
-use crate::fencing_tokens::FencingToken;
+use crate::error::{Code, Result, StepError, WithContext};
+use crate::state::fencing_tokens::FencingToken;
 
 pub(crate) use self::driver::{Absent, Driver, Ends, SessionPools, of};
 pub(crate) use self::state::{ExcludedEntries, PauseLease};
@@ -71,7 +71,10 @@ pub(crate) async fn server_pids(config: &Arc<AgentConfig>, pooler: &Pooler) -> R
         pooler::Kind::Pgcat(_) => "PgCat",
         pooler::Kind::Hook(_) => "a hook",
     };
-    Err(StepError::new(format!("pooler {} is {kind}, which does not tell whom it serves", pooler.name)))
+    Err(StepError::unspecified(format!(
+        "pooler {} is {kind}, which does not tell whom it serves",
+        pooler.name
+    )))
 }
 
 /// What tells one process of this host from another. A hook belongs to one cluster.
@@ -176,7 +179,7 @@ impl Poolers {
         let key = (token.operation.clone(), name);
         self.detached(key, move |poolers, key, mut slot| async move {
             if slot.owed.as_ref().is_some_and(|_| poolers.is_saved(&key)) {
-                return Err(StepError::late(format!(
+                return Err(StepError::timeout(Code::PoolerStillPaused, format!(
                     "pooler {} on host {} is still paused by an earlier try, or was not reached when that ended; it is \
                      resumed first",
                     key.1, poolers.config.host
@@ -190,7 +193,7 @@ impl Poolers {
             let pooler = required(&request.pooler, "pooler")?;
             // Only a switchover asks this: a step on this host could not start the leader again. A hook finds its own way there.
             if !matches!(pooler.kind, Some(pooler::Kind::Hook(_))) && let Some(why) = endpoint::silent(&ends.to).await {
-                return Err(StepError::new(format!("pooler {} on host {}: {why}", key.1, poolers.config.host)));
+                return Err(StepError::new(Code::PoolerNotStaged, format!("pooler {} on host {}: {why}", key.1, poolers.config.host)));
             }
             let mut driver = of(&poolers.config, &key.0, pooler)?;
             // Trying again would not help: a silent process stays silent.
@@ -247,7 +250,7 @@ impl Poolers {
         key: &Key,
     ) -> Result<&'s mut Ready> {
         ready.as_mut().filter(|ready| ready.token == *token).ok_or_else(|| {
-            StepError::new(format!(
+            StepError::new(Code::AttemptExpired, format!(
                 "pooler {} on host {} is not armed for this try (the agent may have been restarted); arm it again",
                 key.1, self.config.host
             ))
@@ -300,7 +303,9 @@ impl Poolers {
             let (source, target) = match request.to() {
                 Side::Old => (new, old),
                 Side::New => (old, new),
-                Side::Unspecified => return Err(StepError::new("the request does not say to which side")),
+                Side::Unspecified => {
+                    return Err(StepError::unspecified("the request does not say to which side"));
+                }
             };
             let armed = ArmPoolerRequest {
                 token: request.token.clone(),
@@ -398,11 +403,14 @@ impl Poolers {
         let mut others = paused.chain(lent).filter(|(operation, _)| *operation != key.0);
         match others.find(|(_, process)| *process == own) {
             None => Ok(()),
-            Some((operation, _)) => Err(StepError::late(format!(
-                "pooler {} on host {} is being moved by operation {operation}, whose clients it serves, too; it is free again \
+            Some((operation, _)) => Err(StepError::timeout(
+                Code::PauseLimitExceeded,
+                format!(
+                    "pooler {} on host {} is being moved by operation {operation}, whose clients it serves, too; it is free again \
                  within seconds",
-                key.1, self.config.host
-            ))),
+                    key.1, self.config.host
+                ),
+            )),
         }
     }
 
@@ -477,7 +485,7 @@ impl Poolers {
         F: Future<Output = Result<T>> + Send,
         W: FnOnce(Arc<Poolers>, Key, tokio::sync::OwnedMutexGuard<Slot>) -> F + Send + 'static,
     {
-        let poolers = self.own.upgrade().ok_or_else(|| StepError::new("the agent is ending"))?;
+        let poolers = self.own.upgrade().ok_or_else(|| StepError::unspecified("the agent is ending"))?;
         let slot = self.slot(&key);
         let task = tokio::spawn(async move {
             let slot = slot.lock_owned().await;

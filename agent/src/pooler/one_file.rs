@@ -17,7 +17,7 @@ use super::driver::{Absent, Ends, Resumed};
 use super::endpoint::Endpoint;
 use super::named_servers::{NamedServer, moved};
 use crate::config::AgentConfig;
-use crate::error::{Result, StepError};
+use crate::error::{Code, Result, StepError};
 
 /// A client may have got a server right before a look at them, so several have to find none in use.
 const LOOKS: u32 = 3;
@@ -88,7 +88,10 @@ impl Looks {
 impl OneFile {
     /// An error about this pooler.
     pub fn refuse(&self, what: &str) -> StepError {
-        StepError::new(format!("pooler {} on host {}: {what}", self.name, self.config.host))
+        StepError::new(
+            Code::PoolerNotStaged,
+            format!("pooler {} on host {}: {what}", self.name, self.config.host),
+        )
     }
 
     /// An error about its file.
@@ -254,7 +257,7 @@ impl OneFile {
                     absent: None,
                 });
             }
-            Err(error) if error.late => Absent::Silent,
+            Err(error) if error.timed_out => Absent::Silent,
             Err(_) if self.is_down().await => Absent::Down,
             Err(error) => return Err(error),
         };

@@ -11,8 +11,8 @@ use pgleap_proto::traffic::{ArmPoolerRequest, PgBouncer};
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
-use crate::durable;
 use crate::error::{Result, WithContext};
+use crate::host::durable;
 
 const OWED: &str = "owed";
 const LENT: &str = "settings";

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::layout::dotted;
 use super::walk::PER_NODE;
-use crate::program::Program;
+use crate::host::program::Program;
 
 /// The name that rsync's messages give the other side. `pgleap-agent rsh` knows its address.
 pub const HOST: &str = "leader";

@@ -10,7 +10,7 @@ use super::command::{contents, excluded};
 use super::layout::{Pair, dotted, replica_tablespace, usable};
 use super::remote::Layout;
 use crate::context::Context;
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
 
 /// One run of rsync.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -66,15 +66,18 @@ pub fn place(cx: &Context, seed: &Node, node: &Node, leader: &Node, layout: &Lay
     let here = Pair::of(seed_dir, data_dir)?;
     let there = Pair::of(&layout.seed, &layout.data)?;
     if (&here.old, &here.new) != (&there.old, &there.new) {
-        return Err(StepError::new(format!(
-            "seed and node {} lie at {} and {}, but the leader's at {} and {}: rsync can only link them when they lie \
+        return Err(StepError::new(
+            Code::RelinkLayout,
+            format!(
+                "seed and node {} lie at {} and {}, but the leader's at {} and {}: rsync can only link them when they lie \
              at the same position to each other; cancel, correct the directories in the fleet file and apply it, start again",
-            node.name,
-            seed.data_dir,
-            node.data_dir,
-            layout.seed.display(),
-            layout.data.display()
-        )));
+                node.name,
+                seed.data_dir,
+                node.data_dir,
+                layout.seed.display(),
+                layout.data.display()
+            ),
+        ));
     }
     check_directories(&here, seed_dir, data_dir)?;
     let mut transfers = vec![Transfer {
@@ -99,15 +102,18 @@ pub fn place(cx: &Context, seed: &Node, node: &Node, leader: &Node, layout: &Lay
         let location = cx.confine(&location)?.to_owned();
         usable(&location)?;
         if !location.join(&space.old).is_dir() {
-            return Err(StepError::new(format!(
-                "tablespace {} of node {} should have {} in {}, as the leader's has in {}; cancel, map its \
+            return Err(StepError::new(
+                Code::RelinkLayout,
+                format!(
+                    "tablespace {} of node {} should have {} in {}, as the leader's has in {}; cancel, map its \
                  location under `tablespaces` of the node in the fleet file and apply it, start again",
-                space.oid,
-                node.name,
-                space.old,
-                location.display(),
-                space.location.display()
-            )));
+                    space.oid,
+                    node.name,
+                    space.old,
+                    location.display(),
+                    space.location.display()
+                ),
+            ));
         }
         transfers.push(Transfer {
             job: format!("tblspc-{}", space.oid),
@@ -130,7 +136,7 @@ fn check_directories(here: &Pair, seed: &Path, data: &Path) -> Result<()> {
             if canonical == base.join(below) {
                 return Ok(());
             }
-            Err(StepError::new(format!(
+            Err(StepError::new(Code::RelinkLayout, format!(
                 "{} leads through a symbolic link below {}; cancel, name the real directories in the fleet file and apply it, \
                  start again",
                 path.display(),
@@ -143,11 +149,14 @@ fn check_directories(here: &Pair, seed: &Path, data: &Path) -> Result<()> {
     let device = |path: &Path| path.metadata().map(|m| m.dev()).with_context(|| path.display().to_string());
     let nearest = if data.exists() { data } else { parent };
     if data.symlink_metadata().is_ok_and(|m| m.is_symlink()) || device(seed)? != device(nearest)? {
-        return Err(StepError::new(format!(
-            "{} and {} are not on one file system, so nothing can be linked; move the new data directory",
-            seed.display(),
-            data.display()
-        )));
+        return Err(StepError::new(
+            Code::RelinkLayout,
+            format!(
+                "{} and {} are not on one file system, so nothing can be linked; move the new data directory",
+                seed.display(),
+                data.display()
+            ),
+        ));
     }
     Ok(())
 }

@@ -32,7 +32,7 @@ impl Pair {
             usable(path)?;
         }
         if old.starts_with(new) || new.starts_with(old) {
-            return Err(StepError::new(format!(
+            return Err(StepError::unspecified(format!(
                 "{} and {} lie in one another; cancel, give seed and node separate directories in the fleet file and apply it, \
                  start again",
                 old.display(),
@@ -72,7 +72,7 @@ pub fn usable(path: &Path) -> Result<()> {
         Some(_) if path.components().any(|c| matches!(c, Component::ParentDir)) => "contains \"..\"",
         Some(_) => return Ok(()),
     };
-    Err(StepError::new(format!(
+    Err(StepError::unspecified(format!(
         "{} {why}; cancel, choose another directory in the fleet file and apply it, start again",
         path.display()
     )))

@@ -57,7 +57,9 @@ pub struct OfferedTablespace {
 pub fn file(state_dir: &Path, operation: &str) -> Result<PathBuf> {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     if operation.is_empty() || operation.starts_with('.') || !operation.chars().all(plain) {
-        return Err(crate::error::StepError::new(format!("{operation:?} is no name of an operation")));
+        return Err(crate::error::StepError::unspecified(format!(
+            "{operation:?} is no name of an operation"
+        )));
     }
     Ok(state_dir.join("offers").join(format!("{operation}.json")))
 }
@@ -84,8 +86,8 @@ impl Offer {
     pub fn save(&self, state_dir: &Path) -> Result<()> {
         let path = file(state_dir, &self.operation)?;
         let write = || -> io::Result<()> {
-            crate::durable::private_directory(&state_dir.join("offers"))?;
-            crate::durable::write(&path, &serde_json::to_vec_pretty(self)?)
+            crate::host::durable::private_directory(&state_dir.join("offers"))?;
+            crate::host::durable::write(&path, &serde_json::to_vec_pretty(self)?)
         };
         write().with_context(|| format!("writing {}", path.display()))
     }
@@ -96,7 +98,7 @@ impl Offer {
     /// When the file cannot be removed.
     pub fn remove(state_dir: &Path, operation: &str) -> Result<()> {
         let path = file(state_dir, operation)?;
-        crate::durable::remove(&path).with_context(|| path.display().to_string())
+        crate::host::durable::remove(&path).with_context(|| path.display().to_string())
     }
 
     /// Why the offer is not valid now; `None` if it is valid.
@@ -169,7 +171,8 @@ impl Offer {
 /// `permission_denied`, `not_found` or `failed_precondition`, with the reason.
 pub fn find(state_dir: &Path, peer: &Peer, operation: &str) -> std::result::Result<Offer, Status> {
     peer.clone().require(&[Role::Agent], "read files for a relink")?;
-    let offer = Offer::load(state_dir, operation).map_err(|error| Status::internal(error.message))?;
+    let offer =
+        Offer::load(state_dir, operation).map_err(|error| error.into_status(tonic::Code::Internal))?;
     let Some(offer) = offer else {
         return Err(Status::not_found(format!("operation {operation} offers no files here")));
     };

@@ -93,7 +93,10 @@ impl Leader<'_> {
             }
         }
         Ok(layout_of(&entries).ok_or_else(|| {
-            StepError::new(format!("{doing} on host {}: the answer is incomplete", self.host))
+            StepError::new(
+                Code::RelinkTransferFailed,
+                format!("{doing} on host {}: the answer is incomplete", self.host),
+            )
         }))
     }
 
@@ -103,7 +106,7 @@ impl Leader<'_> {
     /// The status with which the call was refused or lost, or a missing connection.
     pub async fn manifest(&self, cx: &Context, percent: u32) -> Result<Streaming<ManifestEntry>, Status> {
         let client = peer_client::connect(self.agent, self.host, &cx.tls).await;
-        let mut client = client.map_err(|error| Status::unavailable(error.message))?;
+        let mut client = client.map_err(|error| error.into_status(tonic::Code::Unavailable))?;
         let request =
             ManifestRequest { operation: cx.operation.clone(), sample_percent: percent, layout_only: false };
         Ok(client.manifest(request).await?.into_inner())

@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::serve::{FRAME, FRAMES};
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
 use crate::peer_client;
 
 /// Exit code for a failed connection, as with ssh. rsync then reports a closed connection.
@@ -103,12 +103,14 @@ async fn transfer(arguments: RshArguments) -> Result<u8> {
                 let _ = std::io::stderr().write_all(text.as_bytes());
             }
             Some(rsync_frame::Kind::ExitCode(code)) => exit_code = Some(code),
-            _ => return Err(StepError::new(format!("host {host} sent a frame of an unknown kind"))),
+            _ => return Err(StepError::unspecified(format!("host {host} sent a frame of an unknown kind"))),
         }
     }
     drop(to_output);
     writing.await.with_context(|| "writing to rsync")?.with_context(|| "writing to rsync")?;
-    let code = exit_code.ok_or_else(|| StepError::new(format!("host {host} broke the transfer off")))?;
+    let code = exit_code.ok_or_else(|| {
+        StepError::new(Code::RelinkTransferFailed, format!("host {host} broke the transfer off"))
+    })?;
     Ok(u8::try_from(code).unwrap_or(FAILED))
 }
 

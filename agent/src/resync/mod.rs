@@ -18,7 +18,7 @@ use tonic::Code;
 use self::tasks::{Action, Task, Tasks};
 use crate::error::{Result, StepError, WithContext, required};
 use crate::peer_client;
-use crate::redact::redacted;
+use crate::reporting::redact::redacted;
 use crate::validate::record::Progress;
 use crate::validate::request::Compare;
 use crate::validate::scope::Scope;
@@ -47,7 +47,7 @@ impl Resync<'_> {
     pub async fn run(&self) -> Result<ValidatedOutput> {
         let databases = self.connect().await?;
         if databases.len() < self.params.slots.len() {
-            return Err(StepError::new(
+            return Err(StepError::unspecified(
                 "tables cannot be resynchronized with the functions of an older release; replace the agents of both primaries. An \
                  operation that does not replicate DDL cannot resynchronize tables",
             ));
@@ -64,7 +64,7 @@ impl Resync<'_> {
                 named.extend(outlines.into_iter().map(name));
             }
             if found.len() == before {
-                return Err(StepError::new(format!(
+                return Err(StepError::unspecified(format!(
                     "no replicated table is called \"{pattern}\"; write schema.table or table, with * for any text"
                 )));
             }
@@ -161,7 +161,7 @@ impl Resync<'_> {
         match peer.resync(request).await {
             Ok(reply) => Ok(Ok(reply.into_inner().outlines)),
             Err(status) if status.code() == Code::FailedPrecondition => {
-                Ok(Err(StepError::new(status.message())))
+                Ok(Err(StepError::unspecified(status.message())))
             }
             Err(status) => Err(peer_client::refused(&node.host, "resynchronizing tables", &status)),
         }
@@ -198,5 +198,5 @@ fn failures(tasks: &[Task]) -> Option<StepError> {
     };
     let reasons: Vec<String> = tasks.iter().filter_map(reason).collect();
     let message = "tables could not be resynchronized; remove the cause, then run pgleap resync for them";
-    (!reasons.is_empty()).then(|| StepError::new(message).with_evidence(reasons))
+    (!reasons.is_empty()).then(|| StepError::unspecified(message).with_evidence(reasons))
 }

@@ -22,7 +22,10 @@ pub async fn answer(node: &Node, request: &ResyncRequest) -> Result<ResyncReply>
     let session = sql::connect(node, database).await?;
     let is_ours: bool = session.query_one(IS_OURS, &[schema]).await.with_context(doing)?.get(0);
     if !is_ours || fence::state_by(&session).await?.keeps_writes_out() {
-        return Err(StepError::new(format!("{}: it is not the publisher of this operation", doing())));
+        return Err(StepError::unspecified(format!(
+            "{}: it is not the publisher of this operation",
+            doing()
+        )));
     }
     let (function, argument) = match required(call, "call")? {
         Call::FindTables(pattern) => ("find_tables($1)", pattern),

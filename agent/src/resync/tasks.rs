@@ -70,7 +70,9 @@ impl Tasks {
                 "compare" => Action::Compare,
                 "wait" => Action::Wait(row.get(3)),
                 "failed" => Action::Failed(row.get(3)),
-                other => return Err(StepError::new(format!("{}: unknown action {other}", self.doing()))),
+                other => {
+                    return Err(StepError::unspecified(format!("{}: unknown action {other}", self.doing())));
+                }
             };
             Ok(Task { database: self.database.clone(), table: row.get(1), token: row.get(0), action })
         };

@@ -14,7 +14,7 @@ use tokio::task::{JoinError, JoinHandle};
 use super::{Run, Runner, failed};
 use crate::context::Context;
 use crate::error::{Result, StepError, WithContext};
-use crate::redact::redacted;
+use crate::reporting::redact::redacted;
 use crate::step::{Probe, Step};
 
 /// How long the short programs of a cancelled step may take to end by themselves.

@@ -17,13 +17,13 @@ use tonic::{Request, Response, Status};
 use super::callers::Callers;
 use super::{Answers, Host, comparison, events, facts};
 use crate::definitions;
-use crate::evidence;
-use crate::jobs;
-use crate::journal::JournalError;
-use crate::readers;
+use crate::host::jobs;
+use crate::inspect::statements;
+use crate::reporting::evidence;
 use crate::run::{RunError, Runner};
-use crate::statements;
-use crate::step::halt_standby;
+use crate::state::journal::JournalError;
+use crate::state::readers;
+use crate::step::convert::halt_standby;
 use crate::validate;
 
 pub(super) struct AgentService {
@@ -90,7 +90,7 @@ impl Agent for AgentService {
     async fn waiting(&self, request: Request<Pooler>) -> Result<Response<WaitingReply>, Status> {
         self.callers.reads(&request, "count waiting clients")?;
         let counted = async { crate::pooler::of(&self.host.config, "", request.get_ref())?.waiting().await };
-        let clients = counted.await.map_err(|error| Status::failed_precondition(error.message))?;
+        let clients = counted.await.map_err(|error| error.into_status(tonic::Code::FailedPrecondition))?;
         Ok(Response::new(WaitingReply { clients }))
     }
 
@@ -130,7 +130,7 @@ impl Agent for AgentService {
         let who = self.callers.reads(&request, "read evidence")?;
         tracing::info!(%who, operation = request.get_ref().operation, "evidence is shown to an operator");
         let shown = evidence::read(&self.host.config.state_dir, request.get_ref());
-        shown.map(Response::new).map_err(|error| Status::internal(error.message))
+        shown.map(Response::new).map_err(|error| error.into_status(tonic::Code::Internal))
     }
 
     async fn statements(
@@ -141,7 +141,7 @@ impl Agent for AgentService {
         let request = request.into_inner();
         tracing::info!(%who, with_sql = !request.sql.is_empty(), "plans of statements are asked for");
         let reply = statements::read(&request).await;
-        reply.map(Response::new).map_err(|error| Status::failed_precondition(error.message))
+        reply.map(Response::new).map_err(|error| error.into_status(tonic::Code::FailedPrecondition))
     }
 
     async fn definitions(
@@ -151,7 +151,7 @@ impl Agent for AgentService {
         self.callers.reads(&request, "read definitions")?;
         let replies =
             definitions::answer(&self.host.config.state_dir, &self.definitions, request.into_inner()).await;
-        let replies = replies.map_err(|error| Status::failed_precondition(error.message))?;
+        let replies = replies.map_err(|error| error.into_status(tonic::Code::FailedPrecondition))?;
         Ok(Response::new(Box::pin(tokio_stream::iter(replies.into_iter().map(Ok)))))
     }
 
@@ -173,7 +173,7 @@ impl Agent for AgentService {
         self.callers.acts(&request, "offer nodes to other agents").await?;
         let OfferRequest { operation, offers } = request.into_inner();
         let offered = readers::offer(&self.host.config.state_dir, &operation, &offers);
-        offered.map_err(|error| Status::invalid_argument(error.message))?;
+        offered.map_err(|error| error.into_status(tonic::Code::InvalidArgument))?;
         Ok(Response::new(OfferReply {}))
     }
 }

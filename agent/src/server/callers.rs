@@ -8,7 +8,7 @@ use pgleap_common::tls::{Peer, Role};
 use pgleap_proto::caller::{Caller, Meant, NOT_MEANT};
 use tonic::{Request, Status};
 
-use crate::journal::{Journal, OtherGroup};
+use crate::state::journal::{Journal, OtherGroup};
 
 /// Checks the calls of coordinators.
 #[derive(Debug, Clone)]

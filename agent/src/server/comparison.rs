@@ -10,8 +10,8 @@ use tokio::sync::watch;
 
 use super::Host;
 use crate::error::{Result, StepError};
-use crate::redact::redacted;
-use crate::report::Reporter;
+use crate::reporting::redact::redacted;
+use crate::reporting::report::Reporter;
 use crate::resync::Resync;
 use crate::run::Watch;
 use crate::validate::indexes;
@@ -56,7 +56,9 @@ async fn compare(
             Some(What::Indexes(params)) => {
                 indexes::check(params, report).await.map(output::Kind::CheckedIndexes)
             }
-            None => Err(StepError::new("this agent is older than the coordinator: update pgleap-agent")),
+            None => {
+                Err(StepError::unspecified("this agent is older than the coordinator: update pgleap-agent"))
+            }
         }
     };
     until_switchover(operation, work).await

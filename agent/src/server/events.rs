@@ -10,8 +10,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use super::Answers;
-use crate::journal::Journal;
 use crate::run::Watch;
+use crate::state::journal::Journal;
 
 /// Number of events that wait for a slow caller. If there are more, the oldest ones are left out.
 const WAITING: usize = 64;
@@ -78,7 +78,7 @@ mod tests {
     use futures::StreamExt;
 
     use super::*;
-    use crate::report::Reporter;
+    use crate::reporting::report::Reporter;
 
     fn outcome(already: bool) -> Finished {
         use pgleap_proto::agent::{Done, finished};

@@ -12,5 +12,5 @@ pub(super) async fn inspect(host: &Host, request: InspectRequest) -> Result<Insp
 
 /// Replication figures of one node.
 pub(super) async fn lag(request: LagRequest) -> Result<LagReply, Status> {
-    crate::lag::lag(&request).await.map_err(|error| Status::internal(error.message))
+    crate::inspect::lag::lag(&request).await.map_err(|error| error.into_status(tonic::Code::Internal))
 }

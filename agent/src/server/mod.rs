@@ -40,12 +40,12 @@ use tonic::transport::server::Router;
 use tower::layer::util::{Identity, Stack};
 
 use crate::config::AgentConfig;
-use crate::fencing_tokens::FencingTokens;
-use crate::journal::Journal;
+use crate::host::program;
 use crate::monitor::{Monitor, NoPort};
 use crate::pooler::Poolers;
-use crate::program;
 use crate::run::{Runner, StepTable};
+use crate::state::fencing_tokens::FencingTokens;
+use crate::state::journal::Journal;
 use crate::switchover::{Memory, SwitchoverService};
 
 use crate::peer_client::{CONNECTION_WINDOW, STREAM_WINDOW};

@@ -68,7 +68,7 @@ impl PeerMethods for PeerService {
     ) -> Result<Response<OfferedRowsReply>, Status> {
         let peer = agent(&request, "read rows")?;
         let rows = crate::switchover::offered_rows(&peer.name, request.get_ref());
-        rows.map(Response::new).map_err(|error| Status::not_found(error.message))
+        rows.map(Response::new).map_err(|error| error.into_status(tonic::Code::NotFound))
     }
 
     async fn globals(&self, request: Request<GlobalsRequest>) -> Result<Response<GlobalsReply>, Status> {

@@ -13,7 +13,7 @@ use tonic::Status;
 use super::Host;
 use crate::error::StepError;
 use crate::globals::{publisher, user_mappings};
-use crate::readers::{self, Offered};
+use crate::state::readers::{self, Offered};
 use crate::validate::sessions::lease;
 
 /// What was offered of this node to this peer. `None` if the coordinators make no offers; every agent may
@@ -24,7 +24,7 @@ fn offered(host: &Host, peer: &Peer, node: Option<&Node>) -> Result<Option<Offer
     }
     let name = node.map_or("", |node| node.name.as_str());
     let found = readers::find(&host.config.state_dir, &peer.name, name);
-    let found = found.map_err(|error| Status::internal(error.message))?;
+    let found = found.map_err(|error| error.into_status(tonic::Code::Internal))?;
     found.map(Some).ok_or_else(|| {
         Status::permission_denied(format!(
             "node {name} of host {} is not offered to {peer}: coordinators offer what an operation needs, for as long as it lasts",
@@ -138,10 +138,10 @@ pub(super) async fn leadership(
     if let Some(offered) = offered(host, peer, request.node.as_ref())? {
         request.node = Some(offered.node);
     }
-    crate::switchover::leadership(request).await.map_err(|error| Status::internal(error.message))
+    crate::switchover::leadership(request).await.map_err(|error| error.into_status(tonic::Code::Internal))
 }
 
 /// Passes on what PostgreSQL said. The caller decides whether asking again may help.
 fn refuse(error: StepError) -> Status {
-    Status::failed_precondition(error.message)
+    error.into_status(tonic::Code::FailedPrecondition)
 }

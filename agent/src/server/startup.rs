@@ -10,7 +10,7 @@ use std::sync::Arc;
 use pgleap_common::tls::{Peer, Role, TlsError, TlsFiles, TlsIdentity};
 
 use crate::config::AgentConfig;
-use crate::journal::{Journal, JournalError};
+use crate::state::journal::{Journal, JournalError};
 
 /// Why the agent does not start. Each message says what to do.
 #[derive(Debug, thiserror::Error)]
@@ -80,7 +80,7 @@ pub struct Ready {
 pub fn prepare(config: AgentConfig) -> Result<Ready, StartError> {
     let identity = identity(&config)?;
     let state_dir = &config.state_dir;
-    crate::durable::private_directory(state_dir)
+    crate::host::durable::private_directory(state_dir)
         .map_err(|source| StartError::Directory { path: state_dir.clone(), source })?;
     private(state_dir, "chmod 700")?;
     let journal = Arc::new(Journal::open(state_dir)?);

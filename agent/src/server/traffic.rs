@@ -16,10 +16,10 @@ use tonic::{Code, Request, Response, Status};
 
 use super::callers::Callers;
 use crate::error::StepError;
-use crate::fencing_tokens::{FencingTokens, TokenError};
-use crate::journal::JournalError;
 use crate::monitor::Monitor;
 use crate::pooler::Poolers;
+use crate::state::fencing_tokens::{FencingTokens, TokenError};
+use crate::state::journal::JournalError;
 use crate::switchover::SwitchoverService;
 
 pub(super) struct TrafficService {

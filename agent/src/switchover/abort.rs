@@ -19,7 +19,8 @@ const EVICT: Duration = Duration::from_secs(30);
 
 pub(super) async fn run(call: &Call, request: AbortRequest) -> Result<AbortReply> {
     let writer = Side::try_from(request.writer).ok().filter(|writer| *writer != Side::Unspecified);
-    let writer = writer.ok_or_else(|| StepError::new("the request does not say which side takes writes"))?;
+    let writer =
+        writer.ok_or_else(|| StepError::unspecified("the request does not say which side takes writes"))?;
     let view = View::of(&call.config, request.cluster, request.side)?;
     let _held = crate::fence::hold(view.node()).await;
     if request.unopened {
@@ -44,7 +45,7 @@ async fn check_unopened(view: &View) -> Result<()> {
     let content = fence::hba_file(view.node()).await?.content()?;
     match content {
         Content::Fenced { operation, .. } if operation == view.cluster.operation => Ok(()),
-        _ => Err(StepError::new(format!(
+        _ => Err(StepError::unspecified(format!(
             "node {} was opened to clients, and what they wrote is there: it is not given up; start it",
             view.node().name
         ))),

@@ -4,14 +4,14 @@
 use pgleap_proto::traffic::{Blocker, BlockersReply, BlockersRequest};
 
 use crate::error::{Result, StepError, WithContext};
+use crate::reporting::values::statement;
 use crate::validate::sessions;
-use crate::values::statement;
 
 /// The reply contains at most this many characters of a statement.
 const QUERY: usize = 400;
 
 pub(super) async fn run(request: BlockersRequest) -> Result<BlockersReply> {
-    let node = request.node.ok_or_else(|| StepError::new("the request names no node"))?;
+    let node = request.node.ok_or_else(|| StepError::unspecified("the request names no node"))?;
     let doing = || format!("looking for open transactions on node {}", node.name);
     // The pause follows at once, and a session of its own would end within it.
     let session = sessions::lease_any(&node).await?;

@@ -13,7 +13,7 @@ use super::prepare::{Target, confirmed};
 use super::sessions::{Watch, make_durable};
 use super::workers::{self, Workers};
 use super::{globals, own_subscriptions, sequences, slots};
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::ctl::{self, ServerState};
 use crate::wait::Wait;
 
@@ -91,7 +91,7 @@ async fn follow_to_mark(target: &Target, request: &SettleRequest, limit: Wait) -
                 continue;
             }
             if !limit.again().await {
-                return Err(StepError::late(format!(
+                return Err(StepError::timeout(Code::PauseLimitExceeded, format!(
                     "the last write of the source did not arrive in database \"{name}\" of node {} within {} ms",
                     target.view.node().name,
                     limit.elapsed().as_millis()
@@ -137,12 +137,15 @@ async fn wait_for_confirmation(target: &Target, lsn: Lsn, woken: bool, limit: Wa
         }
         // The answer to a nudge mostly comes sooner than the shortest sleep ends.
         if (!tell || limit.is_over()) && !limit.again().await {
-            return Err(StepError::late(format!(
-                "replication slot {} is confirmed up to {} and not to {lsn} after {} ms",
-                at.slot,
-                at.lowest,
-                limit.elapsed().as_millis()
-            )));
+            return Err(StepError::timeout(
+                Code::PauseLimitExceeded,
+                format!(
+                    "replication slot {} is confirmed up to {} and not to {lsn} after {} ms",
+                    at.slot,
+                    at.lowest,
+                    limit.elapsed().as_millis()
+                ),
+            ));
         }
     }
 }

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::prepare::Source;
 use super::sessions::{Database, Watch, check_none_prepared, flushed};
 use super::{Call, slots};
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
 use crate::fence;
 use crate::pg::sql::ident;
 use crate::wait::Wait;
@@ -20,13 +20,16 @@ pub(super) async fn run(call: &Call, source: &Source, request: SealRequest) -> R
     let mut watch = Watch::start();
     let limit = Wait::quick(Duration::from_millis(request.timeout_ms));
     let Some((deadline, fenced)) = &source.fenced else {
-        return Err(StepError::new(format!(
+        return Err(StepError::unspecified(format!(
             "node {} was not fenced in this try, so there is nothing to seal",
             source.view.node().name
         )));
     };
     if fenced.lsn != request.lsn {
-        return Err(StepError::new("the fence ended at another position; this is a defect of pgleap"));
+        return Err(StepError::new(
+            Code::StepInterrupted,
+            "the fence ended at another position; this is a defect of pgleap",
+        ));
     }
     let _held = crate::fence::hold(source.view.node()).await;
     check_time(source, *deadline)?;
@@ -39,10 +42,13 @@ pub(super) async fn run(call: &Call, source: &Source, request: SealRequest) -> R
     watch.lap("checked");
     let mut record = call.records.read(&call.token.operation)?.filter(|record| record.is_of(&call.token));
     let Some(record) = &mut record else {
-        return Err(StepError::new(format!(
-            "the fence of node {} is no longer this try's: it was lifted meanwhile; try again",
-            source.view.node().name
-        )));
+        return Err(StepError::new(
+            Code::AttemptExpired,
+            format!(
+                "the fence of node {} is no longer this try's: it was lifted meanwhile; try again",
+                source.view.node().name
+            ),
+        ));
     };
     // Comes last: the task that would lift the fence waits until this call has ended, and then finds the
     // fence sealed.
@@ -58,10 +64,13 @@ fn check_time(source: &Source, deadline: Instant) -> Result<()> {
     if Instant::now() < deadline {
         return Ok(());
     }
-    Err(StepError::new(format!(
-        "the time for which node {} may be fenced without a decision is over; try again",
-        source.view.node().name
-    )))
+    Err(StepError::new(
+        Code::AttemptExpired,
+        format!(
+            "the time for which node {} may be fenced without a decision is over; try again",
+            source.view.node().name
+        ),
+    ))
 }
 
 /// Counts the pgoutput messages Insert, Update, Delete and Truncate. Others (Begin, Commit, Relation,
@@ -76,10 +85,13 @@ async fn nothing_left(source: &Source, lsn: Lsn, limit: Wait) -> Result<()> {
     let slots = loop {
         let slots = slots::find_all(&source.view, &source.sessions).await?;
         if let Some(slot) = slots.iter().find(|slot| slot.confirmed < lsn) {
-            return Err(StepError::new(format!(
-                "replication slot {} is confirmed up to {} only, not to {lsn}: the other side did not tell in time; try again",
-                slot.name, slot.confirmed
-            )));
+            return Err(StepError::new(
+                Code::AttemptExpired,
+                format!(
+                    "replication slot {} is confirmed up to {} only, not to {lsn}: the other side did not tell in time; try again",
+                    slot.name, slot.confirmed
+                ),
+            ));
         }
         // A walsender tells its worker of the WAL that is left. That wakes the worker, which exits, and then the slot can be read.
         let used = slots
@@ -88,9 +100,12 @@ async fn nothing_left(source: &Source, lsn: Lsn, limit: Wait) -> Result<()> {
             .find_map(|slot| Some((&slot.name, slot.active_pid?)));
         let Some((name, pid)) = used else { break slots };
         if !limit.again().await {
-            return Err(StepError::late(format!(
-                "replication slot {name} is still in use by process {pid}: the other side still follows"
-            )));
+            return Err(StepError::timeout(
+                Code::PauseLimitExceeded,
+                format!(
+                    "replication slot {name} is still in use by process {pid}: the other side still follows"
+                ),
+            ));
         }
     };
     let behind = source.sessions.0.iter().zip(slots).filter(|(_, slot)| slot.confirmed < end);
@@ -105,12 +120,15 @@ async fn empty(source: &Source, database: &Database) -> Result<()> {
     if changes == 0 {
         return Ok(());
     }
-    Err(StepError::new(format!(
-        "database \"{}\" of node {} was written to behind the fence: {changes} changes are left in replication slot {name}; stop \
+    Err(StepError::new(
+        Code::WritesBehindFence,
+        format!(
+            "database \"{}\" of node {} was written to behind the fence: {changes} changes are left in replication slot {name}; stop \
          what writes inside the server (a scheduler, a superuser on its socket), then try again",
-        database.facts.database,
-        source.view.node().name
-    )))
+            database.facts.database,
+            source.view.node().name
+        ),
+    ))
 }
 
 /// Checks that the fence is in force and belongs to this operation, that no client is connected, and that no
@@ -125,11 +143,14 @@ async fn nobody(source: &Source) -> Result<()> {
         || state.operation() != Some(source.token.operation.as_str())
         || !source.fence.is_there()?
     {
-        return Err(StepError::new(format!(
-            "node {} is {} in the middle of a switchover; stop what writes that file, then try again",
-            source.view.node().name,
-            state.describe()
-        )));
+        return Err(StepError::new(
+            Code::AttemptFenceOverwritten,
+            format!(
+                "node {} is {} in the middle of a switchover; stop what writes that file, then try again",
+                source.view.node().name,
+                state.describe()
+            ),
+        ));
     }
     // A superuser on the local socket, or one who comes as the node's own Patroni does, is the operator or
     // one of the operator's probes. Such a session may stay as long as it has written nothing.
@@ -155,10 +176,13 @@ async fn nobody(source: &Source) -> Result<()> {
     let left: Vec<String> = all.values().filter(left).map(fence::Activity::describe).collect();
     match left.first() {
         None => Ok(()),
-        Some(first) => Err(StepError::new(format!(
-            "node {} is fenced, but {first} is connected; end it (pg_terminate_backend), then try again",
-            source.view.node().name
-        ))
+        Some(first) => Err(StepError::new(
+            Code::SessionsNotTerminated,
+            format!(
+                "node {} is fenced, but {first} is connected; end it (pg_terminate_backend), then try again",
+                source.view.node().name
+            ),
+        )
         .with_evidence(left)),
     }
 }

@@ -1,7 +1,7 @@
 //! Brings the source's roles and settings to the target before the decision.
 
 use super::prepare::Target;
-use crate::error::{Result, StepError};
+use crate::error::{Code, Result, StepError};
 use crate::globals::{Pass, Report};
 
 /// Merges what has changed since the last merge. The source is fenced, so this is its final state. It runs
@@ -20,12 +20,15 @@ pub(super) async fn after_mark(target: &Target, before: Report, refuse: bool) ->
     let Some(problem) = report.problems.iter().find(|problem| refuse && problem.blocks) else {
         return Ok(());
     };
-    Err(StepError::new(format!(
-        "{} of {} was done on the {} cluster and not on {}: {}; `pgleap status` says what to do, then try again",
-        problem.tag,
-        problem.object,
-        target.view.other_row(),
-        target.view.node().name,
-        problem.reason
-    )))
+    Err(StepError::new(
+        Code::DdlNotReplicated,
+        format!(
+            "{} of {} was done on the {} cluster and not on {}: {}; `pgleap status` says what to do, then try again",
+            problem.tag,
+            problem.object,
+            target.view.other_row(),
+            target.view.node().name,
+            problem.reason
+        ),
+    ))
 }

@@ -18,7 +18,7 @@ use crate::validate::sessions;
 /// # Errors
 /// When the node's state cannot be determined.
 pub(crate) async fn leadership(request: LeadershipRequest) -> Result<LeadershipReply> {
-    let node = request.node.ok_or_else(|| StepError::new("the request names no node"))?;
+    let node = request.node.ok_or_else(|| StepError::unspecified("the request names no node"))?;
     let now_us = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros());
     let mut reply =
         LeadershipReply { now_us: i64::try_from(now_us).unwrap_or(i64::MAX), ..LeadershipReply::default() };

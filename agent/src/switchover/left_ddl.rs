@@ -6,7 +6,7 @@ use tokio_postgres::Statement;
 
 use super::sessions::Database;
 use super::view::View;
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::sql::{ident, literal};
 use crate::upgrade::altered_settings::TOLD;
 
@@ -46,12 +46,15 @@ impl LeftDdl {
     pub async fn refuse(&self, view: &View, database: &Database, accepted: bool) -> Result<()> {
         let Some(tag) = self.first(database, accepted).await? else { return Ok(()) };
         let tag = if tag == RESYNC { "a change of a table that is being resynchronized" } else { &tag };
-        Err(StepError::new(format!(
-            "database \"{}\": {tag} was done on the {} cluster and not on {}; `pgleap status` says what to do, then try again",
-            database.facts.database,
-            view.other_row(),
-            view.node().name
-        )))
+        Err(StepError::new(
+            Code::DdlNotReplicated,
+            format!(
+                "database \"{}\": {tag} was done on the {} cluster and not on {}; `pgleap status` says what to do, then try again",
+                database.facts.database,
+                view.other_row(),
+                view.node().name
+            ),
+        ))
     }
 }
 

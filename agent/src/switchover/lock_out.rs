@@ -16,9 +16,9 @@ use super::sessions::{Watch, check_none_prepared, make_durable};
 use super::{Call, Operation, tables};
 use crate::error::{Result, StepError, WithContext};
 use crate::fence;
-use crate::fencing_tokens::FencingToken;
 use crate::globals::{self, legacy};
 use crate::pg::ctl::{self, ServerState};
+use crate::state::fencing_tokens::FencingToken;
 
 /// Time between two tries to lift a fence.
 const RETRY: Duration = Duration::from_secs(1);
@@ -105,7 +105,11 @@ async fn marked(source: &Source, mark: i64) -> Result<Lsn> {
             legacy::share(&database.session, &source.view.cluster.tag, row).await?;
         }
         let written = database.session.execute(statement, &[&mark, &row]).await.with_context(doing)?;
-        if written == 1 { Ok(()) } else { Err(StepError::new(format!("{}: {written} rows", doing()))) }
+        if written == 1 {
+            Ok(())
+        } else {
+            Err(StepError::unspecified(format!("{}: {written} rows", doing())))
+        }
     });
     try_join_all(write).await?;
     make_durable(source.sessions.any()?, "marked").await

@@ -8,10 +8,10 @@ use pgleap_proto::node::Node;
 use serde::{Deserialize, Serialize};
 
 use super::memory::Memory;
-use crate::durable;
 use crate::error::{Result, StepError, WithContext};
-use crate::fencing_tokens::FencingToken;
+use crate::host::durable;
 use crate::pg::marker::{read_file, write_file};
+use crate::state::fencing_tokens::FencingToken;
 
 /// One fence that was set in a switchover.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -69,7 +69,7 @@ impl Records {
     fn path(&self, operation: &str) -> Result<PathBuf> {
         let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
         if operation.is_empty() || operation.starts_with('.') || !operation.chars().all(fits) {
-            return Err(StepError::new(format!("\"{operation}\" is not the name of an operation")));
+            return Err(StepError::unspecified(format!("\"{operation}\" is not the name of an operation")));
         }
         Ok(self.directory.join(format!("{operation}.json")))
     }

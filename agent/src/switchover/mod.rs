@@ -73,8 +73,8 @@ use lockout_record::Records;
 use prepare::{Source, Target};
 
 use crate::config::AgentConfig;
-use crate::error::{Result, StepError};
-use crate::fencing_tokens::FencingToken;
+use crate::error::{Code, Result, StepError};
+use crate::state::fencing_tokens::FencingToken;
 use crate::validate::request::switchover_begins;
 
 /// Allows the agent itself to write to a node that takes writes. Nobody fences the node while this value
@@ -122,6 +122,7 @@ impl Call {
             return Ok(());
         }
         Err(StepError::new(
+            Code::AttemptExpired,
             "this call is void: a newer try of the switchover has begun, or this one is being taken back",
         ))
     }
@@ -134,10 +135,13 @@ impl Call {
                     .to_owned()
             }
         };
-        Err(StepError::new(format!(
-            "the {what} is not prepared for this try (term {} attempt {}): {why}; take the try back and begin a new one",
-            self.token.term, self.token.attempt
-        )))
+        Err(StepError::new(
+            Code::AttemptExpired,
+            format!(
+                "the {what} is not prepared for this try (term {} attempt {}): {why}; take the try back and begin a new one",
+                self.token.term, self.token.attempt
+            ),
+        ))
     }
 
     async fn source(&self) -> Result<OwnedMutexGuard<Option<Source>>> {
@@ -227,7 +231,7 @@ impl SwitchoverService {
         };
         match tokio::spawn(work(call)).await {
             Ok(result) => result,
-            Err(error) => Err(StepError::new(format!("the call ended abnormally: {error}"))),
+            Err(error) => Err(StepError::unspecified(format!("the call ended abnormally: {error}"))),
         }
     }
 

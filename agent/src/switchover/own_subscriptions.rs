@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::sessions::{Database, Sessions};
 use super::view::View;
 use super::workers::{self, STOP, Workers};
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::sql::{Session, ident, literal};
 use crate::pg::subscriptions::{self, Launcher, Subscription};
 use crate::wait::Wait;
@@ -28,19 +28,25 @@ pub(super) async fn find(view: &View, database: &Database) -> Result<Subscriptio
         Some(found) if found.publications == name && (found.slot.is_empty() || found.slot == slot) => {
             Ok(found)
         }
-        Some(found) => Err(StepError::new(format!(
-            "subscription {name} in database \"{}\" of node {} is not the one that pgleap made: publications {}, slot \"{}\" \
+        Some(found) => Err(StepError::new(
+            Code::MarkerInvalid,
+            format!(
+                "subscription {name} in database \"{}\" of node {} is not the one that pgleap made: publications {}, slot \"{}\" \
              instead of \"{slot}\"",
-            database.facts.database,
-            view.node().name,
-            found.publications,
-            found.slot
-        ))),
-        None => Err(StepError::new(format!(
-            "database \"{}\" of node {} has no subscription {name}; route traffic anew, or cancel",
-            database.facts.database,
-            view.node().name
-        ))),
+                database.facts.database,
+                view.node().name,
+                found.publications,
+                found.slot
+            ),
+        )),
+        None => Err(StepError::new(
+            Code::MarkerInvalid,
+            format!(
+                "database \"{}\" of node {} has no subscription {name}; route traffic anew, or cancel",
+                database.facts.database,
+                view.node().name
+            ),
+        )),
     }
 }
 
@@ -81,12 +87,15 @@ pub(super) async fn resume<'s>(view: &View, sessions: &'s Sessions) -> Result<Ve
     let stopped = sessions.0.iter().zip(&all).filter(|(_, found)| !found.enabled);
     let (stopped, found): (Vec<&Database>, Vec<&Subscription>) = stopped.unzip();
     if let Some(at) = found.iter().position(|found| !found.origin.is_valid()) {
-        return Err(StepError::new(format!(
-            "subscription {} in database \"{}\" of node {} has no position from which it could go on",
-            view.subscription(),
-            stopped.get(at).map_or("", |database| database.facts.database.as_str()),
-            view.node().name
-        )));
+        return Err(StepError::new(
+            Code::MarkerInvalid,
+            format!(
+                "subscription {} in database \"{}\" of node {} has no position from which it could go on",
+                view.subscription(),
+                stopped.get(at).map_or("", |database| database.facts.database.as_str()),
+                view.node().name
+            ),
+        ));
     }
     // Otherwise one of them might exit just after it was found running.
     workers::end(view, sessions.any()?, Workers::All, Wait::quick(STOP)).await?;
@@ -114,10 +123,13 @@ async fn set_to(view: &View, database: &Database, position: Lsn) -> Result<bool>
         return Ok(false);
     }
     if !position.is_valid() {
-        return Err(StepError::new(format!(
-            "the decision has no position for database \"{}\"; this is a defect of pgleap",
-            database.facts.database
-        )));
+        return Err(StepError::new(
+            Code::StepInterrupted,
+            format!(
+                "the decision has no position for database \"{}\"; this is a defect of pgleap",
+                database.facts.database
+            ),
+        ));
     }
     let doing = || {
         format!("setting the origin of {} in database \"{}\"", view.subscription(), database.facts.database)
@@ -142,7 +154,10 @@ async fn set_to(view: &View, database: &Database, position: Lsn) -> Result<bool>
     // apply them twice.
     let origin = find(view, database).await?.origin;
     if origin < position || origin != position && origin != found.origin {
-        return Err(StepError::new(format!("{}: it stands at {origin} and not at {position}", doing())));
+        return Err(StepError::unspecified(format!(
+            "{}: it stands at {origin} and not at {position}",
+            doing()
+        )));
     }
     Ok(true)
 }
@@ -237,12 +252,15 @@ pub(super) async fn wait_running(view: &View, sessions: &Sessions, limit: Wait) 
                 Some(found) if found.worker.is_none() => "has no worker yet",
                 _ => "hears nothing from the other side yet",
             };
-            return Err(StepError::late(format!(
-                "subscription {} in database \"{database}\" of node {} {how} (waited {} ms); its server's log says more",
-                view.subscription(),
-                view.node().name,
-                limit.elapsed().as_millis()
-            )));
+            return Err(StepError::timeout(
+                Code::PauseLimitExceeded,
+                format!(
+                    "subscription {} in database \"{database}\" of node {} {how} (waited {} ms); its server's log says more",
+                    view.subscription(),
+                    view.node().name,
+                    limit.elapsed().as_millis()
+                ),
+            ));
         }
     }
 }

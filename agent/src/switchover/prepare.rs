@@ -24,13 +24,13 @@ use super::view::View;
 use super::workers::{self, STOP, Workers};
 use super::{Call, own_subscriptions, refresh_sequences, running_transactions, slots, standbys, tables};
 use crate::definitions;
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
 use crate::fence::{self, Fence, schedulers};
-use crate::fencing_tokens::FencingToken;
 use crate::globals::{self, Mode, Pass, Subscriber, legacy};
 use crate::peer_client;
 use crate::pg::sql::ident;
 use crate::pg::{ddl, relations, subscription_owner};
+use crate::state::fencing_tokens::FencingToken;
 use crate::wait::Wait;
 
 /// How long remaining clients may take to leave a target that is already fenced.
@@ -84,31 +84,37 @@ pub(super) async fn source(call: &Call, request: ArmSourceRequest) -> Result<(So
     let _held = crate::fence::hold(node).await;
     let state = fence::state_by(session).await?;
     if let Some(operation) = state.operation() {
-        return Err(StepError::new(format!(
-            "node {} should take writes, but is fenced (for operation {operation}); an earlier try was not taken back yet: try \
+        return Err(StepError::new(
+            Code::SourceAlreadyFenced,
+            format!(
+                "node {} should take writes, but is fenced (for operation {operation}); an earlier try was not taken back yet: try \
              again when it was",
-            node.name
-        )));
+                node.name
+            ),
+        ));
     }
     check_no_jobs(&view, session).await?;
     check_none_prepared(&view, session).await?;
     if let Some(at) =
         own_subscriptions::find_all(&view, &sessions).await?.iter().position(|found| found.enabled)
     {
-        return Err(StepError::new(format!(
-            "node {} takes writes, but its own subscription {} in database \"{}\" is enabled: changes would go round in \
+        return Err(StepError::new(
+            Code::SourceSubscriptionEnabled,
+            format!(
+                "node {} takes writes, but its own subscription {} in database \"{}\" is enabled: changes would go round in \
              circles; disable it",
-            node.name,
-            view.subscription(),
-            sessions.0.get(at).map_or("", |database| database.facts.database.as_str())
-        )));
+                node.name,
+                view.subscription(),
+                sessions.0.get(at).map_or("", |database| database.facts.database.as_str())
+            ),
+        ));
     }
     // One that is left from the last switchover would keep this side from following after the decision.
     workers::end(&view, session, Workers::All, Wait::of(STOP)).await?;
     slots::find_all(&view, &sessions).await?;
     for database in &sessions.0 {
         if let Some(tables) = ddl::maintain(&database.session, &tag, true).await? {
-            return Err(StepError::new(format!(
+            return Err(StepError::unspecified(format!(
                 "in database \"{}\" of node {} these tables are not published yet, because they are in use: {tables}; try again",
                 database.facts.database, node.name
             )));
@@ -181,12 +187,15 @@ async fn check_rows(view: &View, sessions: &Sessions, tag: &str) -> Result<()> {
         let rows: i64 =
             row.with_context(|| format!("reading the marker of \"{}\"", database.facts.database))?.get(0);
         if rows != 2 {
-            return Err(StepError::new(format!(
-                "table {tag}.marker in database \"{}\" of node {} has {rows} rows instead of one for each side; cancel, \
+            return Err(StepError::new(
+                Code::MarkerInvalid,
+                format!(
+                    "table {tag}.marker in database \"{}\" of node {} has {rows} rows instead of one for each side; cancel, \
                  then start again",
-                database.facts.database,
-                view.node().name
-            )));
+                    database.facts.database,
+                    view.node().name
+                ),
+            ));
         }
     }
     Ok(())
@@ -198,7 +207,7 @@ async fn check_rows(view: &View, sessions: &Sessions, tag: &str) -> Result<()> {
 async fn check_no_jobs(view: &View, session: &crate::pg::sql::Session) -> Result<()> {
     let node = view.node();
     if let Some(scheduler) = schedulers::running(session).await? {
-        return Err(StepError::new(format!(
+        return Err(StepError::unspecified(format!(
             "node {} is about to follow the other side, and {scheduler}; stop that there, wait until no job runs, then try again; \
              jobs may be launched on node {} as soon as it takes the writes",
             node.name,
@@ -208,11 +217,14 @@ async fn check_no_jobs(view: &View, session: &crate::pg::sql::Session) -> Result
     let all = fence::activity(session).await?;
     match all.values().find(|row| schedulers::is_job(&row.kind, &row.application)) {
         None => Ok(()),
-        Some(row) => Err(StepError::new(format!(
-            "a job of pg_cron still runs on node {}: {}; wait until it has ended, or end it, then try again",
-            node.name,
-            row.describe()
-        ))),
+        Some(row) => Err(StepError::new(
+            Code::SourceSchedulerEnabled,
+            format!(
+                "a job of pg_cron still runs on node {}: {}; wait until it has ended, or end it, then try again",
+                node.name,
+                row.describe()
+            ),
+        )),
     }
 }
 
@@ -256,7 +268,7 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
     let state = fence::state_by(session).await?;
     // The fence need not be loaded yet: it is loaded below.
     if !matches!(state.content, fence::Content::Fenced { intact: true, .. }) {
-        return Err(StepError::new(format!(
+        return Err(StepError::unspecified(format!(
             "node {} must take no writes, but is {}: what clients wrote there would be lost or meet what is replicated; \
              bring the operation into line (resume it), then look what they wrote",
             node.name,
@@ -291,7 +303,8 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
         globals: Subscriber::connect(
             &call.config,
             &view.cluster,
-            Side::of_message(request.side).ok_or_else(|| StepError::new("the request names no side"))?,
+            Side::of_message(request.side)
+                .ok_or_else(|| StepError::unspecified("the request names no side"))?,
             &call.tls,
         )
         .await?,
@@ -332,13 +345,16 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
 async fn cure(view: &View, sessions: &Sessions) -> Result<Vec<String>> {
     for (database, found) in sessions.0.iter().zip(own_subscriptions::find_all(view, sessions).await?) {
         if !found.enabled && !found.slot.is_empty() {
-            return Err(StepError::new(format!(
-                "subscription {} in database \"{}\" of node {} was disabled by somebody; see the \
+            return Err(StepError::new(
+                Code::AttemptSubscriptionDisabled,
+                format!(
+                    "subscription {} in database \"{}\" of node {} was disabled by somebody; see the \
                  server's log, repair it, and enable it",
-                view.subscription(),
-                database.facts.database,
-                view.node().name
-            )));
+                    view.subscription(),
+                    database.facts.database,
+                    view.node().name
+                ),
+            ));
         }
     }
     let resumed = own_subscriptions::resume(view, sessions).await?;
@@ -385,7 +401,7 @@ fn check_sequences(target: &Target, source: &[SequenceState]) -> Result<()> {
     let found = differences(source, &own);
     match found.first() {
         None => Ok(()),
-        Some(first) => Err(StepError::new(format!(
+        Some(first) => Err(StepError::new(Code::SequencesDiffer, format!(
             "the sequences of node {} are not those of the side that takes writes: {first}; make them equal, then try again",
             target.view.node().name
         ))
@@ -412,12 +428,12 @@ pub(super) async fn confirmed(target: &Target, nudge: bool) -> Result<Confirmed>
     let mut lowest: Option<(Lsn, String)> = None;
     for slot in slots {
         let found = reply.slots.iter().find(|found| found.slot == slot).ok_or_else(|| {
-            StepError::new(format!("replication slot {slot} on host {host} is not there (any more)"))
+            StepError::unspecified(format!("replication slot {slot} on host {host} is not there (any more)"))
         })?;
         let at = (Lsn(found.confirmed_lsn), slot);
         lowest = Some(lowest.map_or(at.clone(), |low| low.min(at)));
     }
-    let (lowest, slot) = lowest.ok_or_else(|| StepError::new("the cluster has no database"))?;
+    let (lowest, slot) = lowest.ok_or_else(|| StepError::unspecified("the cluster has no database"))?;
     Ok(Confirmed { current: Lsn(reply.current_lsn), lowest, slot })
 }
 
@@ -438,12 +454,15 @@ async fn wait_for_lag(target: &mut Target, most: u64, wait_ms: u64) -> Result<()
             return Ok(());
         }
         if !wait.again().await {
-            return Err(StepError::new(format!(
-                "node {} is {lag} bytes of WAL behind (slot {}), and at most {most} are allowed for a switchover; try again \
+            return Err(StepError::new(
+                Code::TargetLagging,
+                format!(
+                    "node {} is {lag} bytes of WAL behind (slot {}), and at most {most} are allowed for a switchover; try again \
                  when it has caught up",
-                target.view.node().name,
-                at.slot
-            )));
+                    target.view.node().name,
+                    at.slot
+                ),
+            ));
         }
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::sessions::Database;
 use super::view::View;
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::sql::{ident, literal};
 use crate::wait::Wait;
 
@@ -61,7 +61,10 @@ pub(super) async fn run(view: &View, database: &Database) -> Result<()> {
     let wait = Wait::of(END);
     while session.execute(&end, &[]).await.with_context(doing)? > 0 {
         if !wait.again().await {
-            return Err(StepError::late(format!("{}: its workers do not end", doing())));
+            return Err(StepError::timeout(
+                Code::PauseLimitExceeded,
+                format!("{}: its workers do not end", doing()),
+            ));
         }
     }
     Ok(())

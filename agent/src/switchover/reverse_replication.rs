@@ -25,7 +25,7 @@ pub(super) async fn run(call: &Call, request: FollowRequest) -> Result<FollowRep
     let held = crate::fence::hold(view.node()).await;
     let state = view.close_databases(sessions.any()?).await?;
     if !state.is_fenced() {
-        return Err(StepError::new(format!(
+        return Err(StepError::unspecified(format!(
             "node {} should follow the other side, but is {}; fence it (resume the operation) before it follows",
             view.node().name,
             state.describe()

@@ -9,7 +9,7 @@ use pgleap_proto::traffic::{SequencePositions, SequenceState};
 use tokio_postgres::{Error, Statement};
 
 use super::sessions::Database;
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::sql::{NO_VIEWS, ident};
 
 /// Number of sequences that one statement reads or sets. A larger statement would take many locks at once and long to
@@ -131,10 +131,13 @@ impl Reader {
         if list(database, &self.tag).await? == self.sequences {
             return Ok(());
         }
-        Err(StepError::new(format!(
-            "sequences of database \"{}\" were created, dropped or altered since the switchover was prepared; try again",
-            database.facts.database
-        )))
+        Err(StepError::new(
+            Code::SequencesDiffer,
+            format!(
+                "sequences of database \"{}\" were created, dropped or altered since the switchover was prepared; try again",
+                database.facts.database
+            ),
+        ))
     }
 
     /// The sequences that were listed, at these positions.
@@ -160,7 +163,7 @@ impl Reader {
         positions
             .into_iter()
             .collect::<Option<_>>()
-            .ok_or_else(|| StepError::new(format!("{}: some are missing", doing())))
+            .ok_or_else(|| StepError::unspecified(format!("{}: some are missing", doing())))
     }
 }
 
@@ -174,9 +177,9 @@ pub(super) fn positions(
     let positions: Vec<Position> = match packed {
         Some(packed) => packed.last_values.iter().copied().zip(packed.called.iter().copied()).collect(),
         None if named.iter().map(key).eq(listed.iter().map(key)) => named.iter().map(position).collect(),
-        None => return Err(StepError::new(OTHERS)),
+        None => return Err(StepError::unspecified(OTHERS)),
     };
-    if positions.len() == listed.len() { Ok(positions) } else { Err(StepError::new(OTHERS)) }
+    if positions.len() == listed.len() { Ok(positions) } else { Err(StepError::unspecified(OTHERS)) }
 }
 
 const OTHERS: &str = "the positions are not those of the sequences that the source had listed; try again";
@@ -250,7 +253,12 @@ impl Writer {
             if state.database != database.facts.database {
                 continue;
             }
-            let missing = || StepError::new(format!("there is no sequence {} to be set", place(state)));
+            let missing = || {
+                StepError::new(
+                    Code::SequencesDiffer,
+                    format!("there is no sequence {} to be set", place(state)),
+                )
+            };
             let oid = *self.known.get(&key(state)).ok_or_else(missing)?;
             self.places.push((at, oid));
             if self.positions().get(&oid) != Some(wanted) {
@@ -283,7 +291,7 @@ impl Writer {
         let mine: Vec<(u32, Position)> =
             self.places.iter().filter_map(|(at, oid)| Some((*oid, *positions.get(*at)?))).collect();
         if mine.len() != self.known.len() {
-            return Err(StepError::new(format!(
+            return Err(StepError::unspecified(format!(
                 "{} positions were given for {} sequences of database \"{}\"",
                 mine.len(),
                 self.known.len(),
@@ -310,7 +318,7 @@ impl Writer {
         let rows = try_join_all(batches).await.with_context(doing)?;
         let set: i64 = rows.iter().map(|row| row.get::<_, i64>(0)).sum();
         if usize::try_from(set) != Ok(moved.len()) {
-            return Err(StepError::new("some sequences were not set"));
+            return Err(StepError::new(Code::SequencesDiffer, "some sequences were not set"));
         }
         self.positions().extend(moved.into_iter().zip(values.into_iter().zip(called)));
         Ok(())

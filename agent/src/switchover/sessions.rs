@@ -10,7 +10,7 @@ use pgleap_proto::traffic::{SideDatabase, Timing};
 use tokio::time::Instant;
 
 use super::view::View;
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
 use crate::fence::configuration_errors;
 use crate::globals;
 use crate::pg::sql::{self, Session};
@@ -55,7 +55,9 @@ impl Sessions {
     fn home(&self) -> Result<&Database> {
         let home = globals::home(self.0.iter().map(|database| database.facts.database.as_str()));
         let home = self.all().find(|database| home.is_none_or(|home| home == database.facts.database));
-        home.ok_or_else(|| StepError::new("the cluster has no database; this is a defect of pgleap"))
+        home.ok_or_else(|| {
+            StepError::new(Code::StepInterrupted, "the cluster has no database; this is a defect of pgleap")
+        })
     }
 
     fn all(&self) -> impl Iterator<Item = &Database> {
@@ -93,7 +95,9 @@ impl Sessions {
     /// A session other than that of [`Sessions::any`]. Only [`Sessions::with_one_more`] makes sure that there is one.
     pub fn other(&self) -> Result<&Session> {
         let other = self.0.first().filter(|_| self.1.is_some()).map(|database| &database.session);
-        other.ok_or_else(|| StepError::new("there is no second session; this is a defect of pgleap"))
+        other.ok_or_else(|| {
+            StepError::new(Code::StepInterrupted, "there is no second session; this is a defect of pgleap")
+        })
     }
 }
 
@@ -108,14 +112,17 @@ pub(super) struct Primary {
 pub(super) async fn check_primary(view: &View, session: &Session) -> Result<Primary> {
     let node = view.node();
     if sql::in_recovery(session).await? {
-        return Err(StepError::new(format!(
-            "node {} is in recovery: it is not the leader of its side (any more); after a failover, correct the leader",
-            node.name
-        )));
+        return Err(StepError::new(
+            Code::AttemptPrimaryUnavailable,
+            format!(
+                "node {} is in recovery: it is not the leader of its side (any more); after a failover, correct the leader",
+                node.name
+            ),
+        ));
     }
     let wrong = configuration_errors(session).await?;
     if let Some(first) = wrong.first() {
-        return Err(StepError::new(format!(
+        return Err(StepError::new(Code::AttemptFenceIneffective, format!(
             "the configuration of node {} has an error, so that a reload would not take it: {first}; correct it, then try \
              again",
             node.name
@@ -140,7 +147,7 @@ pub(super) async fn check_none_prepared(view: &View, session: &Session) -> Resul
     let found: Vec<String> = rows.iter().map(|row| row.get(0)).collect();
     match found.first() {
         None => Ok(()),
-        Some(first) => Err(StepError::new(format!(
+        Some(first) => Err(StepError::new(Code::PreparedTransactions, format!(
             "node {} has {} prepared transactions ({first}); let them be committed or rolled back, then try again",
             view.node().name,
             found.len()

@@ -12,7 +12,7 @@ use tokio::sync::OwnedMutexGuard;
 use super::sessions::{Database, Sessions, make_durable};
 use super::view::View;
 use super::{carry, own_subscriptions, standbys, strays};
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
 use crate::fence;
 use crate::pg::slots::{self, Slot};
 use crate::pg::sql::{self, Session, ident};
@@ -36,7 +36,7 @@ pub(super) async fn find_all(view: &View, sessions: &Sessions) -> Result<Vec<Slo
 fn check(view: &View, database: &Database, found: Option<Slot>) -> Result<Slot> {
     let (name, node) = (view.own_slot(&database.facts), &view.node().name);
     let wrong = |why: String| {
-        StepError::new(format!(
+        StepError::unspecified(format!(
             "replication slot {name} of node {node} {why}: while the old cluster takes the writes, cancel and start again; \
              later there is no way back: finish"
         ))
@@ -84,7 +84,7 @@ pub struct Idle {
 pub async fn advance_idle(cluster: &Cluster, node: &pgleap_proto::node::Node, side: Side) -> Result<Idle> {
     let view = View::new(cluster.clone(), side.into())?;
     if view.node() != node {
-        return Err(StepError::new(format!(
+        return Err(StepError::unspecified(format!(
             "node {} is not the leader of its side, {}; only a leader's slots are moved on",
             node.name,
             view.node().name
@@ -127,13 +127,16 @@ pub(super) async fn check_idle(view: &View, sessions: &Sessions) -> Result<()> {
 async fn check_follows(view: &View, sessions: &Sessions) -> Result<()> {
     let own = own_subscriptions::find_all(view, sessions).await?;
     if let Some(at) = own.iter().position(|found| !found.enabled) {
-        return Err(StepError::new(format!(
-            "node {} does not follow in database \"{}\" (its subscription {} is disabled), so its replication slots are not idle \
+        return Err(StepError::new(
+            Code::ReverseSlotsInvalid,
+            format!(
+                "node {} does not follow in database \"{}\" (its subscription {} is disabled), so its replication slots are not idle \
              and are not moved on",
-            view.node().name,
-            sessions.0[at].facts.database,
-            view.subscription()
-        )));
+                view.node().name,
+                sessions.0[at].facts.database,
+                view.subscription()
+            ),
+        ));
     }
     Ok(())
 }
@@ -200,11 +203,14 @@ async fn check_fenced(view: &View, session: &Session) -> Result<()> {
     if state.is_fenced() {
         return Ok(());
     }
-    Err(StepError::new(format!(
-        "node {} is {}; its replication slots are not moved on, since what they would skip could be a client's write",
-        view.node().name,
-        state.describe()
-    )))
+    Err(StepError::new(
+        Code::ReverseSlotsInvalid,
+        format!(
+            "node {} is {}; its replication slots are not moved on, since what they would skip could be a client's write",
+            view.node().name,
+            state.describe()
+        ),
+    ))
 }
 
 /// The row of the marker table that holds the position of this side's last seal.
@@ -266,7 +272,7 @@ pub(super) async fn advance_one(view: &View, database: &Database, position: Lsn)
         sql::lsn(&row.with_context(doing)?, "lsn")?
     };
     if reached < position {
-        return Err(StepError::new(format!("{}: it stays at {reached}", doing())));
+        return Err(StepError::unspecified(format!("{}: it stays at {reached}", doing())));
     }
     Ok(at(reached))
 }

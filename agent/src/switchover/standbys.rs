@@ -9,7 +9,7 @@ use pgleap_proto::Lsn;
 
 use super::sessions::Sessions;
 use super::view::View;
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
 use crate::wait::Wait;
 
 /// How long to wait. A streaming standby catches up within milliseconds.
@@ -43,12 +43,15 @@ pub(super) async fn wait(view: &View, sessions: &Sessions, position: Lsn) -> Res
             return Ok(());
         }
         if !wait.again().await {
-            return Err(StepError::new(format!(
-                "node {} holds back what the other side needs until each standby in its synchronized_standby_slots has it, and there is none that \
+            return Err(StepError::new(
+                Code::SynchronizedStandbyWait,
+                format!(
+                    "node {} holds back what the other side needs until each standby in its synchronized_standby_slots has it, and there is none that \
                  keeps up at slot {}: bring that standby back, or take its slot out of the setting and reload, then try again",
-                node.name,
-                behind.join(", ")
-            )));
+                    node.name,
+                    behind.join(", ")
+                ),
+            ));
         }
     }
 }

@@ -14,7 +14,7 @@ use pgleap_proto::traffic::StrayRows;
 use super::sessions::{Database, Sessions};
 use super::slots;
 use super::view::View;
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::ddl::{self, Installed};
 use crate::pg::sql::ident;
 
@@ -95,7 +95,7 @@ pub(super) async fn refuse(view: &View, sessions: &Sessions, upto: Lsn) -> Resul
     let all = sessions.0.iter().map(in_database);
     let found: Vec<StrayRows> = try_join_all(all).await?.into_iter().flatten().collect();
     let Some(first) = found.first() else { return Ok(()) };
-    Err(StepError::new(format!(
+    Err(StepError::new(Code::AttemptLocalWrites, format!(
         "{} rows of table {} in database \"{}\" were written on node {} itself while it followed, and are not on the other side: look them up and carry \
          them over ({GUIDE}), then try again",
         first.rows,

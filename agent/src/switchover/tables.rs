@@ -5,7 +5,7 @@ use futures::future::try_join_all;
 
 use super::sequences::Reader;
 use super::sessions::{Database, Sessions};
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
 
 /// One figure for the names of all tables and their numbers of columns. Leaves out what changes by itself
 /// (TRUNCATE, VACUUM, ANALYZE, indexes).
@@ -64,7 +64,7 @@ pub(super) async fn check_same(
         if (now.count, &now.figure) == (before.count, &before.figure) {
             return Ok(());
         }
-        Err(StepError::new(format!(
+        Err(StepError::new(Code::AttemptTablesDiffer, format!(
             "tables of database \"{}\" of node {node} were made, dropped or changed since the switchover was prepared ({} tables then, {} \
              now): try again, so that their sequences come along",
             database.facts.database, before.count, now.count

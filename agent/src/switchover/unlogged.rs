@@ -4,7 +4,7 @@
 use tokio_postgres::Statement;
 
 use super::sessions::Database;
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::hazards::UNLOGGED;
 
 /// The prepared query of one database. None: it has no unlogged table, so the pause needs no query.
@@ -21,12 +21,15 @@ impl Unlogged {
         let Some(statement) = &self.0 else { return Ok(()) };
         let tables = database.session.query(statement, &[]).await.with_context(|| doing(database))?;
         let Some(table) = tables.iter().find(|table| !table.get::<_, bool>(1)) else { return Ok(()) };
-        Err(StepError::new(format!(
-            "unlogged table {} in database \"{}\" is no longer empty, and its rows are not replicated; use --accept \
+        Err(StepError::new(
+            Code::UnloggedTableNotEmpty,
+            format!(
+                "unlogged table {} in database \"{}\" is no longer empty, and its rows are not replicated; use --accept \
              unlogged-tables to switch over without them",
-            table.get::<_, &str>(0),
-            database.facts.database
-        )))
+                table.get::<_, &str>(0),
+                database.facts.database
+            ),
+        ))
     }
 }
 

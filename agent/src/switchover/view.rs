@@ -5,7 +5,7 @@ use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{Cluster, Leader, Side, SideDatabase};
 
 use crate::config::AgentConfig;
-use crate::error::{Result, StepError};
+use crate::error::{Code, Result, StepError};
 use crate::fence::{self, State};
 use crate::pg::sql::Session;
 use crate::pg::subscription_owner;
@@ -20,9 +20,12 @@ pub(crate) struct View {
 }
 
 fn lacks(what: &str) -> StepError {
-    StepError::new(format!(
-        "the request lacks {what}: coordinator and agent are of different versions; install the same on both"
-    ))
+    StepError::new(
+        Code::IncompatibleRequest,
+        format!(
+            "the request lacks {what}: coordinator and agent are of different versions; install the same on both"
+        ),
+    )
 }
 
 impl View {
@@ -31,13 +34,16 @@ impl View {
         let view = View::new(cluster.ok_or_else(|| lacks("the cluster"))?, side)?;
         let node = view.node();
         if node.host != config.host {
-            return Err(StepError::new(format!(
-                "node {} is on host {}, but this is the agent of host {}; this is a defect of pgleap",
-                node.name, node.host, config.host
-            )));
+            return Err(StepError::new(
+                Code::StepInterrupted,
+                format!(
+                    "node {} is on host {}, but this is the agent of host {}; this is a defect of pgleap",
+                    node.name, node.host, config.host
+                ),
+            ));
         }
         if !config.allows(std::path::Path::new(&node.data_dir)) {
-            return Err(StepError::new(format!(
+            return Err(StepError::unspecified(format!(
                 "{} of node {} lies outside the directories that the agent of host {} may touch; add its parent to `roots` in \
                  agent.toml and restart the agent, then try again",
                 node.data_dir, node.name, config.host

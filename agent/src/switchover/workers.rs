@@ -9,9 +9,9 @@ use std::time::Duration;
 use pgleap_proto::Lsn;
 
 use super::view::View;
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
+use crate::host::processes;
 use crate::pg::sql::{self, Session, TERMINATE};
-use crate::processes;
 use crate::wait::Wait;
 
 /// How long they may take to end where no client waits for it.
@@ -47,7 +47,10 @@ pub(super) async fn end(view: &View, session: &Session, which: Workers, limit: W
             told.extend(new);
         }
         if !limit.again().await {
-            return Err(StepError::late(format!("{}: {left:?} do not end", doing())));
+            return Err(StepError::timeout(
+                Code::PauseLimitExceeded,
+                format!("{}: {left:?} do not end", doing()),
+            ));
         }
     }
 }

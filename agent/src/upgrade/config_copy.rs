@@ -59,7 +59,7 @@ pub async fn put(node: &Node, session: &Session, outside: &Outside, slot: &str) 
     let (to, unfinished) = (place(node, slot), place(node, &format!("{slot}.tmp")));
     remove_tree(&unfinished)?;
     let doing = || format!("copying the configuration of node {} to {}", node.name, to.display());
-    crate::durable::private_directory(&unfinished).with_context(doing)?;
+    crate::host::durable::private_directory(&unfinished).with_context(doing)?;
     for (file, name) in [(&outside.hba, "pg_hba.conf"), (&outside.ident, "pg_ident.conf")] {
         copy_rules(file, &unfinished, name, node.major)?;
     }
@@ -70,7 +70,7 @@ pub async fn put(node: &Node, session: &Session, outside: &Outside, slot: &str) 
     sync_tree(&unfinished)?;
     remove_tree(&to)?;
     std::fs::rename(&unfinished, &to).with_context(doing)?;
-    crate::durable::sync_parent(&to).with_context(doing)
+    crate::host::durable::sync_parent(&to).with_context(doing)
 }
 
 /// Copies access rules, with the files that they include. Absolute paths in them stay as they are.

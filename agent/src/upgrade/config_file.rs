@@ -11,7 +11,7 @@ use pgleap_proto::node::Node;
 use super::new_dir::copy_included;
 use super::settings::{TAKEN_OVER, line};
 use crate::context::Context;
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
 
 /// First words of every file that this module writes. The name of the operation follows.
 const MARK: &str = "# Written by pgleap, operation ";
@@ -52,17 +52,20 @@ pub fn write(cx: &Context, node: &Node, from: &Path) -> Result<()> {
     cx.confine(&node.config_file)?;
     let to = directory(node);
     let doing = || format!("writing the configuration of node {} to {}", node.name, to.display());
-    crate::durable::private_directory(to).with_context(doing)?;
+    crate::host::durable::private_directory(to).with_context(doing)?;
     let mut settings = format!("\n# Places of this server.\n{}", line("data_directory", &node.data_dir));
     for (setting, name) in RULES {
         let path = to.join(name);
         if !is_free(cx, &path)? {
-            return Err(StepError::new(format!(
-                "{} is there already, without a {}: move it away and retry, or write the other one for PostgreSQL {} and retry",
-                path.display(),
-                node.config_file,
-                node.major
-            )));
+            return Err(StepError::new(
+                Code::NewDirectoryUnusable,
+                format!(
+                    "{} is there already, without a {}: move it away and retry, or write the other one for PostgreSQL {} and retry",
+                    path.display(),
+                    node.config_file,
+                    node.major
+                ),
+            ));
         }
         let text = std::fs::read_to_string(from.join(name)).with_context(doing)?;
         copy_included(&text, node.major, from, to)?;
@@ -89,15 +92,18 @@ pub fn check_source(node: &Node, data_dir: &Path) -> Result<()> {
     if text.contains(TAKEN_OVER) {
         return Ok(());
     }
-    Err(StepError::new(format!(
-        "{} (config_file of node {}) is not there, and that of the new leader is yours: write one for PostgreSQL {} on host {} too, then \
+    Err(StepError::new(
+        Code::NewDirectoryUnusable,
+        format!(
+            "{} (config_file of node {}) is not there, and that of the new leader is yours: write one for PostgreSQL {} on host {} too, then \
          retry",
-        node.config_file, node.name, node.major, node.host
-    )))
+            node.config_file, node.name, node.major, node.host
+        ),
+    ))
 }
 
 fn put(path: &Path, text: &str) -> Result<()> {
-    crate::durable::write(path, text.as_bytes()).with_context(|| format!("writing {}", path.display()))
+    crate::host::durable::write(path, text.as_bytes()).with_context(|| format!("writing {}", path.display()))
 }
 
 /// `start.conf` of Debian's packages, if the configuration lies where they look for clusters.
@@ -140,7 +146,7 @@ pub fn remove(cx: &Context, node: &Node) -> Result<()> {
     let files = std::iter::once(PathBuf::from(&node.config_file)).chain(rules).chain(debian_start(node));
     for file in files {
         if file.exists() && is_free(cx, &file)? {
-            crate::durable::remove(&file).with_context(|| format!("removing {}", file.display()))?;
+            crate::host::durable::remove(&file).with_context(|| format!("removing {}", file.display()))?;
         }
     }
     // It stays if somebody has put something else into it.

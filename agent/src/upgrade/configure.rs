@@ -12,7 +12,7 @@ use pgleap_proto::node::Node;
 use super::facts::SeedFacts;
 use super::{config_file, settings};
 use crate::context::Context;
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
 use crate::patroni::disowned;
 use crate::pg::preload;
 use crate::pg::{auto_conf, hba, program};
@@ -113,7 +113,7 @@ fn copy_files(
 fn copy(from: &Path, to: &Path) -> Result<()> {
     let doing = || format!("copying {} to {}", from.display(), to.display());
     if let Some(parent) = to.parent() {
-        crate::durable::private_directory(parent).with_context(doing)?;
+        crate::host::durable::private_directory(parent).with_context(doing)?;
     }
     std::fs::copy(from, to).with_context(doing).map(|_| ())
 }
@@ -132,7 +132,7 @@ async fn check(node: &Node, staging: &Path) -> Result<()> {
     }
     postgres.run().await.map(|_| ()).map_err(|error| {
         let first = error.evidence.iter().find(|line| line.contains("LOG:") || line.contains("FATAL:"));
-        StepError::new(format!(
+        StepError::new(Code::SettingRejected, format!(
             "PostgreSQL {} of {} refuses a setting taken over for node {} on host {}: {}; change it on the old cluster to \
              a value both majors accept, or remove it there",
             node.major,

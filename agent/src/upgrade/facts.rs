@@ -8,7 +8,7 @@ use pgleap_proto::node::Node;
 
 use super::initdb::{LocaleProvider, Origin};
 use super::settings::Setting;
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::control;
 use crate::pg::sql::{self, Session};
 
@@ -84,8 +84,9 @@ pub async fn read(seed: &Node) -> Result<SeedFacts> {
         .await
         .with_context(doing)?;
     let provider: String = row.try_get("provider").with_context(doing)?;
-    let provider = LocaleProvider::from_catalog(&provider)
-        .ok_or_else(|| StepError::new(format!("{}: unknown locale provider \"{provider}\"", doing())))?;
+    let provider = LocaleProvider::from_catalog(&provider).ok_or_else(|| {
+        StepError::new(Code::SettingRejected, format!("{}: unknown locale provider \"{provider}\"", doing()))
+    })?;
     let control = control::read(seed, Path::new(&seed.data_dir)).await?;
     let mode = std::fs::metadata(&seed.data_dir).with_context(|| seed.data_dir.clone())?.permissions().mode();
     let settings = settings(&session).await.with_context(doing)?;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::error::{Result, StepError};
+use crate::error::{Code, Result, StepError};
 use crate::pg::marker::{FILE, read_file, write_file};
 
 /// The stage of a new major's data directory.
@@ -83,17 +83,23 @@ impl Marker {
     pub fn own(data_dir: &Path, operation: &str) -> Result<Marker> {
         match Marker::read(data_dir)? {
             Some(marker) if marker.operation == operation => Ok(marker),
-            Some(marker) => Err(StepError::new(format!(
-                "{} was made by operation {}, not by {operation}: cancel that operation; only when `pgleap status` of it says that it was \
+            Some(marker) => Err(StepError::new(
+                Code::OtherOperationsDirectory,
+                format!(
+                    "{} was made by operation {}, not by {operation}: cancel that operation; only when `pgleap status` of it says that it was \
                  cancelled, or knows none, remove the directory",
-                data_dir.display(),
-                marker.operation
-            ))),
-            None => Err(StepError::new(format!(
-                "{} was not made by pgleap (it has no {FILE}), so it is not touched: move it away, cancel, then start \
+                    data_dir.display(),
+                    marker.operation
+                ),
+            )),
+            None => Err(StepError::new(
+                Code::ForeignDirectory,
+                format!(
+                    "{} was not made by pgleap (it has no {FILE}), so it is not touched: move it away, cancel, then start \
                  again",
-                data_dir.display()
-            ))),
+                    data_dir.display()
+                ),
+            )),
         }
     }
 }

@@ -12,8 +12,8 @@ use pgleap_proto::node::Node;
 
 use super::marker::{Marker, Stage};
 use crate::context::Context;
-use crate::error::{Result, StepError, WithContext};
-use crate::jobs::JobStatus;
+use crate::error::{Code, Result, StepError, WithContext};
+use crate::host::jobs::JobStatus;
 use crate::pg::hba;
 use crate::pg::marker::first_entry;
 use crate::pg::program;
@@ -40,19 +40,25 @@ pub fn check(cx: &Context, seed: &Node, node: &Node) -> Result<()> {
     if Marker::read(data_dir)?.is_some() {
         Marker::own(data_dir, &cx.operation)?;
     } else if let Some(first) = first_entry(data_dir).with_context(|| data_dir.display().to_string())? {
-        return Err(StepError::new(format!(
-            "the new data directory {} of node {} on host {} is not empty (it holds \"{first}\") and was not made by \
+        return Err(StepError::new(
+            Code::NewDirectoryUnusable,
+            format!(
+                "the new data directory {} of node {} on host {} is not empty (it holds \"{first}\") and was not made by \
              pgleap: empty it and retry, or cancel, name another directory in the fleet file and apply it, start again",
-            node.data_dir, node.name, node.host
-        )));
+                node.data_dir, node.name, node.host
+            ),
+        ));
     }
     let (old, new) = (device(Path::new(&seed.data_dir))?, device(data_dir)?);
     if old != new {
-        return Err(StepError::new(format!(
-            "{} and {} on host {} lie on different file systems, between which pg_upgrade --link cannot link files: \
+        return Err(StepError::new(
+            Code::LinkModeImpossible,
+            format!(
+                "{} and {} on host {} lie on different file systems, between which pg_upgrade --link cannot link files: \
              cancel, name one on the file system of the old one in the fleet file and apply it, start again",
-            seed.data_dir, node.data_dir, node.host
-        )));
+                seed.data_dir, node.data_dir, node.host
+            ),
+        ));
     }
     Ok(())
 }
@@ -81,7 +87,7 @@ pub fn claim(cx: &Context, node: &Node, initdb: Vec<String>) -> Result<Marker> {
             data_dir.display()
         )
     };
-    crate::durable::private_directory(data_dir).with_context(doing)?;
+    crate::host::durable::private_directory(data_dir).with_context(doing)?;
     let marker = Marker {
         operation: cx.operation.clone(),
         step: cx.step.clone(),
@@ -142,7 +148,10 @@ pub fn finish(node: &Node, marker: &mut Marker) -> Result<()> {
 pub async fn make_again(cx: &Context, node: &Node, marker: &mut Marker) -> Result<()> {
     let data_dir = cx.confine(&node.data_dir)?;
     if marker.stage == Some(Stage::Started) {
-        return Err(StepError::new(format!("{} was started already; it is not made again", node.data_dir)));
+        return Err(StepError::new(
+            Code::NotFreshCluster,
+            format!("{} was started already; it is not made again", node.data_dir),
+        ));
     }
     if marker.stage != Some(Stage::Initdb) {
         // Removes an older copy: the configuration in the directory is complete, and somebody may have edited
@@ -167,7 +176,7 @@ fn save_configuration(data_dir: &Path) -> Result<()> {
     let temporary = data_dir.join(format!("{SAVED}.tmp"));
     remove_tree(&temporary)?;
     let doing = || format!("saving the configuration of {}", data_dir.display());
-    crate::durable::private_directory(&temporary).with_context(doing)?;
+    crate::host::durable::private_directory(&temporary).with_context(doing)?;
     for entry in std::fs::read_dir(data_dir).with_context(doing)? {
         let entry = entry.with_context(doing)?;
         let name = entry.file_name();
@@ -204,7 +213,7 @@ fn extra_directories(data_dir: &Path) -> Result<Vec<String>> {
 pub(super) fn copy_tree(from: &Path, to: &Path) -> Result<()> {
     let doing = || format!("copying {} to {}", from.display(), to.display());
     // Only the owner may read the copy, as everything in a data directory.
-    crate::durable::private_directory(to).with_context(doing)?;
+    crate::host::durable::private_directory(to).with_context(doing)?;
     for entry in std::fs::read_dir(from).with_context(doing)? {
         let entry = entry.with_context(doing)?;
         let (source, target) = (entry.path(), to.join(entry.file_name()));
@@ -237,7 +246,7 @@ fn copy_missing(from: &Path, to: &Path) -> Result<()> {
     }
     let doing = || format!("copying {} to {}", from.display(), to.display());
     if let Some(parent) = to.parent() {
-        crate::durable::private_directory(parent).with_context(doing)?;
+        crate::host::durable::private_directory(parent).with_context(doing)?;
     }
     std::fs::copy(from, to).with_context(doing).map(|_| ())
 }
@@ -303,7 +312,7 @@ pub async fn remove(cx: &Context, node: &Node) -> Result<()> {
     };
     cx.jobs.stop(JOB).await?;
     wipe(data_dir, &[crate::pg::marker::FILE])?;
-    crate::durable::remove(&data_dir.join(crate::pg::marker::FILE))
+    crate::host::durable::remove(&data_dir.join(crate::pg::marker::FILE))
         .with_context(|| format!("removing the mark of {}", data_dir.display()))?;
     for directory in marker.made.iter().rev() {
         // Somebody else may use a parent directory by now. An empty directory that stays does no harm.

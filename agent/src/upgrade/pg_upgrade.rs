@@ -10,10 +10,10 @@ use pgleap_proto::node::Node;
 
 use super::evidence;
 use crate::context::Context;
-use crate::error::{Result, StepError, WithContext};
-use crate::jobs::JobStatus;
+use crate::error::{Code, Result, StepError, WithContext};
+use crate::host::jobs::JobStatus;
+use crate::host::program::Program;
 use crate::pg::ctl::{self, ServerState, StopMode};
-use crate::program::Program;
 use crate::wait::Wait;
 
 /// Keeps the old server from doing certain things while `pg_upgrade` runs it: archiving under names of a dead
@@ -72,11 +72,14 @@ fn config_file(node: &Node) -> Result<String> {
     }
     let plain = |c: char| c.is_ascii_alphanumeric() || "/._-+:@,".contains(c);
     if !path.chars().all(plain) {
-        return Err(StepError::new(format!(
-            "pg_upgrade cannot be given config_file {path} of node {}: it has characters that a shell would read; \
+        return Err(StepError::new(
+            Code::UpgradeCheckFailed,
+            format!(
+                "pg_upgrade cannot be given config_file {path} of node {}: it has characters that a shell would read; \
              rename it",
-            node.name
-        )));
+                node.name
+            ),
+        ));
     }
     Ok(format!(" -c config_file={path}"))
 }
@@ -87,7 +90,7 @@ fn config_file(node: &Node) -> Result<String> {
 /// When the directory cannot be created.
 pub fn work_dir(cx: &Context) -> Result<PathBuf> {
     let directory = cx.config.state_dir.join("work").join(&cx.operation).join(&cx.step);
-    crate::durable::private_directory(&directory).with_context(|| directory.display().to_string())?;
+    crate::host::durable::private_directory(&directory).with_context(|| directory.display().to_string())?;
     Ok(directory)
 }
 
@@ -115,7 +118,7 @@ pub async fn run(cx: &Context, name: &str, program: &Program, seed: &Node, node:
     };
     let outcome = tokio::select! {
         outcome = cx.jobs.run_observed(name, program, &mut observe) => outcome,
-        () = vanished(cx, name, node) => Err(StepError::new("pg_upgrade was killed and left a server running")),
+        () = vanished(cx, name, node) => Err(StepError::new(Code::StepInterrupted, "pg_upgrade was killed and left a server running")),
     };
     outcome.map_err(|error| explain(&error, program, seed, node))
 }
@@ -144,7 +147,7 @@ fn explain(error: &StepError, program: &Program, seed: &Node, node: &Node) -> St
             node.data_dir
         )
     };
-    StepError::new(message).with_evidence(details).with_evidence(error.evidence.iter().cloned())
+    StepError::unspecified(message).with_evidence(details).with_evidence(error.evidence.iter().cloned())
 }
 
 /// The objection of a check in `pg_upgrade`, on one line. It is the text after a line that ends in "fatal" or
@@ -237,10 +240,13 @@ pub async fn end(data_dir: &str) -> Result<()> {
             signal = Signal::SIGKILL;
         }
         if !wait.again().await {
-            return Err(StepError::new(format!(
-                "pg_upgrade into {data_dir} does not end, not even by SIGKILL; it probably hangs in a disk that does not answer: look at it with ps, \
+            return Err(StepError::new(
+                Code::ProcessesNotTerminated,
+                format!(
+                    "pg_upgrade into {data_dir} does not end, not even by SIGKILL; it probably hangs in a disk that does not answer: look at it with ps, \
                  then retry"
-            )));
+                ),
+            ));
         }
     }
 }
@@ -296,14 +302,15 @@ mod tests {
 
     #[test]
     fn a_full_disk_is_called_one() {
-        let error = StepError::new("pg_upgrade failed (exit code 1): *failure*").with_evidence([
-            "Linking user relation files",
-            "error while creating link for relation \"public.t\": No space left on device",
-        ]);
+        let error = StepError::new(Code::ProgramFailed, "pg_upgrade failed (exit code 1): *failure*")
+            .with_evidence([
+                "Linking user relation files",
+                "error while creating link for relation \"public.t\": No space left on device",
+            ]);
         let program = Program::new("/b/pg_upgrade");
         let told = explain(&error, &program, &node("15", ""), &node("18", ""));
         assert!(told.message.contains("ran out of disk space") && told.message.contains("/d/18"), "{told}");
-        let other = explain(&StepError::new("signal 9"), &program, &node("15", ""), &node("18", ""));
+        let other = explain(&StepError::unspecified("signal 9"), &program, &node("15", ""), &node("18", ""));
         assert!(
             other.message.contains("from /d/15 to /d/18") && other.message.contains("signal 9"),
             "{other}"

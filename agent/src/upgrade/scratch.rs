@@ -10,10 +10,10 @@ use pgleap_proto::node::Node;
 use super::{new_dir, socket_dir};
 use crate::context::Context;
 use crate::error::{Result, WithContext};
+use crate::host::program::Program;
 use crate::pg::ctl::{self, StopMode};
 use crate::pg::preload;
 use crate::pg::program;
-use crate::program::Program;
 
 /// Port within its private socket directory. The server listens on no address.
 const PORT: u32 = 50432;
@@ -61,7 +61,7 @@ impl Scratch {
     /// When the directory cannot be created.
     pub async fn prepare(&self, cx: &Context) -> Result<()> {
         self.remove(cx).await?;
-        crate::durable::private_directory(&self.directory)
+        crate::host::durable::private_directory(&self.directory)
             .with_context(|| self.directory.display().to_string())?;
         socket_dir::make(cx, SOCKETS).map(drop)
     }

@@ -4,7 +4,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use crate::context::Context;
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
 
 /// Longest directory that leaves room for `/.s.PGSQL.50432` in the 107 bytes of a socket address (`sun_path`,
 /// unix(7); PostgreSQL refuses longer ones at start).
@@ -18,10 +18,13 @@ const LONGEST: usize = 90;
 pub fn make(cx: &Context, purpose: &str) -> Result<PathBuf> {
     let directory = path(&cx.config.state_dir, &format!("{}/{}/{purpose}", cx.operation, cx.step));
     let doing = || format!("making the socket directory {}", directory.display());
-    crate::durable::private_directory(&directory).with_context(doing)?;
+    crate::host::durable::private_directory(&directory).with_context(doing)?;
     let found = std::fs::symlink_metadata(&directory).with_context(doing)?;
     if !found.is_dir() || found.uid() != nix::unistd::geteuid().as_raw() {
-        return Err(StepError::new(format!("{} belongs to someone else: remove it", directory.display())));
+        return Err(StepError::new(
+            Code::DirectoryNotPermitted,
+            format!("{} belongs to someone else: remove it", directory.display()),
+        ));
     }
     std::fs::set_permissions(&directory, std::fs::Permissions::from_mode(0o700)).with_context(doing)?;
     Ok(directory)

@@ -17,7 +17,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::side::Side;
-use crate::error::{Result, StepError};
+use crate::error::{Code, Result, StepError};
 use crate::wait::Wait;
 
 /// Waits for one database's subscription.
@@ -60,7 +60,7 @@ impl Applied for BySlots {
         let (slot, confirmed) = self
             .slots
             .get(database)
-            .ok_or_else(|| StepError::new(format!("no slot is known for database \"{database}\"")))?;
+            .ok_or_else(|| StepError::unspecified(format!("no slot is known for database \"{database}\"")))?;
         let mut confirmed = confirmed.lock().await;
         let mut still = Wait::of(PATIENCE);
         let (mut unread, mut strikes) = (false, 0);
@@ -89,13 +89,16 @@ impl Applied for BySlots {
             still.restart();
             unread = false;
             if strikes == STRIKES {
-                return Err(StepError::new(format!(
-                    "the subscription of database \"{database}\" has not moved for {} s: slot {slot} of node {} stands at {now} and \
+                return Err(StepError::new(
+                    Code::ValidationStalled,
+                    format!(
+                        "the subscription of database \"{database}\" has not moved for {} s: slot {slot} of node {} stands at {now} and \
                      has to reach {lsn}, and was seen without a reader; look into the log of the leader that follows for the apply worker's error, \
                      repair that and retry",
-                    STRIKES * PATIENCE.as_secs() as u32,
-                    self.writer.node.name
-                )));
+                        STRIKES * PATIENCE.as_secs() as u32,
+                        self.writer.node.name
+                    ),
+                ));
             }
         }
         Ok(())
@@ -104,13 +107,19 @@ impl Applied for BySlots {
 
 fn usable(position: Option<SlotPosition>, slot: &str, node: &str) -> Result<SlotPosition> {
     match position {
-        None => Err(StepError::new(format!(
-            "slot {slot} is gone from node {node}: changes since then cannot reach the other side; cancel, then start again"
-        ))),
-        Some(position) if position.wal_status == "lost" => Err(StepError::new(format!(
-            "slot {slot} of node {node} has lost WAL it needs (max_slot_wal_keep_size): changes cannot reach the other side; \
+        None => Err(StepError::new(
+            Code::ReplicationObjectMissing,
+            format!(
+                "slot {slot} is gone from node {node}: changes since then cannot reach the other side; cancel, then start again"
+            ),
+        )),
+        Some(position) if position.wal_status == "lost" => Err(StepError::new(
+            Code::ReplicationObjectMissing,
+            format!(
+                "slot {slot} of node {node} has lost WAL it needs (max_slot_wal_keep_size): changes cannot reach the other side; \
              cancel, then start again"
-        ))),
+            ),
+        )),
         Some(position) => Ok(position),
     }
 }

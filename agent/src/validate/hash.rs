@@ -35,8 +35,10 @@ const BY_SCAN: &str = "SET LOCAL enable_indexscan = off; SET LOCAL enable_indexo
 /// When the node cannot be reached, the table or a column does not exist, or the server refuses. The message
 /// says which.
 pub async fn hash_rows(request: HashRowsRequest) -> Result<HashRowsReply> {
-    let node =
-        request.node.clone().ok_or_else(|| StepError::new("a request for row hashes names no node"))?;
+    let node = request
+        .node
+        .clone()
+        .ok_or_else(|| StepError::unspecified("a request for row hashes names no node"))?;
     let lease = sessions::lease(&node, &request.database).await?;
     let doing = || {
         format!(
@@ -95,7 +97,7 @@ async fn by_key(reader: &Reader<'_>, request: &HashRowsRequest, table: &Table) -
     }
     let (after, upto) = (request.after.len(), request.upto.len());
     if after.max(upto) > table.key.len() {
-        return Err(StepError::new("a bound has more values than the key has columns"));
+        return Err(StepError::unspecified("a bound has more values than the key has columns"));
     }
     let mut reply = HashRowsReply::default();
     let bounds: Vec<&str> = request.after.iter().chain(&request.upto).map(String::as_str).collect();
@@ -136,7 +138,7 @@ async fn by_key(reader: &Reader<'_>, request: &HashRowsRequest, table: &Table) -
     let limit = request.limit;
     let columns = if limit == 0 { "rows int8, sum text" } else { "rows int8, sum text, last text[]" };
     let rows = read(reader, &table.range_sum(Range { after, upto, limit }), columns, &bounds).await?;
-    let row = rows.first().ok_or_else(|| StepError::new("the server returned no sum"))?;
+    let row = rows.first().ok_or_else(|| StepError::unspecified("the server returned no sum"))?;
     reply.rows = unsigned(get(row, 0)?);
     reply.sum = get(row, 1)?;
     if limit > 0 && reply.rows == limit {
@@ -147,7 +149,7 @@ async fn by_key(reader: &Reader<'_>, request: &HashRowsRequest, table: &Table) -
 
 async fn by_keys(reader: &Reader<'_>, request: &HashRowsRequest, table: &Table) -> Result<HashRowsReply> {
     if request.keys.iter().any(|key| key.column.len() != table.key.len()) {
-        return Err(StepError::new("a key has another number of values than the key has columns"));
+        return Err(StepError::unspecified("a key has another number of values than the key has columns"));
     }
     let values: Vec<&str> = (0..table.key.len())
         .flat_map(|at| request.keys.iter().filter_map(move |key| key.column.get(at).map(String::as_str)))
@@ -168,7 +170,8 @@ async fn by_scan(reader: &Reader<'_>, request: &HashRowsRequest, table: &Table) 
     let mut reply = HashRowsReply::default();
     if !request.each_row {
         let buckets = u32::try_from(request.limit).ok().filter(|b| (1..=1 << 20).contains(b));
-        let buckets = buckets.ok_or_else(|| StepError::new("the number of buckets must be 1 to 1048576"))?;
+        let buckets =
+            buckets.ok_or_else(|| StepError::unspecified("the number of buckets must be 1 to 1048576"))?;
         for row in read(reader, &table.bucket_sums(buckets), "bucket int4, rows int8, sum text", &[]).await? {
             let (bucket, rows) = (get::<i32>(&row, 0)?.unsigned_abs(), unsigned(get(&row, 1)?));
             reply.bucket_hashes.push(BucketHash { bucket, rows, sum: get(&row, 2)? });
@@ -182,7 +185,7 @@ async fn by_scan(reader: &Reader<'_>, request: &HashRowsRequest, table: &Table) 
     let rows =
         read(reader, &table.bucket_each(request.buckets.max(1)), "hash int8, count int8", &set).await?;
     if rows.len() > PAGE_HASHES {
-        return Err(StepError::new(format!(
+        return Err(StepError::unspecified(format!(
             "{} different rows in the buckets asked for are more than one reply holds ({PAGE_HASHES}); ask for fewer buckets",
             rows.len()
         )));
@@ -221,7 +224,7 @@ async fn describe(client: &Client, request: &HashRowsRequest) -> Result<Table> {
     let of = |name: &String| {
         let column = columns.iter().find(|column| column.name == *name).cloned();
         column.ok_or_else(|| {
-            StepError::new(format!(
+            StepError::unspecified(format!(
                 "table {}.{} of database \"{}\" is not there, or has no column {name}: it was changed or dropped meanwhile",
                 request.schema, request.table, request.database
             ))
@@ -233,7 +236,7 @@ async fn describe(client: &Client, request: &HashRowsRequest) -> Result<Table> {
         columns = chosen;
     }
     if columns.is_empty() && !exists(client, request).await? {
-        return Err(StepError::new(format!(
+        return Err(StepError::unspecified(format!(
             "table {}.{} of database \"{}\" is not there: it was dropped meanwhile",
             request.schema, request.table, request.database
         )));
@@ -284,7 +287,7 @@ fn refused(error: tokio_postgres::Error) -> StepError {
     let state = error.code().map_or_else(String::new, |state| format!(" (SQLSTATE {})", state.code()));
     match Err::<(), _>(error).with_context(|| "the server refused") {
         Err(error) => StepError { message: error.message.clone() + &state, ..error },
-        Ok(()) => StepError::new("the server refused"),
+        Ok(()) => StepError::unspecified("the server refused"),
     }
 }
 

@@ -13,8 +13,8 @@ use super::scope::Scope;
 use super::sessions;
 use crate::error::{Result, StepError, WithContext, required};
 use crate::pg::sql::{Session, ident};
-use crate::redact::redacted;
-use crate::report::Reporter;
+use crate::reporting::redact::redacted;
+use crate::reporting::report::Reporter;
 
 /// Schema for the extension in a database that does not have it.
 const SCHEMA: &str = "pgleap_amcheck";
@@ -58,7 +58,7 @@ pub async fn check(params: &CheckIndexes, report: &Reporter) -> Result<CheckedIn
     let tables: Vec<TableFacts> =
         todo.iter().flat_map(|(_, indexes)| indexes).map(|index| index.table.clone()).collect();
     if let Some(pattern) = scope.unmatched(&tables) {
-        return Err(StepError::new(format!(
+        return Err(StepError::unspecified(format!(
             "no table of {} with an index is called \"{pattern}\"",
             node.name
         )));
@@ -128,7 +128,7 @@ async fn installed_in(session: &Session, node: &Node, database: &str) -> Result<
         .with_context(doing)?;
     let installed: Option<String> = row.try_get(0).with_context(doing)?;
     if installed.is_none() && !row.try_get::<_, bool>(1).with_context(doing)? {
-        return Err(StepError::new(format!(
+        return Err(StepError::unspecified(format!(
             "host {} does not have the extension amcheck for PostgreSQL {}: install the package with the contributed extensions",
             node.host, node.major
         )));

@@ -8,7 +8,7 @@ use pgleap_proto::node::Node;
 use tokio_postgres::types::ToSql;
 
 use super::sessions;
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::sql;
 
 const POSITION: &str = "SELECT pg_catalog.pg_is_in_recovery() AS in_recovery, (CASE WHEN pg_catalog.pg_is_in_recovery() \
@@ -31,8 +31,10 @@ pub async fn slot_positions(
     request: SlotPositionsRequest,
     databases: Option<&[String]>,
 ) -> Result<SlotPositionsReply> {
-    let node =
-        request.node.clone().ok_or_else(|| StepError::new("a request for slot positions names no node"))?;
+    let node = request
+        .node
+        .clone()
+        .ok_or_else(|| StepError::unspecified("a request for slot positions names no node"))?;
     let doing = || format!("reading the positions of logical slots of node {}", node.name);
     let lease = sessions::lease_any(&node).await?;
     let look = || async {
@@ -42,10 +44,13 @@ pub async fn slot_positions(
     let (mut server, mut rows) = look().await?;
     if request.nudge {
         if server.try_get("in_recovery").with_context(doing)? {
-            return Err(StepError::new(format!(
-                "node {} is in recovery and cannot write the message that moves idle slots on; ask the primary",
-                node.name
-            )));
+            return Err(StepError::new(
+                Code::CleanupNoPrimary,
+                format!(
+                    "node {} is in recovery and cannot write the message that moves idle slots on; ask the primary",
+                    node.name
+                ),
+            ));
         }
         if let Some(row) = rows.first() {
             nudge(&node, row.try_get("database").with_context(doing)?).await?;

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::keyed::Segment;
 use super::scope::Scope;
 use crate::error::Result;
-use crate::records::{self, Record};
+use crate::state::records::{self, Record};
 
 /// Time between two writes of the progress.
 const EVERY: Duration = Duration::from_secs(10);

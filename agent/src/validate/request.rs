@@ -15,8 +15,8 @@ use super::scope::Scope;
 use super::side::{Local, Remote, Side};
 use crate::config::AgentConfig;
 use crate::error::{Result, StepError, required};
-use crate::evidence;
-use crate::report::Reporter;
+use crate::reporting::evidence;
+use crate::reporting::report::Reporter;
 use crate::wait::Wait;
 
 /// Default if the request sets no value.
@@ -81,7 +81,7 @@ impl Compare<'_> {
             return Ok(Progress::begin(state_dir, self.operation, scope));
         }
         Progress::resume(state_dir, self.operation)?.ok_or_else(|| {
-            StepError::new(
+            StepError::unspecified(
                 "there is no interrupted comparison to go on with: the last one came to its end, failed, or was ended by a switchover; \
                  begin a new one without --resume",
             )
@@ -156,14 +156,14 @@ pub async fn until_switchover<T>(operation: &str, work: impl Future<Output = Res
             break turn;
         }
         if !wait.again().await {
-            return Err(StepError::new(
+            return Err(StepError::unspecified(
                 "the rows of this cluster are being compared already; wait for that, or end it with Ctrl-C where it was started",
             ));
         }
     };
     tokio::select! {
         outcome = work => outcome,
-        () = turn.1.cancelled() => Err(StepError::new(
+        () = turn.1.cancelled() => Err(StepError::unspecified(
             "a switchover has begun, so the comparison was ended; compare again after it",
         )),
     }

@@ -18,9 +18,9 @@ use super::side::Side;
 use super::suspects::{Job, Stop};
 use super::tally::Tally;
 use super::{keyless, subscription};
-use crate::error::{Result, StepError};
+use crate::error::{Code, Result, StepError};
 use crate::pg::relations;
-use crate::report::Reporter;
+use crate::reporting::report::Reporter;
 
 /// The most times to read the lists of tables. Tables that are created meanwhile are compared, too.
 const LISTS: usize = 4;
@@ -97,7 +97,7 @@ impl Comparison {
         }
         match scope.unmatched(&tables) {
             None => Ok(()),
-            Some(pattern) => Err(StepError::new(format!(
+            Some(pattern) => Err(StepError::unspecified(format!(
                 "no table of {} is called \"{pattern}\"; names are written as pgleap prints them, schema.table or table, with * for any text",
                 self.writer.node.name
             ))),
@@ -192,7 +192,7 @@ impl Comparison {
             tables.retain(|facts| !differs(facts) && wanted.contains(&id(facts)));
         }
         if writer.calibration != follower.calibration {
-            return Err(StepError::new(format!(
+            return Err(StepError::new(Code::HashesIncomparable, format!(
                 "nodes {} and {} print or hash the same values differently in database \"{database}\", so rows cannot be compared by \
                  hashes; different processors' byte order or a build with other defaults do this",
                 self.writer.node.name, self.follower.node.name
@@ -271,7 +271,7 @@ impl Comparison {
                     failed.insert(name, error);
                 }
                 Err(Stop::Disordered) => {
-                    failed.insert(name, StepError::new("a table without key came out disordered"));
+                    failed.insert(name, StepError::unspecified("a table without key came out disordered"));
                 }
             }
         }

@@ -185,7 +185,7 @@ mod tests {
 
     #[test]
     fn what_is_missing_is_not_asked_for_again() {
-        let passes = |message: &str| may_pass(&StepError::new(message));
+        let passes = |message: &str| may_pass(&StepError::unspecified(message));
         assert!(!passes(
             "reading row hashes: the server refused: db error: ERROR: no such function (SQLSTATE 42883)"
         ));

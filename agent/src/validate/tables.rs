@@ -3,7 +3,7 @@
 use pgleap_proto::agent::{TableFacts, TablesReply, TablesRequest};
 
 use super::{sessions, statement};
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
 
 /// Parameter 1: the publication, or empty. Tables that can be published follow `is_publishable_class`
 /// (pg_publication.c): permanent ordinary tables that are not part of the system. Foreign, temporary and
@@ -97,7 +97,8 @@ const MOST_SPLITS: usize = 31;
 /// # Errors
 /// When the node cannot be reached, the publication does not exist, or the server refuses.
 pub async fn tables(request: TablesRequest) -> Result<TablesReply> {
-    let node = request.node.clone().ok_or_else(|| StepError::new("a request for tables names no node"))?;
+    let node =
+        request.node.clone().ok_or_else(|| StepError::unspecified("a request for tables names no node"))?;
     let doing = || format!("listing the tables of database \"{}\" of node {}", request.database, node.name);
     let lease = sessions::lease(&node, &request.database).await?;
     if !request.publication.is_empty() {
@@ -109,11 +110,14 @@ pub async fn tables(request: TablesRequest) -> Result<TablesReply> {
             .await
             .with_context(doing)?;
         if there.is_none() {
-            return Err(StepError::new(format!(
-                "database \"{}\" of node {} has no publication {}: nothing is replicated from it; it was dropped, \
+            return Err(StepError::new(
+                Code::ReplicationObjectMissing,
+                format!(
+                    "database \"{}\" of node {} has no publication {}: nothing is replicated from it; it was dropped, \
                  or the operation was cancelled",
-                request.database, node.name, request.publication
-            )));
+                    request.database, node.name, request.publication
+                ),
+            ));
         }
     }
     let calibration: String = lease

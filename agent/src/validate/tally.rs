@@ -8,7 +8,7 @@ use std::time::Duration;
 use pgleap_proto::step::{TableDifference, ValidatedOutput};
 use tokio::time::Instant;
 
-use crate::report::Reporter;
+use crate::reporting::report::Reporter;
 
 /// Time between two progress events.
 const EVERY: Duration = Duration::from_millis(500);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use pgleap_proto::traffic::{Room, WalGuard};
 
-use crate::mounts::Space;
+use crate::host::mounts::Space;
 
 /// The kept WAL grows by what these last minutes show.
 const WINDOW: Duration = Duration::from_secs(600);

@@ -15,10 +15,10 @@ use super::{GuardedSlots, change};
 use crate::config::AgentConfig;
 use crate::error::Result;
 use crate::fence::{self, hold};
-use crate::mounts::{self, Space};
+use crate::host::mounts::{self, Space};
 use crate::pg::slots;
 use crate::pg::sql::{self, Session};
-use crate::records;
+use crate::state::records;
 
 /// Time between two scans of the records, and between two looks at a node.
 const SCAN: Duration = Duration::from_millis(500);
@@ -87,7 +87,7 @@ impl WalGuards {
                         Ok((space, Ok(reading))) => {
                             release(state_dir, key, &record, space, &reading).await.err()
                         }
-                        Ok((_, Err(why))) | Err(why) => Some(crate::error::StepError::new(why)),
+                        Ok((_, Err(why))) | Err(why) => Some(crate::error::StepError::unspecified(why)),
                     }
                 }
                 Err(error) => Some(error),

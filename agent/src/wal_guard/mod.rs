@@ -25,9 +25,9 @@ use serde::{Deserialize, Serialize};
 pub use keeper::WalGuards;
 
 use crate::context::Context;
-use crate::error::{Result, StepError};
-use crate::mounts;
-use crate::records::{self, Record};
+use crate::error::{Code, Result, StepError};
+use crate::host::mounts;
+use crate::state::records::{self, Record};
 use judge::{Level, level};
 
 /// The slots of one operation on one node, and when to give them up.
@@ -111,12 +111,15 @@ pub fn remember(cx: &Context, node: &Node, slots: &[OwnSlot]) -> Result<()> {
     })?;
     match released {
         None => Ok(()),
-        Some(released) => Err(StepError::new(format!(
-            "slots {} of node {} were given up before they filled its disk, and what the other side lacks is gone with them: \
+        Some(released) => Err(StepError::new(
+            Code::RetryAfterSlotsReleased,
+            format!(
+                "slots {} of node {} were given up before they filled its disk, and what the other side lacks is gone with them: \
              make room there, cancel, then start again",
-            released.slots.join(", "),
-            node.name
-        ))),
+                released.slots.join(", "),
+                node.name
+            ),
+        )),
     }
 }
 

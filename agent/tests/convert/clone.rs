@@ -5,7 +5,7 @@ use std::path::Path;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use pgleap_agent::jobs::JobStatus;
+use pgleap_agent::host::jobs::JobStatus;
 use pgleap_agent::step::{Probe, of};
 use pgleap_proto::node::{Node, TablespaceMap};
 use pgleap_proto::step::action::Kind;

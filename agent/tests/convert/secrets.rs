@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use nix::sys::stat::{Mode, umask};
 use pgleap_agent::error::StepError;
-use pgleap_agent::jobs::JobStatus;
+use pgleap_agent::host::jobs::JobStatus;
 use pgleap_agent::pg::server_log::ServerLog;
 use pgleap_agent::step::of;
 use pgleap_proto::node::{Conninfo, Node};
@@ -105,7 +105,7 @@ fn replication_password_never_leaves_its_passfile() {
             .unwrap_err();
         let lines = log.lines();
         assert!(lines.iter().any(|line| line.contains(CANARY)), "the server logs it: {lines:?}");
-        let error = StepError::new("it failed").with_evidence(lines);
+        let error = StepError::unspecified("it failed").with_evidence(lines);
         no_canary(&error);
         assert!(error.evidence.iter().any(|line| line.contains("PASSWORD ***")), "{error:?}");
 

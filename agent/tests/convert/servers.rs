@@ -8,11 +8,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use pgleap_agent::config::AgentConfig;
 use pgleap_agent::context::Context;
 use pgleap_agent::error::{Result, StepError};
-use pgleap_agent::jobs::Jobs;
+use pgleap_agent::host::jobs::Jobs;
 use pgleap_agent::pg::sql;
-use pgleap_agent::readers;
-use pgleap_agent::report::Reporter;
+use pgleap_agent::reporting::report::Reporter;
 use pgleap_agent::server;
+use pgleap_agent::state::readers;
 use pgleap_agent::step::{Probe, of};
 use pgleap_common::tls::TlsIdentity;
 use pgleap_proto::agent::{FencingToken, NodeOffer};
@@ -185,7 +185,7 @@ impl Servers {
         let begun = std::time::Instant::now();
         let outcome = match step.probe(&cx).await? {
             Probe::Done(output) => Ok(output),
-            Probe::Blocked(why) => Err(StepError::new(why)),
+            Probe::Blocked(why) => Err(StepError::unspecified(why)),
             Probe::Ready => match step.act(&cx).await {
                 Ok(()) => step.verify(&cx).await,
                 Err(error) => Err(error),

@@ -13,8 +13,8 @@ use async_trait::async_trait;
 use pgleap_agent::config::AgentConfig;
 use pgleap_agent::context::Context;
 use pgleap_agent::error::{Result, StepError};
-use pgleap_agent::jobs::JobStatus;
-use pgleap_agent::program::Program;
+use pgleap_agent::host::jobs::JobStatus;
+use pgleap_agent::host::program::Program;
 use pgleap_agent::run::StepTable;
 use pgleap_agent::step::{Probe, Step};
 use pgleap_common::tls::{Role, TlsIdentity};
@@ -121,7 +121,7 @@ impl Step for Fake {
         self.0.called("act");
         self.0.held().await;
         match self.0.behaviour() {
-            Behaviour::Fail => return Err(StepError::new("the fake fails")),
+            Behaviour::Fail => return Err(StepError::unspecified("the fake fails")),
             Behaviour::Panic => panic!("the fake panics"),
             Behaviour::Program => waiting(cx, "program").run().await.map(drop)?,
             Behaviour::Job => cx.jobs.run("job", &waiting(cx, "job")).await?,

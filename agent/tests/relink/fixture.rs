@@ -9,9 +9,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use futures::{Stream, StreamExt as _};
 use pgleap_agent::config::AgentConfig;
 use pgleap_agent::context::Context;
-use pgleap_agent::jobs::Jobs;
+use pgleap_agent::host::jobs::Jobs;
 use pgleap_agent::relink;
-use pgleap_agent::report::Reporter;
+use pgleap_agent::reporting::report::Reporter;
 use pgleap_common::tls::{Role, TlsFiles, server_name};
 use pgleap_proto::agent::peer_server::{Peer, PeerServer};
 use pgleap_proto::agent::{

@@ -15,9 +15,9 @@ use std::time::Duration;
 
 use pgleap_agent::peer_client;
 use pgleap_agent::relink::offer::Offer;
-use pgleap_agent::step::offer_files::OfferFilesStep;
-use pgleap_agent::step::relink::RelinkStep;
-use pgleap_agent::step::verify_relink::VerifyRelinkStep;
+use pgleap_agent::step::upgrade::offer_files::OfferFilesStep;
+use pgleap_agent::step::upgrade::relink::RelinkStep;
+use pgleap_agent::step::upgrade::verify_relink::VerifyRelinkStep;
 use pgleap_agent::step::{Probe, Step};
 use pgleap_proto::agent::{RsyncFrame, RsyncOpen, rsync_frame};
 use pgleap_proto::step::{Output, VerifiedOutput, output};

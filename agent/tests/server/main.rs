@@ -23,8 +23,9 @@ use fake::{Behaviour, Fake, World, request};
 use futures::StreamExt;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use pgleap_agent::peer_client;
 use pgleap_agent::server::{Server, StartError, prepare};
-use pgleap_agent::{group, peer_client};
+use pgleap_agent::state::group;
 use pgleap_common::tls::{self, Role, TlsIdentity};
 use pgleap_proto::agent::agent_client::AgentClient;
 use pgleap_proto::agent::{

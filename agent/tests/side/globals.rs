@@ -2,8 +2,9 @@
 
 use pgleap_agent::globals::{self, Problem, Subscriber};
 use pgleap_agent::monitor::Monitor;
+use pgleap_agent::peer_client;
 use pgleap_agent::pg::sql;
-use pgleap_agent::{peer_client, readers};
+use pgleap_agent::state::readers;
 use pgleap_proto::agent::{GlobalsRequest, NodeOffer, UserMappingsRequest};
 use pgleap_proto::step::KeepTraffic;
 use pgleap_proto::step::action::Kind;

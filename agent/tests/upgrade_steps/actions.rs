@@ -60,11 +60,11 @@ pub async fn rehearsed_once(world: &World, new: &New) {
     };
     let (old, seed) = (params(world.old.clone()), params(new.seed.clone()));
     let cx = world.context("rehearse");
-    let fingerprint = step::rehearse::rehearse(&cx, &old, "").await.unwrap();
+    let fingerprint = step::seed::rehearse::rehearse(&cx, &old, "").await.unwrap();
     assert!(!fingerprint.is_empty(), "{:?}", cx.report.last_lines(5));
     let restored_again = async |rehearsed: &str| {
         let cx = world.context("rehearse");
-        let fingerprint = step::rehearse::rehearse(&cx, &seed, rehearsed).await.unwrap();
+        let fingerprint = step::seed::rehearse::rehearse(&cx, &seed, rehearsed).await.unwrap();
         let saved = cx.report.last_lines(50).iter().any(|line| line.contains("not restored again"));
         assert_eq!(saved, fingerprint == rehearsed);
         !saved

@@ -8,10 +8,10 @@ use std::time::Duration;
 use pgleap_agent::config::AgentConfig;
 use pgleap_agent::context::Context;
 use pgleap_agent::error::{Result, StepError};
-use pgleap_agent::jobs::Jobs;
+use pgleap_agent::host::jobs::Jobs;
 use pgleap_agent::pg::ctl::{self, StopMode};
 use pgleap_agent::pg::{auto_conf, program, sql};
-use pgleap_agent::report::Reporter;
+use pgleap_agent::reporting::report::Reporter;
 use pgleap_agent::step::{self, Probe};
 use pgleap_common::tls::Role;
 use pgleap_proto::node::{Conninfo, Node, TablespaceMap};
@@ -189,7 +189,7 @@ impl World {
         let step = step::of(Action { kind: Some(kind) }).unwrap();
         match step.probe(&cx).await? {
             Probe::Done(output) => Ok((true, output)),
-            Probe::Blocked(reason) => Err(StepError::new(format!("blocked: {reason}"))),
+            Probe::Blocked(reason) => Err(StepError::unspecified(format!("blocked: {reason}"))),
             Probe::Ready => {
                 step.act(&cx).await?;
                 Ok((false, step.verify(&cx).await?))

@@ -13,8 +13,8 @@ use tokio::sync::Mutex;
 
 use super::haproxy::{Runtime, ServerStatus};
 use super::weights::{Guard, Server, weights, whole};
-use crate::error::{Result, StepError};
-use crate::records::{self, KeptBalancer};
+use crate::error::{Code, Result, StepError};
+use crate::state::records::{self, KeptBalancer};
 
 /// Time between two checks of the weights.
 pub const TICK: Duration = Duration::from_millis(250);
@@ -41,7 +41,7 @@ async fn servers(balancer: &Balancer) -> Result<(Vec<Listed>, Vec<String>)> {
     let new = balancer.new_servers.iter().map(|name| (Side::New, name));
     let listed = old.chain(new).map(|(side, name)| {
         let status = found.iter().find(|status| status.name == *name).cloned().ok_or_else(|| {
-            StepError::new(format!(
+            StepError::new(Code::BalancerUnusable, format!(
                 "backend {} of HAProxy on {} has no server {name}, which balancer {} lists among the {} ones; give HAProxy a \
                  server of that name; if the fleet file is wrong, cancel, correct and apply it, start again",
                 balancer.backend,
@@ -235,12 +235,12 @@ pub async fn route(
     percent: u32,
 ) -> Result<RouteReadsReply> {
     if percent > 100 {
-        return Err(StepError::new(format!("{percent} percent of reads: ask for 0 to 100")));
+        return Err(StepError::unspecified(format!("{percent} percent of reads: ask for 0 to 100")));
     }
     let mut guards = KEPT.lock().await;
     let known: Option<KeptBalancer> = records::load(state_dir, operation, &balancer.name)?;
     let Some(mut kept) = known.filter(|kept| !kept.ending) else {
-        return Err(StepError::new(format!(
+        return Err(StepError::unspecified(format!(
             "balancer {} is not staged for operation {operation} on this host: its step stage_balancer has to be done first",
             balancer.name
         )));
@@ -289,11 +289,14 @@ pub(in crate::monitor) async fn keep(state_dir: &Path, operation: &str, name: &s
 }
 
 fn other_definition(balancer: &Balancer) -> StepError {
-    StepError::new(format!(
-        "balancer {} was staged with another socket, backend or list of servers than it is asked for now; cancel or finish the \
+    StepError::new(
+        Code::BalancerInUse,
+        format!(
+            "balancer {} was staged with another socket, backend or list of servers than it is asked for now; cancel or finish the \
          operation that staged it",
-        balancer.name
-    ))
+            balancer.name
+        ),
+    )
 }
 
 /// Refuses a definition by which no reads could be shared.
@@ -308,7 +311,7 @@ fn sensible(balancer: &Balancer) -> Result<()> {
     } else {
         return Ok(());
     };
-    Err(StepError::new(format!(
+    Err(StepError::unspecified(format!(
         "balancer {name}: {problem}; cancel, correct the fleet file and apply it, start again"
     )))
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
 
 /// Longest wait for an answer. The socket is local.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -83,12 +83,15 @@ impl Runtime<'_> {
         if level.trim() == "admin" {
             return Ok(());
         }
-        Err(StepError::new(format!(
-            "HAProxy's runtime socket {} has level \"{}\", which may not set weights: give the `stats socket` line `level admin` and \
+        Err(StepError::new(
+            Code::BalancerUnusable,
+            format!(
+                "HAProxy's runtime socket {} has level \"{}\", which may not set weights: give the `stats socket` line `level admin` and \
              reload HAProxy",
-            self.0,
-            level.trim()
-        )))
+                self.0,
+                level.trim()
+            ),
+        ))
     }
 
     /// The servers of a backend, in the backend's order.
@@ -106,7 +109,7 @@ impl Runtime<'_> {
         let figures = table(figures.lines(), ',').ok_or_else(|| self.odd("show stat", backend, &figures))?;
         let status = |row: &Row| status(row, &figures);
         states.iter().map(status).collect::<Option<Vec<_>>>().ok_or_else(|| {
-            StepError::new(format!(
+            StepError::new(Code::BalancerTooOld, format!(
                 "HAProxy on {} lacks columns that this agent reads (srv_name, srv_op_state, srv_admin_state, srv_uweight, srv_iweight; status, scur, \
                  stot): its version is not known to work",
                 self.0
@@ -139,18 +142,21 @@ impl Runtime<'_> {
         if said.contains("static LB algorithm") {
             return Ok(false);
         }
-        Err(StepError::new(format!(
-            "HAProxy on {} refuses to give {backend}/{server} the weight {weight}: {said}",
-            self.0
-        )))
+        Err(StepError::new(
+            Code::BalancerUnusable,
+            format!("HAProxy on {} refuses to give {backend}/{server} the weight {weight}: {said}", self.0),
+        ))
     }
 
     fn odd(&self, command: &str, backend: &str, answer: &str) -> StepError {
-        StepError::new(format!(
-            "HAProxy on {} does not answer `{command} {backend}` with a table: \"{}\"; does it have that backend?",
-            self.0,
-            answer.trim()
-        ))
+        StepError::new(
+            Code::BalancerUnusable,
+            format!(
+                "HAProxy on {} does not answer `{command} {backend}` with a table: \"{}\"; does it have that backend?",
+                self.0,
+                answer.trim()
+            ),
+        )
     }
 }
 
@@ -161,7 +167,7 @@ fn plain(what: &str, name: &str) -> Result<()> {
     if !name.is_empty() && name.chars().all(known) {
         return Ok(());
     }
-    Err(StepError::new(format!(
+    Err(StepError::unspecified(format!(
         "\"{name}\" cannot be the name of a {what} of HAProxy; cancel, correct the fleet file and apply it, start again"
     )))
 }

@@ -106,7 +106,10 @@ pub fn beside(file: &Path) -> &Path {
 
 fn read(file: &Path, depth: u32) -> Result<String> {
     if depth >= DEPTH {
-        return Err(StepError::new(format!("{} is included more than {DEPTH} files deep", file.display())));
+        return Err(StepError::unspecified(format!(
+            "{} is included more than {DEPTH} files deep",
+            file.display()
+        )));
     }
     let bytes = std::fs::read(file).with_context(|| file.display().to_string())?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())

@@ -11,7 +11,7 @@ use tokio::io::AsyncWriteExt;
 
 use super::Answer;
 use crate::error::{Result, StepError, WithContext};
-use crate::program::{Program, read};
+use crate::host::program::{Program, read};
 
 /// Exit code of a hook that could not pause in time.
 const BUSY: i32 = 3;
@@ -25,7 +25,9 @@ const TAIL: usize = 10;
 /// # Errors
 /// When the hook cannot be started, takes too long, or ends with anything but 0 or 3.
 pub(super) async fn send(command: &[String], message: Vec<u8>, limit: Duration) -> Result<Answer> {
-    let Some((path, arguments)) = command.split_first() else { return Err(StepError::new("exec is empty")) };
+    let Some((path, arguments)) = command.split_first() else {
+        return Err(StepError::unspecified("exec is empty"));
+    };
     let program = Program::new(path).args(arguments.iter().cloned());
     let mut process = tokio::process::Command::from(program.command());
     process
@@ -59,7 +61,7 @@ pub(super) async fn send(command: &[String], message: Vec<u8>, limit: Duration) 
             // The group may be gone already.
             let _ = killpg(group, Signal::SIGKILL);
         }
-        return Err(StepError::new(format!(
+        return Err(StepError::unspecified(format!(
             "{path} took longer than {} ms and was ended with everything it had started",
             limit.as_millis()
         )));
@@ -74,7 +76,7 @@ pub(super) async fn send(command: &[String], message: Vec<u8>, limit: Duration) 
             let lines: Vec<&str> = said.lines().filter(|line| !line.trim().is_empty()).collect();
             let tail = lines.get(lines.len().saturating_sub(TAIL)..).unwrap_or_default();
             let last = tail.last().map_or("it printed nothing on standard error", |line| line.trim());
-            let error = StepError::new(format!("{path} failed ({}): {last}", output.status));
+            let error = StepError::unspecified(format!("{path} failed ({}): {last}", output.status));
             Err(error.with_evidence(tail.iter().copied()))
         }
     }

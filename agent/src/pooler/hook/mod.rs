@@ -121,7 +121,7 @@ impl HookDriver {
     async fn must(&self, event: &str, ends: &Ends) -> Result<Told> {
         match self.send(event, ends, LIMIT).await? {
             (true, told) => Ok(told),
-            (false, _) => Err(StepError::new(format!(
+            (false, _) => Err(StepError::unspecified(format!(
                 "hook \"{}\" answers event \"{event}\" with busy; only \"pause\" may be",
                 self.hook.name
             ))),

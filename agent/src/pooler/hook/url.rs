@@ -24,15 +24,16 @@ const SAID: usize = 500;
 /// When the server does not answer in time, or answers with anything but 200 or 409.
 pub(super) async fn send(address: &str, message: Vec<u8>, limit: Duration) -> Result<Answer> {
     let answered = tokio::time::timeout(limit, post(address, message)).await;
-    answered
-        .map_err(|_| StepError::new(format!("{address} did not answer within {} ms", limit.as_millis())))?
+    answered.map_err(|_| {
+        StepError::unspecified(format!("{address} did not answer within {} ms", limit.as_millis()))
+    })?
 }
 
 async fn post(address: &str, message: Vec<u8>) -> Result<Answer> {
     let doing = || format!("POST {address}");
     let uri: Uri = address.parse().with_context(doing)?;
     let authority =
-        uri.authority().ok_or_else(|| StepError::new(format!("{address} names no host")))?.clone();
+        uri.authority().ok_or_else(|| StepError::unspecified(format!("{address} names no host")))?.clone();
     // An IPv6 address has brackets in a URL only.
     let host = authority.host().trim_start_matches('[').trim_end_matches(']').to_owned();
     let stream = TcpStream::connect((host, authority.port_u16().unwrap_or(80))).await.with_context(doing)?;
@@ -43,14 +44,14 @@ async fn post(address: &str, message: Vec<u8>) -> Result<Answer> {
         .body(Full::new(Bytes::from(message)))
         .with_context(doing)?;
     let answered = exchange(stream, request, BODY).await;
-    let (status, body) = answered.map_err(|why| StepError::new(format!("{}: {why}", doing())))?;
+    let (status, body) = answered.map_err(|why| StepError::unspecified(format!("{}: {why}", doing())))?;
     let text = String::from_utf8_lossy(&body).into_owned();
     match status {
         StatusCode::OK => Ok(Answer::Done(text)),
         StatusCode::CONFLICT => Ok(Answer::Busy(text)),
         other => {
             let said: String = text.trim().chars().take(SAID).collect();
-            Err(StepError::new(format!("{address} answered {other}: {said}")))
+            Err(StepError::unspecified(format!("{address} answered {other}: {said}")))
         }
     }
 }

@@ -12,7 +12,7 @@ use super::ini::pairs;
 use super::look::{self, Database};
 use super::repoint::reached;
 use super::{Armed, Ends, PgBouncerDriver};
-use crate::error::{Result, StepError};
+use crate::error::{Code, Result, StepError};
 use crate::pooler::driver::SessionPools;
 use crate::pooler::endpoint::Endpoint;
 
@@ -89,7 +89,10 @@ impl PgBouncerDriver {
     }
 
     pub(super) fn refuse(&self, what: &str) -> StepError {
-        StepError::new(format!("pooler {} on host {}: {what}", self.name, self.config.host))
+        StepError::new(
+            Code::PoolerNotStaged,
+            format!("pooler {} on host {}: {what}", self.name, self.config.host),
+        )
     }
 
     /// Refuses if the fleet file names the configuration of another process.

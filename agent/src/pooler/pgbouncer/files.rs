@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use super::ini::{Entry, Item, items, pairs};
 use super::repoint::Rule;
 use crate::config::AgentConfig;
-use crate::durable;
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
+use crate::host::durable;
 use crate::pooler::config_file::{BackupNames, read, write_like};
 
 /// PgBouncer follows includes to this depth.
@@ -55,26 +55,39 @@ impl Files {
         let doing =
             || format!("reading the pooler's configuration {} on host {}", path.display(), config.host);
         if path.is_relative() {
-            return Err(StepError::new(format!(
-                "the pooler's configuration includes {}: name it by its absolute path there, because PgBouncer looks for \
+            return Err(StepError::new(
+                Code::PoolerConfigurationFile,
+                format!(
+                    "the pooler's configuration includes {}: name it by its absolute path there, because PgBouncer looks for \
                  it in whatever directory it was started in",
-                path.display()
-            )));
+                    path.display()
+                ),
+            ));
         }
         if depth > DEPTH {
-            return Err(StepError::new(format!("{}: includes are nested too deeply", path.display())));
+            return Err(StepError::unspecified(format!(
+                "{}: includes are nested too deeply",
+                path.display()
+            )));
         }
         let path = path.canonicalize().with_context(doing)?;
         if self.files.iter().any(|known| known.path == path) {
-            return Err(StepError::new(format!(
-                "{} is included twice: its entries could not be told apart; include it once",
-                path.display()
-            )));
+            return Err(StepError::new(
+                Code::PoolerConfigurationFile,
+                format!(
+                    "{} is included twice: its entries could not be told apart; include it once",
+                    path.display()
+                ),
+            ));
         }
         let metadata = fs::metadata(&path).with_context(doing)?;
         let text = read(&path, &metadata).with_context(doing)?;
-        let refuse =
-            |what| StepError::new(format!("{}: {what}; PgBouncer would refuse it too", path.display()));
+        let refuse = |what| {
+            StepError::new(
+                Code::PoolerConfigurationFile,
+                format!("{}: {what}; PgBouncer would refuse it too", path.display()),
+            )
+        };
         let at = self.files.len();
         let file = ConfigFile {
             path: path.clone(),

@@ -196,7 +196,7 @@ pub fn session_pools(
         which.join(" and ")
     );
     if sessions == SessionPools::Refuse {
-        return Err(StepError::new(format!(
+        return Err(StepError::unspecified(format!(
             "{said}; set pool_mode = transaction there and try again, or cancel, set session_pools = \"reconnect\" in the fleet file and \
              apply it, start again"
         )));

@@ -40,7 +40,7 @@ use super::console::Console;
 use super::driver::{Absent, Armed, Driver, Ends, Pause, Resumed, SessionPools};
 use super::endpoint::Endpoint;
 use crate::config::AgentConfig;
-use crate::error::{Result, StepError};
+use crate::error::{Code, Result, StepError};
 
 /// One process of PgBouncer.
 #[derive(Debug)]
@@ -155,13 +155,16 @@ impl PgBouncerDriver {
             .collect();
         match refused {
             None if paused.is_empty() => Ok(()),
-            refused => Err(StepError::new(format!(
-                "pooler {} on host {}: after RESUME still paused: {}{}",
-                self.name,
-                self.config.host,
-                if paused.is_empty() { "unknown".to_owned() } else { paused.join(", ") },
-                refused.map(|error| format!(" ({error})")).unwrap_or_default()
-            ))),
+            refused => Err(StepError::new(
+                Code::PoolerNotStaged,
+                format!(
+                    "pooler {} on host {}: after RESUME still paused: {}{}",
+                    self.name,
+                    self.config.host,
+                    if paused.is_empty() { "unknown".to_owned() } else { paused.join(", ") },
+                    refused.map(|error| format!(" ({error})")).unwrap_or_default()
+                ),
+            )),
         }
     }
 
@@ -204,14 +207,17 @@ impl PgBouncerDriver {
             ));
         }
         if !behind.is_empty() {
-            return Err(StepError::new(format!(
-                "pooler {} on host {}: after RELOAD {} still point to {}:{}; PgBouncer's log says why",
-                self.name,
-                self.config.host,
-                behind.join(", "),
-                from.host,
-                from.port
-            )));
+            return Err(StepError::new(
+                Code::PoolerNotStaged,
+                format!(
+                    "pooler {} on host {}: after RELOAD {} still point to {}:{}; PgBouncer's log says why",
+                    self.name,
+                    self.config.host,
+                    behind.join(", "),
+                    from.host,
+                    from.port
+                ),
+            ));
         }
         notes.push(format!(
             "points to {}:{}; resumed: {}",
@@ -382,7 +388,7 @@ impl Driver for PgBouncerDriver {
             Ok(()) => self.bring_into_line(ends, &files, !changed.is_empty(), paused).await,
             Err(error) => Err(error),
         };
-        if done.as_ref().is_err_and(|error| !error.late)
+        if done.as_ref().is_err_and(|error| !error.timed_out)
             && self.control.as_ref().is_none_or(Console::is_closed)
         {
             // The process has ended meanwhile, or a new one runs in its place.
@@ -394,7 +400,7 @@ impl Driver for PgBouncerDriver {
             Ok(_) => None,
             // Drops the connection: an answer that still arrives on it must not be taken for the answer to a
             // later question.
-            Err(error) if error.late => {
+            Err(error) if error.timed_out => {
                 self.control = None;
                 Some(Absent::Silent)
             }

@@ -194,7 +194,7 @@ impl PgBouncerDriver {
             let back = ours.filter_map(|(name, _)| Some((*name, lent.found.get(*name)?.clone())));
             for (name, value) in back {
                 console.ask(&command(name, &value)).await.map_err(|error| {
-                    StepError::new(format!("giving back {name} = {value}: {}", error.message))
+                    StepError::unspecified(format!("giving back {name} = {value}: {}", error.message))
                 })?;
             }
         }

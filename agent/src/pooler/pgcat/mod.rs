@@ -296,7 +296,7 @@ impl Driver for PgCatDriver {
             gate.open(to.host.clone(), u16::try_from(to.port).unwrap_or_default());
         }
         let mut led = self.led_to(&from, &to, port).await;
-        if led.as_ref().is_err_and(|error| !error.late)
+        if led.as_ref().is_err_and(|error| !error.timed_out)
             && self.control.as_ref().is_none_or(Console::is_closed)
         {
             // The process has ended meanwhile, or a new one runs in its place.

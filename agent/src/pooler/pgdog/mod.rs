@@ -249,7 +249,7 @@ impl Driver for PgDogDriver {
             file.put(self.own.names(), &next)?;
         }
         let mut led = self.led_to(&from, &to).await;
-        if led.as_ref().is_err_and(|error| !error.late)
+        if led.as_ref().is_err_and(|error| !error.timed_out)
             && self.control.as_ref().is_none_or(Console::is_closed)
         {
             // The process has ended meanwhile, or a new one runs in its place.

@@ -20,7 +20,7 @@ pub(super) async fn run(view: &View, tls: &TlsIdentity, keep: bool) -> Result<Ca
     let mut peer = peer_client::connect(&other.agent, host, tls).await?;
     let sessions = open(view).await?;
     let Some(_held) = may_write(view.node(), sessions.any()?).await? else {
-        return Err(StepError::new(format!(
+        return Err(StepError::unspecified(format!(
             "node {} takes no writes: nothing is carried over to it",
             view.node().name
         )));
@@ -142,7 +142,7 @@ async fn refuse_dangling(
             format!("SELECT ''::text WHERE NOT EXISTS (SELECT FROM {other} p WHERE {same} FOR KEY SHARE)");
         let dangling = as_owner::run(session, (other_owner, "dangling"), &sql, keys).await?.len();
         if dangling > 0 {
-            return Err(StepError::new(format!(
+            return Err(StepError::unspecified(format!(
                 "{dangling} rows that would be added to table {name} refer to rows of {other} that are not there (foreign key \
                  {constraint}): a person has to say what becomes of them ({}). Nothing was carried over",
                 crate::switchover::strays::GUIDE

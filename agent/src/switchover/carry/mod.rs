@@ -29,7 +29,7 @@ use pgleap_proto::traffic::{CarryPart, CarryReply, CarryRequest};
 use super::sessions::{Database, Sessions};
 use super::view::View;
 use crate::config::AgentConfig;
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::sql::{PRINTED_ALIKE, Session, ident};
 
 /// Time limits of every statement and every lock in this module.
@@ -66,7 +66,7 @@ pub(crate) fn read(reader: &str, request: &OfferedRowsRequest) -> Result<Offered
 }
 
 fn no_offer(operation: &str) -> StepError {
-    StepError::new(format!("operation {operation} offers no rows (any more): begin anew"))
+    StepError::unspecified(format!("operation {operation} offers no rows (any more): begin anew"))
 }
 
 /// Runs one part.
@@ -86,6 +86,7 @@ pub(crate) async fn run(
         CarryPart::Clear => clear::run(&view).await,
         CarryPart::Write => add::run(&view, tls, true).await,
         CarryPart::Unspecified => Err(StepError::new(
+            Code::IncompatibleRequest,
             "the request names no part: coordinator and agent are of different versions; install the same on both",
         )),
     }
@@ -137,7 +138,7 @@ impl Known {
             Some(row) if types.len() == table.columns.len() => {
                 Ok(Known { oid: row.get(0), owner: row.get(1), types })
             }
-            _ => Err(StepError::new(format!("{}: there is none with these columns", doing()))),
+            _ => Err(StepError::unspecified(format!("{}: there is none with these columns", doing()))),
         }
     }
 

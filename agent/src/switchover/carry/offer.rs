@@ -13,7 +13,7 @@ use tokio_postgres::types::ToSql;
 
 use super::changes::Changes;
 use super::{OFFERS, Offer, came_back, clear, name_of, open};
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::sql::{self, Session};
 use crate::switchover::sessions::{Database, Sessions, make_durable};
 use crate::switchover::view::View;
@@ -78,13 +78,16 @@ async fn wait_for_return(view: &View, sessions: &Sessions, carried: &[SlotAt]) -
         let Some(database) = database else { continue };
         while came_back(view, database).await? < Lsn(at.lsn) {
             if !wait.again().await {
-                return Err(StepError::late(format!(
-                    "rows that were carried over from database \"{}\" have not come back to node {} within {} s: see what `status` \
+                return Err(StepError::timeout(
+                    Code::PauseLimitExceeded,
+                    format!(
+                        "rows that were carried over from database \"{}\" have not come back to node {} within {} s: see what `status` \
                      says of its replication, then try again",
-                    at.database,
-                    view.node().name,
-                    RETURN.as_secs()
-                )));
+                        at.database,
+                        view.node().name,
+                        RETURN.as_secs()
+                    ),
+                ));
             }
         }
     }
@@ -127,7 +130,7 @@ async fn read(view: &View, database: &Database, upto: Lsn) -> Result<OfferedRows
     let (tables, touched) = changes.end(&view.cluster.tag);
     if let Some((table, rows)) = touched.first() {
         let table = describe(session, table).await?;
-        return Err(StepError::new(format!(
+        return Err(StepError::unspecified(format!(
             "{rows} rows of table {table} in database \"{name}\" were changed or deleted on node {}, and not only added: a person has to say \
              what becomes of them ({}). Nothing was carried over",
             view.node().name,
@@ -153,7 +156,7 @@ async fn describe(session: &Session, table: &OfferedTable) -> Result<String> {
 }
 
 fn too_many(view: &View, database: &str, most: &str) -> StepError {
-    StepError::new(format!(
+    StepError::unspecified(format!(
         "more than {most} were written in database \"{database}\" of node {} while it followed: carry them over by hand ({})",
         view.node().name,
         strays::GUIDE

@@ -36,7 +36,7 @@ pub(super) async fn pass(session: &Session, table: &OfferedTable, relation: u32,
         let values = table.rows.iter().filter_map(|row| number(row.values.get(at)?.text.as_ref()?));
         let missing = values.map(|value| missing(last, increment, value)).max().unwrap_or_default();
         if missing > MOST {
-            return Err(StepError::new(format!(
+            return Err(StepError::unspecified(format!(
                 "sequence {name} stands at {last}, and a row that would be added has a number that it gives out {missing} steps later: set it \
                  beyond (setval), or change the row, then try again"
             )));

@@ -1,0 +1,8 @@
+//! The operating system: files, mounts, addresses, processes and external programs.
+
+pub(crate) mod addresses;
+pub mod durable;
+pub mod jobs;
+pub mod mounts;
+pub(crate) mod processes;
+pub mod program;

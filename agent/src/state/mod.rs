@@ -1,0 +1,7 @@
+//! What the agent stores in its state directory.
+
+pub mod fencing_tokens;
+pub mod group;
+pub mod journal;
+pub mod readers;
+pub mod records;

@@ -1,0 +1,325 @@
+//! Recovers the new leader, and only this node, to exactly the target LSN, and promotes it there. The node
+//! then waits for its upgrade, and only the agent and the node's own replicas can use it.
+//!
+//! The target is the highest LSN of the logical slots. With `recovery_target_inclusive = off`, recovery stops
+//! before the first record that starts at the target or later (xlogrecovery.c, `recoveryStopsBefore`).
+//! Decoding returns exactly the commits whose record starts there or later (snapbuild.c,
+//! `SnapBuildXactNeedsSkip`). So no transaction is lost, and none is applied twice.
+//!
+//! The step writes no configuration files. It passes all settings on the command line. They apply until the
+//! server is stopped for its upgrade.
+
+mod settings;
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use pgleap_proto::Lsn;
+use pgleap_proto::node::{Conninfo, Node};
+use pgleap_proto::step::{Output, RecoverTo, RecoveredOutput, output};
+
+use crate::context::Context;
+use crate::error::{Code, Result, StepError, WithContext};
+use crate::pg::ctl::{self, ServerState, StopMode};
+use crate::pg::server_log::ServerLog;
+use crate::pg::sql::{self, Session};
+use crate::pg::{control, history, marker, standby, upstream};
+use crate::step::{Probe, Step};
+use crate::wait::Wait;
+
+/// The step fails if recovery makes no progress for this long.
+const SILENCE: Duration = Duration::from_secs(60);
+
+/// See [`RecoverTo`].
+pub struct RecoverToStep(pub RecoverTo);
+
+/// How far the node has come.
+#[derive(Debug, PartialEq, Eq)]
+enum Progress {
+    /// The node is a standby that has not passed the target.
+    Before { running: bool },
+    /// The node was promoted exactly at the target, and is on this timeline.
+    There { running: bool, timeline: u32 },
+}
+
+impl RecoverToStep {
+    fn node(&self) -> Result<&Node> {
+        crate::error::required(&self.0.node, "node")
+    }
+
+    fn upstream(&self) -> Result<&Conninfo> {
+        crate::error::required(&self.0.upstream, "upstream")
+    }
+
+    fn data_dir(&self) -> Result<&Path> {
+        Ok(Path::new(&self.node()?.data_dir))
+    }
+
+    fn target(&self) -> Result<Lsn> {
+        let target = Lsn(self.0.target_lsn);
+        if target.is_valid() {
+            return Ok(target);
+        }
+        Err(StepError::new(
+            Code::StepInterrupted,
+            "the coordinator asked for a recovery without a target LSN; this is a defect of pgleap",
+        ))
+    }
+
+    fn must_be_made_anew(&self, why: &str) -> Result<StepError> {
+        let node = self.node()?;
+        Ok(StepError::new(
+            Code::SeedDiverged,
+            format!(
+                "node {} ({}) cannot be the new leader: {why}; it must be made anew: cancel, then start again",
+                node.name, node.data_dir
+            ),
+        ))
+    }
+
+    async fn place(&self) -> Result<Progress> {
+        let node = self.node()?;
+        if ctl::manager(node).state().await? != ServerState::Stopped {
+            let session = sql::connect_running(node).await?;
+            if sql::in_recovery(&session).await? {
+                let replayed = standby::receiver(&session).await?.replayed;
+                self.check_not_past(replayed, "it has replayed")?;
+                return Ok(Progress::Before { running: true });
+            }
+            // Does not use the control file, which has the new timeline only after the first checkpoint since
+            // the promotion.
+            let sql = "SELECT pg_walfile_name(pg_current_wal_lsn())";
+            let file: String =
+                session.query_one(sql, &[]).await.with_context(|| "reading the timeline")?.get(0);
+            let timeline = u32::from_str_radix(file.get(..8).unwrap_or_default(), 16);
+            let timeline = timeline.with_context(|| format!("timeline of WAL file {file}"))?;
+            self.check_history(timeline)?;
+            return Ok(Progress::There { running: true, timeline });
+        }
+        let control = control::read(node, self.data_dir()?).await?;
+        if self.data_dir()?.join("standby.signal").exists() {
+            self.check_not_past(Lsn(control.min_recovery_lsn), "its files hold changes")?;
+            return Ok(Progress::Before { running: false });
+        }
+        // PostgreSQL removes standby.signal at the promotion.
+        self.check_history(control.timeline)?;
+        Ok(Progress::There { running: false, timeline: control.timeline })
+    }
+
+    fn check_not_past(&self, position: Lsn, what: &str) -> Result<()> {
+        let target = self.target()?;
+        if position <= target {
+            return Ok(());
+        }
+        let why = format!("{what} up to {position}, past {target}, where the slots begin");
+        Err(self.must_be_made_anew(&why)?)
+    }
+
+    fn check_history(&self, timeline: u32) -> Result<history::Fork> {
+        let fork = history::read(self.data_dir()?, timeline).map_err(|e| {
+            StepError::new(Code::SeedDiverged, format!(
+                "node {} accepts writes, and how it left its upstream cannot be read ({}); it must be made anew: \
+                 cancel, then start again",
+                self.0.node.as_ref().map(|n| n.name.as_str()).unwrap_or_default(),
+                e.message
+            ))
+        })?;
+        match fork.check_stopped_at(self.target()?) {
+            Ok(()) => Ok(fork),
+            Err(why) => Err(self.must_be_made_anew(&why)?),
+        }
+    }
+
+    /// Whether this step has started the running server, which is in recovery, with this target.
+    async fn is_bound(&self, session: &Session) -> Result<bool> {
+        let sql = "SELECT current_setting('recovery_target_lsn'), current_setting('recovery_target_inclusive'), \
+                   current_setting('recovery_target_action')";
+        let row = session.query_one(sql, &[]).await.with_context(|| "reading the recovery target")?;
+        let target = row.get::<_, &str>(0).parse::<Lsn>();
+        let (inclusive, action): (&str, &str) = (row.get(1), row.get(2));
+        Ok(target == Ok(self.target()?) && inclusive == "off" && action == "promote")
+    }
+
+    /// Whether this step has started the promoted server. Otherwise something in it could write or archive.
+    async fn is_guarded(&self) -> Result<bool> {
+        let session = sql::connect_any(self.node()?).await?;
+        let sql = "SELECT current_setting('max_logical_replication_workers') = '0' \
+                   AND current_setting('archive_mode') = 'off' AND current_setting('synchronous_standby_names') = ''";
+        Ok(session
+            .query_one(sql, &[])
+            .await
+            .with_context(|| "reading how the new leader was started")?
+            .get(0))
+    }
+
+    async fn start(&self, cx: &Context) -> Result<()> {
+        let (node, upstream) = (self.node()?, self.upstream()?);
+        standby::remove_recovery_signal(node)?;
+        let hba = settings::write_fence(cx, node).await?;
+        let settings = settings::of(node, upstream, &self.0.slot, self.target()?, hba.as_deref()).await?;
+        let settings: Vec<(&str, &str)> = settings.iter().map(|(k, v)| (*k, v.as_str())).collect();
+        ctl::manager(node).launch(&settings).await
+    }
+
+    async fn wait_until_promoted(&self, cx: &Context, log: &ServerLog) -> Result<()> {
+        let (node, target) = (self.node()?, self.target()?);
+        let manager = ctl::manager(node);
+        let mut session: Option<Session> = None;
+        let (mut from, mut last) = (None, Lsn::INVALID);
+        let mut silence = Wait::of(SILENCE);
+        loop {
+            if manager.state().await? == ServerState::Stopped {
+                return Err(StepError::new(Code::RecoveryStalled, format!(
+                    "the new leader {} ended while it recovered to {target}; its log says why, repair that and retry",
+                    node.name
+                ))
+                .with_evidence(log.evidence(20)));
+            }
+            if session.as_ref().is_none_or(|session| session.is_closed()) {
+                session = sql::connect_any(node).await.ok();
+            }
+            if let Some(session) = &session
+                && let Ok(in_recovery) = sql::in_recovery(session).await
+            {
+                if !in_recovery {
+                    return Ok(());
+                }
+                // The server may have been promoted between the two questions. The loop then simply goes
+                // round again.
+                let now = standby::receiver(session).await.unwrap_or_default();
+                if now.replayed > last {
+                    last = now.replayed;
+                    silence.restart();
+                }
+                let from = *from.get_or_insert(last);
+                cx.report.progress(last.since(from), target.since(from), "bytes", "recovering to the slots");
+            }
+            if !silence.again().await {
+                let why = if last >= target {
+                    "it has everything before the target, but the old leader sends no further record, before which it \
+                     could stop; let something be written there (SELECT pg_logical_emit_message(true, 'pgleap', ''))"
+                } else {
+                    "nothing arrives from its upstream; its log says why, repair that"
+                };
+                return Err(StepError::new(
+                    Code::RecoveryStalled,
+                    format!(
+                        "the new leader {} does not get from {last} to {target}: {why}, then retry",
+                        node.name
+                    ),
+                )
+                .with_evidence(log.evidence(20)));
+            }
+        }
+    }
+}
+
+#[async_trait]
+impl Step for RecoverToStep {
+    async fn probe(&self, cx: &Context) -> Result<Probe> {
+        let node = self.node()?;
+        cx.confine(&node.data_dir)?;
+        match self.place().await? {
+            Progress::There { running: true, .. } if self.is_guarded().await? => {
+                Ok(Probe::Done(self.verify(cx).await?))
+            }
+            // The node was promoted, but has stopped since, or somebody else has started it. It has to run
+            // with the settings of this step.
+            Progress::There { .. } => Ok(Probe::Ready),
+            Progress::Before { .. } => {
+                crate::pg::settings::check_data_directory(node).await?;
+                let upstream = upstream::identify(node, self.upstream()?).await?;
+                let own = control::read(node, self.data_dir()?).await?.system_identifier;
+                if upstream.system_identifier != own {
+                    return Err(StepError::new(
+                        Code::SeedDiverged,
+                        format!(
+                            "node {} (system identifier {own}) is no standby of {} (system identifier {}); \
+                         cancel, correct the fleet file and apply it, start again",
+                            node.name,
+                            upstream::place(self.upstream()?),
+                            upstream.system_identifier
+                        ),
+                    ));
+                }
+                Ok(Probe::Ready)
+            }
+        }
+    }
+
+    async fn act(&self, cx: &Context) -> Result<()> {
+        let node = self.node()?;
+        let log = ServerLog::from_now(node);
+        let mut place = self.place().await?;
+        if place == (Progress::Before { running: true }) {
+            let session = sql::connect_any(node).await?;
+            if !self.is_bound(&session).await? {
+                // The server follows its upstream without a target. Stops it and checks again how far it has
+                // come.
+                drop(session);
+                ctl::manager(node).stop(StopMode::Fast).await?;
+                place = self.place().await?;
+            }
+        }
+        if matches!(place, Progress::There { running: true, .. }) && !self.is_guarded().await? {
+            cx.report.log("pgleap", "something else started the new leader: restarted without its workers");
+            ctl::manager(node).stop(StopMode::Fast).await?;
+            place = self.place().await?;
+        }
+        if matches!(place, Progress::Before { running: false } | Progress::There { running: false, .. }) {
+            self.start(cx).await?;
+        }
+        self.wait_until_promoted(cx, &log).await
+    }
+
+    async fn verify(&self, cx: &Context) -> Result<Output> {
+        let Progress::There { running: true, timeline } = self.place().await? else {
+            return Err(StepError::new(
+                Code::RecoveryStalled,
+                format!(
+                    "node {} is not promoted yet, or has stopped; its log says more, then retry",
+                    self.node()?.name
+                ),
+            ));
+        };
+        let fork = self.check_history(timeline)?;
+        let target = self.target()?;
+        let evidence = format!(
+            "timeline {timeline} left {} at {}: {} (target {target})",
+            fork.parent, fork.switch, fork.reason
+        );
+        cx.report.log("pgleap", evidence.clone());
+        let recovered = RecoveredOutput { lsn: target.0, timeline, evidence };
+        Ok(Output { kind: Some(output::Kind::Recovered(recovered)) })
+    }
+
+    /// A promotion cannot be undone. A node that pgleap made is removed by the undo of the step that made it.
+    /// An adopted node stays stopped, because a second writable leader must not run.
+    async fn undo(&self, cx: &Context) -> Result<()> {
+        let node = self.node()?;
+        settings::remove_fence(cx, node)?;
+        let manager = ctl::manager(node);
+        if manager.state().await? != ServerState::Stopped {
+            manager.stop(StopMode::Fast).await?;
+        }
+        let data_dir = self.data_dir()?;
+        let left_standby = data_dir.join("standby.signal").exists();
+        if data_dir.exists() && !left_standby && !marker::made_by_operation(cx, data_dir)? {
+            cx.report.log(
+                "pgleap",
+                format!(
+                    "node {} was adopted and has been promoted: it is left stopped in {}, and must be made anew before \
+                     it can follow the old cluster again",
+                    node.name, node.data_dir
+                ),
+            );
+        }
+        Ok(())
+    }
+}
+
+/// The client authentication file with which this step keeps clients out of a node.
+fn fence_path(cx: &Context, node: &Node) -> PathBuf {
+    cx.config.state_dir.join("hba").join(format!("{}-{}.conf", cx.operation, node.name))
+}

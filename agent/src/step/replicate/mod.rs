@@ -1,0 +1,6 @@
+//! Steps that start logical replication and validate its result.
+
+pub mod catch_up;
+pub mod enable_subscriptions;
+pub mod subscribe;
+pub mod validate;

@@ -1,0 +1,292 @@
+//! Creates a disabled subscription in every database of the new leader. The same transaction sets its origin
+//! to exactly the LSN at which the new leader was promoted. So no subscription ever exists that would start
+//! elsewhere.
+//!
+//! If a subscription exists already and connects to another publisher, the step redirects it to this one, and
+//! it goes on from its own origin. That is all that is needed after the old cluster has failed over to a node
+//! that has its slots.
+
+use async_trait::async_trait;
+use pgleap_common::statements;
+use pgleap_proto::Lsn;
+use pgleap_proto::node::{Conninfo, Node};
+use pgleap_proto::step::{DatabaseSlot, Output, Subscribe};
+
+use crate::context::Context;
+use crate::error::{Code, Result, StepError, WithContext};
+use crate::fence;
+use crate::pg::sql::{self, Session, ident, literal};
+use crate::pg::subscriptions::{self, Subscription};
+use crate::pg::{conninfo, relations, subscription_owner, upstream};
+use crate::step::{Probe, Step};
+
+/// See [`Subscribe`].
+pub struct SubscribeStep(pub Subscribe);
+
+impl SubscribeStep {
+    fn node(&self) -> Result<&Node> {
+        crate::error::required(&self.0.node, "node")
+    }
+
+    fn publisher(&self) -> Result<&Conninfo> {
+        crate::error::required(&self.0.publisher, "publisher")
+    }
+
+    fn target(&self) -> Result<Lsn> {
+        let target = Lsn(self.0.target_lsn);
+        if target.is_valid() {
+            return Ok(target);
+        }
+        Err(StepError::new(
+            Code::StepInterrupted,
+            "the coordinator gave no LSN for the origins; this is a defect of pgleap",
+        ))
+    }
+
+    async fn check_leader(&self) -> Result<()> {
+        let node = self.node()?;
+        let session = sql::connect_any(node).await?;
+        if sql::in_recovery(&session).await? {
+            return Err(crate::step::not_leading(node, "subscriptions are made", false));
+        }
+        Ok(())
+    }
+
+    /// The subscription in one database. Fails if a subscription of that name belongs to somebody else.
+    async fn found(&self, session: &Session, slot: &DatabaseSlot) -> Result<Option<Subscription>> {
+        let Some(found) = subscriptions::find(session, &self.0.subscription).await? else { return Ok(None) };
+        if found.slot == slot.slot && found.publications == self.0.publication {
+            return Ok(Some(found));
+        }
+        Err(StepError::new(
+            Code::DuplicateObject,
+            format!(
+                "database \"{}\" of node {} has another subscription named {} already (publications {}, slot {}); \
+             drop it, or cancel and start anew, which takes another name",
+                slot.database,
+                self.node()?.name,
+                self.0.subscription,
+                found.publications,
+                found.slot
+            ),
+        ))
+    }
+
+    /// Whether the subscription's origin is exactly at the target. An enabled subscription was verified
+    /// before, and may be further on.
+    fn is_right(&self, found: &Subscription) -> Result<bool> {
+        let target = self.target()?;
+        Ok(found.origin == target || found.enabled && found.origin > target)
+    }
+
+    /// The connection string by which the subscription in a database reaches the publisher.
+    fn conninfo(&self, slot: &DatabaseSlot) -> Result<String> {
+        // The connection has the subscription's name, so that the publisher's synchronous_standby_names
+        // cannot match it by accident.
+        Ok(conninfo(self.publisher()?, Some(&slot.database), &self.0.subscription))
+    }
+
+    async fn missing(&self) -> Result<Vec<&DatabaseSlot>> {
+        let mut missing = Vec::new();
+        for slot in &self.0.slots {
+            let session = sql::connect(self.node()?, &slot.database).await?;
+            match self.found(&session, slot).await? {
+                Some(found) if self.is_right(&found)? => {
+                    let there = subscriptions::conninfo(&session, &self.0.subscription).await?;
+                    if there != Some(self.conninfo(slot)?) {
+                        missing.push(slot);
+                    }
+                }
+                Some(found) if found.enabled => {
+                    return Err(StepError::new(
+                        Code::ReplicationPositionLost,
+                        format!(
+                            "subscription {} in database \"{}\" of node {} is enabled, but stands at {} and not at {}: \
+                         transactions are lost or applied twice there; cancel, then start again",
+                            self.0.subscription,
+                            slot.database,
+                            self.node()?.name,
+                            found.origin,
+                            self.target()?
+                        ),
+                    ));
+                }
+                _ => missing.push(slot),
+            }
+        }
+        Ok(missing)
+    }
+
+    /// Redirects a subscription to the publisher. A running worker ends and starts again there.
+    async fn redirect(&self, cx: &Context, session: &Session, slot: &DatabaseSlot) -> Result<()> {
+        let (name, to) = (&self.0.subscription, self.publisher()?);
+        let alter =
+            format!("ALTER SUBSCRIPTION {} CONNECTION {}", ident(name), literal(&self.conninfo(slot)?));
+        session.batch_execute(&alter).await.with_context(|| {
+            format!(
+                "leading subscription {name} in database \"{}\" to {}:{}",
+                slot.database, to.host, to.port
+            )
+        })?;
+        let line = format!(
+            "subscription in database \"{}\" reaches {}:{} from now on",
+            slot.database, to.host, to.port
+        );
+        cx.report.log("pgleap", line);
+        Ok(())
+    }
+
+    async fn subscribe(&self, cx: &Context, slot: &DatabaseSlot, publisher_major: u32) -> Result<()> {
+        let node = self.node()?;
+        let session = sql::connect(node, &slot.database).await?;
+        // Waits for no standby, since a replica of the new cluster may lag. The step verifies the
+        // subscription on this node, and without this node it is useless.
+        let prepare = "SET synchronous_commit = local; SET statement_timeout = '60s'";
+        session.batch_execute(prepare).await.with_context(|| "setting timeouts")?;
+        let create = match self.found(&session, slot).await? {
+            Some(found) if self.is_right(&found)? => return self.redirect(cx, &session, slot).await,
+            Some(_) => String::new(),
+            None => {
+                let subscription = statements::Subscription {
+                    name: &self.0.subscription,
+                    conninfo: &self.conninfo(slot)?,
+                    publication: &self.0.publication,
+                    slot: &slot.slot,
+                    major: node.major,
+                    publisher_major,
+                };
+                format!("{}; {};", subscription.create(), statements::follow_tables(&self.0.subscription))
+            }
+        };
+        subscription_owner::create(&session, &self.0.subscription).await?;
+        let own = statements::own_subscription(&self.0.subscription);
+        // Moves the origin last: an abort does not undo that, and after it only the commit can fail.
+        let advance = statements::advance_origin(&self.0.subscription, &self.target()?.to_string());
+        let statements = format!("BEGIN; {create} {own}; {advance}; COMMIT");
+        session.batch_execute(&statements).await.with_context(|| {
+            format!(
+                "creating subscription {} in database \"{}\" of node {}",
+                self.0.subscription, slot.database, node.name
+            )
+        })
+    }
+}
+
+/// Whether an undo may drop the subscription. On a side that does not follow, a switchover has removed the
+/// name of its slot.
+fn is_ours(found: &Subscription, slot: &DatabaseSlot, publication: &str) -> bool {
+    found.publications == publication && (found.slot == slot.slot || found.slot.is_empty() && !found.enabled)
+}
+
+#[async_trait]
+impl Step for SubscribeStep {
+    async fn probe(&self, cx: &Context) -> Result<Probe> {
+        self.target()?;
+        self.check_leader().await?;
+        if self.missing().await?.is_empty() {
+            return Ok(Probe::Done(self.verify(cx).await?));
+        }
+        upstream::identify(self.node()?, self.publisher()?).await?;
+        Ok(Probe::Ready)
+    }
+
+    async fn act(&self, cx: &Context) -> Result<()> {
+        let publisher = upstream::identify(self.node()?, self.publisher()?).await?;
+        if let Some(slot) = self.0.slots.first() {
+            upstream::check_leads(self.node()?, self.publisher()?, &slot.database).await?;
+        }
+        let forgotten =
+            subscriptions::forget_nameless_origins(&sql::connect_any(self.node()?).await?).await?;
+        if forgotten > 0 {
+            cx.report.log("pgleap", format!("{forgotten} positions of origins without a name removed"));
+        }
+        let missing = self.missing().await?;
+        let total = missing.len() as u64;
+        for (done, slot) in missing.into_iter().enumerate() {
+            cx.report.progress(done as u64, total, "databases", format!("subscribing \"{}\"", slot.database));
+            self.subscribe(cx, slot, publisher.version_num / 10_000).await?;
+        }
+        cx.report.progress(total, total, "databases", "");
+        Ok(())
+    }
+
+    async fn verify(&self, _cx: &Context) -> Result<Output> {
+        let node = self.node()?;
+        let missing = self.missing().await?;
+        if let Some(slot) = missing.first() {
+            return Err(StepError::new(
+                Code::SubscriptionChanged,
+                format!(
+                    "the subscription in database \"{}\" of node {} is missing, reaches another publisher, or its origin is not at {}: retry",
+                    slot.database,
+                    node.name,
+                    self.target()?
+                ),
+            ));
+        }
+        // Where clients write, a transaction that is older than the subscription may add a table at any time.
+        // Those tables are added when this side begins to follow.
+        if fence::is_fenced(node).await? {
+            for slot in &self.0.slots {
+                let session = sql::connect(node, &slot.database).await?;
+                let found = relations::own_differences(&session, &self.0.subscription).await?;
+                relations::check_same(&slot.database, &found)?;
+            }
+        }
+        Ok(Output::default())
+    }
+
+    async fn undo(&self, cx: &Context) -> Result<()> {
+        let node = self.node()?;
+        if crate::step::is_gone(cx, node).await? {
+            return Ok(());
+        }
+        let databases: Vec<String> = self.0.slots.iter().map(|slot| slot.database.clone()).collect();
+        let existing = sql::existing(node, &databases).await?;
+        for slot in self.0.slots.iter().filter(|slot| existing.contains(&slot.database)) {
+            let session = sql::connect(node, &slot.database).await?;
+            // A subscription that belongs to somebody else was refused by the probe, and pgleap must not drop
+            // it.
+            match subscriptions::find(&session, &self.0.subscription).await? {
+                Some(found) if is_ours(&found, slot, &self.0.publication) => {
+                    subscriptions::drop_without_slot(&session, &self.0.subscription).await?;
+                    cx.report
+                        .log("pgleap", format!("subscription in database \"{}\" dropped", slot.database));
+                }
+                _ => {}
+            }
+        }
+        if sql::in_recovery(&sql::connect_any(node).await?).await? {
+            return Ok(());
+        }
+        if !cx.finishing {
+            // If the cluster failed over during a switchover, the databases of the present leader may still
+            // be closed.
+            fence::open_databases(node, &cx.operation).await?;
+        }
+        subscription_owner::drop_unused(node, &existing, &self.0.subscription).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_subscription_that_a_switchover_retired_is_still_ours() {
+        let slot = DatabaseSlot { slot: "s".into(), ..DatabaseSlot::default() };
+        let found = |slot: &str, publications: &str, enabled: bool| Subscription {
+            oid: 1,
+            enabled,
+            slot: slot.into(),
+            publications: publications.into(),
+            origin: Lsn::INVALID,
+            worker: None,
+            received: Lsn::INVALID,
+        };
+        assert!(is_ours(&found("s", "p", true), &slot, "p") && is_ours(&found("", "p", false), &slot, "p"));
+        for another in [found("t", "p", true), found("", "q", false), found("s", "q", true)] {
+            assert!(!is_ours(&another, &slot, "p"), "{another:?}");
+        }
+    }
+}

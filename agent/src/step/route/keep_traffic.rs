@@ -1,0 +1,184 @@
+//! `keep_traffic`: records that the agent has to watch a node while traffic can be moved.
+//!
+//! The step changes only this record. [`crate::monitor`] starts when it finds the record, and stops when an
+//! undo has removed it.
+//!
+//! The undo does more. If the node's side stays, it opens a replica that was fenced because somebody had
+//! promoted it. On an old node that the plan does not name as leader, it drops the forward slots that a
+//! failover has left. At the end of an operation it removes pgleap's mark from a data directory that stays.
+
+use std::path::Path;
+
+use async_trait::async_trait;
+use pgleap_proto::node::Node;
+use pgleap_proto::step::{KeepTraffic, Output};
+use pgleap_proto::traffic::{Side, SideDatabase};
+
+use crate::context::Context;
+use crate::error::required;
+use crate::error::{Code, Result, StepError, WithContext};
+use crate::fence::hold;
+use crate::monitor::guard::open;
+use crate::monitor::stale_slots;
+use crate::pg::ctl::{self, ServerState};
+use crate::pg::{log_target, marker, sql};
+use crate::state::readers;
+use crate::state::records::{self, Guarded};
+use crate::step::convert::clean_promoted::RECORD;
+use crate::step::{Probe, Step};
+use crate::upgrade::config_file;
+use crate::wal_guard::{self, OwnSlot};
+
+/// The step that the module describes.
+pub struct KeepTrafficStep(pub KeepTraffic);
+
+impl KeepTrafficStep {
+    fn node(&self) -> Result<&Node> {
+        required(&self.0.node, "node")
+    }
+
+    /// Drops slots that a failover has left. The undo of another step drops the leader's slots.
+    async fn drop_stale_slots(&self, cx: &Context, node: &Node) -> Result<()> {
+        if self.0.leader || self.0.side() != Side::Old {
+            return Ok(());
+        }
+        let cluster = required(&self.0.cluster, "cluster")?;
+        if ctl::manager(node).state().await? == ServerState::Stopped {
+            if !stale_slots::lie_in(Path::new(&node.data_dir), cluster) {
+                return Ok(());
+            }
+            // Tells the operator what to do about a stopped server that stays.
+            return crate::step::is_gone(cx, node).await.map(drop);
+        }
+        for slot in stale_slots::drop_stale(node, cluster, true).await? {
+            cx.report.log(
+                "pgleap",
+                format!("slot {slot} dropped, which a failover had left on node {}", node.name),
+            );
+        }
+        Ok(())
+    }
+
+    /// Slots that a replica of the old cluster has as soon as it leads after a failover. Nobody makes them
+    /// there by a step. Those of a leader belong to the step that made them.
+    fn inherited(&self) -> Result<Vec<OwnSlot>> {
+        if self.0.leader || self.0.side() != Side::Old {
+            return Ok(Vec::new());
+        }
+        let databases = &required(&self.0.cluster, "cluster")?.databases;
+        let slot =
+            |one: &SideDatabase| OwnSlot { name: one.forward_slot.clone(), database: one.database.clone() };
+        Ok(databases.iter().map(slot).collect())
+    }
+
+    fn is_kept(&self, cx: &Context) -> Result<bool> {
+        let node = self.node()?;
+        let kept = records::load::<KeepTraffic>(&cx.config.state_dir, &cx.operation, &node.name)?;
+        let inherited = self.inherited()?;
+        let guarded = inherited.is_empty() || wal_guard::remembers(cx, node, &inherited)?;
+        Ok(kept.as_ref() == Some(&self.0) && guarded)
+    }
+}
+
+#[async_trait]
+impl Step for KeepTrafficStep {
+    async fn probe(&self, cx: &Context) -> Result<Probe> {
+        let cluster = required(&self.0.cluster, "cluster")?;
+        for leader in
+            [required(&cluster.old_leader, "old_leader")?, required(&cluster.new_leader, "new_leader")?]
+        {
+            required(&leader.node, "node of a leader")?;
+        }
+        crate::monitor::side(self.0.side)?;
+        Ok(if self.is_kept(cx)? { Probe::Done(Output::default()) } else { Probe::Ready })
+    }
+
+    async fn act(&self, cx: &Context) -> Result<()> {
+        let inherited = self.inherited()?;
+        if !inherited.is_empty() {
+            wal_guard::remember(cx, self.node()?, &inherited)?;
+        }
+        records::save(&cx.config.state_dir, &cx.operation, &self.node()?.name, &self.0)
+    }
+
+    async fn verify(&self, cx: &Context) -> Result<Output> {
+        if self.is_kept(cx)? {
+            return Ok(Output::default());
+        }
+        Err(StepError::new(
+            Code::NodeRecordMissing,
+            format!(
+                "the record of node {} is not in {} after it was written; retry",
+                self.node()?.name,
+                cx.config.state_dir.display()
+            ),
+        ))
+    }
+
+    async fn undo(&self, cx: &Context) -> Result<()> {
+        let node = self.node()?;
+        // Keeps the guard out, which may be about to fence the node.
+        let _held = hold(node).await;
+        self.drop_stale_slots(cx, node).await?;
+        wal_guard::forget(cx, node, &self.inherited()?)?;
+        records::remove::<KeepTraffic>(&cx.config.state_dir, &cx.operation, &node.name)?;
+        // Other hosts ask until the end whether the leader takes writes, so its offer remains.
+        if !self.0.leader {
+            readers::withdraw(&cx.config.state_dir, &cx.operation, &node.name)?;
+        }
+        let stays = self.0.stays().max(Side::Old) == self.0.side();
+        if cx.finishing && stays {
+            config_file::start_at_boot(cx, node)?;
+        }
+        // From now on the data directory is an ordinary one, and no undo may remove it.
+        if cx.finishing && stays && marker::made_by_operation(cx, Path::new(&node.data_dir))? {
+            for name in [marker::FILE, log_target::START_LOG, RECORD] {
+                let file = Path::new(&node.data_dir).join(name);
+                crate::host::durable::remove(&file)
+                    .with_context(|| format!("removing {}", file.display()))?;
+            }
+            if self.0.leader
+                && let Err(error) = leave_ordinary(node).await
+            {
+                // None of it keeps anybody from writing, so `finish` does not stop for it.
+                cx.report.log("pgleap", error.to_string());
+            }
+        }
+        // The step that set a leader's fence also lifts it.
+        if self.0.leader || !stays || !Path::new(&node.data_dir).join("PG_VERSION").exists() {
+            return records::remove::<Guarded>(&cx.config.state_dir, &cx.operation, &node.name);
+        }
+        for note in open(&cx.config.state_dir, node, &cx.operation).await? {
+            cx.report.log("pgleap", note);
+        }
+        Ok(())
+    }
+}
+
+/// Leaves a leader that other operations and other tools can work with.
+async fn leave_ordinary(node: &Node) -> Result<()> {
+    if ctl::manager(node).state().await? == ServerState::Stopped {
+        return Ok(());
+    }
+    let doing = || format!("leaving node {} as an ordinary leader", node.name);
+    let session = sql::connect_any(node).await?;
+    let sql = "SELECT pg_is_in_recovery(), current_setting('full_page_writes') = 'off' OR (SELECT full_page_writes FROM pg_control_checkpoint()), \
+               current_setting('primary_slot_name') LIKE 'pgleap\\_%'";
+    let row = session.query_one(sql, &[]).await.with_context(doing)?;
+    let (standby, whole_pages, seed): (bool, bool, bool) = (row.get(0), row.get(1), row.get(2));
+    if standby {
+        return Ok(());
+    }
+    if seed {
+        // In a move the seed has become the leader. These would count again if it were a standby once more.
+        for name in ["primary_slot_name", "primary_conninfo"] {
+            session.batch_execute(&format!("ALTER SYSTEM RESET {name}")).await.with_context(doing)?;
+        }
+        session.batch_execute("SELECT pg_reload_conf()").await.with_context(doing)?;
+    }
+    if !whole_pages {
+        // There was no checkpoint since pg_upgrade. Until there is one, no standby of this leader can be copied.
+        session.batch_execute("CHECKPOINT").await.with_context(doing)?;
+    }
+    Ok(())
+}

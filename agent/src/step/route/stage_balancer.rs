@@ -1,0 +1,60 @@
+//! `stage_balancer`: checks a balancer and starts to keep its weights, at first without reads for the new
+//! side.
+//!
+//! The step changes only the weights of the listed servers, and records the original ones. The undo restores
+//! them, except after a `finish`.
+
+use async_trait::async_trait;
+use pgleap_proto::step::{Output, StageBalancer};
+use pgleap_proto::traffic::Balancer;
+
+use crate::context::Context;
+use crate::error::required;
+use crate::error::{Code, Result, StepError};
+use crate::monitor::reads::balancer;
+use crate::step::{Probe, Step};
+
+/// The step that the module describes.
+pub struct StageBalancerStep(pub StageBalancer);
+
+impl StageBalancerStep {
+    fn balancer(&self) -> Result<&Balancer> {
+        required(&self.0.balancer, "balancer")
+    }
+}
+
+#[async_trait]
+impl Step for StageBalancerStep {
+    async fn probe(&self, cx: &Context) -> Result<Probe> {
+        let staged = balancer::is_staged(&cx.config.state_dir, &cx.operation, self.balancer()?).await?;
+        Ok(if staged { Probe::Done(Output::default()) } else { Probe::Ready })
+    }
+
+    async fn act(&self, cx: &Context) -> Result<()> {
+        balancer::stage(&cx.config.state_dir, &cx.operation, self.balancer()?).await
+    }
+
+    async fn verify(&self, cx: &Context) -> Result<Output> {
+        let balancer = self.balancer()?;
+        if balancer::is_staged(&cx.config.state_dir, &cx.operation, balancer).await? {
+            return Ok(Output::default());
+        }
+        Err(StepError::new(
+            Code::BalancerRecordMissing,
+            format!(
+                "balancer {} is not kept after it was staged: something removed its record from {}; retry",
+                balancer.name,
+                cx.config.state_dir.display()
+            ),
+        ))
+    }
+
+    async fn undo(&self, cx: &Context) -> Result<()> {
+        let name = &self.balancer()?.name;
+        let (state_dir, stay) = (&cx.config.state_dir, self.0.weights_stay);
+        for note in balancer::unstage(state_dir, &cx.operation, name, stay).await? {
+            cx.report.log("pgleap", note);
+        }
+        Ok(())
+    }
+}

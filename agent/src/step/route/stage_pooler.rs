@@ -1,0 +1,130 @@
+//! `stage_pooler`: checks whether a pooler can be moved, and saves a copy of its present configuration.
+//! Clients notice nothing.
+//!
+//! If the old cluster has failed over, the step runs again for the new old leader. It then waits until
+//! somebody has pointed the pooler to that leader, as they would without pgleap, and saves the configuration
+//! as it is then.
+//!
+//! The undo points the pooler to the leader of the side that stays (the old one in a cancel). It restores the
+//! saved bytes if nobody else has changed the files, and then removes the copy. If the pooler does not run,
+//! the undo works on the files alone.
+
+use async_trait::async_trait;
+use pgleap_proto::step::{Output, StagePooler};
+use pgleap_proto::traffic::Side;
+
+use crate::context::Context;
+use crate::error::required;
+use crate::error::{Code, Result, StepError};
+use crate::pooler::{Absent, Driver, Ends, ExcludedEntries, PauseLease, SessionPools, of};
+use crate::step::{Probe, Step};
+
+/// See [`StagePooler`].
+pub struct StagePoolerStep(pub StagePooler);
+
+#[async_trait]
+impl Step for StagePoolerStep {
+    async fn probe(&self, cx: &Context) -> Result<Probe> {
+        let name = self.name()?;
+        let Some(kept) = ExcludedEntries::load(&cx.config.state_dir, &cx.operation, name)? else {
+            return Ok(Probe::Ready);
+        };
+        let ends = self.ends(Side::New)?;
+        if kept.is_of(&ends.from) {
+            return Ok(Probe::Done(Output::default()));
+        }
+        if self.driver(cx)?.aliases(&ends).await?.is_empty() {
+            return Ok(Probe::Blocked(format!(
+                "pooler {name} on host {} does not reach node {} ({}:{}), which leads the old cluster since a failover: point it \
+                 there, as its clients need, and RELOAD; then it goes on by itself",
+                cx.config.host, ends.from.name, ends.from.address, ends.from.port
+            )));
+        }
+        Ok(Probe::Ready)
+    }
+
+    async fn act(&self, cx: &Context) -> Result<()> {
+        let ends = self.ends(Side::New)?;
+        let name = self.name()?;
+        let mut driver = self.driver(cx)?;
+        if ExcludedEntries::load(&cx.config.state_dir, &cx.operation, name)?.is_some() {
+            // The saved configuration points to a former leader, so a cancel must not restore it.
+            driver.forget().await?;
+        }
+        // Saved first: everything that follows skips the entries that lead to the new side already.
+        let spared =
+            ExcludedEntries { aliases: driver.keep(&ends).await?, ..ExcludedEntries::of(&ends.from) };
+        spared.save(&cx.config.state_dir, &cx.operation, name)?;
+        let sessions = SessionPools::of(self.0.refuse_session_pools, self.0.close_session_pools);
+        let looked = self.driver(cx)?.arm(&ends, sessions).await;
+        let armed = match looked {
+            Ok(armed) => armed,
+            Err(error) => {
+                // The pooler is not staged. The next try begins again, and repeats this error if nobody has
+                // cured it.
+                ExcludedEntries::remove(&cx.config.state_dir, &cx.operation, name)?;
+                return Err(error);
+            }
+        };
+        cx.report.log("pgleap", format!("pooler {name}: {} can be moved", armed.aliases.join(", ")));
+        for note in armed.notes {
+            cx.report.log("pgleap", format!("pooler {name}: {note}"));
+        }
+        Ok(())
+    }
+
+    async fn verify(&self, _cx: &Context) -> Result<Output> {
+        // `act` has made the check, and each switchover makes it again.
+        Ok(Output::default())
+    }
+
+    async fn undo(&self, cx: &Context) -> Result<()> {
+        let (state_dir, name) = (&cx.config.state_dir, self.name()?);
+        if ExcludedEntries::load(state_dir, &cx.operation, name)?.is_none() {
+            // The pooler was never staged, so it was never armed or moved. An interrupted run may have left
+            // copies.
+            return match self.driver(cx) {
+                Ok(mut driver) => driver.forget().await,
+                // Without a driver, the agent may not write there, so it has left no copies.
+                Err(_) => Ok(()),
+            };
+        }
+        let mut driver = self.driver(cx)?;
+        let stays = if self.0.stays() == Side::New { Side::New } else { Side::Old };
+        let resumed = driver.resume(&self.ends(stays)?, &[]).await?;
+        if resumed.absent == Some(Absent::Silent) {
+            // Nobody checks the pooler again after the undo, and it would go on with the configuration that
+            // it had read before.
+            return Err(StepError::new(
+                Code::PatroniUnreachable,
+                format!(
+                    "pooler {name} on host {} runs and does not answer on its admin console: let it go on or restart it, then retry",
+                    cx.config.host
+                ),
+            ));
+        }
+        for note in resumed.notes {
+            cx.report.log("pgleap", format!("pooler {name}: {note}"));
+        }
+        PauseLease::remove(state_dir, &cx.operation, name)?;
+        driver.forget().await?;
+        ExcludedEntries::remove(state_dir, &cx.operation, name)
+    }
+}
+
+impl StagePoolerStep {
+    fn name(&self) -> Result<&str> {
+        Ok(&required(&self.0.pooler, "pooler")?.name)
+    }
+
+    fn driver(&self, cx: &Context) -> Result<Box<dyn Driver>> {
+        of(&cx.config, &cx.operation, required(&self.0.pooler, "pooler")?)
+    }
+
+    fn ends(&self, to: Side) -> Result<Ends> {
+        let StagePooler { pooler, old_leader, new_leader, .. } = &self.0;
+        let old = required(&required(old_leader, "old_leader")?.node, "old_leader.node")?;
+        let new = required(&required(new_leader, "new_leader")?.node, "new_leader.node")?;
+        Ok(Ends::toward(to, required(pooler, "pooler")?, old, new))
+    }
+}

@@ -1,0 +1,124 @@
+//! CheckUpgrade: finds problems that would stop `pg_upgrade` later, while the seed still runs.
+//!
+//! It makes two checks, because neither finds everything. The first is `pg_upgrade --check --link` as a live
+//! check, which accepts a running hot standby and starts the new cluster for a moment. The second is a
+//! rehearsal of the restore over the seed's own socket, as superuser and with the present schema. The step
+//! skips the rehearsal if the check phase has rehearsed this very schema. On an old major of 17 or later, the
+//! live check may complain about inherited subscriptions, which are dropped only after the promotion.
+
+use std::path::Path;
+
+use async_trait::async_trait;
+use pgleap_proto::node::{Conninfo, Node};
+use pgleap_proto::step::{CheckUpgrade, Output, Rehearse};
+
+use crate::context::Context;
+use crate::error::required;
+use crate::error::{Code, Result, StepError};
+use crate::host::jobs::JobStatus;
+use crate::pg::ctl::{self, ServerState, StopMode};
+use crate::step::seed::rehearse::rehearse;
+use crate::step::{Probe, Step};
+use crate::upgrade::marker::{Marker, Stage};
+use crate::upgrade::pg_upgrade::{self, Mode};
+use crate::upgrade::scratch::Scratch;
+use crate::upgrade::{new_dir, socket_dir};
+
+/// Name of the job.
+const JOB: &str = "pg_upgrade-check";
+/// Purpose of the socket directory.
+const SOCKETS: &str = "pg_upgrade";
+
+/// The step that the module describes.
+pub struct CheckUpgradeStep(pub CheckUpgrade);
+
+impl CheckUpgradeStep {
+    fn nodes(&self) -> Result<(&Node, &Node)> {
+        Ok((required(&self.0.seed, "seed")?, required(&self.0.node, "node")?))
+    }
+}
+
+#[async_trait]
+impl Step for CheckUpgradeStep {
+    async fn probe(&self, cx: &Context) -> Result<Probe> {
+        let (seed, node) = self.nodes()?;
+        let marker = Marker::own(cx.confine(&node.data_dir)?, &cx.operation)?;
+        match marker.stage {
+            Some(Stage::Initialised) => {}
+            // The upgrade has begun, so a check has no meaning any more.
+            Some(Stage::Upgrading(_) | Stage::Upgraded | Stage::Started) => {
+                return Ok(Probe::Done(Output::default()));
+            }
+            _ => return Ok(Probe::Blocked(format!("{} is not initialised yet", node.data_dir))),
+        }
+        Ok(match ctl::manager(seed).state().await? {
+            ServerState::Running { .. } => Probe::Ready,
+            ServerState::Stopped => Probe::Blocked(format!(
+                "node {} (PostgreSQL {} in {}) does not run; a standby can only be checked while it runs: start it",
+                seed.name, seed.major, seed.data_dir
+            )),
+        })
+    }
+
+    async fn act(&self, cx: &Context) -> Result<()> {
+        let (seed, node) = self.nodes()?;
+        let work_dir = pg_upgrade::work_dir(cx)?;
+        let sockets = socket_dir::make(cx, SOCKETS)?;
+        if cx.jobs.status(JOB)? != JobStatus::Running {
+            // Stops a server that a killed check has left. Nobody else starts this server before it is
+            // upgraded.
+            ctl::manager(node).stop(StopMode::Fast).await?;
+        }
+        let command = pg_upgrade::command(seed, node, self.0.jobs, Mode::CheckLive, &sockets, &work_dir)?;
+        pg_upgrade::run(cx, JOB, &command, seed, node).await?;
+        new_dir::remove_tree(&Path::new(&node.data_dir).join("pg_upgrade_output.d"))?;
+        pg_upgrade::remove_work_dir(cx);
+        socket_dir::remove(cx, SOCKETS);
+        let upstream = Conninfo {
+            host: seed.socket_dir.clone(),
+            port: seed.port,
+            user: seed.superuser.clone(),
+            ..Conninfo::default()
+        };
+        let params = Rehearse {
+            node: Some(node.clone()),
+            seed: Some(seed.clone()),
+            upstream: Some(upstream),
+            ..Rehearse::default()
+        };
+        rehearse(cx, &params, &self.0.rehearsed).await.map(drop)
+    }
+
+    async fn verify(&self, _cx: &Context) -> Result<Output> {
+        let (_, node) = self.nodes()?;
+        // The check starts and stops the new server, which has to be stopped again now.
+        if let ServerState::Running { pid } = ctl::manager(node).state().await? {
+            return Err(StepError::new(
+                Code::UpgradeCheckFailed,
+                format!(
+                    "pg_upgrade --check left a server running in {} (process {pid}): retry, which stops it",
+                    node.data_dir
+                ),
+            ));
+        }
+        Ok(Output::default())
+    }
+
+    async fn undo(&self, cx: &Context) -> Result<()> {
+        let (_, node) = self.nodes()?;
+        let own =
+            Marker::read(Path::new(&node.data_dir))?.is_some_and(|marker| marker.operation == cx.operation);
+        if own {
+            // Stops the server first: the job does not end while a server runs that pg_upgrade started.
+            ctl::manager(node).stop(StopMode::Fast).await?;
+        }
+        cx.jobs.stop_all().await?;
+        if own {
+            ctl::manager(node).stop(StopMode::Fast).await?;
+        }
+        Scratch::of(cx, node, &node.superuser)?.remove(cx).await?;
+        pg_upgrade::remove_work_dir(cx);
+        socket_dir::remove(cx, SOCKETS);
+        Ok(())
+    }
+}

@@ -1,0 +1,229 @@
+//! ProtectFromPatroni: changes the dynamic configuration of one cluster's Patroni in two ways. Patroni then
+//! spares pgleap's slots, which it would otherwise drop as unknown. It also stops writing the client
+//! authentication file, which may later contain a fence. Every member applies these changes without a
+//! restart, and Patroni remains in charge of everything else.
+//!
+//! Rules for clients in a member's own configuration file take precedence, and pgleap cannot remove them. If
+//! a member has such rules, the agent puts the fence back whenever Patroni writes over it ([`crate::fence`]).
+//! To find out where the rules come from, the step adds a comment to those of the dynamic configuration and
+//! checks whether it arrives in the file.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use pgleap_common::patroni::Rest;
+use pgleap_proto::node::{Node, Patroni};
+use pgleap_proto::step::{Output, ProtectFromPatroni};
+use pgleap_proto::traffic::Side;
+use serde_json::{Value, json};
+
+use crate::context::Context;
+use crate::error::required;
+use crate::error::{Code, Result, StepError, WithContext};
+use crate::fence;
+use crate::patroni::dynamic::{self, Rules};
+use crate::patroni::{Source, check_scope, cycles, lies, rest, source};
+use crate::step::{Probe, Step};
+use crate::wait::Wait;
+
+/// Number of tries. Somebody else may change the configuration between reading and patching it.
+const TRIES: usize = 5;
+/// Patroni's own default of `loop_wait`, in seconds.
+const LOOP_WAIT: u64 = 10;
+
+/// The step that the module describes.
+pub struct ProtectFromPatroniStep(pub ProtectFromPatroni);
+
+impl ProtectFromPatroniStep {
+    fn node(&self) -> Result<&Node> {
+        required(&self.0.node, "node")
+    }
+
+    fn patroni(&self) -> Result<&Patroni> {
+        required(&self.node()?.patroni, "patroni")
+    }
+
+    /// The side whose Patroni this step configures.
+    fn side(&self) -> Side {
+        self.0.side().max(Side::Old)
+    }
+
+    fn rest(&self, cx: &Context) -> Result<Rest> {
+        rest(&cx.config, self.patroni()?)
+    }
+
+    fn slots(&self) -> Vec<Value> {
+        let one = |slot: &pgleap_proto::step::SparedSlot| {
+            if slot.database.is_empty() {
+                return json!({"name": slot.slot, "type": "physical"});
+            }
+            json!({"name": slot.slot, "type": "logical", "database": slot.database, "plugin": "pgoutput"})
+        };
+        self.0.slots.iter().map(one).collect()
+    }
+
+    async fn spare(&self, cx: &Context, rest: &Rest) -> Result<()> {
+        for _ in 0..TRIES {
+            let Some(patch) = dynamic::spare(&config(rest).await?, &cx.operation, &self.slots())? else {
+                return Ok(());
+            };
+            send(rest, &patch).await?;
+        }
+        Err(changed_meanwhile("ignore_slots"))
+    }
+
+    /// Makes Patroni stop writing the client authentication file.
+    async fn release(&self, cx: &Context, rest: &Rest) -> Result<()> {
+        let file = fence::hba_file(self.node()?).await?;
+        for _ in 0..TRIES {
+            let now = config(rest).await?;
+            match dynamic::stage(&now, &cx.operation) {
+                Rules::Gone => {
+                    if source(&file.original()?, &now) == Source::Local {
+                        self.tell_of_local_rules(cx);
+                    }
+                    return Ok(());
+                }
+                // Patroni has rules but does not write this file: postgresql.parameters.hba_file names
+                // another one.
+                Rules::There if source(&file.original()?, &now) == Source::File => return Ok(()),
+                Rules::There => send(rest, &dynamic::mark_rules(&now, &cx.operation)?).await?,
+                Rules::Marked(rules) => {
+                    let wait = Wait::of(patience(&now));
+                    while !lies(&file.original()?, &rules) {
+                        if !wait.again().await {
+                            self.tell_of_local_rules(cx);
+                            return self.restore(cx, rest).await;
+                        }
+                    }
+                    send(rest, &dynamic::release_rules()).await?;
+                    cx.report.log(
+                        "pgleap",
+                        "postgresql.pg_hba is taken out of Patroni's configuration until the end of the operation; edit the files \
+                         themselves meanwhile",
+                    );
+                }
+            }
+        }
+        Err(changed_meanwhile("postgresql.pg_hba"))
+    }
+
+    fn tell_of_local_rules(&self, cx: &Context) {
+        cx.report.log(
+            "pgleap",
+            "postgresql.pg_hba stands in the members' own files: where clients are kept out, what Patroni writes by it comes in force later",
+        );
+    }
+
+    async fn restore(&self, cx: &Context, rest: &Rest) -> Result<()> {
+        for _ in 0..TRIES {
+            let Some((patch, note)) = dynamic::restore_rules(&config(rest).await?, &cx.operation)? else {
+                return Ok(());
+            };
+            send(rest, &patch).await?;
+            if let Some(note) = note {
+                cx.report.log("pgleap", note);
+            }
+        }
+        Err(changed_meanwhile("postgresql.pg_hba"))
+    }
+
+    async fn unspare(&self, cx: &Context, rest: &Rest) -> Result<()> {
+        for _ in 0..TRIES {
+            let Some(patch) = dynamic::unspare(&config(rest).await?, &cx.operation)? else { return Ok(()) };
+            send(rest, &patch).await?;
+        }
+        Err(changed_meanwhile("ignore_slots"))
+    }
+}
+
+async fn config(rest: &Rest) -> Result<Value> {
+    rest.get("/config").await.with_context(|| "asking Patroni for its configuration")
+}
+
+async fn send(rest: &Rest, patch: &Value) -> Result<()> {
+    let sent = rest.change(pgleap_common::patroni::PATCH, "/config", patch).await;
+    sent.map(drop).with_context(|| "changing Patroni's dynamic configuration")
+}
+
+fn changed_meanwhile(what: &str) -> StepError {
+    StepError::new(
+        Code::PatroniConfigurationChanged,
+        format!(
+            "{what} in Patroni's dynamic configuration is being changed by somebody else at the same time; find out by whom, then retry"
+        ),
+    )
+}
+
+/// Longest time until a change has arrived: a few of Patroni's cycles.
+fn patience(config: &Value) -> Duration {
+    Duration::from_secs(30 + 3 * config["loop_wait"].as_u64().unwrap_or(LOOP_WAIT))
+}
+
+#[async_trait]
+impl Step for ProtectFromPatroniStep {
+    async fn probe(&self, cx: &Context) -> Result<Probe> {
+        check_scope(&self.rest(cx)?, self.patroni()?).await?;
+        // The REST API does not show whether every member has applied the change, so the step waits for that
+        // again.
+        Ok(Probe::Ready)
+    }
+
+    async fn act(&self, cx: &Context) -> Result<()> {
+        let rest = self.rest(cx)?;
+        // Comes first: if the rules cannot be removed, nothing else was changed.
+        self.release(cx, &rest).await?;
+        self.spare(cx, &rest).await?;
+        let limit = patience(&config(&rest).await?);
+        for name in cycles(&cx.config, &self.patroni()?.scope, &rest, limit).await? {
+            cx.report.log(
+                "pgleap",
+                format!(
+                    "Patroni of member {name} does not answer; it takes up its configuration when it is back"
+                ),
+            );
+        }
+        Ok(())
+    }
+
+    async fn verify(&self, cx: &Context) -> Result<Output> {
+        let now = config(&self.rest(cx)?).await?;
+        if dynamic::spare(&now, &cx.operation, &self.slots())?.is_some() {
+            return Err(changed_meanwhile("ignore_slots"));
+        }
+        Ok(Output::default())
+    }
+
+    async fn undo(&self, cx: &Context) -> Result<()> {
+        let rest = self.rest(cx)?;
+        let (own, stays) = (self.side(), self.0.stays().max(Side::Old));
+        if let Err(error) = check_scope(&rest, self.patroni()?).await {
+            if own == Side::New && !cx.finishing {
+                // The cluster goes away, and its configuration with it.
+                cx.report.log(
+                    "pgleap",
+                    format!("what was put into Patroni's configuration stays there: {}", error.message),
+                );
+                return Ok(());
+            }
+            return Err(error);
+        }
+        if cx.finishing && stays != own {
+            // The leader of the side that goes away stays fenced. If Patroni wrote its rules again, they
+            // would open it.
+            if let Some((patch, _)) = dynamic::restore_rules(&config(&rest).await?, &cx.operation)? {
+                cx.report.log(
+                    "pgleap",
+                    format!(
+                        "cluster {} stays closed to clients, so that postgresql.pg_hba stays out of its Patroni's configuration; it was {}",
+                        self.patroni()?.scope,
+                        patch["postgresql"]["pg_hba"]
+                    ),
+                );
+            }
+        } else {
+            self.restore(cx, &rest).await?;
+        }
+        self.unspare(cx, &rest).await
+    }
+}

@@ -1,0 +1,436 @@
+//! Rehearse: restores the old schema into a scratch cluster of the new major, as `pg_upgrade` will do later.
+//!
+//! `pg_upgrade --check` compares versions, libraries and data types, but never restores the schema. That is
+//! where upgrades really fail: on an option that the new release does not know, a function that has changed,
+//! or an extension that is not installed. So the new binaries dump the old schema in binary-upgrade mode over
+//! the network. They restore it into a scratch server that runs in that mode (`-b`), with the same options as
+//! `create_new_objects` (pg_upgrade.c).
+//!
+//! There are four differences to `pg_upgrade`. The rehearsal collects every error instead of stopping at the
+//! first. It leaves out tablespaces, because their directories are the real ones. It does not read passwords.
+//! It leaves out sequence values, because an unlogged sequence cannot be read on a standby.
+//!
+//! The agent creates the scratch cluster while it dumps the schema, since neither needs the other.
+//!
+//! Then it writes some real rows into tables whose indexes, constraints or generated columns call functions of
+//! the users.
+//!
+//! The rehearsal changes nothing on the old cluster and leaves nothing on this host. It returns a fingerprint
+//! of what it rehearsed, so that a later step need not rehearse the same schema again.
+
+use std::collections::BTreeMap;
+use std::sync::OnceLock;
+
+use async_trait::async_trait;
+use futures::{StreamExt as _, TryStreamExt as _};
+use pgleap_proto::node::{Conninfo, Node};
+use pgleap_proto::step::{Output, Rehearse, RehearsedOutput, output};
+
+use crate::context::{Context, REHEARSAL};
+use crate::error::required;
+use crate::error::{Code, Result, StepError, WithContext};
+use crate::host::program::Program;
+use crate::pg::{conninfo, program, sql};
+use crate::step::{Probe, Step};
+use crate::upgrade::fingerprint;
+use crate::upgrade::restore_errors::Failures;
+use crate::upgrade::sample_rows;
+use crate::upgrade::scratch::Scratch;
+
+/// Number of tries for a dump. A standby cancels a dump if replaying a lock conflicts with it ("conflict with
+/// recovery"), and roles may change meanwhile.
+const DUMP_ATTEMPTS: u32 = 3;
+
+/// Databases that are dumped or restored at the same time, on a host with so many processors.
+const MOST_AT_ONCE: usize = 4;
+
+/// Objects in one transaction of the restore. Much larger transactions are slower again.
+const TRANSACTION_SIZE: usize = 50;
+
+/// The step that the module describes.
+pub struct RehearseStep {
+    params: Rehearse,
+    /// The fingerprint of what `act` has rehearsed, for `verify`.
+    rehearsed: OnceLock<String>,
+}
+
+impl RehearseStep {
+    /// The step with these parameters.
+    pub fn new(params: Rehearse) -> RehearseStep {
+        RehearseStep { params, rehearsed: OnceLock::new() }
+    }
+}
+
+#[async_trait]
+impl Step for RehearseStep {
+    async fn probe(&self, _cx: &Context) -> Result<Probe> {
+        // Schema and binaries may have changed since the last rehearsal.
+        Ok(Probe::Ready)
+    }
+
+    async fn act(&self, cx: &Context) -> Result<()> {
+        let fingerprint = rehearse(cx, &self.params, "").await?;
+        self.rehearsed.get_or_init(|| fingerprint);
+        Ok(())
+    }
+
+    async fn verify(&self, _cx: &Context) -> Result<Output> {
+        let fingerprint = self.rehearsed.get().cloned().unwrap_or_default();
+        Ok(Output { kind: Some(output::Kind::Rehearsed(RehearsedOutput { fingerprint })) })
+    }
+
+    async fn undo(&self, cx: &Context) -> Result<()> {
+        Scratch::of(cx, required(&self.params.node, "node")?, "postgres")?.remove(cx).await
+    }
+}
+
+/// Runs the rehearsal and removes the scratch cluster in any case. Returns the fingerprint of what it
+/// rehearsed, or an empty text if there is none. Does nothing if the fingerprint equals `rehearsed`.
+///
+/// # Errors
+/// Names the first statement that fails, with all of them as evidence.
+pub async fn rehearse(cx: &Context, params: &Rehearse, rehearsed: &str) -> Result<String> {
+    let node = required(&params.node, "node")?;
+    let upstream = required(&params.upstream, "upstream")?;
+    let mut old = look(node, upstream, &params.databases).await?;
+    old.libraries.get_or_insert_with(|| params.libraries.clone());
+    if !rehearsed.is_empty() && fingerprint(cx, node, upstream, &old).await == rehearsed {
+        cx.report.log("pgleap", "the schema is the one that was rehearsed before: it is not restored again");
+        return Ok(rehearsed.to_owned());
+    }
+    let scratch = Scratch::of(cx, node, &old.install_user)?;
+    let mut attempt = 1;
+    loop {
+        let outcome = restore(cx, node, upstream, &old, &scratch).await;
+        let removed = scratch.remove(cx).await;
+        if attempt == DUMP_ATTEMPTS || !outcome.as_ref().is_err_and(lacks_a_role) {
+            return outcome.and_then(|fingerprint| removed.map(|()| fingerprint));
+        }
+        removed?;
+        attempt += 1;
+        cx.report.log("pgleap", "the schema names a role that the dump of the roles lacks: again");
+    }
+}
+
+/// Roles and databases are dumped one after the other, so somebody may have made or renamed a role in between.
+fn lacks_a_role(error: &StepError) -> bool {
+    error.evidence.iter().any(|line| line.starts_with("role \"") && line.ends_with("\" does not exist"))
+}
+
+/// As [`fingerprint::of`]. If the fingerprint cannot be computed, the rehearsal goes on, since the schema may
+/// still be fine.
+async fn fingerprint(cx: &Context, node: &Node, upstream: &Conninfo, old: &Old) -> String {
+    // `check` belongs to no operation, so no later step asks.
+    if cx.operation == REHEARSAL {
+        return String::new();
+    }
+    let libraries = old.libraries.as_deref().unwrap_or_default();
+    let subject = fingerprint::Subject { node, upstream, databases: &old.databases, libraries };
+    match fingerprint::of(subject, at_once()).await {
+        Ok(found) => found.unwrap_or_default(),
+        Err(error) => {
+            cx.report.log("pgleap", format!("whether the schema changes later cannot be told: {error}"));
+            String::new()
+        }
+    }
+}
+
+/// Facts about the old server.
+#[derive(Debug, serde::Deserialize)]
+struct Old {
+    version: String,
+    install_user: String,
+    /// Oid of the role that reads over the network.
+    reader_oid: u32,
+    /// All databases that accept connections: `pg_upgrade` restores every one of them.
+    databases: Vec<String>,
+    libraries: Option<String>,
+}
+
+async fn look(node: &Node, upstream: &Conninfo, wanted: &[String]) -> Result<Old> {
+    let query = "SELECT pg_catalog.json_build_object(
+        'version', pg_catalog.current_setting('server_version'),
+        'install_user', (SELECT rolname FROM pg_catalog.pg_roles WHERE oid = 10),
+        'reader_oid', (SELECT oid::bigint FROM pg_catalog.pg_roles WHERE rolname = current_user),
+        'databases', (SELECT pg_catalog.json_agg(datname ORDER BY datname) FROM pg_catalog.pg_database WHERE datallowconn),
+        'libraries', CASE WHEN pg_catalog.pg_has_role('pg_read_all_settings', 'USAGE')
+                          THEN pg_catalog.current_setting('shared_preload_libraries') END)";
+    let target = conninfo(upstream, Some("template1"), "pgleap");
+    let psql = program(node, "psql").args(["-X", "-A", "-t", "-q", "-d", &target, "-c", query]);
+    let printed = psql.env("PGCLIENTENCODING", "UTF8").run().await.map_err(|error| {
+        let message = format!(
+            "host {} cannot ask the old server at {}:{} as {}: {}",
+            node.host, upstream.host, upstream.port, upstream.user, error.message
+        );
+        StepError { message, ..error }
+    })?;
+    let old: Old =
+        serde_json::from_str(printed.stdout.trim()).with_context(|| "reading the old server's answer")?;
+    if let Some(missing) = wanted.iter().find(|name| !old.databases.contains(name)) {
+        return Err(StepError::new(
+            Code::DatabaseUnavailable,
+            format!(
+                "database \"{missing}\" does not exist on the old server at {}:{}, or allows no connections; allow them and retry, or cancel, then start \
+             again without it",
+                upstream.host, upstream.port
+            ),
+        ));
+    }
+    Ok(old)
+}
+
+/// A dump, and the command that restores it.
+#[derive(Clone)]
+struct Dump {
+    job: String,
+    /// What the dump contains, in words.
+    place: String,
+    restore: Program,
+    /// Whether nothing else may be restored meanwhile.
+    alone: bool,
+}
+
+/// Restores everything, and returns the fingerprint of what was restored.
+async fn restore(
+    cx: &Context,
+    node: &Node,
+    upstream: &Conninfo,
+    old: &Old,
+    scratch: &Scratch,
+) -> Result<String> {
+    scratch.prepare(cx).await?;
+    let dumped = async {
+        // Computed before the first dump: if the schema changes in between, the fingerprint is that of an
+        // older schema and never of a newer one.
+        let fingerprint = fingerprint(cx, node, upstream, old).await;
+        dump(cx, node, upstream, old, scratch).await.map(|dumps| (fingerprint, dumps))
+    };
+    let ((), (fingerprint, dumps)) = tokio::try_join!(make(cx, upstream, old, scratch), dumped)?;
+    // Transactions of many objects are quicker, as in pg_upgrade, but they end at the first error.
+    let batched = node.major >= 17;
+    let mut restored = restore_dumps(cx, old, dumps.clone(), batched).await;
+    if batched && !restored.as_ref().is_ok_and(|(failures, _)| failures.count == 0) {
+        scratch.empty(cx).await?;
+        make(cx, upstream, old, scratch).await?;
+        restored = restore_dumps(cx, old, dumps, false).await;
+    }
+    let (failures, place) = restored?;
+    verdict(node, upstream, old, &failures, &place)?;
+    let mut failing = Vec::new();
+    let tries = old.databases.iter().cloned().map(|database| async move {
+        sample_rows::failures(cx, (node, upstream), scratch, &database).await.map(|found| (database, found))
+    });
+    let (mut tries, mut done) = (futures::stream::iter(tries).buffered(at_once()), 0);
+    while let Some((database, found)) = tries.try_next().await? {
+        done += 1;
+        cx.report.progress(done, old.databases.len() as u64, "databases tried with real rows", &database);
+        failing.extend(found.into_iter().map(|failure| format!("{failure} (database \"{database}\")")));
+    }
+    meets_rows(node, &failing).map(|()| fingerprint)
+}
+
+/// Restores the dumps, several at the same time where possible. Returns the errors of all statements, and the place
+/// of the first one.
+async fn restore_dumps(
+    cx: &Context,
+    old: &Old,
+    dumps: Vec<Dump>,
+    batched: bool,
+) -> Result<(Failures, String)> {
+    let mut failures = Failures::expecting(format!("role \"{}\" already exists", old.install_user));
+    let mut place = None;
+    let total = dumps.len() as u64;
+    // A database that exists already is dropped first, which fails as long as somebody else is connected.
+    let (alone, together): (Vec<Dump>, Vec<Dump>) = dumps.into_iter().partition(|dump| dump.alone);
+    for (done, dump) in (0..).zip(&alone) {
+        cx.report.progress(done, total, "databases restored", &dump.place);
+        let found = run_restore(cx, dump, std::mem::take(&mut failures)).await?;
+        failures = found;
+        if failures.count > 0 && place.is_none() {
+            place = Some(dump.place.clone());
+        }
+    }
+    let restores = together.into_iter().map(|mut dump| async move {
+        if batched {
+            dump.restore = dump.restore.arg(format!("--transaction-size={TRANSACTION_SIZE}"));
+        }
+        let found = run_restore(cx, &dump, Failures::default()).await?;
+        Ok::<_, StepError>((dump.place, found))
+    });
+    let mut restores = futures::stream::iter(restores).buffer_unordered(at_once());
+    let mut all = BTreeMap::new();
+    while let Some((restored, found)) = restores.try_next().await? {
+        cx.report.progress((alone.len() + all.len() + 1) as u64, total, "databases restored", &restored);
+        all.insert(restored, found);
+    }
+    for (restored, found) in all {
+        if found.count > 0 && place.is_none() {
+            place = Some(restored);
+        }
+        failures.add(found);
+    }
+    Ok((failures, place.unwrap_or_default()))
+}
+
+/// Refuses functions that failed on real rows.
+fn meets_rows(node: &Node, failing: &[String]) -> Result<()> {
+    let Some(first) = failing.first() else { return Ok(()) };
+    let more = match failing.len() {
+        1 => String::new(),
+        count => format!("; {} more tables have such functions", count - 1),
+    };
+    Err(StepError::new(Code::SampleRowsRejected, format!(
+        "PostgreSQL {} cannot write rows of the old cluster with an empty search_path, as replication and ANALYZE do: {first}{more}; \
+         ALTER FUNCTION … SET search_path = SCHEMA, pg_temp on the old cluster, or write the schema in front of the name",
+        node.major
+    ))
+    .with_evidence(failing.iter().cloned()))
+}
+
+/// Creates and starts the scratch cluster.
+async fn make(cx: &Context, upstream: &Conninfo, old: &Old, scratch: &Scratch) -> Result<()> {
+    scratch.make(cx).await?;
+    scratch.start(cx, old.libraries.as_deref().unwrap_or_default()).await?;
+    // In binary-upgrade mode pg_dumpall does not create the role that it connects as (dumpRoles). For
+    // pg_upgrade that is the install user, which initdb has created. Here it is the reader, so this function
+    // creates the reader. The restore then fails to create the install user, which exists already.
+    if upstream.user == old.install_user {
+        return Ok(());
+    }
+    let set_oid = format!("SELECT binary_upgrade_set_next_pg_authid_oid('{}')", old.reader_oid);
+    let create = format!("CREATE ROLE {}", sql::ident(&upstream.user));
+    let psql = scratch.client("psql").args(["-X", "-q", "-d", "template1", "-o", "/dev/null"]);
+    psql.args(["-v", "ON_ERROR_STOP=1", "-c", &set_oid, "-c", &create]).run().await.map(drop)
+}
+
+/// Dumps everything into the scratch cluster's directory. Returns the dumps in the order in which they have
+/// to be restored.
+async fn dump(
+    cx: &Context,
+    node: &Node,
+    upstream: &Conninfo,
+    old: &Old,
+    scratch: &Scratch,
+) -> Result<Vec<Dump>> {
+    let total = old.databases.len() as u64 + 1;
+    cx.report.progress(0, total, "databases dumped", "roles and settings");
+    let file = scratch.directory.join("globals.sql").to_string_lossy().into_owned();
+    let target = conninfo(upstream, Some("template1"), "pgleap");
+    let globals =
+        program(node, "pg_dumpall").args(["--globals-only", "--quote-all-identifiers", "--binary-upgrade"]);
+    let globals = globals.args(["--no-tablespaces", "--no-role-passwords", "-d", &target, "-f", &file]);
+    run_dump(cx, "globals", &globals, upstream).await?;
+    pgleap_common::failpoint::reach("rehearse.roles-dumped").await.with_context(|| "dumping")?;
+    let psql = scratch.client("psql").args(["-X", "-q", "-b", "-d", "template1", "-o", "/dev/null"]);
+    let mut dumps = vec![Dump {
+        job: "globals".to_owned(),
+        place: "the roles and settings of all databases".to_owned(),
+        restore: psql.args(["-f", &file]),
+        alone: true,
+    }];
+    let databases = old.databases.iter().cloned().enumerate().map(|(number, database)| async move {
+        dump_database(cx, (node, upstream), scratch, (number, &database)).await.map(|dump| (database, dump))
+    });
+    let mut databases = futures::stream::iter(databases).buffered(at_once());
+    while let Some((database, dump)) = databases.try_next().await? {
+        cx.report.progress(dumps.len() as u64, total, "databases dumped", &database);
+        dumps.push(dump);
+    }
+    Ok(dumps)
+}
+
+async fn dump_database(
+    cx: &Context,
+    (node, upstream): (&Node, &Conninfo),
+    scratch: &Scratch,
+    (number, database): (usize, &str),
+) -> Result<Dump> {
+    let file = scratch.directory.join(format!("database-{number}.dump")).to_string_lossy().into_owned();
+    let target = conninfo(upstream, Some(database), "pgleap");
+    let dump =
+        program(node, "pg_dump").args(["--quote-all-identifiers", "--binary-upgrade", "--format=custom"]);
+    // pg_upgrade 18 carries statistics over, and --schema-only would exclude them.
+    let what: &[&str] = if node.major >= 18 { &["--no-data", "--statistics"] } else { &["--schema-only"] };
+    let dump = dump.args(what.iter().copied()).args(["--no-tablespaces", "--no-sync"]);
+    let job = format!("database-{number}");
+    run_dump(cx, &job, &dump.args(["-d", &target, "-f", &file]), upstream).await?;
+    // As in create_new_objects: the two existing databases are created again, from a session in another one.
+    let exists = ["template1", "postgres"].contains(&database);
+    let from = if database == "template1" { "postgres" } else { "template1" };
+    let mut restore = scratch.client("pg_restore").args(["--create", "--no-tablespaces", "-d", from]);
+    if exists {
+        restore = restore.args(["--clean", "--if-exists"]);
+    }
+    Ok(Dump { job, place: format!("database \"{database}\""), restore: restore.arg(&file), alone: exists })
+}
+
+/// Databases that are dumped or restored at the same time.
+fn at_once() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from).min(MOST_AT_ONCE)
+}
+
+fn verdict(node: &Node, upstream: &Conninfo, old: &Old, failures: &Failures, place: &str) -> Result<()> {
+    let Some(first) = failures.first.first() else { return Ok(()) };
+    let hint = if first.error.contains("unrecognized") {
+        " (an option of a later release set: update the new binaries to a minor release at least as new as the old server's)"
+    } else if first.error.contains("could not access file") || first.error.contains("could not load library")
+    {
+        " (install the package with that library for the new major)"
+    } else {
+        ""
+    };
+    Err(StepError::new(Code::SchemaRestoreFailed, format!(
+        "the schema of the old cluster ({} at {}:{}) cannot be restored by PostgreSQL {} of {} on host {}: {}, in {place}{hint}; \
+         {} statements fail, so pg_upgrade would fail too",
+        old.version,
+        upstream.host,
+        upstream.port,
+        node.major,
+        node.bin_dir,
+        node.host,
+        first.error,
+        failures.count,
+    ))
+    .with_evidence(failures.evidence()))
+}
+
+async fn run_dump(cx: &Context, name: &str, dump: &Program, upstream: &Conninfo) -> Result<()> {
+    let mut attempt = 1;
+    loop {
+        let error = match cx.jobs.run(&format!("dump-{name}"), dump).await {
+            Ok(()) => return Ok(()),
+            Err(error) => error,
+        };
+        let said = |text: &str| error.evidence.iter().any(|line| line.contains(text));
+        if said("conflict with recovery") && attempt < DUMP_ATTEMPTS {
+            attempt += 1;
+            cx.report.log("pgleap", "the standby cancelled the dump because of a lock it replayed: again");
+            continue;
+        }
+        let cure = if said("permission denied") {
+            format!(
+                "; make role {} a superuser or, from PostgreSQL 14 on, a member of pg_read_all_data",
+                upstream.user
+            )
+        } else {
+            String::new()
+        };
+        let message = format!(
+            "the schema of {}:{} cannot be read: {}{cure}",
+            upstream.host, upstream.port, error.message
+        );
+        return Err(StepError { message, ..error });
+    }
+}
+
+/// Adds the errors of statements to those before. If the program fails without such an error, returns the
+/// program's own error.
+async fn run_restore(cx: &Context, dump: &Dump, mut failures: Failures) -> Result<Failures> {
+    let before = failures.count;
+    let mut observe = |line: &str| failures.line(line);
+    let outcome = cx.jobs.run_observed(&format!("restore-{}", dump.job), &dump.restore, &mut observe).await;
+    match outcome {
+        Err(error) if failures.count == before => Err(error),
+        _ => Ok(failures),
+    }
+}

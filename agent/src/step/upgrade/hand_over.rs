@@ -1,0 +1,84 @@
+//! HandOver: starts the new leader's own Patroni, while the server runs behind the fence and nobody depends
+//! on it yet.
+//!
+//! Patroni adopts the running server as its leader, without a new timeline. If the server has stopped
+//! meanwhile, Patroni starts and promotes it. Patroni may write its own rules for clients over the fence; the
+//! agent then puts the fence back. At the end this step checks again that the fence is in force.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use pgleap_proto::step::{HandOver, Output};
+
+use crate::context::Context;
+use crate::error::required;
+use crate::error::{Code, Result, StepError};
+use crate::fence;
+use crate::patroni::{Daemon, Role, Seen};
+use crate::step::{Probe, Step};
+use crate::wait::Wait;
+
+/// How long it may take until a fence that Patroni has written over is in force again.
+const CLOSED: Duration = Duration::from_secs(30);
+
+/// The step that the module describes.
+pub struct HandOverStep(pub HandOver);
+
+#[async_trait]
+impl Role for HandOverStep {
+    async fn is_played(&self, Seen { member, config }: &Seen) -> Result<bool> {
+        Ok(member.role == "leader" && member.state == "running" && *config)
+    }
+}
+
+#[async_trait]
+impl Step for HandOverStep {
+    async fn probe(&self, cx: &Context) -> Result<Probe> {
+        let there = Daemon::of_request(cx, &self.0.node)?.has_it_already(self).await?;
+        Ok(if there { Probe::Done(self.verify(cx).await?) } else { Probe::Ready })
+    }
+
+    async fn act(&self, cx: &Context) -> Result<()> {
+        Daemon::of_request(cx, &self.0.node)?.take_over(cx, self).await
+    }
+
+    async fn verify(&self, cx: &Context) -> Result<Output> {
+        let node = required(&self.0.node, "node")?;
+        let wait = Wait::of(CLOSED);
+        let state = loop {
+            let state = fence::with_both_locks(node, &cx.operation).await?;
+            if state.is_fenced() {
+                return Ok(Output::default());
+            }
+            if !wait.again().await {
+                break state;
+            }
+        };
+        // Stops Patroni, and its server with it, before a client writes something that the old side would
+        // never receive.
+        let daemon = Daemon::of_request(cx, &self.0.node)?;
+        daemon.stop(cx).await?;
+        Err(StepError::new(
+            Code::FenceLostInTakeover,
+            format!(
+                "node {} was {} when its Patroni had taken it over, which was stopped again; the agent's log says what writes that file: stop \
+             that, remove the keys of cluster {} from Patroni's store ({}), cancel, then start again",
+                node.name,
+                state.describe(),
+                daemon.scope(),
+                daemon.removal()
+            ),
+        ))
+    }
+
+    async fn undo(&self, cx: &Context) -> Result<()> {
+        let daemon = Daemon::of_request(cx, &self.0.node)?;
+        daemon.stop(cx).await?;
+        // The REST API has no call for this.
+        let (scope, cure) = (daemon.scope(), daemon.removal());
+        let line =
+            format!("Patroni's store keeps the keys of cluster {scope}: before it is used again, {cure}");
+        cx.report.log("pgleap", line);
+        Ok(())
+    }
+}

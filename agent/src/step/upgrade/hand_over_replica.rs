@@ -1,0 +1,78 @@
+//! HandOverReplica: starts the Patroni of a new replica that streams. Patroni takes the replica as it is,
+//! without cloning, and gives it a slot of its own.
+//!
+//! Unlike the leader, the replica is stopped first. From a running standby, Patroni learns only a part of the
+//! settings (those of its own file, not the member's), and it looks for the standby on another socket. Until
+//! the replica streams again, pgleap's slot keeps WAL for it.
+
+use async_trait::async_trait;
+use pgleap_proto::node::Node;
+use pgleap_proto::step::{HandOverReplica, Output};
+
+use crate::context::Context;
+use crate::error::required;
+use crate::error::{Code, Result, StepError, WithContext};
+use crate::patroni::{Daemon, Role, Seen};
+use crate::pg::ctl::{self, StopMode};
+use crate::pg::sql;
+use crate::step::{Probe, Step};
+
+/// The step that the module describes.
+pub struct HandOverReplicaStep(pub HandOverReplica);
+
+#[async_trait]
+impl Role for HandOverReplicaStep {
+    /// Whether the replica streams by a slot other than pgleap's.
+    async fn is_played(&self, seen: &Seen) -> Result<bool> {
+        // "streaming" since Patroni 3.1, "running" before.
+        if seen.member.role == "leader" || !matches!(seen.member.state.as_str(), "streaming" | "running") {
+            return Ok(false);
+        }
+        let node = required(&self.0.node, "node")?;
+        let session = sql::connect_any(node).await?;
+        let sql =
+            "SELECT coalesce(slot_name, '') FROM pg_catalog.pg_stat_wal_receiver WHERE status = 'streaming'";
+        let rows = session
+            .query(sql, &[])
+            .await
+            .with_context(|| format!("looking at the stream of node {}", node.name))?;
+        Ok(rows.first().is_some_and(|row| row.get::<_, &str>(0) != self.0.slot))
+    }
+}
+
+#[async_trait]
+impl Step for HandOverReplicaStep {
+    async fn probe(&self, cx: &Context) -> Result<Probe> {
+        let there = Daemon::of_request(cx, &self.0.node)?.has_it_already(self).await?;
+        Ok(if there { Probe::Done(Output::default()) } else { Probe::Ready })
+    }
+
+    async fn act(&self, cx: &Context) -> Result<()> {
+        let daemon = Daemon::of_request(cx, &self.0.node)?;
+        if !daemon.is_running().await? {
+            daemon.check_file()?;
+            // Until Patroni runs the server, pgleap controls it.
+            let node = required(&self.0.node, "node")?;
+            ctl::manager(&Node { patroni: None, ..node.clone() }).stop(StopMode::Fast).await?;
+        }
+        daemon.take_over(cx, self).await
+    }
+
+    async fn verify(&self, cx: &Context) -> Result<Output> {
+        let node = required(&self.0.node, "node")?;
+        if !Daemon::of_request(cx, &self.0.node)?.has_taken_over(self).await? {
+            return Err(StepError::new(
+                Code::StandbyStoppedAfterTakeover,
+                format!(
+                    "replica {} stopped streaming again right after its Patroni had taken it over; see its log, then retry",
+                    node.name
+                ),
+            ));
+        }
+        Ok(Output::default())
+    }
+
+    async fn undo(&self, cx: &Context) -> Result<()> {
+        Daemon::of_request(cx, &self.0.node)?.stop(cx).await
+    }
+}

@@ -1,0 +1,270 @@
+//! RefreshCollations: rebuilds indexes whose collations sort differently on this host than on the host that
+//! the files come from. Only then does it record the versions of this host.
+//!
+//! The files come from the old cluster unchanged, physically and through `pg_upgrade --link`. If another
+//! glibc or ICU has sorted an index, searches miss rows and duplicates get in. The catalogs on this host do
+//! not tell everything. `initdb` of the new major records the versions of *this* host for system collations,
+//! and before 15 a database has no recorded version. So the coordinator has asked the old leader for its
+//! recorded and its actual versions.
+//!
+//! Nobody writes here yet: the subscriptions come later, and clients are kept out. So a plain REINDEX
+//! disturbs nobody. If the step is cut off, it does everything again, because it records the versions last.
+
+mod indexes;
+
+use std::path::PathBuf;
+
+use async_trait::async_trait;
+use futures::{StreamExt, TryStreamExt};
+use pgleap_proto::node::Node;
+use pgleap_proto::step::{CollationsOutput, Output, RefreshCollations, output};
+use serde::{Deserialize, Serialize};
+
+use crate::context::Context;
+use crate::error::required;
+use crate::error::{Code, Result, StepError, WithContext};
+use crate::pg::collations::{self, Collation, DEFAULT};
+use crate::pg::marker::{self, Marker};
+use crate::pg::sql::{self, Session, ident};
+use crate::step::{Probe, Step};
+
+/// A file in the data directory which says that this step has dealt with the old leader's versions. No
+/// catalog can tell that.
+const RECORD: &str = "pgleap.collations";
+
+/// The step that the module describes.
+pub struct RefreshCollationsStep(pub RefreshCollations);
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct Record {
+    #[serde(flatten)]
+    marker: Marker,
+    done: CollationsOutput,
+}
+
+/// A database in which some collations sort differently than before.
+#[derive(Debug)]
+struct Affected {
+    database: String,
+    /// The collations, each with its former version.
+    collations: Vec<(Collation, String)>,
+}
+
+impl Affected {
+    fn oids(&self) -> Vec<u32> {
+        self.collations.iter().map(|(collation, _)| collation.oid).collect()
+    }
+
+    /// Describes only the collations in use: a server knows hundreds by which nobody sorts.
+    fn words(&self) -> impl Iterator<Item = String> + '_ {
+        self.collations.iter().filter(|(collation, _)| collation.used).map(|(collation, passed)| {
+            let what = match collation.oid {
+                DEFAULT => "the default collation".to_owned(),
+                _ => format!("collation {}.{}", collation.schema, collation.name),
+            };
+            format!("{what} of database \"{}\": {passed} became {}", self.database, collation.actual)
+        })
+    }
+}
+
+fn output(done: CollationsOutput) -> Output {
+    Output { kind: Some(output::Kind::Collations(done)) }
+}
+
+#[async_trait]
+impl Step for RefreshCollationsStep {
+    async fn probe(&self, cx: &Context) -> Result<Probe> {
+        cx.confine(&self.node()?.data_dir)?;
+        let settled = self.settled(cx)?;
+        let unrecorded = self.unrecorded_databases().await?;
+        if self.affected(settled.is_none()).await?.is_empty() && unrecorded.is_empty() {
+            return Ok(Probe::Done(output(settled.unwrap_or_default())));
+        }
+        Ok(Probe::Ready)
+    }
+
+    async fn act(&self, cx: &Context) -> Result<()> {
+        let node = self.node()?;
+        let settled = self.settled(cx)?;
+        let affected = self.affected(settled.is_none()).await?;
+        let mut done = settled.unwrap_or_default();
+        let mut stale: Vec<(String, String)> = Vec::new();
+        for one in &affected {
+            one.words().for_each(|line| cx.report.log("pgleap", line));
+            done.changed.extend(one.words());
+            let session = sql::connect(node, &one.database).await?;
+            let found = indexes::of(&session, &one.oids()).await?;
+            stale.extend(found.into_iter().map(|index| (one.database.clone(), index)));
+            for table in indexes::partitioned(&session, &one.oids()).await? {
+                let told = format!(
+                    "{table} in database \"{}\" is partitioned by ranges that sort otherwise now: see that each row lies in its \
+                     partition",
+                    one.database
+                );
+                cx.report.log("pgleap", told.clone());
+                done.left.push(told);
+            }
+        }
+        self.rebuild(cx, &stale).await?;
+        done.rebuilt += stale.len() as u64;
+        for one in &affected {
+            self.record_collations(one).await?;
+        }
+        for database in self.unrecorded_databases().await? {
+            let statement = format!("ALTER DATABASE {} REFRESH COLLATION VERSION", ident(&database));
+            sql::connect_any(node)
+                .await?
+                .batch_execute(&statement)
+                .await
+                .with_context(|| statement.clone())?;
+        }
+        done.changed.sort();
+        done.changed.dedup();
+        cx.report.log(
+            "pgleap",
+            format!("{} indexes rebuilt because of {} collations", stale.len(), done.changed.len()),
+        );
+        marker::write_file(&self.record()?, &Record { marker: Marker::of(cx), done })
+    }
+
+    async fn verify(&self, cx: &Context) -> Result<Output> {
+        match self.probe(cx).await? {
+            Probe::Done(output) => Ok(output),
+            other => Err(StepError::new(
+                Code::ReindexFailed,
+                format!(
+                    "collations of node {} still have other versions than its host ({other:?}): retry",
+                    self.node()?.name
+                ),
+            )),
+        }
+    }
+
+    async fn undo(&self, _cx: &Context) -> Result<()> {
+        // The indexes disappear with the new cluster.
+        Ok(())
+    }
+}
+
+impl RefreshCollationsStep {
+    fn node(&self) -> Result<&Node> {
+        required(&self.0.node, "node")
+    }
+
+    fn record(&self) -> Result<PathBuf> {
+        Ok(PathBuf::from(&self.node()?.data_dir).join(RECORD))
+    }
+
+    /// What this operation did about the old leader's versions; `None` if it has not come so far.
+    fn settled(&self, cx: &Context) -> Result<Option<CollationsOutput>> {
+        let record = marker::read_file::<Record>(&self.record()?)?;
+        Ok(record.filter(|record| record.marker == Marker::of(cx)).map(|record| record.done))
+    }
+
+    /// Databases in which a collation's version differs from the one recorded here. With `old`, also compares
+    /// with the old leader's versions.
+    async fn affected(&self, old: bool) -> Result<Vec<Affected>> {
+        let node = self.node()?;
+        let session = sql::connect_any(node).await?;
+        let names = "SELECT datname::text FROM pg_database WHERE datallowconn ORDER BY 1";
+        let rows = session
+            .query(names, &[])
+            .await
+            .with_context(|| format!("reading the databases of node {}", node.name))?;
+        let mut all = Vec::new();
+        for row in rows {
+            let database: String = row.get(0);
+            let session = sql::connect(node, &database).await?;
+            let found = collations::read(&session).await?;
+            let passed = |collation: Collation| {
+                let elsewhere = if old { self.elsewhere(&database, &collation) } else { Vec::new() };
+                collation.passed(&elsewhere).map(|passed| (collation, passed))
+            };
+            let collations: Vec<_> = found.into_iter().filter_map(passed).collect();
+            if !collations.is_empty() {
+                all.push(Affected { database, collations });
+            }
+        }
+        Ok(all)
+    }
+
+    /// The versions of the same collation on the old leader.
+    fn elsewhere(&self, database: &str, here: &Collation) -> Vec<&str> {
+        let databases = self.0.old.iter().filter(|old| old.database == database);
+        let same = databases
+            .flat_map(|old| &old.collations)
+            .filter(|old| old.schema == here.schema && old.name == here.name);
+        same.flat_map(|old| [old.recorded.as_str(), old.actual.as_str()]).collect()
+    }
+
+    async fn rebuild(&self, cx: &Context, stale: &[(String, String)]) -> Result<()> {
+        let total = stale.len() as u64;
+        let rebuilding = stale.iter().cloned().map(|(database, index)| async move {
+            self.reindex(&database, &index).await?;
+            Ok::<_, StepError>((database, index))
+        });
+        let at_once = usize::try_from(self.0.jobs).unwrap_or(1).max(1);
+        let mut rebuilt = futures::stream::iter(rebuilding).buffer_unordered(at_once);
+        let mut done = 0;
+        while let Some((database, index)) = rebuilt.try_next().await? {
+            done += 1;
+            cx.report.progress(done, total, "indexes", format!("{index} in database \"{database}\""));
+        }
+        Ok(())
+    }
+
+    async fn reindex(&self, database: &str, index: &str) -> Result<()> {
+        let node = self.node()?;
+        let session = writing(node, database).await?;
+        let rebuilt = session.batch_execute(&format!("REINDEX INDEX {index}")).await;
+        rebuilt.with_context(|| format!("rebuilding index {index} in database \"{database}\" of node {}", node.name)).map_err(
+            |error| {
+                StepError::new(Code::ReindexFailed, format!(
+                    "{}; free what it lacks (space, memory) and retry; if rows are duplicates, they are so on the old cluster, too: \
+                     cancel, remove them there (without its index: SET enable_indexscan = off), start again",
+                    error.message
+                ))
+                .with_evidence(error.evidence)
+            },
+        )
+    }
+
+    /// Only an existing recorded version can be replaced (collationcmds.c, AlterCollation).
+    async fn record_collations(&self, affected: &Affected) -> Result<()> {
+        let collations = affected.collations.iter().map(|(collation, _)| collation);
+        let old = collations.filter(|c| c.oid != DEFAULT && !c.recorded.is_empty() && c.recorded != c.actual);
+        let statements: Vec<String> = old
+            .map(|c| format!("ALTER COLLATION {}.{} REFRESH VERSION", ident(&c.schema), ident(&c.name)))
+            .collect();
+        let session = writing(self.node()?, &affected.database).await?;
+        let recorded = session.batch_execute(&statements.join("; ")).await;
+        recorded
+            .with_context(|| format!("recording collation versions in database \"{}\"", affected.database))
+    }
+
+    /// Databases whose own recorded version is not that of this host. Includes databases that accept no
+    /// connections, because no database can be created from a template with an old version. Databases record
+    /// a version since 15.
+    async fn unrecorded_databases(&self) -> Result<Vec<String>> {
+        let node = self.node()?;
+        if node.major < 15 {
+            return Ok(Vec::new());
+        }
+        let sql = "SELECT datname::text FROM pg_database \
+                   WHERE datcollversion <> pg_database_collation_actual_version(oid) ORDER BY 1";
+        let rows = sql::connect_any(node).await?.query(sql, &[]).await;
+        let rows = rows.with_context(|| format!("reading the collation versions of node {}", node.name))?;
+        Ok(rows.iter().map(|row| row.get(0)).collect())
+    }
+}
+
+/// A session whose commits are on the disk when the server answers, because the record follows them. They
+/// wait for no standby.
+async fn writing(node: &Node, database: &str) -> Result<Session> {
+    let session = sql::connect(node, database).await?;
+    session
+        .batch_execute("SET synchronous_commit = local")
+        .await
+        .with_context(|| "setting synchronous_commit")?;
+    Ok(session)
+}

@@ -1,0 +1,180 @@
+//! StopReplica: stops a replica at exactly the checkpoint at which its leader stopped, and proves that from
+//! the control data.
+//!
+//! The leader is stopped already, and has sent everything to the connected replicas. If a replica stops at
+//! another position, that is no error: the step reports it, and the replica is cloned again instead of
+//! relinked.
+
+use std::path::Path;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use pgleap_proto::Lsn;
+use pgleap_proto::node::{ControlData, Node};
+use pgleap_proto::step::{Output, StopReplica, StoppedOutput, output};
+
+use crate::context::Context;
+use crate::error::required;
+use crate::error::{Result, WithContext};
+use crate::pg::ctl::{self, ServerState, StopMode};
+use crate::pg::{control, sql};
+use crate::step::{Probe, Step};
+use crate::wait::Wait;
+
+/// Longest wait without any replay. The replica replays what it has received without the leader, and cannot
+/// receive more.
+const NO_PROGRESS: Duration = Duration::from_secs(30);
+
+/// The step that the module describes.
+pub struct StopReplicaStep(pub StopReplica);
+
+#[async_trait]
+impl Step for StopReplicaStep {
+    async fn probe(&self, _cx: &Context) -> Result<Probe> {
+        let node = required(&self.0.node, "node")?;
+        Ok(match ctl::manager(node).state().await? {
+            ServerState::Stopped => Probe::Done(self.compare().await?),
+            ServerState::Running { .. } => Probe::Ready,
+        })
+    }
+
+    async fn act(&self, cx: &Context) -> Result<()> {
+        let node = required(&self.0.node, "node")?;
+        let leader = required(&self.0.leader, "leader")?;
+        let session = sql::connect_any(node).await?;
+        let doing = || format!("preparing node {} for its stop", node.name);
+        let target = Lsn(leader.checkpoint_lsn);
+        let mut wait = Wait::of(NO_PROGRESS);
+        let mut replayed = Lsn::INVALID;
+        loop {
+            let state = session
+                .query_one(
+                    "SELECT pg_catalog.pg_is_in_recovery() AS standby,
+                            pg_catalog.pg_last_wal_replay_lsn()::text AS replayed,
+                            CASE WHEN pg_catalog.pg_is_in_recovery() THEN pg_catalog.pg_is_wal_replay_paused() ELSE false END AS paused",
+                    &[],
+                )
+                .await
+                .with_context(doing)?;
+            if !state.try_get::<_, bool>("standby").with_context(doing)? {
+                cx.report.log("pgleap", format!("node {} is not a standby", node.name));
+                break;
+            }
+            if state.try_get::<_, bool>("paused").with_context(doing)? {
+                session
+                    .batch_execute("SELECT pg_catalog.pg_wal_replay_resume()")
+                    .await
+                    .with_context(doing)?;
+            }
+            let now = sql::lsn(&state, "replayed")?;
+            // The checkpoint's location is the beginning of its record, and the replay position is the end of
+            // the last record.
+            if now > target {
+                break;
+            }
+            if now > replayed {
+                replayed = now;
+                wait.restart();
+                cx.report.progress(now.0, target.0, "bytes", format!("replayed {now} of {target}"));
+            }
+            if !wait.again().await {
+                cx.report.log(
+                    "pgleap",
+                    format!("node {} stays at {now}, before the leader's checkpoint at {target}", node.name),
+                );
+                break;
+            }
+        }
+        // On a standby this makes a restartpoint. It moves the control file to the last checkpoint record
+        // that was replayed.
+        session.batch_execute("CHECKPOINT").await.with_context(doing)?;
+        drop(session);
+        ctl::manager(node).stop(StopMode::Fast).await
+    }
+
+    async fn verify(&self, cx: &Context) -> Result<Output> {
+        let output = self.compare().await?;
+        if let Some(output::Kind::Stopped(stopped)) = &output.kind
+            && !stopped.same_checkpoint
+        {
+            cx.report.log(
+                "pgleap",
+                format!("this replica is not at its leader's checkpoint: {}", stopped.difference),
+            );
+        }
+        Ok(output)
+    }
+
+    async fn undo(&self, _cx: &Context) -> Result<()> {
+        // Nothing to undo: the undo of earlier steps removes the stopped new node.
+        Ok(())
+    }
+}
+
+impl StopReplicaStep {
+    async fn compare(&self) -> Result<Output> {
+        let node = required(&self.0.node, "node")?;
+        let leader = required(&self.0.leader, "leader")?;
+        let control = control::read(node, Path::new(&node.data_dir)).await?;
+        let difference = difference(node, &control, leader);
+        let stopped =
+            StoppedOutput { same_checkpoint: difference.is_empty(), difference, control: Some(control) };
+        Ok(Output { kind: Some(output::Kind::Stopped(stopped)) })
+    }
+}
+
+/// Why the replica is not an exact copy of its leader; empty if it is.
+fn difference(node: &Node, replica: &ControlData, leader: &ControlData) -> String {
+    let mut found = Vec::new();
+    if replica.system_identifier != leader.system_identifier {
+        found.push(format!(
+            "system identifier {} instead of {}",
+            replica.system_identifier, leader.system_identifier
+        ));
+    }
+    if replica.timeline != leader.timeline {
+        found.push(format!("timeline {} instead of {}", replica.timeline, leader.timeline));
+    }
+    if replica.checkpoint_lsn != leader.checkpoint_lsn {
+        let (ours, theirs) = (Lsn(replica.checkpoint_lsn), Lsn(leader.checkpoint_lsn));
+        found.push(format!("latest checkpoint {ours} instead of {theirs}"));
+    }
+    if replica.state != "shut down in recovery" {
+        found.push(format!("state \"{}\" instead of \"shut down in recovery\"", replica.state));
+    }
+    if found.is_empty() {
+        return String::new();
+    }
+    format!("node {} stopped elsewhere than its leader: {}", node.name, found.join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn control() -> ControlData {
+        ControlData {
+            system_identifier: 7,
+            state: "shut down in recovery".into(),
+            checkpoint_lsn: 0x2DFA_9538,
+            timeline: 2,
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn equal_only_when_everything_that_decides_is() {
+        let node = Node { name: "n2".into(), ..Default::default() };
+        let leader = ControlData { state: "shut down".into(), ..control() };
+        assert_eq!(difference(&node, &control(), &leader), "");
+        for (changed, word) in [
+            (ControlData { checkpoint_lsn: 0x2DFA_9410, ..control() }, "0/2DFA9410 instead of 0/2DFA9538"),
+            (ControlData { timeline: 1, ..control() }, "timeline 1"),
+            (ControlData { system_identifier: 8, ..control() }, "system identifier 8"),
+            (ControlData { state: "in archive recovery".into(), ..control() }, "in archive recovery"),
+        ] {
+            let difference = difference(&node, &changed, &leader);
+            assert!(difference.contains(word), "{difference}");
+        }
+    }
+}

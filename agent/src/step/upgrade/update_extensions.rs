@@ -1,0 +1,222 @@
+//! UpdateExtensions: runs `ALTER EXTENSION … UPDATE` wherever the installed version differs from the default
+//! version of the new binaries.
+//!
+//! Some extensions, such as pg_repack, have no update and are to be dropped and created anew. The step does that
+//! where nothing can be lost by it: the extension has no rows and no rights of the users, and nothing depends on
+//! it.
+//!
+//! The step reports and leaves two kinds of extensions:
+//! - The new binaries still provide the installed version, so that pair is supported.
+//! - It has tables and no library, such as `pg_partman`. Its rows replicate in both directions, and an update could
+//!   change the tables on one side only.
+//!
+//! Otherwise the step fails. With old SQL definitions and a new library, results can be wrong without an error,
+//! and this is the last moment to cure that before anyone uses the new cluster.
+
+use async_trait::async_trait;
+use pgleap_common::extensions::{self, Decision};
+use pgleap_proto::node::Node;
+use pgleap_proto::step::{Output, UpdateExtensions};
+
+use crate::context::Context;
+use crate::error::required;
+use crate::error::{Code, Result, StepError, WithContext};
+use crate::pg::extensions::content_of_extensions;
+use crate::pg::sql;
+use crate::step::{Probe, Step};
+
+/// The step that the module describes.
+pub struct UpdateExtensionsStep(pub UpdateExtensions);
+
+/// An extension whose version is not the default.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Outdated {
+    database: String,
+    name: String,
+    installed: String,
+    default: Option<String>,
+    facts: extensions::Outdated,
+    schema: String,
+    owner: String,
+}
+
+impl Outdated {
+    fn decide(&self) -> Decision {
+        self.facts.decide()
+    }
+
+    /// Makes it anew as its owner. PostgreSQL refuses if anything depends on it.
+    fn recreate(&self) -> String {
+        let (name, schema) = (sql::ident(&self.name), sql::ident(&self.schema));
+        let owner = sql::ident(&self.owner);
+        format!(
+            "BEGIN; DROP EXTENSION {name}; SET LOCAL ROLE {owner}; CREATE EXTENSION {name} SCHEMA {schema}; COMMIT"
+        )
+    }
+
+    fn describe(&self) -> String {
+        let default = self.default.as_deref().unwrap_or("none");
+        format!(
+            "extension {} {} in database \"{}\" (default of the new binaries: {default})",
+            self.name, self.installed, self.database
+        )
+    }
+}
+
+const OUTDATED: &str = concat!(
+    "
+    SELECT e.extname::text AS name, e.extversion AS installed, a.default_version AS default,
+           coalesce((SELECT p.path IS NOT NULL FROM pg_catalog.pg_extension_update_paths(e.extname) p
+                     WHERE p.source = e.extversion AND p.target = a.default_version), false) AS has_path,
+           EXISTS (SELECT FROM pg_catalog.pg_available_extension_versions v
+                   WHERE v.name = e.extname AND v.version = e.extversion) AS provided,
+           coalesce(m.has_rows, false) AS has_rows, coalesce(m.has_rights, false) AS has_rights,
+           coalesce(m.has_library, false) AS has_library,
+           n.nspname::text AS schema, pg_catalog.pg_get_userbyid(e.extowner)::text AS owner
+    FROM pg_catalog.pg_extension e JOIN pg_catalog.pg_namespace n ON n.oid = e.extnamespace
+    LEFT JOIN pg_catalog.pg_available_extensions a ON a.name = e.extname
+    ",
+    content_of_extensions!(),
+    "
+    WHERE a.default_version IS DISTINCT FROM e.extversion ORDER BY 1"
+);
+
+#[async_trait]
+impl Step for UpdateExtensionsStep {
+    async fn probe(&self, _cx: &Context) -> Result<Probe> {
+        let outdated = self.outdated().await?;
+        let settled = outdated.iter().all(|extension| extension.decide() == Decision::Leave);
+        Ok(if settled { Probe::Done(Output::default()) } else { Probe::Ready })
+    }
+
+    async fn act(&self, cx: &Context) -> Result<()> {
+        let node = required(&self.0.node, "node")?;
+        let outdated = self.outdated().await?;
+        let total = outdated.len() as u64;
+        let mut failed = Vec::new();
+        for (number, extension) in outdated.iter().enumerate() {
+            cx.report.progress(number as u64, total, "extensions", extension.describe());
+            match extension.decide() {
+                Decision::Leave => cx
+                    .report
+                    .log("pgleap", format!("{} is left as it is; update it after `pgleap finish`", extension.describe())),
+                Decision::Refuse => failed.push(format!(
+                    "{}: the new binaries have neither this version nor an update from it, and to make it anew would lose rows or rights",
+                    extension.describe()
+                )),
+                decision => {
+                    let session = sql::connect(node, &extension.database).await?;
+                    let statement = match decision {
+                        Decision::Recreate => extension.recreate(),
+                        _ => format!("ALTER EXTENSION {} UPDATE", sql::ident(&extension.name)),
+                    };
+                    match session.batch_execute(&statement).await.with_context(|| extension.describe()) {
+                        Ok(()) => {
+                            cx.report.log("pgleap", format!("{statement} in \"{}\"", extension.database))
+                        }
+                        Err(error) => failed.push(error.message),
+                    }
+                }
+            }
+        }
+        match failed.first() {
+            None => Ok(()),
+            Some(first) => Err(StepError::new(Code::ExtensionUpdateFailed, format!(
+                "{} extensions of node {} on host {} cannot be updated, the first: {first}; install the extension's package \
+                 for PostgreSQL {} at least as new as the old cluster's, or update or drop the extension by hand, then retry",
+                failed.len(),
+                node.name,
+                node.host,
+                node.major
+            ))
+            .with_evidence(failed)),
+        }
+    }
+
+    async fn verify(&self, _cx: &Context) -> Result<Output> {
+        let left = self.outdated().await?;
+        match left.iter().find(|extension| extension.decide() != Decision::Leave) {
+            None => Ok(Output::default()),
+            Some(extension) => Err(StepError::new(
+                Code::ExtensionUpdateFailed,
+                format!("{} is still not updated: retry", extension.describe()),
+            )),
+        }
+    }
+
+    async fn undo(&self, _cx: &Context) -> Result<()> {
+        // The extensions disappear with the new cluster.
+        Ok(())
+    }
+}
+
+impl UpdateExtensionsStep {
+    /// Outdated extensions in all databases that accept connections, whatever the request names: templates
+    /// have extensions, too.
+    async fn outdated(&self) -> Result<Vec<Outdated>> {
+        let node = required(&self.0.node, "node")?;
+        let mut found = Vec::new();
+        for database in databases(node).await? {
+            let doing = || format!("reading the extensions of database \"{database}\" of node {}", node.name);
+            let session = sql::connect(node, &database).await?;
+            for row in session.query(OUTDATED, &[]).await.with_context(doing)? {
+                let default: Option<String> = row.try_get("default").with_context(doing)?;
+                let facts = extensions::Outdated {
+                    has_path: row.try_get("has_path").with_context(doing)?,
+                    provided: row.try_get("provided").with_context(doing)?,
+                    has_default: default.is_some(),
+                    has_rows: row.try_get("has_rows").with_context(doing)?,
+                    has_rights: row.try_get("has_rights").with_context(doing)?,
+                    has_library: row.try_get("has_library").with_context(doing)?,
+                };
+                found.push(Outdated {
+                    database: database.clone(),
+                    name: row.try_get("name").with_context(doing)?,
+                    installed: row.try_get("installed").with_context(doing)?,
+                    default,
+                    facts,
+                    schema: row.try_get("schema").with_context(doing)?,
+                    owner: row.try_get("owner").with_context(doing)?,
+                });
+            }
+        }
+        Ok(found)
+    }
+}
+
+async fn databases(node: &Node) -> Result<Vec<String>> {
+    let doing = || format!("reading the databases of node {}", node.name);
+    let session = sql::connect_any(node).await?;
+    let query = "SELECT datname::text FROM pg_catalog.pg_database WHERE datallowconn ORDER BY 1";
+    let rows = session.query(query, &[]).await.with_context(doing)?;
+    rows.iter().map(|row| row.try_get(0).with_context(doing)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn extension_is_made_anew_as_its_owner() {
+        let outdated = Outdated {
+            database: "d".into(),
+            name: "postgis".into(),
+            installed: "3.4".into(),
+            default: Some("3.3".into()),
+            facts: extensions::Outdated {
+                has_path: false,
+                provided: false,
+                has_default: true,
+                has_rows: false,
+                has_rights: false,
+                has_library: true,
+            },
+            schema: "public".into(),
+            owner: "o\"wner".into(),
+        };
+        assert_eq!(
+            outdated.recreate(),
+            "BEGIN; DROP EXTENSION \"postgis\"; SET LOCAL ROLE \"o\"\"wner\"; CREATE EXTENSION \"postgis\" SCHEMA \"public\"; COMMIT"
+        );
+    }
+}
