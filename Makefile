@@ -98,7 +98,7 @@ simulate: export SEEDS ?= 500
 simulate: export FIRST ?= 1
 simulate: export TRACE ?=
 simulate: setup-compiler
-	$(CARGO) test --profile simulation -p pgleap --lib -- simulation::seeds --exact --nocapture
+	$(CARGO) test --profile simulation -p pgleap-coordinator --lib -- simulation::seeds --exact --nocapture
 
 bench: setup setup-addresses
 	$(CARGO) build --release --workspace --bins

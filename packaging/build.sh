@@ -21,7 +21,7 @@ mkdir -p "$share"
 for shell in bash zsh fish; do
     "$built" completions "$shell" >"$share/pgleap.$shell"
 done
-for crate in agent coordinator; do
+for crate in agent cli; do
     case $kind in
         deb)
             # The programs of the test profile are large: quick is better than small.

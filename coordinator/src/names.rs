@@ -1,21 +1,13 @@
-//! Names that pgleap gives. A random name is made before its command is proposed, because the state must not
-//! be random.
+//! Random names. They are generated before their command is proposed, because the state must be deterministic.
 
-/// Id of an operation: `CLUSTER-xxxxxx`.
+/// The id of an operation: `CLUSTER-xxxxxx`.
 pub fn new_id(cluster: &str) -> String {
     format!("{cluster}-{}", random_hex())
 }
 
-/// A new object prefix: the names of everything that pgleap makes inside PostgreSQL for one operation begin
-/// with it.
+/// The prefix of the names of all objects that an operation creates in PostgreSQL.
 pub fn new_tag() -> String {
     format!("pgleap_{}", random_hex())
-}
-
-/// The name of the slot by which a node streams. Patroni names its slots in the same way.
-pub fn slot_of_node(node: &str) -> String {
-    let usable = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';
-    node.chars().map(|c| if usable(c) { c } else { '_' }).collect()
 }
 
 fn random_hex() -> String {

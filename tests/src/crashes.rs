@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use pgleap_common::failpoint::{STEP_FAILPOINTS, UNDO_FAILPOINTS};
-use pgleap_coordinator::plan::Finish;
-use pgleap_coordinator::plan::table::rows;
+use pgleap_core::plan::Finish;
+use pgleap_core::plan::table::rows;
 use pgleap_proto::fleet::{OperationStatus, PlanReply, PlanStep};
 use rand::SeedableRng;
 use rand::rngs::StdRng;

@@ -2,8 +2,8 @@
 //! closes the way back.
 
 use pgleap_agent::definitions;
-use pgleap_coordinator::definitions::{Earlier, Objects, States};
-use pgleap_coordinator::plan::Side as Writer;
+use pgleap_core::definitions::{Earlier, Objects, States};
+use pgleap_core::plan::Side as Writer;
 use pgleap_proto::agent::definitions_request::State;
 use pgleap_proto::agent::{DefinitionsRequest, ObjectName};
 

@@ -9,7 +9,7 @@ use tonic::Status;
 use super::Api;
 use super::error::refused;
 use crate::raft::audit::Audited;
-use crate::state::audit::{Entry, Note};
+use pgleap_core::state::audit::{Entry, Note};
 
 impl Api {
     pub(super) async fn show_audit(&self, request: AuditRequest) -> Result<AuditReply, Status> {

@@ -15,12 +15,12 @@ use tonic::Status;
 use super::error::{cluster, refused, spec};
 use super::operation_check::{Seen, judge};
 use super::{Api, Events};
-use crate::check::owners::Owners;
-use crate::check::{Facts, rehearsal, run};
-use crate::codes::{Occasion, code};
+use pgleap_core::check::owners::Owners;
+use pgleap_core::check::{Facts, rehearsal, run};
+use pgleap_core::codes::{Occasion, code};
 use crate::explain::explain_status;
-use crate::fleet::ClusterSpec;
-use crate::state::{Operation, Status as Stands};
+use pgleap_core::fleet::ClusterSpec;
+use pgleap_core::state::{Operation, Status as Stands};
 
 /// The rehearsal's name among the checks.
 pub(crate) const REHEARSAL: &str = "rehearsal";

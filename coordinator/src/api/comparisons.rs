@@ -9,12 +9,12 @@ use tokio::time::Instant;
 
 use super::Api;
 use super::diff::{Compared, NotCompared};
-use crate::apply_health::DDL;
-use crate::definitions::{Class, Difference, accept};
+use pgleap_core::apply_health::DDL;
+use pgleap_core::definitions::{Class, Difference, accept};
 use crate::driver::{observe, observe_with};
-use crate::plan::TrafficTopology;
-use crate::state::Operation;
-use crate::state::audit::shortened;
+use pgleap_core::plan::TrafficTopology;
+use pgleap_core::state::Operation;
+use pgleap_core::state::audit::shortened;
 
 /// The name for `--accept`: a validation found tables whose rows differ.
 pub(super) const DIFFERING_ROWS: &str = "differing-rows";

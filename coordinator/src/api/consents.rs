@@ -9,8 +9,8 @@ use pgleap_proto::agent::{InspectRequest, PoolerFacts, ServerFacts};
 use tonic::Status;
 
 use super::Api;
-use crate::check::{Group, Logins, direct_clients};
-use crate::plan::{Side, TrafficTopology, by_host};
+use pgleap_core::check::{Group, Logins, direct_clients};
+use pgleap_core::plan::{Side, TrafficTopology, by_host};
 
 /// Clients connect to the leader without one of the declared poolers.
 const DIRECT_CLIENTS: &str = "direct-clients";

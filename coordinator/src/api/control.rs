@@ -11,7 +11,7 @@ use super::Api;
 use super::error::{find, refused};
 use super::propose::Target;
 use crate::driver::{FailoverVerdict, carry_over, observe_all_nodes};
-use crate::state::{Command, Status as Stands};
+use pgleap_core::state::{Command, Status as Stands};
 
 impl Api {
     pub(super) async fn cancel_operation(

@@ -13,11 +13,11 @@ use tonic::{Code, Request, Status};
 
 use super::Api;
 use super::error::{find, refused};
-use crate::definitions::{Difference, Earlier, Objects, States, accept};
+use pgleap_core::definitions::{Difference, Earlier, Objects, States, accept};
 use crate::explain::explain_status;
-use crate::plan::{OnHost, TrafficTopology};
+use pgleap_core::plan::{OnHost, TrafficTopology};
 use crate::raft::audit::Asked;
-use crate::state::{Operation, StepState};
+use pgleap_core::state::{Operation, StepState};
 
 /// Longest wait for one agent's answer.
 const ANSWER: Duration = Duration::from_secs(180);

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use tonic::Status;
 
-use crate::fleet::{self, ClusterSpec, FleetSpec};
+use pgleap_core::fleet::{self, ClusterSpec, FleetSpec};
 use crate::raft::ProposeError;
-use crate::state::{Operation, Rejection, Reply, State};
+use pgleap_core::state::{Operation, Rejection, Reply, State};
 
 /// The most clusters that a message lists.
 const MOST_NAMED: usize = 20;

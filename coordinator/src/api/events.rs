@@ -11,8 +11,8 @@ use super::error::{find, refused};
 use super::{Api, Events};
 use crate::driver::LiveLine;
 use crate::raft::View;
-use crate::state::events::Event;
-use crate::state::{Operation, State};
+use pgleap_core::state::events::Event;
+use pgleap_core::state::{Operation, State};
 
 impl Api {
     pub(super) async fn stream_events(

@@ -14,7 +14,7 @@ use tonic::{Request, Status};
 use super::Api;
 use super::error::{find, refused};
 use crate::explain::explain_status;
-use crate::plan::Plan;
+use pgleap_core::plan::Plan;
 use crate::raft::audit::Asked;
 
 /// Longest wait for a host's agent.

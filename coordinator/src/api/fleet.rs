@@ -12,8 +12,8 @@ use tonic::Status;
 use super::Api;
 use super::error::{given, refused, reused};
 use crate::explain::explain_status;
-use crate::fleet::{FleetSpec, diff, parse, parse_new};
-use crate::state::{Command, Reply};
+use pgleap_core::fleet::{FleetSpec, diff, parse, parse_new};
+use pgleap_core::state::{Command, Reply};
 
 /// Longest wait for one agent's greeting.
 const HELLO: Duration = Duration::from_secs(2);

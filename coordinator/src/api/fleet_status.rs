@@ -7,8 +7,8 @@ use jiff::Timestamp;
 use pgleap_proto::fleet::{FleetSummary, OperationStatus, RolloutStatus, StateCount, Waiting, WaveStatus};
 
 use crate::driver::LiveStatus;
-use crate::state::rollout::WaveWait;
-use crate::state::{Admission, Operation, Rollout, State, Status as Stands, Wait, runnable};
+use pgleap_core::state::rollout::WaveWait;
+use pgleap_core::state::{Admission, Operation, Rollout, State, Status as Stands, Wait, runnable};
 
 /// The states in the order in which an operation passes them.
 const STATES: [&str; 9] = [

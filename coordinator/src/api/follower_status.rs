@@ -2,10 +2,10 @@
 
 use pgleap_proto::fleet::OperationStatus;
 
-use crate::apply_health::{CONFLICTS, DDL, Follower, Kind, Problem, problems, time_to_apply};
+use pgleap_core::apply_health::{CONFLICTS, DDL, Follower, Kind, Problem, problems, time_to_apply};
 use crate::driver::TrafficNow;
-use crate::plan::Side;
-use crate::state::{Operation, Status as Stands};
+use pgleap_core::plan::Side;
+use pgleap_core::state::{Operation, Status as Stands};
 
 /// Adds the certain problems. One that needs a person replaces the reason for which the operation waits.
 pub(super) fn add(status: &mut OperationStatus, operation: &Operation, now: &TrafficNow) {

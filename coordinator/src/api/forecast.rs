@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::Timestamp;
 use pgleap_proto::fleet::{OperationStatus, PhaseTime};
 
-use crate::plan::Phase;
-use crate::state::{Operation, State};
+use pgleap_core::plan::Phase;
+use pgleap_core::state::{Operation, State};
 
 /// The phases of the newest other operation of the same cluster, between the same majors, that came to its gate.
 /// A rehearsal is one. Empty: there was none, or its first events are not kept any more.
@@ -60,8 +60,8 @@ fn took(operation: &Operation) -> Option<Vec<PhaseTime>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::samples::{done, end_step, envelope, plan, start_step, step};
-    use crate::state::{Command, Position, Verb};
+    use pgleap_core::state::samples::{done, end_step, envelope, plan, start_step, step};
+    use pgleap_core::state::{Command, Position, Verb};
 
     fn apply(state: &mut State, commands: Vec<Command>) {
         for command in commands {

@@ -7,8 +7,8 @@ use pgleap_proto::fleet::{HeldClients, OperationStatus};
 use pgleap_proto::traffic::Pooler;
 
 use super::Api;
-use crate::plan::OnHost;
-use crate::state::Operation;
+use pgleap_core::plan::OnHost;
+use pgleap_core::state::Operation;
 
 /// Longest wait for an agent's answer: its host may be what the switchover waits for.
 const ASK: Duration = Duration::from_millis(500);

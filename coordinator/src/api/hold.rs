@@ -6,8 +6,8 @@ use tonic::Status;
 
 use super::Api;
 use super::propose::Target;
-use crate::plan::Phase;
-use crate::state::{Command, Operation, Status as Stands};
+use pgleap_core::plan::Phase;
+use pgleap_core::state::{Command, Operation, Status as Stands};
 
 impl Api {
     pub(super) async fn hold_operation(

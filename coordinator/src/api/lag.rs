@@ -8,8 +8,8 @@ use pgleap_proto::step::{CreateSlots, action};
 use tonic::Request;
 
 use super::Api;
-use crate::plan::PlannedStep;
-use crate::state::{Operation, Status as Stands, StepState};
+use pgleap_core::plan::PlannedStep;
+use pgleap_core::state::{Operation, Status as Stands, StepState};
 
 /// Longest wait for the agent's answer.
 const ASK: Duration = Duration::from_secs(2);

@@ -271,7 +271,7 @@ mod tests {
         for (name, labels, help) in COORDINATOR.iter().chain(AGENT) {
             text.push_str(&format!("| `{name}` | {labels} | {help} |\n"));
         }
-        crate::golden::check("docs/metrics.md", &text);
+        pgleap_core::golden::check("docs/metrics.md", &text);
     }
 
     #[test]

@@ -15,12 +15,12 @@ use pgleap_proto::node::Node;
 use pgleap_proto::step::action::Kind;
 
 use super::status::next;
-use crate::check::owners::Owners;
-use crate::check::{Facts, View, run_some};
+use pgleap_core::check::owners::Owners;
+use pgleap_core::check::{Facts, View, run_some};
 use crate::driver::TrafficNow;
-use crate::fleet::ClusterSpec;
-use crate::plan::{Phase, PlannedStep};
-use crate::state::{Operation, Side, Status, StepState};
+use pgleap_core::fleet::ClusterSpec;
+use pgleap_core::plan::{Phase, PlannedStep};
+use pgleap_core::state::{Operation, Side, Status, StepState};
 
 /// Preconditions that matter throughout an operation.
 const ALWAYS: [&str; 3] = ["agents", "patroni", "wal-retention"];
@@ -314,10 +314,10 @@ mod tests {
     use pgleap_proto::traffic::ObserveReply;
 
     use super::*;
-    use crate::check::testing::{Case, movable};
-    use crate::plan::build;
-    use crate::state::samples::envelope;
-    use crate::state::{Command, Position, State};
+    use pgleap_core::check::testing::{Case, movable};
+    use pgleap_core::plan::build;
+    use pgleap_core::state::samples::envelope;
+    use pgleap_core::state::{Command, Position, State};
 
     /// An operation at its gate, and facts that contain everything its steps have made.
     fn at_the_gate() -> (Operation, Case) {

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use crate::plan::TrafficTopology;
-use crate::state::{Operation, Side, Status};
+use pgleap_core::plan::TrafficTopology;
+use pgleap_core::state::{Operation, Side, Status};
 
 /// Returns a sentence that says which side serves clients, and what is left to do by hand. Both are empty
 /// before the operation's end.
@@ -118,11 +118,11 @@ fn list(names: &[&str]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::check::testing::movable;
-    use crate::plan::build;
-    use crate::state::samples::envelope;
-    use crate::state::traffic::FinishOrder;
-    use crate::state::{Command, Position, State};
+    use pgleap_core::check::testing::movable;
+    use pgleap_core::plan::build;
+    use pgleap_core::state::samples::envelope;
+    use pgleap_core::state::traffic::FinishOrder;
+    use pgleap_core::state::{Command, Position, State};
 
     #[test]
     fn it_says_who_serves_and_what_is_left() {
@@ -150,7 +150,7 @@ mod tests {
         tell("finished on the new side", &operation);
         operation.traffic.finish = Some(FinishOrder { decommission: true, by: "alice".into() });
         tell("with --decommission", &operation);
-        crate::golden::check("coordinator/src/api/golden/over.txt", &told);
+        pgleap_core::golden::check("coordinator/src/api/golden/over.txt", &told);
     }
 
     #[test]

@@ -5,7 +5,7 @@ use tonic::Status;
 
 use super::Api;
 use super::error::{find, given, refused, reused};
-use crate::state::{Command, Reply, State};
+use pgleap_core::state::{Command, Reply, State};
 
 /// What a request is about, by the name that a person typed: a cluster or operation, or also a rollout.
 #[derive(Debug, Clone, Copy)]

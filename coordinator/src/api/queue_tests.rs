@@ -8,63 +8,10 @@ use tokio::sync::watch;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use super::tests::{Fixture, events_until, named};
-use crate::check::testing::of;
+use crate::testing::fixture::{Fixture, WAVES, fixture, held_up};
+use super::tests::{events_until, named};
+use pgleap_core::check::testing::of;
 use crate::testing::Behaviour;
-
-/// The fleet file: canary is on db1 and db2, ledger on db3 and db4, and shop shares a host with each of them.
-fn fleet(more: &str) -> String {
-    let mut toml = "[fleet]\nname = \"production\"\n".to_owned();
-    for n in 1..=4 {
-        toml += &format!("[[host]]\nname = \"db{n}\"\nagent = \"10.0.0.{n}:7432\"\nrack = \"r{}\"\n", n % 2);
-    }
-    toml += more;
-    for (n, (name, old, new)) in [("canary", 1, 2), ("shop", 1, 4), ("ledger", 3, 4)].into_iter().enumerate()
-    {
-        let port = 5432 + n;
-        toml += &format!(
-            r#"
-[[cluster]]
-name = "{name}"
-[cluster.old]
-version = 15
-bin_dir = "/usr/lib/postgresql/15/bin"
-replication = {{ user = "replicator", passfile = "/var/lib/postgresql/.pgpass" }}
-[[cluster.old.node]]
-name = "{name}-1"
-host = "db{old}"
-port = {port}
-data_dir = "/var/lib/postgresql/15/{name}"
-[cluster.new]
-version = 18
-bin_dir = "/usr/lib/postgresql/18/bin"
-[[cluster.new.node]]
-name = "{name}-2"
-host = "db{new}"
-port = {port}
-seed_dir = "/var/lib/postgresql/15/{name}"
-data_dir = "/var/lib/postgresql/18/{name}"
-"#
-        );
-    }
-    toml
-}
-
-pub(crate) const WAVES: &str = "[[wave]]\nclusters = [\"canary\"]\n[[wave]]\nrest = true\n";
-
-pub(crate) async fn fixture(more: &str) -> Fixture {
-    let fixture = Fixture::of(fleet(more)).await;
-    for agent in &fixture.agents {
-        agent.inspected(Default::default());
-    }
-    let spec = crate::fleet::parse(&fixture.toml, "test").unwrap();
-    for cluster in spec.clusters {
-        for (host, reply) in of(cluster).facts.replies {
-            fixture.agents[host[2..].parse::<usize>().unwrap() - 1].also_inspected(reply);
-        }
-    }
-    fixture
-}
 
 async fn status(client: &mut FleetClient<Channel>, name: &str) -> StatusReply {
     client.status(named(name)).await.unwrap().into_inner()
@@ -97,13 +44,6 @@ fn hold(name: &str, at: &str) -> HoldRequest {
 
 fn cancel(name: &str) -> CancelRequest {
     CancelRequest { name: name.into(), request_id: format!("c-{name}") }
-}
-
-/// Makes a host's agent hold this step back until the sender sends true.
-pub(crate) fn held_up(fixture: &Fixture, host: usize, step: &str) -> watch::Sender<bool> {
-    let (go, wait) = watch::channel(false);
-    fixture.agents[host - 1].script(step, [Behaviour::Hold(wait)]);
-    go
 }
 
 #[tokio::test]
@@ -197,7 +137,7 @@ async fn what_is_not_ready_when_its_turn_comes_stops_and_can_be_retried() {
     client.start(start("canary")).await.unwrap();
     client.start(start("shop")).await.unwrap();
     // Meanwhile somebody changes a setting.
-    let spec = crate::fleet::parse(&fixture.toml, "test").unwrap();
+    let spec = pgleap_core::fleet::parse(&fixture.toml, "test").unwrap();
     let healthy = of(spec.cluster("shop").unwrap().clone()).facts.replies["db1"].clone();
     let mut spoilt = healthy.clone();
     spoilt.nodes[0].server.as_mut().unwrap().settings.insert("wal_level".into(), "replica".into());
@@ -279,7 +219,7 @@ async fn until(
 #[tokio::test]
 async fn unready_clusters_are_told_and_can_be_left_out() {
     let fixture = fixture("").await;
-    let spec = crate::fleet::parse(&fixture.toml, "test").unwrap();
+    let spec = pgleap_core::fleet::parse(&fixture.toml, "test").unwrap();
     let mut spoilt = of(spec.cluster("ledger").unwrap().clone()).facts.replies["db3"].clone();
     spoilt.nodes[0].server.as_mut().unwrap().settings.insert("wal_level".into(), "replica".into());
     fixture.agents[2].inspected(spoilt);

@@ -10,8 +10,8 @@ use tokio::sync::watch;
 
 use super::Api;
 use super::consents::{lost_safeguards, refused_logins, safeguards};
-use crate::plan::{Side, TrafficTopology};
-use crate::state::{Operation, Status};
+use pgleap_core::plan::{Side, TrafficTopology};
+use pgleap_core::state::{Operation, Status};
 
 /// Longest wait of the first caller. If the answer takes longer, the next caller gets it.
 const ASK: Duration = Duration::from_secs(3);

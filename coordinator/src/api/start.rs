@@ -10,12 +10,12 @@ use tonic::Status;
 
 use super::Api;
 use super::error::{cluster, given, operation_of, refused, spec};
-use crate::check::{self, Unready, ready};
-use crate::fleet::{ClusterSpec, FleetSpec};
+use pgleap_core::check::{self, Unready, ready};
+use pgleap_core::fleet::{ClusterSpec, FleetSpec};
 use crate::names::{new_id, new_tag};
-use crate::plan::{PlanError, build, present};
+use pgleap_core::plan::{PlanError, build, present};
 use crate::raft::ProposeError;
-use crate::state::{Admission, Command, NewOperation, Rejection, State};
+use pgleap_core::state::{Admission, Command, NewOperation, Rejection, State};
 
 impl Api {
     pub(super) async fn show_plan(&self, request: PlanRequest) -> Result<PlanReply, Status> {
@@ -82,7 +82,7 @@ pub(super) fn new_operation(fleet: &FleetSpec, cluster: &ClusterSpec, id: String
 /// The reply to `start`, with what the operation waits for if it is queued.
 fn started(state: &State, id: String) -> StartReply {
     let queued =
-        state.operations.get(&id).filter(|operation| operation.status == crate::state::Status::Queued);
+        state.operations.get(&id).filter(|operation| operation.status == pgleap_core::state::Status::Queued);
     let wait = queued.and_then(|operation| Admission::of(state, Timestamp::now()).wait(state, operation));
     let waits_for = match (queued, wait) {
         (Some(_), Some(wait)) => wait.to_string(),
@@ -115,8 +115,8 @@ fn no_plan(error: PlanError) -> Status {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fleet::parse;
-    use crate::fleet::samples::{LEDGER, TRAFFIC};
+    use pgleap_core::fleet::parse;
+    use pgleap_core::fleet::samples::{LEDGER, TRAFFIC};
 
     #[test]
     fn an_operation_waits_for_no_host_that_it_shares_for_poolers_alone() {

@@ -11,9 +11,9 @@ use super::Api;
 use super::diff::comparable;
 use super::error::{find, refused};
 use crate::explain::explain_status;
-use crate::plan::{OnHost, Side};
+use pgleap_core::plan::{OnHost, Side};
 use crate::raft::audit::Asked;
-use crate::statements::compare;
+use pgleap_core::statements::compare;
 
 /// Longest wait for one agent. The given SQL may take its time.
 const ANSWER: Duration = Duration::from_secs(3600);

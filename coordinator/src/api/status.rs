@@ -13,12 +13,12 @@ use tonic::Status;
 use super::error::{find, refused};
 use super::over::over;
 use super::{Api, fleet_status, follower_status, forecast, traffic_status, wal_status};
-use crate::codes::{Occasion, code, known_code};
+use pgleap_core::codes::{Occasion, code, known_code};
 use crate::driver::{LiveStatus, TrafficNow};
-use crate::plan::PlannedStep;
+use pgleap_core::plan::PlannedStep;
 use crate::raft::View;
-use crate::state::operation::StepRecord;
-use crate::state::{Admission, Operation, Side, Stage, State, Status as Stands, StepState, Verb};
+use pgleap_core::state::operation::StepRecord;
+use pgleap_core::state::{Admission, Operation, Side, Stage, State, Status as Stands, StepState, Verb};
 
 /// How long a coordinator may take to find out whether it leads, before Prometheus gives up.
 const PATIENCE: Duration = Duration::from_secs(3);
@@ -345,8 +345,8 @@ mod tests {
     use pgleap_proto::agent::Progress;
 
     use super::*;
-    use crate::state::samples::{done, end_step, envelope, failed, plan, start_step, step};
-    use crate::state::{Command, Position};
+    use pgleap_core::state::samples::{done, end_step, envelope, failed, plan, start_step, step};
+    use pgleap_core::state::{Command, Position};
 
     /// The status after these commands, which are a second apart, ten seconds after the last one.
     fn after(commands: Vec<Command>, live: LiveStatus) -> OperationStatus {

@@ -13,103 +13,11 @@ use tokio::task::JoinHandle;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use crate::check::testing::of;
-use crate::fleet::samples::{LEDGER, TRAFFIC};
+use pgleap_core::check::testing::of;
+use pgleap_core::fleet::samples::{LEDGER, TRAFFIC};
 use crate::serve::{Coordinator, ServeConfig, ServeError};
+use crate::testing::fixture::Fixture;
 use crate::testing::{Behaviour, FakeAgent, Pki, poll};
-
-pub(crate) struct Fixture {
-    pub(crate) pki: Pki,
-    tls_dir: PathBuf,
-    data: tempfile::TempDir,
-    pub(crate) agents: Vec<FakeAgent>,
-    pub(crate) toml: String,
-}
-
-pub(crate) struct Serving {
-    stop: oneshot::Sender<()>,
-    task: JoinHandle<Result<(), ServeError>>,
-    pub(crate) address: String,
-}
-
-impl Fixture {
-    /// The fleet of the planner's tests, with its agents on loopback addresses.
-    pub(super) async fn new() -> Fixture {
-        Fixture::of(LEDGER.to_owned()).await
-    }
-
-    /// The same with poolers and a balancer.
-    pub(crate) async fn movable() -> Fixture {
-        Fixture::of(format!("{LEDGER}{TRAFFIC}")).await
-    }
-
-    pub(super) async fn of(mut toml: String) -> Fixture {
-        let pki = Pki::new();
-        let mut agents = Vec::new();
-        for n in 1..=4 {
-            let (host, agent) = (format!("db{n}"), FakeAgent::new(&format!("db{n}")));
-            let listener = TcpListener::bind(format!("127.0.0.{n}:0")).await.unwrap();
-            let address = agent.serve(&pki.identity(Role::Agent, &host), listener);
-            toml = toml.replace(&format!("10.0.0.{n}:7432"), &address.to_string());
-            agents.push(agent);
-        }
-        let fleet = crate::fleet::parse(&toml, "test").unwrap();
-        let case = of(fleet.cluster("ledger").unwrap().clone());
-        for (n, agent) in agents.iter().enumerate() {
-            if let Some(reply) = case.facts.replies.get(&format!("db{}", n + 1)) {
-                agent.inspected(reply.clone());
-            }
-        }
-        let tls_dir = pki.issue(Role::Coordinator, "c1");
-        Fixture { pki, tls_dir, data: tempfile::tempdir().unwrap(), agents, toml }
-    }
-
-    /// Healthy facts of a host.
-    pub(crate) fn facts(&self, host: &str) -> InspectReply {
-        let fleet = crate::fleet::parse(&self.toml, "test").unwrap();
-        of(fleet.cluster("ledger").unwrap().clone()).facts.replies[host].clone()
-    }
-
-    pub(crate) async fn serve(&self) -> Serving {
-        let config = ServeConfig {
-            data_dir: self.data.path().join("data"),
-            listen: "127.0.0.1:0".parse().unwrap(),
-            tls_dir: self.tls_dir.clone(),
-            member: 1,
-            advertise: None,
-            begin: true,
-            join: vec![],
-            metrics: None,
-            web: None,
-            notify_dir: Default::default(),
-        };
-        let coordinator = Coordinator::open(config).await.unwrap();
-        let address = coordinator.address().to_string();
-        let (stop, stopped) = oneshot::channel();
-        let task = tokio::spawn(coordinator.run(async {
-            let _ = stopped.await;
-        }));
-        Serving { stop, task, address }
-    }
-
-    pub(super) async fn client(&self, serving: &Serving, role: Role) -> FleetClient<Channel> {
-        let identity: TlsIdentity = self.pki.identity(role, "alice");
-        let endpoint = tls::endpoint(&serving.address).unwrap();
-        FleetClient::new(identity.connect(&endpoint, Role::Coordinator, "").await.unwrap())
-    }
-
-    pub(super) fn apply(&self) -> ApplyFleetRequest {
-        ApplyFleetRequest { toml: self.toml.clone(), source: "ledger.toml".into(), request_id: "a-1".into() }
-    }
-}
-
-impl Serving {
-    pub(crate) async fn stop(self) {
-        self.stop.send(()).unwrap();
-        let ended = tokio::time::timeout(std::time::Duration::from_secs(3), self.task).await;
-        ended.expect("it stops without waiting for followers").unwrap().unwrap();
-    }
-}
 
 pub(super) fn start(request_id: &str) -> StartRequest {
     StartRequest { cluster: "ledger".into(), request_id: request_id.into(), accept_warnings: true }
@@ -268,7 +176,7 @@ async fn roles_are_kept_apart() {
 #[tokio::test]
 async fn an_unready_cluster_is_refused_with_every_error() {
     let fixture = Fixture::new().await;
-    let mut facts = of(crate::fleet::parse(&fixture.toml, "").unwrap().clusters[0].clone()).facts;
+    let mut facts = of(pgleap_core::fleet::parse(&fixture.toml, "").unwrap().clusters[0].clone()).facts;
     let reply = facts.replies.get_mut("db1").unwrap();
     reply.nodes[0].server.as_mut().unwrap().settings.insert("wal_level".into(), "replica".into());
     fixture.agents[0].inspected(reply.clone());

@@ -16,14 +16,14 @@ use super::comparisons::DIFFERING_ROWS;
 use super::error::{find, operation_of, refused};
 use super::propose::Target;
 use super::{Api, consents};
-use crate::apply_health::{CONFLICTS, DDL, LAG, UNLOGGED, refusal};
-use crate::check;
-use crate::codes::{Occasion, code};
-use crate::definitions::accept::PREFIX;
+use pgleap_core::apply_health::{CONFLICTS, DDL, LAG, UNLOGGED, refusal};
+use pgleap_core::check;
+use pgleap_core::codes::{Occasion, code};
+use pgleap_core::definitions::accept::PREFIX;
 use crate::driver::{DryRun, dry_run, wait_until_applied};
 use crate::explain::explain_status;
-use crate::plan::{Side, TrafficTopology};
-use crate::state::{Command, Operation, READS, Status as Stands};
+use pgleap_core::plan::{Side, TrafficTopology};
+use pgleap_core::state::{Command, Operation, READS, Status as Stands};
 
 /// Longest wait for the facts of one node.
 const INSPECT: Duration = Duration::from_secs(60);
@@ -103,7 +103,7 @@ impl Api {
         let found = find(&state, &name)?;
         // If the log would refuse the request anyway, skip the checks and let the log give its reason.
         if found.traffic.writer != to
-            && found.status == crate::state::Status::AtGate
+            && found.status == pgleap_core::state::Status::AtGate
             && let Some(topology) = found.plan.traffic_topology()
             && ![&topology.old, &topology.new].iter().any(|at| found.abandoned.contains(&at.host))
         {
@@ -404,7 +404,7 @@ mod tests {
     use pgleap_proto::traffic::{Cluster, SideDatabase};
 
     fn traffic_topology() -> TrafficTopology {
-        let at = |host: &str| crate::plan::OnHost {
+        let at = |host: &str| pgleap_core::plan::OnHost {
             host: host.into(),
             agent: String::new(),
             what: pgleap_proto::node::Node::default(),
@@ -467,8 +467,8 @@ mod tests {
 
     #[test]
     fn who_stays_on_the_old_major_has_to_say_so() {
-        use crate::state::samples::{envelope, plan, step};
-        use crate::state::{Position, State};
+        use pgleap_core::state::samples::{envelope, plan, step};
+        use pgleap_core::state::{Position, State};
         let begin = Command::StartOperation {
             id: "c-1".into(),
             plan: plan("c", vec![step("a", "h", "h:1", &[])]),

@@ -5,10 +5,10 @@ use pgleap_proto::fleet::{BalancerStatus, LastSwitchover, NodeStatus, Switchover
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{Comparison, ObserveReply, RouteReadsReply};
 
-use crate::codes::{Occasion, code};
+use pgleap_core::codes::{Occasion, code};
 use crate::driver::{TrafficNow, strays};
-use crate::plan::{Phase, Side, TrafficTopology};
-use crate::state::{Operation, Status as Stands, StepState, Traffic};
+use pgleap_core::plan::{Phase, Side, TrafficTopology};
+use pgleap_core::state::{Operation, Status as Stands, StepState, Traffic};
 
 /// How long agents and HAProxy's checks may lack answers after the operation reached the gate or the writes
 /// moved.
@@ -17,7 +17,7 @@ const SETTLES: SignedDuration = SignedDuration::from_secs(10);
 /// None before the phase that makes traffic movable has begun, and for plans without that phase.
 pub(super) fn present(operation: &Operation, now: &TrafficNow, at: Timestamp) -> Option<TrafficStatus> {
     let topology = operation.plan.traffic_topology()?;
-    let begun = |step: &crate::plan::PlannedStep| {
+    let begun = |step: &pgleap_core::plan::PlannedStep| {
         let record = operation.steps.get(&step.id);
         step.phase == Phase::Route && record.is_some_and(|record| record.state != StepState::Pending)
     };
@@ -86,7 +86,7 @@ fn switchover(operation: &Operation, now: &TrafficNow) -> Option<SwitchoverStatu
     })
 }
 
-fn last(known: &crate::state::traffic::LastSwitchover) -> LastSwitchover {
+fn last(known: &pgleap_core::state::traffic::LastSwitchover) -> LastSwitchover {
     LastSwitchover {
         to: known.to.to_string(),
         decided: known.decided,

@@ -16,9 +16,9 @@ use tonic::{Code, Status};
 use super::error::{find, refused};
 use super::{Api, Events};
 use crate::explain::explain_status;
-use crate::plan::{OnHost, Side, TrafficTopology};
+use pgleap_core::plan::{OnHost, Side, TrafficTopology};
 use crate::raft::audit::Asked;
-use crate::state::{Operation, Status as Stands, StepState};
+use pgleap_core::state::{Operation, Status as Stands, StepState};
 
 /// One call to an agent.
 struct Call {

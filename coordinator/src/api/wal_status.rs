@@ -3,8 +3,8 @@
 use pgleap_proto::fleet::{OperationStatus, WalStatus};
 
 use crate::driver::TrafficNow;
-use crate::state::{Operation, Status as Stands};
-use crate::wal_health::{next, problems, urgency};
+use pgleap_core::state::{Operation, Status as Stands};
+use pgleap_core::wal_health::{next, problems, urgency};
 
 /// Adds the figures of the node that is nearest to a full disk, and its problems. At the gate the first
 /// problem becomes the reason for which the operation waits, unless there is one already.

@@ -8,12 +8,12 @@ use jiff::Timestamp;
 
 use super::backoff::Backoff;
 use super::task::TaskContext;
-use crate::check::{self, ready};
-use crate::fleet;
+use pgleap_core::check::{self, ready};
+use pgleap_core::fleet;
 use crate::names::new_tag;
-use crate::plan::build;
+use pgleap_core::plan::build;
 use crate::raft::View;
-use crate::state::{Command, Status};
+use pgleap_core::state::{Command, Status};
 
 /// Wait before an agent that does not answer is asked again: the first and the longest.
 const AGAIN: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));

@@ -13,9 +13,9 @@ use tonic::{Request, Status};
 use super::agents::{AgentCalls, Agents};
 use super::task::propose;
 use crate::explain::explain_status;
-use crate::plan::OnHost;
+use pgleap_core::plan::OnHost;
 use crate::raft::{ProposeError, Raft};
-use crate::state::{Command, Rejection, State};
+use pgleap_core::state::{Command, Rejection, State};
 
 /// Longest wait for the answer to a greeting.
 const HELLO: Duration = Duration::from_secs(5);

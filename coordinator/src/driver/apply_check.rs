@@ -8,9 +8,9 @@ use tokio::time::Instant;
 use tonic::Response;
 
 use super::agents::Agents;
-use crate::apply_health::{Follower, Kind, Problem, problems, time_to_apply};
-use crate::fleet::TrafficSpec;
-use crate::plan::{OnHost, Side, TrafficTopology};
+use pgleap_core::apply_health::{Follower, Kind, Problem, problems, time_to_apply};
+use pgleap_core::fleet::TrafficSpec;
+use pgleap_core::plan::{OnHost, Side, TrafficTopology};
 
 /// After this many questions without an answer the state is unknown. A busy host may miss one.
 const UNANSWERED: u32 = 2;

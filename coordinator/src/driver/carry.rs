@@ -10,7 +10,7 @@ use tonic::Response;
 use super::agent_handshake::{Handshake, RecordWhen};
 use super::agents::Agents;
 use crate::explain::explain_status;
-use crate::plan::{OnHost, Side, TrafficTopology};
+use pgleap_core::plan::{OnHost, Side, TrafficTopology};
 use crate::raft::Raft;
 
 /// Longest wait for one part. Agents give up earlier.

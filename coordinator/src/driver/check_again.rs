@@ -5,11 +5,11 @@ use pgleap_proto::agent::{Failed, InspectRequest, NodeQuery};
 use pgleap_proto::node::Node;
 
 use super::step::StepTask;
-use crate::check::owners::Owners;
-use crate::check::{queries, ready, run_some};
-use crate::fleet::{self, ClusterSpec};
-use crate::plan::Phase;
-use crate::state::{StepState, Verb};
+use pgleap_core::check::owners::Owners;
+use pgleap_core::check::{queries, ready, run_some};
+use pgleap_core::fleet::{self, ClusterSpec};
+use pgleap_core::plan::Phase;
+use pgleap_core::state::{StepState, Verb};
 
 impl StepTask {
     /// Why the step may not begin. None: it may. Hosts that do not answer keep nothing back: their steps wait for them.

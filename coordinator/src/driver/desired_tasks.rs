@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 
 use super::wal_watch::guarded_nodes;
-use crate::state::{Operation, State, Status, StepState, StepToRun, Verb, runnable};
+use pgleap_core::state::{Operation, State, Status, StepState, StepToRun, Verb, runnable};
 
 /// What a task does.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -4,8 +4,8 @@
 
 use pgleap_common::service;
 
-use crate::state::events::Event;
-use crate::state::{Operation, State};
+use pgleap_core::state::events::Event;
+use pgleap_core::state::{Operation, State};
 
 /// Kinds of events that need attention. They are logged as warnings.
 const WORRYING: [&str; 8] = [

@@ -7,9 +7,9 @@ use futures::future::join_all;
 use pgleap_proto::agent::{InspectReply, InspectRequest};
 
 use super::agents::Agents;
-use crate::check::{Facts, files_needed, queries};
+use pgleap_core::check::{Facts, files_needed, queries};
 use crate::explain::explain_status;
-use crate::fleet::ClusterSpec;
+use pgleap_core::fleet::ClusterSpec;
 
 /// Longest wait for one host. Inspection opens every database of every node on it.
 const INSPECT: Duration = Duration::from_secs(60);

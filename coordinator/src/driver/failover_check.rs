@@ -1,5 +1,5 @@
 //! Decides whether an operation can continue after its old cluster failed over. The coordinator looks at
-//! every node anew, and [`crate::plan::survival`] judges. The caller proposes the resulting command.
+//! every node anew, and [`pgleap_core::plan::survival`] judges. The caller proposes the resulting command.
 
 use std::sync::Arc;
 
@@ -9,9 +9,9 @@ use pgleap_proto::traffic::{ObserveReply, ObserveRequest};
 
 use super::agent_handshake::Handshake;
 use super::agents::Agents;
-use crate::plan::{OnHost, Seen, Side, Survival, TrafficTopology, redirect, survival};
+use pgleap_core::plan::{OnHost, Seen, Side, Survival, TrafficTopology, redirect, survival};
 use crate::raft::Raft;
-use crate::state::{Command, Operation};
+use pgleap_core::state::{Command, Operation};
 
 /// Whether an operation can continue after a failover of its old cluster.
 #[derive(Debug)]

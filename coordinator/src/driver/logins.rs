@@ -9,9 +9,9 @@ use pgleap_proto::node::{Node, SeedPatroni};
 use pgleap_proto::traffic::Pooler;
 
 use super::agents::Agents;
-use crate::check::{Facts, Logins, View};
-use crate::fleet::ClusterSpec;
-use crate::plan::{OnHost, Side, TrafficTopology, by_host};
+use pgleap_core::check::{Facts, Logins, View};
+use pgleap_core::fleet::ClusterSpec;
+use pgleap_core::plan::{OnHost, Side, TrafficTopology, by_host};
 
 /// Who takes part in a move of the poolers.
 struct Move<'m> {

@@ -1,7 +1,7 @@
 //! The driver runs on the leading coordinator only. It starts the tasks that the replicated state asks for
 //! and aborts those that it no longer asks for: admissions, steps, a switchover, and at the gate the tasks
 //! that keep the share of reads and watch both leaders. The driver decides nothing:
-//! [`crate::state::runnable`] and [`crate::state::State::admissible`] say what should run, and the results go
+//! [`pgleap_core::state::runnable`] and [`pgleap_core::state::State::admissible`] say what should run, and the results go
 //! into the log.
 //!
 //! A new leader (after a restart, or another member) finds started steps in the log. It starts each of them
@@ -63,7 +63,7 @@ pub(crate) use switchover::{DryRun, dry_run};
 pub(crate) use task::propose;
 
 use crate::raft::{Raft, View};
-use crate::state::{Operation, Rollout, State, StepToRun};
+use pgleap_core::state::{Operation, Rollout, State, StepToRun};
 use admit::AdmissionTask;
 use desired_tasks::{TaskKind, desired_tasks, is_watching};
 use reads::ReadsTask;

@@ -13,7 +13,7 @@ use tonic::Code;
 
 use super::agent_handshake::{Handshake, RecordWhen};
 use crate::explain::explain_status;
-use crate::plan::{OnHost, PlannedStep, Side, TrafficTopology};
+use pgleap_core::plan::{OnHost, PlannedStep, Side, TrafficTopology};
 
 /// Longest wait for an agent's answer.
 const ANSWER: Duration = Duration::from_secs(5);

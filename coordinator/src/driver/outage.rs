@@ -8,8 +8,8 @@ use pgleap_proto::node::Node;
 use pgleap_proto::step::action::Kind;
 
 use super::step::StepTask;
-use crate::plan::{Phase, PlannedStep};
-use crate::state::{Operation, StepState, Verb};
+use pgleap_core::plan::{Phase, PlannedStep};
+use pgleap_core::state::{Operation, StepState, Verb};
 
 /// Time between two looks, and the longest wait for an answer.
 const LOOK: Duration = Duration::from_secs(3);

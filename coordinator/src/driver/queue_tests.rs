@@ -12,11 +12,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::desired_tasks::desired_tasks;
 use super::{Agents, Driver, Live};
-use crate::fleet::{Limits, Policy};
-use crate::plan::{Plan, PlannedStep};
+use pgleap_core::fleet::{Limits, Policy};
+use pgleap_core::plan::{Plan, PlannedStep};
 use crate::raft::{Raft, RaftThread, View};
-use crate::state::samples::{done, end_step, envelope, plan, start_step, step};
-use crate::state::{Command, NewOperation, Position, Reply, State, Status, Verb, runnable};
+use pgleap_core::state::samples::{done, end_step, envelope, plan, start_step, step};
+use pgleap_core::state::{Command, NewOperation, Position, Reply, State, Status, Verb, runnable};
 use crate::testing::{FakeAgent, Pki, open_raft};
 
 /// A driver that gets its views from the test. Its tasks never run.

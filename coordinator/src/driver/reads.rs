@@ -13,9 +13,9 @@ use tokio::sync::Notify;
 
 use super::task::TaskContext;
 use crate::explain::explain_status;
-use crate::plan::{OnHost, TrafficTopology};
+use pgleap_core::plan::{OnHost, TrafficTopology};
 use crate::raft::Raft;
-use crate::state::{Command, Reply, Status, Traffic};
+use pgleap_core::state::{Command, Reply, Status, Traffic};
 
 /// Time between two calls to a balancer. A change of the desired share is sent at once.
 const AGAIN: Duration = Duration::from_secs(2);

@@ -17,9 +17,9 @@ use super::backoff::Backoff;
 use super::offers;
 use super::task::TaskContext;
 use crate::explain::explain_status;
-use crate::plan::{PlannedStep, bind, for_finish};
+use pgleap_core::plan::{PlannedStep, bind, for_finish};
 use crate::raft::LOST_DISK;
-use crate::state::{Command, Outcome, Reply, Status as Stands, StepState, Verb};
+use pgleap_core::state::{Command, Outcome, Reply, Status as Stands, StepState, Verb};
 
 const ASK_AGAIN: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(5));
 /// How often the coordinator tries to send an offer to an agent.

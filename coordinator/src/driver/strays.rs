@@ -4,7 +4,7 @@
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{Cluster, Leader, ObserveReply, StrayRows};
 
-use crate::plan::{OnHost, Side};
+use pgleap_core::plan::{OnHost, Side};
 
 /// Where the operator reads how to carry rows over.
 const GUIDE: &str = "docs/runbook.md, \"Rows written on the side that follows\"";

@@ -8,7 +8,7 @@ use super::agents::Agents;
 use super::backoff::Backoff;
 use super::live::Live;
 use crate::raft::{ProposeError, Raft};
-use crate::state::{Command, Operation, Reply};
+use pgleap_core::state::{Command, Operation, Reply};
 
 /// One operation, in one term.
 #[derive(Clone)]

@@ -13,10 +13,10 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::{Agents, Driver, Live};
-use crate::plan::PlannedStep;
+use pgleap_core::plan::PlannedStep;
 use crate::raft::{Raft, RaftThread};
-use crate::state::samples::{plan, step};
-use crate::state::{Command, Operation, Status, StepState};
+use pgleap_core::state::samples::{plan, step};
+use pgleap_core::state::{Command, Operation, Status, StepState};
 use crate::testing::{Behaviour, FakeAgent, Pki, open_raft, poll, until};
 
 pub(super) const OP: &str = "c-000001";
@@ -118,7 +118,7 @@ fn started(op: &Operation, step: &str) -> bool {
     matches!(op.steps[step].state, StepState::Started(_))
 }
 
-fn stopped(op: &Operation) -> Option<&crate::state::operation::Stop> {
+fn stopped(op: &Operation) -> Option<&pgleap_core::state::operation::Stop> {
     match &op.status {
         Status::Stopped(stop) => Some(stop),
         _ => None,

@@ -11,8 +11,8 @@ use pgleap_proto::step::action::Kind;
 use pgleap_proto::traffic::{ObserveReply, ObserveRequest};
 
 use super::step::StepTask;
-use crate::plan::{OnHost, PlannedStep, Side, catalogs};
-use crate::state::Verb;
+use pgleap_core::plan::{OnHost, PlannedStep, Side, catalogs};
+use pgleap_core::state::Verb;
 
 /// The node that leads. None: no node leads, or more than one.
 fn leader<'n>(looks: &[(&'n OnHost<Node>, Option<ObserveReply>)]) -> Option<&'n OnHost<Node>> {

@@ -8,9 +8,9 @@ use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{KeptWal, ObserveRequest, ReleasedSlots};
 
 use super::task::TaskContext;
-use crate::plan::{OnHost, Side};
-use crate::state::{Command, Operation, Outcome, Status, StepState, Verb};
-use crate::wal_health;
+use pgleap_core::plan::{OnHost, Side};
+use pgleap_core::state::{Command, Operation, Outcome, Status, StepState, Verb};
+use pgleap_core::wal_health;
 
 const LOOK: Duration = Duration::from_secs(2);
 /// The first and the longest wait while the log has no room.

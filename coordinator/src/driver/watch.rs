@@ -25,8 +25,8 @@ use super::reads::token;
 use super::strays;
 use super::task::TaskContext;
 use crate::explain::explain_status;
-use crate::plan::{OnHost, Side, TrafficTopology};
-use crate::state::{Command, Operation, Status};
+use pgleap_core::plan::{OnHost, Side, TrafficTopology};
+use pgleap_core::state::{Command, Operation, Status};
 
 const LOOK: Duration = Duration::from_secs(1);
 const ANSWER: Duration = Duration::from_secs(5);

@@ -5,8 +5,8 @@ use pgleap_common::tls::ENDS_SOON;
 use pgleap_proto::fleet::StatusReply;
 use serde::Serialize;
 
-use crate::codes::{Occasion, code, with_code};
-use crate::state::{Sent, State};
+use pgleap_core::codes::{Occasion, code, with_code};
+use pgleap_core::state::{Sent, State};
 
 /// Older events are not worth a notification any more.
 const STALE: SignedDuration = SignedDuration::from_hours(24);

@@ -13,9 +13,9 @@ use futures::future::join_all;
 use tokio::time::Instant;
 
 use crate::api::{Api, Extent};
-use crate::fleet::{self, NotifySpec};
+use pgleap_core::fleet::{self, NotifySpec};
 use crate::raft::{ProposeError, Raft};
-use crate::state::{Command, Sent};
+use pgleap_core::state::{Command, Sent};
 use due::Notification;
 
 /// Time between two looks, and the first wait after a failure.

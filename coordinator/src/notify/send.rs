@@ -17,7 +17,7 @@ use tokio::net::TcpStream;
 use tokio::process::Command;
 
 use super::due::Notification;
-use crate::fleet::{NotifySpec, receiver_url};
+use pgleap_core::fleet::{NotifySpec, receiver_url};
 
 /// Longest time for one try.
 const LIMIT: Duration = Duration::from_secs(10);

@@ -16,8 +16,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status};
 
 use super::{LEADER_KEY, Raft};
-use crate::state::audit::{self, Note};
-use crate::state::{Command, Rejection};
+use pgleap_core::state::audit::{self, Note};
+use pgleap_core::state::{Command, Rejection};
 
 /// The roles that may change things.
 pub const CHANGE: &[Role] = &[Role::Operator];

@@ -22,7 +22,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::audit::Auditor;
 use super::group::{self, Stranger};
 use super::{MembershipError, ProposeError, Raft, Wish, wire};
-use crate::state::audit::Note;
+use pgleap_core::state::audit::Note;
 
 /// Metadata key that tells a member that it was removed.
 pub(super) const REMOVED_KEY: &str = "pgleap-removed";

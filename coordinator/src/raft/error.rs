@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use pgleap_proto::raft::Member;
 use tonic::Status;
 
-use crate::state::Rejection;
-use crate::state::RestoreError;
-use crate::state::envelope::DecodeError;
+use pgleap_core::state::Rejection;
+use pgleap_core::state::RestoreError;
+use pgleap_core::state::envelope::DecodeError;
 
 /// What to do with a data directory that lacks votes or starts which others remember
 /// (docs/design/coordinators.md).

@@ -13,8 +13,8 @@ use prost::Message as _;
 use raft::eraftpb::{ConfChange, ConfChangeType};
 
 use super::error::{MembershipError, RaftError};
-use crate::state::State;
-use crate::state::audit::Note;
+use pgleap_core::state::State;
+use pgleap_core::state::audit::Note;
 
 /// The most members that a group may have. More would only make it slower.
 const MAX_MEMBERS: usize = 7;

@@ -12,7 +12,7 @@ use super::group::Asked;
 use super::node::{Answer, Node};
 use super::tests::{Outbox, content, fleet};
 use super::{Member, MembershipError, ProposeError, RaftError, Reports, Wish, group, wire};
-use crate::state::{Envelope, Reply};
+use pgleap_core::state::{Envelope, Reply};
 
 /// Members on a network whose connections can be cut, in one direction, too.
 struct Net {

@@ -11,7 +11,7 @@ use super::error::{Leader, MembershipError, ProposeError, RaftError};
 use super::group::{self, Asked, Stranger, Wish};
 use super::node::{Answer, Node};
 use super::transport::{Transport, Undelivered};
-use crate::state::Reply;
+use pgleap_core::state::Reply;
 
 /// A learner becomes a voter when it is at most this many entries behind.
 const CAUGHT_UP: u64 = 64;

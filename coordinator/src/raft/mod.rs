@@ -47,7 +47,7 @@ pub use peers::Peers;
 pub use transport::{Alone, Transport, Undelivered};
 
 use crate::clock::Clock;
-use crate::state::{Command, Envelope, Reply, State};
+use pgleap_core::state::{Command, Envelope, Reply, State};
 use engine::{Engine, Inbox};
 use node::{Answer, ELECTION_TICKS, Node, Passed};
 

@@ -19,7 +19,7 @@ use super::group::{self, Stranger};
 use super::store::Store;
 use super::transport::Transport;
 use super::{Member, Reports, View};
-use crate::state::{Envelope, Position, Reply, State};
+use pgleap_core::state::{Envelope, Position, Reply, State};
 
 /// The channel for the answer to a proposal.
 pub(super) type Answer = oneshot::Sender<Result<Reply, ProposeError>>;

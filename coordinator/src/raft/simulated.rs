@@ -15,7 +15,7 @@ use super::node::Node;
 use super::store::Store;
 use super::{Member, MembershipError, Raft, RaftError, Reports, TICK, Transport, Undelivered, group, wire};
 use crate::clock::Clock;
-use crate::state::State;
+use pgleap_core::state::State;
 
 /// How often a member takes a turn that ticks.
 pub(crate) const EVERY: std::time::Duration = TICK;

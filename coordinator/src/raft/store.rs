@@ -20,7 +20,7 @@ use redb::{
 };
 
 use super::{Member, data_dir, error::RaftError, group};
-use crate::state::State;
+use pgleap_core::state::State;
 
 const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");

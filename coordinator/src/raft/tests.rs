@@ -10,8 +10,8 @@ use tokio::sync::oneshot;
 
 use super::node::Node;
 use super::{Alone, Member, ProposeError, Raft, RaftError, Reports, Transport, Undelivered};
-use crate::state::samples::envelope;
-use crate::state::{Command, Envelope, Rejection, Reply, State};
+use pgleap_core::state::samples::envelope;
+use pgleap_core::state::{Command, Envelope, Rejection, Reply, State};
 
 pub(super) fn fleet(generation: u64) -> Envelope {
     let command = Command::ApplyFleet {

@@ -16,7 +16,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
 use super::*;
-use crate::state::State;
+use pgleap_core::state::State;
 use crate::testing::Pki;
 
 struct Serving {

@@ -17,7 +17,7 @@ use tonic::transport::Channel;
 use super::*;
 use crate::leading::Leading;
 use crate::raft::LEADER_KEY;
-use crate::state::{Command, Reply};
+use pgleap_core::state::{Command, Reply};
 use crate::testing::{Pki, poll};
 
 struct Serving {

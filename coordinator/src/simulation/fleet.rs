@@ -3,7 +3,7 @@
 
 use std::fmt::Write as _;
 
-use crate::fleet::{FleetSpec, parse};
+use pgleap_core::fleet::{FleetSpec, parse};
 
 /// How long a pause may last in operations that coordinators plan, in seconds.
 const HOLD: u64 = 6;

@@ -7,7 +7,7 @@ use super::invariants::{cancel_restores, commands_kept, members_agree, snapshot_
 use super::sim::Sim;
 use super::world::cluster_of;
 use crate::raft::simulated::{Applied, Simulated};
-use crate::state::{Command, Envelope, Position, Reply, Side, State, Status, Verb};
+use pgleap_core::state::{Command, Envelope, Position, Reply, Side, State, Status, Verb};
 
 /// How many states are kept, to compare members that lag behind.
 const KEPT: usize = 4000;
@@ -245,6 +245,6 @@ impl Ledger {
 }
 
 /// The log index at which an operation began. Its time is no help, because clocks jump.
-fn first_index(operation: &crate::state::Operation) -> u64 {
+fn first_index(operation: &pgleap_core::state::Operation) -> u64 {
     operation.events.iter().next().map_or(0, |event| event.index)
 }

@@ -13,9 +13,9 @@ use super::invariants::heals;
 use super::network::trip;
 use super::sim::Shared;
 use super::world::cluster_of;
-use crate::plan::Phase;
+use pgleap_core::plan::Phase;
 use crate::raft::{ProposeError, View};
-use crate::state::{Command, NewOperation, NewRollout, Operation, Rejection, Reply, Side, Status, Wave};
+use pgleap_core::state::{Command, NewOperation, NewRollout, Operation, Rejection, Reply, Side, Status, Wave};
 
 /// The id of the rollout, in runs that have one.
 const ROLLOUT: &str = "rollout-000001";

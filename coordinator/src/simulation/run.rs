@@ -12,7 +12,7 @@ use super::invariants::heals;
 use super::members;
 use super::operators::Operator;
 use super::sim::{Shared, Sim};
-use crate::state::Side;
+use pgleap_core::state::Side;
 
 /// The simulated time in which everything has to heal.
 const HEALS_WITHIN: Duration = Duration::from_secs(1_200);

@@ -10,10 +10,10 @@ use pgleap_proto::step::action::Kind;
 
 use super::invariants::{nothing_lost, one_runner, one_writer};
 use super::sim::Sim;
-use crate::check::testing::{self, Case};
-use crate::fleet::{ClusterSpec, FleetSpec, TrafficSpec};
-use crate::plan::{Phase, Plan, PlannedStep, build};
-use crate::state::{Side, Verb};
+use pgleap_core::check::testing::{self, Case};
+use pgleap_core::fleet::{ClusterSpec, FleetSpec, TrafficSpec};
+use pgleap_core::plan::{Phase, Plan, PlannedStep, build};
+use pgleap_core::state::{Side, Verb};
 
 /// All clusters, by name.
 pub(super) struct World {

@@ -32,7 +32,7 @@ use super::traffic::Traffics;
 
 /// What the next run of a step does.
 #[derive(Debug, Clone)]
-pub(crate) enum Behaviour {
+pub enum Behaviour {
     Fail(&'static str),
     /// Fails when the sender sends true.
     FailAfter(watch::Receiver<bool>, &'static str),
@@ -47,7 +47,7 @@ pub(crate) enum Behaviour {
 
 /// One call of RunStep.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Call {
+pub struct Call {
     pub step: String,
     pub verb: Verb,
     pub token: (u64, u64),
@@ -86,17 +86,17 @@ struct Run {
 
 /// The handle by which a test scripts the agent and reads what it received.
 #[derive(Clone, Default)]
-pub(crate) struct FakeAgent(Arc<Inner>);
+pub struct FakeAgent(Arc<Inner>);
 
 impl FakeAgent {
-    pub(crate) fn new(host: &str) -> FakeAgent {
+    pub fn new(host: &str) -> FakeAgent {
         let journal = format!("journal of {host}");
         let past = Mutex::new(vec![AgentIdentity { journal, incarnation: "first".into(), generation: 1 }]);
         FakeAgent(Arc::new(Inner { host: host.into(), past, ..Inner::default() }))
     }
 
     /// Serves on a listener until the test ends. Returns the address.
-    pub(crate) fn serve(&self, identity: &TlsIdentity, listener: TcpListener) -> SocketAddr {
+    pub fn serve(&self, identity: &TlsIdentity, listener: TcpListener) -> SocketAddr {
         let address = listener.local_addr().unwrap();
         let server = Server::builder()
             .add_service(AgentServer::new(self.clone()))
@@ -115,55 +115,55 @@ impl FakeAgent {
     }
 
     /// The comparisons that it was asked for.
-    pub(crate) fn compared(&self) -> Vec<CompareRequest> {
+    pub fn compared(&self) -> Vec<CompareRequest> {
         self.0.compared.lock().unwrap().clone()
     }
 
     /// Sets the definitions of one time, with their parts.
-    pub(crate) fn defines(&self, state: definitions_request::State, definitions: Vec<Definition>) {
+    pub fn defines(&self, state: definitions_request::State, definitions: Vec<Definition>) {
         self.0.definitions.lock().unwrap().insert(state.into(), definitions);
     }
 
     /// Fails every request for definitions from now on.
-    pub(crate) fn fails_definitions(&self, error: Status) {
+    pub fn fails_definitions(&self, error: Status) {
         *self.0.definitions_error.lock().unwrap() = Some(error);
     }
 
     /// Adds what the next runs of this step do.
-    pub(crate) fn script(&self, step: &str, behaviours: impl IntoIterator<Item = Behaviour>) {
+    pub fn script(&self, step: &str, behaviours: impl IntoIterator<Item = Behaviour>) {
         self.0.script.lock().unwrap().entry(step.into()).or_default().extend(behaviours);
     }
 
-    pub(crate) fn calls(&self) -> Vec<Call> {
+    pub fn calls(&self) -> Vec<Call> {
         self.0.calls.lock().unwrap().clone()
     }
 
     /// The steps that began to act with this verb, in order.
-    pub(crate) fn acts(&self, verb: Verb) -> Vec<String> {
+    pub fn acts(&self, verb: Verb) -> Vec<String> {
         let calls = self.calls().into_iter().filter(|call| call.verb == verb && !call.joined);
         calls.map(|call| call.step).collect()
     }
 
     /// Pretends that a coordinator of a later term has started this step.
-    pub(crate) fn remember_token(&self, operation: &str, step: &str, token: (u64, u64)) {
+    pub fn remember_token(&self, operation: &str, step: &str, token: (u64, u64)) {
         let (_, finished) = watch::channel(None);
         let task = tokio::spawn(async {}).abort_handle();
         let key = (operation.into(), step.into());
         self.0.runs.lock().unwrap().insert(key, Run { verb: Verb::Do, token, finished, task });
     }
 
-    pub(crate) fn lose_journal(&self) {
+    pub fn lose_journal(&self) {
         let (journal, incarnation) = ("another".into(), "first again".into());
         *self.0.past.lock().unwrap() = vec![AgentIdentity { journal, incarnation, generation: 1 }];
     }
 
     /// Pretends that the agent was killed and started again with its journal.
-    pub(crate) fn restart(&self, incarnation: &str) {
+    pub fn restart(&self, incarnation: &str) {
         self.wrote(Some(incarnation));
     }
 
     /// Pretends that the agent was started on an image of its disk from before the last `writes`.
-    pub(crate) fn restore(&self, writes: usize, incarnation: &str) {
+    pub fn restore(&self, writes: usize, incarnation: &str) {
         let mut past = self.0.past.lock().unwrap();
         let left = past.len() - writes;
         past.truncate(left);
@@ -182,16 +182,16 @@ impl FakeAgent {
         past.push(next);
     }
 
-    pub(crate) fn identity(&self) -> AgentIdentity {
+    pub fn identity(&self) -> AgentIdentity {
         self.0.past.lock().unwrap().last().unwrap().clone()
     }
 
     /// The offers that it has received.
-    pub(crate) fn offers(&self) -> Vec<OfferRequest> {
+    pub fn offers(&self) -> Vec<OfferRequest> {
         self.0.offers.lock().unwrap().clone()
     }
 
-    pub(crate) fn greetings(&self) -> usize {
+    pub fn greetings(&self) -> usize {
         *self.0.greeted.lock().unwrap()
     }
 
@@ -208,12 +208,12 @@ impl FakeAgent {
         Ok(())
     }
 
-    pub(crate) fn inspected(&self, reply: InspectReply) {
+    pub fn inspected(&self, reply: InspectReply) {
         *self.0.inspect.lock().unwrap() = reply;
     }
 
     /// Adds facts about nodes of another cluster on the same host.
-    pub(crate) fn also_inspected(&self, reply: InspectReply) {
+    pub fn also_inspected(&self, reply: InspectReply) {
         let mut known = self.0.inspect.lock().unwrap();
         known.host = reply.host;
         known.nodes.extend(reply.nodes);
@@ -231,7 +231,7 @@ fn log(line: &str) -> step_event::Kind {
 }
 
 /// What a step of this kind reports when it succeeds.
-pub(crate) fn done(action: Option<&Action>) -> finished::Outcome {
+pub fn done(action: Option<&Action>) -> finished::Outcome {
     let control = ControlData { system_identifier: 7, timeline: 2, ..ControlData::default() };
     let kind = match action.and_then(|action| action.kind.clone()) {
         Some(action::Kind::CreateSlots(create)) => {

@@ -1,6 +1,7 @@
 //! For tests: certificates, and agents that follow a script instead of touching anything.
 
 mod agent;
+pub mod fixture;
 mod traffic;
 
 use std::path::Path;
@@ -9,41 +10,41 @@ use std::time::Duration;
 use jiff::Timestamp;
 use pgleap_common::tls::{Role, TlsFiles, TlsIdentity};
 
-pub(crate) use agent::{Behaviour, FakeAgent, done};
-pub(crate) use traffic::{Answer, Moved};
+pub use agent::{Behaviour, FakeAgent, done};
+pub use traffic::{Answer, Moved};
 
 use crate::raft::{Alone, Member, Raft, RaftThread};
-use crate::state::State;
+use pgleap_core::state::State;
 
 /// A CA in a directory of its own.
-pub(crate) struct Pki(tempfile::TempDir);
+pub struct Pki(tempfile::TempDir);
 
 impl Pki {
-    pub(crate) fn new() -> Pki {
+    pub fn new() -> Pki {
         let dir = tempfile::tempdir().unwrap();
         crate::pki::init(&dir.path().join("ca"), Timestamp::now()).unwrap();
         Pki(dir)
     }
 
     /// Creates a certificate and returns its directory.
-    pub(crate) fn issue(&self, role: Role, name: &str) -> std::path::PathBuf {
+    pub fn issue(&self, role: Role, name: &str) -> std::path::PathBuf {
         let out = self.0.path().join(format!("{role}-{name}"));
         crate::pki::issue(&self.0.path().join("ca"), role, name, &out, 1, &[], Timestamp::now()).unwrap();
         out
     }
 
-    pub(crate) fn identity(&self, role: Role, name: &str) -> TlsIdentity {
+    pub fn identity(&self, role: Role, name: &str) -> TlsIdentity {
         TlsFiles::in_directory(&self.issue(role, name)).load().unwrap()
     }
 }
 
 /// The only member of a group, with this data directory.
-pub(crate) fn open_raft(data_dir: &Path) -> (Raft, RaftThread) {
+pub fn open_raft(data_dir: &Path) -> (Raft, RaftThread) {
     Raft::open(data_dir, &Member::alone(1), Alone).unwrap()
 }
 
 /// Waits until the state meets the condition.
-pub(crate) async fn until(raft: &Raft, what: &str, condition: impl Fn(&State) -> bool) {
+pub async fn until(raft: &Raft, what: &str, condition: impl Fn(&State) -> bool) {
     let mut view = raft.watch();
     let reached =
         tokio::time::timeout(Duration::from_secs(20), view.wait_for(|view| condition(&view.state))).await;
@@ -53,7 +54,7 @@ pub(crate) async fn until(raft: &Raft, what: &str, condition: impl Fn(&State) ->
 }
 
 /// Checks the condition again and again until it holds. For conditions that notify nobody.
-pub(crate) async fn poll(what: &str, condition: impl Fn() -> bool) {
+pub async fn poll(what: &str, condition: impl Fn() -> bool) {
     let deadline = tokio::time::Instant::now() + Duration::from_secs(20);
     while !condition() {
         assert!(tokio::time::Instant::now() < deadline, "never came about: {what}");

@@ -18,7 +18,7 @@ static CLOCK: AtomicU64 = AtomicU64::new(0);
 
 /// What the next call of a kind does.
 #[derive(Debug, Clone)]
-pub(crate) enum Answer {
+pub enum Answer {
     Fail(&'static str),
     /// Behaves as if the agent were not there.
     Away,
@@ -34,18 +34,18 @@ pub(crate) enum Answer {
 
 /// One call that an agent received.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Moved {
-    pub(crate) at: u64,
-    pub(crate) host: String,
-    pub(crate) call: &'static str,
+pub struct Moved {
+    pub at: u64,
+    pub host: String,
+    pub call: &'static str,
     /// The pooler, balancer or side concerned.
-    pub(crate) what: String,
-    pub(crate) token: (u64, u64),
+    pub what: String,
+    pub token: (u64, u64),
 }
 
 /// What each agent records.
 #[derive(Debug, Default)]
-pub(crate) struct Traffics {
+pub struct Traffics {
     moved: Mutex<Vec<Moved>>,
     script: Mutex<HashMap<&'static str, VecDeque<Answer>>>,
     newest: Mutex<BTreeMap<String, (u64, u64)>>,
@@ -61,56 +61,56 @@ pub(crate) struct Traffics {
 
 impl FakeAgent {
     /// Adds the answers to the next calls of this kind.
-    pub(crate) fn answer(&self, call: &'static str, answers: impl IntoIterator<Item = Answer>) {
+    pub fn answer(&self, call: &'static str, answers: impl IntoIterator<Item = Answer>) {
         self.traffics().script.lock().unwrap().entry(call).or_default().extend(answers);
     }
 
-    pub(crate) fn moved(&self) -> Vec<Moved> {
+    pub fn moved(&self) -> Vec<Moved> {
         self.traffics().moved.lock().unwrap().clone()
     }
 
     /// Pretends that a coordinator of a later term has called before.
-    pub(crate) fn remember_traffic_token(&self, operation: &str, token: (u64, u64)) {
+    pub fn remember_traffic_token(&self, operation: &str, token: (u64, u64)) {
         self.traffics().newest.lock().unwrap().insert(operation.to_owned(), token);
     }
 
     /// Makes every server of this host report that it is in recovery.
-    pub(crate) fn demote(&self) {
+    pub fn demote(&self) {
         *self.traffics().standby.lock().unwrap() = true;
     }
 
     /// Makes every server of this host report that it lets clients in.
-    pub(crate) fn let_in(&self) {
+    pub fn let_in(&self) {
         *self.traffics().open.lock().unwrap() = true;
     }
 
     /// Makes every server of this host report that it keeps clients out.
-    pub(crate) fn keep_out(&self) {
+    pub fn keep_out(&self) {
         *self.traffics().fenced.lock().unwrap() = true;
     }
 
     /// Sets the side that this agent finds open.
-    pub(crate) fn sees_writer(&self, side: i32) {
+    pub fn sees_writer(&self, side: i32) {
         *self.traffics().writer.lock().unwrap() = side;
     }
 
     /// Sets what the operation's slots keep on every server of this host.
-    pub(crate) fn keeps(&self, wal: KeptWal) {
+    pub fn keeps(&self, wal: KeptWal) {
         *self.traffics().wal.lock().unwrap() = Some(wal);
     }
 
     /// Sets how every server of this host applies the other side's changes.
-    pub(crate) fn applies(&self, state: ApplyState) {
+    pub fn applies(&self, state: ApplyState) {
         *self.traffics().apply.lock().unwrap() = vec![state];
     }
 
     /// Sets the result of the latest validation on this host.
-    pub(crate) fn validated(&self, result: pgleap_proto::traffic::Comparison) {
+    pub fn validated(&self, result: pgleap_proto::traffic::Comparison) {
         *self.traffics().comparisons.lock().unwrap() = vec![result];
     }
 
     /// Leaves this host's balancer without a usable server of the new side.
-    pub(crate) fn keep_reads(&self) {
+    pub fn keep_reads(&self) {
         *self.traffics().reads_stay.lock().unwrap() = true;
     }
 

@@ -9,7 +9,7 @@ use sha2::{Digest as _, Sha256};
 use tonic::{Request, Status};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-use crate::state::sessions::Session;
+use pgleap_core::state::sessions::Session;
 
 const OPERATOR_HOURS: u32 = 24;
 pub(super) const VIEWER_HOURS: u32 = 720;

@@ -14,12 +14,12 @@ use super::actions::{Action, Order, situation};
 use super::login::{self, Visitor, digest, new_secret};
 use super::pages;
 use crate::api::{Api, Extent};
-use crate::fleet::{self, ClusterSpec, FleetSpec};
+use pgleap_core::fleet::{self, ClusterSpec, FleetSpec};
 use crate::raft::Raft;
 use crate::raft::audit::{Auditor, CHANGE, LOOK};
-use crate::state::audit::Note;
-use crate::state::sessions::Change;
-use crate::state::{Command, Rejection, State};
+use pgleap_core::state::audit::Note;
+use pgleap_core::state::sessions::Change;
+use pgleap_core::state::{Command, Rejection, State};
 
 /// The service behind the web page.
 #[derive(Debug)]

@@ -156,7 +156,7 @@ mod tests {
     #[test]
     fn the_coordinator_takes_its_fleet_file() {
         let layout = Layout::new(20, 7432);
-        let fleet = pgleap_coordinator::fleet::parse(&layout.toml(), "swarm.toml").unwrap();
+        let fleet = pgleap_core::fleet::parse(&layout.toml(), "swarm.toml").unwrap();
         assert_eq!((fleet.hosts.len(), fleet.clusters.len()), (22, 7));
         let probe = fleet.cluster(PROBE).unwrap();
         assert_eq!((probe.balancers.len(), probe.old.nodes.len()), (1, 1));

@@ -10,9 +10,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result, bail, ensure};
-use pgleap_coordinator::check::{Facts, queries};
-use pgleap_coordinator::plan::table::{self, Each, Row};
-use pgleap_coordinator::plan::{Phase, Plan, PlannedStep, bind, build};
+use pgleap_core::check::{Facts, queries};
+use pgleap_core::plan::table::{self, Each, Row};
+use pgleap_core::plan::{Phase, Plan, PlannedStep, bind, build};
 use pgleap_proto::agent::{Done, Verb, finished};
 use pgleap_proto::step::{Output, output};
 use pgleap_tests::harness::agent_rpc::StepCall;
@@ -56,7 +56,7 @@ impl Drive<'_> {
 
 /// The plan for the fleet as it is.
 async fn plan(fleet: &Fleet) -> Result<Plan> {
-    let spec = pgleap_coordinator::fleet::parse(&fleet.file.text(), "fleet.toml")?;
+    let spec = pgleap_core::fleet::parse(&fleet.file.text(), "fleet.toml")?;
     let cluster = spec.clusters.first().context("no cluster")?;
     let mut facts = Facts::default();
     for (host, request) in queries(cluster) {

@@ -8,7 +8,7 @@ use pgleap_proto::traffic::{FollowReply, FollowRequest, LeadReply, LeadRequest};
 use tokio::time::Instant;
 
 use super::{Attempt, Measured, Superseded, reach};
-use crate::state::Command;
+use pgleap_core::state::Command;
 
 /// How long the poolers may take before the source starts to follow without waiting for them.
 const PATIENCE: Duration = Duration::from_secs(1);

@@ -12,8 +12,8 @@ use tokio::time::Instant;
 
 use super::prepare::Participants;
 use super::{Attempt, Failure, Measured, Superseded, checkpoint, millis, reach};
-use crate::apply_health::{DDL, UNLOGGED};
-use crate::state::Command;
+use pgleap_core::apply_health::{DDL, UNLOGGED};
+use pgleap_core::state::Command;
 
 /// Time between `until` and `give_way` in [`Window`]: at least this, and a fifth of `hold`, but never more
 /// than half of it.

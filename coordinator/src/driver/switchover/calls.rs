@@ -13,7 +13,7 @@ use super::super::backoff::Backoff;
 use super::super::live::TrafficWait;
 use super::{Attempt, Failure, Superseded};
 use crate::explain::explain_status;
-use crate::plan::OnHost;
+use pgleap_core::plan::OnHost;
 use crate::raft::LOST_DISK;
 
 /// Wait between two calls to an agent that does not answer or cannot do it yet: the first and the longest.

@@ -14,10 +14,10 @@ use super::super::task::{self, TaskContext};
 use super::before_decision::describe_blocker;
 use super::prepare::Participants;
 use super::{Attempt, BUSY, Failure, SwitchoverTask, timing};
-use crate::plan::Side;
+use pgleap_core::plan::Side;
 use crate::raft::{ProposeError, Raft};
-use crate::state::traffic::{FencingToken, Switchover};
-use crate::state::{Command, Operation, Reply};
+use pgleap_core::state::traffic::{FencingToken, Switchover};
+use pgleap_core::state::{Command, Operation, Reply};
 
 /// What a try would meet now.
 #[derive(Debug, Default)]

@@ -18,8 +18,8 @@ use tonic::Code;
 
 use super::{Attempt, Superseded};
 use crate::explain::explain_status;
-use crate::plan::OnHost;
-use crate::state::Command;
+use pgleap_core::plan::OnHost;
+use pgleap_core::state::Command;
 
 /// Longest wait for one answer.
 const ANSWER: Duration = Duration::from_secs(5);

@@ -33,9 +33,9 @@ use tokio::time::Instant;
 
 use super::backoff::jittered;
 use super::task::TaskContext;
-use crate::plan::{OnHost, TrafficTopology};
-use crate::state::traffic::{FencingToken, Switchover};
-use crate::state::{Command, Operation, Reply, Stage, Status};
+use pgleap_core::plan::{OnHost, TrafficTopology};
+use pgleap_core::state::traffic::{FencingToken, Switchover};
+use pgleap_core::state::{Command, Operation, Reply, Stage, Status};
 
 pub(crate) use dry_run::{DryRun, dry_run};
 use turns::Turn;

@@ -14,9 +14,9 @@ use super::super::offers;
 use super::calls::AgentConnection;
 use super::turns::Turn;
 use super::{Attempt, Failure, Superseded, millis};
-use crate::apply_health::{Kind, Problem, refusal};
-use crate::plan::Side;
-use crate::state::{Command, READS};
+use pgleap_core::apply_health::{Kind, Problem, refusal};
+use pgleap_core::plan::Side;
+use pgleap_core::state::{Command, READS};
 
 /// Longest wait for an agent to prepare. Comparing and pre-setting many sequences takes a while.
 const ARM: Duration = Duration::from_secs(60);

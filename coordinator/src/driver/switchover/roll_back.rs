@@ -7,8 +7,8 @@ use tokio::time::Instant;
 
 use super::waited::Answered;
 use super::{Attempt, Superseded};
-use crate::plan::Side;
-use crate::state::Command;
+use pgleap_core::plan::Side;
+use pgleap_core::state::Command;
 
 impl Attempt<'_> {
     pub(super) async fn roll_back(&self) -> Result<(), Superseded> {

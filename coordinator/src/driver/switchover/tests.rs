@@ -13,9 +13,9 @@ use tokio::sync::watch;
 
 use super::super::tests::{Coordinator, Fixture, OP};
 use super::{Turn, delay_before_retry};
-use crate::plan::PlannedStep;
-use crate::state::traffic::LastSwitchover;
-use crate::state::{Command, Operation, READS, Side, Stage, Status};
+use pgleap_core::plan::PlannedStep;
+use pgleap_core::state::traffic::LastSwitchover;
+use pgleap_core::state::{Command, Operation, READS, Side, Stage, Status};
 use crate::testing::{Answer, Moved, poll};
 
 fn movable(fixture: &Fixture) -> Vec<PlannedStep> {

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::super::live::TrafficWait;
 use super::Attempt;
-use crate::plan::Side;
+use pgleap_core::plan::Side;
 
 /// The agents give a pooler its own settings back within this time after a try.
 const AFTER: Duration = Duration::from_millis(2500);

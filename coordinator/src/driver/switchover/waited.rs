@@ -7,7 +7,7 @@ use pgleap_proto::traffic::{ResumeReply, Waited};
 use tokio::time::Instant;
 
 use super::{Attempt, micros};
-use crate::state::Stage;
+use pgleap_core::state::Stage;
 
 /// The answer of one pooler's agent, and when it arrived. None: the host was given up.
 pub(super) type Answered = Option<(ResumeReply, Instant)>;

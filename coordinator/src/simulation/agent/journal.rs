@@ -39,7 +39,7 @@ struct Record {
 pub(super) struct FenceRecord {
     pub(super) token: Order,
     pub(super) sealed: bool,
-    pub(super) side: crate::state::Side,
+    pub(super) side: pgleap_core::state::Side,
 }
 
 /// A pause that the agent has to end.

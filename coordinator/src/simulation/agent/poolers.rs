@@ -13,7 +13,7 @@ use super::journal::{Order, Owed};
 use super::sides::{Call, side_of};
 use crate::simulation::invariants::pooler_follows_register;
 use crate::simulation::network::trip;
-use crate::state::Side;
+use pgleap_core::state::Side;
 
 /// How often the agent asks the leaders.
 const AGAIN: Duration = Duration::from_millis(100);

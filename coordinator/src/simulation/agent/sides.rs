@@ -15,7 +15,7 @@ use super::AgentModel;
 use super::journal::{FenceRecord, Order};
 use crate::simulation::sim::Shared;
 use crate::simulation::world::{Cluster, SideState};
-use crate::state::Side;
+use pgleap_core::state::Side;
 
 /// Time between two looks.
 const AGAIN: Duration = Duration::from_millis(5);

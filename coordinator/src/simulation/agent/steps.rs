@@ -13,7 +13,7 @@ use super::AgentModel;
 use crate::simulation::invariants::fence_from_log;
 use crate::simulation::sim::Shared;
 use crate::simulation::world::Effect;
-use crate::state::Verb;
+use pgleap_core::state::Verb;
 use crate::testing;
 
 /// A step that is running.

@@ -2,9 +2,9 @@
 //! writes and holds every row, and poolers point to it. After `finish` the same holds for the write owner,
 //! and everything that only two sides need is gone. Abandoned hosts are not checked.
 
-use crate::plan::Finish;
+use pgleap_core::plan::Finish;
 use crate::simulation::world::{Cluster, Effect};
-use crate::state::{Operation, Side, Status};
+use pgleap_core::state::{Operation, Side, Status};
 
 /// Checked when the log ends an operation.
 pub(in crate::simulation) fn check(operation: &Operation, cluster: &Cluster) -> Result<(), String> {

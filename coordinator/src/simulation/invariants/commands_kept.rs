@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::state::{Reply, State};
+use pgleap_core::state::{Reply, State};
 
 /// Checked whenever a member leads. (A state remembers a thousand requests; no run makes so many.)
 pub(in crate::simulation) fn check(

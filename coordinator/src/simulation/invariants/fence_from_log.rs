@@ -3,7 +3,7 @@
 //! Together this makes fencing tokens monotonic for each step and operation.
 
 use crate::simulation::ledger::{Given, Ledger};
-use crate::state::Verb;
+use pgleap_core::state::Verb;
 
 /// Checked when an agent has accepted a step's fencing token.
 pub(in crate::simulation) fn step(

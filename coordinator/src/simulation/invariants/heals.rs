@@ -2,7 +2,7 @@
 //! one side takes writes, and every member has the whole log.
 
 use crate::simulation::world::Cluster;
-use crate::state::{Operation, Side, State, Status};
+use pgleap_core::state::{Operation, Side, State, Status};
 
 /// Whether an operation only waits for a decision of its operator.
 pub(in crate::simulation) fn at_rest(operation: &Operation) -> bool {

@@ -2,7 +2,7 @@
 //! leader.
 
 use crate::raft::simulated::Applied;
-use crate::state::State;
+use pgleap_core::state::State;
 
 /// Checked when a member applies an entry that another one has applied.
 pub(in crate::simulation) fn same_entry(id: u64, known: &Applied, applied: &Applied) -> Result<(), String> {

@@ -1,7 +1,7 @@
 //! The side that takes a client's write has every row that was acknowledged before. Otherwise one of the two
 //! would be lost or applied in another order.
 
-use crate::state::Side;
+use pgleap_core::state::Side;
 
 /// Checked before each write. `rows` were acknowledged so far, and the side `has` this number of them.
 pub(in crate::simulation) fn check(side: Side, rows: u64, has: u64) -> Result<(), String> {

@@ -3,7 +3,7 @@
 //! one step is undone at a time.
 
 use crate::simulation::world::{Cluster, Effect};
-use crate::state::Verb;
+use pgleap_core::state::Verb;
 
 /// Checked when a step begins to act.
 pub(in crate::simulation) fn check(

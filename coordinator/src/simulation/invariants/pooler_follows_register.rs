@@ -1,6 +1,6 @@
 //! A pooler always resumes with the write owner, whoever ends its pause.
 
-use crate::state::Side;
+use pgleap_core::state::Side;
 
 /// Checked at each resume.
 pub(in crate::simulation) fn check(pooler: &str, to: Side, register: Side) -> Result<(), String> {

@@ -1,7 +1,7 @@
 //! A member that began with a snapshot has the same state as one that replayed the whole log (it is compared
 //! like any other member). And reading the snapshot of a state returns that state.
 
-use crate::state::State;
+use pgleap_core::state::State;
 
 /// Checked for the replayed state.
 pub(in crate::simulation) fn check(state: &State) -> Result<(), String> {

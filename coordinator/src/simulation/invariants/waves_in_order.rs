@@ -4,8 +4,8 @@
 
 use std::collections::BTreeSet;
 
-use crate::plan::Plan;
-use crate::state::{Operation, State, Status};
+use pgleap_core::plan::Plan;
+use pgleap_core::state::{Operation, State, Status};
 
 /// Checked when the log admits an operation. `before` is the state before that, `excused` the operations that
 /// an operator has excused.

@@ -5,8 +5,8 @@ use pgleap_proto::fleet::{OperationStatus, PageReply, RolloutStatus, StateCount,
 
 use super::{Refresh, badge, needs_attention, page, path, prose};
 use crate::api::seconds_left;
-use crate::codes::with_code;
-use crate::format;
+use pgleap_core::codes::with_code;
+use pgleap_core::format;
 use crate::web::actions::{has_moved, majors};
 use crate::web::login::Visitor;
 
@@ -85,7 +85,7 @@ mod tests {
     use jiff::Timestamp;
 
     use super::*;
-    use crate::state::sessions::Session;
+    use pgleap_core::state::sessions::Session;
 
     #[test]
     fn trouble_comes_first_and_its_words_stay_text() {

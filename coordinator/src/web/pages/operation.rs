@@ -7,9 +7,9 @@ use pgleap_proto::fleet::{NodeStatus, OperationStatus, PageReply, StepStatus};
 use super::pauses::pauses;
 use super::{Refresh, badge, lines, needs_attention, page, path, prose, time};
 use crate::api::seconds_left;
-use crate::codes::with_code;
-use crate::format;
-use crate::state::events::Events;
+use pgleap_core::codes::with_code;
+use pgleap_core::format;
+use pgleap_core::state::events::Events;
 use crate::web::actions::{Action, has_moved};
 use crate::web::login::Visitor;
 

@@ -5,8 +5,8 @@ use pgleap_proto::fleet::{LastSwitchover, OperationStatus, TrySwitchoverReply};
 use pgleap_proto::traffic::Timing;
 
 use super::time;
-use crate::codes::with_code;
-use crate::format;
+use pgleap_core::codes::with_code;
+use pgleap_core::format;
 
 /// The parts of a pause, in their order: the name of the timing, and the words for it.
 const PARTS: [(&str, &str); 7] = [

@@ -8,7 +8,7 @@ use tonic::Status;
 
 use super::pauses::pauses;
 use super::{Refresh, lines, page, path};
-use crate::codes::{Occasion, code, with_code};
+use pgleap_core::codes::{Occasion, code, with_code};
 use crate::web::actions::{Action, acceptable, situation};
 use crate::web::login::Visitor;
 

@@ -1,0 +1,112 @@
+//! `pgleap fleet apply` and `pgleap fleet show`; `pgleap fleet import` is in a file of its own.
+
+use std::path::{Path, PathBuf};
+
+use clap::{Args, Subcommand};
+use pgleap_proto::fleet::{ApplyFleetRequest, ShowFleetRequest};
+
+use super::client::request_id;
+use super::import::Import;
+use super::output::{Out, Tone};
+use super::{Connection, Failure, Outcome, text_file};
+use pgleap_core::fleet::{diff, parse, parse_new};
+
+#[derive(Debug, Args)]
+pub struct Fleet {
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+#[derive(Debug, Subcommand)]
+enum Verb {
+    /// Validate a fleet file and make it the active one
+    Apply {
+        /// The fleet file (TOML)
+        file: PathBuf,
+        /// Only report errors and what would change. Without a coordinator, only errors are reported
+        #[arg(long)]
+        dry_run: bool,
+    },
+    /// Print the active fleet file and whether each agent is reachable
+    Show,
+    /// Query Patroni, or PostgreSQL without Patroni, and print the cluster's section of a fleet file for
+    /// review. Needs no coordinator and changes nothing
+    Import(Import),
+}
+
+impl Fleet {
+    pub(super) async fn run(self, connection: &Connection, out: &mut Out) -> Outcome {
+        match self.verb {
+            Verb::Apply { file, dry_run: true } => try_it(connection, out, &file).await,
+            Verb::Apply { file, dry_run: false } => apply(connection, out, &file).await,
+            Verb::Show => show(connection, out).await,
+            Verb::Import(verb) => verb.run(out).await,
+        }
+    }
+}
+
+async fn apply(connection: &Connection, out: &mut Out, file: &Path) -> Outcome {
+    let toml = text_file::read(file)?;
+    let request = ApplyFleetRequest { toml, source: file.display().to_string(), request_id: request_id() };
+    let reply = connection.open().await?.apply_fleet(request).await?.into_inner();
+    if out.json {
+        return Ok(out.value(&reply)?);
+    }
+    for change in &reply.changes {
+        out.line(change)?;
+    }
+    out.talk(&format!("fleet file {} is in force (generation {})", file.display(), reply.generation));
+    Ok(())
+}
+
+async fn try_it(connection: &Connection, out: &mut Out, file: &Path) -> Outcome {
+    let toml = text_file::read(file)?;
+    let spec =
+        parse_new(&toml, &file.display().to_string()).map_err(|error| Failure::Refused(error.to_string()))?;
+    let in_force = async {
+        Ok::<_, Failure>(connection.open().await?.show_fleet(ShowFleetRequest {}).await?.into_inner())
+    };
+    let changes = match in_force.await {
+        Ok(reply) => diff(&parse(&reply.toml, "the fleet file in force").unwrap_or_default(), &spec),
+        Err(Failure::Refused(why) | Failure::Unreachable(why)) => {
+            out.talk(&format!("{}: it is sound; what it would change is not known: {why}", file.display()));
+            return Ok(());
+        }
+        Err(other) => return Err(other),
+    };
+    if out.json {
+        return Ok(out.value(&changes)?);
+    }
+    for change in &changes {
+        out.line(change)?;
+    }
+    let changed = if changes.is_empty() { "changes nothing" } else { "would change this" };
+    out.talk(&format!("{}: it is sound, and {changed}; next: pgleap fleet apply {0}", file.display()));
+    Ok(())
+}
+
+async fn show(connection: &Connection, out: &mut Out) -> Outcome {
+    let reply = connection.open().await?.show_fleet(ShowFleetRequest {}).await?.into_inner();
+    if out.json {
+        return Ok(out.value(&reply)?);
+    }
+    if reply.generation == 0 {
+        out.talk("no fleet file is in force yet; next: pgleap fleet apply FILE");
+        return Ok(());
+    }
+    out.line(reply.toml.trim_end())?;
+    out.talk("");
+    out.talk(&format!(
+        "generation {}, applied {} by {}",
+        reply.generation, reply.applied_at, reply.applied_by
+    ));
+    for agent in &reply.agents {
+        let state = if agent.reachable {
+            out.paint(Tone::Good, &format!("answers, version {}", agent.version))
+        } else {
+            out.paint(Tone::Bad, &agent.error)
+        };
+        out.talk(&format!("agent {} at {}: {state}", agent.host, agent.address));
+    }
+    Ok(())
+}

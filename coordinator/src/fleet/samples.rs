@@ -1,6 +1,0 @@
-//! Fleet files for tests.
-
-/// One cluster of two old and two new nodes.
-pub(crate) const LEDGER: &str = include_str!("golden/ledger.toml");
-/// The lines that give this cluster poolers and a balancer.
-pub(crate) const TRAFFIC: &str = include_str!("golden/traffic.toml");

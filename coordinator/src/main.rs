@@ -1,8 +1,0 @@
-//! `pgleap`: the coordinator and every operator verb.
-
-use std::process::ExitCode;
-
-fn main() -> ExitCode {
-    pgleap_common::service::no_core_dumps();
-    pgleap_coordinator::cli::main(pgleap_common::version!())
-}

@@ -1,0 +1,113 @@
+//! PURE: clients that connect to the leader without a declared pooler. Nobody leads them to the other side
+//! when the writes move.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use pgleap_proto::agent::{PoolerFacts, ServerFacts, SessionFacts};
+
+/// Younger sessions are ignored: a pooler may have been asked a moment before or after the server, and not
+/// know them.
+const YOUNG_MS: u64 = 5_000;
+
+/// Sessions that agree in everything a person would search by.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Group {
+    pub user: String,
+    /// The client's address. Empty: the unix socket.
+    from: String,
+    application: String,
+    database: String,
+}
+
+impl Group {
+    fn of(session: &SessionFacts) -> Group {
+        Group {
+            user: session.user.clone(),
+            from: session.client_addr.clone(),
+            application: session.application.clone(),
+            database: session.database.clone(),
+        }
+    }
+}
+
+impl fmt::Display for Group {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let from = if self.from.is_empty() { "the unix socket" } else { &self.from };
+        write!(f, "user \"{}\" from {from}", self.user)?;
+        if !self.application.is_empty() {
+            write!(f, ", application \"{}\"", self.application)?;
+        }
+        write!(f, ", in database \"{}\"", self.database)
+    }
+}
+
+/// Counts the client sessions that belong to no pooler, by group. None: a pooler cannot say which sessions it
+/// owns, because it is a hook, does not answer, or has an agent that does not know the question.
+pub fn direct_clients(
+    server: &ServerFacts,
+    poolers: &[PoolerFacts],
+    declared: usize,
+) -> Option<BTreeMap<Group, usize>> {
+    if poolers.len() < declared || poolers.iter().any(|pooler| !pooler.unknown.is_empty()) {
+        return None;
+    }
+    let pooled: BTreeSet<i32> =
+        poolers.iter().flat_map(|pooler| pooler.server_pids.iter().copied()).collect();
+    let ways: BTreeSet<(&str, &str)> = server
+        .sessions
+        .iter()
+        .filter(|session| pooled.contains(&session.pid))
+        .map(|session| (session.user.as_str(), session.client_addr.as_str()))
+        .collect();
+    let is_direct = |session: &&SessionFacts| {
+        let way = (session.user.as_str(), session.client_addr.as_str());
+        !pooled.contains(&session.pid) && (session.age_ms >= YOUNG_MS || !ways.contains(&way))
+    };
+    let mut groups = BTreeMap::new();
+    for session in server.sessions.iter().filter(is_direct) {
+        *groups.entry(Group::of(session)).or_default() += 1;
+    }
+    Some(groups)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn whoever_no_pooler_knows_is_direct() {
+        let session = |pid, user: &str, from: &str, age_ms| SessionFacts {
+            pid,
+            user: user.into(),
+            client_addr: from.into(),
+            age_ms,
+            ..SessionFacts::default()
+        };
+        let sessions = vec![
+            session(1, "app", "10.0.0.1", 60_000),
+            // Opened by the pooler since it was asked.
+            session(2, "app", "10.0.0.1", 10),
+            // As old as the pooler's own, from its host, and not its own.
+            session(3, "app", "10.0.0.1", 60_000),
+            session(4, "bill", "10.0.0.9", 10),
+            session(5, "bill", "10.0.0.9", 60_000),
+        ];
+        let server = ServerFacts { sessions, ..ServerFacts::default() };
+        let pooler = PoolerFacts { server_pids: vec![1], ..PoolerFacts::default() };
+        let found = direct_clients(&server, std::slice::from_ref(&pooler), 1).unwrap();
+        let told: Vec<(String, usize)> =
+            found.into_iter().map(|(group, count)| (group.to_string(), count)).collect();
+        assert_eq!(
+            told,
+            [
+                ("user \"app\" from 10.0.0.1, in database \"\"".to_owned(), 1),
+                ("user \"bill\" from 10.0.0.9, in database \"\"".to_owned(), 2)
+            ]
+        );
+        let hook = PoolerFacts { unknown: "a hook".into(), ..pooler.clone() };
+        assert_eq!(direct_clients(&server, &[hook], 1), None);
+        assert_eq!(direct_clients(&server, &[], 1), None, "an agent that knows no such question");
+        assert_eq!(direct_clients(&server, &[], 0).map(|found| found.values().sum::<usize>()), Some(5));
+    }
+}

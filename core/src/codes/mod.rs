@@ -1,0 +1,238 @@
+//! Chooses the code to show for an error, and explains each code. `catalogue.toml` has the explanations.
+//!
+//! An error gets its [`Code`] where it is raised. Records and agents of releases 66cae84 and d7a66c2 have only
+//! a text, which is matched against the catalogue's `texts`.
+
+#[cfg(test)]
+mod runbook;
+#[cfg(test)]
+mod tests;
+
+use std::sync::LazyLock;
+
+use pgleap_proto::{Code, Diagnostic};
+use serde::Deserialize;
+
+/// Where a message comes up. The same words want another answer in a step than in a switchover.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Occasion<'a> {
+    /// A finding of this check.
+    Check(&'a str),
+    /// This verb was refused.
+    Command(&'a str),
+    /// This step waits or has failed.
+    Step(&'a str),
+    /// A step of `cancel` or `finish` waits or has failed.
+    Ending,
+    /// The whole operation waits, needs attention or has stopped.
+    Operation,
+    /// A try of a switchover has failed.
+    Try,
+    /// Taking a try back waits for a host.
+    Undoing,
+    /// A decided switchover waits for a host.
+    Decided,
+}
+
+/// One table of the runbook.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Table {
+    /// The heading above it.
+    pub section: String,
+    /// Its occasions.
+    on: Vec<String>,
+    /// Occasions for which it counts if their own tables do not know the message.
+    #[serde(default)]
+    also: Vec<String>,
+    /// What to look at.
+    pub look: String,
+    entry: Vec<Entry>,
+}
+
+/// One code. Its prose is Markdown.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Entry {
+    /// `PGL-2101`.
+    pub code: String,
+    /// Codes that are shown as this one on its occasions.
+    replaces: Vec<Code>,
+    /// The cause.
+    pub why: String,
+    /// The checks whose findings it explains.
+    pub checks: Vec<String>,
+    /// It counts only for these steps. `*`: for no command.
+    pub steps: Vec<String>,
+    /// It counts only for these verbs.
+    verbs: Vec<String>,
+    /// `…` stands for any text, and `|` marks where a message is put together. Empty: every message that no other entry knows.
+    texts: Vec<String>,
+    /// For a step: the checks that ask beforehand.
+    asked: Vec<String>,
+    /// Or why none can: a reason of `docs/design/steps.md`.
+    unasked: String,
+    /// What clients notice.
+    pub clients: String,
+    /// What to do.
+    #[serde(rename = "do")]
+    pub cure: String,
+}
+
+#[derive(Debug, Default, Deserialize)]
+struct Catalogue {
+    table: Vec<Table>,
+}
+
+const SOURCE: &str = include_str!("catalogue.toml");
+
+/// A test proves that it parses.
+static CATALOGUE: LazyLock<Catalogue> = LazyLock::new(|| toml::from_str(SOURCE).unwrap_or_default());
+
+/// Every code, in the order of the runbook.
+pub fn entries() -> impl Iterator<Item = (&'static Table, &'static Entry)> {
+    CATALOGUE.table.iter().flat_map(|table| table.entry.iter().map(move |entry| (table, entry)))
+}
+
+/// The code to show for a diagnostic: [`specific`], or else the general code of the occasion. Empty if the
+/// message is empty.
+pub fn shown(occasion: Occasion<'_>, diagnostic: &Diagnostic) -> String {
+    if !diagnostic.is_legacy() && !diagnostic.is_unspecified() && diagnostic.code().is_none() {
+        // From a later version.
+        return diagnostic.code.clone();
+    }
+    let general = || best(occasion, |entry| entry.is_general().then_some(0));
+    let code = specific(occasion, diagnostic).or_else(general);
+    code.filter(|_| !diagnostic.message.is_empty()).map(String::from).unwrap_or_default()
+}
+
+/// The code with which a diagnostic was raised, or the one that replaces it on this occasion. `None` if it
+/// has no code that applies. Only the messages of earlier releases are matched by their text.
+pub fn specific(occasion: Occasion<'_>, diagnostic: &Diagnostic) -> Option<Code> {
+    if diagnostic.is_legacy() {
+        // Further lines are evidence, or other messages.
+        let message = diagnostic.message.lines().next()?.replace('`', "");
+        return best(occasion, |entry| entry.knows(&message));
+    }
+    let code = diagnostic.code()?;
+    best(occasion, |entry| {
+        if entry.replaces.contains(&code) { Some(0) } else { (entry.code == code.to_string()).then_some(1) }
+    })
+}
+
+// TRANSITION
+/// Old.
+pub fn code(occasion: Occasion<'_>, message: &str) -> String {
+    shown(occasion, &Diagnostic::or_text(None, message))
+}
+
+/// Old.
+pub fn known_code(occasion: Occasion<'_>, message: &str) -> String {
+    specific(occasion, &Diagnostic::or_text(None, message)).map(String::from).unwrap_or_default()
+}
+// END
+
+/// A message followed by its code.
+pub fn with_code(message: &str, code: &str) -> String {
+    if code.is_empty() { message.to_owned() } else { format!("{message}  [{code}]") }
+}
+
+/// The best entry that applies to the occasion and has a score. The occasion's own tables rank first, then
+/// entries for particular steps, then the score.
+fn best(occasion: Occasion<'_>, score: impl Fn(&Entry) -> Option<usize>) -> Option<Code> {
+    let ranked = entries().filter_map(|(table, entry)| {
+        let own = has(&table.on, occasion.name());
+        if !(own || has(&table.also, occasion.name())) || !entry.counts_for(occasion) {
+            return None;
+        }
+        Some(((own, !entry.steps.is_empty(), score(entry)?, !entry.verbs.is_empty()), entry))
+    });
+    ranked.max_by_key(|(rank, _)| *rank)?.1.code.parse().ok()
+}
+
+/// What follows these words. A blank at one of their ends stands for any end of a word.
+fn after<'m>(message: &'m str, words: &str) -> Option<&'m str> {
+    message.match_indices(words.trim()).find_map(|(at, found)| {
+        let (before, rest) = (message.get(..at)?, message.get(at + found.len()..)?);
+        let within = words.starts_with(' ') && before.ends_with(char::is_alphanumeric)
+            || words.ends_with(' ') && rest.starts_with(char::is_alphanumeric);
+        (found.is_empty() || !within).then_some(rest)
+    })
+}
+
+fn has(names: &[String], name: &str) -> bool {
+    names.iter().any(|one| one == name)
+}
+
+impl Occasion<'_> {
+    fn name(self) -> &'static str {
+        match self {
+            Occasion::Check(_) => "check",
+            Occasion::Command(_) => "command",
+            Occasion::Step(_) => "step",
+            Occasion::Ending => "ending",
+            Occasion::Operation => "operation",
+            Occasion::Try => "try",
+            Occasion::Undoing => "undoing",
+            Occasion::Decided => "decided",
+        }
+    }
+}
+
+impl Table {
+    /// Whether its messages may come from any step.
+    pub fn serves_every_step(&self) -> bool {
+        has(&self.on, "step") && has(&self.also, "ending")
+    }
+
+    /// Where it stands, below the directory of the documentation.
+    pub fn link(&self) -> String {
+        format!("runbook.md#{}", anchor(&self.section))
+    }
+}
+
+/// The anchor that renderers of Markdown make from a heading.
+fn anchor(heading: &str) -> String {
+    let kept = heading.to_lowercase().replace(' ', "-");
+    kept.chars().filter(|c| c.is_alphanumeric() || matches!(c, '-' | '_')).collect()
+}
+
+impl Entry {
+    /// Whether it is the code for everything that has no other on its occasion.
+    fn is_general(&self) -> bool {
+        self.texts.is_empty()
+    }
+
+    /// Its messages in earlier releases.
+    pub fn texts(&self) -> impl Iterator<Item = String> {
+        self.texts.iter().map(|text| text.replace('|', ""))
+    }
+
+    /// How many bytes of a message its best text accounts for. None: no text fits.
+    pub fn knows(&self, message: &str) -> Option<usize> {
+        let fits = |text: String| {
+            let (mut rest, mut known) = (message, 0);
+            for words in text.split('…') {
+                rest = after(rest, words)?;
+                known += words.trim().len();
+            }
+            Some(known)
+        };
+        self.texts().filter_map(fits).max()
+    }
+
+    fn counts_for(&self, occasion: Occasion<'_>) -> bool {
+        match occasion {
+            Occasion::Check(check) => has(&self.checks, check),
+            _ if self.texts.is_empty() && !self.checks.is_empty() => false,
+            Occasion::Command(verb) => {
+                self.steps.is_empty() && (self.verbs.is_empty() || has(&self.verbs, verb))
+            }
+            _ if !self.verbs.is_empty() => false,
+            Occasion::Step(id) => {
+                self.steps.is_empty() || has(&self.steps, id.split('/').next().unwrap_or(id))
+            }
+            _ => true,
+        }
+    }
+}

@@ -1,0 +1,73 @@
+//! PURE: reads the fleet file. It turns the text into a valid specification or the full list of its faults.
+//!
+//! It never asks a host. [`crate::check`] finds out what the declared nodes really are.
+
+mod diff;
+mod error;
+mod guard;
+mod in_force;
+mod many;
+mod nodes;
+mod notify;
+mod policy;
+mod read;
+mod read_many;
+mod read_traffic;
+mod reader;
+mod rules;
+mod section;
+mod spec;
+mod suggest;
+mod traffic;
+mod waiver;
+
+pub use diff::diff;
+pub use error::{Fault, FleetError};
+pub use guard::{FreeSpace, GuardSpec};
+pub use in_force::in_force;
+pub use many::{WaveSpec, Who, WindowSpec, divide};
+pub use notify::{NotifySpec, receiver_url};
+pub use policy::{Limits, Opening, Policy, Window, Zone};
+pub use spec::{
+    ClusterSpec, DdlSpec, FleetSpec, HostSpec, LoginSpec, NewNodeSpec, NewSpec, OldNodeSpec, OldSpec,
+    OptionsSpec, PatroniSpec, TablespaceSpec, ValidateSpec,
+};
+pub use suggest::nearest;
+pub use traffic::{BalancerSpec, PoolerKind, PoolerSpec, TrafficSpec};
+pub use waiver::WaiverSpec;
+
+/// Reads and validates the fleet file in force. `source` is its name in messages.
+///
+/// # Errors
+/// All faults at once, each with line, column, key and cure.
+pub fn parse(toml: &str, source: &str) -> Result<FleetSpec, FleetError> {
+    read(toml, source, false)
+}
+
+/// Reads and validates a new fleet file. Further rules apply to it.
+///
+/// # Errors
+/// As [`parse`].
+pub fn parse_new(toml: &str, source: &str) -> Result<FleetSpec, FleetError> {
+    read(toml, source, true)
+}
+
+fn read(toml: &str, source: &str, new: bool) -> Result<FleetSpec, FleetError> {
+    let reader = reader::Reader::new(toml);
+    let spec = self::read::fleet(&reader);
+    if let Some(spec) = &spec {
+        rules::apply(spec, new, &reader);
+    }
+    let faults = reader.into_faults();
+    match spec {
+        Some(spec) if faults.is_empty() => Ok(spec),
+        _ => Err(FleetError { source: source.to_owned(), faults }),
+    }
+}
+
+#[cfg(any(test, feature = "testing"))]
+#[doc(hidden)]
+#[allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
+pub mod samples;
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,70 @@
+//! What happened in an operation, for `pgleap events`. The number of events is limited; the oldest are
+//! dropped first.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use crate::codes::{Occasion, code, known_code};
+
+/// Events kept for one operation.
+pub const EVENTS_KEPT: usize = 2000;
+
+/// One thing that happened.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Event {
+    /// Index of the log entry that caused it.
+    pub index: u64,
+    /// When, by the clock of the coordinator that proposed the entry.
+    pub at: Timestamp,
+    /// Who caused it.
+    pub by: String,
+    /// Step id. Empty: the event concerns the whole operation.
+    pub step: String,
+    /// "started", "done", "failed", ...
+    pub kind: String,
+    /// A text for people.
+    pub message: String,
+}
+
+/// The newest events, oldest first. Every change copies the operation, because readers may still hold the old
+/// one. Sharing the events with `Arc` keeps that copy cheap.
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
+pub struct Events(VecDeque<Arc<Event>>);
+
+impl Events {
+    /// Appends an event and drops the oldest one when full.
+    pub fn push(&mut self, event: Event) {
+        if self.0.len() >= EVENTS_KEPT {
+            self.0.pop_front();
+        }
+        self.0.push_back(Arc::new(event));
+    }
+
+    /// The code of one of these events. Empty: it tells of no trouble.
+    pub fn code(&self, event: &Event) -> String {
+        let step = || {
+            let ends = |one: &Event| {
+                one.index < event.index && matches!(one.kind.as_str(), "cancelling" | "finishing")
+            };
+            if self.iter().any(ends) { Occasion::Ending } else { Occasion::Step(&event.step) }
+        };
+        let occasion = match event.kind.as_str() {
+            "blocked" => return known_code(step(), &event.message),
+            "failed" => step(),
+            "try-failed" | "switchover-undone" => Occasion::Try,
+            "disturbed" | "not-ready" | "journal-lost" | "agent-forked" | "decision-taken-back" => {
+                Occasion::Operation
+            }
+            _ => return String::new(),
+        };
+        code(occasion, &event.message)
+    }
+
+    /// All events, oldest first.
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Event> {
+        self.0.iter().map(Arc::as_ref)
+    }
+}
