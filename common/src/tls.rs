@@ -16,6 +16,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::str::FromStr;
 
+use pgleap_proto::{Code, Diagnostic};
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 pub use browsers::BrowserTls;
@@ -147,20 +148,19 @@ impl Peer {
             return Ok(self);
         }
         let needed = roles.iter().map(Role::to_string).collect::<Vec<_>>().join(" or ");
-        Err(tonic::Status::permission_denied(format!(
-            "{self} may not {action}: its certificate's role is {}, and {needed} is needed; \
-             issue one with `pgleap pki issue --role {}`",
-            self.role,
-            roles.first().map(Role::to_string).unwrap_or_default(),
-        )))
+        let role = roles.first().map(Role::to_string).unwrap_or_default();
+        Err(Diagnostic::new(Code::PermissionDenied, format!("permission denied: {self} may not {action}"))
+            .with_detail(format!("The certificate's role is {}, but {needed} is required.", self.role))
+            .with_hint(format!("Issue a certificate with \"pgleap pki issue --role {role}\"."))
+            .into_status(tonic::Code::PermissionDenied))
     }
 }
 
 /// Why a certificate, key or role cannot be used.
 #[derive(Debug, thiserror::Error)]
+#[error("{}", self.diagnostic())]
 pub enum TlsError {
     /// A file could not be read.
-    #[error("{path}: {source}; issue it with `pgleap pki issue`, or name its directory with --tls-dir")]
     Read {
         /// The file.
         path: PathBuf,
@@ -168,7 +168,6 @@ pub enum TlsError {
         source: std::io::Error,
     },
     /// A file does not contain what it should.
-    #[error("{path} cannot be used: {why}; issue it anew with `pgleap pki issue`")]
     Unusable {
         /// The file.
         path: PathBuf,
@@ -176,7 +175,6 @@ pub enum TlsError {
         why: String,
     },
     /// Others can read the key.
-    #[error("{path} has mode {mode:03o}, so others can read the key; run `chmod 600 {path}`")]
     Exposed {
         /// The file.
         path: PathBuf,
@@ -184,6 +182,18 @@ pub enum TlsError {
         mode: u32,
     },
     /// A certificate does not name its holder, or the name is unknown.
-    #[error("certificate: {0}")]
     Role(String),
+}
+
+impl TlsError {
+    /// Its code and texts.
+    pub fn diagnostic(&self) -> Diagnostic {
+        match self {
+            Self::Read { path, source } => Diagnostic::new(Code::InvalidClientCertificate, format!("could not read {}: {source}", path.display())).with_hint("Issue a certificate with \"pgleap pki issue\", or specify its directory with \
+                     --tls-dir."),
+            Self::Unusable { path, why } => Diagnostic::new(Code::InvalidClientCertificate, format!("could not use {}: {why}", path.display())).with_hint("Issue a new certificate with \"pgleap pki issue\"."),
+            Self::Exposed { path, mode } => Diagnostic::unspecified(format!("private key {} has mode {mode:03o}, so other users can read it", path.display())).with_hint(format!("Run \"chmod 600 {}\".", path.display())),
+            Self::Role(why) => Diagnostic::unspecified(format!("invalid certificate: {why}")),
+        }
+    }
 }

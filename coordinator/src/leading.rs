@@ -10,6 +10,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use http_body_util::{BodyExt as _, Full};
 use pgleap_common::tls::{self, Role, TlsIdentity};
+use pgleap_proto::{Code, Diagnostic};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 use tonic::body::Body;
@@ -20,14 +21,14 @@ use crate::explain::explain;
 use crate::raft::LEADER_KEY;
 
 /// Longest wait for one coordinator to accept a connection.
-const CONNECT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a request looks for a leader. An election takes about a second.
-const PATIENCE: Duration = Duration::from_secs(15);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time between two rounds over all coordinators.
-const AGAIN: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The client gives up a coordinator that is silent for the sum of these two times.
-const KEEPALIVE: Duration = Duration::from_secs(3);
-const KEEPALIVE_ANSWER: Duration = Duration::from_secs(5);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The connection to the coordinators. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -43,12 +44,12 @@ struct Group {
 
 impl Leading {
     /// Connects when the first request is sent.
-    pub(crate) fn lazy(addresses: Vec<String>, identity: TlsIdentity) -> Leading {
+    pub fn lazy(addresses: Vec<String>, identity: TlsIdentity) -> Leading {
         Leading(Arc::new(Group { addresses, identity, current: Mutex::default() }))
     }
 
     /// Connects to the first coordinator that answers.
-    pub(crate) async fn open(addresses: Vec<String>, identity: TlsIdentity) -> Result<Leading, String> {
+    pub async fn open(addresses: Vec<String>, identity: TlsIdentity) -> Result<Leading, Diagnostic> {
         let group = Group { addresses, identity, current: Mutex::default() };
         let mut tried = Vec::new();
         for address in &group.addresses {
@@ -60,24 +61,22 @@ impl Leading {
                 Err(error) => tried.push(format!("{address}: {error}")),
             }
         }
-        Err(format!(
-            "no coordinator answers ({}); is `pgleap serve` running there, and does --coordinator name it?",
-            tried.join("; ")
-        ))
+        Err(Diagnostic::new(Code::NoCoordinator, format!("could not connect to a coordinator ({})", tried.join("; ")))
+            .with_hint("Check that \"pgleap serve\" is running, and that --coordinator has its address."))
     }
 }
 
 impl Group {
     async fn connect(&self, address: &str) -> Result<Channel, String> {
         let endpoint = tls::endpoint(address)
-            .map_err(|e| format!("this is no host:port ({})", explain(&e)))?
-            .connect_timeout(CONNECT)
-            .http2_keep_alive_interval(KEEPALIVE)
-            .keep_alive_timeout(KEEPALIVE_ANSWER);
+            .map_err(|e| format!("invalid address, expected host:port ({})", explain(&e)))?
+            .connect_timeout(CONNECT_TIMEOUT)
+            .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
+            .keep_alive_timeout(KEEPALIVE_TIMEOUT);
         // The TLS handshake may hang, so limit it, too.
-        let late = |_| format!("no answer within {} s", CONNECT.as_secs());
+        let late = |_| format!("no response within {} s", CONNECT_TIMEOUT.as_secs());
         let connecting = self.identity.connect(&endpoint, Role::Coordinator, "");
-        timeout(CONNECT, connecting).await.map_err(late)?.map_err(|e| explain(&e))
+        timeout(CONNECT_TIMEOUT, connecting).await.map_err(late)?.map_err(|e| explain(&e))
     }
 
     fn stay(&self, with: Option<(String, Channel)>) {
@@ -88,9 +87,9 @@ impl Group {
         self.current.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Sends the request until a coordinator that may answer it does, or [`PATIENCE`] ends.
+    /// Sends the request until a coordinator that may answer it does, or [`LEADER_TIMEOUT`] ends.
     async fn send(&self, parts: http::request::Parts, body: Bytes) -> Result<http::Response<Body>, Status> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + LEADER_TIMEOUT;
         let (mut turn, mut hops) = (0, 0);
         let mut hint: Option<String> = None;
         loop {
@@ -138,9 +137,10 @@ impl Group {
             };
             self.stay(None);
             if Instant::now() >= deadline {
-                return Err(Status::unavailable(format!("{why}; no other coordinator answers")));
+                let error = Diagnostic::new(Code::CoordinatorBusy, format!("no coordinator is available: {why}"));
+                return Err(error.into_status(tonic::Code::Unavailable));
             }
-            sleep(AGAIN).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 }

@@ -11,6 +11,10 @@ use crate::{Code, Diagnostic};
 /// The value of [`Diagnostic::code`] for an error that has no code of its own.
 const UNSPECIFIED: &str = "unspecified";
 
+/// A status travels in headers, whose size peers limit. Above this size, its details omit the texts, which
+/// its message has anyway.
+const MAX_STATUS_DETAILS_BYTES: usize = 2560;
+
 impl Diagnostic {
     /// An error with a code.
     pub fn new(code: Code, message: impl Into<String>) -> Diagnostic {
@@ -81,13 +85,23 @@ impl Diagnostic {
 
     /// A gRPC status that has the whole text as its message and the fields as its details.
     pub fn into_status(self, code: tonic::Code) -> Status {
-        Status::with_details(code, self.to_string(), self.encode_to_vec().into())
+        let text = self.to_string();
+        let fields = if self.encoded_len() <= MAX_STATUS_DETAILS_BYTES {
+            self
+        } else {
+            Diagnostic { code: self.code, sqlstate: self.sqlstate, ..Diagnostic::default() }
+        };
+        Status::with_details(code, text, fields.encode_to_vec().into())
     }
 
     /// The fields of a status from [`Diagnostic::into_status`]. `None`: the status comes from the transport or
     /// from an earlier release.
     pub fn from_status(status: &Status) -> Option<Diagnostic> {
-        Diagnostic::decode(status.details()).ok().filter(|diagnostic| !diagnostic.message.is_empty())
+        let mut fields = Diagnostic::decode(status.details()).ok().filter(|fields| *fields != Diagnostic::default())?;
+        if fields.message.is_empty() {
+            status.message().clone_into(&mut fields.message);
+        }
+        Some(fields)
     }
 }
 
@@ -149,6 +163,14 @@ mod tests {
         assert_eq!(received.code(), Some(Code::ServerDown));
         assert_eq!((&*received.detail, &*received.hint), ("It exited.", "Start it."));
         assert_eq!(Diagnostic::from_status(&Status::unavailable("no server")), None);
+    }
+
+    #[test]
+    fn long_text_is_sent_once_and_keeps_its_code() {
+        let status = server_down().with_detail("x".repeat(4000)).into_status(tonic::Code::Unavailable);
+        assert!(status.details().len() < 20);
+        let received = Diagnostic::from_status(&status).unwrap();
+        assert!(received.is(Code::ServerDown) && received.message.ends_with("x Start it."));
     }
 
     #[test]

@@ -73,7 +73,7 @@ fn check_short(group: &str) -> Result<(), String> {
     let (letters, capabilities) = letters.split_once('e').unwrap_or((letters, ""));
     for (index, letter) in letters.char_indices() {
         if !LETTERS.contains(letter) || letters[..index].contains(letter) {
-            return refuse("a letter that our own client never sends");
+            return refuse("an option that pgleap does not use");
         }
     }
     if !letters.contains('r') || !letters.contains('R') {

@@ -148,7 +148,7 @@ async fn check(hashers: Arc<Semaphore>, both: Both) -> io::Result<Checked> {
     match (both.leader, both.here) {
         (None, None) => Ok(Checked::default()),
         (Some(leader), None) => Ok(describe(&leader.root, &leader.path, "missing here")),
-        (None, Some(here)) => Ok(describe(&here.root, &here.path, "not on the leader")),
+        (None, Some(here)) => Ok(describe(&here.root, &here.path, "not on the primary")),
         (Some(leader), Some(here)) => {
             let linked = !leader.linked_to.is_empty();
             let twin = if linked { &leader.linked_to } else { &here.path };
@@ -163,8 +163,8 @@ async fn check(hashers: Arc<Semaphore>, both: Both) -> io::Result<Checked> {
                 let digest = hash_file(&hashers, here.file.clone(), method).await?;
                 if digest[..] != leader.digest[..] {
                     difference = Some(match method {
-                        Method::Whole => "content differs from the leader's".to_owned(),
-                        Method::Pages(_) => "pages differ from the leader's (hints masked)".to_owned(),
+                        Method::Whole => "content differs from the primary's".to_owned(),
+                        Method::Pages(_) => "pages differ from the primary's (hint bits masked)".to_owned(),
                     });
                 }
             }
@@ -185,27 +185,27 @@ fn attributes(leader: &ManifestEntry, here: &Found, shares: bool) -> Option<Stri
         Kind::Symlink => "a symbolic link",
     };
     if leader.kind() != here.kind {
-        return Some(format!("{} on the leader, {} here", word(leader.kind()), word(here.kind)));
+        return Some(format!("{} on the primary, {} here", word(leader.kind()), word(here.kind)));
     }
     // A symbolic link has no permissions of its own.
     if here.kind != Kind::Symlink && leader.mode != here.mode {
-        return Some(format!("mode {:04o} on the leader, {:04o} here", leader.mode, here.mode));
+        return Some(format!("mode {:04o} on the primary, {:04o} here", leader.mode, here.mode));
     }
     if leader.target != here.target {
-        return Some(format!("leads to {} on the leader, to {} here", leader.target, here.target));
+        return Some(format!("points to {} on the primary, to {} here", leader.target, here.target));
     }
     if here.kind != Kind::File {
         return None;
     }
     if leader.size != here.size {
-        return Some(format!("{} bytes on the leader, {} here", leader.size, here.size));
+        return Some(format!("{} bytes on the primary, {} here", leader.size, here.size));
     }
     match (leader.linked_to.is_empty(), shares) {
         (true, true) => {
-            Some("a copy on the leader, but shares its inode with the old cluster here".to_owned())
+            Some("a copy on the primary, but shares its inode with the old cluster here".to_owned())
         }
         (false, false) => {
-            Some(format!("shares its inode with {} on the leader, but not here", leader.linked_to))
+            Some(format!("shares its inode with {} on the primary, but not here", leader.linked_to))
         }
         _ => None,
     }
@@ -217,7 +217,7 @@ struct Verdict {
     linked: u64,
     hashed: u64,
     differing: u64,
-    told: Vec<String>,
+    reported: Vec<String>,
 }
 
 impl Verdict {
@@ -227,15 +227,15 @@ impl Verdict {
         self.hashed += u64::from(checked.hashed);
         if let Some(difference) = checked.difference {
             self.differing += 1;
-            if self.told.len() < TOLD {
-                self.told.push(difference);
+            if self.reported.len() < TOLD {
+                self.reported.push(difference);
             }
         }
     }
 
     fn output(mut self) -> VerifiedOutput {
-        if self.differing > self.told.len() as u64 {
-            self.told.push(format!("and {} more", self.differing - self.told.len() as u64));
+        if self.differing > self.reported.len() as u64 {
+            self.reported.push(format!("and {} more", self.differing - self.reported.len() as u64));
         }
         VerifiedOutput {
             // If no file was compared, nothing is proven.
@@ -243,7 +243,7 @@ impl Verdict {
             linked_files: self.linked,
             copied_files: self.files - self.linked,
             hashed_files: self.hashed,
-            differences: self.told,
+            differences: self.reported,
         }
     }
 }

@@ -69,15 +69,16 @@ pub fn place(cx: &Context, seed: &Node, node: &Node, leader: &Node, layout: &Lay
         return Err(StepError::new(
             Code::RelinkLayout,
             format!(
-                "seed and node {} lie at {} and {}, but the leader's at {} and {}: rsync can only link them when they lie \
-             at the same position to each other; cancel, correct the directories in the fleet file and apply it, start again",
+                "the seed and data directories of node {} are {} and {}, but the primary's are {} and {}",
                 node.name,
                 seed.data_dir,
                 node.data_dir,
                 layout.seed.display(),
                 layout.data.display()
             ),
-        ));
+        )
+        .with_detail("rsync can link them only if their relative position is the same on both hosts.")
+        .with_hint("Cancel the operation, correct the directories in the fleet file, apply it, and start again."));
     }
     check_directories(&here, seed_dir, data_dir)?;
     let mut transfers = vec![Transfer {
@@ -105,14 +106,17 @@ pub fn place(cx: &Context, seed: &Node, node: &Node, leader: &Node, layout: &Lay
             return Err(StepError::new(
                 Code::RelinkLayout,
                 format!(
-                    "tablespace {} of node {} should have {} in {}, as the leader's has in {}; cancel, map its \
-                 location under `tablespaces` of the node in the fleet file and apply it, start again",
+                    "tablespace {} of node {} has no directory {} in {}, which the primary has in {}",
                     space.oid,
                     node.name,
                     space.old,
                     location.display(),
                     space.location.display()
                 ),
+            )
+            .with_hint(
+                "Cancel the operation, map the location under the node's \"tablespaces\" in the fleet file, apply \
+                 it, and start again.",
             ));
         }
         transfers.push(Transfer {
@@ -137,11 +141,11 @@ fn check_directories(here: &Pair, seed: &Path, data: &Path) -> Result<()> {
                 return Ok(());
             }
             Err(StepError::new(Code::RelinkLayout, format!(
-                "{} leads through a symbolic link below {}; cancel, name the real directories in the fleet file and apply it, \
-                 start again",
+                "{} contains a symbolic link below {}",
                 path.display(),
                 here.base.display()
-            )))
+                ))
+                .with_hint("Cancel the operation, put the real directories in the fleet file, apply it, and start again."))
         })
     };
     real(seed, Path::new(&here.old))?;
@@ -152,11 +156,12 @@ fn check_directories(here: &Pair, seed: &Path, data: &Path) -> Result<()> {
         return Err(StepError::new(
             Code::RelinkLayout,
             format!(
-                "{} and {} are not on one file system, so nothing can be linked; move the new data directory",
+                "cannot create hard links, because {} and {} are on different file systems",
                 seed.display(),
                 data.display()
             ),
-        ));
+        )
+        .with_hint("Move the new data directory."));
     }
     Ok(())
 }

@@ -8,7 +8,7 @@ use std::path::{Component, Path, PathBuf};
 
 use pgleap_proto::node::{Node, TablespaceMap};
 
-use crate::error::{Result, StepError};
+use crate::error::{Code, Result, StepError};
 
 /// Two directories, and the nearest directory above both.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,12 +32,11 @@ impl Pair {
             usable(path)?;
         }
         if old.starts_with(new) || new.starts_with(old) {
-            return Err(StepError::unspecified(format!(
-                "{} and {} lie in one another; cancel, give seed and node separate directories in the fleet file and apply it, \
-                 start again",
-                old.display(),
-                new.display()
-            )));
+            return Err(StepError::new(
+                Code::RelinkLayout,
+                format!("directories {} and {} overlap", old.display(), new.display()),
+            )
+            .with_hint("Cancel the operation, choose separate directories in the fleet file, apply it, and start again."));
         }
         let shared =
             old.components().zip(new.components()).take_while(|(a, b)| a == b).map(|(a, _)| a).collect();
@@ -66,16 +65,14 @@ pub fn usable(path: &Path) -> Result<()> {
     let why = match path.to_str() {
         None => "is not valid UTF-8",
         Some(text) if text.chars().any(|c| "*?[]\\".contains(c) || c.is_control()) => {
-            "has characters that rsync would take for a pattern (* ? [ ] \\) or control characters"
+            "contains control characters, or characters that rsync treats as a pattern (* ? [ ] \\)"
         }
         Some(_) if !path.is_absolute() => "is not absolute",
         Some(_) if path.components().any(|c| matches!(c, Component::ParentDir)) => "contains \"..\"",
         Some(_) => return Ok(()),
     };
-    Err(StepError::unspecified(format!(
-        "{} {why}; cancel, choose another directory in the fleet file and apply it, start again",
-        path.display()
-    )))
+    Err(StepError::new(Code::RelinkLayout, format!("{} {why}", path.display()))
+        .with_hint("Cancel the operation, choose another directory in the fleet file, apply it, and start again."))
 }
 
 /// Where a tablespace of the leader is on the replica. Translates the path first to that of the old cluster,

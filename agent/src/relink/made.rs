@@ -20,7 +20,7 @@ pub fn is_free(directory: &Path) -> Result<bool> {
 /// # Errors
 /// When something cannot be removed.
 pub fn empty(directory: &Path) -> Result<()> {
-    let doing = || format!("emptying {}", directory.display());
+    let doing = || format!("could not empty {}", directory.display());
     for entry in std::fs::read_dir(directory).with_context(doing)? {
         let entry = entry.with_context(doing)?;
         if entry.file_name() == FILE {

@@ -92,7 +92,7 @@ fn entries(offer: Offer, percent: u32) -> impl Stream<Item = Result<ManifestEntr
         let stale = tokio::task::spawn_blocking(move || offer.stale()).await.unwrap_or_default();
         match (listed, stale) {
             (Err(error), _) => Some(Err(Status::internal(error.to_string()))),
-            (Ok(()), Some(why)) => Some(Err(Status::failed_precondition(why))),
+            (Ok(()), Some(error)) => Some(Err(error.into_status(tonic::Code::FailedPrecondition))),
             (Ok(()), None) => None,
         }
     };

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use tonic::Status;
 
 use super::arguments::{SenderRequest, Source};
-use crate::error::{Result, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
 
 /// The directories that the replicas of a leader may read. The paths contain no symbolic links.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,8 +57,8 @@ pub struct OfferedTablespace {
 pub fn file(state_dir: &Path, operation: &str) -> Result<PathBuf> {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     if operation.is_empty() || operation.starts_with('.') || !operation.chars().all(plain) {
-        return Err(crate::error::StepError::unspecified(format!(
-            "{operation:?} is no name of an operation"
+        return Err(StepError::unspecified(format!(
+            "invalid operation name {operation:?}"
         )));
     }
     Ok(state_dir.join("offers").join(format!("{operation}.json")))
@@ -89,7 +89,7 @@ impl Offer {
             crate::host::durable::private_directory(&state_dir.join("offers"))?;
             crate::host::durable::write(&path, &serde_json::to_vec_pretty(self)?)
         };
-        write().with_context(|| format!("writing {}", path.display()))
+        write().with_context(|| format!("could not write {}", path.display()))
     }
 
     /// Withdraws the offer. Succeeds if there is none.
@@ -101,24 +101,29 @@ impl Offer {
         crate::host::durable::remove(&path).with_context(|| path.display().to_string())
     }
 
-    /// Why the offer is not valid now; `None` if it is valid.
-    pub fn stale(&self) -> Option<String> {
+    /// Why the offer is invalid, if it is.
+    pub fn stale(&self) -> Option<StepError> {
         for directory in [&self.seed, &self.data] {
             if let Some(pid) = running_in(directory) {
-                return Some(format!(
-                    "a server (process {pid}) runs in {}: its files change while they would be copied; stop it",
-                    directory.display()
-                ));
+                let message = format!("a server (process {pid}) is running in {}", directory.display());
+                return Some(
+                    StepError::new(Code::RelinkDirectoryInUse, message)
+                        .with_detail("Its files would change during the copy.")
+                        .with_hint("Stop the server."),
+                );
             }
         }
         let control = self.data.join("global/pg_control");
         match control_digest(&self.data) {
             Ok(digest) if digest == self.control => None,
-            Ok(_) => Some(format!(
-                "{} has changed since the files were offered: a server ran there; replicas must be cloned anew",
-                control.display()
-            )),
-            Err(error) => Some(format!("{}: {error}", control.display())),
+            Ok(_) => Some(
+                StepError::new(
+                    Code::RelinkFilesMismatch,
+                    format!("{} has changed since the files were offered", control.display()),
+                )
+                .with_detail("A server has run in that directory, so the standbys must be cloned again."),
+            ),
+            Err(error) => Some(StepError::from_error(&error).context(control.display())),
         }
     }
 
@@ -174,7 +179,8 @@ pub fn find(state_dir: &Path, peer: &Peer, operation: &str) -> std::result::Resu
     let offer =
         Offer::load(state_dir, operation).map_err(|error| error.into_status(tonic::Code::Internal))?;
     let Some(offer) = offer else {
-        return Err(Status::not_found(format!("operation {operation} offers no files here")));
+        let message = format!("operation {operation} offers no files on this host");
+        return Err(StepError::new(Code::NoFilesOffered, message).into_status(tonic::Code::NotFound));
     };
     if !offer.readers.contains(&peer.name) {
         return Err(Status::permission_denied(format!(
@@ -182,7 +188,7 @@ pub fn find(state_dir: &Path, peer: &Peer, operation: &str) -> std::result::Resu
         )));
     }
     match offer.stale() {
-        Some(why) => Err(Status::failed_precondition(why)),
+        Some(error) => Err(error.into_status(tonic::Code::FailedPrecondition)),
         None => Ok(offer),
     }
 }

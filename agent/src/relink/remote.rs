@@ -5,17 +5,17 @@ use std::time::Duration;
 
 use pgleap_proto::agent::{ManifestEntry, ManifestRequest};
 use tokio::time::{Instant, sleep};
-use tonic::{Code, Status, Streaming};
+use tonic::{Status, Streaming};
 
 use super::offer::OfferedTablespace;
 use crate::context::Context;
-use crate::error::{Result, StepError};
+use crate::error::{Code, Result, StepError};
 use crate::peer_client;
 
 /// How long to wait for an agent that does not answer. It may be restarting.
-const PATIENCE: Duration = Duration::from_secs(120);
+const AGENT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Time between two attempts, since nothing tells when an agent is back.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The leader's agent.
 #[derive(Debug, Clone, Copy)]
@@ -43,7 +43,7 @@ pub struct Layout {
 pub fn is_lost(status: &Status) -> bool {
     matches!(
         status.code(),
-        Code::Unavailable | Code::Unknown | Code::Cancelled | Code::Aborted | Code::DeadlineExceeded
+        tonic::Code::Unavailable | tonic::Code::Unknown | tonic::Code::Cancelled | tonic::Code::Aborted | tonic::Code::DeadlineExceeded
     )
 }
 
@@ -53,7 +53,7 @@ impl Leader<'_> {
     /// # Errors
     /// When the agent refuses, or has not answered for two minutes.
     pub async fn layout(&self, cx: &Context) -> Result<Layout> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + AGENT_TIMEOUT;
         loop {
             let error = match self.try_layout(cx).await {
                 Ok(layout) => return layout,
@@ -63,13 +63,13 @@ impl Leader<'_> {
                 return Err(error);
             }
             cx.report.log("pgleap", format!("waiting: {error}"));
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
     /// Asks once. If the outer result is an error, another attempt may succeed.
     async fn try_layout(&self, cx: &Context) -> Result<Result<Layout>> {
-        let doing = "asking for the offered files";
+        let doing = "could not list the offered files";
         let request = ManifestRequest {
             operation: cx.operation.clone(),
             layout_only: true,
@@ -95,7 +95,7 @@ impl Leader<'_> {
         Ok(layout_of(&entries).ok_or_else(|| {
             StepError::new(
                 Code::RelinkTransferFailed,
-                format!("{doing} on host {}: the answer is incomplete", self.host),
+                format!("{doing} on host {}: the reply is incomplete", self.host),
             )
         }))
     }

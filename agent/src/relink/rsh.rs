@@ -48,18 +48,18 @@ pub fn rsh_main(arguments: RshArguments) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = match runtime {
         Ok(runtime) => runtime,
-        Err(error) => return said(format!("starting: {error}")),
+        Err(error) => return fail(format!("could not start: {error}")),
     };
     let result = runtime.block_on(transfer(arguments));
     // Does not wait for the threads: one may be blocked in reading standard input, and ends with the process.
     runtime.shutdown_background();
     match result {
         Ok(code) => ExitCode::from(code),
-        Err(error) => said(error.message),
+        Err(error) => fail(error.to_string()),
     }
 }
 
-fn said(message: String) -> ExitCode {
+fn fail(message: String) -> ExitCode {
     let _ = writeln!(std::io::stderr(), "pgleap-agent rsh: {message}");
     ExitCode::from(FAILED)
 }
@@ -67,7 +67,7 @@ fn said(message: String) -> ExitCode {
 /// Makes a pipe blocking. rsync gives its remote shell non-blocking pipes (pipe.c, `piped_child`), but the
 /// threads here need blocking ones.
 fn make_blocking(fd: impl AsFd) -> Result<()> {
-    let doing = || "preparing standard input and output";
+    let doing = || "could not prepare standard input and output";
     let flags = OFlag::from_bits_retain(fcntl(&fd, FcntlArg::F_GETFL).with_context(doing)?);
     fcntl(&fd, FcntlArg::F_SETFL(flags - OFlag::O_NONBLOCK)).with_context(doing)?;
     Ok(())
@@ -78,21 +78,21 @@ async fn transfer(arguments: RshArguments) -> Result<u8> {
     make_blocking(std::io::stdin())?;
     make_blocking(std::io::stdout())?;
     let RshArguments { tls_dir, agent, host, operation, command } = arguments;
-    let tls = TlsFiles::in_directory(&tls_dir).load().with_context(|| "reading the agent's certificate")?;
+    let tls = TlsFiles::in_directory(&tls_dir).load().with_context(|| "could not read the agent's certificate")?;
     let mut client = peer_client::connect(&agent, &host, &tls).await?;
     let (frames, outgoing) = mpsc::channel(FRAMES);
     let open = RsyncOpen { operation, arguments: command.into_iter().skip(1).collect() };
     let open = RsyncFrame { kind: Some(rsync_frame::Kind::Open(open)) };
-    frames.send(open).await.with_context(|| "opening the transfer")?;
+    frames.send(open).await.with_context(|| "could not open the transfer")?;
     let answer = client.rsync(ReceiverStream::new(outgoing)).await;
     let mut incoming =
-        answer.map_err(|status| peer_client::refused(&host, "reading files", &status))?.into_inner();
+        answer.map_err(|status| peer_client::refused(&host, "could not read files", &status))?.into_inner();
     std::thread::spawn(move || read_input(&frames));
     let (to_output, output) = mpsc::channel::<Vec<u8>>(FRAMES);
     let writing = tokio::task::spawn_blocking(move || write_output(output));
     let mut exit_code = None;
     while let Some(frame) = incoming.next().await {
-        let frame = frame.map_err(|status| peer_client::refused(&host, "reading files", &status))?;
+        let frame = frame.map_err(|status| peer_client::refused(&host, "could not read files", &status))?;
         match frame.kind {
             Some(rsync_frame::Kind::Data(bytes)) => {
                 if to_output.send(bytes).await.is_err() {
@@ -107,9 +107,9 @@ async fn transfer(arguments: RshArguments) -> Result<u8> {
         }
     }
     drop(to_output);
-    writing.await.with_context(|| "writing to rsync")?.with_context(|| "writing to rsync")?;
+    writing.await.with_context(|| "could not write to rsync")?.with_context(|| "could not write to rsync")?;
     let code = exit_code.ok_or_else(|| {
-        StepError::new(Code::RelinkTransferFailed, format!("host {host} broke the transfer off"))
+        StepError::new(Code::RelinkTransferFailed, format!("host {host} aborted the transfer"))
     })?;
     Ok(u8::try_from(code).unwrap_or(FAILED))
 }

@@ -18,6 +18,8 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
+use crate::error::{Code, StepError};
+
 use super::arguments;
 use super::filters::Gate;
 use super::offer::{self, Offer};
@@ -45,7 +47,7 @@ where
 {
     let first = input.next().await.transpose()?.and_then(|frame| frame.kind);
     let Some(rsync_frame::Kind::Open(open)) = first else {
-        return Err(Status::invalid_argument("the first frame has to say what is asked for"));
+        return Err(Status::invalid_argument("the first frame must open the transfer"));
     };
     let (offer, arguments) = admit(config, peer, open).await?;
     tracing::info!(%peer, operation = offer.operation, ?arguments, "serving rsync");
@@ -65,14 +67,17 @@ async fn admit(config: &AgentConfig, peer: &Peer, open: RsyncOpen) -> Result<(Of
     let (state_dir, peer) = (config.state_dir.clone(), peer.clone());
     let looked = tokio::task::spawn_blocking(move || {
         let offer = offer::find(&state_dir, &peer, &open.operation)?;
-        let refused = |why: String| format!("rsync was refused: {why}");
         let request =
-            arguments::parse(&open.arguments).map_err(|why| Status::invalid_argument(refused(why)))?;
+            arguments::parse(&open.arguments).map_err(|why| refused(tonic::Code::InvalidArgument, &why))?;
         let arguments =
-            offer.sender_arguments(&request).map_err(|why| Status::permission_denied(refused(why)))?;
+            offer.sender_arguments(&request).map_err(|why| refused(tonic::Code::PermissionDenied, &why))?;
         Ok((offer, arguments))
     });
     looked.await.map_err(|error| Status::internal(error.to_string()))?
+}
+
+fn refused(code: tonic::Code, why: &str) -> Status {
+    StepError::new(Code::RelinkTransferFailed, format!("rsync was refused: {why}")).into_status(code)
 }
 
 fn start(arguments: &[String]) -> Result<Child, Status> {
@@ -81,9 +86,9 @@ fn start(arguments: &[String]) -> Result<Child, Status> {
     command.current_dir("/").stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     command.kill_on_drop(true);
     command.spawn().map_err(|error| {
-        Status::failed_precondition(format!(
-            "rsync cannot be started on the leader's host ({error}); install it"
-        ))
+        StepError::new(Code::RelinkTransferFailed, format!("could not start rsync on the primary's host: {error}"))
+            .with_hint("Install rsync.")
+            .into_status(tonic::Code::FailedPrecondition)
     })
 }
 
@@ -113,7 +118,7 @@ where
             result = &mut feeding, if !fed => match result {
                 Ok(()) => fed = true,
                 Err(error) => {
-                    tracing::warn!(operation = offer.operation, %error, "rsync client is gone, or was refused");
+                    tracing::warn!(operation = offer.operation, %error, "rsync client disconnected or was refused");
                     // If the client is gone, nobody reads this frame.
                     let _ = frames.try_send(Err(error));
                     return;
@@ -121,13 +126,13 @@ where
             },
             _ = &mut output => break,
             () = frames.closed() => {
-                return tracing::warn!(operation = offer.operation, "rsync client is gone");
+                return tracing::warn!(operation = offer.operation, "rsync client disconnected");
             }
         }
     }
     let last = match child.wait().await {
         Ok(status) => last_frame(offer, status).await,
-        Err(error) => Err(Status::internal(format!("waiting for rsync: {error}"))),
+        Err(error) => Err(Status::internal(format!("could not wait for rsync: {error}"))),
     };
     let _ = frames.send(last).await;
 }
@@ -136,8 +141,8 @@ where
 /// were copied.
 async fn last_frame(offer: Offer, status: ExitStatus) -> Result<RsyncFrame, Status> {
     let stale = tokio::task::spawn_blocking(move || offer.stale()).await;
-    if let Some(why) = stale.map_err(|error| Status::internal(error.to_string()))? {
-        return Err(Status::failed_precondition(why));
+    if let Some(error) = stale.map_err(|error| Status::internal(error.to_string()))? {
+        return Err(error.into_status(tonic::Code::FailedPrecondition));
     }
     // 20 is rsync's own code for a signal (errcode.h, RERR_SIGNAL).
     Ok(RsyncFrame { kind: Some(rsync_frame::Kind::ExitCode(status.code().unwrap_or(20))) })
@@ -154,8 +159,7 @@ where
     while let Some(frame) = input.next().await {
         match frame?.kind {
             Some(rsync_frame::Kind::Data(bytes)) if open => {
-                let refused = |why| Status::permission_denied(format!("rsync was refused: {why}"));
-                let bytes = gate.pass(bytes).map_err(refused)?;
+                let bytes = gate.pass(bytes).map_err(|why| refused(tonic::Code::PermissionDenied, &why))?;
                 open = stdin.write_all(&bytes).await.is_ok();
             }
             Some(rsync_frame::Kind::Data(_)) => {}

@@ -32,10 +32,10 @@ const NUDGE: Duration = Duration::from_secs(2);
 /// If a slot stands still for this long, and is seen without a reader meanwhile, that counts as a strike. An
 /// apply worker that fails on a row restarts every 5 seconds, so its slot is seen both with and without a
 /// reader. While something always reads the slot, a large transaction may take any time.
-const PATIENCE: Duration = Duration::from_secs(60);
+const STALL_INTERVAL: Duration = Duration::from_secs(60);
 /// The wait ends with an error after this many strikes in a row. One lost connection during a large
 /// transaction is not a failure.
-const STRIKES: u32 = 3;
+const MAX_STALLS: u32 = 3;
 
 /// Waits by the writer's slots.
 pub struct BySlots {
@@ -62,8 +62,8 @@ impl Applied for BySlots {
             .get(database)
             .ok_or_else(|| StepError::unspecified(format!("no slot is known for database \"{database}\"")))?;
         let mut confirmed = confirmed.lock().await;
-        let mut still = Wait::of(PATIENCE);
-        let (mut unread, mut strikes) = (false, 0);
+        let mut still = Wait::of(STALL_INTERVAL);
+        let (mut unread, mut stalls) = (false, 0);
         let mut nudged: Option<Instant> = None;
         while *confirmed < lsn {
             let nudge = nudged.is_none_or(|at| at.elapsed() >= NUDGE);
@@ -75,7 +75,7 @@ impl Applied for BySlots {
                 usable(reply.slots.into_iter().find(|p| p.slot == *slot), slot, &self.writer.node.name)?;
             let now = Lsn(position.confirmed_lsn);
             if now > *confirmed {
-                (*confirmed, unread, strikes) = (now, false, 0);
+                (*confirmed, unread, stalls) = (now, false, 0);
                 still.restart();
             }
             if now >= lsn {
@@ -85,20 +85,21 @@ impl Applied for BySlots {
             if still.again().await {
                 continue;
             }
-            strikes = if unread { strikes + 1 } else { 0 };
+            stalls = if unread { stalls + 1 } else { 0 };
             still.restart();
             unread = false;
-            if strikes == STRIKES {
+            if stalls == MAX_STALLS {
                 return Err(StepError::new(
                     Code::ValidationStalled,
                     format!(
-                        "the subscription of database \"{database}\" has not moved for {} s: slot {slot} of node {} stands at {now} and \
-                     has to reach {lsn}, and was seen without a reader; look into the log of the leader that follows for the apply worker's error, \
-                     repair that and retry",
-                        STRIKES * PATIENCE.as_secs() as u32,
+                        "the subscription of database \"{database}\" has made no progress for {} s: slot \"{slot}\" on \
+                         node {} is at {now} and must reach {lsn}",
+                        MAX_STALLS * STALL_INTERVAL.as_secs() as u32,
                         self.writer.node.name
                     ),
-                ));
+                )
+                .with_detail("The slot was seen inactive.")
+                .with_hint("Fix the apply worker's error in the subscriber's server log, and retry."));
             }
         }
         Ok(())
@@ -106,20 +107,21 @@ impl Applied for BySlots {
 }
 
 fn usable(position: Option<SlotPosition>, slot: &str, node: &str) -> Result<SlotPosition> {
+    const NOT_REPLICATED: &str = "Changes cannot reach the subscriber.";
+    const START_AGAIN: &str = "Cancel the operation and start a new one.";
     match position {
         None => Err(StepError::new(
             Code::ReplicationObjectMissing,
-            format!(
-                "slot {slot} is gone from node {node}: changes since then cannot reach the other side; cancel, then start again"
-            ),
-        )),
+            format!("replication slot \"{slot}\" does not exist on node {node}"),
+            )
+            .with_detail(NOT_REPLICATED)
+            .with_hint(START_AGAIN)),
         Some(position) if position.wal_status == "lost" => Err(StepError::new(
             Code::ReplicationObjectMissing,
-            format!(
-                "slot {slot} of node {node} has lost WAL it needs (max_slot_wal_keep_size): changes cannot reach the other side; \
-             cancel, then start again"
-            ),
-        )),
+            format!("replication slot \"{slot}\" on node {node} has lost required WAL (max_slot_wal_keep_size)"),
+            )
+            .with_detail(NOT_REPLICATED)
+            .with_hint(START_AGAIN)),
         Some(position) => Ok(position),
     }
 }

@@ -5,6 +5,7 @@ use std::future::Future;
 use pgleap_proto::Lsn;
 use pgleap_proto::agent::{BucketHash, HashRowsReply, HashRowsRequest, RowHash};
 use pgleap_proto::node::Node;
+use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Row};
 
@@ -38,11 +39,11 @@ pub async fn hash_rows(request: HashRowsRequest) -> Result<HashRowsReply> {
     let node = request
         .node
         .clone()
-        .ok_or_else(|| StepError::unspecified("a request for row hashes names no node"))?;
+        .ok_or_else(|| StepError::unspecified("the request for row hashes has no node"))?;
     let lease = sessions::lease(&node, &request.database).await?;
     let doing = || {
         format!(
-            "reading row hashes of table {}.{} in database \"{}\" of node {}",
+            "could not read row hashes of table {}.{} in database \"{}\" on node {}",
             request.schema, request.table, request.database, node.name
         )
     };
@@ -55,7 +56,7 @@ pub async fn hash_rows(request: HashRowsRequest) -> Result<HashRowsReply> {
     };
     let settings = format!("SET LOCAL lock_timeout = '30s'; {settings}");
     let reader = Reader::begin(&lease, &request.schema, &request.table, &settings).await;
-    let reader = reader.map_err(|error| while_doing(doing(), refused(error)))?;
+    let reader = reader.map_err(|error| StepError::from_error(&error).context(doing()))?;
     let mut reply = within(&lease, &reader, &request, doing).await?;
     reader.end().await.with_context(doing)?;
     lease.back();
@@ -85,7 +86,7 @@ fn within<'a, D: std::fmt::Display>(
         } else {
             by_key(reader, request, &table).await
         }
-        .map_err(|error| while_doing(doing(), error))?;
+        .map_err(|error| error.context(doing()))?;
         reply.lsn = lsn.0;
         Ok(reply)
     })
@@ -149,7 +150,7 @@ async fn by_key(reader: &Reader<'_>, request: &HashRowsRequest, table: &Table) -
 
 async fn by_keys(reader: &Reader<'_>, request: &HashRowsRequest, table: &Table) -> Result<HashRowsReply> {
     if request.keys.iter().any(|key| key.column.len() != table.key.len()) {
-        return Err(StepError::unspecified("a key has another number of values than the key has columns"));
+        return Err(StepError::unspecified("the number of key values does not match the number of key columns"));
     }
     let values: Vec<&str> = (0..table.key.len())
         .flat_map(|at| request.keys.iter().filter_map(move |key| key.column.get(at).map(String::as_str)))
@@ -159,7 +160,7 @@ async fn by_keys(reader: &Reader<'_>, request: &HashRowsRequest, table: &Table) 
         read(reader, &table.by_keys(request.keys.len()), "asked int8, hash int8, version text", &values)
             .await?
     {
-        let asked = usize::try_from(get::<i64>(&row, 0)? - 1).with_context(|| "number of a key")?;
+        let asked = usize::try_from(get::<i64>(&row, 0)? - 1).with_context(|| "invalid key number")?;
         let key = request.keys.get(asked).map(|key| key.column.clone()).unwrap_or_default();
         reply.each.push(RowHash { key, count: 1, hash: get(&row, 1)?, version: get(&row, 2)? });
     }
@@ -186,9 +187,11 @@ async fn by_scan(reader: &Reader<'_>, request: &HashRowsRequest, table: &Table) 
         read(reader, &table.bucket_each(request.buckets.max(1)), "hash int8, count int8", &set).await?;
     if rows.len() > PAGE_HASHES {
         return Err(StepError::unspecified(format!(
-            "{} different rows in the buckets asked for are more than one reply holds ({PAGE_HASHES}); ask for fewer buckets",
+            "the requested buckets have {} distinct rows, more than the {PAGE_HASHES} that fit in one reply",
             rows.len()
-        )));
+        ))
+        .with_hint("Request fewer buckets.")
+        .with_sqlstate(&SqlState::PROGRAM_LIMIT_EXCEEDED));
     }
     for row in &rows {
         let (hash, count) = (get(row, 0)?, unsigned(get(row, 1)?));
@@ -225,9 +228,11 @@ async fn describe(client: &Client, request: &HashRowsRequest) -> Result<Table> {
         let column = columns.iter().find(|column| column.name == *name).cloned();
         column.ok_or_else(|| {
             StepError::unspecified(format!(
-                "table {}.{} of database \"{}\" is not there, or has no column {name}: it was changed or dropped meanwhile",
+                "table {}.{} in database \"{}\" does not exist, or has no column {name}",
                 request.schema, request.table, request.database
-            ))
+                ))
+                .with_detail("It was altered or dropped during the comparison.")
+                .with_sqlstate(&SqlState::UNDEFINED_COLUMN)
         })
     };
     let key = request.key.iter().map(of).collect::<Result<Vec<_>>>()?;
@@ -237,9 +242,11 @@ async fn describe(client: &Client, request: &HashRowsRequest) -> Result<Table> {
     }
     if columns.is_empty() && !exists(client, request).await? {
         return Err(StepError::unspecified(format!(
-            "table {}.{} of database \"{}\" is not there: it was dropped meanwhile",
+            "table {}.{} in database \"{}\" does not exist",
             request.schema, request.table, request.database
-        )));
+            ))
+            .with_detail("It was dropped during the comparison.")
+            .with_sqlstate(&SqlState::UNDEFINED_TABLE));
     }
     Ok(Table { relation: String::new(), columns, key, row_text: request.row_text })
 }
@@ -275,28 +282,16 @@ fn texts<'a>(values: impl IntoIterator<Item = &'a String>) -> Vec<(&'a (dyn ToSq
 
 /// Runs a query without a separate round trip to prepare it.
 async fn query(client: &Client, sql: &str, parameters: &[(&(dyn ToSql + Sync), Type)]) -> Result<Vec<Row>> {
-    client.query_typed(sql, parameters).await.map_err(refused)
+    client.query_typed(sql, parameters).await.map_err(|error| StepError::from_error(&error))
 }
 
 async fn read(reader: &Reader<'_>, sql: &str, columns: &str, values: &[&str]) -> Result<Vec<Row>> {
-    reader.query(sql, columns, values).await.map_err(refused)
+    reader.query(sql, columns, values).await.map_err(|error| StepError::from_error(&error))
 }
 
-/// The SQLSTATE tells the caller whether a repetition may help (a lock, a restart) or not (a missing function).
-fn refused(error: tokio_postgres::Error) -> StepError {
-    let state = error.code().map_or_else(String::new, |state| format!(" (SQLSTATE {})", state.code()));
-    match Err::<(), _>(error).with_context(|| "the server refused") {
-        Err(error) => StepError { message: error.message.clone() + &state, ..error },
-        Ok(()) => StepError::unspecified("the server refused"),
-    }
-}
-
-fn while_doing(doing: impl std::fmt::Display, error: StepError) -> StepError {
-    StepError { message: format!("{doing}: {}", error.message), ..error }
-}
 
 fn get<'r, T: tokio_postgres::types::FromSql<'r>>(row: &'r Row, at: usize) -> Result<T> {
-    row.try_get(at).with_context(|| "reading a row hash")
+    row.try_get(at).with_context(|| "could not read a row hash")
 }
 
 fn unsigned(count: i64) -> u64 {

@@ -59,7 +59,7 @@ pub async fn check(params: &CheckIndexes, report: &Reporter) -> Result<CheckedIn
         todo.iter().flat_map(|(_, indexes)| indexes).map(|index| index.table.clone()).collect();
     if let Some(pattern) = scope.unmatched(&tables) {
         return Err(StepError::unspecified(format!(
-            "no table of {} with an index is called \"{pattern}\"",
+            "no indexed table on node {} matches \"{pattern}\"",
             node.name
         )));
     }
@@ -77,7 +77,7 @@ pub async fn check(params: &CheckIndexes, report: &Reporter) -> Result<CheckedIn
             report.progress(done, total, "bytes", format!("{} indexes, {name}", output.indexes));
             let found = look(&session, installed.as_deref(), oid).await;
             let error = found.with_context(|| {
-                format!("checking index {name} in database \"{database}\" of node {}", node.name)
+                format!("could not check index {name} in database \"{database}\" on node {}", node.name)
             })?;
             done += bytes;
             output.indexes += 1;
@@ -95,7 +95,7 @@ pub async fn check(params: &CheckIndexes, report: &Reporter) -> Result<CheckedIn
 }
 
 async fn list(session: &Session, node: &Node, database: &str) -> Result<Vec<Index>> {
-    let doing = || format!("listing the indexes of database \"{database}\" of node {}", node.name);
+    let doing = || format!("could not list the indexes of database \"{database}\" on node {}", node.name);
     let mut indexes = Vec::new();
     for row in session.fetch(INDEXES, &[]).await.with_context(doing)? {
         let table = TableFacts {
@@ -116,7 +116,7 @@ async fn list(session: &Session, node: &Node, database: &str) -> Result<Vec<Inde
 
 /// The schema of the extension; `None` if the database does not have it, and it can be created.
 async fn installed_in(session: &Session, node: &Node, database: &str) -> Result<Option<String>> {
-    let doing = || format!("looking for amcheck in database \"{database}\" of node {}", node.name);
+    let doing = || format!("could not look up amcheck in database \"{database}\" on node {}", node.name);
     let row = session
         .fetch_one(
             "SELECT (SELECT n.nspname::text FROM pg_catalog.pg_extension e JOIN pg_catalog.pg_namespace n ON n.oid = e.extnamespace \
@@ -129,9 +129,10 @@ async fn installed_in(session: &Session, node: &Node, database: &str) -> Result<
     let installed: Option<String> = row.try_get(0).with_context(doing)?;
     if installed.is_none() && !row.try_get::<_, bool>(1).with_context(doing)? {
         return Err(StepError::unspecified(format!(
-            "host {} does not have the extension amcheck for PostgreSQL {}: install the package with the contributed extensions",
+            "extension \"amcheck\" is not available on host {} for PostgreSQL {}",
             node.host, node.major
-        )));
+            ))
+            .with_hint("Install the package with PostgreSQL's contrib modules."));
     }
     Ok(installed)
 }

@@ -110,7 +110,7 @@ async fn settle(job: &Job, buckets: u32, group: &[u32]) -> Result<u64, Stop> {
             };
             let count = |side: &BTreeMap<i64, u64>| side.get(hash).copied().unwrap_or(0);
             let what = match difference {
-                Difference::NotFollowing => format!("{} does not follow its changes", job.follower.node.name),
+                Difference::NotFollowing => format!("its changes do not arrive on {}", job.follower.node.name),
                 _ => format!(
                     "{} on {}, {} on {}",
                     count(&after),

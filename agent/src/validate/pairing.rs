@@ -80,27 +80,27 @@ pub fn pair(
             paired.differences.push((
                 name,
                 format!(
-                    "the table is missing on {on_follower}: it was created or renamed on {on_writer} and did not come along, or was dropped \
-                     on {on_follower}"
+                    "the table is missing on {on_follower}: it was dropped there, or its creation or renaming on \
+                     {on_writer} was not replicated"
                 ),
             ));
             continue;
         };
         if !have_the_same_columns(&facts, &twin) {
-            paired.differences.push((name, "its columns differ: it was altered on one side only".into()));
+            paired.differences.push((name, "its columns differ: it was altered in only one cluster".into()));
             continue;
         }
         if subscribed.is_some_and(|known| !known.contains(&id)) {
             paired.differences.push((
                 name.clone(),
-                "the subscription does not know the table, so its changes are skipped silently; \
-                 ALTER SUBSCRIPTION ... REFRESH PUBLICATION would bring later changes only"
+                "the table is not in the subscription, so its changes are skipped; \
+                 ALTER SUBSCRIPTION ... REFRESH PUBLICATION would replicate only later changes"
                     .into(),
             ));
         }
         if facts.generated != twin.generated {
             paired.notes.push(format!(
-                "{database}: {name}: other columns are generated on {on_follower} than on {on_writer}"
+                "{database}: {name}: the generated columns differ between {on_follower} and {on_writer}"
             ));
         }
         let way = way((on_writer, &facts), (on_follower, &twin));
@@ -109,7 +109,7 @@ pub fn pair(
         {
             paired
                 .notes
-                .push(format!("{database}: {name}: compared by whole scans instead of its key: {why}"));
+                .push(format!("{database}: {name}: compared by full scans instead of by key: {why}"));
         }
         paired.pairs.push(Pair {
             schema: facts.schema,
@@ -130,7 +130,7 @@ pub fn pair(
             paired.differences.push((name, what));
         } else {
             paired.notes.push(format!(
-                "{database}: {name}: on {on_follower} only; it belongs to extension {}, whose newer version brought it",
+                "{database}: {name}: on {on_follower} only; the newer version of extension {} added it",
                 facts.extension
             ));
         }
@@ -161,8 +161,8 @@ fn way((on_writer, writer): (&str, &TableFacts), (on_follower, follower): (&str,
     if writer.key_order != follower.key_order {
         return Way::Buckets {
             why: format!(
-                "its text sorts by another version of the collation on {on_follower} ({}) than on {on_writer} ({}), so ranges of keys \
-                 are not the same on both",
+                "the collation version of its key differs between {on_follower} ({}) and {on_writer} ({}), so key \
+                 ranges are not comparable",
                 follower.key_order, writer.key_order
             ),
         };

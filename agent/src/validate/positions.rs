@@ -8,7 +8,7 @@ use pgleap_proto::node::Node;
 use tokio_postgres::types::ToSql;
 
 use super::sessions;
-use crate::error::{Code, Result, StepError, WithContext};
+use crate::error::{Result, StepError, WithContext};
 use crate::pg::sql;
 
 const POSITION: &str = "SELECT pg_catalog.pg_is_in_recovery() AS in_recovery, (CASE WHEN pg_catalog.pg_is_in_recovery() \
@@ -34,8 +34,8 @@ pub async fn slot_positions(
     let node = request
         .node
         .clone()
-        .ok_or_else(|| StepError::unspecified("a request for slot positions names no node"))?;
-    let doing = || format!("reading the positions of logical slots of node {}", node.name);
+        .ok_or_else(|| StepError::unspecified("the request for slot positions has no node"))?;
+    let doing = || format!("could not read the positions of the logical slots on node {}", node.name);
     let lease = sessions::lease_any(&node).await?;
     let look = || async {
         let of_slots: [&(dyn ToSql + Sync); 2] = [&request.slots, &databases];
@@ -44,13 +44,11 @@ pub async fn slot_positions(
     let (mut server, mut rows) = look().await?;
     if request.nudge {
         if server.try_get("in_recovery").with_context(doing)? {
-            return Err(StepError::new(
-                Code::CleanupNoPrimary,
-                format!(
-                    "node {} is in recovery and cannot write the message that moves idle slots on; ask the primary",
-                    node.name
-                ),
-            ));
+            return Err(StepError::unspecified(format!(
+                "cannot write the message that advances idle slots, because node {} is in recovery",
+                node.name
+            ))
+            .with_hint("Send the request to the primary."));
         }
         if let Some(row) = rows.first() {
             nudge(&node, row.try_get("database").with_context(doing)?).await?;
@@ -81,7 +79,7 @@ async fn nudge(node: &Node, database: &str) -> Result<()> {
              SELECT pg_catalog.pg_logical_emit_message(true, 'pgleap', 'nudge'); COMMIT",
         )
         .await
-        .with_context(|| format!("nudging the slots of database \"{database}\" of node {}", node.name))?;
+        .with_context(|| format!("could not advance the slots of database \"{database}\" on node {}", node.name))?;
     session.back();
     Ok(())
 }

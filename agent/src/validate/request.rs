@@ -81,10 +81,9 @@ impl Compare<'_> {
             return Ok(Progress::begin(state_dir, self.operation, scope));
         }
         Progress::resume(state_dir, self.operation)?.ok_or_else(|| {
-            StepError::unspecified(
-                "there is no interrupted comparison to go on with: the last one came to its end, failed, or was ended by a switchover; \
-                 begin a new one without --resume",
-            )
+            StepError::unspecified("there is no interrupted validation to resume")
+                .with_detail("The last one completed, failed, or was canceled by a switchover.")
+                .with_hint("Start a new one without --resume.")
         })
     }
 }
@@ -94,7 +93,7 @@ pub fn examples(output: &ValidatedOutput) -> impl Iterator<Item = String> {
     output.differing.iter().flat_map(|difference| {
         let rows = match difference.rows {
             0 => String::new(),
-            rows => format!("{rows} rows: "),
+            rows => format!("{}: ", pgleap_common::units::count(rows, "row", "rows")),
         };
         let name = format!("{}: {}", difference.database, difference.table);
         difference.examples.iter().map(move |example| format!("{name}: {rows}{example}"))
@@ -156,16 +155,17 @@ pub async fn until_switchover<T>(operation: &str, work: impl Future<Output = Res
             break turn;
         }
         if !wait.again().await {
-            return Err(StepError::unspecified(
-                "the rows of this cluster are being compared already; wait for that, or end it with Ctrl-C where it was started",
-            ));
+            return Err(StepError::unspecified("a validation of this cluster is already in progress")
+                .with_hint("Wait for it, or cancel it with Ctrl-C where it was started."));
         }
     };
     tokio::select! {
         outcome = work => outcome,
-        () = turn.1.cancelled() => Err(StepError::unspecified(
-            "a switchover has begun, so the comparison was ended; compare again after it",
-        )),
+        () = turn.1.cancelled() => Err(StepError::new(
+            crate::error::Code::ValidationInterrupted,
+            "the validation was canceled because a switchover has started",
+        )
+        .with_hint("Validate again after the switchover.")),
     }
 }
 
@@ -175,6 +175,6 @@ pub fn switchover_begins(state_dir: &Path, operation: &str) {
     let running = RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
     running.iter().filter(|one| one.operation == operation).for_each(|one| one.ended.cancel());
     if let Err(error) = record::interrupt(state_dir, operation) {
-        tracing::warn!(operation, %error, "the record of an interrupted comparison is left");
+        tracing::warn!(operation, %error, "could not remove the record of an interrupted validation");
     }
 }

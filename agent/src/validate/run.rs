@@ -98,9 +98,10 @@ impl Comparison {
         match scope.unmatched(&tables) {
             None => Ok(()),
             Some(pattern) => Err(StepError::unspecified(format!(
-                "no table of {} is called \"{pattern}\"; names are written as pgleap prints them, schema.table or table, with * for any text",
+                "no table on node {} matches \"{pattern}\"",
                 self.writer.node.name
-            ))),
+            ))
+            .with_hint("Write names as pgleap prints them, schema.table or table, with * for any text.")),
         }
     }
 
@@ -148,8 +149,8 @@ impl Comparison {
             let gone = !there.contains(&name) && !differ.contains(&name);
             match error {
                 _ if gone => {
-                    tally.excuse(database, &name, "but the table is gone from both sides by now");
-                    tally.note(format!("{database}: {name}: dropped on both sides while it was compared"));
+                    tally.excuse(database, &name, "but the table was dropped in both clusters");
+                    tally.note(format!("{database}: {name}: dropped in both clusters during the comparison"));
                 }
                 Some(error) if there.contains(&name) => {
                     tally.differs(database, &name, 0, Some(format!("could not be compared: {error}")));
@@ -159,8 +160,8 @@ impl Comparison {
         }
         for (name, extension) in extensions {
             let why = format!(
-                "the table belongs to extension {extension}, which fills it itself and was updated on the new cluster; \
-                 look whether rows of yours are among them"
+                "the table belongs to extension {extension}, which populates it and was updated on the new \
+                 cluster; check whether it also contains application rows"
             );
             tally.excuse(database, &name, &why);
         }
@@ -193,10 +194,11 @@ impl Comparison {
         }
         if writer.calibration != follower.calibration {
             return Err(StepError::new(Code::HashesIncomparable, format!(
-                "nodes {} and {} print or hash the same values differently in database \"{database}\", so rows cannot be compared by \
-                 hashes; different processors' byte order or a build with other defaults do this",
+                "cannot compare rows, because nodes {} and {} print or hash equal values differently in \
+                 database \"{database}\"",
                 self.writer.node.name, self.follower.node.name
             ))
+            .with_detail("The cause can be a different byte order, or a build with other defaults.")
             .with_evidence([
                 format!("{}: {}", self.writer.node.name, writer.calibration),
                 format!("{}: {}", self.follower.node.name, follower.calibration),
@@ -259,10 +261,10 @@ impl Comparison {
         drop(running);
         for (name, mut pair) in by_buckets {
             tally.note(format!(
-                "{database}: {name}: compared by whole scans, because its key sorts otherwise on {} than on {}",
+                "{database}: {name}: compared by full scans, because its key sorts differently on {} and {}",
                 self.follower.node.name, self.writer.node.name
             ));
-            pair.way = Way::Buckets { why: "another order".into() };
+            pair.way = Way::Buckets { why: "different sort order".into() };
             let job = job(pair);
             match keyless::compare(&job).await {
                 Ok(rows) => self.note(&job, None, rows)?,
@@ -271,7 +273,7 @@ impl Comparison {
                     failed.insert(name, error);
                 }
                 Err(Stop::Disordered) => {
-                    failed.insert(name, StepError::unspecified("a table without key came out disordered"));
+                    failed.insert(name, StepError::unspecified("unexpected sort order in a table without a key"));
                 }
             }
         }

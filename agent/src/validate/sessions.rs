@@ -73,7 +73,7 @@ pub async fn lease(node: &Node, database: &str) -> Result<Lease> {
     let settings =
         [sql::PRINTED_ALIKE, SETTINGS, sql::NO_VIEWS].into_iter().chain(later).collect::<Vec<_>>().join("; ");
     session.batch_execute(&settings).await.with_context(|| {
-        format!("preparing a session for row hashes in database \"{database}\" of node {}", node.name)
+        format!("could not prepare a session for row hashes in database \"{database}\" on node {}", node.name)
     })?;
     Ok(Lease { place, session: Some(session) })
 }

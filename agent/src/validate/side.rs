@@ -12,12 +12,13 @@ use pgleap_proto::agent::{
 };
 use pgleap_proto::node::Node;
 use tokio::time::{Instant, sleep};
-use tonic::Response;
+use tokio_postgres::error::SqlState;
+use tonic::{Response, Status};
 use tonic::transport::Channel;
 
 use super::limit::RateLimit;
 use super::{hash, tables};
-use crate::error::{Result, StepError};
+use crate::error::{Code, Diagnostic, Result, StepError};
 use crate::peer_client::{self, refused};
 
 /// Reads the rows of one side.
@@ -67,17 +68,17 @@ impl Remote {
 impl Source for Remote {
     async fn tables(&self, request: TablesRequest) -> Result<TablesReply> {
         let reply = self.client.clone().tables(request).await;
-        reply.map(Response::into_inner).map_err(|status| refused(&self.host, "listing tables", &status))
+        reply.map(Response::into_inner).map_err(|status| peer_error(&self.host, "could not list tables", &status))
     }
     async fn hash_rows(&self, request: HashRowsRequest) -> Result<HashRowsReply> {
         let reply = self.client.clone().hash_rows(request).await;
-        reply.map(Response::into_inner).map_err(|status| refused(&self.host, "hashing rows", &status))
+        reply.map(Response::into_inner).map_err(|status| peer_error(&self.host, "could not hash rows", &status))
     }
     async fn slot_positions(&self, request: SlotPositionsRequest) -> Result<SlotPositionsReply> {
         let reply = self.client.clone().slot_positions(request).await;
         reply
             .map(Response::into_inner)
-            .map_err(|status| refused(&self.host, "reading slot positions", &status))
+            .map_err(|status| peer_error(&self.host, "could not read slot positions", &status))
     }
 }
 
@@ -151,8 +152,8 @@ impl Side {
     async fn again<T, F: Future<Output = Result<T>>>(&self, call: impl Fn() -> F) -> Result<T> {
         for pause in PAUSES {
             match call().await {
-                Err(error) if may_pass(&error) => {
-                    tracing::info!(%error, node = self.node.name, "reading again");
+                Err(error) if is_transient(&error) => {
+                    tracing::info!(%error, node = self.node.name, "retrying the read");
                     sleep(Duration::from_millis(pause)).await;
                 }
                 outcome => return outcome,
@@ -162,12 +163,11 @@ impl Side {
     }
 }
 
-/// Whether a repetition can help. It cannot if a table, a server or a request lacks something. Classes of
-/// SQLSTATEs: 0A not supported, 22 data, 42 syntax and names, 54 limits (PostgreSQL manual, appendix A).
-pub fn may_pass(error: &StepError) -> bool {
-    const LASTING: [&str; 9] = [
+/// Converts the error of another host's agent, so that [`is_transient`] can classify it.
+fn peer_error(host: &str, context: &str, status: &Status) -> StepError {
+    /// How agents of releases 66cae84 and d7a66c2, which send only a text, report a permanent error.
+    const RELEASED_PERMANENT: [&str; 8] = [
         "is not there",
-        "is not offered",
         "has no publication",
         "more than one reply holds",
         "invalid memory alloc",
@@ -176,7 +176,27 @@ pub fn may_pass(error: &StepError) -> bool {
         "(SQLSTATE 42",
         "(SQLSTATE 54",
     ];
-    !LASTING.iter().any(|lasting| error.message.contains(lasting))
+    let error = refused(host, context, status);
+    let released = Diagnostic::from_status(status).is_none();
+    if status.code() == tonic::Code::PermissionDenied {
+        error.with_sqlstate(&SqlState::INSUFFICIENT_PRIVILEGE)
+    } else if released && RELEASED_PERMANENT.iter().any(|text| status.message().contains(text)) {
+        error.with_sqlstate(&SqlState::FEATURE_NOT_SUPPORTED)
+    } else {
+        error
+    }
+}
+
+/// Whether a retry can succeed.
+pub fn is_transient(error: &StepError) -> bool {
+    /// SQLSTATE classes: feature not supported, data exception, syntax or access rule, program limit.
+    const PERMANENT_CLASSES: [&str; 4] = ["0A", "22", "42", "54"];
+    // PostgreSQL reports a value above 1 GB as an internal error, and does not translate those.
+    let too_large =
+        error.has_sqlstate(&SqlState::INTERNAL_ERROR) && error.message.contains("invalid memory alloc");
+    !(too_large
+        || error.is(Code::ReplicationObjectMissing)
+        || PERMANENT_CLASSES.iter().any(|class| error.sqlstate.starts_with(class)))
 }
 
 #[cfg(test)]
@@ -184,14 +204,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_missing_is_not_asked_for_again() {
-        let passes = |message: &str| may_pass(&StepError::unspecified(message));
-        assert!(!passes(
-            "reading row hashes: the server refused: db error: ERROR: no such function (SQLSTATE 42883)"
-        ));
-        assert!(passes(
-            "the server refused: db error: ERROR: canceling statement due to lock timeout (SQLSTATE 55P03)"
-        ));
-        assert!(passes("hashing rows on host db2: transport error; the connection was lost"));
+    fn only_transient_errors_are_retried() {
+        let retried = |status: Status| is_transient(&peer_error("db2", "could not hash rows", &status));
+        let with = |state: SqlState| {
+            let error = StepError::unspecified("Tabelle is not there").with_sqlstate(&state);
+            error.into_status(tonic::Code::FailedPrecondition)
+        };
+        assert!(!retried(with(SqlState::UNDEFINED_FUNCTION)));
+        assert!(retried(with(SqlState::LOCK_NOT_AVAILABLE)));
+        assert!(!retried(Status::permission_denied("")));
+        assert!(retried(Status::unavailable("transport error")));
+        assert!(!retried(Status::failed_precondition("no such function (SQLSTATE 42883)")));
+        assert!(retried(Status::failed_precondition("lock timeout (SQLSTATE 55P03)")));
     }
 }

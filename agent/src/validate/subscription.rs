@@ -23,32 +23,36 @@ pub struct Subscription {
 /// When it does not exist, is disabled (nothing would ever be applied), or does not follow exactly one
 /// publication.
 pub async fn read(node: &Node, database: &str, subscription: &str) -> Result<Subscription> {
-    let place = format!("in database \"{database}\" of node {}", node.name);
+    let place = format!("in database \"{database}\" on node {}", node.name);
     let session = sql::connect(node, database).await?;
     let found = subscriptions::find(&session, subscription).await?;
     let found = found.ok_or_else(|| {
         StepError::new(
             Code::ReplicationObjectMissing,
-            format!("there is no subscription {subscription} {place}; cancel, then start again"),
-        )
+            format!("subscription \"{subscription}\" does not exist {place}"),
+            )
+            .with_hint("Cancel the operation and start a new one.")
     })?;
     if !found.enabled {
         return Err(StepError::new(
             Code::ValidationStalled,
-            format!(
-                "subscription {subscription} {place} is disabled: nothing is applied, so nothing can be compared; an error in applying \
-             disables it (see its log), repair that, ALTER SUBSCRIPTION {subscription} ENABLE, then retry"
-            ),
-        ));
+            format!("cannot compare rows, because subscription \"{subscription}\" {place} is disabled"),
+            )
+            .with_detail("An error of the apply worker disables the subscription.")
+            .with_hint(format!(
+                "Fix the error in the server log, run ALTER SUBSCRIPTION {subscription} ENABLE, and retry."
+            )));
     }
     let publications = found.publications;
     if publications.is_empty() || publications.contains(',') {
         return Err(StepError::new(
             Code::ReplicationObjectMissing,
             format!(
-                "subscription {subscription} {place} follows \"{publications}\" instead of one publication; pgleap did not make it so: cancel, then start again"
-            ),
-        ));
+                "subscription \"{subscription}\" {place} subscribes to \"{publications}\" instead of one publication"
+                ),
+                )
+                .with_detail("It was changed outside pgleap.")
+                .with_hint("Cancel the operation and start a new one."));
     }
     let tables = relations::subscribed(&session, subscription).await?;
     let ready = tables.into_iter().filter(|(_, state)| state == "r").map(|(table, _)| table);

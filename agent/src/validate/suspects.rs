@@ -13,7 +13,7 @@ use super::hash;
 use super::pairing::{Pair, Way};
 use super::scope::Scope;
 use super::settle::{Difference, Round, Seen, Standing, Suspect};
-use super::side::{Side, may_pass};
+use super::side::{Side, is_transient};
 use super::tally::Tally;
 use crate::error::{Result, StepError};
 
@@ -71,7 +71,7 @@ impl Stop {
     /// server that is down, a lock held for minutes) stops the whole validation. Otherwise every table would
     /// wait for it again.
     pub fn reading(error: StepError) -> Stop {
-        if may_pass(&error) { Stop::Fatal(error) } else { Stop::Table(error) }
+        if is_transient(&error) { Stop::Fatal(error) } else { Stop::Table(error) }
     }
 }
 
@@ -111,7 +111,7 @@ impl Job {
         let enough = self.tally.different_rows(&self.database, &self.name()) >= ENOUGH;
         if enough {
             self.tally.note(format!(
-                "{}: {}: the comparison was cut short after {ENOUGH} differing rows; there may be more",
+                "{}: {}: the comparison stopped after {ENOUGH} differing rows; there may be more",
                 self.database,
                 self.name()
             ));
@@ -248,7 +248,7 @@ async fn moving_row(job: &Job, key: &Key) -> Result<u64, Stop> {
         return Ok(0);
     }
     let example =
-        format!("{}: its columns {} differ, while others keep changing", show(key), wrong.join(", "));
+        format!("{}: columns {} differ, while others keep changing", show(key), wrong.join(", "));
     job.tally.differs(&job.database, &job.name(), 1, Some(example));
     Ok(1)
 }
@@ -282,8 +282,8 @@ async fn report(job: &Job, key: &Key, difference: Difference, nth: u64) -> Resul
     let mut what = match difference {
         Difference::Missing => format!("missing on {follower}"),
         Difference::Extra => format!("only on {follower}"),
-        Difference::Content => format!("another content on {follower}"),
-        Difference::NotFollowing => format!("{follower} does not follow its changes"),
+        Difference::Content => format!("different content on {follower}"),
+        Difference::NotFollowing => format!("its changes do not arrive on {follower}"),
     };
     if difference == Difference::Content && nth <= NAMED {
         let wrong = wrong_columns(job, key).await?;

@@ -98,8 +98,8 @@ const MOST_SPLITS: usize = 31;
 /// When the node cannot be reached, the publication does not exist, or the server refuses.
 pub async fn tables(request: TablesRequest) -> Result<TablesReply> {
     let node =
-        request.node.clone().ok_or_else(|| StepError::unspecified("a request for tables names no node"))?;
-    let doing = || format!("listing the tables of database \"{}\" of node {}", request.database, node.name);
+        request.node.clone().ok_or_else(|| StepError::unspecified("the request for tables has no node"))?;
+    let doing = || format!("could not list the tables of database \"{}\" on node {}", request.database, node.name);
     let lease = sessions::lease(&node, &request.database).await?;
     if !request.publication.is_empty() {
         let there = lease
@@ -113,11 +113,11 @@ pub async fn tables(request: TablesRequest) -> Result<TablesReply> {
             return Err(StepError::new(
                 Code::ReplicationObjectMissing,
                 format!(
-                    "database \"{}\" of node {} has no publication {}: nothing is replicated from it; it was dropped, \
-                 or the operation was cancelled",
-                    request.database, node.name, request.publication
-                ),
-            ));
+                    "publication \"{}\" does not exist in database \"{}\" on node {}",
+                    request.publication, request.database, node.name
+                    ),
+                    )
+                    .with_detail("Nothing is replicated from it. The publication was dropped, or the operation was canceled."));
         }
     }
     let calibration: String = lease

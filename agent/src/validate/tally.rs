@@ -93,7 +93,8 @@ impl Tally {
     pub fn moving(&self, what: &str, rows: u64) {
         self.moving.fetch_add(rows, Relaxed);
         let line = format!(
-            "{what}: {rows} rows change so often that no equal pair of readings was caught; each change arrives"
+            "{what}: {} too often to be compared; all changes arrive",
+            pgleap_common::units::count(rows, "row changes", "rows change")
         );
         self.report.log("pgleap", line);
     }
@@ -137,7 +138,8 @@ impl Tally {
     pub fn excuse(&self, database: &str, table: &str, why: &str) {
         let found = self.lock().differing.remove(&(database.to_owned(), table.to_owned()));
         if let Some(difference) = found {
-            self.note(format!("{database}: {table}: {} rows differ: {why}", difference.rows));
+            let rows = pgleap_common::units::count(difference.rows, "row differs", "rows differ");
+            self.note(format!("{database}: {table}: {rows}: {why}"));
         }
     }
 
@@ -168,7 +170,7 @@ impl Tally {
         let mut message =
             format!("{tables} of {of} tables, {} parts read again; {what}", self.reread.load(Relaxed));
         if differing > 0 {
-            message.push_str(&format!("; {differing} TABLES DIFFER"));
+            message.push_str(&format!("; {}", pgleap_common::units::count(differing, "TABLE DIFFERS", "TABLES DIFFER")));
         }
         // The estimate may be too low. The progress never exceeds the expected number.
         let expected = self.expected.load(Relaxed).max(rows);

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use pgleap_proto::{Code, Diagnostic};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
@@ -47,9 +48,9 @@ impl std::fmt::Debug for Access {
 
 /// Why a REST API gave no usable answer.
 #[derive(Debug, thiserror::Error)]
+#[error("{}", self.diagnostic())]
 pub enum RestError {
     /// A file with certificates or a key cannot be used.
-    #[error("{path}: {why}; it is needed to reach Patroni's REST API over https")]
     File {
         /// The file.
         path: PathBuf,
@@ -57,7 +58,6 @@ pub enum RestError {
         why: String,
     },
     /// There is no connection, or it broke.
-    #[error("Patroni's REST API at {at} does not answer: {why}")]
     Away {
         /// Its address.
         at: String,
@@ -65,10 +65,6 @@ pub enum RestError {
         why: String,
     },
     /// Others could read the password on the way.
-    #[error(
-        "{what} at {at} needs a password, which is not sent over plain HTTP to another host: give Patroni's REST API a certificate \
-         (restapi.certfile) and name it with https://"
-    )]
     Readable {
         /// Its address.
         at: String,
@@ -76,10 +72,6 @@ pub enum RestError {
         what: String,
     },
     /// The API asks for another user, password or certificate.
-    #[error(
-        "Patroni's REST API at {at} wants to know who asks ({status}); give it the user and password of restapi.authentication, or, \
-         with 403, a client certificate (restapi.verify_client) or this host's place in restapi.allowlist"
-    )]
     Unknown {
         /// Its address.
         at: String,
@@ -87,7 +79,6 @@ pub enum RestError {
         status: StatusCode,
     },
     /// The API refused the request.
-    #[error("Patroni's REST API at {at} refused {what}: {status} {said}")]
     Refused {
         /// Its address.
         at: String,
@@ -99,7 +90,6 @@ pub enum RestError {
         said: String,
     },
     /// Something else than Patroni answers.
-    #[error("{at} does not answer {path} as Patroni does: {why}; is this the REST API's address?")]
     Strange {
         /// Its address.
         at: String,
@@ -108,6 +98,23 @@ pub enum RestError {
         /// What is wrong.
         why: String,
     },
+}
+
+impl RestError {
+    /// Its code and texts.
+    pub fn diagnostic(&self) -> Diagnostic {
+        match self {
+            Self::File { path, why } => Diagnostic::new(Code::PatroniTlsFileMissing, format!("could not use {}: {why}", path.display())).with_detail("The file is needed to connect to Patroni's REST API over HTTPS."),
+            Self::Away { at, why } => Diagnostic::new(Code::PatroniUnreachable, format!("Patroni's REST API at {at} is unreachable: {why}")),
+            Self::Readable { at, what } => Diagnostic::unspecified(format!("cannot send the password for {what} to {at} over plain HTTP")).with_hint("Configure a certificate for Patroni's REST API (restapi.certfile), and use an https:// \
+                     address."),
+            Self::Unknown { at, status } if *status == StatusCode::FORBIDDEN => Diagnostic::new(Code::PatroniReadOnly, format!("Patroni's REST API at {at} denied access ({status})")).with_hint("Configure a client certificate (restapi.verify_client), or add this host to \
+                     restapi.allowlist."),
+            Self::Unknown { at, status } => Diagnostic::new(Code::PatroniUnreachable, format!("Patroni's REST API at {at} requires authentication ({status})")).with_hint("Configure the user and password of restapi.authentication."),
+            Self::Refused { at, what, status, said } => Diagnostic::new(Code::PatroniRejected, format!("Patroni's REST API at {at} refused {what}: {status} {said}")),
+            Self::Strange { at, path, why } => Diagnostic::new(Code::WrongPatroni, format!("unexpected response to {path} from {at}: {why}")).with_hint("Check that this is the address of Patroni's REST API."),
+        }
+    }
 }
 
 /// The REST API of one member.

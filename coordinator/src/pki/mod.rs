@@ -7,6 +7,7 @@ mod files;
 
 use std::path::{Path, PathBuf};
 
+use pgleap_proto::{Code, Diagnostic};
 use jiff::{Span, Timestamp, tz::TimeZone};
 use pgleap_common::tls::{Role, URI_SCHEME, server_name};
 use rcgen::{
@@ -23,15 +24,11 @@ pub const CERTIFICATE_DAYS: u32 = 365;
 
 /// Why certificates could not be created.
 #[derive(Debug, thiserror::Error)]
+#[error("{}", self.diagnostic())]
 pub enum PkiError {
     /// The directory already contains a CA.
-    #[error(
-        "{0} exists already; a new CA would lock out every certificate issued so far. \
-         Name another directory with --dir, or remove the old CA by hand if it was never used"
-    )]
     CaExists(PathBuf),
     /// The directory contains no CA.
-    #[error("{path}: {source}; make the CA first with `pgleap pki init --dir {}`", path.parent().unwrap_or(path).display())]
     NoCa {
         /// `ca.crt` or `ca.key`.
         path: PathBuf,
@@ -39,7 +36,6 @@ pub enum PkiError {
         source: std::io::Error,
     },
     /// A file that is no CA's certificate.
-    #[error("{path}: {why}; name the ca.crt of a CA that `pgleap pki init` made")]
     NotCa {
         /// The file.
         path: PathBuf,
@@ -47,13 +43,8 @@ pub enum PkiError {
         why: String,
     },
     /// A name that a certificate cannot contain.
-    #[error(
-        "\"{0}\" cannot be the name of a holder: use letters, digits, \"-\" and \".\", at most 63 characters \
-         between dots, not beginning or ending with \"-\" (the name of an agent is its host's name in the fleet file)"
-    )]
     Name(String),
     /// A file could not be written.
-    #[error("{path}: {source}")]
     Write {
         /// The file.
         path: PathBuf,
@@ -61,11 +52,26 @@ pub enum PkiError {
         source: std::io::Error,
     },
     /// The end of the certificate's lifetime is later than a certificate can express.
-    #[error("a lifetime of {0} days cannot be expressed in a certificate; use --days between 1 and 3650")]
     Lifetime(u32),
     /// The cryptographic library reported an error.
-    #[error("making the certificate: {0}")]
     Crypto(#[from] rcgen::Error),
+}
+
+impl PkiError {
+    /// Its code and texts.
+    pub fn diagnostic(&self) -> Diagnostic {
+        match self {
+            Self::CaExists(path) => Diagnostic::new(Code::CaExists, format!("{} already exists", path.display())).with_detail("A new CA would invalidate every certificate issued so far.").with_hint("Choose another directory with --dir, or remove the old CA manually if it was never \
+                     used."),
+            Self::NoCa { path, source } => Diagnostic::unspecified(format!("could not read {}: {source}", path.display())).with_hint(format!("Create the CA first with \"pgleap pki init --dir {}\".", path.parent().unwrap_or(path).display())),
+            Self::NotCa { path, why } => Diagnostic::unspecified(format!("{}: {why}", path.display())).with_hint("Specify the ca.crt that \"pgleap pki init\" created."),
+            Self::Name(name) => Diagnostic::unspecified(format!("invalid certificate name \"{name}\"")).with_detail("A name consists of letters, digits, \"-\" and \".\". Each part between dots has at \
+                     most 63 characters, and does not start or end with \"-\".").with_hint("For an agent, use its host's name in the fleet file."),
+            Self::Write { path, source } => Diagnostic::unspecified(format!("could not write {}: {source}", path.display())),
+            Self::Lifetime(days) => Diagnostic::unspecified(format!("invalid certificate lifetime of {days} days")).with_hint("Use --days between 1 and 3650."),
+            Self::Crypto(error) => Diagnostic::unspecified(format!("could not create the certificate: {error}")),
+        }
+    }
 }
 
 /// Creates a CA: `ca.crt` and `ca.key` (0600) in `dir`.

@@ -245,7 +245,8 @@ fn shortened(status: Status) -> Status {
         return status;
     }
     let text = audit::shortened(status.message().to_owned(), bounds::MAX_REFUSAL_BYTES);
-    Status::with_metadata(status.code(), text, status.metadata().clone())
+    let details = status.details().to_vec().into();
+    Status::with_details_and_metadata(status.code(), text, details, status.metadata().clone())
 }
 
 impl Asked {

@@ -52,7 +52,7 @@ impl RaftService {
         let view = self.raft.view.borrow();
         group::admit(&view.group, view.member, self.raft.identity(), hello).map_err(|error| {
             let removed = matches!(error, MembershipError::Removed(_));
-            let mut status = Status::failed_precondition(error.to_string());
+            let mut status = error.diagnostic().into_status(tonic::Code::FailedPrecondition);
             if removed {
                 status.metadata_mut().insert(REMOVED_KEY, tonic::metadata::MetadataValue::from_static("1"));
             }

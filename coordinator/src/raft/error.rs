@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use pgleap_proto::{Code, Diagnostic};
 use pgleap_proto::raft::Member;
 use tonic::Status;
 
@@ -12,15 +13,15 @@ use pgleap_core::state::envelope::DecodeError;
 /// What to do with a data directory that lacks votes or starts which others remember
 /// (docs/design/coordinators.md).
 pub const LOST_DISK: &str = "\
-    treat its disk as lost: stop it, `pgleap members remove` it, add it again, empty the directory and start it with \
-    --join. A coordinator without others has no copy to come back from: let it begin a new group in an empty directory, run \
-    `pgleap-agent forget-group` on each host, and take back by hand what its operations have made";
+    Treat the member's disk as lost: stop it, remove it with \"pgleap members remove\", add it again, empty its \
+    directory and start it with --join. A single coordinator has no copy to recover from: start a new group in \
+    an empty directory, run \"pgleap-agent forget-group\" on each host, and undo its operations manually.";
 
 /// Why the coordinator cannot start or continue: its log is not usable.
 #[derive(Debug, thiserror::Error)]
+#[error("{}", self.diagnostic())]
 pub enum RaftError {
     /// The data directory is not usable.
-    #[error("data directory {path}: {why}")]
     DataDir {
         /// The directory.
         path: PathBuf,
@@ -28,26 +29,25 @@ pub enum RaftError {
         why: String,
     },
     /// Another process has the file.
-    #[error("{path} is in use by another `pgleap serve`; stop that one, or give this one another --data-dir")]
     Locked {
         /// The file.
         path: PathBuf,
     },
     /// This program did not write the file as it is.
-    #[error(
-        "{path} is damaged: {why}; never restore it from a copy, {lost}",
-        lost = LOST_DISK
-    )]
     Corrupted {
         /// The file.
         path: PathBuf,
         /// What was found.
         why: String,
     },
+    /// A newer version wrote the file.
+    Newer {
+        /// The file.
+        path: PathBuf,
+        /// Its format.
+        format: u64,
+    },
     /// The file belongs to another member.
-    #[error(
-        "{path} belongs to member {found}, and this is member {asked}; use that member's own data directory"
-    )]
     OtherMember {
         /// The file.
         path: PathBuf,
@@ -57,19 +57,13 @@ pub enum RaftError {
         asked: u64,
     },
     /// The member was removed from its group.
-    #[error(
-        "member {member} was removed from its group, and this data directory with it; to let it in again, `pgleap \
-         members add` it, empty the directory and start it with --join"
-    )]
     Removed {
         /// Its number.
         member: u64,
     },
     /// The snapshot contains no state.
-    #[error("a snapshot cannot be read: {0}")]
     Image(String),
     /// The disk reported an error.
-    #[error("{path}: {why}")]
     Store {
         /// The file.
         path: PathBuf,
@@ -77,7 +71,6 @@ pub enum RaftError {
         why: String,
     },
     /// A committed entry cannot be applied.
-    #[error("log entry {index}: {source}")]
     Entry {
         /// Raft index.
         index: u64,
@@ -85,54 +78,80 @@ pub enum RaftError {
         source: DecodeError,
     },
     /// A kind of change that pgleap never writes.
-    #[error(
-        "log entry {index} changes several members at once, which this pgleap never does; was it written by another program?"
-    )]
     JointChange {
         /// Raft index.
         index: u64,
     },
     /// The snapshot cannot be read.
-    #[error(transparent)]
     Snapshot(#[from] RestoreError),
     /// The state cannot be written as a snapshot.
-    #[error("the state cannot be written as a snapshot: {0}")]
     Encode(serde_json::Error),
     /// The Raft library reported an error.
-    #[error("raft: {0}")]
     Raft(#[from] raft::Error),
     /// The thread that owns the log did not start, or ended unexpectedly.
-    #[error("the thread of the replicated log: {0}")]
     Thread(String),
+}
+
+impl RaftError {
+    /// Its code and texts.
+    pub fn diagnostic(&self) -> Diagnostic {
+        match self {
+            Self::DataDir { path, why } => Diagnostic::new(Code::InvalidServeSettings, format!("data directory {}: {why}", path.display())),
+            Self::Locked { path } => Diagnostic::new(Code::InvalidServeSettings, format!("{} is in use by another \"pgleap serve\"", path.display())).with_hint("Stop that process, or use another --data-dir."),
+            Self::Corrupted { path, why } => Diagnostic::new(Code::LogCorrupt, format!("{} is corrupt: {why}", path.display())).with_hint(format!("Never restore it from a copy. {LOST_DISK}")),
+            Self::Newer { path, format } => Diagnostic::new(Code::LogTooNew, format!("{} has unsupported format {format}", path.display())).with_hint("Start the pgleap version that wrote it."),
+            Self::OtherMember { path, found, asked } => Diagnostic::new(Code::InvalidServeSettings, format!("{} belongs to member {found}, not to member {asked}", path.display())).with_hint("Use this member's own data directory."),
+            Self::Removed { member } => Diagnostic::new(Code::NotAMember, format!("member {member} was removed from its group")).with_hint("To rejoin, run \"pgleap members add\", empty the data directory and start the member \
+                     with --join."),
+            Self::Image(why) => Diagnostic::new(Code::LogFailure, format!("could not read the snapshot: {why}")),
+            Self::Store { path, why } => Diagnostic::unspecified(format!("{}: {why}", path.display())),
+            Self::Entry { index, source: source @ DecodeError::Newer { .. } } => Diagnostic::new(Code::LogTooNew, format!("could not read log entry {index}: {source}")),
+            Self::Entry { index, source } => Diagnostic::new(Code::LogFailure, format!("could not read log entry {index}: {source}")),
+            Self::JointChange { index } => Diagnostic::new(Code::LogFailure, format!("log entry {index} changes several members at once")).with_detail("pgleap never writes such an entry, so another program may have written it."),
+            Self::Snapshot(error @ RestoreError::Newer(_)) => Diagnostic::new(Code::LogTooNew, error.to_string()),
+            Self::Snapshot(error) => Diagnostic::new(Code::LogFailure, error.to_string()),
+            Self::Encode(error) => Diagnostic::unspecified(format!("could not write the snapshot: {error}")),
+            Self::Raft(error) => Diagnostic::unspecified(format!("Raft error: {error}")),
+            Self::Thread(why) => Diagnostic::new(Code::LogFailure, format!("the thread of the Raft log failed: {why}")),
+        }
+    }
 }
 
 /// Why a command was not accepted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{}", self.diagnostic())]
 pub enum ProposeError {
     /// This member does not lead. Nothing was done.
-    #[error("this coordinator does not lead{}; ask the leader, or again in a moment", leader(.0))]
     NotLeader(Option<Leader>),
     /// It lost leadership before the command was committed. The command may still take effect.
-    #[error(
-        "this coordinator lost its leadership while the command was under way, which may still take effect; \
-         see `pgleap status` whether it did, and give the command again if not"
-    )]
     Lost,
     /// The group cannot be changed like this. Nothing was done.
-    #[error(transparent)]
     Membership(#[from] MembershipError),
     /// The command was committed, and the state refused it. Nothing was changed.
-    #[error(transparent)]
     Rejected(#[from] Rejection),
     /// Too many commands are waiting. Nothing was done.
-    #[error("the coordinator is busy; try again in a moment")]
     Busy,
     /// The coordinator is stopping.
-    #[error("the coordinator is stopping; try again when it is back")]
     Stopping,
     /// The command cannot be written.
-    #[error("the command cannot be written: {0}")]
     Unwritable(String),
+}
+
+impl ProposeError {
+    /// Its code and texts.
+    pub fn diagnostic(&self) -> Diagnostic {
+        match self {
+            Self::NotLeader(Some(Leader { member, address })) if address.is_empty() => Diagnostic::unspecified("this coordinator is not the Raft leader").with_detail(format!("The leader is member {member}.")).with_hint("Connect to the leader, or try again in a moment."),
+            Self::NotLeader(Some(Leader { member, address })) => Diagnostic::unspecified("this coordinator is not the Raft leader").with_detail(format!("The leader is member {member} at {address}.")).with_hint("Connect to the leader, or try again in a moment."),
+            Self::NotLeader(None) => Diagnostic::new(Code::NoQuorum, "the coordinators have no Raft leader").with_detail("A majority of the members must be running and able to reach each other.").with_hint("Try again in a moment."),
+            Self::Lost => Diagnostic::new(Code::LeadershipLost, "this coordinator lost the Raft leadership during the command").with_detail("The command may still take effect.").with_hint("Check with \"pgleap status\", and repeat the command if it did not."),
+            Self::Membership(error) => error.diagnostic(),
+            Self::Rejected(rejection) => rejection.diagnostic(),
+            Self::Busy => Diagnostic::new(Code::CoordinatorBusy, "the coordinator is busy").with_hint("Try again in a moment."),
+            Self::Stopping => Diagnostic::new(Code::CoordinatorBusy, "the coordinator is shutting down").with_hint("Try again when it has restarted."),
+            Self::Unwritable(why) => Diagnostic::unspecified(format!("could not write the command to the Raft log: {why}")),
+        }
+    }
 }
 
 /// The member that leads.
@@ -142,16 +161,6 @@ pub struct Leader {
     pub member: u64,
     /// Its address. Empty: this member does not know it.
     pub address: String,
-}
-
-fn leader(leader: &Option<Leader>) -> String {
-    match leader {
-        Some(Leader { member, address }) if address.is_empty() => format!(" (member {member} does)"),
-        Some(Leader { member, address }) => format!(" (member {member} at {address} does)"),
-        None => {
-            " and knows of none that does (a majority of the members must be up and reach each other)".into()
-        }
-    }
 }
 
 /// Metadata key of answers that send the caller to another coordinator. The value is the leader's host:port,
@@ -174,19 +183,18 @@ impl ProposeError {
 }
 
 impl From<ProposeError> for Status {
-    /// The code is for programs, the message for people.
     fn from(error: ProposeError) -> Status {
-        let message = error.to_string();
-        let mut status = match &error {
+        let code = match &error {
             ProposeError::NotLeader(_)
             | ProposeError::Busy
             | ProposeError::Stopping
-            | ProposeError::Membership(MembershipError::UnderWay) => Status::unavailable(message),
-            ProposeError::Lost => Status::aborted(message),
-            ProposeError::Rejected(rejection) if rejection.is_not_found() => Status::not_found(message),
-            ProposeError::Rejected(_) | ProposeError::Membership(_) => Status::failed_precondition(message),
-            ProposeError::Unwritable(_) => Status::internal(message),
+            | ProposeError::Membership(MembershipError::UnderWay) => tonic::Code::Unavailable,
+            ProposeError::Lost => tonic::Code::Aborted,
+            ProposeError::Rejected(rejection) if rejection.is_not_found() => tonic::Code::NotFound,
+            ProposeError::Rejected(_) | ProposeError::Membership(_) => tonic::Code::FailedPrecondition,
+            ProposeError::Unwritable(_) => tonic::Code::Internal,
         };
+        let mut status = error.diagnostic().into_status(code);
         // The source is not sent. It tells the auditor that the log has recorded the refusal already.
         if let ProposeError::Rejected(rejection) = &error {
             status.set_source(std::sync::Arc::new(rejection.clone()));
@@ -202,52 +210,25 @@ impl From<ProposeError> for Status {
 
 /// Why the group cannot be changed, or a member is not accepted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{}", self.diagnostic())]
 pub enum MembershipError {
     /// The group has no member with this number.
-    #[error(
-        "the group has no member {0}; `pgleap members list` shows those it has, `pgleap members add --member {0} \
-         --address HOST:PORT` adds it"
-    )]
     Unknown(u64),
     /// The group has a member with this number.
-    #[error(
-        "the group has a member {} at {} already; take another number, or `pgleap members remove --member {}` first",
-        .0.id, .0.address, .0.id
-    )]
     Exists(Member),
     /// Another member has this address.
-    #[error("{} is the address of member {}; name the new member's own --address", .0.address, .0.id)]
     AddressTaken(Member),
     /// Numbers begin at 1.
-    #[error("a member's number is 1 or more")]
     Number,
     /// The group has as many members as it may have.
-    #[error(
-        "the group has as many members as it can use; three survive the loss of one, five the loss of two"
-    )]
     Full,
     /// The new member could not reach this one.
-    #[error(
-        "member {} tells others to reach it at {}, which means their own host; start it with --listen and --advertise \
-         HOST:PORT as others reach it, then add the new member", .0.id, .0.address
-    )]
     Hidden(Member),
     /// The number belongs to another data directory.
-    #[error(
-        "member {} of the group has another data directory than this; did it lose its disk? Its votes and entries \
-         would be missing unnoticed: `pgleap members remove --member {}`, add it again, and start it with an empty \
-         directory and --join", .0.id, .0.id
-    )]
     LostDisk(Member),
     /// The data directory belongs to a removed member.
-    #[error(
-        "member {0} with this data directory was removed from the group; empty the directory, add it again and --join"
-    )]
     Removed(u64),
     /// The stream is meant for another member or data directory.
-    #[error(
-        "this is member {member} with its own data directory, not the member {asked} that is expected here"
-    )]
     NotMe {
         /// The member that the sender expected.
         asked: u64,
@@ -255,16 +236,10 @@ pub enum MembershipError {
         member: u64,
     },
     /// The stream comes from another group.
-    #[error("member {0} here belongs to another group, or has not joined yet")]
     OtherGroup(u64),
     /// The leader cannot be removed.
-    #[error("member {0} leads; `pgleap members transfer --to MEMBER` first, then remove it")]
     RemovesLeader(u64),
     /// The remaining voters would have no majority.
-    #[error(
-        "without member {member}, only {up} of the other {all} voters are up, which is no majority; bring another one \
-         up or replace the lost one first"
-    )]
     NoMajority {
         /// The member to remove.
         member: u64,
@@ -274,11 +249,31 @@ pub enum MembershipError {
         up: usize,
     },
     /// Another change of the group is not finished.
-    #[error("another change of the group is under way; try again in a moment")]
     UnderWay,
     /// This member cannot lead now.
-    #[error(
-        "member {0} cannot lead now: it is not a voter that is up and caught up; see `pgleap members list`"
-    )]
     CannotLead(u64),
+}
+
+impl MembershipError {
+    /// Its code and texts.
+    pub fn diagnostic(&self) -> Diagnostic {
+        match self {
+            Self::Unknown(id) => Diagnostic::new(Code::MembershipChangeRefused, format!("the group has no member {id}")).with_hint(format!("Run \"pgleap members list\" to see the members, or add it with \"pgleap members add \
+                     --member {id} --address HOST:PORT\".")),
+            Self::Exists(Member { id, address, .. }) => Diagnostic::new(Code::MembershipChangeRefused, format!("member {id} already exists at {address}")).with_hint(format!("Use another number, or run \"pgleap members remove --member {id}\" first.")),
+            Self::AddressTaken(Member { id, address, .. }) => Diagnostic::new(Code::MembershipChangeRefused, format!("{address} is the address of member {id}")).with_hint("Specify the new member's own --address."),
+            Self::Number => Diagnostic::new(Code::MembershipChangeRefused, "a member number must be at least 1"),
+            Self::Full => Diagnostic::new(Code::MembershipChangeRefused, "the group has the maximum number of members").with_detail("Three members tolerate one failure, and five tolerate two."),
+            Self::Hidden(Member { id, address, .. }) => Diagnostic::new(Code::MembershipChangeRefused, format!("member {id} advertises the local address {address}, which other hosts cannot reach")).with_hint("Restart it with --listen and --advertise HOST:PORT, then add the new member."),
+            Self::LostDisk(Member { id, .. }) => Diagnostic::new(Code::MemberDirectoryChanged, format!("member {id} joined the group with a different data directory")).with_detail("If its disk was lost, its votes and log entries are missing.").with_hint(format!("Run \"pgleap members remove --member {id}\", add it again, and start it with an empty \
+                     directory and --join.")),
+            Self::Removed(id) => Diagnostic::new(Code::NotAMember, format!("member {id} with this data directory was removed from the group")).with_hint("Empty the directory, add the member again, and start it with --join."),
+            Self::NotMe { asked, member } => Diagnostic::new(Code::WrongMember, format!("expected member {asked}, but found member {member} with another data directory")),
+            Self::OtherGroup(id) => Diagnostic::new(Code::WrongMember, format!("member {id} at this address belongs to another group, or has not joined yet")),
+            Self::RemovesLeader(id) => Diagnostic::new(Code::MembershipChangeRefused, format!("cannot remove member {id}, because it is the Raft leader")).with_hint("Run \"pgleap members transfer --to MEMBER\" first."),
+            Self::NoMajority { member, all, up } => Diagnostic::new(Code::MembershipChangeRefused, format!("cannot remove member {member}, because the group would lose its quorum")).with_detail(format!("Voters that would be running: {up} of {all}.")).with_hint("Start another voter, or replace the lost one first."),
+            Self::UnderWay => Diagnostic::new(Code::MembershipChangeRefused, "another membership change is in progress").with_hint("Try again in a moment."),
+            Self::CannotLead(id) => Diagnostic::new(Code::MembershipChangeRefused, format!("member {id} cannot become the Raft leader")).with_detail("It is not a voter, is down, or has not caught up.").with_hint("See \"pgleap members list\"."),
+        }
+    }
 }

@@ -109,7 +109,7 @@ impl Store {
         };
         let format = number("format")?;
         if ![WHOLE_SNAPSHOT, FORMAT].contains(&format) {
-            return Err(damaged(format!("its format is {format}, this pgleap knows {FORMAT}")));
+            return Err(RaftError::Newer { path: path.clone(), format });
         }
         let found = number("member")?;
         if found != member {

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use pgleap_proto::{Code, Diagnostic};
 use pgleap_common::service;
 use pgleap_common::tls::{Peer, Role, TlsError, TlsFiles, TlsIdentity};
 use pgleap_proto::bounds::{self, MAX_MESSAGE_BYTES};
@@ -63,15 +64,11 @@ pub struct ServeConfig {
 
 /// Why a coordinator does not start or cannot continue.
 #[derive(Debug, thiserror::Error)]
+#[error("{}", self.diagnostic())]
 pub enum ServeError {
     /// The certificate cannot be used.
-    #[error(transparent)]
     Tls(#[from] TlsError),
     /// The certificate belongs to another role.
-    #[error(
-        "{dir} holds a certificate of {peer}, and a coordinator's is needed; issue one with \
-         `pgleap pki issue --role coordinator`"
-    )]
     Role {
         /// The directory.
         dir: PathBuf,
@@ -79,14 +76,8 @@ pub enum ServeError {
         peer: Peer,
     },
     /// The number 0 was given, but members are numbered from 1.
-    #[error("a member's number is 1 or more; leave --member away for a coordinator without others")]
     Member,
     /// There is no data, and no order to begin or join a group. Only member 1 may begin one.
-    #[error(
-        "member {member} has no data in {dir}. To let it into a group: `pgleap members add --member {member} --address HOST:PORT` there \
-         (if it lost its disk, `pgleap members remove --member {member}` first), then start it with --join HOST:PORT of a member. Only \
-         the very first coordinator of all, member 1, is started with --begin instead, once"
-    )]
     NoGroup {
         /// Its number.
         member: u64,
@@ -94,7 +85,6 @@ pub enum ServeError {
         dir: PathBuf,
     },
     /// The group does not accept it.
-    #[error("the group does not let member {member} in: {why}")]
     Join {
         /// Its number.
         member: u64,
@@ -102,10 +92,8 @@ pub enum ServeError {
         why: String,
     },
     /// The log cannot be used.
-    #[error(transparent)]
     Raft(#[from] RaftError),
     /// The address cannot be used.
-    #[error("cannot listen on {listen}: {source}; stop what uses it, or name another address")]
     Listen {
         /// The address.
         listen: SocketAddr,
@@ -113,13 +101,30 @@ pub enum ServeError {
         source: std::io::Error,
     },
     /// The server failed.
-    #[error("serving {listen}: {cause}")]
     Serve {
         /// The address.
         listen: SocketAddr,
         /// Why.
         cause: String,
     },
+}
+
+impl ServeError {
+    /// Its code and texts.
+    pub fn diagnostic(&self) -> Diagnostic {
+        match self {
+            Self::Tls(error) => error.diagnostic(),
+            Self::Role { dir, peer } => Diagnostic::new(Code::InvalidServeSettings, format!("the certificate in {} belongs to {peer}, not to a coordinator", dir.display())).with_hint("Issue one with \"pgleap pki issue --role coordinator\"."),
+            Self::Member => Diagnostic::new(Code::InvalidServeSettings, "a member number must be at least 1").with_hint("Omit --member for a single coordinator."),
+            Self::NoGroup { member, dir } => Diagnostic::new(Code::MemberWithoutLog, format!("member {member} has no data in {}", dir.display())).with_detail("Only member 1 of a new group is started with --begin, and only once.").with_hint(format!("To join a group, run \"pgleap members add --member {member} --address HOST:PORT\" \
+                     there, then start this member with --join HOST:PORT of an existing member. If its disk \
+                     was lost, run \"pgleap members remove --member {member}\" first.")),
+            Self::Join { member, why } => Diagnostic::new(Code::NotAMember, format!("member {member} could not join the group: {why}")),
+            Self::Raft(error) => error.diagnostic(),
+            Self::Listen { listen, source } => Diagnostic::new(Code::InvalidServeSettings, format!("could not listen on {listen}: {source}")).with_hint("Stop the process that uses this address, or choose another."),
+            Self::Serve { listen, cause } => Diagnostic::unspecified(format!("the server on {listen} failed: {cause}")),
+        }
+    }
 }
 
 /// A coordinator that has opened its log and its socket, and does not serve requests yet.

@@ -287,7 +287,7 @@ async fn a_lost_disk_and_a_removed_member_are_refused() {
     assert!(matches!(refused, ServeError::NoGroup { member: 3, .. }), "{refused}");
     let empty = group.open(group.config(lost, "empty", Some(address), &via)).await.unwrap();
     let refused = empty.run(std::future::pending()).await.unwrap_err();
-    assert!(matches!(&refused, ServeError::Join { why, .. } if why.contains("lose its disk")), "{refused}");
+    assert!(matches!(&refused, ServeError::Join { why, .. } if why.contains("pgleap members remove")), "{refused}");
 
     let request = RemoveRequest { member: lost, request_id: "r-1".into() };
     group.members().await.remove(request.clone()).await.unwrap();
@@ -333,10 +333,10 @@ async fn only_members_of_the_group_are_heard() {
     let refused = deliver(Role::Operator, vec![hello_of(&hello)]).await.unwrap_err();
     assert_eq!(refused.code(), Code::PermissionDenied, "{refused}");
     let refused = deliver(Role::Coordinator, vec![hello_of(&hello)]).await.unwrap_err();
-    assert!(refused.message().contains("lose its disk"), "{refused}");
+    assert!(has_code(&refused, pgleap_proto::Code::MemberDirectoryChanged), "{refused}");
     let foreign = Hello { group: "another".into(), ..hello.clone() };
     let refused = deliver(Role::Coordinator, vec![hello_of(&foreign)]).await.unwrap_err();
-    assert!(refused.message().contains("another group"), "{refused}");
+    assert!(has_code(&refused, pgleap_proto::Code::WrongMember), "{refused}");
     // With the right identity, a message in another's name, and a snapshot without end.
     let right = Hello { from_identity: other.identity, ..hello };
     let forged = Message { from: 9, to: view.member, ..Message::default() };
@@ -349,4 +349,8 @@ async fn only_members_of_the_group_are_heard() {
         deliver(Role::Coordinator, vec![hello_of(&right), packet(packet::Kind::Message(endless))]).await;
     assert_eq!(refused.unwrap_err().code(), Code::InvalidArgument);
     group.stop().await;
+}
+
+fn has_code(status: &tonic::Status, code: pgleap_proto::Code) -> bool {
+    pgleap_proto::Diagnostic::from_status(status).is_some_and(|diagnostic| diagnostic.is(code))
 }

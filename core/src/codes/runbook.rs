@@ -22,22 +22,16 @@ fn ticked(texts: impl Iterator<Item = String>) -> String {
     texts.map(|text| format!("`{text}`")).collect::<Vec<_>>().join(", ")
 }
 
-fn cells(entry: &Entry) -> [(&'static str, String); 8] {
-    let text = match (entry.texts.is_empty() && entry.checks.is_empty(), entry.verbs.first()) {
-        (true, Some(verb)) => format!("any other of `pgleap {verb}`"),
-        (true, None) => "any other".to_owned(),
-        (false, _) => ticked(entry.texts()),
-    };
+fn cells(entry: &Entry) -> [(&'static str, String); 7] {
     [
         ("code", entry.code.clone()),
-        ("findings", ticked(entry.checks.iter().cloned())),
+        ("checks", ticked(entry.checks.iter().cloned())),
         ("step", ticked(entry.steps.iter().filter(|step| *step != "*").cloned())),
-        ("text", text),
-        ("why", entry.why.clone()),
+        ("cause", entry.why.clone()),
         ("clients", entry.clients.clone()),
-        ("do", entry.cure.clone()),
+        ("what to do", entry.cure.clone()),
         (
-            "asked by",
+            "checked beforehand by",
             if entry.unasked.is_empty() { entry.asked.join(", ") } else { format!("({})", entry.unasked) },
         ),
     ]
@@ -56,7 +50,7 @@ fn rendered(table: &Table) -> String {
 }
 
 #[test]
-fn the_documentation_is_the_catalogue() {
+fn runbook_tables_match_the_catalogue() {
     let (text, mut tables, mut section) = (runbook(), CATALOGUE.table.iter(), "");
     let mut paragraphs = Vec::new();
     for paragraph in text.split("\n\n") {
@@ -78,7 +72,7 @@ fn the_documentation_is_the_catalogue() {
 /// `status` prints a step's name at the beginning of the reason. A step without a row would leave the reader
 /// with nothing to look for.
 #[test]
-fn every_step_is_in_the_runbook_and_no_other() {
+fn runbook_covers_exactly_the_existing_steps() {
     let text = runbook();
     let quoted = quoted(&text);
     let names: BTreeSet<String> = table::rows().map(|row| format!("{}.{}", row.phase, row.name)).collect();

@@ -1,4 +1,4 @@
-//! The catalogue and the programs say the same.
+//! Tests that the catalogue matches the code.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -9,17 +9,7 @@ use crate::plan::table::rows;
 
 const REHEARSAL: &str = "rehearsal";
 
-/// Words of the operating system, of PostgreSQL and of libraries.
-const FOREIGN: [&str; 6] = [
-    "Read-only file system",
-    "Permission denied",
-    "exit status",
-    "lock timeout",
-    "statement timeout",
-    "connection closed",
-];
-
-/// The code below a directory, without tests and comments, and with each string in one line.
+/// The code below a directory, without tests and comments.
 fn source(path: &Path) -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path);
     let name = path.file_name().unwrap().to_string_lossy();
@@ -31,14 +21,11 @@ fn source(path: &Path) -> String {
     }
     let text = std::fs::read_to_string(&path).unwrap();
     let lines = text.split("#[cfg(test)]\nmod tests {").take(1).flat_map(str::lines).map(str::trim_start);
-    lines
-        .filter(|line| !line.starts_with("//"))
-        .map(|line| line.trim_end_matches('\\').replace('`', ""))
-        .collect()
+    lines.filter(|line| !line.starts_with("//")).collect()
 }
 
 #[test]
-fn each_code_is_there_once_and_none_is_taken_away() {
+fn codes_are_unique_and_consecutive() {
     for table in toml::from_str::<Catalogue>(SOURCE).unwrap().table {
         for (number, entry) in (1..).zip(&table.entry) {
             assert_eq!(entry.code, format!("PGL-{}{number:02}", &table.entry[0].code[4..6]));
@@ -48,30 +35,46 @@ fn each_code_is_there_once_and_none_is_taken_away() {
     assert!(entries().map(|(_, entry)| &entry.code).is_sorted_by(|one, next| one < next));
 }
 
-#[test]
-fn each_text_is_one_that_the_programs_have() {
-    let all = ["agent/src", "coordinator/src", "common/src", "proto/src"]
-        .map(|path| source(path.as_ref()))
-        .concat()
-        .replace("\\\"", "\"");
-    let mut gone = Vec::new();
-    for (_, entry) in entries() {
-        let words = entry.texts.iter().flat_map(|text| text.split(['…', '|']));
-        let words = words.map(|words| words.trim_matches([':', ';', ',', '(', ')', ' ']));
-        gone.extend(
-            words
-                .filter(|words| !all.contains(words) && !FOREIGN.contains(words))
-                .map(|words| (&entry.code, words)),
-        );
-    }
-    assert!(gone.is_empty(), "reworded messages have to keep their codes: {gone:#?}");
-    for named in all.split("\"PGL-").skip(1).filter_map(|rest| rest.get(..4)?.parse::<u16>().ok()) {
-        assert!(entries().any(|(_, entry)| entry.code == format!("PGL-{named}")), "{named}");
-    }
+/// The code that an earlier release's message is shown with.
+fn code(occasion: Occasion<'_>, message: &str) -> String {
+    shown(occasion, &Diagnostic::or_text(None, message))
 }
 
 #[test]
-fn each_text_leads_to_its_own_code() {
+fn catalogue_explains_exactly_the_codes_of_the_enum() {
+    let explained: Vec<Code> = entries().map(|(_, entry)| entry.code.parse().unwrap()).collect();
+    assert_eq!(explained, Code::ALL);
+}
+
+/// Otherwise its errors would be shown with a general code, which breaks alerts on the released one.
+#[test]
+fn every_specific_code_is_raised() {
+    let crates = ["agent", "cli", "common", "coordinator", "core"];
+    let all = crates.map(|name| source(&Path::new(name).join("src"))).concat();
+    let name = |rest: &str| rest.chars().take_while(char::is_ascii_alphanumeric).collect::<String>();
+    let raised: BTreeSet<String> = all.split("Code::").skip(1).map(name).collect();
+    let missing: Vec<Code> = entries()
+        .filter(|(_, entry)| !entry.is_general() && entry.replaces.is_empty())
+        .map(|(_, entry)| entry.code.parse().unwrap())
+        .filter(|code| !raised.contains(&format!("{code:?}")))
+        .collect();
+    assert!(missing.is_empty(), "{missing:?}");
+}
+
+#[test]
+fn typed_code_does_not_depend_on_wording() {
+    let step = Occasion::Step("replicate.catch_up/n1");
+    let words_of_another_code = "agent of host db1 does not answer since 03:00";
+    let disabled = Diagnostic::new(Code::SubscriptionDisabled, words_of_another_code);
+    assert_eq!(shown(step, &disabled), "PGL-2606");
+    assert_eq!(shown(Occasion::Try, &disabled), "PGL-4211", "replaced on this occasion");
+    assert_eq!(shown(Occasion::Ending, &disabled), "PGL-5017", "does not apply on this occasion");
+    assert_eq!(shown(step, &Diagnostic::unspecified(words_of_another_code)), "PGL-2129");
+    assert_eq!(shown(step, &Diagnostic { code: "PGL-9901".into(), ..disabled }), "PGL-9901");
+}
+
+#[test]
+fn released_texts_match_their_own_codes() {
     let mut hidden = Vec::new();
     for (table, entry) in entries() {
         let first = |names: &'static [String]| names.first().map_or("", String::as_str);
@@ -94,7 +97,7 @@ fn each_text_leads_to_its_own_code() {
 }
 
 #[test]
-fn the_occasion_decides_between_equal_words() {
+fn occasion_selects_among_equal_released_texts() {
     let away = "agent of host db1 at 10.0.0.1:7432 does not answer since 03:00: connection refused";
     assert_eq!(code(Occasion::Step("seed.clone_node/n1"), away), "PGL-2001");
     assert_eq!(code(Occasion::Try, away), "PGL-4205");
@@ -102,7 +105,7 @@ fn the_occasion_decides_between_equal_words() {
         code(Occasion::Ending, &format!("{away}; if it never comes back: pgleap abandon a-1 db1")),
         "PGL-5001"
     );
-    assert_eq!(known_code(Occasion::Operation, "burn-in: every step is done"), "");
+    assert_eq!(specific(Occasion::Operation, &Diagnostic::or_text(None, "burn-in: every step is done")), None);
     assert_eq!(
         code(Occasion::Command("fleet"), "f.toml:3:1: the operation of host a is there twice; drop one"),
         "PGL-1103"
@@ -123,34 +126,8 @@ fn each_check_has_a_code() {
     }
 }
 
-#[test]
-fn each_refusal_of_a_step_has_a_code_of_its_own() {
-    let steps = ["agent/src/step", "agent/src/upgrade"]
-        .map(|path| source(path.as_ref()))
-        .concat()
-        .replace("\\\"", "\0");
-    let begins = ["StepError::new(", "StepError::late(", "Probe::Blocked("];
-    let refusals: Vec<String> = begins
-        .iter()
-        .flat_map(|begin| steps.split(begin).skip(1))
-        .filter_map(|rest| {
-            Some(
-                rest.trim_start_matches("format!(").strip_prefix('"')?.split('"').next()?.replace('\0', "\""),
-            )
-        })
-        .collect();
-    assert!(refusals.len() > 100, "{refusals:#?}");
-    let of_steps = || entries().filter(|(table, _)| has(&table.on, "step") || has(&table.on, "ending"));
-    let unknown: Vec<_> =
-        refusals.iter().filter(|text| of_steps().all(|(_, entry)| entry.knows(text).is_none())).collect();
-    assert!(
-        unknown.is_empty(),
-        "add them to the catalogue, with the checks that ask beforehand: {unknown:#?}"
-    );
-}
-
-/// These tell what a person should know. No step refuses anything because of them.
-const ONLY_TOLD: [&str; 17] = [
+/// No step fails because of what these checks find.
+const INFORMATIONAL_CHECKS: [&str; 17] = [
     "archiving",
     "certificates",
     "collations",
@@ -171,7 +148,7 @@ const ONLY_TOLD: [&str; 17] = [
 ];
 
 #[test]
-fn each_code_of_a_step_says_who_asks_beforehand() {
+fn each_step_code_names_the_checks_that_predict_it() {
     let design = include_str!("../../../docs/design/steps.md");
     for (_, entry) in entries().filter(|(table, _)| has(&table.on, "step") && !has(&table.on, "operation")) {
         assert!(entry.asked.is_empty() != entry.unasked.is_empty(), "{entry:?}");
@@ -185,7 +162,7 @@ fn each_code_of_a_step_says_who_asks_beforehand() {
     let known = CHECKS.iter().map(|check| check.name).chain([REHEARSAL]);
     assert_eq!(
         asking,
-        known.filter(|name| !ONLY_TOLD.contains(name)).collect(),
+        known.filter(|name| !INFORMATIONAL_CHECKS.contains(name)).collect(),
         "a check without a step, or a name that is none"
     );
 }

@@ -36,16 +36,16 @@ fn every_attribute_counts() {
     assert_eq!(attributes(&leader("f"), &here("f"), false), None);
     let describe = |leader: &ManifestEntry, here: &Found, shares| attributes(leader, here, shares).unwrap();
     assert!(describe(&linked, &here("base/5/1"), false).contains("but not here"));
-    assert!(describe(&leader("f"), &here("f"), true).contains("a copy on the leader"));
+    assert!(describe(&leader("f"), &here("f"), true).contains("a copy on the primary"));
     assert!(
         describe(&leader("f"), &Found { size: 1, ..here("f") }, false)
-            .contains("8192 bytes on the leader, 1")
+            .contains("8192 bytes on the primary, 1")
     );
     assert!(describe(&leader("f"), &Found { mode: 0o640, ..here("f") }, false).contains("mode 0600"));
     let link = |target: &str| Found { kind: Kind::Symlink, target: target.into(), ..here("f") };
     assert!(describe(&leader("f"), &link("/x"), false).contains("a symbolic link here"));
     let leaders = ManifestEntry { kind: Kind::Symlink.into(), target: "/y".into(), ..leader("f") };
-    assert!(describe(&leaders, &link("/x"), false).contains("leads to /y"));
+    assert!(describe(&leaders, &link("/x"), false).contains("points to /y"));
     assert_eq!(attributes(&leaders, &link("/y"), true), None);
 }
 

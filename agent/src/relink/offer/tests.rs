@@ -117,6 +117,6 @@ fn a_running_server_closes_the_offer() {
     let stale = offer.stale();
     server.kill().unwrap();
     server.wait().unwrap();
-    assert!(stale.is_some_and(|why| why.contains("runs in")));
+    assert!(stale.is_some_and(|why| why.is(crate::error::Code::RelinkDirectoryInUse)));
     assert_eq!(offer.stale(), None);
 }
