@@ -1,4 +1,4 @@
-//! The steps that an agent can do. Each has its own file, and all implement one trait.
+//! The steps that an agent can execute. Each has its own file, and all implement one trait.
 
 pub mod convert;
 pub mod replicate;
@@ -23,9 +23,9 @@ use crate::pg::marker;
 pub enum Probe {
     /// The work is done already. The output comes from the actual state and not from memory.
     Done(Output),
-    /// The step can act, from the beginning or from where an earlier attempt was cut off.
+    /// The step can act, from the beginning or from where an earlier attempt was interrupted.
     Ready,
-    /// The step cannot act now, and has changed nothing. Asking again later may help.
+    /// The step cannot act yet, and has changed nothing. A later probe may succeed.
     Blocked(StepError),
 }
 
@@ -36,7 +36,7 @@ pub trait Step: Send + Sync {
     /// Checks the present state and changes nothing.
     async fn probe(&self, cx: &Context) -> Result<Probe>;
 
-    /// Does the work. A crash may cut it off at any point; the agent then calls `probe` and `act` again.
+    /// Does the work. A crash may interrupt it at any point; the agent then calls `probe` and `act` again.
     async fn act(&self, cx: &Context) -> Result<()>;
 
     /// Proves that the work is done, and returns the result.
@@ -98,42 +98,42 @@ pub fn of(action: Action) -> Option<Box<dyn Step>> {
     })
 }
 
-/// The error for a standby, in a place where only the leader of its side will do.
-pub(crate) fn not_leading(node: &Node, what: &str, undo: bool) -> StepError {
-    let cure = if undo {
-        "let exactly one node of its side lead, then retry"
+/// The error for an `action` that was requested on a standby and needs the primary.
+pub(crate) fn not_primary(node: &Node, action: &str, undo: bool) -> StepError {
+    let hint = if undo {
+        "Make sure that exactly one node of its cluster is the primary, then retry."
     } else {
-        "make it the leader again and retry, or cancel and start again, which finds the leader by itself"
+        "Make the node the primary again and retry, or cancel the operation and start a new one, \
+         which detects the primary automatically."
     };
-    StepError::new(
-        Code::NodeIsStandby,
-        format!("node {} is a standby, and {what} on the leader of its side only: {cure}", node.name),
-    )
+    StepError::new(Code::NodeIsStandby, format!("cannot {action} on node {} because it is a standby", node.name))
+        .with_hint(hint)
+}
+
+/// Replaces the general code of a failed program with the step's own. Other errors keep their codes.
+pub(crate) fn with_program_code(error: StepError, code: Code) -> StepError {
+    if error.is(Code::ProgramFailed) || error.is(Code::ProgramKilled) { error.with_code(code) } else { error }
 }
 
 /// Whether there is nothing left to undo inside a node. That is so if its server is stopped and its objects
 /// disappear with the data directory: the directory belongs to this operation, is gone already, or was closed
 /// by `pg_upgrade --link`.
 ///
-/// # Errors
-/// When that is unknown, or when a stopped server stays. The objects in it would be there when it runs again.
+/// Fails for a stopped server whose directory remains, because the objects would still exist at its next
+/// start.
 pub(crate) async fn is_gone(cx: &Context, node: &Node) -> Result<bool> {
     if ctl::manager(node).state().await? != ServerState::Stopped {
         return Ok(false);
     }
     let data_dir = Path::new(&node.data_dir);
-    // At the end of an operation, the directory of the side that stays is not removed.
+    // At the end of an operation, the directory of the cluster that stays is not removed.
     let removed = !cx.finishing && marker::made_by_operation(cx, data_dir)?;
     if removed || !data_dir.join("global/pg_control").exists() {
-        cx.report.log("pgleap", format!("node {} does not run: nothing to take back inside it", node.name));
+        cx.report.log("pgleap", format!("node {} is not running; there is nothing to undo in it", node.name));
         return Ok(true);
     }
-    Err(StepError::new(
-        Code::CleanupServerDown,
-        format!(
-            "node {} ({}) is stopped, so what pgleap made in it cannot be taken back and would be there when it runs again; start \
-         it, as a standby if another one leads by now, then retry; if host {} never comes back: pgleap abandon {} {}",
-            node.name, node.data_dir, node.host, cx.operation, node.host
-        ),
-    ))
+    Err(StepError::new(Code::CleanupServerDown, format!("cannot remove pgleap's objects from node {} (\"{}\") because it is stopped", node.name, node.data_dir))
+    .with_detail("The objects would still exist at its next start.")
+    .with_hint(format!("Start the node, as a standby if another node has become the primary, then retry. If host \
+             {} is permanently lost, run \"pgleap abandon {} {}\".", node.host, cx.operation, node.host)))
 }

@@ -1,14 +1,14 @@
 //! Decides what a change by `ALTER SYSTEM` on the publisher means for the subscriber, and applies it.
 
-use super::settings_table::{EACH_SIDES, FILES, LEFT_OUT, LEFT_OUT_PREFIXES, OPERATIONS, RENAMED};
+use super::settings_table::{FILES, LEFT_OUT, LEFT_OUT_PREFIXES, PER_CLUSTER, RENAMED, SET_BY_OPERATION};
 use crate::error::{Result, WithContext};
 use crate::pg::setting_syntax;
 use crate::pg::sql::Session;
 
-/// Begins the outcome of a change that needs no decision.
+/// Prefix of the stored outcome of a change that needs no decision.
 pub const TOLD: &str = "told: ";
 
-/// One change on the other side.
+/// One change on the publisher.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Change {
     /// The name of the setting there, in lower case.
@@ -19,9 +19,9 @@ pub struct Change {
     pub now: Option<String>,
 }
 
-/// What this server says of the setting.
+/// The state of the setting on this server.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Own {
+struct LocalSetting {
     /// None: the server does not know the setting.
     context: Option<String>,
     /// What `ALTER SYSTEM` has set here.
@@ -32,14 +32,14 @@ struct Own {
 
 /// What becomes of a change.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Fate {
+enum Decision {
     /// There is nothing to do.
     Nothing,
     Run(String),
-    /// The operator decides before the writes move here.
-    Asked(String),
-    /// The operator is told, and that is all.
-    Told(String),
+    /// The change is not applied, and needs the operator's decision before a switchover.
+    NeedsDecision(String),
+    /// The change is not applied, and is only reported.
+    Notice(String),
 }
 
 /// The result of [`apply`].
@@ -56,25 +56,22 @@ pub enum Outcome {
 }
 
 /// Applies a change to the session's server, which has this major version.
-///
-/// # Errors
-/// When the server does not answer.
 pub async fn apply(session: &Session, change: &Change, major: u32) -> Result<Outcome> {
     Ok(match decide(change, &own(session, &translated(&change.name, major)).await?, major) {
-        Fate::Nothing => Outcome::Unchanged,
-        Fate::Asked(why) => Outcome::NotApplied(format!("not carried: {why}")),
-        Fate::Told(why) => Outcome::Notice(why),
-        Fate::Run(statement) => match session.batch_execute(&statement).await.with_context(|| "failed") {
+        Decision::Nothing => Outcome::Unchanged,
+        Decision::NeedsDecision(why) => Outcome::NotApplied(format!("not carried: {why}")),
+        Decision::Notice(why) => Outcome::Notice(why),
+        Decision::Run(statement) => match session.batch_execute(&statement).await.with_context(|| "failed") {
             Ok(()) => {
                 tracing::info!(setting = change.name, "applied ALTER SYSTEM of the publisher");
                 Outcome::Altered
             }
-            Err(error) => Outcome::NotApplied(error.message),
+            Err(error) => Outcome::NotApplied(error.to_string()),
         },
     })
 }
 
-async fn own(session: &Session, name: &str) -> Result<Own> {
+async fn own(session: &Session, name: &str) -> Result<LocalSetting> {
     let sql = "SELECT (SELECT context FROM pg_settings WHERE lower(name) = lower($1)), \
         (SELECT setting FROM entries WHERE auto ORDER BY seqno DESC LIMIT 1), \
         (SELECT format('%s, line %s', sourcefile, sourceline) FROM entries WHERE NOT auto ORDER BY seqno DESC LIMIT 1), \
@@ -82,40 +79,36 @@ async fn own(session: &Session, name: &str) -> Result<Own> {
     let entries = "WITH entries AS (SELECT *, sourcefile = current_setting('data_directory') || '/postgresql.auto.conf' AS auto \
         FROM pg_file_settings WHERE lower(name) = lower($1))";
     let row = session.query_one(&format!("{entries} {sql}"), &[&name]).await;
-    let row = row.with_context(|| format!("reading the setting {name}"))?;
+    let row = row.with_context(|| format!("could not read setting \"{name}\""))?;
     let elsewhere = row.get::<_, Option<String>>(2).zip(row.get(3));
-    Ok(Own { context: row.get(0), altered: row.get(1), elsewhere })
+    Ok(LocalSetting { context: row.get(0), altered: row.get(1), elsewhere })
 }
 
 /// Reloads the configuration.
-///
-/// # Errors
-/// When the server does not answer.
 pub async fn reload(session: &Session) -> Result<()> {
-    session.batch_execute("SELECT pg_reload_conf()").await.with_context(|| "reloading the configuration")
+    session.batch_execute("SELECT pg_reload_conf()").await.with_context(|| "could not reload the configuration")
 }
 
-/// PURE: the name of a setting in this major.
+/// The name of a setting in this major.
 pub(crate) fn translated(name: &str, major: u32) -> String {
     let newer = RENAMED.iter().find(|renamed| renamed.old == name && major >= renamed.since);
     let older = RENAMED.iter().find(|renamed| renamed.new == Some(name) && major < renamed.since);
     newer.and_then(|renamed| renamed.new).or(older.map(|renamed| renamed.old)).unwrap_or(name).to_owned()
 }
 
-/// PURE.
-fn decide(change: &Change, own: &Own, major: u32) -> Fate {
+fn decide(change: &Change, own: &LocalSetting, major: u32) -> Decision {
     let name = translated(&change.name, major);
     let among = |list: &[&str]| list.contains(&name.as_str());
-    if among(OPERATIONS) || own.altered == change.now && own.context.is_some() && change.now.is_some() {
-        return Fate::Nothing;
+    if among(SET_BY_OPERATION) || own.altered == change.now && own.context.is_some() && change.now.is_some() {
+        return Decision::Nothing;
     }
     let left_out = LEFT_OUT.iter().any(|(left_out, _)| *left_out == name)
         || LEFT_OUT_PREFIXES.iter().any(|(prefix, _)| name.starts_with(prefix));
-    if left_out || among(FILES) || among(EACH_SIDES) {
-        return Fate::Told("each side has its own".to_owned());
+    if left_out || among(FILES) || among(PER_CLUSTER) {
+        return Decision::Notice("each cluster has its own value".to_owned());
     }
     if own.context.is_none() && !name.contains('.') {
-        return Fate::Told(format!("PostgreSQL {major} has no such setting"));
+        return Decision::Notice(format!("PostgreSQL {major} has no such setting"));
     }
     if own.context.as_deref() == Some("postmaster") {
         // The operator may have made the same change in another file.
@@ -126,25 +119,25 @@ fn decide(change: &Change, own: &Own, major: u32) -> Fate {
             in_file != change.was.as_ref()
         };
         if own.altered.is_none() && same {
-            return Fate::Nothing;
+            return Decision::Nothing;
         }
-        return Fate::Asked("it counts only after a restart, so it was not set".to_owned());
+        return Decision::NeedsDecision("it takes effect only after a restart, so it was not set".to_owned());
     }
     if own.altered.is_some() && own.altered != change.was {
-        // This side was given another value on purpose.
-        return Fate::Nothing;
+        // This cluster was given another value on purpose.
+        return Decision::Nothing;
     }
     let quoted = setting_syntax::name(&name);
     match (&change.now, &own.elsewhere) {
         (Some(value), _) => {
-            Fate::Run(format!("ALTER SYSTEM SET {quoted} TO {}", setting_syntax::value(&name, value)))
+            Decision::Run(format!("ALTER SYSTEM SET {quoted} TO {}", setting_syntax::value(&name, value)))
         }
         // The files of a new cluster contain what was set by ALTER SYSTEM before.
         (None, Some((place, value))) if own.altered.is_none() && Some(value) == change.was.as_ref() => {
-            Fate::Told(format!("it was reset there, and {place} still sets it"))
+            Decision::Notice(format!("it was reset on the publisher, but {place} still sets it"))
         }
-        (None, _) if own.altered.is_some() => Fate::Run(format!("ALTER SYSTEM RESET {quoted}")),
-        (None, _) => Fate::Nothing,
+        (None, _) if own.altered.is_some() => Decision::Run(format!("ALTER SYSTEM RESET {quoted}")),
+        (None, _) => Decision::Nothing,
     }
 }
 
@@ -152,26 +145,26 @@ fn decide(change: &Change, own: &Own, major: u32) -> Fate {
 mod tests {
     use super::*;
 
-    fn fate(name: &str, (was, now): (Option<&str>, Option<&str>), own: Own) -> Fate {
+    fn decision(name: &str, (was, now): (Option<&str>, Option<&str>), own: LocalSetting) -> Decision {
         let owned = |value: Option<&str>| value.map(str::to_owned);
         decide(&Change { name: name.into(), was: owned(was), now: owned(now) }, &own, 18)
     }
 
-    fn known(context: &str) -> Own {
-        Own { context: Some(context.into()), ..Own::default() }
+    fn known(context: &str) -> LocalSetting {
+        LocalSetting { context: Some(context.into()), ..LocalSetting::default() }
     }
 
-    fn altered(value: &str) -> Own {
-        Own { altered: Some(value.into()), ..known("user") }
+    fn altered(value: &str) -> LocalSetting {
+        LocalSetting { altered: Some(value.into()), ..known("user") }
     }
 
-    fn run(statement: &str) -> Fate {
-        Fate::Run(statement.into())
+    fn run(statement: &str) -> Decision {
+        Decision::Run(statement.into())
     }
 
     #[test]
-    fn a_value_is_taken_over_under_the_name_of_this_major() {
-        let set = |name, value, context: &str| fate(name, (None, Some(value)), known(context));
+    fn value_is_applied_under_the_local_name() {
+        let set = |name, value, context: &str| decision(name, (None, Some(value)), known(context));
         assert_eq!(set("work_mem", "9MB", "user"), run(r#"ALTER SYSTEM SET "work_mem" TO '9MB'"#));
         assert_eq!(
             set("force_parallel_mode", "on", "user"),
@@ -191,32 +184,32 @@ mod tests {
     #[test]
     fn a_value_that_differs_on_purpose_stays() {
         let change = (Some("4MB"), Some("9MB"));
-        assert_eq!(fate("work_mem", change, altered("4MB")), run(r#"ALTER SYSTEM SET "work_mem" TO '9MB'"#));
-        assert_eq!(fate("work_mem", change, altered("64MB")), Fate::Nothing);
-        assert_eq!(fate("work_mem", change, altered("9MB")), Fate::Nothing);
+        assert_eq!(decision("work_mem", change, altered("4MB")), run(r#"ALTER SYSTEM SET "work_mem" TO '9MB'"#));
+        assert_eq!(decision("work_mem", change, altered("64MB")), Decision::Nothing);
+        assert_eq!(decision("work_mem", change, altered("9MB")), Decision::Nothing);
     }
 
     #[test]
-    fn a_reset_uncovers_what_the_files_say() {
+    fn reset_reports_value_that_a_file_still_sets() {
         let reset = (Some("4MB"), None);
-        assert_eq!(fate("work_mem", reset, altered("4MB")), run(r#"ALTER SYSTEM RESET "work_mem""#));
-        assert_eq!(fate("work_mem", reset, known("user")), Fate::Nothing);
-        let came_along =
-            Own { elsewhere: Some(("postgresql.conf, line 9".into(), "4MB".into())), ..known("user") };
-        let Fate::Told(why) = fate("work_mem", reset, came_along) else { panic!("not told") };
-        assert_eq!(why, "it was reset there, and postgresql.conf, line 9 still sets it");
+        assert_eq!(decision("work_mem", reset, altered("4MB")), run(r#"ALTER SYSTEM RESET "work_mem""#));
+        assert_eq!(decision("work_mem", reset, known("user")), Decision::Nothing);
+        let inherited =
+            LocalSetting { elsewhere: Some(("postgresql.conf, line 9".into(), "4MB".into())), ..known("user") };
+        let Decision::Notice(why) = decision("work_mem", reset, inherited) else { panic!("not a notice") };
+        assert!(why.contains("postgresql.conf, line 9"), "{why}");
     }
 
     #[test]
-    fn what_belongs_to_a_host_or_needs_a_restart_is_told() {
-        let told = |name, own| matches!(fate(name, (None, Some("x")), own), Fate::Told(_));
-        assert!(told("archive_command", known("sighup")) && told("recovery_target_time", known("sighup")));
-        assert!(told("db_user_namespace", Own::default()));
-        assert!(matches!(fate("shared_buffers", (None, Some("9GB")), known("postmaster")), Fate::Asked(_)));
+    fn host_specific_and_restart_settings_are_not_applied() {
+        let is_notice = |name, own| matches!(decision(name, (None, Some("x")), own), Decision::Notice(_));
+        assert!(is_notice("archive_command", known("sighup")) && is_notice("recovery_target_time", known("sighup")));
+        assert!(is_notice("db_user_namespace", LocalSetting::default()));
+        assert!(matches!(decision("shared_buffers", (None, Some("9GB")), known("postmaster")), Decision::NeedsDecision(_)));
         let in_file =
-            Own { elsewhere: Some(("postgresql.conf, line 9".into(), "9GB".into())), ..known("postmaster") };
-        assert_eq!(fate("shared_buffers", (None, Some("9GB")), in_file.clone()), Fate::Nothing);
-        assert!(matches!(fate("shared_buffers", (Some("9GB"), None), in_file), Fate::Asked(_)));
-        assert!(!told("cron.launch_active_jobs", known("sighup")), "each side has its own on purpose");
+            LocalSetting { elsewhere: Some(("postgresql.conf, line 9".into(), "9GB".into())), ..known("postmaster") };
+        assert_eq!(decision("shared_buffers", (None, Some("9GB")), in_file.clone()), Decision::Nothing);
+        assert!(matches!(decision("shared_buffers", (Some("9GB"), None), in_file), Decision::NeedsDecision(_)));
+        assert!(!is_notice("cron.launch_active_jobs", known("sighup")), "differs between the clusters on purpose");
     }
 }

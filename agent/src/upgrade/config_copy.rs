@@ -1,8 +1,8 @@
-//! Has a standby receive a configuration that its upstream keeps outside the data directory, as Debian's
-//! packages and Patroni's `config_dir` do. A base backup brings only the data directory.
+//! Gives a standby the configuration that its upstream keeps outside the data directory, as Debian's packages
+//! and Patroni's `config_dir` do. A base backup copies only the data directory.
 //!
-//! The upstream's agent puts a copy into the data directory before the backup. The standby's agent moves it to
-//! where its server looks for it.
+//! The upstream's agent puts a copy into the data directory before the backup. The standby's agent moves it
+//! to where its server looks for it.
 
 use std::path::{Path, PathBuf};
 
@@ -14,7 +14,7 @@ use super::settings::line;
 use crate::error::{Result, WithContext};
 use crate::pg::sql::Session;
 
-/// Directory of all copies, in the data directory. One for each physical slot lies in it.
+/// Directory of all copies, in the data directory. It contains one for each physical slot.
 const DIRECTORY: &str = "pgleap_configuration";
 
 /// Settings that a copy leaves out: the copy's server finds these files in its own data directory, and what
@@ -30,65 +30,56 @@ pub struct Outside {
 }
 
 /// Where a running server has its configuration; `None` if that is in the data directory.
-///
-/// # Errors
-/// When the server does not answer.
 pub async fn outside(session: &Session) -> Result<Option<Outside>> {
     let sql = "SELECT current_setting('config_file'), current_setting('data_directory'), current_setting('hba_file'), \
                current_setting('ident_file')";
-    let row = session.query_one(sql, &[]).await.with_context(|| "asking for the configuration's files")?;
+    let row = session.query_one(sql, &[]).await.with_context(|| "could not read the locations of the configuration files")?;
     let path = |at: usize| PathBuf::from(row.get::<_, String>(at));
     Ok((!path(0).starts_with(path(1))).then(|| Outside { hba: path(2), ident: path(3) }))
 }
 
 /// Whether the copy for this slot is there.
 pub fn is_there(node: &Node, slot: &str) -> bool {
-    place(node, slot).is_dir()
+    copy_path(node, slot).is_dir()
 }
 
-fn place(node: &Node, slot: &str) -> PathBuf {
+fn copy_path(node: &Node, slot: &str) -> PathBuf {
     Path::new(&node.data_dir).join(DIRECTORY).join(slot)
 }
 
-/// Puts a copy into the data directory of the running server, for the standby that will use this slot. The copy
-/// is whole as soon as its directory has its name.
-///
-/// # Errors
-/// When a file cannot be read or written.
+/// Puts a copy into the data directory of the running server, for the standby that will use this slot. The
+/// copy is complete as soon as its directory has its name.
 pub async fn put(node: &Node, session: &Session, outside: &Outside, slot: &str) -> Result<()> {
-    let (to, unfinished) = (place(node, slot), place(node, &format!("{slot}.tmp")));
+    let (to, unfinished) = (copy_path(node, slot), copy_path(node, &format!("{slot}.tmp")));
     remove_tree(&unfinished)?;
-    let doing = || format!("copying the configuration of node {} to {}", node.name, to.display());
-    crate::host::durable::private_directory(&unfinished).with_context(doing)?;
+    let context = || format!("could not copy the configuration of node {} to \"{}\"", node.name, to.display());
+    crate::host::durable::private_directory(&unfinished).with_context(context)?;
     for (file, name) in [(&outside.hba, "pg_hba.conf"), (&outside.ident, "pg_ident.conf")] {
         copy_rules(file, &unfinished, name, node.major)?;
     }
-    let settings = facts::settings(session).await.with_context(doing)?;
+    let settings = facts::settings(session).await.with_context(context)?;
     let settings = settings.iter().filter(|one| !LEFT_OUT.contains(&one.name.to_lowercase().as_str()));
     let text: String = settings.map(|one| line(&one.name, &one.value)).collect();
-    std::fs::write(unfinished.join("postgresql.conf"), text).with_context(doing)?;
+    std::fs::write(unfinished.join("postgresql.conf"), text).with_context(context)?;
     sync_tree(&unfinished)?;
     remove_tree(&to)?;
-    std::fs::rename(&unfinished, &to).with_context(doing)?;
-    crate::host::durable::sync_parent(&to).with_context(doing)
+    std::fs::rename(&unfinished, &to).with_context(context)?;
+    crate::host::durable::sync_parent(&to).with_context(context)
 }
 
 /// Copies access rules, with the files that they include. Absolute paths in them stay as they are.
 fn copy_rules(file: &Path, directory: &Path, name: &str, major: u32) -> Result<()> {
-    let doing = || format!("copying {}", file.display());
-    let text = std::fs::read(file).with_context(doing)?;
+    let context = || format!("could not copy \"{}\"", file.display());
+    let text = std::fs::read(file).with_context(context)?;
     let beside = file.parent().unwrap_or(Path::new("/"));
     copy_included(&String::from_utf8_lossy(&text), major, beside, directory)?;
-    std::fs::write(directory.join(name), text).with_context(doing)
+    std::fs::write(directory.join(name), text).with_context(context)
 }
 
 /// Moves the copy that came with a base backup to the top of the stopped standby's data directory. Returns
 /// whether there was one. After a crash it can be called again.
-///
-/// # Errors
-/// When the files cannot be written.
-pub fn take_up(node: &Node, slot: &str) -> Result<bool> {
-    let from = place(node, slot);
+pub fn install(node: &Node, slot: &str) -> Result<bool> {
+    let from = copy_path(node, slot);
     if !from.is_dir() {
         return Ok(false);
     }
@@ -98,14 +89,11 @@ pub fn take_up(node: &Node, slot: &str) -> Result<bool> {
 }
 
 /// Removes the copy for one slot, or all of them if no slot is named.
-///
-/// # Errors
-/// When they cannot be removed.
 pub fn remove(node: &Node, slot: Option<&str>) -> Result<()> {
     let all = Path::new(&node.data_dir).join(DIRECTORY);
     if let Some(slot) = slot {
-        remove_tree(&place(node, slot))?;
-        remove_tree(&place(node, &format!("{slot}.tmp")))?;
+        remove_tree(&copy_path(node, slot))?;
+        remove_tree(&copy_path(node, &format!("{slot}.tmp")))?;
         // Other standbys may need theirs.
         let left = std::fs::read_dir(&all).is_ok_and(|mut entries| entries.next().is_some());
         if left {

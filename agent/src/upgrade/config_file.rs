@@ -1,6 +1,6 @@
 //! Writes the configuration of a new node to its `config_file`, if the operator has put none there.
 //!
-//! The source is the configuration in the node's data directory, which is not in force then. A configuration
+//! The source is the configuration in the node's data directory, which is not in effect then. A configuration
 //! of the operator's is used as it is.
 
 use std::io::ErrorKind;
@@ -14,29 +14,26 @@ use crate::context::Context;
 use crate::error::{Code, Result, StepError, WithContext};
 
 /// First words of every file that this module writes. The name of the operation follows.
-const MARK: &str = "# Written by pgleap, operation ";
+const HEADER: &str = "# Written by pgleap, operation ";
 
 const RULES: [(&str, &str); 2] = [("hba_file", "pg_hba.conf"), ("ident_file", "pg_ident.conf")];
 
-/// Whether pgleap has to write the node's configuration, or has begun to.
-///
-/// # Errors
-/// When something is there that cannot be read.
+/// Whether pgleap has to write the node's configuration, or has started to.
 pub fn is_wanted(cx: &Context, node: &Node) -> Result<bool> {
     Ok(!node.config_file.is_empty() && is_free(cx, Path::new(&node.config_file))?)
 }
 
-/// Whether nobody else has written the file.
+/// Whether the file is missing or was written by this operation.
 fn is_free(cx: &Context, path: &Path) -> Result<bool> {
     match std::fs::read(path) {
-        Ok(text) => Ok(text.starts_with(mark(cx).as_bytes())),
+        Ok(text) => Ok(text.starts_with(header(cx).as_bytes())),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(true),
-        Err(error) => Err(error).with_context(|| path.display().to_string()),
+        Err(error) => Err(error).with_context(|| format!("could not access \"{}\"", path.display())),
     }
 }
 
-fn mark(cx: &Context) -> String {
-    format!("{MARK}{}\n", cx.operation)
+fn header(cx: &Context) -> String {
+    format!("{HEADER}{}\n", cx.operation)
 }
 
 fn directory(node: &Node) -> &Path {
@@ -45,68 +42,51 @@ fn directory(node: &Node) -> &Path {
 
 /// Writes `postgresql.conf`, `pg_hba.conf` and `pg_ident.conf` from those in `from`. `postgresql.conf` comes
 /// last. After a crash it can be called again.
-///
-/// # Errors
-/// When the directory lies outside the agent's roots or cannot be written, or somebody has put access rules there.
 pub fn write(cx: &Context, node: &Node, from: &Path) -> Result<()> {
     cx.confine(&node.config_file)?;
     let to = directory(node);
-    let doing = || format!("writing the configuration of node {} to {}", node.name, to.display());
-    crate::host::durable::private_directory(to).with_context(doing)?;
+    let context = || format!("could not write the configuration of node {} to \"{}\"", node.name, to.display());
+    crate::host::durable::private_directory(to).with_context(context)?;
     let mut settings = format!("\n# Places of this server.\n{}", line("data_directory", &node.data_dir));
     for (setting, name) in RULES {
         let path = to.join(name);
         if !is_free(cx, &path)? {
-            return Err(StepError::new(
-                Code::NewDirectoryUnusable,
-                format!(
-                    "{} is there already, without a {}: move it away and retry, or write the other one for PostgreSQL {} and retry",
-                    path.display(),
-                    node.config_file,
-                    node.major
-                ),
-            ));
+            return Err(StepError::new(Code::NewDirectoryUnusable, format!("file \"{}\" already exists, but \"{}\" does not", path.display(), node.config_file))
+            .with_hint(format!("Move the existing file away, or write the missing one for PostgreSQL {}, then \
+                     retry.", node.major)));
         }
-        let text = std::fs::read_to_string(from.join(name)).with_context(doing)?;
+        let text = std::fs::read_to_string(from.join(name)).with_context(context)?;
         copy_included(&text, node.major, from, to)?;
-        put(&path, &format!("{}{text}", mark(cx)))?;
+        put(&path, &format!("{}{text}", header(cx)))?;
         settings.push_str(&line(setting, &path.to_string_lossy()));
     }
     if let Some(start) = debian_start(node) {
         // Debian's units would start the cluster at the next boot, also in the middle of the upgrade.
         put(&start, &manual(cx))?;
     }
-    let text = std::fs::read_to_string(from.join("postgresql.conf")).with_context(doing)?;
-    put(Path::new(&node.config_file), &format!("{}{text}{settings}", mark(cx)))?;
-    cx.report.log("pgleap", format!("wrote the configuration of node {} to {}", node.name, to.display()));
+    let text = std::fs::read_to_string(from.join("postgresql.conf")).with_context(context)?;
+    put(Path::new(&node.config_file), &format!("{}{text}{settings}", header(cx)))?;
+    cx.report.log("pgleap", format!("wrote the configuration of node {} to \"{}\"", node.name, to.display()));
     Ok(())
 }
 
-/// Refuses a data directory whose configuration is initdb's, because the leader has one of the operator's elsewhere.
-///
-/// # Errors
-/// When that is so, or the file cannot be read.
+/// Fails if the data directory has only initdb's configuration, because the primary uses a user-provided one.
 pub fn check_source(node: &Node, data_dir: &Path) -> Result<()> {
     let source = data_dir.join("postgresql.conf");
-    let text = std::fs::read_to_string(&source).with_context(|| source.display().to_string())?;
+    let text = std::fs::read_to_string(&source).with_context(|| format!("could not access \"{}\"", source.display()))?;
     if text.contains(TAKEN_OVER) {
         return Ok(());
     }
-    Err(StepError::new(
-        Code::NewDirectoryUnusable,
-        format!(
-            "{} (config_file of node {}) is not there, and that of the new leader is yours: write one for PostgreSQL {} on host {} too, then \
-         retry",
-            node.config_file, node.name, node.major, node.host
-        ),
-    ))
+    Err(StepError::new(Code::NewDirectoryUnusable, format!("config_file \"{}\" of node {} does not exist", node.config_file, node.name))
+    .with_detail("The new primary uses a configuration file that pgleap did not write.")
+    .with_hint(format!("Write one for PostgreSQL {} on host {} as well, then retry.", node.major, node.host)))
 }
 
 fn put(path: &Path, text: &str) -> Result<()> {
-    crate::host::durable::write(path, text.as_bytes()).with_context(|| format!("writing {}", path.display()))
+    crate::host::durable::write(path, text.as_bytes()).with_context(|| format!("could not write \"{}\"", path.display()))
 }
 
-/// `start.conf` of Debian's packages, if the configuration lies where they look for clusters.
+/// `start.conf` of Debian's packages, if the configuration is where they look for clusters.
 fn debian_start(node: &Node) -> Option<PathBuf> {
     let directory = directory(node);
     let major = directory.parent()?;
@@ -116,11 +96,8 @@ fn debian_start(node: &Node) -> Option<PathBuf> {
     is_one.then(|| directory.join("start.conf"))
 }
 
-/// Leaves the configuration to the operator at the end of an operation. Debian's units start the cluster at boot from
-/// now on, unless a Patroni runs it or somebody has changed `start.conf`.
-///
-/// # Errors
-/// When the file cannot be written.
+/// Leaves the configuration to the operator at the end of an operation. Debian's units start the cluster at
+/// boot from now on, unless a Patroni runs it or `start.conf` was edited.
 pub fn start_at_boot(cx: &Context, node: &Node) -> Result<()> {
     let is_ours = |start: &PathBuf| std::fs::read_to_string(start).is_ok_and(|text| text == manual(cx));
     match debian_start(node).filter(|start| node.patroni.is_none() && is_ours(start)) {
@@ -130,13 +107,10 @@ pub fn start_at_boot(cx: &Context, node: &Node) -> Result<()> {
 }
 
 fn manual(cx: &Context) -> String {
-    format!("{}manual\n", mark(cx))
+    format!("{}manual\n", header(cx))
 }
 
 /// Removes what [`write`] has written for this operation.
-///
-/// # Errors
-/// When a file cannot be removed.
 pub fn remove(cx: &Context, node: &Node) -> Result<()> {
     if node.config_file.is_empty() {
         return Ok(());
@@ -146,10 +120,10 @@ pub fn remove(cx: &Context, node: &Node) -> Result<()> {
     let files = std::iter::once(PathBuf::from(&node.config_file)).chain(rules).chain(debian_start(node));
     for file in files {
         if file.exists() && is_free(cx, &file)? {
-            crate::host::durable::remove(&file).with_context(|| format!("removing {}", file.display()))?;
+            crate::host::durable::remove(&file).with_context(|| format!("could not remove \"{}\"", file.display()))?;
         }
     }
-    // It stays if somebody has put something else into it.
+    // The directory remains if it contains other files.
     let _ = std::fs::remove_dir(directory);
     Ok(())
 }

@@ -12,7 +12,7 @@ use pgleap_proto::node::Node;
 use super::facts::SeedFacts;
 use super::{config_file, settings};
 use crate::context::Context;
-use crate::error::{Code, Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithCode, WithContext};
 use crate::patroni::disowned;
 use crate::pg::preload;
 use crate::pg::{auto_conf, hba, program};
@@ -21,9 +21,6 @@ use crate::pg::{auto_conf, hba, program};
 ///
 /// A configuration outside the data directory (`config_file`) is written there, too, unless the operator has
 /// done that: then it is checked but not changed.
-///
-/// # Errors
-/// When a file cannot be copied, a library is missing, or the new binaries refuse the result.
 pub async fn write(cx: &Context, seed: &Node, node: &Node, facts: &SeedFacts, staging: &Path) -> Result<()> {
     let identity = [
         ("port", Some(node.port.to_string())),
@@ -45,7 +42,7 @@ pub async fn write(cx: &Context, seed: &Node, node: &Node, facts: &SeedFacts, st
             wal_segment_size: facts.origin.wal_segment_size,
         });
         for (name, value, reason) in &translation.left_out {
-            cx.report.log("pgleap", format!("setting {name} = {value} is left out: {reason}"));
+            cx.report.log("pgleap", format!("omitted setting {name} = {value}: {reason}"));
         }
         for change in &translation.changed {
             cx.report.log("pgleap", format!("setting {change}"));
@@ -56,23 +53,24 @@ pub async fn write(cx: &Context, seed: &Node, node: &Node, facts: &SeedFacts, st
         let libraries = translation.settings.get("shared_preload_libraries").cloned().unwrap_or_default();
         preload::check(node, staging, &libraries).await?;
         if !node.config_file.is_empty() {
-            config_file::write(cx, node, staging)?;
+            cx.confine(&node.config_file)?;
+            config_file::write(cx, node, staging).with_code(Code::NewDirectoryUnusable)?;
         }
     } else {
-        cx.report.log("pgleap", format!("{} is the operator's and is used as it is", node.config_file));
+        cx.report.log("pgleap", format!("using the existing configuration file \"{}\" unchanged", node.config_file));
     }
     check(node, staging).await?;
     super::new_dir::sync_tree(staging)
 }
 
 /// Those of the seed's settings that the new binaries know. `--describe-config` leaves out some developer
-/// settings, so this asks for each remaining setting by name.
+/// settings, so this queries each remaining setting by name.
 async fn known(node: &Node, staging: &Path, facts: &SeedFacts) -> Result<BTreeSet<String>> {
     let mut known =
         settings::described(&program(node, "postgres").arg("--describe-config").run().await?.stdout);
-    for name in settings::asked(&facts.settings, node.major) {
-        let ask = program(node, "postgres").args(["-C", &name, "-D"]).arg(staging.to_string_lossy());
-        if !known.contains(&name) && ask.run().await.is_ok() {
+    for name in settings::translated_names(&facts.settings, node.major) {
+        let query = program(node, "postgres").args(["-C", &name, "-D"]).arg(staging.to_string_lossy());
+        if !known.contains(&name) && query.run().await.is_ok() {
             known.insert(name);
         }
     }
@@ -90,9 +88,9 @@ fn copy_files(
     for (source, name) in [(&facts.hba_file, "pg_hba.conf"), (&facts.ident_file, "pg_ident.conf")] {
         let to = staging.join(name);
         copy(source, &to)?;
-        let text = std::fs::read_to_string(source).with_context(|| source.display().to_string())?;
-        let carried = hba::carried_over(disowned(&text), seed.major, node.major);
-        std::fs::write(&to, carried).with_context(|| format!("writing {}", to.display()))?;
+        let text = std::fs::read_to_string(source).with_context(|| format!("could not access \"{}\"", source.display()))?;
+        let copied = hba::carried_over(disowned(&text), seed.major, node.major);
+        std::fs::write(&to, copied).with_context(|| format!("could not write \"{}\"", to.display()))?;
         let directory = source.parent().unwrap_or(Path::new("/"));
         super::new_dir::copy_included(&text, seed.major, directory, staging)?;
     }
@@ -103,7 +101,7 @@ fn copy_files(
         } else if from.exists() {
             copy(&from, &staging.join(file))?;
         } else {
-            cx.report.log("pgleap", format!("{} is named in a setting but does not exist", from.display()));
+            cx.report.log("pgleap", format!("file \"{}\" is named in a setting but does not exist", from.display()));
         }
     }
     Ok(())
@@ -111,19 +109,19 @@ fn copy_files(
 
 /// Copies a file with its mode, because a private key must stay private.
 fn copy(from: &Path, to: &Path) -> Result<()> {
-    let doing = || format!("copying {} to {}", from.display(), to.display());
+    let context = || format!("could not copy \"{}\" to \"{}\"", from.display(), to.display());
     if let Some(parent) = to.parent() {
-        crate::host::durable::private_directory(parent).with_context(doing)?;
+        crate::host::durable::private_directory(parent).with_context(context)?;
     }
-    std::fs::copy(from, to).with_context(doing).map(|_| ())
+    std::fs::copy(from, to).with_context(context).map(|_| ())
 }
 
 fn append(path: &Path, text: &str) -> Result<()> {
     let write = || std::fs::OpenOptions::new().append(true).open(path)?.write_all(text.as_bytes());
-    write().with_context(|| format!("writing {}", path.display()))
+    write().with_context(|| format!("could not write \"{}\"", path.display()))
 }
 
-/// Has the new binaries read the whole configuration, as a start would.
+/// Makes the new binaries read the whole configuration, as a start would.
 async fn check(node: &Node, staging: &Path) -> Result<()> {
     let mut postgres =
         program(node, "postgres").args(["-C", "data_directory", "-D"]).arg(staging.to_string_lossy());
@@ -132,15 +130,10 @@ async fn check(node: &Node, staging: &Path) -> Result<()> {
     }
     postgres.run().await.map(|_| ()).map_err(|error| {
         let first = error.evidence.iter().find(|line| line.contains("LOG:") || line.contains("FATAL:"));
-        StepError::new(Code::SettingRejected, format!(
-            "PostgreSQL {} of {} refuses a setting taken over for node {} on host {}: {}; change it on the old cluster to \
-             a value both majors accept, or remove it there",
-            node.major,
-            node.bin_dir,
-            node.name,
-            node.host,
-            first.map_or(error.message.as_str(), |line| line)
-        ))
+        StepError::new(Code::SettingRejected, format!("PostgreSQL {} rejects a setting that was copied for node {} on host {}: {}", node.major, node.name, node.host, first.cloned().unwrap_or_else(|| error.to_string())))
+        .with_detail(format!("The binaries are in \"{}\".", node.bin_dir))
+        .with_hint("On the old cluster, remove the setting or change it to a value that both major \
+                 versions accept.")
         .with_evidence(error.evidence.iter().cloned())
     })
 }

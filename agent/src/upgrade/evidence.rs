@@ -27,9 +27,9 @@ pub fn collect(new_data_dir: &Path, work_dir: &Path) -> Vec<String> {
     }
     for log in with("log") {
         let text = read(&log);
-        let telling: Vec<&str> = telling(&text).collect();
-        let skip = telling.len().saturating_sub(LOG_LINES);
-        add(&mut lines, &log, telling.into_iter().skip(skip));
+        let error_lines: Vec<&str> = error_lines(&text).collect();
+        let skip = error_lines.len().saturating_sub(LOG_LINES);
+        add(&mut lines, &log, error_lines.into_iter().skip(skip));
     }
     lines.truncate(ALL_LINES);
     lines
@@ -44,7 +44,7 @@ fn add<'l>(lines: &mut Vec<String>, file: &Path, content: impl Iterator<Item = &
 }
 
 /// Errors, and the statement that failed.
-fn telling(text: &str) -> impl Iterator<Item = &str> {
+fn error_lines(text: &str) -> impl Iterator<Item = &str> {
     // By this error a live check finds out that the old server runs.
     let lines = text.lines().filter(|line| !line.contains("lock file \"postmaster.pid\" already exists"));
     lines.filter(|line| {

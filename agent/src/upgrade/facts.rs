@@ -30,8 +30,8 @@ pub struct SeedFacts {
 }
 
 /// Names and values of the settings in configuration files, the last entry of each. Prefers the value in
-/// force. If a role, a database or the command line overrides it, takes the file's text. Includes entries
-/// that wait for a restart, with the value in force, since the cluster is known to work with that.
+/// effect. If a role, a database or the command line overrides it, takes the file's text. Includes entries
+/// that wait for a restart, with the value in effect, since the cluster is known to work with that.
 const SETTINGS: &str = "
     WITH f AS (
         SELECT name, setting, row_number() OVER (PARTITION BY lower(name) ORDER BY seqno DESC) AS last
@@ -44,23 +44,17 @@ const SETTINGS: &str = "
     WHERE f.last = 1 ORDER BY 1";
 
 /// Reads the settings that a server has from its configuration files.
-///
-/// # Errors
-/// When the server does not answer.
 pub async fn settings(session: &Session) -> std::result::Result<Vec<Setting>, tokio_postgres::Error> {
     let rows = session.query(SETTINGS, &[]).await?;
     rows.iter().map(|row| Ok(Setting { name: row.try_get("name")?, value: row.try_get("value")? })).collect()
 }
 
 /// Reads the facts.
-///
-/// # Errors
-/// When the seed does not run or does not answer.
 pub async fn read(seed: &Node) -> Result<SeedFacts> {
     let session = sql::connect(seed, "template1").await?;
-    let doing = || format!("reading the facts of node {} (PostgreSQL {})", seed.name, seed.major);
+    let context = || format!("could not read the properties of node {} (PostgreSQL {})", seed.name, seed.major);
     // The session's own settings would hide those of the files.
-    session.batch_execute("RESET ALL; SET search_path = ''").await.with_context(doing)?;
+    session.batch_execute("RESET ALL; SET search_path = ''").await.with_context(context)?;
     let locale = match seed.major {
         ..15 => "'c' AS provider, NULL::text AS locale, NULL::text AS rules",
         15 => "datlocprovider::text AS provider, daticulocale::text AS locale, NULL::text AS rules",
@@ -82,15 +76,16 @@ pub async fn read(seed: &Node) -> Result<SeedFacts> {
             &[],
         )
         .await
-        .with_context(doing)?;
-    let provider: String = row.try_get("provider").with_context(doing)?;
+        .with_context(context)?;
+    let provider: String = row.try_get("provider").with_context(context)?;
     let provider = LocaleProvider::from_catalog(&provider).ok_or_else(|| {
-        StepError::new(Code::SettingRejected, format!("{}: unknown locale provider \"{provider}\"", doing()))
+        StepError::new(Code::SettingRejected, format!("{}: unknown locale provider \"{provider}\"", context()))
     })?;
     let control = control::read(seed, Path::new(&seed.data_dir)).await?;
-    let mode = std::fs::metadata(&seed.data_dir).with_context(|| seed.data_dir.clone())?.permissions().mode();
-    let settings = settings(&session).await.with_context(doing)?;
-    let text = |column: &str| row.try_get::<_, String>(column).with_context(doing);
+    let metadata = std::fs::metadata(&seed.data_dir).with_context(|| format!("could not access \"{}\"", seed.data_dir))?;
+    let mode = metadata.permissions().mode();
+    let settings = settings(&session).await.with_context(context)?;
+    let text = |column: &str| row.try_get::<_, String>(column).with_context(context);
     Ok(SeedFacts {
         version: text("version")?,
         origin: Origin {
@@ -99,8 +94,8 @@ pub async fn read(seed: &Node) -> Result<SeedFacts> {
             provider,
             collate: text("collate")?,
             ctype: text("ctype")?,
-            locale: row.try_get("locale").with_context(doing)?,
-            icu_rules: row.try_get("rules").with_context(doing)?,
+            locale: row.try_get("locale").with_context(context)?,
+            icu_rules: row.try_get("rules").with_context(context)?,
             data_checksums: control.data_checksum_version != 0,
             wal_segment_size: control.wal_segment_size,
             group_access: mode & 0o050 != 0,
@@ -108,7 +103,7 @@ pub async fn read(seed: &Node) -> Result<SeedFacts> {
         settings,
         hba_file: text("hba_file")?.into(),
         ident_file: text("ident_file")?.into(),
-        databases: u32::try_from(row.try_get::<_, i64>("databases").with_context(doing)?)
-            .with_context(doing)?,
+        databases: u32::try_from(row.try_get::<_, i64>("databases").with_context(context)?)
+            .with_context(context)?,
     })
 }

@@ -49,10 +49,7 @@ pub struct Subject<'a> {
 
 /// The fingerprint, in hexadecimal. `None` if this role cannot see everything that the fingerprint has to
 /// cover.
-///
-/// # Errors
-/// When the server does not answer. Always before 11, which has no `hashtextextended`.
-pub async fn of(subject: Subject<'_>, at_once: usize) -> Result<Option<String>> {
+pub async fn of(subject: Subject<'_>, jobs: usize) -> Result<Option<String>> {
     let Subject { node, upstream, databases, libraries } = subject;
     let version = program(node, "postgres").arg("--version").run().await?.stdout;
     let mut hash = blake3::Hasher::new();
@@ -60,14 +57,14 @@ pub async fn of(subject: Subject<'_>, at_once: usize) -> Result<Option<String>> 
         hash.update(&(text.len() as u64).to_le_bytes()).update(text.as_bytes());
     };
     [version.as_str(), &node.bin_dir, libraries].into_iter().for_each(&mut add);
-    let asked = databases.iter().cloned().map(|database| async move {
+    let queries = databases.iter().cloned().map(|database| async move {
         let target = conninfo(upstream, Some(&database), "pgleap");
         let psql = program(node, "psql").args(["-X", "-A", "-t", "-q", "-d", &target, "-c", CATALOGS]);
         psql.env("PGCLIENTENCODING", "UTF8").run().await.map(|printed| (database, printed.stdout))
     });
-    let mut asked = futures::stream::iter(asked).buffered(at_once);
-    while let Some((database, printed)) = asked.try_next().await? {
-        let found: Catalogs = serde_json::from_str(printed.trim()).with_context(|| "reading the catalogs")?;
+    let mut queries = futures::stream::iter(queries).buffered(jobs);
+    while let Some((database, printed)) = queries.try_next().await? {
+        let found: Catalogs = serde_json::from_str(printed.trim()).with_context(|| "could not parse the catalog summary")?;
         if found.hidden {
             return Ok(None);
         }

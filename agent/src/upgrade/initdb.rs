@@ -1,4 +1,4 @@
-//! Computes the options for `initdb` of the new major, so that `pg_upgrade` accepts its cluster. PURE.
+//! Computes the options for `initdb` of the new major, so that `pg_upgrade` accepts its cluster.
 
 /// The library that compares strings (`pg_database.datlocprovider`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,7 +24,7 @@ impl LocaleProvider {
 }
 
 /// Facts of the old cluster that determine the options. Locale and encoding are those of template0:
-/// `pg_upgrade` compares (before 16) or carries over (from 16 on) only those.
+/// `pg_upgrade` compares (before 16) or transfers (from 16 on) only those.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Origin {
     /// Name of the role with OID 10. `pg_upgrade` runs as this role and refuses any other.

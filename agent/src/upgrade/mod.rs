@@ -1,8 +1,8 @@
 //! What the upgrade steps share: facts of the seed, the new directory and its configuration, `pg_upgrade`,
 //! scratch clusters.
 //!
-//! Decisions (initdb options, settings, command lines) are PURE and tested here; the steps that use them are
-//! in [`crate::step`]. Nothing here starts a server for users.
+//! Decisions (initdb options, settings, command lines) are pure functions and tested here; the steps that use
+//! them are in [`crate::step`]. Nothing here starts a server for users.
 
 pub mod altered_settings;
 pub mod config_copy;

@@ -1,5 +1,5 @@
 //! The configuration of a node in a move. The node keeps its data directory and the files in it. So pgleap
-//! overrides in `postgresql.auto.conf` what must not apply to a side that follows.
+//! overrides in `postgresql.auto.conf` what must not apply to a subscriber.
 //!
 //! The decisions are the same as for the configuration of a new major ([`super::settings`]). This module
 //! starts no server.
@@ -17,7 +17,7 @@ use crate::pg::{auto_conf, standby};
 
 /// Settings for the old cluster's recovery, archive and standbys. PostgreSQL knows the last two only
 /// since 17.
-const OF_THE_OLD: [(&str, &str, u32); 8] = [
+const OLD_CLUSTER_SETTINGS: [(&str, &str, u32); 8] = [
     ("restore_command", "", 0),
     ("archive_cleanup_command", "", 0),
     ("recovery_end_command", "", 0),
@@ -29,7 +29,7 @@ const OF_THE_OLD: [(&str, &str, u32); 8] = [
 ];
 
 /// The settings that determine the forced ones.
-const ASKED: [&str; 5] = [
+const INPUT_SETTINGS: [&str; 5] = [
     "shared_preload_libraries",
     "max_replication_slots",
     "max_wal_senders",
@@ -38,25 +38,22 @@ const ASKED: [&str; 5] = [
 ];
 
 /// Writes the settings into the data directory of a stopped node. Repeating it changes nothing.
-///
-/// # Errors
-/// When the configuration cannot be read or written.
 pub async fn write(cx: &Context, node: &Node, moved: &Moved) -> Result<()> {
     let mut found = Vec::new();
-    for name in ASKED {
+    for name in INPUT_SETTINGS {
         found.push(Setting { name: name.to_owned(), value: configured(node, name).await? });
     }
     let forced = settings::forced(&found, node.major, moved.databases);
-    let of_the_old = OF_THE_OLD.iter().filter(|(_, _, since)| node.major >= *since);
+    let resets = OLD_CLUSTER_SETTINGS.iter().filter(|(_, _, since)| node.major >= *since);
     let changes: Vec<(&str, Option<&str>)> = forced
         .iter()
         .map(|(name, value)| (name.as_str(), Some(value.as_str())))
-        .chain(of_the_old.map(|(name, value, _)| (*name, Some(*value))))
+        .chain(resets.map(|(name, value, _)| (*name, Some(*value))))
         .collect();
     standby::write_identity(node)?;
     auto_conf::edit(Path::new(&node.data_dir), &changes)?;
-    let told: Vec<String> =
+    let assignments: Vec<String> =
         changes.iter().map(|(name, value)| format!("{name} = '{}'", value.unwrap_or_default())).collect();
-    cx.report.log("pgleap", format!("in postgresql.auto.conf of node {}: {}", node.name, told.join(", ")));
+    cx.report.log("pgleap", format!("set in postgresql.auto.conf of node {}: {}", node.name, assignments.join(", ")));
     Ok(())
 }

@@ -1,9 +1,9 @@
 //! Checks, creates, recreates and removes the data directory of the new major.
 //!
 //! `initdb` needs an empty directory, and after a crash pgleap has to recognise an incomplete one as its own.
-//! So pgleap writes its mark first. `initdb` and the configuration work in [`STAGING`] below the directory,
-//! and the finished entries are then moved up. The mark says "initialised" only after all of them are moved.
-//! pgleap never changes a directory without its mark.
+//! So pgleap writes its ownership file first. `initdb` and the configuration work in [`STAGING`] below the
+//! directory, and the finished entries are then moved up. The ownership file says "initialised" only after
+//! all of them are moved. pgleap never changes a directory without its ownership file.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -31,34 +31,22 @@ const NO_CONFIGURATION: &[&str] =
 const JOB: &str = "initdb";
 
 /// Refuses a directory that cannot become the new cluster's.
-///
-/// # Errors
-/// When the directory contains somebody else's files, or is on another file system than the seed, so that
-/// files cannot be hard-linked.
 pub fn check(cx: &Context, seed: &Node, node: &Node) -> Result<()> {
     let data_dir = cx.confine(&node.data_dir)?;
     if Marker::read(data_dir)?.is_some() {
         Marker::own(data_dir, &cx.operation)?;
-    } else if let Some(first) = first_entry(data_dir).with_context(|| data_dir.display().to_string())? {
-        return Err(StepError::new(
-            Code::NewDirectoryUnusable,
-            format!(
-                "the new data directory {} of node {} on host {} is not empty (it holds \"{first}\") and was not made by \
-             pgleap: empty it and retry, or cancel, name another directory in the fleet file and apply it, start again",
-                node.data_dir, node.name, node.host
-            ),
-        ));
+    } else if let Some(first) = first_entry(data_dir).with_context(|| format!("could not access \"{}\"", data_dir.display()))? {
+        return Err(StepError::new(Code::NewDirectoryUnusable, format!("new data directory \"{}\" of node {} on host {} is not empty", node.data_dir, node.name, node.host))
+        .with_detail(format!("It contains \"{first}\" and was not created by pgleap."))
+        .with_hint("Empty the directory and retry. Alternatively, cancel the operation, set another \
+                 directory in the fleet file, apply the file, and start a new operation."));
     }
     let (old, new) = (device(Path::new(&seed.data_dir))?, device(data_dir)?);
     if old != new {
-        return Err(StepError::new(
-            Code::LinkModeImpossible,
-            format!(
-                "{} and {} on host {} lie on different file systems, between which pg_upgrade --link cannot link files: \
-             cancel, name one on the file system of the old one in the fleet file and apply it, start again",
-                seed.data_dir, node.data_dir, node.host
-            ),
-        ));
+        return Err(StepError::new(Code::LinkModeImpossible, format!("\"{}\" and \"{}\" on host {} are on different file systems", seed.data_dir, node.data_dir, node.host))
+        .with_detail("pg_upgrade --link cannot create hard links between file systems.")
+        .with_hint("Cancel the operation, set a new data directory on the file system of the old one in \
+                 the fleet file, apply the file, and start a new operation."));
     }
     Ok(())
 }
@@ -66,14 +54,11 @@ pub fn check(cx: &Context, seed: &Node, node: &Node) -> Result<()> {
 /// The file system of a path, or of its nearest existing parent.
 fn device(path: &Path) -> Result<u64> {
     let existing = path.ancestors().find(|p| p.exists()).unwrap_or(Path::new("/"));
-    Ok(std::fs::metadata(existing).with_context(|| existing.display().to_string())?.dev())
+    Ok(std::fs::metadata(existing).with_context(|| format!("could not access \"{}\"", existing.display()))?.dev())
 }
 
 /// Claims the directory: creates it and its parents if necessary, and marks it. Only this function makes a
 /// directory pgleap's.
-///
-/// # Errors
-/// When the directory cannot be created.
 pub fn claim(cx: &Context, node: &Node, initdb: Vec<String>) -> Result<Marker> {
     let data_dir = cx.confine(&node.data_dir)?;
     let known = Marker::read(data_dir)?;
@@ -81,13 +66,10 @@ pub fn claim(cx: &Context, node: &Node, initdb: Vec<String>) -> Result<Marker> {
         data_dir.ancestors().take_while(|p| !p.exists()).map(Path::to_owned).collect();
     missing.reverse();
     let made = known.map_or_else(|| missing, |marker| marker.made);
-    let doing = || {
-        format!(
-            "making the new data directory {} as the agent's user (make its parent writable for it)",
-            data_dir.display()
-        )
-    };
-    crate::host::durable::private_directory(data_dir).with_context(doing)?;
+    let context = || format!("could not create new data directory \"{}\"", data_dir.display());
+    crate::host::durable::private_directory(data_dir).with_context(context).map_err(|error| {
+        error.with_code(Code::NewDirectoryUnusable).with_hint("Make its parent directory writable for the agent's user.")
+    })?;
     let marker = Marker {
         operation: cx.operation.clone(),
         step: cx.step.clone(),
@@ -100,9 +82,6 @@ pub fn claim(cx: &Context, node: &Node, initdb: Vec<String>) -> Result<Marker> {
 }
 
 /// Runs `initdb` into [`STAGING`] of a claimed directory, after it has removed what an earlier attempt left.
-///
-/// # Errors
-/// What `initdb` says.
 pub async fn initdb(cx: &Context, node: &Node, marker: &Marker) -> Result<PathBuf> {
     let data_dir = cx.confine(&node.data_dir)?;
     if cx.jobs.status(JOB)? == JobStatus::Running {
@@ -112,50 +91,37 @@ pub async fn initdb(cx: &Context, node: &Node, marker: &Marker) -> Result<PathBu
     let staging = data_dir.join(STAGING);
     let initdb = program(node, "initdb").arg("-D").arg(staging.to_string_lossy());
     cx.jobs.run(JOB, &initdb.args(marker.initdb.clone())).await.map_err(|error| {
-        let message = format!(
-            "initdb of PostgreSQL {} for node {} on host {} failed: {}",
-            node.major, node.name, node.host, error.message
-        );
-        StepError { message, ..error }
+        error.context(format!("could not initialize a PostgreSQL {} cluster for node {} on host {}", node.major, node.name, node.host))
     })?;
     Ok(staging)
 }
 
 /// Moves the finished entries up and marks the directory as initialised.
-///
-/// # Errors
-/// When the entries cannot be moved.
 pub fn finish(node: &Node, marker: &mut Marker) -> Result<()> {
     let data_dir = Path::new(&node.data_dir);
     let staging = data_dir.join(STAGING);
-    let doing = || format!("moving the new cluster from {} to {}", staging.display(), data_dir.display());
-    for entry in std::fs::read_dir(&staging).with_context(doing)? {
-        let entry = entry.with_context(doing)?;
-        std::fs::rename(entry.path(), data_dir.join(entry.file_name())).with_context(doing)?;
+    let context = || format!("could not move the new cluster from \"{}\" to \"{}\"", staging.display(), data_dir.display());
+    for entry in std::fs::read_dir(&staging).with_context(context)? {
+        let entry = entry.with_context(context)?;
+        std::fs::rename(entry.path(), data_dir.join(entry.file_name())).with_context(context)?;
     }
-    let mode = std::fs::metadata(&staging).with_context(doing)?.permissions();
-    std::fs::set_permissions(data_dir, mode).with_context(doing)?;
-    std::fs::remove_dir(&staging).with_context(doing)?;
-    std::fs::File::open(data_dir).and_then(|d| d.sync_all()).with_context(doing)?;
+    let mode = std::fs::metadata(&staging).with_context(context)?.permissions();
+    std::fs::set_permissions(data_dir, mode).with_context(context)?;
+    std::fs::remove_dir(&staging).with_context(context)?;
+    std::fs::File::open(data_dir).and_then(|d| d.sync_all()).with_context(context)?;
     marker.advance(data_dir, Stage::Initialised)
 }
 
 /// Recreates an initialised directory with the same options and its present configuration files, after an
 /// interrupted `pg_upgrade`. Only for a directory whose server was never started for users.
-///
-/// # Errors
-/// What `initdb` says, or when files cannot be copied.
-pub async fn make_again(cx: &Context, node: &Node, marker: &mut Marker) -> Result<()> {
+pub async fn recreate(cx: &Context, node: &Node, marker: &mut Marker) -> Result<()> {
     let data_dir = cx.confine(&node.data_dir)?;
     if marker.stage == Some(Stage::Started) {
-        return Err(StepError::new(
-            Code::NotFreshCluster,
-            format!("{} was started already; it is not made again", node.data_dir),
-        ));
+        return Err(StepError::new(Code::NotFreshCluster, format!("cannot recreate \"{}\" because its server has already been started", node.data_dir)));
     }
     if marker.stage != Some(Stage::Initdb) {
-        // Removes an older copy: the configuration in the directory is complete, and somebody may have edited
-        // it since.
+        // Removes an older copy: the configuration in the directory is complete, and it may have been edited
+        // since.
         remove_tree(&data_dir.join(SAVED))?;
     }
     save_configuration(data_dir)?;
@@ -175,14 +141,14 @@ fn save_configuration(data_dir: &Path) -> Result<()> {
     }
     let temporary = data_dir.join(format!("{SAVED}.tmp"));
     remove_tree(&temporary)?;
-    let doing = || format!("saving the configuration of {}", data_dir.display());
-    crate::host::durable::private_directory(&temporary).with_context(doing)?;
-    for entry in std::fs::read_dir(data_dir).with_context(doing)? {
-        let entry = entry.with_context(doing)?;
+    let context = || format!("could not save the configuration of \"{}\"", data_dir.display());
+    crate::host::durable::private_directory(&temporary).with_context(context)?;
+    for entry in std::fs::read_dir(data_dir).with_context(context)? {
+        let entry = entry.with_context(context)?;
         let name = entry.file_name();
-        let plain = entry.file_type().with_context(doing)?.is_file();
+        let plain = entry.file_type().with_context(context)?.is_file();
         if plain && !NO_CONFIGURATION.iter().any(|n| *n == name) {
-            std::fs::copy(entry.path(), temporary.join(&name)).with_context(doing)?;
+            std::fs::copy(entry.path(), temporary.join(&name)).with_context(context)?;
         }
     }
     // Certificates and similar files may be in other directories, which initdb does not create.
@@ -190,19 +156,19 @@ fn save_configuration(data_dir: &Path) -> Result<()> {
         copy_tree(&data_dir.join(&extra), &temporary.join(&extra))?;
     }
     sync_tree(&temporary)?;
-    std::fs::rename(&temporary, &saved).with_context(doing)
+    std::fs::rename(&temporary, &saved).with_context(context)
 }
 
 /// Directories that neither `initdb` nor `pg_upgrade` nor pgleap creates.
 fn extra_directories(data_dir: &Path) -> Result<Vec<String>> {
     let mut extra = Vec::new();
-    let doing = || data_dir.display().to_string();
-    for entry in std::fs::read_dir(data_dir).with_context(doing)? {
-        let entry = entry.with_context(doing)?;
+    let context = || format!("could not access \"{}\"", data_dir.display());
+    for entry in std::fs::read_dir(data_dir).with_context(context)? {
+        let entry = entry.with_context(context)?;
         let name = entry.file_name().to_string_lossy().into_owned();
         let ours =
             name.starts_with("pg_") || name.starts_with("pgleap.") || ["base", "global"].contains(&&*name);
-        if entry.file_type().with_context(doing)?.is_dir() && !ours {
+        if entry.file_type().with_context(context)?.is_dir() && !ours {
             extra.push(name);
         }
     }
@@ -211,26 +177,26 @@ fn extra_directories(data_dir: &Path) -> Result<Vec<String>> {
 
 /// Copies files, directories and links, and replaces existing ones.
 pub(super) fn copy_tree(from: &Path, to: &Path) -> Result<()> {
-    let doing = || format!("copying {} to {}", from.display(), to.display());
+    let context = || format!("could not copy \"{}\" to \"{}\"", from.display(), to.display());
     // Only the owner may read the copy, as everything in a data directory.
-    crate::host::durable::private_directory(to).with_context(doing)?;
-    for entry in std::fs::read_dir(from).with_context(doing)? {
-        let entry = entry.with_context(doing)?;
+    crate::host::durable::private_directory(to).with_context(context)?;
+    for entry in std::fs::read_dir(from).with_context(context)? {
+        let entry = entry.with_context(context)?;
         let (source, target) = (entry.path(), to.join(entry.file_name()));
-        let kind = entry.file_type().with_context(doing)?;
+        let kind = entry.file_type().with_context(context)?;
         if kind.is_dir() {
             copy_tree(&source, &target)?;
         } else if kind.is_symlink() {
-            let link = std::fs::read_link(&source).with_context(doing)?;
+            let link = std::fs::read_link(&source).with_context(context)?;
             match std::fs::remove_file(&target) {
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                    return Err(error).with_context(doing);
+                    return Err(error).with_context(context);
                 }
                 _ => {}
             }
-            std::os::unix::fs::symlink(link, &target).with_context(doing)?;
+            std::os::unix::fs::symlink(link, &target).with_context(context)?;
         } else {
-            std::fs::copy(&source, &target).with_context(doing)?;
+            std::fs::copy(&source, &target).with_context(context)?;
         }
     }
     Ok(())
@@ -244,14 +210,15 @@ fn copy_missing(from: &Path, to: &Path) -> Result<()> {
     if from.is_dir() {
         return copy_tree(from, to);
     }
-    let doing = || format!("copying {} to {}", from.display(), to.display());
+    let context = || format!("could not copy \"{}\" to \"{}\"", from.display(), to.display());
     if let Some(parent) = to.parent() {
-        crate::host::durable::private_directory(parent).with_context(doing)?;
+        crate::host::durable::private_directory(parent).with_context(context)?;
     }
-    std::fs::copy(from, to).with_context(doing).map(|_| ())
+    std::fs::copy(from, to).with_context(context).map(|_| ())
 }
 
-/// Copies what access rules include from the directory of their file, and what that includes. Absolute paths stay valid.
+/// Copies what access rules include from the directory of their file, and what that includes. Absolute paths
+/// stay valid.
 pub(super) fn copy_included(rules: &str, major: u32, from: &Path, to: &Path) -> Result<()> {
     let included = hba::expanded(rules, from, major)?.files;
     let mut relative = included.iter().filter_map(|path| path.strip_prefix(from).ok());
@@ -260,51 +227,45 @@ pub(super) fn copy_included(rules: &str, major: u32, from: &Path, to: &Path) -> 
 
 /// Syncs the files at the top of a directory to the disk. `initdb` has synced its own files.
 pub(super) fn sync_tree(directory: &Path) -> Result<()> {
-    let doing = || format!("syncing {}", directory.display());
-    for entry in std::fs::read_dir(directory).with_context(doing)? {
-        let entry = entry.with_context(doing)?;
-        if entry.file_type().with_context(doing)?.is_file() {
-            std::fs::File::open(entry.path()).and_then(|f| f.sync_all()).with_context(doing)?;
+    let context = || format!("could not sync \"{}\"", directory.display());
+    for entry in std::fs::read_dir(directory).with_context(context)? {
+        let entry = entry.with_context(context)?;
+        if entry.file_type().with_context(context)?.is_file() {
+            std::fs::File::open(entry.path()).and_then(|f| f.sync_all()).with_context(context)?;
         }
     }
-    std::fs::File::open(directory).and_then(|d| d.sync_all()).with_context(doing)
+    std::fs::File::open(directory).and_then(|d| d.sync_all()).with_context(context)
 }
 
 /// Removes everything in a directory except the named entries.
 fn wipe(directory: &Path, keep: &[&str]) -> Result<()> {
-    let doing = || format!("emptying {}", directory.display());
-    for entry in std::fs::read_dir(directory).with_context(doing)? {
-        let entry = entry.with_context(doing)?;
+    let context = || format!("could not empty \"{}\"", directory.display());
+    for entry in std::fs::read_dir(directory).with_context(context)? {
+        let entry = entry.with_context(context)?;
         if keep.iter().any(|name| *name == entry.file_name()) {
             continue;
         }
-        if entry.file_type().with_context(doing)?.is_dir() {
-            std::fs::remove_dir_all(entry.path()).with_context(doing)?;
+        if entry.file_type().with_context(context)?.is_dir() {
+            std::fs::remove_dir_all(entry.path()).with_context(context)?;
         } else {
-            std::fs::remove_file(entry.path()).with_context(doing)?;
+            std::fs::remove_file(entry.path()).with_context(context)?;
         }
     }
     Ok(())
 }
 
 /// Removes a directory and its content. Succeeds if there is none.
-///
-/// # Errors
-/// When the directory cannot be removed.
 pub fn remove_tree(directory: &Path) -> Result<()> {
     match std::fs::remove_dir_all(directory) {
         Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
-            Err(e).with_context(|| format!("removing {}", directory.display()))
+            Err(e).with_context(|| format!("could not remove \"{}\"", directory.display()))
         }
         _ => Ok(()),
     }
 }
 
-/// Removes what this operation has made, and nothing else. Removes the mark last, so that after a crash the
-/// rest still belongs to pgleap.
-///
-/// # Errors
-/// When something cannot be removed.
+/// Removes what this operation has created, and nothing else. Removes the ownership file last, so that after
+/// a crash the rest still belongs to pgleap.
 pub async fn remove(cx: &Context, node: &Node) -> Result<()> {
     let data_dir = cx.confine(&node.data_dir)?;
     let Some(marker) = Marker::read(data_dir)?.filter(|marker| marker.operation == cx.operation) else {
@@ -313,9 +274,9 @@ pub async fn remove(cx: &Context, node: &Node) -> Result<()> {
     cx.jobs.stop(JOB).await?;
     wipe(data_dir, &[crate::pg::marker::FILE])?;
     crate::host::durable::remove(&data_dir.join(crate::pg::marker::FILE))
-        .with_context(|| format!("removing the mark of {}", data_dir.display()))?;
+        .with_context(|| format!("could not remove the ownership file from \"{}\"", data_dir.display()))?;
     for directory in marker.made.iter().rev() {
-        // Somebody else may use a parent directory by now. An empty directory that stays does no harm.
+        // A parent directory may have other content by now. An empty directory that stays does no harm.
         if std::fs::remove_dir(directory).is_err() {
             break;
         }

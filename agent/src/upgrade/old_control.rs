@@ -1,5 +1,5 @@
 //! The old cluster's `global/pg_control`. `pg_upgrade --link` renames it to `pg_control.old` before it links
-//! any file, so that nobody starts the old server by mistake (`disable_old_cluster`,
+//! any file, so that the old server is not started by mistake (`disable_old_cluster`,
 //! pg_upgrade/controldata.c).
 
 use std::path::Path;
@@ -16,9 +16,6 @@ pub fn is_set_aside(data_dir: &Path) -> bool {
 
 /// Renames the file back, and syncs that to the disk. Returns `false` if there was nothing to do. Only
 /// allowed as long as the new server was never started for users.
-///
-/// # Errors
-/// When the file cannot be renamed.
 pub fn put_back(data_dir: &Path) -> Result<bool> {
     if !is_set_aside(data_dir) {
         return Ok(false);
@@ -27,7 +24,7 @@ pub fn put_back(data_dir: &Path) -> Result<bool> {
         std::fs::rename(data_dir.join(ASIDE), data_dir.join(NAME))?;
         std::fs::File::open(data_dir.join("global"))?.sync_all()
     };
-    rename().with_context(|| format!("renaming {ASIDE} back in {}", data_dir.display())).map(|()| true)
+    rename().with_context(|| format!("could not rename \"{ASIDE}\" back in \"{}\"", data_dir.display())).map(|()| true)
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Builds the `pg_upgrade` command line, and runs it as a job. The job never runs twice, and nobody waits for
-//! it after it was killed.
+//! Builds the `pg_upgrade` command line, and runs it as a job. The job never runs twice, and is not waited
+//! for after it was killed.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -19,11 +19,11 @@ use crate::wait::Wait;
 /// Keeps the old server from doing certain things while `pg_upgrade` runs it: archiving under names of a dead
 /// timeline, waiting for synchronous standbys, and applying or scheduling anything. Has no quotes, since the
 /// text passes through two shells (`start_postmaster` in pg_upgrade/server.c, then pg_ctl).
-const QUIET: &str = "-c archive_mode=off -c synchronous_standby_names= -c max_logical_replication_workers=0 \
+const OLD_SERVER_OPTIONS: &str = "-c archive_mode=off -c synchronous_standby_names= -c max_logical_replication_workers=0 \
                      -c cron.launch_active_jobs=off";
 
-/// Characters to keep of a check's objection. The evidence has the rest.
-const OBJECTION: usize = 400;
+/// Maximum length of the quoted text of a failed check. The evidence has the rest.
+const MAX_CHECK_FAILURE_CHARS: usize = 400;
 
 /// How `pg_upgrade` runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,9 +35,6 @@ pub enum Mode {
 }
 
 /// The program with its arguments.
-///
-/// # Errors
-/// When the path of a configuration file cannot pass through the shells that `pg_upgrade` uses.
 pub fn command(
     seed: &Node,
     node: &Node,
@@ -57,7 +54,7 @@ pub fn command(
     if mode == Mode::CheckLive {
         program = program.args(["--check", "--old-port", &seed.port.to_string()]);
     }
-    let old_options = format!("{QUIET}{}", config_file(seed)?);
+    let old_options = format!("{OLD_SERVER_OPTIONS}{}", config_file(seed)?);
     program = program.args(["--old-options", &old_options]);
     let new_options = format!("-c archive_mode=off -c synchronous_standby_names={}", config_file(node)?);
     program = program.args(["--new-options", &new_options]);
@@ -72,25 +69,17 @@ fn config_file(node: &Node) -> Result<String> {
     }
     let plain = |c: char| c.is_ascii_alphanumeric() || "/._-+:@,".contains(c);
     if !path.chars().all(plain) {
-        return Err(StepError::new(
-            Code::UpgradeCheckFailed,
-            format!(
-                "pg_upgrade cannot be given config_file {path} of node {}: it has characters that a shell would read; \
-             rename it",
-                node.name
-            ),
-        ));
+        return Err(StepError::new(Code::UpgradeCheckFailed, format!("cannot pass config_file \"{path}\" of node {} to pg_upgrade", node.name))
+        .with_detail("The path contains shell metacharacters.")
+        .with_hint("Rename the file."));
     }
     Ok(format!(" -c config_file={path}"))
 }
 
 /// The step's own empty working directory, in which `pg_upgrade` leaves its scripts.
-///
-/// # Errors
-/// When the directory cannot be created.
 pub fn work_dir(cx: &Context) -> Result<PathBuf> {
     let directory = cx.config.state_dir.join("work").join(&cx.operation).join(&cx.step);
-    crate::host::durable::private_directory(&directory).with_context(|| directory.display().to_string())?;
+    crate::host::durable::private_directory(&directory).with_context(|| format!("could not access \"{}\"", directory.display()))?;
     Ok(directory)
 }
 
@@ -104,9 +93,6 @@ pub fn remove_work_dir(cx: &Context) {
 /// Runs `pg_upgrade`, or joins a running one. If `pg_upgrade` was killed, a server that it left behind holds
 /// the job's lock forever, and the job seems to run. So the job counts as lost as soon as no `pg_upgrade`
 /// works on the directory any more.
-///
-/// # Errors
-/// With the reports and the errors in the logs as evidence.
 pub async fn run(cx: &Context, name: &str, program: &Program, seed: &Node, node: &Node) -> Result<()> {
     let mut lines = 0_u64;
     let mut observe = |line: &str| {
@@ -130,35 +116,30 @@ fn explain(error: &StepError, program: &Program, seed: &Node, node: &Node) -> St
     let first = |marks: &[&str]| {
         all().find(|line| marks.iter().any(|m| line.contains(m))).map(|l| l.trim().to_owned())
     };
-    let message = if let Some(line) = first(&["No space left on device", "Disk quota exceeded"]) {
-        format!(
-            "pg_upgrade ran out of disk space on host {}: {line}; free space on the file system of {} and retry",
-            node.host, node.data_dir
-        )
+    let explained = if let Some(line) = first(&["No space left on device", "Disk quota exceeded"]) {
+        StepError::new(Code::UpgradeDiskFull, format!("pg_upgrade ran out of disk space on host {}: {line}", node.host))
+            .with_hint(format!("Free disk space on the file system of \"{}\", then retry.", node.data_dir))
     } else {
-        let cause =
-            objection(&error.evidence).or_else(|| first(&["FATAL:", "ERROR:", "could not load library"]));
-        format!(
-            "pg_upgrade from {} to {} on host {} failed: {}; its reports are below and in {}/pg_upgrade_output.d",
-            seed.data_dir,
-            node.data_dir,
-            node.host,
-            cause.unwrap_or_else(|| error.message.clone()),
-            node.data_dir
-        )
+        let cause = check_failure(&error.evidence)
+            .or_else(|| first(&["FATAL:", "ERROR:", "could not load library"]))
+            .unwrap_or_else(|| error.to_string());
+        let is_check = program.args.iter().any(|arg| arg == "--check");
+        let code = if is_check { Code::UpgradeCheckFailed } else { Code::UpgradeFailed };
+        StepError::new(code, format!("pg_upgrade from \"{}\" to \"{}\" on host {} failed: {cause}", seed.data_dir, node.data_dir, node.host))
+            .with_hint(format!("See its reports below and in \"{}/pg_upgrade_output.d\".", node.data_dir))
     };
-    StepError::unspecified(message).with_evidence(details).with_evidence(error.evidence.iter().cloned())
+    explained.with_evidence(details).with_evidence(error.evidence.iter().cloned())
 }
 
-/// The objection of a check in `pg_upgrade`, on one line. It is the text after a line that ends in "fatal" or
+/// The text of a failed check of `pg_upgrade`, on one line. It follows a line that ends in "fatal" or
 /// contains "failed check" (data types, from 17 on; pg_upgrade/check.c).
-fn objection(printed: &[String]) -> Option<String> {
-    let objects = |line: &String| line.trim_end().ends_with("fatal") || line.contains("failed check:");
-    let at = printed.iter().position(objects)?;
-    let said = printed.iter().skip(at + 1).map(|line| line.trim());
-    let said = said.take_while(|line| !line.starts_with("Failure, exiting")).filter(|line| !line.is_empty());
-    let said = said.collect::<Vec<_>>().join(" ");
-    let short = said.chars().take(OBJECTION).collect::<String>();
+fn check_failure(printed: &[String]) -> Option<String> {
+    let is_failure = |line: &String| line.trim_end().ends_with("fatal") || line.contains("failed check:");
+    let at = printed.iter().position(is_failure)?;
+    let text = printed.iter().skip(at + 1).map(|line| line.trim());
+    let text = text.take_while(|line| !line.starts_with("Failure, exiting")).filter(|line| !line.is_empty());
+    let text = text.collect::<Vec<_>>().join(" ");
+    let short = text.chars().take(MAX_CHECK_FAILURE_CHARS).collect::<String>();
     (!short.is_empty()).then_some(short)
 }
 
@@ -187,14 +168,11 @@ fn working_on(data_dir: &str) -> Vec<Pid> {
 }
 
 /// Stops servers that a killed `pg_upgrade` has left in either directory. Stops the old one cleanly.
-///
-/// # Errors
-/// When a server does not stop.
-pub async fn stop_strays(cx: &Context, seed: &Node, node: &Node) -> Result<()> {
-    for (side, mode) in [(seed, StopMode::Fast), (node, StopMode::Immediate)] {
-        let server = ctl::manager(side);
+pub async fn stop_leftover_servers(cx: &Context, seed: &Node, node: &Node) -> Result<()> {
+    for (node, mode) in [(seed, StopMode::Fast), (node, StopMode::Immediate)] {
+        let server = ctl::manager(node);
         if let ServerState::Running { pid } = server.state().await? {
-            cx.report.log("pgleap", format!("stopping a server left in {} (process {pid})", side.data_dir));
+            cx.report.log("pgleap", format!("stopping a server left running in \"{}\" (process {pid})", node.data_dir));
             server.stop(mode).await?;
         }
     }
@@ -203,7 +181,7 @@ pub async fn stop_strays(cx: &Context, seed: &Node, node: &Node) -> Result<()> {
 
 /// Waits for a short time until a killed postmaster is not even a zombie any more. PostgreSQL takes a zombie
 /// for a running server (`CreateLockFile`, miscinit.c) and refuses to start.
-pub async fn forget_dead(data_dir: &Path) {
+pub async fn wait_until_reaped(data_dir: &Path) {
     let wait = Wait::of(Duration::from_secs(10));
     let is_zombie = || {
         let text = std::fs::read_to_string(data_dir.join("postmaster.pid")).ok()?;
@@ -219,12 +197,9 @@ pub fn new_run() -> String {
     format!("pg_upgrade-{:08x}", rand::random::<u32>())
 }
 
-/// Ends the `pg_upgrade` of a new data directory, but not the servers that it has started. These are stopped
-/// cleanly afterwards; ending the whole job would kill them.
-///
-/// # Errors
-/// When `pg_upgrade` does not end.
-pub async fn end(data_dir: &str) -> Result<()> {
+/// Terminates the `pg_upgrade` of a new data directory, but not the servers that it has started. These are
+/// stopped cleanly afterwards; terminating the whole job would kill them.
+pub async fn terminate(data_dir: &str) -> Result<()> {
     let wait = Wait::of(Duration::from_secs(30));
     let mut signal = Signal::SIGTERM;
     loop {
@@ -233,20 +208,16 @@ pub async fn end(data_dir: &str) -> Result<()> {
             return Ok(());
         }
         for process in processes {
-            // The process may have ended by itself meanwhile.
+            // The process may have exited meanwhile.
             let _ = nix::sys::signal::kill(process, signal);
         }
         if wait.elapsed() > Duration::from_secs(5) {
             signal = Signal::SIGKILL;
         }
         if !wait.again().await {
-            return Err(StepError::new(
-                Code::ProcessesNotTerminated,
-                format!(
-                    "pg_upgrade into {data_dir} does not end, not even by SIGKILL; it probably hangs in a disk that does not answer: look at it with ps, \
-                 then retry"
-                ),
-            ));
+            return Err(StepError::new(Code::ProcessesNotTerminated, format!("could not terminate pg_upgrade for \"{data_dir}\", even with SIGKILL"))
+            .with_detail("The process is probably blocked on an unresponsive disk.")
+            .with_hint("Check its state with ps, then retry."));
         }
     }
 }
@@ -301,39 +272,40 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_is_called_one() {
+    fn failures_get_the_code_of_their_cause() {
         let error = StepError::new(Code::ProgramFailed, "pg_upgrade failed (exit code 1): *failure*")
             .with_evidence([
                 "Linking user relation files",
                 "error while creating link for relation \"public.t\": No space left on device",
             ]);
         let program = Program::new("/b/pg_upgrade");
-        let told = explain(&error, &program, &node("15", ""), &node("18", ""));
-        assert!(told.message.contains("ran out of disk space") && told.message.contains("/d/18"), "{told}");
-        let other = explain(&StepError::unspecified("signal 9"), &program, &node("15", ""), &node("18", ""));
-        assert!(
-            other.message.contains("from /d/15 to /d/18") && other.message.contains("signal 9"),
-            "{other}"
-        );
+        let full = explain(&error, &program, &node("15", ""), &node("18", ""));
+        assert!(full.is(Code::UpgradeDiskFull) && full.hint.contains("/d/18"), "{full}");
+        let killed = StepError::unspecified("signal 9");
+        let other = explain(&killed, &program, &node("15", ""), &node("18", ""));
+        assert!(other.is(Code::UpgradeFailed), "{other}");
+        assert!(["/d/15", "/d/18", "signal 9"].iter().all(|fact| other.message.contains(fact)), "{other}");
+        let check = explain(&killed, &program.arg("--check"), &node("15", ""), &node("18", ""));
+        assert!(check.is(Code::UpgradeCheckFailed), "{check}");
     }
 
     #[test]
-    fn an_objection_is_told_in_its_own_words() {
+    fn check_failure_is_quoted() {
         let printed = "Checking data type usage                                      fatal\n\n\
             Your installation contains the \"aclitem\" data type in user tables.\n\
             The internal format changed.\n    /d/18/x.txt\n\nFailure, exiting";
         let printed: Vec<String> = printed.lines().map(str::to_owned).collect();
-        let told = objection(&printed).unwrap();
-        assert!(told.starts_with("Your installation") && told.ends_with("/d/18/x.txt"), "{told}");
+        let text = check_failure(&printed).unwrap();
+        assert!(text.starts_with("Your installation") && text.ends_with("/d/18/x.txt"), "{text}");
         let data_types = "Checking data type usage     failed check: Checking for incompatible \"aclitem\" data type\n\n\
             Data type checks failed: \nYour installation contains x\nFailure, exiting";
         let data_types: Vec<String> = data_types.lines().map(str::to_owned).collect();
-        assert_eq!(objection(&data_types).unwrap(), "Data type checks failed: Your installation contains x");
-        assert_eq!(objection(&["Failure, exiting".to_owned()]), None);
+        assert_eq!(check_failure(&data_types).unwrap(), "Data type checks failed: Your installation contains x");
+        assert_eq!(check_failure(&["Failure, exiting".to_owned()]), None);
     }
 
     #[test]
-    fn nobody_works_on_an_unheard_of_directory() {
+    fn finds_no_process_for_unknown_directory() {
         assert!(working_on("/nonexistent/pgleap/test").is_empty());
     }
 }

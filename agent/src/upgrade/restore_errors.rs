@@ -1,14 +1,14 @@
-//! Parses the errors of `psql` and `pg_restore`, each with its statement. PURE.
+//! Parses the errors of `psql` and `pg_restore`, each with its statement.
 
 /// Lines to keep of a statement.
 const STATEMENT_LINES: usize = 12;
 /// Errors to keep. Later ones mostly follow from the first.
-const MOST: usize = 20;
+const MAX_ERRORS: usize = 20;
 
 /// One failed statement.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failure {
-    /// The server's words.
+    /// The server's message.
     pub error: String,
     /// The statement, as far as it was printed.
     pub statement: Vec<String>,
@@ -39,7 +39,7 @@ impl Failures {
                 return;
             }
             self.count += 1;
-            if self.first.len() < MOST {
+            if self.first.len() < MAX_ERRORS {
                 self.first.push(Failure { error: error.to_owned(), statement: Vec::new() });
             }
             return;
@@ -56,7 +56,7 @@ impl Failures {
         let worth = !text.trim().is_empty() && !text.trim_start().starts_with("--");
         if self.in_statement
             && worth
-            && self.count <= MOST
+            && self.count <= MAX_ERRORS
             && let Some(failure) = self.first.last_mut().filter(|f| f.statement.len() < STATEMENT_LINES)
         {
             failure.statement.push(text.trim_start_matches(' ').to_owned());
@@ -66,8 +66,8 @@ impl Failures {
     /// Adds the errors of another program.
     pub fn add(&mut self, other: Failures) {
         self.count += other.count;
-        let room = MOST.saturating_sub(self.first.len());
-        self.first.extend(other.first.into_iter().take(room));
+        let remaining = MAX_ERRORS.saturating_sub(self.first.len());
+        self.first.extend(other.first.into_iter().take(remaining));
     }
 
     /// The errors as lines of evidence.
@@ -129,7 +129,7 @@ pg_restore: warning: errors ignored on restore: 2
     }
 
     #[test]
-    fn leaves_out_what_has_to_come() {
+    fn ignores_the_expected_error() {
         let mut failures = Failures::expecting("role \"postgres\" already exists".to_owned());
         failures.line("psql:g.sql:5: ERROR:  role \"postgres\" already exists");
         failures.line("psql:g.sql:9: ERROR:  role \"app\" already exists");

@@ -1,6 +1,6 @@
 //! Writes some rows of the old cluster into the scratch cluster, in which the schema was restored. That finds
-//! functions of indexes, constraints and generated columns that fail where replication and `ANALYZE` call them:
-//! with the new major, and with an empty `search_path`.
+//! functions of indexes, constraints and generated columns that fail where replication and `ANALYZE` call
+//! them: with the new major, and with an empty `search_path`.
 //!
 //! The rows are written as the table's owner, in a transaction that is rolled back.
 
@@ -14,14 +14,14 @@ use crate::pg::sql::{self, Session, ident};
 use crate::pg::{as_owner, upstream};
 
 /// Rows of each table.
-const ROWS: usize = 20;
+const MAX_ROWS: usize = 20;
 /// The most text to read of each table.
-const BYTES: u64 = 200_000;
+const MAX_BYTES: u64 = 200_000;
 /// Tables of each database.
-const TABLES: i64 = 1000;
+const MAX_TABLES: i64 = 1000;
 
 /// Tables in which functions that are not PostgreSQL's run whenever a row is written, with what calls them.
-const FOUND: &str = "\
+const TABLES_WITH_FUNCTIONS: &str = "\
 WITH calls AS (
   SELECT d.refobjid AS function, c.conrelid AS relation, format('constraint %I', c.conname) AS what
   FROM pg_depend d JOIN pg_constraint c ON c.oid = d.objid AND c.contype = 'c' AND c.conrelid <> 0
@@ -60,9 +60,6 @@ impl Table {
 type Rows = Vec<Vec<Option<String>>>;
 
 /// Tries the tables of one database. Returns a sentence for each one whose rows cannot be written.
-///
-/// # Errors
-/// When the scratch cluster does not answer.
 pub async fn failures(
     cx: &Context,
     (node, upstream): (&Node, &Conninfo),
@@ -70,8 +67,8 @@ pub async fn failures(
     database: &str,
 ) -> Result<Vec<String>> {
     let session = sql::connect(&scratch.node, database).await?;
-    let doing = || format!("looking for functions in database \"{database}\"");
-    let rows = session.query(FOUND, &[&TABLES]).await.with_context(doing)?;
+    let context = || format!("could not look up functions in database \"{database}\"");
+    let rows = session.query(TABLES_WITH_FUNCTIONS, &[&MAX_TABLES]).await.with_context(context)?;
     let table = |row: &tokio_postgres::Row| Table {
         name: row.get(0),
         owner: row.get(1),
@@ -83,17 +80,17 @@ pub async fn failures(
     let mut failures = Vec::new();
     for table in &tables {
         let source = format!("{} ({})", table.name, table.column_list());
-        match upstream::first_rows((node, upstream, database), &source, BYTES).await {
-            Ok(rows) => failures.extend(write(&session, table, &rows).await.with_context(doing)?),
+        match upstream::first_rows((node, upstream, database), &source, MAX_BYTES).await {
+            Ok(rows) => failures.extend(write(&session, table, &rows).await.with_context(context)?),
             Err(error) => {
-                cx.report.log("pgleap", format!("rows of {} are not tried: {}", table.name, error.message))
+                cx.report.log("pgleap", format!("skipping the sample rows of table {}: {error}", table.name))
             }
         }
     }
     Ok(failures)
 }
 
-/// Why rows of the table cannot be written; `None` if they can, or for a reason that the sample itself may be.
+/// Why rows of the table cannot be written. `None` if they can, or if the sample itself may be the cause.
 async fn write(
     session: &Session,
     table: &Table,
@@ -109,7 +106,7 @@ async fn write(
     );
     // Foreign keys and triggers see the other tables, which are empty here.
     session.batch_execute("BEGIN; SET LOCAL session_replication_role = replica").await?;
-    let rows = rows.iter().take(ROWS).map(|row| row.iter().map(Option::as_deref).collect());
+    let rows = rows.iter().take(MAX_ROWS).map(|row| row.iter().map(Option::as_deref).collect());
     let written = as_owner::try_run(session, (&table.owner, "pgleap_sample"), &insert, rows).await;
     session.batch_execute("ROLLBACK").await?;
     let Err(error) = written else { return Ok(None) };

@@ -1,4 +1,4 @@
-//! A temporary cluster of the new major, in binary-upgrade mode, which nobody else can reach.
+//! A temporary cluster of the new major, in binary-upgrade mode, which only the agent can connect to.
 //!
 //! Each operation and node has one fixed directory. So the next run finds and removes what a killed run has
 //! left.
@@ -18,7 +18,7 @@ use crate::pg::program;
 /// Port within its private socket directory. The server listens on no address.
 const PORT: u32 = 50432;
 /// Purpose of its socket directory.
-const SOCKETS: &str = "rehearsal";
+const SOCKET_PURPOSE: &str = "rehearsal";
 
 /// The cluster, running or not.
 #[derive(Debug, Clone)]
@@ -31,15 +31,12 @@ pub struct Scratch {
 
 impl Scratch {
     /// Describes the cluster without creating it. Creates only the socket directory.
-    ///
-    /// # Errors
-    /// When the socket directory cannot be created.
     pub fn of(cx: &Context, node: &Node, install_user: &str) -> Result<Scratch> {
         let operation = if cx.operation.is_empty() { "check" } else { &cx.operation };
         let plain = |c: char| if c.is_ascii_alphanumeric() || "-_.".contains(c) { c } else { '_' };
         let name: String = format!("{operation}-{}", node.name).chars().map(plain).collect();
         let directory = cx.config.state_dir.join("rehearsal").join(name);
-        let sockets = socket_dir::make(cx, SOCKETS)?;
+        let sockets = socket_dir::make(cx, SOCKET_PURPOSE)?;
         Ok(Scratch {
             node: Node {
                 name: format!("rehearsal of {}", node.name),
@@ -56,34 +53,26 @@ impl Scratch {
     }
 
     /// Creates its directory, after it has removed what an earlier run left.
-    ///
-    /// # Errors
-    /// When the directory cannot be created.
     pub async fn prepare(&self, cx: &Context) -> Result<()> {
         self.remove(cx).await?;
         crate::host::durable::private_directory(&self.directory)
-            .with_context(|| self.directory.display().to_string())?;
-        socket_dir::make(cx, SOCKETS).map(drop)
+            .with_context(|| format!("could not access \"{}\"", self.directory.display()))?;
+        socket_dir::make(cx, SOCKET_PURPOSE).map(drop)
     }
 
     /// Creates the cluster in its empty directory.
-    ///
-    /// # Errors
-    /// When `initdb` fails or the disk is full.
     pub async fn make(&self, cx: &Context) -> Result<()> {
         let initdb = program(&self.node, "initdb").args(["-D", &self.node.data_dir]);
         let initdb = initdb.arg(format!("--username={}", self.node.superuser));
         let initdb = initdb.args(["--no-locale", "--encoding=UTF8", "--no-sync", "--auth=trust"]);
         let initdb = initdb.args((self.node.major >= 18).then_some("--no-data-checksums"));
-        // Runs as a job: if it outlives its agent, it has to be ended before its directory is created again.
+        // Runs as a job: if it outlives its agent, it has to be terminated before its directory is created
+        // again.
         cx.jobs.run("initdb", &initdb).await
     }
 
     /// Starts the cluster with these libraries, as `pg_upgrade` starts the new server (`start_postmaster`,
     /// pg_upgrade/server.c).
-    ///
-    /// # Errors
-    /// When a library is missing, or the server does not start.
     pub async fn start(&self, cx: &Context, libraries: &str) -> Result<()> {
         preload::check(&self.node, self.data_dir(), libraries).await?;
         let log = self.directory.join("server.log");
@@ -109,17 +98,19 @@ impl Scratch {
         }
         let start = program(&self.node, "pg_ctl").args(["start", "-w", "-s", "-D", &self.node.data_dir]);
         let start = start.args(["-l", &log.to_string_lossy(), "-o", &options]);
-        // Else glibc gives memory back to the kernel after one statement, and asks for it again in the next.
+        // Otherwise glibc gives memory back to the kernel after one statement, and asks for it again in the
+        // next.
         let start = start.env("MALLOC_TOP_PAD_", "16777216");
         start.run().await.map_err(|error| {
-            let said = std::fs::read_to_string(&log).unwrap_or_default();
-            error.with_evidence(said.lines())
+            let text = std::fs::read_to_string(&log).unwrap_or_default();
+            error.with_evidence(text.lines())
         })?;
-        cx.report.log("pgleap", format!("scratch cluster of PostgreSQL {} started", self.node.major));
+        cx.report.log("pgleap", format!("started a PostgreSQL {} scratch cluster", self.node.major));
         Ok(())
     }
 
-    /// A client program that connects to the cluster. Restored defaults of roles and databases do not keep it from writing.
+    /// A client program that connects to the cluster. Restored defaults of roles and databases do not keep it
+    /// from writing.
     pub fn client(&self, name: &str) -> Program {
         program(&self.node, name).env("PGOPTIONS", "-c default_transaction_read_only=off").args([
             "-h",
@@ -133,20 +124,14 @@ impl Scratch {
 
     /// Stops and removes the cluster in whatever state it is, with every job that an earlier run of the step
     /// has left.
-    ///
-    /// # Errors
-    /// When the cluster cannot be stopped or removed.
     pub async fn remove(&self, cx: &Context) -> Result<()> {
         self.empty(cx).await?;
         new_dir::remove_tree(&self.directory)?;
-        socket_dir::remove(cx, SOCKETS);
+        socket_dir::remove(cx, SOCKET_PURPOSE);
         Ok(())
     }
 
-    /// As [`Scratch::remove`], but keeps the dumps, so that the cluster can be made again.
-    ///
-    /// # Errors
-    /// As [`Scratch::remove`].
+    /// As [`Scratch::remove`], but keeps the dumps, so that the cluster can be recreated.
     pub async fn empty(&self, cx: &Context) -> Result<()> {
         cx.jobs.stop_all().await?;
         ctl::manager(&self.node).stop(StopMode::Immediate).await?;

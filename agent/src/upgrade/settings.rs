@@ -1,8 +1,7 @@
-//! Decides which settings of the old cluster the new one gets, under which names and values. PURE.
+//! Decides which settings of the old cluster the new one gets, under which names and values.
 //!
-//! Every setting in the seed's configuration files is taken over, translated, raised, or left out with a
-//! reason. The new file contains these reasons, so that the operator can read there what became of each
-//! setting.
+//! Every setting in the seed's configuration files is copied, translated, raised, or left out with a reason.
+//! The new file contains these reasons, so that the operator can read there what became of each setting.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -48,7 +47,7 @@ pub struct Input<'a> {
 pub struct Translation {
     /// For the new postgresql.conf.
     pub settings: BTreeMap<String, String>,
-    /// Settings that are not taken over: name, value, reason.
+    /// Settings that are not copied: name, value, reason.
     pub left_out: Vec<(String, String, String)>,
     /// Settings with another name or value: a sentence for each.
     pub changed: Vec<String>,
@@ -102,7 +101,7 @@ pub fn translate(input: &Input<'_>) -> Translation {
             out.files.insert(file);
         }
         if new_name != name || value != setting.value {
-            out.changed.push(format!("{name} = {} became {new_name} = {value}", setting.value));
+            out.changed.push(format!("{name} = {} changed to {new_name} = {value}", setting.value));
         }
         out.settings.insert(new_name, value);
     }
@@ -141,13 +140,13 @@ fn force(input: &Input<'_>, out: &mut Translation) {
             out.changed.push(format!("{name} = {value} instead of {old}: {why}"));
         }
     };
-    // After pg_upgrade the new leader writes WAL on timeline 1 again, under names that the old archive
+    // After pg_upgrade the new primary writes WAL on timeline 1 again, under names that the old archive
     // already contains.
     set("archive_mode", "off".into(), "its WAL file names would collide with the old cluster's until finish");
     set("wal_level", "logical".into(), "reverse replication needs it");
-    set("hot_standby", "on".into(), "replicas are read while they are checked");
+    set("hot_standby", "on".into(), "standbys are queried while they are checked");
     let libraries = setting(input, "shared_preload_libraries").unwrap_or_default();
-    let jobs = "its jobs would write to the side that follows; set it when this one takes the writes";
+    let jobs = "its jobs would write to the subscriber; set it after the switchover";
     if preloads(libraries, "pg_cron") {
         set("cron.launch_active_jobs", "off".into(), jobs);
     }
@@ -161,7 +160,7 @@ fn force(input: &Input<'_>, out: &mut Translation) {
     let apply = databases * 3 + 4;
     let workers = old("max_logical_replication_workers", 4).max(apply);
     let mut at_least = vec![
-        // A reverse slot in every database, physical slots for the replicas, and some of the operator's own.
+        // A reverse slot in every database, physical slots for the standbys, and some of the operator's own.
         ("max_replication_slots", old("max_replication_slots", 10).max(databases * 2 + 10)),
         ("max_wal_senders", old("max_wal_senders", 10).max(databases * 2 + 10)),
         // Each subscription needs one apply worker and, from 16 on, two parallel ones.
@@ -229,7 +228,7 @@ pub fn described(printed: &str) -> BTreeSet<String> {
 
 /// The new names of these settings, except for qualified ones. `known` has to contain those of them that the
 /// new binaries know.
-pub fn asked(settings: &[Setting], major: u32) -> BTreeSet<String> {
+pub fn translated_names(settings: &[Setting], major: u32) -> BTreeSet<String> {
     let name_of = |setting: &Setting| {
         let name = setting.name.to_lowercase();
         let renamed = RENAMED.iter().find(|r| r.old == name && major >= r.since).and_then(|r| r.new);
@@ -287,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn takes_over_what_is_known_and_keeps_extensions_settings() {
+    fn copies_known_and_extension_settings() {
         let t = run(&[("work_mem", "7MB"), ("DateStyle", "ISO, MDY"), ("pg_stat_statements.max", "500")], 18);
         assert_eq!(t.settings["work_mem"], "7MB");
         assert_eq!(t.settings["datestyle"], "ISO, MDY");
@@ -319,7 +318,7 @@ mod tests {
         let t = run(&[("cron.launch_active_jobs", "on"), ("pg_partman_bgw.dbname", "app")], 18);
         assert_eq!(
             t.settings["cron.launch_active_jobs"], "on",
-            "the library is not loaded: none of our business"
+            "unchanged because the library is not loaded"
         );
         for libraries in ["pg_cron, pg_partman_bgw", "$libdir/pg_partman_bgw,\"pg_cron\""] {
             let file = [("shared_preload_libraries", libraries), ("pg_partman_bgw.dbname", "app")];
@@ -340,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn forces_archive_off_and_room_for_subscriptions() {
+    fn disables_archiving_and_raises_replication_limits() {
         let t = run(&[("archive_command", "cp %p /a/%f"), ("max_worker_processes", "64")], 18);
         assert_eq!(
             (t.settings["archive_mode"].as_str(), t.settings["wal_level"].as_str()),

@@ -1,4 +1,4 @@
-//! The table of settings that cannot simply be taken over, with the reasons. Contains only data.
+//! The table of settings that cannot simply be copied, with the reasons. Contains only data.
 
 /// A setting that a newer major has renamed or removed.
 #[derive(Debug, Clone, Copy)]
@@ -47,7 +47,7 @@ pub const RENAMED: &[Renamed] = &[
     renamed("ssl_ecdh_curve", "ssl_groups", 18),
 ];
 
-/// Settings that are never taken over from a file, with the reason.
+/// Settings that are never copied from a file, with the reason.
 pub const LEFT_OUT: &[(&str, &str)] = &[
     ("data_directory", "the new cluster has its own"),
     ("config_file", "the new cluster has its own"),
@@ -61,19 +61,19 @@ pub const LEFT_OUT: &[(&str, &str)] = &[
     ("primary_slot_name", "each node has its own"),
     ("restore_command", "the archive holds the old cluster's WAL"),
     ("archive_cleanup_command", "the archive holds the old cluster's WAL"),
-    ("recovery_end_command", "of the old cluster's recovery"),
-    ("recovery_min_apply_delay", "replicas must follow at once while the upgrade lasts"),
+    ("recovery_end_command", "applies to the old cluster's recovery"),
+    ("recovery_min_apply_delay", "standbys must replay without delay during the upgrade"),
     (
         "synchronous_standby_names",
-        "commits would wait for standbys that do not exist yet; set it again once the new replicas stream",
+        "commits would wait for standbys that do not exist yet; set it again once the new standbys stream",
     ),
     // 17 and later: slots with the old cluster's names.
     ("synchronized_standby_slots", "names slots of the old cluster"),
-    ("sync_replication_slots", "synchronises slots of the old cluster"),
+    ("sync_replication_slots", "synchronizes slots of the old cluster"),
 ];
 
 /// As [`LEFT_OUT`], for all names that begin with these words.
-pub const LEFT_OUT_PREFIXES: &[(&str, &str)] = &[("recovery_target", "of the old cluster's recovery")];
+pub const LEFT_OUT_PREFIXES: &[(&str, &str)] = &[("recovery_target", "applies to the old cluster's recovery")];
 
 /// Settings that name a file or directory that the server reads. pgleap copies it if it is in the data
 /// directory.
@@ -91,8 +91,8 @@ pub const FILES: &[&str] = &[
 pub const DEFAULT_FILES: [(&str, &str); 2] =
     [("ssl_cert_file", "server.crt"), ("ssl_key_file", "server.key")];
 
-/// More settings of which each side has its own value while an operation lasts.
-pub const EACH_SIDES: &[&str] = &[
+/// More settings for which each cluster has its own value during an operation.
+pub const PER_CLUSTER: &[&str] = &[
     "archive_command",
     "archive_library",
     "default_transaction_read_only",
@@ -100,8 +100,8 @@ pub const EACH_SIDES: &[&str] = &[
     "log_directory",
 ];
 
-/// Settings that an operation gives each side on purpose. Nobody has to be told that they differ.
-pub const OPERATIONS: &[&str] = &[
+/// Settings that an operation sets differently on each cluster. Their differences are not reported.
+pub const SET_BY_OPERATION: &[&str] = &[
     "archive_mode",
     "cluster_name",
     "cron.launch_active_jobs",

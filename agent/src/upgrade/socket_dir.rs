@@ -1,4 +1,4 @@
-//! Private directories for the unix sockets of servers that nobody else may reach.
+//! Private directories for the unix sockets of servers that only the agent may connect to.
 
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -8,25 +8,20 @@ use crate::error::{Code, Result, StepError, WithContext};
 
 /// Longest directory that leaves room for `/.s.PGSQL.50432` in the 107 bytes of a socket address (`sun_path`,
 /// unix(7); PostgreSQL refuses longer ones at start).
-const LONGEST: usize = 90;
+const MAX_PATH_LENGTH: usize = 90;
 
 /// The directory for this step and purpose, created if it is missing. Every call returns the same one, so
 /// that a later run finds what an earlier one left.
-///
-/// # Errors
-/// When the directory cannot be created, or another user owns what is in its place.
 pub fn make(cx: &Context, purpose: &str) -> Result<PathBuf> {
     let directory = path(&cx.config.state_dir, &format!("{}/{}/{purpose}", cx.operation, cx.step));
-    let doing = || format!("making the socket directory {}", directory.display());
-    crate::host::durable::private_directory(&directory).with_context(doing)?;
-    let found = std::fs::symlink_metadata(&directory).with_context(doing)?;
+    let context = || format!("could not create the socket directory \"{}\"", directory.display());
+    crate::host::durable::private_directory(&directory).with_context(context)?;
+    let found = std::fs::symlink_metadata(&directory).with_context(context)?;
     if !found.is_dir() || found.uid() != nix::unistd::geteuid().as_raw() {
-        return Err(StepError::new(
-            Code::DirectoryNotPermitted,
-            format!("{} belongs to someone else: remove it", directory.display()),
-        ));
+        return Err(StepError::new(Code::DirectoryNotPermitted, format!("socket directory \"{}\" belongs to another user", directory.display()))
+        .with_hint("Remove it."));
     }
-    std::fs::set_permissions(&directory, std::fs::Permissions::from_mode(0o700)).with_context(doing)?;
+    std::fs::set_permissions(&directory, std::fs::Permissions::from_mode(0o700)).with_context(context)?;
     Ok(directory)
 }
 
@@ -40,7 +35,7 @@ pub fn remove(cx: &Context, purpose: &str) {
 fn path(state_dir: &Path, name: &str) -> PathBuf {
     let hash = |text: &[u8]| blake3::hash(text).to_hex().chars().take(12).collect::<String>();
     let inside = state_dir.join("s").join(hash(name.as_bytes()));
-    if inside.as_os_str().len() <= LONGEST {
+    if inside.as_os_str().len() <= MAX_PATH_LENGTH {
         return inside;
     }
     let both = format!("{}\0{name}", state_dir.display());
@@ -58,7 +53,7 @@ mod tests {
         assert_ne!(path(state, "op/a/x"), path(state, "op/b/x"));
         assert!(path(state, "op/a/x").starts_with(state));
         let deep = PathBuf::from(format!("/{}", "d".repeat(200)));
-        assert!(path(&deep, "op/a/x").as_os_str().len() <= LONGEST);
+        assert!(path(&deep, "op/a/x").as_os_str().len() <= MAX_PATH_LENGTH);
         assert_ne!(path(&deep, "op/a/x"), path(&deep.join("e"), "op/a/x"));
     }
 }

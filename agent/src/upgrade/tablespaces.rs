@@ -7,17 +7,14 @@ use crate::context::Context;
 use crate::error::{Result, WithContext};
 
 /// The tablespaces of a data directory: the targets of the links in `pg_tblspc`, with their OIDs as names.
-///
-/// # Errors
-/// When the directory cannot be read.
 pub fn locations(data_dir: &Path) -> Result<Vec<(String, PathBuf)>> {
     let links = data_dir.join("pg_tblspc");
     let mut found = Vec::new();
-    for entry in std::fs::read_dir(&links).with_context(|| links.display().to_string())? {
-        let entry = entry.with_context(|| links.display().to_string())?;
+    for entry in std::fs::read_dir(&links).with_context(|| format!("could not access \"{}\"", links.display()))? {
+        let entry = entry.with_context(|| format!("could not access \"{}\"", links.display()))?;
         let path = entry.path();
-        if entry.file_type().with_context(|| path.display().to_string())?.is_symlink() {
-            let target = std::fs::read_link(&path).with_context(|| path.display().to_string())?;
+        if entry.file_type().with_context(|| format!("could not access \"{}\"", path.display()))?.is_symlink() {
+            let target = std::fs::read_link(&path).with_context(|| format!("could not access \"{}\"", path.display()))?;
             found.push((entry.file_name().to_string_lossy().into_owned(), links.join(target)));
         }
     }
@@ -26,15 +23,12 @@ pub fn locations(data_dir: &Path) -> Result<Vec<(String, PathBuf)>> {
 }
 
 /// The directories of that major in those tablespaces.
-///
-/// # Errors
-/// When a tablespace cannot be read.
 pub fn of_major(locations: &[(String, PathBuf)], major: u32) -> Result<Vec<PathBuf>> {
     let prefix = format!("PG_{major}_");
     let mut found = Vec::new();
     for (_, location) in locations {
-        for entry in std::fs::read_dir(location).with_context(|| location.display().to_string())? {
-            let entry = entry.with_context(|| location.display().to_string())?;
+        for entry in std::fs::read_dir(location).with_context(|| format!("could not access \"{}\"", location.display()))? {
+            let entry = entry.with_context(|| format!("could not access \"{}\"", location.display()))?;
             if entry.file_name().to_string_lossy().starts_with(&prefix) {
                 found.push(entry.path());
             }
@@ -46,9 +40,6 @@ pub fn of_major(locations: &[(String, PathBuf)], major: u32) -> Result<Vec<PathB
 
 /// Removes the directories that `pg_upgrade` has created for the new major in the seed's tablespaces. Their
 /// hard links disappear, and the old major's files stay.
-///
-/// # Errors
-/// When a directory is outside the agent's roots or cannot be removed.
 pub fn remove_of_major(cx: &Context, seed_data_dir: &Path, major: u32) -> Result<()> {
     if !seed_data_dir.join("pg_tblspc").exists() {
         return Ok(());
@@ -56,8 +47,8 @@ pub fn remove_of_major(cx: &Context, seed_data_dir: &Path, major: u32) -> Result
     let existing: Vec<_> = locations(seed_data_dir)?.into_iter().filter(|(_, path)| path.exists()).collect();
     for directory in of_major(&existing, major)? {
         cx.confine(&directory.to_string_lossy())?;
-        cx.report.log("pgleap", format!("removing {}", directory.display()));
-        std::fs::remove_dir_all(&directory).with_context(|| format!("removing {}", directory.display()))?;
+        cx.report.log("pgleap", format!("removing \"{}\"", directory.display()));
+        std::fs::remove_dir_all(&directory).with_context(|| format!("could not remove \"{}\"", directory.display()))?;
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
-//! Cleans the promoted leader before its upgrade: removes what it inherited from the old leader and must not
-//! keep. It rolls back prepared transactions, and drops subscriptions, logical slots, the copied publication
-//! and its event trigger. The old leader keeps all of them, since nothing done here reaches it or its
-//! publishers.
+//! Cleans the promoted primary before its upgrade: removes what it inherited from the old primary and must
+//! not keep. It rolls back prepared transactions, and drops subscriptions, logical slots, the copied
+//! publication and its event trigger. The old primary keeps all of them, since nothing done here reaches it
+//! or its publishers.
 
 use std::path::PathBuf;
 
@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::context::Context;
 use crate::definitions;
-use crate::error::{Code, Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithCode, WithContext};
 use crate::pg::sql::{self, Session, ident, literal};
 use crate::pg::{identities, marker, slots};
 use crate::step::{Probe, Step};
@@ -23,7 +23,7 @@ use crate::step::{Probe, Step};
 pub(in crate::step) const RECORD: &str = "pgleap.cleaned";
 
 /// A valid connection string that leads to no server. See [`CleanPromotedStep::drop_subscription`].
-const NOWHERE: &str = "host=/pgleap-nowhere port=1 dbname=none user=none password=none connect_timeout=2";
+const UNREACHABLE_CONNINFO: &str = "host=/pgleap-nowhere port=1 dbname=none user=none password=none connect_timeout=2";
 
 /// See [`CleanPromoted`].
 pub struct CleanPromotedStep(pub CleanPromoted);
@@ -77,7 +77,7 @@ impl CleanPromotedStep {
         session
             .batch_execute("SET synchronous_commit = local")
             .await
-            .with_context(|| "setting synchronous_commit")?;
+            .with_context(|| "could not set synchronous_commit")?;
         Ok(session)
     }
 
@@ -85,28 +85,24 @@ impl CleanPromotedStep {
         let node = self.node()?;
         let session = sql::connect_any(node).await?;
         if sql::in_recovery(&session).await? {
-            return Err(StepError::new(
-                Code::PrimaryInRecovery,
-                format!(
-                    "node {} is in recovery, so nothing can be cleaned on it; it was promoted before: cancel, then start again",
-                    node.name
-                ),
-            ));
+            return Err(StepError::new(Code::PrimaryInRecovery, format!("cannot remove inherited objects from node {} because it is in recovery", node.name))
+            .with_detail("The node was promoted in an earlier step.")
+            .with_hint("Cancel the operation and start a new one."));
         }
-        let doing = || "listing what the new leader inherited";
+        let context = || "could not list the objects that the new primary inherited";
         let sql = "SELECT gid, database::text FROM pg_prepared_xacts ORDER BY 1";
-        let prepared = session.query(sql, &[]).await.with_context(doing)?;
+        let prepared = session.query(sql, &[]).await.with_context(context)?;
         let sql = "SELECT s.subname::text, d.datname::text FROM pg_subscription s \
                    JOIN pg_database d ON d.oid = s.subdbid ORDER BY 2, 1";
-        let subscriptions = session.query(sql, &[]).await.with_context(doing)?;
+        let subscriptions = session.query(sql, &[]).await.with_context(context)?;
         let sql = "SELECT datname::text FROM pg_database WHERE datallowconn ORDER BY 1";
-        let databases = session.query(sql, &[]).await.with_context(doing)?;
+        let databases = session.query(sql, &[]).await.with_context(context)?;
         let (mut publications, mut triggers) = (Vec::new(), Vec::new());
         for row in &databases {
             let database: String = row.get(0);
             let session = sql::connect(node, &database).await?;
             let sql = "SELECT 1 FROM pg_publication WHERE pubname::text = $1";
-            if session.query_opt(sql, &[&self.0.publication]).await.with_context(doing)?.is_some() {
+            if session.query_opt(sql, &[&self.0.publication]).await.with_context(context)?.is_some() {
                 publications.push(database.clone());
             }
             if identities::is_there(&session, &self.0.publication).await? {
@@ -123,11 +119,11 @@ impl CleanPromotedStep {
     }
 
     /// Drops a subscription without contacting its publisher. The publisher's slots belong to the old
-    /// leader's subscription, which has the same name and oid.
+    /// primary's subscription, which has the same name and oid.
     ///
     /// The function first removes the slot's name from the subscription. That is not enough while tables are
     /// still being copied: DROP SUBSCRIPTION then connects to the publisher to drop the slots of these
-    /// tables, which are also the old leader's (subscriptioncmds.c, `DropSubscription`). If it cannot
+    /// tables, which are also the old primary's (subscriptioncmds.c, `DropSubscription`). If it cannot
     /// connect, it gives up without an error. So the subscription gets a connection string that leads
     /// nowhere.
     async fn drop_subscription(&self, name: &str, database: &str) -> Result<()> {
@@ -136,11 +132,12 @@ impl CleanPromotedStep {
         let statements = format!(
             "BEGIN; ALTER SUBSCRIPTION {sub} CONNECTION {}; ALTER SUBSCRIPTION {sub} DISABLE; \
              ALTER SUBSCRIPTION {sub} SET (slot_name = NONE); DROP SUBSCRIPTION {sub}; COMMIT",
-            literal(NOWHERE)
+            literal(UNREACHABLE_CONNINFO)
         );
         let dropped = session.batch_execute(&statements).await;
         dropped
-            .with_context(|| format!("dropping the inherited subscription {name} in database \"{database}\""))
+            .with_context(|| format!("could not drop inherited subscription \"{name}\" in database \"{database}\""))
+            .with_code(Code::InheritedObjectRemains)
     }
 
     fn output(&self, cleaned: Inherited) -> Output {
@@ -169,7 +166,7 @@ impl Step for CleanPromotedStep {
     }
 
     async fn act(&self, cx: &Context) -> Result<()> {
-        // Do this first: once everything is cleaned, nobody calls this function again.
+        // First, because this function does not run again after the cleanup is complete.
         definitions::keep(cx, self.node()?, State::OldAtConversion).await;
         let inherited = self.inherited().await?;
         let mut record = self.recorded()?;
@@ -179,31 +176,29 @@ impl Step for CleanPromotedStep {
             let session = self.connect(database).await?;
             let rolled_back = session.batch_execute(&format!("ROLLBACK PREPARED {}", literal(gid))).await;
             rolled_back.with_context(|| {
-                format!("rolling back prepared transaction '{gid}' in database \"{database}\"")
-            })?;
+                format!("could not roll back prepared transaction '{gid}' in database \"{database}\"")
+            }).with_code(Code::InheritedObjectRemains)?;
             cx.report.log(
                 "pgleap",
-                format!(
-                    "prepared transaction '{gid}' in database \"{database}\" rolled back here; it stays prepared on the \
-                     old leader, and arrives by replication once it is committed there"
-                ),
+                format!("rolled back the copy of prepared transaction '{gid}' in database \"{database}\"; \
+                     it remains prepared on the old primary and is replicated when it commits there"),
             );
         }
         for (name, database) in &inherited.subscriptions {
             self.drop_subscription(name, database).await?;
-            let told = format!("inherited subscription {name} in database \"{database}\" dropped here");
-            cx.report.log("pgleap", told);
+            let line = format!("dropped inherited subscription \"{name}\" in database \"{database}\"");
+            cx.report.log("pgleap", line);
         }
         let session = sql::connect_any(self.node()?).await?;
         for slot in &inherited.slots {
             slots::drop(&session, slot).await?;
-            cx.report.log("pgleap", format!("inherited logical slot {slot} dropped here"));
+            cx.report.log("pgleap", format!("dropped inherited logical replication slot \"{slot}\""));
         }
         for database in &inherited.publications {
             let session = self.connect(database).await?;
             let sql = statements::drop_publication(&self.0.publication);
             session.batch_execute(&sql).await.with_context(|| {
-                format!("dropping the copied publication {} in \"{database}\"", self.0.publication)
+                format!("could not drop inherited publication \"{}\" in database \"{database}\"", self.0.publication)
             })?;
         }
         for database in &inherited.triggers {
@@ -214,17 +209,16 @@ impl Step for CleanPromotedStep {
     }
 
     async fn verify(&self, _cx: &Context) -> Result<Output> {
-        let left = self.inherited().await?;
-        if left.is_empty() {
+        let remaining = self.inherited().await?;
+        if remaining.is_empty() {
             return Ok(self.output(self.recorded()?));
         }
-        Err(StepError::new(
-            Code::InheritedObjectRemains,
-            format!("node {} still has {left:?}: retry", self.node()?.name),
-        ))
+        Err(StepError::new(Code::InheritedObjectRemains, format!("node {} still has objects inherited from the old primary", self.node()?.name))
+        .with_detail(format!("These remain: {remaining:?}."))
+        .with_hint("Retry the operation."))
     }
 
-    /// Does nothing: the undo of the promotion removes the node, or the node is made again.
+    /// Does nothing: the undo of the promotion removes the node, or the node is recreated.
     async fn undo(&self, _cx: &Context) -> Result<()> {
         Ok(())
     }
@@ -235,7 +229,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_record_grows_and_repeats_nothing() {
+    fn merge_adds_new_objects_without_duplicates() {
         let mut record = Inherited { prepared: vec![("g".into(), "d".into())], ..Default::default() };
         let more = Inherited {
             prepared: vec![("g".into(), "d".into()), ("h".into(), "d".into())],

@@ -1,4 +1,4 @@
-//! Drops the slot of a standby that has left its upstream. Otherwise the upstream would keep WAL for it and
+//! Drops the slot of a standby that has left its upstream. Otherwise the upstream would retain WAL for it and
 //! fill the disk of the old cluster.
 
 use async_trait::async_trait;
@@ -15,7 +15,7 @@ use crate::upgrade::config_copy;
 pub struct DropPhysicalSlotStep(pub DropPhysicalSlot);
 
 impl DropPhysicalSlotStep {
-    async fn is_there(&self) -> Result<bool> {
+    async fn exists(&self) -> Result<bool> {
         let node = crate::error::required(&self.0.node, "node")?;
         let slot = slots::find(&sql::connect_any(node).await?, &self.0.slot).await?;
         Ok(slot.is_some() || config_copy::is_there(node, &self.0.slot))
@@ -25,7 +25,7 @@ impl DropPhysicalSlotStep {
 #[async_trait]
 impl Step for DropPhysicalSlotStep {
     async fn probe(&self, _cx: &Context) -> Result<Probe> {
-        Ok(if self.is_there().await? { Probe::Ready } else { Probe::Done(Output::default()) })
+        Ok(if self.exists().await? { Probe::Ready } else { Probe::Done(Output::default()) })
     }
 
     /// Does the same as the undo of the slot's creation.
@@ -35,15 +35,10 @@ impl Step for DropPhysicalSlotStep {
     }
 
     async fn verify(&self, _cx: &Context) -> Result<Output> {
-        if self.is_there().await? {
-            return Err(StepError::new(
-                Code::SlotNotDropped,
-                format!(
-                    "replication slot {} is still there and would keep WAL for ever; drop it by hand: \
-                 SELECT pg_drop_replication_slot('{}')",
-                    self.0.slot, self.0.slot
-                ),
-            ));
+        if self.exists().await? {
+            return Err(StepError::new(Code::SlotNotDropped, format!("could not drop replication slot \"{}\"", self.0.slot))
+            .with_detail("The slot retains WAL until it is dropped.")
+            .with_hint(format!("Drop it manually with SELECT pg_drop_replication_slot('{}').", self.0.slot)));
         }
         Ok(Output::default())
     }

@@ -15,28 +15,25 @@ use crate::pg::{control, log_target, marker, sql, standby};
 use crate::state::records::{self, Record};
 use crate::step::{Probe, Step};
 
-/// What `pg_controldata` says of a standby after a clean stop (`dbState`, pg_controldata.c).
-const CLEAN: &str = "shut down in recovery";
-/// What it says of a standby that runs or has crashed.
+/// The cluster state of a standby after a clean shutdown (`dbState`, pg_controldata.c).
+const SHUT_DOWN: &str = "shut down in recovery";
+/// The cluster state of a standby that is running or has crashed.
 const CRASHED: &str = "in archive recovery";
 
 /// The log file that an adopted standby had before pgleap stopped it. Undo starts the standby with it again.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct FoundLog {
+struct OriginalLog {
     file: PathBuf,
 }
 
-impl Record for FoundLog {
+impl Record for OriginalLog {
     const DIRECTORY: &'static str = "found_logs";
 }
 
 /// Removes what was recorded for an operation that is over.
-///
-/// # Errors
-/// When a file cannot be removed.
 pub fn forget(state_dir: &Path, operation: &str) -> Result<()> {
-    records::forget::<FoundLog>(state_dir, operation)?;
+    records::forget::<OriginalLog>(state_dir, operation)?;
     records::forget::<Memberships>(state_dir, operation)
 }
 
@@ -49,18 +46,18 @@ impl HaltStandbyStep {
     }
 
     /// The error for a node that is not a standby. `finish --decommission` stops standbys, too, and cannot be
-    /// cancelled, so it needs another cure.
-    fn not_a_standby(&self, cx: &Context, what: &str) -> Result<StepError> {
+    /// cancelled, so it needs a different hint.
+    fn not_a_standby(&self, cx: &Context, detail: &str) -> Result<StepError> {
         let node = self.node()?;
-        let cure = if cx.finishing {
-            "make it a standby again (standby.signal in its data directory) and start it, then retry"
+        let hint = if cx.finishing {
+            "Create standby.signal in its data directory, start it, then retry."
         } else {
-            "it has taken a history of its own and must be made anew: cancel, then start again"
+            "The node has diverged and must be recreated. Cancel the operation and start a new \
+                 one."
         };
-        Ok(StepError::new(
-            Code::SeedPromotedEarly,
-            format!("node {} ({}) is not a standby: {what}; {cure}", node.name, node.data_dir),
-        ))
+        Ok(StepError::new(Code::SeedPromotedEarly, format!("node {} (\"{}\") is not a standby", node.name, node.data_dir))
+        .with_detail(detail)
+        .with_hint(hint))
     }
 
     async fn control(&self) -> Result<ControlData> {
@@ -73,7 +70,7 @@ impl HaltStandbyStep {
         if sql::in_recovery(&session).await? {
             Ok(())
         } else {
-            Err(self.not_a_standby(cx, "it accepts writes")?)
+            Err(self.not_a_standby(cx, "It accepts writes.")?)
         }
     }
 }
@@ -88,10 +85,10 @@ impl Step for HaltStandbyStep {
             return Ok(Probe::Ready);
         }
         match self.control().await?.state.as_str() {
-            CLEAN => Ok(Probe::Done(Output::default())),
+            SHUT_DOWN => Ok(Probe::Done(Output::default())),
             CRASHED => Ok(Probe::Ready),
             other => {
-                Err(self.not_a_standby(cx, &format!("it is stopped, and pg_controldata says \"{other}\""))?)
+                Err(self.not_a_standby(cx, &format!("It is stopped, and its cluster state is \"{other}\"."))?)
             }
         }
     }
@@ -100,12 +97,12 @@ impl Step for HaltStandbyStep {
         let node = self.node()?;
         let manager = ctl::manager(node);
         if manager.state().await? == ServerState::Stopped {
-            if self.control().await?.state == CLEAN {
+            if self.control().await?.state == SHUT_DOWN {
                 return Ok(());
             }
             // Only a clean stop shows how far the standby has replayed. The slots do not exist yet, so it may
             // replay more.
-            cx.report.log("pgleap", "the standby was not stopped cleanly: started once more to stop it");
+            cx.report.log("pgleap", "the standby was not shut down cleanly; starting it for a clean shutdown");
             manager.start(&standby::start_settings()).await?;
         }
         self.check_running(cx).await?;
@@ -117,7 +114,7 @@ impl Step for HaltStandbyStep {
             && let ServerState::Running { pid } = manager.state().await?
             && let Some(file) = log_target::written_by(pid)
         {
-            records::save(&cx.config.state_dir, &cx.operation, &node.name, &FoundLog { file })?;
+            records::save(&cx.config.state_dir, &cx.operation, &node.name, &OriginalLog { file })?;
         }
         manager.stop(StopMode::Fast).await
     }
@@ -125,23 +122,18 @@ impl Step for HaltStandbyStep {
     async fn verify(&self, cx: &Context) -> Result<Output> {
         let node = self.node()?;
         if ctl::manager(node).state().await? != ServerState::Stopped {
-            return Err(StepError::new(
-                Code::StandbyRestarted,
-                format!(
-                    "node {} runs again after it was stopped; something else starts it (systemd, Patroni): switch that off, \
-                 then retry",
-                    node.name
-                ),
-            ));
+            return Err(StepError::new(Code::StandbyRestarted, format!("node {} is running again after it was stopped", node.name))
+            .with_detail("Another service, such as systemd or Patroni, restarts it.")
+            .with_hint("Disable that service, then retry."));
         }
         match self.control().await?.state.as_str() {
-            CLEAN => Ok(Output::default()),
-            other => Err(self.not_a_standby(cx, &format!("after its stop pg_controldata says \"{other}\""))?),
+            SHUT_DOWN => Ok(Output::default()),
+            other => Err(self.not_a_standby(cx, &format!("Its cluster state after the shutdown is \"{other}\"."))?),
         }
     }
 
-    /// Starts an adopted standby again, since it ran before. A standby that pgleap made is removed with its
-    /// directory.
+    /// Starts an adopted standby again, since it ran before. A standby that pgleap created is removed with
+    /// its directory.
     async fn undo(&self, cx: &Context) -> Result<()> {
         let node = self.node()?;
         records::remove::<Memberships>(&cx.config.state_dir, &cx.operation, &node.name)?;
@@ -154,14 +146,14 @@ impl Step for HaltStandbyStep {
             return Ok(());
         }
         match self.control().await?.state.as_str() {
-            CLEAN | CRASHED => {}
+            SHUT_DOWN | CRASHED => {}
             _ => return Ok(()),
         }
         let state_dir = &cx.config.state_dir;
-        match records::load::<FoundLog>(state_dir, &cx.operation, &node.name)? {
-            Some(found) => manager.launch_as_found(found.file).await?,
+        match records::load::<OriginalLog>(state_dir, &cx.operation, &node.name)? {
+            Some(original) => manager.launch_as_found(original.file).await?,
             None => manager.launch(&[]).await?,
         }
-        records::remove::<FoundLog>(state_dir, &cx.operation, &node.name)
+        records::remove::<OriginalLog>(state_dir, &cx.operation, &node.name)
     }
 }

@@ -1,4 +1,4 @@
-//! Creates a publication of all tables in every database of a leader, before the slots. Transactions at the
+//! Creates a publication of all tables in every database of a primary, before the slots. Transactions at the
 //! beginning of a slot cannot see a later publication, and decoding them would fail.
 //!
 //! The step creates an event trigger first, and its undo drops the trigger last. The trigger keeps UPDATE and
@@ -20,21 +20,21 @@ use crate::state::readers;
 use crate::step::{Probe, Step};
 use crate::wal_guard;
 
-/// Publishing locks no table. These limits apply to catalogs that somebody else has locked.
-const LIMITS: &str = "SET lock_timeout = '10s'; SET statement_timeout = '60s'";
+/// Publishing locks no table. These limits apply to catalogs that another session has locked.
+const SET_TIMEOUTS: &str = "SET lock_timeout = '10s'; SET statement_timeout = '60s'";
 
 /// How long to wait for transactions that change tables, if the coordinator gives no limit.
-const WAIT: Duration = Duration::from_secs(600);
+const DEFAULT_WAIT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// See [`Publish`].
 pub struct PublishStep(pub Publish);
 
-/// What has the publication's name in a database.
+/// The publication with pgleap's name in a database.
 #[derive(PartialEq, Eq)]
-enum Found {
-    Nothing,
+enum PublicationState {
+    Missing,
     Ours,
-    Another,
+    Foreign,
 }
 
 impl PublishStep {
@@ -44,7 +44,7 @@ impl PublishStep {
 
     async fn connect(&self, database: &str) -> Result<Session> {
         let session = sql::connect(self.node()?, database).await?;
-        session.batch_execute(LIMITS).await.with_context(|| "setting timeouts")?;
+        session.batch_execute(SET_TIMEOUTS).await.with_context(|| "could not set timeouts")?;
         Ok(session)
     }
 
@@ -52,7 +52,7 @@ impl PublishStep {
         let node = self.node()?;
         let session = sql::connect_any(node).await?;
         if sql::in_recovery(&session).await? {
-            return Err(crate::step::not_leading(node, "publications are made and dropped", undo));
+            return Err(crate::step::not_primary(node, "create or drop publications", undo));
         }
         Ok(())
     }
@@ -60,49 +60,40 @@ impl PublishStep {
     async fn check_wal_level(&self) -> Result<()> {
         let session = sql::connect_any(self.node()?).await?;
         let row = session.query_one("SELECT current_setting('wal_level')", &[]).await;
-        let level: String = row.with_context(|| "reading wal_level")?.get(0);
+        let level: String = row.with_context(|| "could not read wal_level")?.get(0);
         // From 19 on, the first logical slot raises the level.
         if level == "logical" || level == "replica" && self.node()?.major >= 19 {
             return Ok(());
         }
-        Err(StepError::new(
-            Code::CannotPublish,
-            format!(
-                "wal_level of node {} is {level}, but logical replication needs logical; \
-             run ALTER SYSTEM SET wal_level = logical (under Patroni: patronictl edit-config), restart it, then retry",
-                self.node()?.name
-            ),
-        ))
+        Err(StepError::new(Code::CannotPublish, format!("logical replication requires wal_level = logical on node {}", self.node()?.name))
+        .with_detail(format!("The current value is \"{level}\"."))
+        .with_hint("Run ALTER SYSTEM SET wal_level = logical (with Patroni, use \"patronictl \
+                 edit-config\"), restart the server, then retry."))
     }
 
-    async fn found(&self, session: &Session, database: &str) -> Result<Found> {
+    async fn publication_state(&self, session: &Session, database: &str) -> Result<PublicationState> {
         // Where DDL is replicated, the publication lists its tables.
         let listed = identities::is_there(session, &self.0.publication).await?;
         let sql = "SELECT (puballtables OR $2) AND pubinsert AND pubupdate AND pubdelete AND pubtruncate AND NOT pubviaroot \
                    AND pg_get_userbyid(pubowner) = current_user FROM pg_publication WHERE pubname::text = $1";
         let row = session.query_opt(sql, &[&self.0.publication, &listed]).await;
-        let row = row.with_context(|| format!("looking for publications in database \"{database}\""))?;
+        let row = row.with_context(|| format!("could not look up publications in database \"{database}\""))?;
         Ok(match row.map(|row| row.get(0)) {
-            None => Found::Nothing,
-            Some(true) => Found::Ours,
-            Some(false) => Found::Another,
+            None => PublicationState::Missing,
+            Some(true) => PublicationState::Ours,
+            Some(false) => PublicationState::Foreign,
         })
     }
 
-    /// Whether the publication exists. Fails if one of that name belongs to somebody else.
+    /// Whether the publication exists. Fails if one of that name does not belong to pgleap.
     async fn is_published(&self, session: &Session, database: &str) -> Result<bool> {
-        match self.found(session, database).await? {
-            Found::Nothing => Ok(false),
-            Found::Ours => Ok(true),
-            Found::Another => Err(StepError::new(
-                Code::DuplicateObject,
-                format!(
-                    "database \"{database}\" of node {} has another publication named {} already (another owner, or not \
-                 FOR ALL TABLES with all actions); drop it, or cancel and start anew, which takes another name",
-                    self.node()?.name,
-                    self.0.publication
-                ),
-            )),
+        match self.publication_state(session, database).await? {
+            PublicationState::Missing => Ok(false),
+            PublicationState::Ours => Ok(true),
+            PublicationState::Foreign => Err(StepError::new(Code::DuplicateObject, format!("publication \"{}\" already exists in database \"{database}\" on node {}", self.0.publication, self.node()?.name))
+            .with_detail("It has a different owner, or is not FOR ALL TABLES with all actions.")
+            .with_hint("Drop the publication, or cancel the operation and start a new one, which uses a \
+                     different name.")),
         }
     }
 
@@ -128,14 +119,14 @@ impl Step for PublishStep {
         if self.missing().await?.is_empty() {
             return Ok(Probe::Done(Output::default()));
         }
-        // Slots follow, and from them on only going on frees WAL again. So this is the last step that can wait
-        // for room.
+        // The slots are created next and retain WAL until replication starts. So this is the last step that
+        // can wait for disk space.
         Ok(wal_guard::holds_back(cx, self.node()?).await.map_or(Probe::Ready, Probe::Blocked))
     }
 
     async fn act(&self, cx: &Context) -> Result<()> {
         let total = self.0.databases.len() as u64;
-        let limit = if self.0.timeout_ms == 0 { WAIT } else { Duration::from_millis(self.0.timeout_ms) };
+        let limit = if self.0.timeout_ms == 0 { DEFAULT_WAIT_TIMEOUT } else { Duration::from_millis(self.0.timeout_ms) };
         for (done, database) in self.0.databases.iter().enumerate() {
             cx.report.progress(done as u64, total, "databases", database);
             let session = self.connect(database).await?;
@@ -144,18 +135,18 @@ impl Step for PublishStep {
             if published {
                 continue;
             }
-            let doing = || format!("creating publication {} in database \"{database}\"", self.0.publication);
+            let context = || format!("could not create publication \"{}\" in database \"{database}\"", self.0.publication);
             let create = statements::create_publication(&self.0.publication);
             let schema = statements::schema_of(&self.0.publication);
             if ddl::installed(&session, schema).await? != Installed::Current {
-                session.batch_execute(&create).await.with_context(doing)?;
+                session.batch_execute(&create).await.with_context(context)?;
                 continue;
             }
             let list = statements::ddl::list_all_tables(schema);
-            session.batch_execute(&format!("{create}; {list}")).await.with_context(doing)?;
+            session.batch_execute(&format!("{create}; {list}")).await.with_context(context)?;
             // Older transactions could not add their new tables to the list.
             identities::wait_for_older_changes(&session, database, limit, &cx.report).await?;
-            session.batch_execute(&list).await.with_context(doing)?;
+            session.batch_execute(&list).await.with_context(context)?;
         }
         cx.report.progress(total, total, "databases", "");
         Ok(())
@@ -166,13 +157,9 @@ impl Step for PublishStep {
         if missing.is_empty() {
             return Ok(Output::default());
         }
-        Err(StepError::new(
-            Code::CannotPublish,
-            format!(
-                "publication {} or its event trigger is missing in {missing:?}: retry",
-                self.0.publication
-            ),
-        ))
+        Err(StepError::new(Code::CannotPublish, format!("publication \"{}\" or its event trigger is missing", self.0.publication))
+        .with_detail(format!("Affected databases: {missing:?}."))
+        .with_hint("Retry the operation."))
     }
 
     async fn undo(&self, cx: &Context) -> Result<()> {
@@ -183,14 +170,14 @@ impl Step for PublishStep {
         self.check_server(true).await?;
         for database in sql::existing(self.node()?, &self.0.databases).await? {
             let session = self.connect(&database).await?;
-            // A publication that belongs to somebody else was refused by the probe, and pgleap must not drop
+            // A publication that does not belong to pgleap was refused by the probe, and pgleap must not drop
             // it.
-            if self.found(&session, &database).await? == Found::Ours {
+            if self.publication_state(&session, &database).await? == PublicationState::Ours {
                 let drop = statements::drop_publication(&self.0.publication);
                 session.batch_execute(&drop).await.with_context(|| {
-                    format!("dropping publication {} in database \"{database}\"", self.0.publication)
+                    format!("could not drop publication \"{}\" in database \"{database}\"", self.0.publication)
                 })?;
-                cx.report.log("pgleap", format!("publication dropped in database \"{database}\""));
+                cx.report.log("pgleap", format!("dropped the publication in database \"{database}\""));
             }
             identities::let_go(&session, &self.0.publication, &database, &cx.report).await?;
         }

@@ -1,6 +1,6 @@
-//! Waits until the new side has caught up, by a strict rule. The step takes a mark on the old leader now.
-//! Every slot has to be in use and confirmed past the mark. Every published table has to be subscribed and
-//! ready, because a table that is not gets no changes, and no lag shows that.
+//! Waits until the new cluster has caught up with the old primary's current WAL position, the mark. Every
+//! slot has to be active and confirmed past the mark. Every published table has to be subscribed and ready,
+//! because any other table receives no changes, and the lag does not show that.
 
 use std::time::Duration;
 
@@ -24,14 +24,13 @@ use crate::validate::request::Compare;
 use crate::wait::Wait;
 
 /// A subscription may be without a worker for this long before the step fails.
-const WITHOUT_WORKER: Duration = Duration::from_secs(120);
+const NO_WORKER_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// This many failures of one subscription's worker are no accident. A restart of the publisher causes only
-/// one or two.
-const TOO_MANY: i64 = 3;
+/// The step fails after this many failures of one apply worker. A restart of the publisher causes one or two.
+const MAX_WORKER_FAILURES: i64 = 3;
 
 /// How long DDL of the publisher may take to arrive after the changes before it.
-const ARRIVES: Duration = Duration::from_secs(30);
+const DDL_ARRIVAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// See [`CatchUp`].
 pub struct CatchUpStep(pub CatchUp);
@@ -60,7 +59,7 @@ impl CatchUpStep {
         let reply = peer.slot_positions(request).await;
         reply
             .map(tonic::Response::into_inner)
-            .map_err(|status| peer_client::refused(&node.host, "reading the positions of the slots", &status))
+            .map_err(|status| peer_client::refused(&node.host, "could not read the positions of the replication slots", &status))
     }
 
     /// Copies the tables whose DDL could not be replayed. No monitor runs yet that would do so.
@@ -81,7 +80,7 @@ impl CatchUpStep {
         for slot in &self.0.slots {
             let session = sql::connect(node, &slot.database).await?;
             let publication = &self.0.publication;
-            let mut lasting = relations::Lasting::over(ARRIVES);
+            let mut lasting = relations::Lasting::over(DDL_ARRIVAL_TIMEOUT);
             loop {
                 let published =
                     relations::published(node, self.publisher()?, &slot.database, publication).await?;
@@ -106,21 +105,14 @@ impl CatchUpStep {
                 Some(found) if found.enabled && found.worker.is_some() => {}
                 Some(found) if found.enabled => return Ok(Some(slot)),
                 Some(_) => {
-                    return Err(StepError::new(Code::SubscriptionDisabled, format!(
-                        "subscription {} in database \"{}\" of node {} was disabled by somebody; ALTER SUBSCRIPTION {} ENABLE, \
-                         then retry",
-                        self.0.subscription, slot.database, node.name, self.0.subscription
-                    ))
+                    return Err(StepError::new(Code::SubscriptionDisabled, format!("subscription \"{}\" in database \"{}\" on node {} was disabled outside \
+                             of pgleap", self.0.subscription, slot.database, node.name))
+                    .with_hint(format!("Run ALTER SUBSCRIPTION {} ENABLE, then retry.", self.0.subscription))
                     .with_evidence(log.evidence(20)));
                 }
                 None => {
-                    return Err(StepError::new(
-                        Code::ReplicationPositionLost,
-                        format!(
-                            "database \"{}\" of node {} has no subscription {}; cancel, then start again",
-                            slot.database, node.name, self.0.subscription
-                        ),
-                    ));
+                    return Err(StepError::new(Code::ReplicationPositionLost, format!("subscription \"{}\" does not exist in database \"{}\" on node {}", self.0.subscription, slot.database, node.name))
+                    .with_hint("Cancel the operation and start a new one."));
                 }
             }
         }
@@ -142,16 +134,11 @@ impl CatchUpStep {
     async fn check_failures(&self, before: &[i64], log: &ServerLog) -> Result<()> {
         let now = self.failures().await?;
         let each = self.0.slots.iter().zip(before.iter().zip(&now));
-        match each.into_iter().find(|(_, (before, now))| *now - *before >= TOO_MANY) {
+        match each.into_iter().find(|(_, (before, now))| *now - *before >= MAX_WORKER_FAILURES) {
             None => Ok(()),
-            Some((slot, (before, now))) => Err(StepError::new(Code::SubscriptionFailing, format!(
-                "subscription {} in database \"{}\" of node {} has failed {} times while it was waited for; repair what the \
-                 log says, then retry",
-                self.0.subscription,
-                slot.database,
-                self.node()?.name,
-                now - before
-            ))
+            Some((slot, (before, now))) => Err(StepError::new(Code::SubscriptionFailing, format!("subscription \"{}\" in database \"{}\" on node {} failed {} times while catching \
+                     up", self.0.subscription, slot.database, self.node()?.name, now - before))
+            .with_hint("Fix the error in the server log, then retry.")
             .with_evidence(log.evidence(20))),
         }
     }
@@ -163,12 +150,12 @@ impl CatchUpStep {
         let first = self.positions(&mut peer, true).await?;
         let mark = Lsn(first.current_lsn);
         cx.report.log("pgleap", format!("waiting until every slot is confirmed past {mark}"));
-        let from = behind(&self.0.slots, &first.slots)?;
+        let from = slowest_slot(&self.0.slots, &first.slots)?;
         let failures = self.failures().await?;
-        let (mut missing_worker, mut launcher) = (Wait::of(WITHOUT_WORKER), Launcher::asked());
+        let (mut missing_worker, mut launcher) = (Wait::of(NO_WORKER_TIMEOUT), Launcher::asked());
         loop {
             let now = self.positions(&mut peer, false).await?;
-            let slowest = behind(&self.0.slots, &now.slots)?;
+            let slowest = slowest_slot(&self.0.slots, &now.slots)?;
             let message = format!("slowest: {}", slowest.slot);
             let start = Lsn(from.confirmed_lsn);
             let done = Lsn(slowest.confirmed_lsn).since(start).min(mark.since(start));
@@ -183,14 +170,9 @@ impl CatchUpStep {
                     launcher.is_done();
                 }
                 Some(slot) if missing_worker.is_over() => {
-                    return Err(StepError::new(Code::SubscriptionFailing, format!(
-                        "subscription {} in database \"{}\" of node {} has had no worker for {} s; its log says why, \
-                         repair that and retry",
-                        self.0.subscription,
-                        slot.database,
-                        self.node()?.name,
-                        WITHOUT_WORKER.as_secs()
-                    ))
+                    return Err(StepError::new(Code::SubscriptionFailing, format!("subscription \"{}\" in database \"{}\" on node {} has had no apply \
+                             worker for {} s", self.0.subscription, slot.database, self.node()?.name, NO_WORKER_TIMEOUT.as_secs()))
+                    .with_hint("Fix the error in the server log, then retry.")
                     .with_evidence(log.evidence(20)));
                 }
                 Some(slot) => {
@@ -204,24 +186,20 @@ impl CatchUpStep {
 }
 
 /// Returns the slot with the lowest confirmed position. Fails if a slot is missing or has lost its WAL.
-fn behind(wanted: &[DatabaseSlot], found: &[SlotPosition]) -> Result<SlotPosition> {
+fn slowest_slot(wanted: &[DatabaseSlot], found: &[SlotPosition]) -> Result<SlotPosition> {
     for slot in wanted {
         let position = found.iter().find(|position| position.slot == slot.slot);
-        let gone = match position {
-            None => "it does not exist (any more)".to_owned(),
+        let cause = match position {
+            None => "The slot does not exist.".to_owned(),
             Some(position) if position.wal_status == "lost" => {
-                "the WAL it needs was removed (wal_status lost; see max_slot_wal_keep_size)".to_owned()
+                "The WAL that it needs was removed (wal_status is \"lost\"; see \
+                     max_slot_wal_keep_size).".to_owned()
             }
             Some(_) => continue,
         };
-        return Err(StepError::new(
-            Code::ReplicationPositionLost,
-            format!(
-                "replication slot {} of database \"{}\" is of no use: {gone}; what was written since cannot be replicated: \
-             cancel, then start again",
-                slot.slot, slot.database
-            ),
-        ));
+        return Err(StepError::new(Code::ReplicationPositionLost, format!("cannot replicate database \"{}\" from replication slot \"{}\"", slot.database, slot.slot))
+        .with_detail(format!("{cause} Later changes cannot be replicated."))
+        .with_hint("Cancel the operation and start a new one."));
     }
     let slowest = found.iter().min_by_key(|position| position.confirmed_lsn).cloned();
     Ok(slowest.unwrap_or_default())
@@ -240,7 +218,7 @@ impl Step for CatchUpStep {
     }
 
     async fn verify(&self, cx: &Context) -> Result<Output> {
-        // A second mark proves that replication goes on. It costs only what was written meanwhile.
+        // A second mark proves that replication continues. It costs only what was written meanwhile.
         let mark = self.pass_mark(cx).await?;
         self.finish_copies(cx).await?;
         let relations = self.check_relations().await?;
@@ -258,7 +236,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_slowest_counts_and_a_lost_one_is_an_error() {
+    fn returns_slowest_slot_and_fails_for_lost_slot() {
         let wanted = |name: &str| DatabaseSlot { database: "d".into(), slot: name.into(), lsn: 0 };
         let position = |name: &str, confirmed_lsn, wal_status: &str| SlotPosition {
             slot: name.into(),
@@ -267,9 +245,10 @@ mod tests {
             ..Default::default()
         };
         let both = [wanted("a"), wanted("b")];
-        let slowest = behind(&both, &[position("a", 9, "reserved"), position("b", 5, "extended")]).unwrap();
+        let slowest = slowest_slot(&both, &[position("a", 9, "reserved"), position("b", 5, "extended")]).unwrap();
         assert_eq!(slowest.slot, "b");
-        assert!(behind(&both, &[position("a", 9, "reserved")]).is_err());
-        assert!(behind(&both, &[position("a", 9, "reserved"), position("b", 5, "lost")]).is_err());
+        let is_lost = |found: &[SlotPosition]| slowest_slot(&both, found).unwrap_err().is(Code::ReplicationPositionLost);
+        assert!(is_lost(&[position("a", 9, "reserved")]));
+        assert!(is_lost(&[position("a", 9, "reserved"), position("b", 5, "lost")]));
     }
 }

@@ -19,7 +19,7 @@ use crate::wait::Wait;
 
 /// How long workers may take to start and to hear from the publisher. The launcher restarts a failed worker
 /// only after wal_retrieve_retry_interval (5 s).
-const START: Duration = Duration::from_secs(60);
+const WORKER_START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// See [`EnableSubscriptions`].
 pub struct EnableSubscriptionsStep(pub EnableSubscriptions);
@@ -29,31 +29,23 @@ impl EnableSubscriptionsStep {
         crate::error::required(&self.0.node, "node")
     }
 
-    async fn found(&self, slot: &DatabaseSlot) -> Result<(Session, Subscription)> {
+    async fn subscription(&self, slot: &DatabaseSlot) -> Result<(Session, Subscription)> {
         let node = self.node()?;
         let session = sql::connect(node, &slot.database).await?;
         let found = subscriptions::find(&session, &self.0.subscription).await?;
         let found = found.filter(|found| found.slot == slot.slot).ok_or_else(|| {
-            StepError::new(
-                Code::ReplicationPositionLost,
-                format!(
-                    "database \"{}\" of node {} has no subscription {} of slot {}; cancel, then start again",
-                    slot.database, node.name, self.0.subscription, slot.slot
-                ),
-            )
+            StepError::new(Code::ReplicationPositionLost, format!("subscription \"{}\" with slot \"{}\" does not exist in database \"{}\" on node \
+                     {}", self.0.subscription, slot.slot, slot.database, node.name))
+            .with_hint("Cancel the operation and start a new one.")
         })?;
         // If the origin were before the target, the worker would apply transactions again that the files
         // already contain.
         let target = Lsn(self.0.target_lsn);
         if found.origin < target || !target.is_valid() {
-            return Err(StepError::new(
-                Code::ReplicationPositionLost,
-                format!(
-                    "the origin of subscription {} in database \"{}\" of node {} stands at {}, before {target}: enabled, it \
-                 would apply transactions twice; cancel, then start again",
-                    self.0.subscription, slot.database, node.name, found.origin
-                ),
-            ));
+            return Err(StepError::new(Code::ReplicationPositionLost, format!("cannot enable subscription \"{}\" in database \"{}\" on node {}", self.0.subscription, slot.database, node.name))
+            .with_detail(format!("Its replication origin is at {}, before {target}, so it would apply transactions \
+                     twice.", found.origin))
+            .with_hint("Cancel the operation and start a new one."));
         }
         Ok((session, found))
     }
@@ -61,14 +53,14 @@ impl EnableSubscriptionsStep {
     async fn set(&self, session: &Session, enabled: bool) -> Result<()> {
         let alter = statements::set_subscription(&self.0.subscription, enabled);
         let set = session.batch_execute(&format!("SET statement_timeout = '60s'; {alter}")).await;
-        set.with_context(|| alter)
+        set.with_context(|| format!("could not execute {alter}"))
     }
 
     /// Subscriptions that do not receive changes yet, with their state.
     async fn idle(&self) -> Result<Vec<(&DatabaseSlot, Subscription)>> {
         let mut idle = Vec::new();
         for slot in &self.0.slots {
-            let (_, found) = self.found(slot).await?;
+            let (_, found) = self.subscription(slot).await?;
             if !found.enabled || found.worker.is_none() || !found.received.is_valid() {
                 idle.push((slot, found));
             }
@@ -77,17 +69,13 @@ impl EnableSubscriptionsStep {
     }
 
     /// Reports how many subscriptions are still `idle`. Fails if one was disabled by its own failure.
-    fn look(&self, cx: &Context, idle: &[(&DatabaseSlot, Subscription)], log: &ServerLog) -> Result<()> {
+    fn report_idle(&self, cx: &Context, idle: &[(&DatabaseSlot, Subscription)], log: &ServerLog) -> Result<()> {
         let total = self.0.slots.len();
         cx.report.progress((total - idle.len()) as u64, total as u64, "subscriptions", "workers starting");
         match idle.iter().find(|(_, found)| !found.enabled) {
             None => Ok(()),
-            Some((slot, _)) => Err(StepError::new(Code::SubscriptionDisabled, format!(
-                "subscription {} in database \"{}\" of node {} was disabled again by somebody; see the log, then retry",
-                self.0.subscription,
-                slot.database,
-                self.node()?.name
-            ))
+            Some((slot, _)) => Err(StepError::new(Code::SubscriptionDisabled, format!("subscription \"{}\" in database \"{}\" on node {} was disabled outside of pgleap", self.0.subscription, slot.database, self.node()?.name))
+            .with_hint("Check the server log, then retry.")
             .with_evidence(log.evidence(20))),
         }
     }
@@ -103,34 +91,32 @@ impl Step for EnableSubscriptionsStep {
     async fn act(&self, cx: &Context) -> Result<()> {
         let log = ServerLog::from_now(self.node()?);
         for slot in &self.0.slots {
-            let (session, found) = self.found(slot).await?;
+            let (session, found) = self.subscription(slot).await?;
             if !found.enabled {
                 self.set(&session, true).await?;
             }
         }
-        let (wait, mut launcher) = (Wait::of(START), Launcher::asked());
+        let (wait, mut launcher) = (Wait::of(WORKER_START_TIMEOUT), Launcher::asked());
         loop {
             let idle = self.idle().await?;
-            self.look(cx, &idle, &log)?;
+            self.report_idle(cx, &idle, &log)?;
             let Some((slot, found)) = idle.first() else { return Ok(()) };
             if let Some((slot, _)) = idle.iter().find(|(_, found)| found.worker.is_none()) {
                 let session = sql::connect(self.node()?, &slot.database).await?;
                 launcher.remind(&session, &self.0.subscription).await?;
             }
             if !wait.again().await {
-                let how = match found.worker {
-                    Some(pid) => format!("its worker (process {pid}) hears nothing from the old leader"),
-                    None => "it has no worker (does the old leader still lead, and let it in? are \
-                             max_logical_replication_workers and max_worker_processes high enough?)"
-                        .to_owned(),
+                let message = format!("subscription \"{}\" in database \"{}\" on node {} is enabled but not \
+                         replicating", self.0.subscription, slot.database, self.node()?.name);
+                let error = StepError::new(Code::SubscriptionFailing, message);
+                let error = match found.worker {
+                    Some(pid) => error.with_detail(format!("Its apply worker (process {pid}) receives nothing from the old primary.")),
+                    None => error.with_detail("It has no apply worker.").with_hint("Check that the old primary is still the primary and accepts the connection, \
+                         and that max_logical_replication_workers and max_worker_processes are high \
+                         enough."),
                 };
-                return Err(StepError::new(Code::SubscriptionFailing, format!(
-                    "subscription {} in database \"{}\" of node {} is enabled, but {how}; its log says more, repair \
-                     that and retry",
-                    self.0.subscription,
-                    slot.database,
-                    self.node()?.name
-                ))
+                return Err(error
+                    .with_hint("Fix the error in the server log, then retry.")
                 .with_evidence(log.evidence(20)));
             }
         }
@@ -138,15 +124,10 @@ impl Step for EnableSubscriptionsStep {
 
     async fn verify(&self, _cx: &Context) -> Result<Output> {
         for slot in &self.0.slots {
-            let (_, found) = self.found(slot).await?;
+            let (_, found) = self.subscription(slot).await?;
             if !found.enabled {
-                return Err(StepError::new(
-                    Code::SubscriptionFailing,
-                    format!(
-                        "subscription {} in database \"{}\" is disabled again; see the log, then retry",
-                        self.0.subscription, slot.database
-                    ),
-                ));
+                return Err(StepError::new(Code::SubscriptionFailing, format!("subscription \"{}\" in database \"{}\" is disabled again", self.0.subscription, slot.database))
+                .with_hint("Check the server log, then retry."));
             }
         }
         Ok(Output::default())
@@ -167,13 +148,13 @@ impl Step for EnableSubscriptionsStep {
                 Some(found) if found.enabled => self.set(&session, false).await?,
                 _ => {}
             }
-            // A worker that still runs would keep its slot on the old leader in use.
+            // A worker that still runs would keep its slot on the old primary in use.
             while subscriptions::find(&session, &self.0.subscription)
                 .await?
                 .is_some_and(|found| ours(&found) && found.worker.is_some())
             {
                 if !wait.again().await {
-                    cx.report.log("pgleap", format!("the worker in \"{}\" is slow to end", slot.database));
+                    cx.report.log("pgleap", format!("the apply worker in database \"{}\" has not exited yet", slot.database));
                     break;
                 }
             }

@@ -1,19 +1,20 @@
-//! Creates a disabled subscription in every database of the new leader. The same transaction sets its origin
-//! to exactly the LSN at which the new leader was promoted. So no subscription ever exists that would start
+//! Creates a disabled subscription in every database of the new primary. The same transaction sets its origin
+//! to exactly the LSN at which the new primary was promoted. So no subscription ever exists that would start
 //! elsewhere.
 //!
 //! If a subscription exists already and connects to another publisher, the step redirects it to this one, and
-//! it goes on from its own origin. That is all that is needed after the old cluster has failed over to a node
-//! that has its slots.
+//! it continues from its own origin. That is all that is needed after the old cluster has failed over to a
+//! node that has its slots.
 
 use async_trait::async_trait;
 use pgleap_common::statements;
+use pgleap_common::units::count;
 use pgleap_proto::Lsn;
 use pgleap_proto::node::{Conninfo, Node};
 use pgleap_proto::step::{DatabaseSlot, Output, Subscribe};
 
 use crate::context::Context;
-use crate::error::{Code, Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithCode, WithContext};
 use crate::fence;
 use crate::pg::sql::{self, Session, ident, literal};
 use crate::pg::subscriptions::{self, Subscription};
@@ -37,44 +38,34 @@ impl SubscribeStep {
         if target.is_valid() {
             return Ok(target);
         }
-        Err(StepError::new(
-            Code::StepInterrupted,
-            "the coordinator gave no LSN for the origins; this is a defect of pgleap",
-        ))
+        Err(StepError::new(Code::StepInterrupted, "the coordinator sent no LSN for the replication origins")
+        .with_detail("This is a bug in pgleap."))
     }
 
-    async fn check_leader(&self) -> Result<()> {
+    async fn check_primary(&self) -> Result<()> {
         let node = self.node()?;
         let session = sql::connect_any(node).await?;
         if sql::in_recovery(&session).await? {
-            return Err(crate::step::not_leading(node, "subscriptions are made", false));
+            return Err(crate::step::not_primary(node, "create subscriptions", false));
         }
         Ok(())
     }
 
-    /// The subscription in one database. Fails if a subscription of that name belongs to somebody else.
-    async fn found(&self, session: &Session, slot: &DatabaseSlot) -> Result<Option<Subscription>> {
+    /// The subscription in one database. Fails if a subscription of that name does not belong to pgleap.
+    async fn subscription(&self, session: &Session, slot: &DatabaseSlot) -> Result<Option<Subscription>> {
         let Some(found) = subscriptions::find(session, &self.0.subscription).await? else { return Ok(None) };
         if found.slot == slot.slot && found.publications == self.0.publication {
             return Ok(Some(found));
         }
-        Err(StepError::new(
-            Code::DuplicateObject,
-            format!(
-                "database \"{}\" of node {} has another subscription named {} already (publications {}, slot {}); \
-             drop it, or cancel and start anew, which takes another name",
-                slot.database,
-                self.node()?.name,
-                self.0.subscription,
-                found.publications,
-                found.slot
-            ),
-        ))
+        Err(StepError::new(Code::DuplicateObject, format!("subscription \"{}\" already exists in database \"{}\" on node {}", self.0.subscription, slot.database, self.node()?.name))
+        .with_detail(format!("It uses publications \"{}\" and slot \"{}\".", found.publications, found.slot))
+        .with_hint("Drop the subscription, or cancel the operation and start a new one, which uses a \
+                 different name."))
     }
 
     /// Whether the subscription's origin is exactly at the target. An enabled subscription was verified
     /// before, and may be further on.
-    fn is_right(&self, found: &Subscription) -> Result<bool> {
+    fn is_at_target(&self, found: &Subscription) -> Result<bool> {
         let target = self.target()?;
         Ok(found.origin == target || found.enabled && found.origin > target)
     }
@@ -90,26 +81,19 @@ impl SubscribeStep {
         let mut missing = Vec::new();
         for slot in &self.0.slots {
             let session = sql::connect(self.node()?, &slot.database).await?;
-            match self.found(&session, slot).await? {
-                Some(found) if self.is_right(&found)? => {
-                    let there = subscriptions::conninfo(&session, &self.0.subscription).await?;
-                    if there != Some(self.conninfo(slot)?) {
+            match self.subscription(&session, slot).await? {
+                Some(found) if self.is_at_target(&found)? => {
+                    let current = subscriptions::conninfo(&session, &self.0.subscription).await?;
+                    if current != Some(self.conninfo(slot)?) {
                         missing.push(slot);
                     }
                 }
                 Some(found) if found.enabled => {
-                    return Err(StepError::new(
-                        Code::ReplicationPositionLost,
-                        format!(
-                            "subscription {} in database \"{}\" of node {} is enabled, but stands at {} and not at {}: \
-                         transactions are lost or applied twice there; cancel, then start again",
-                            self.0.subscription,
-                            slot.database,
-                            self.node()?.name,
-                            found.origin,
-                            self.target()?
-                        ),
-                    ));
+                    return Err(StepError::new(Code::ReplicationPositionLost, format!("subscription \"{}\" in database \"{}\" on node {} is enabled at the \
+                             wrong position", self.0.subscription, slot.database, self.node()?.name))
+                    .with_detail(format!("Its replication origin is at {} instead of {}, so transactions are lost \
+                             or applied twice.", found.origin, self.target()?))
+                    .with_hint("Cancel the operation and start a new one."));
                 }
                 _ => missing.push(slot),
             }
@@ -117,21 +101,16 @@ impl SubscribeStep {
         Ok(missing)
     }
 
-    /// Redirects a subscription to the publisher. A running worker ends and starts again there.
+    /// Redirects a subscription to the publisher. A running worker exits and restarts with the new
+    /// connection.
     async fn redirect(&self, cx: &Context, session: &Session, slot: &DatabaseSlot) -> Result<()> {
         let (name, to) = (&self.0.subscription, self.publisher()?);
         let alter =
             format!("ALTER SUBSCRIPTION {} CONNECTION {}", ident(name), literal(&self.conninfo(slot)?));
         session.batch_execute(&alter).await.with_context(|| {
-            format!(
-                "leading subscription {name} in database \"{}\" to {}:{}",
-                slot.database, to.host, to.port
-            )
+            format!("could not redirect subscription \"{name}\" in database \"{}\" to {}:{}", slot.database, to.host, to.port)
         })?;
-        let line = format!(
-            "subscription in database \"{}\" reaches {}:{} from now on",
-            slot.database, to.host, to.port
-        );
+        let line = format!("redirected the subscription in database \"{}\" to {}:{}", slot.database, to.host, to.port);
         cx.report.log("pgleap", line);
         Ok(())
     }
@@ -139,12 +118,12 @@ impl SubscribeStep {
     async fn subscribe(&self, cx: &Context, slot: &DatabaseSlot, publisher_major: u32) -> Result<()> {
         let node = self.node()?;
         let session = sql::connect(node, &slot.database).await?;
-        // Waits for no standby, since a replica of the new cluster may lag. The step verifies the
+        // Waits for no standby, since a standby of the new cluster may lag. The step verifies the
         // subscription on this node, and without this node it is useless.
         let prepare = "SET synchronous_commit = local; SET statement_timeout = '60s'";
-        session.batch_execute(prepare).await.with_context(|| "setting timeouts")?;
-        let create = match self.found(&session, slot).await? {
-            Some(found) if self.is_right(&found)? => return self.redirect(cx, &session, slot).await,
+        session.batch_execute(prepare).await.with_context(|| "could not set timeouts")?;
+        let create = match self.subscription(&session, slot).await? {
+            Some(found) if self.is_at_target(&found)? => return self.redirect(cx, &session, slot).await,
             Some(_) => String::new(),
             None => {
                 let subscription = statements::Subscription {
@@ -164,16 +143,13 @@ impl SubscribeStep {
         let advance = statements::advance_origin(&self.0.subscription, &self.target()?.to_string());
         let statements = format!("BEGIN; {create} {own}; {advance}; COMMIT");
         session.batch_execute(&statements).await.with_context(|| {
-            format!(
-                "creating subscription {} in database \"{}\" of node {}",
-                self.0.subscription, slot.database, node.name
-            )
-        })
+            format!("could not create subscription \"{}\" in database \"{}\" on node {}", self.0.subscription, slot.database, node.name)
+        }).with_code(Code::SubscriptionNotCreated)
     }
 }
 
-/// Whether an undo may drop the subscription. On a side that does not follow, a switchover has removed the
-/// name of its slot.
+/// Whether an undo may drop the subscription. On the cluster that accepts writes, a switchover has removed
+/// its slot name.
 fn is_ours(found: &Subscription, slot: &DatabaseSlot, publication: &str) -> bool {
     found.publications == publication && (found.slot == slot.slot || found.slot.is_empty() && !found.enabled)
 }
@@ -182,7 +158,7 @@ fn is_ours(found: &Subscription, slot: &DatabaseSlot, publication: &str) -> bool
 impl Step for SubscribeStep {
     async fn probe(&self, cx: &Context) -> Result<Probe> {
         self.target()?;
-        self.check_leader().await?;
+        self.check_primary().await?;
         if self.missing().await?.is_empty() {
             return Ok(Probe::Done(self.verify(cx).await?));
         }
@@ -198,7 +174,7 @@ impl Step for SubscribeStep {
         let forgotten =
             subscriptions::forget_nameless_origins(&sql::connect_any(self.node()?).await?).await?;
         if forgotten > 0 {
-            cx.report.log("pgleap", format!("{forgotten} positions of origins without a name removed"));
+            cx.report.log("pgleap", format!("removed the progress of {}", count(forgotten, "unnamed replication origin", "unnamed replication origins")));
         }
         let missing = self.missing().await?;
         let total = missing.len() as u64;
@@ -214,18 +190,13 @@ impl Step for SubscribeStep {
         let node = self.node()?;
         let missing = self.missing().await?;
         if let Some(slot) = missing.first() {
-            return Err(StepError::new(
-                Code::SubscriptionChanged,
-                format!(
-                    "the subscription in database \"{}\" of node {} is missing, reaches another publisher, or its origin is not at {}: retry",
-                    slot.database,
-                    node.name,
-                    self.target()?
-                ),
-            ));
+            return Err(StepError::new(Code::SubscriptionChanged, format!("could not verify the subscription in database \"{}\" on node {}", slot.database, node.name))
+            .with_detail(format!("It is missing, connects to a different publisher, or its replication origin is \
+                     not at {}.", self.target()?))
+            .with_hint("Retry the operation."));
         }
         // Where clients write, a transaction that is older than the subscription may add a table at any time.
-        // Those tables are added when this side begins to follow.
+        // Those tables are added when this cluster becomes the subscriber.
         if fence::is_fenced(node).await? {
             for slot in &self.0.slots {
                 let session = sql::connect(node, &slot.database).await?;
@@ -245,13 +216,13 @@ impl Step for SubscribeStep {
         let existing = sql::existing(node, &databases).await?;
         for slot in self.0.slots.iter().filter(|slot| existing.contains(&slot.database)) {
             let session = sql::connect(node, &slot.database).await?;
-            // A subscription that belongs to somebody else was refused by the probe, and pgleap must not drop
-            // it.
+            // A subscription that does not belong to pgleap was refused by the probe, and pgleap must not
+            // drop it.
             match subscriptions::find(&session, &self.0.subscription).await? {
                 Some(found) if is_ours(&found, slot, &self.0.publication) => {
                     subscriptions::drop_without_slot(&session, &self.0.subscription).await?;
                     cx.report
-                        .log("pgleap", format!("subscription in database \"{}\" dropped", slot.database));
+                        .log("pgleap", format!("dropped the subscription in database \"{}\"", slot.database));
                 }
                 _ => {}
             }
@@ -260,7 +231,7 @@ impl Step for SubscribeStep {
             return Ok(());
         }
         if !cx.finishing {
-            // If the cluster failed over during a switchover, the databases of the present leader may still
+            // If the cluster failed over during a switchover, the databases of the present primary may still
             // be closed.
             fence::open_databases(node, &cx.operation).await?;
         }
@@ -273,7 +244,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_subscription_that_a_switchover_retired_is_still_ours() {
+    fn subscription_without_slot_after_switchover_is_ours() {
         let slot = DatabaseSlot { slot: "s".into(), ..DatabaseSlot::default() };
         let found = |slot: &str, publications: &str, enabled: bool| Subscription {
             oid: 1,

@@ -1,9 +1,10 @@
-//! Compares every table of every database between the old and the new leader. It only reads, so there is
+//! Compares every table of every database between the old and the new primary. It only reads, so there is
 //! nothing to undo.
 
 use std::sync::{Mutex, PoisonError};
 
 use async_trait::async_trait;
+use pgleap_common::units::count;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{Output, TableDifference, Validate, ValidatedOutput, output};
 
@@ -17,26 +18,26 @@ use crate::validate::request::{Compare, examples};
 use crate::validate::scope::Scope;
 
 /// Number of differing tables that the message names.
-const NAMED: usize = 5;
+const MAX_NAMED_TABLES: usize = 5;
 
 /// The step. An earlier comparison proves nothing about the present state, so the probe never finds the work
 /// done.
 pub struct ValidateStep {
     params: Validate,
     /// The result of `act`, for `verify`. The comparison leaves no other trace.
-    found: Mutex<Option<ValidatedOutput>>,
+    result: Mutex<Option<ValidatedOutput>>,
 }
 
 impl ValidateStep {
     /// A step that has compared nothing yet.
     pub fn new(params: Validate) -> ValidateStep {
-        ValidateStep { params, found: Mutex::default() }
+        ValidateStep { params, result: Mutex::default() }
     }
 
     fn nodes(&self) -> Result<(&Node, &Node)> {
         let (new, old) = (self.params.node.as_ref(), self.params.publisher_node.as_ref());
         new.zip(old).ok_or_else(|| {
-            StepError::new(Code::IncompatibleRequest, "the validation step names no new or no old leader")
+            StepError::new(Code::IncompatibleRequest, "the validation request does not name both the old and the new primary")
         })
     }
 }
@@ -52,19 +53,20 @@ impl Step for ValidateStep {
         let (state_dir, operation) = (&cx.config.state_dir, cx.operation.as_str());
         let compare = Compare { config: &cx.config, tls: &cx.tls, operation, report: &cx.report };
         Resync { compare, params: &self.params }.copy_all().await?;
-        // Never goes on with an interrupted comparison: somebody may have repaired rows since.
+        // An interrupted comparison is never resumed, because rows may have been repaired since.
         let progress = Progress::begin(state_dir, operation, Scope::default());
         let output = compare.rows(&self.params, progress).await?;
-        verdict(&output, &cx.operation, &old.name, &new.name)?;
-        *self.found.lock().unwrap_or_else(PoisonError::into_inner) = Some(output);
+        check_equal(&output, &cx.operation, &old.name, &new.name)?;
+        *self.result.lock().unwrap_or_else(PoisonError::into_inner) = Some(output);
         Ok(())
     }
 
     async fn verify(&self, _: &Context) -> Result<Output> {
-        let found = self.found.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let found =
-            found.ok_or_else(|| StepError::new(Code::StepInterrupted, "nothing was compared yet: retry"))?;
-        Ok(Output { kind: Some(output::Kind::Validated(found)) })
+        let result = self.result.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let result =
+            result.ok_or_else(|| StepError::new(Code::StepInterrupted, "no comparison result is available")
+            .with_hint("Retry the operation."))?;
+        Ok(Output { kind: Some(output::Kind::Validated(result)) })
     }
 
     async fn undo(&self, cx: &Context) -> Result<()> {
@@ -77,24 +79,20 @@ fn name(difference: &TableDifference) -> String {
     format!("{}: {}", difference.database, difference.table)
 }
 
-/// PURE: a difference stops the operation, so that nobody switches over to a cluster that is known to lack a
-/// row.
-fn verdict(output: &ValidatedOutput, operation: &str, old: &str, new: &str) -> Result<()> {
+/// Fails if a table differs, which prevents a switchover to a cluster that is known to lack a row.
+fn check_equal(output: &ValidatedOutput, operation: &str, old: &str, new: &str) -> Result<()> {
     if output.differing.is_empty() {
         return Ok(());
     }
-    let mut named: Vec<String> = output.differing.iter().take(NAMED).map(name).collect();
-    if output.differing.len() > NAMED {
-        named.push(format!("{} more", output.differing.len() - NAMED));
+    let mut named: Vec<String> = output.differing.iter().take(MAX_NAMED_TABLES).map(name).collect();
+    if output.differing.len() > MAX_NAMED_TABLES {
+        named.push(format!("{} more", output.differing.len() - MAX_NAMED_TABLES));
     }
-    Err(StepError::new(Code::RowsDiffer, format!(
-        "{} of {} compared tables differ between the old leader {old} and the new leader {new}: {}; the new cluster is not fit to be \
-         switched to: find out what wrote to it or what was not replicated, repair it and retry, or cancel the operation; pgleap evidence \
-         {operation} shows the rows",
-        output.differing.len(),
-        output.tables,
-        named.join(", ")
-    ))
+    let verb = if output.differing.len() == 1 { "differs" } else { "differ" };
+    Err(StepError::new(Code::RowsDiffer, format!("{} of {} {verb} between the old primary {old} and the new primary {new}", output.differing.len(), count(output.tables, "compared table", "compared tables")))
+    .with_detail(format!("Affected tables: {}. The new cluster is not ready for switchover.", named.join(", ")))
+    .with_hint(format!("Run \"pgleap evidence {operation}\" to see the rows. Find out what wrote to the new \
+             cluster or what was not replicated, repair the data and retry, or cancel the operation."))
     .with_evidence(examples(output))
     .with_evidence(output.notes.clone()))
 }
@@ -104,14 +102,14 @@ mod tests {
     use super::*;
 
     fn difference(table: &str, rows: u64) -> TableDifference {
-        let examples = vec!["key (1): missing on the new leader".to_owned()];
+        let examples = vec!["key (1): missing on the new primary".to_owned()];
         TableDifference { database: "shop".into(), table: table.into(), rows, examples }
     }
 
     #[test]
     fn equal_tables_pass() {
         assert_eq!(
-            verdict(&ValidatedOutput { tables: 3, ..Default::default() }, "shop-1", "o1", "n1"),
+            check_equal(&ValidatedOutput { tables: 3, ..Default::default() }, "shop-1", "o1", "n1"),
             Ok(())
         );
     }
@@ -123,15 +121,13 @@ mod tests {
             differing: (0..7).map(|n| difference(&format!("public.t{n}"), n)).collect(),
             ..Default::default()
         };
-        let error = verdict(&output, "shop-1", "o1", "n1").unwrap_err();
-        assert!(
-            error.message.starts_with("7 of 9 compared tables differ between the old leader o1"),
-            "{error}"
-        );
-        assert!(error.message.contains("shop: public.t4, 2 more"), "{error}");
+        let error = check_equal(&output, "shop-1", "o1", "n1").unwrap_err();
+        assert!(error.is(Code::RowsDiffer) && error.message.starts_with("7 of 9 "), "{error}");
+        assert!(error.message.contains("o1") && error.detail.contains("shop: public.t4, 2 more"), "{error}");
         assert_eq!(error.evidence.len(), 7);
-        assert_eq!(error.evidence[1], "shop: public.t1: 1 rows: key (…): missing on the new leader");
-        let kept: Vec<String> = examples(&output).collect();
-        assert_eq!(kept[1], "shop: public.t1: 1 rows: key (1): missing on the new leader");
+        let redacted = &error.evidence[1];
+        assert!(redacted.starts_with("shop: public.t1: 1 row") && redacted.contains("key (…)"), "{redacted}");
+        let unredacted: Vec<String> = examples(&output).collect();
+        assert_eq!(unredacted[1], redacted.replace('…', "1"));
     }
 }

@@ -3,9 +3,10 @@
 //! The step changes only this record. [`crate::monitor`] starts when it finds the record, and stops when an
 //! undo has removed it.
 //!
-//! The undo does more. If the node's side stays, it opens a replica that was fenced because somebody had
-//! promoted it. On an old node that the plan does not name as leader, it drops the forward slots that a
-//! failover has left. At the end of an operation it removes pgleap's mark from a data directory that stays.
+//! The undo does more. If the node's cluster remains, it unfences a standby that was fenced because it had
+//! been promoted. On an old node that the plan does not name as primary, it drops the forward slots that a
+//! failover has left. At the end of an operation it removes the ownership file from a data directory that
+//! remains.
 
 use std::path::Path;
 
@@ -29,7 +30,7 @@ use crate::step::{Probe, Step};
 use crate::upgrade::config_file;
 use crate::wal_guard::{self, OwnSlot};
 
-/// The step that the module describes.
+/// See [`KeepTraffic`].
 pub struct KeepTrafficStep(pub KeepTraffic);
 
 impl KeepTrafficStep {
@@ -37,7 +38,7 @@ impl KeepTrafficStep {
         required(&self.0.node, "node")
     }
 
-    /// Drops slots that a failover has left. The undo of another step drops the leader's slots.
+    /// Drops slots that a failover has left. The undo of another step drops the primary's slots.
     async fn drop_stale_slots(&self, cx: &Context, node: &Node) -> Result<()> {
         if self.0.leader || self.0.side() != Side::Old {
             return Ok(());
@@ -47,20 +48,20 @@ impl KeepTrafficStep {
             if !stale_slots::lie_in(Path::new(&node.data_dir), cluster) {
                 return Ok(());
             }
-            // Tells the operator what to do about a stopped server that stays.
+            // Fails with a hint if the stopped server remains after the operation.
             return crate::step::is_gone(cx, node).await.map(drop);
         }
         for slot in stale_slots::drop_stale(node, cluster, true).await? {
             cx.report.log(
                 "pgleap",
-                format!("slot {slot} dropped, which a failover had left on node {}", node.name),
+                format!("dropped replication slot \"{slot}\", which a failover had left on node {}", node.name),
             );
         }
         Ok(())
     }
 
-    /// Slots that a replica of the old cluster has as soon as it leads after a failover. Nobody makes them
-    /// there by a step. Those of a leader belong to the step that made them.
+    /// The slots that a standby of the old cluster owns once a failover promotes it. No step creates them
+    /// there. The slots of a primary belong to the step that created them.
     fn inherited(&self) -> Result<Vec<OwnSlot>> {
         if self.0.leader || self.0.side() != Side::Old {
             return Ok(Vec::new());
@@ -71,12 +72,12 @@ impl KeepTrafficStep {
         Ok(databases.iter().map(slot).collect())
     }
 
-    fn is_kept(&self, cx: &Context) -> Result<bool> {
+    fn is_recorded(&self, cx: &Context) -> Result<bool> {
         let node = self.node()?;
-        let kept = records::load::<KeepTraffic>(&cx.config.state_dir, &cx.operation, &node.name)?;
+        let recorded = records::load::<KeepTraffic>(&cx.config.state_dir, &cx.operation, &node.name)?;
         let inherited = self.inherited()?;
         let guarded = inherited.is_empty() || wal_guard::remembers(cx, node, &inherited)?;
-        Ok(kept.as_ref() == Some(&self.0) && guarded)
+        Ok(recorded.as_ref() == Some(&self.0) && guarded)
     }
 }
 
@@ -87,10 +88,10 @@ impl Step for KeepTrafficStep {
         for leader in
             [required(&cluster.old_leader, "old_leader")?, required(&cluster.new_leader, "new_leader")?]
         {
-            required(&leader.node, "node of a leader")?;
+            required(&leader.node, "leader.node")?;
         }
         crate::monitor::side(self.0.side)?;
-        Ok(if self.is_kept(cx)? { Probe::Done(Output::default()) } else { Probe::Ready })
+        Ok(if self.is_recorded(cx)? { Probe::Done(Output::default()) } else { Probe::Ready })
     }
 
     async fn act(&self, cx: &Context) -> Result<()> {
@@ -102,27 +103,21 @@ impl Step for KeepTrafficStep {
     }
 
     async fn verify(&self, cx: &Context) -> Result<Output> {
-        if self.is_kept(cx)? {
+        if self.is_recorded(cx)? {
             return Ok(Output::default());
         }
-        Err(StepError::new(
-            Code::NodeRecordMissing,
-            format!(
-                "the record of node {} is not in {} after it was written; retry",
-                self.node()?.name,
-                cx.config.state_dir.display()
-            ),
-        ))
+        Err(StepError::new(Code::NodeRecordMissing, format!("the record of node {} is missing from \"{}\" after it was written", self.node()?.name, cx.config.state_dir.display()))
+        .with_hint("Retry the operation."))
     }
 
     async fn undo(&self, cx: &Context) -> Result<()> {
         let node = self.node()?;
-        // Keeps the guard out, which may be about to fence the node.
+        // Locks out the guard, which may be about to fence the node.
         let _held = hold(node).await;
         self.drop_stale_slots(cx, node).await?;
         wal_guard::forget(cx, node, &self.inherited()?)?;
         records::remove::<KeepTraffic>(&cx.config.state_dir, &cx.operation, &node.name)?;
-        // Other hosts ask until the end whether the leader takes writes, so its offer remains.
+        // Other hosts check until the end whether the primary accepts writes, so they keep their access.
         if !self.0.leader {
             readers::withdraw(&cx.config.state_dir, &cx.operation, &node.name)?;
         }
@@ -135,16 +130,16 @@ impl Step for KeepTrafficStep {
             for name in [marker::FILE, log_target::START_LOG, RECORD] {
                 let file = Path::new(&node.data_dir).join(name);
                 crate::host::durable::remove(&file)
-                    .with_context(|| format!("removing {}", file.display()))?;
+                    .with_context(|| format!("could not remove \"{}\"", file.display()))?;
             }
             if self.0.leader
-                && let Err(error) = leave_ordinary(node).await
+                && let Err(error) = normalize_primary(node).await
             {
-                // None of it keeps anybody from writing, so `finish` does not stop for it.
+                // This does not affect writes, so `finish` continues.
                 cx.report.log("pgleap", error.to_string());
             }
         }
-        // The step that set a leader's fence also lifts it.
+        // The step that set a primary's fence also lifts it.
         if self.0.leader || !stays || !Path::new(&node.data_dir).join("PG_VERSION").exists() {
             return records::remove::<Guarded>(&cx.config.state_dir, &cx.operation, &node.name);
         }
@@ -155,30 +150,31 @@ impl Step for KeepTrafficStep {
     }
 }
 
-/// Leaves a leader that other operations and other tools can work with.
-async fn leave_ordinary(node: &Node) -> Result<()> {
+/// Leaves a primary in a state that other operations and tools can work with.
+async fn normalize_primary(node: &Node) -> Result<()> {
     if ctl::manager(node).state().await? == ServerState::Stopped {
         return Ok(());
     }
-    let doing = || format!("leaving node {} as an ordinary leader", node.name);
+    let context = || format!("could not restore normal operation on primary {}", node.name);
     let session = sql::connect_any(node).await?;
     let sql = "SELECT pg_is_in_recovery(), current_setting('full_page_writes') = 'off' OR (SELECT full_page_writes FROM pg_control_checkpoint()), \
                current_setting('primary_slot_name') LIKE 'pgleap\\_%'";
-    let row = session.query_one(sql, &[]).await.with_context(doing)?;
-    let (standby, whole_pages, seed): (bool, bool, bool) = (row.get(0), row.get(1), row.get(2));
+    let row = session.query_one(sql, &[]).await.with_context(context)?;
+    let (standby, full_pages, seed): (bool, bool, bool) = (row.get(0), row.get(1), row.get(2));
     if standby {
         return Ok(());
     }
     if seed {
-        // In a move the seed has become the leader. These would count again if it were a standby once more.
+        // In a move the seed has become the primary. These would count again if it were a standby once more.
         for name in ["primary_slot_name", "primary_conninfo"] {
-            session.batch_execute(&format!("ALTER SYSTEM RESET {name}")).await.with_context(doing)?;
+            session.batch_execute(&format!("ALTER SYSTEM RESET {name}")).await.with_context(context)?;
         }
-        session.batch_execute("SELECT pg_reload_conf()").await.with_context(doing)?;
+        session.batch_execute("SELECT pg_reload_conf()").await.with_context(context)?;
     }
-    if !whole_pages {
-        // There was no checkpoint since pg_upgrade. Until there is one, no standby of this leader can be copied.
-        session.batch_execute("CHECKPOINT").await.with_context(doing)?;
+    if !full_pages {
+        // There was no checkpoint since pg_upgrade. Until there is one, no standby of this primary can be
+        // copied.
+        session.batch_execute("CHECKPOINT").await.with_context(context)?;
     }
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! `stage_balancer`: checks a balancer and starts to keep its weights, at first without reads for the new
-//! side.
+//! `stage_balancer`: checks a load balancer and starts to manage its weights, at first with no reads on the
+//! new cluster.
 //!
 //! The step changes only the weights of the listed servers, and records the original ones. The undo restores
 //! them, except after a `finish`.
@@ -14,7 +14,7 @@ use crate::error::{Code, Result, StepError};
 use crate::monitor::reads::balancer;
 use crate::step::{Probe, Step};
 
-/// The step that the module describes.
+/// See [`StageBalancer`].
 pub struct StageBalancerStep(pub StageBalancer);
 
 impl StageBalancerStep {
@@ -39,14 +39,8 @@ impl Step for StageBalancerStep {
         if balancer::is_staged(&cx.config.state_dir, &cx.operation, balancer).await? {
             return Ok(Output::default());
         }
-        Err(StepError::new(
-            Code::BalancerRecordMissing,
-            format!(
-                "balancer {} is not kept after it was staged: something removed its record from {}; retry",
-                balancer.name,
-                cx.config.state_dir.display()
-            ),
-        ))
+        Err(StepError::new(Code::BalancerRecordMissing, format!("the record of load balancer {} was removed from \"{}\" after staging", balancer.name, cx.config.state_dir.display()))
+        .with_hint("Retry the operation."))
     }
 
     async fn undo(&self, cx: &Context) -> Result<()> {

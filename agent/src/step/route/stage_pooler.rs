@@ -1,13 +1,12 @@
 //! `stage_pooler`: checks whether a pooler can be moved, and saves a copy of its present configuration.
 //! Clients notice nothing.
 //!
-//! If the old cluster has failed over, the step runs again for the new old leader. It then waits until
-//! somebody has pointed the pooler to that leader, as they would without pgleap, and saves the configuration
-//! as it is then.
+//! If the old cluster has failed over, the step runs again for its new primary. It then waits until the
+//! operator has pointed the pooler to that primary, as after any failover, and saves that configuration.
 //!
-//! The undo points the pooler to the leader of the side that stays (the old one in a cancel). It restores the
-//! saved bytes if nobody else has changed the files, and then removes the copy. If the pooler does not run,
-//! the undo works on the files alone.
+//! The undo points the pooler to the primary of the cluster that stays (the old one in a cancel). It restores
+//! the saved bytes if only pgleap has changed the files, and then removes the copy. If the pooler does not
+//! run, the undo works on the files alone.
 
 use async_trait::async_trait;
 use pgleap_proto::step::{Output, StagePooler};
@@ -26,19 +25,18 @@ pub struct StagePoolerStep(pub StagePooler);
 impl Step for StagePoolerStep {
     async fn probe(&self, cx: &Context) -> Result<Probe> {
         let name = self.name()?;
-        let Some(kept) = ExcludedEntries::load(&cx.config.state_dir, &cx.operation, name)? else {
+        let Some(excluded) = ExcludedEntries::load(&cx.config.state_dir, &cx.operation, name)? else {
             return Ok(Probe::Ready);
         };
         let ends = self.ends(Side::New)?;
-        if kept.is_of(&ends.from) {
+        if excluded.is_of(&ends.from) {
             return Ok(Probe::Done(Output::default()));
         }
         if self.driver(cx)?.aliases(&ends).await?.is_empty() {
-            return Ok(Probe::Blocked(format!(
-                "pooler {name} on host {} does not reach node {} ({}:{}), which leads the old cluster since a failover: point it \
-                 there, as its clients need, and RELOAD; then it goes on by itself",
-                cx.config.host, ends.from.name, ends.from.address, ends.from.port
-            )));
+            return Ok(Probe::Blocked(StepError::new(Code::PoolerNotRedirected, format!("pooler {name} on host {} does not point to node {} ({}:{})", cx.config.host, ends.from.name, ends.from.address, ends.from.port))
+            .with_detail("That node has been the primary of the old cluster since a failover.")
+            .with_hint("Point the pooler to that node, which its clients also need, and run RELOAD. The \
+                     step then continues automatically.")));
         }
         Ok(Probe::Ready)
     }
@@ -48,25 +46,24 @@ impl Step for StagePoolerStep {
         let name = self.name()?;
         let mut driver = self.driver(cx)?;
         if ExcludedEntries::load(&cx.config.state_dir, &cx.operation, name)?.is_some() {
-            // The saved configuration points to a former leader, so a cancel must not restore it.
+            // The saved configuration points to a former primary, so a cancel must not restore it.
             driver.forget().await?;
         }
-        // Saved first: everything that follows skips the entries that lead to the new side already.
-        let spared =
+        // Saved first: everything that follows skips the entries that lead to the new cluster already.
+        let excluded =
             ExcludedEntries { aliases: driver.keep(&ends).await?, ..ExcludedEntries::of(&ends.from) };
-        spared.save(&cx.config.state_dir, &cx.operation, name)?;
+        excluded.save(&cx.config.state_dir, &cx.operation, name)?;
         let sessions = SessionPools::of(self.0.refuse_session_pools, self.0.close_session_pools);
-        let looked = self.driver(cx)?.arm(&ends, sessions).await;
-        let armed = match looked {
+        let checked = self.driver(cx)?.arm(&ends, sessions).await;
+        let armed = match checked {
             Ok(armed) => armed,
             Err(error) => {
-                // The pooler is not staged. The next try begins again, and repeats this error if nobody has
-                // cured it.
+                // The pooler is not staged. A retry starts from the beginning and repeats the check.
                 ExcludedEntries::remove(&cx.config.state_dir, &cx.operation, name)?;
                 return Err(error);
             }
         };
-        cx.report.log("pgleap", format!("pooler {name}: {} can be moved", armed.aliases.join(", ")));
+        cx.report.log("pgleap", format!("pooler {name}: {} can be switched over", armed.aliases.join(", ")));
         for note in armed.notes {
             cx.report.log("pgleap", format!("pooler {name}: {note}"));
         }
@@ -74,7 +71,7 @@ impl Step for StagePoolerStep {
     }
 
     async fn verify(&self, _cx: &Context) -> Result<Output> {
-        // `act` has made the check, and each switchover makes it again.
+        // `act` has run the check, and each switchover repeats it.
         Ok(Output::default())
     }
 
@@ -93,15 +90,10 @@ impl Step for StagePoolerStep {
         let stays = if self.0.stays() == Side::New { Side::New } else { Side::Old };
         let resumed = driver.resume(&self.ends(stays)?, &[]).await?;
         if resumed.absent == Some(Absent::Silent) {
-            // Nobody checks the pooler again after the undo, and it would go on with the configuration that
-            // it had read before.
-            return Err(StepError::new(
-                Code::PatroniUnreachable,
-                format!(
-                    "pooler {name} on host {} runs and does not answer on its admin console: let it go on or restart it, then retry",
-                    cx.config.host
-                ),
-            ));
+            // The pooler is not checked again after the undo, and it would continue with the configuration
+            // that it had read before.
+            return Err(StepError::new(Code::RoutingNotRestored, format!("pooler {name} on host {} is running, but its admin console does not respond", cx.config.host))
+            .with_hint("Resume or restart the pooler, then retry."));
         }
         for note in resumed.notes {
             cx.report.log("pgleap", format!("pooler {name}: {note}"));

@@ -27,9 +27,9 @@ use crate::upgrade::{new_dir, socket_dir};
 /// Name of the job.
 const JOB: &str = "pg_upgrade-check";
 /// Purpose of the socket directory.
-const SOCKETS: &str = "pg_upgrade";
+const SOCKET_PURPOSE: &str = "pg_upgrade";
 
-/// The step that the module describes.
+/// See [`CheckUpgrade`].
 pub struct CheckUpgradeStep(pub CheckUpgrade);
 
 impl CheckUpgradeStep {
@@ -45,27 +45,26 @@ impl Step for CheckUpgradeStep {
         let marker = Marker::own(cx.confine(&node.data_dir)?, &cx.operation)?;
         match marker.stage {
             Some(Stage::Initialised) => {}
-            // The upgrade has begun, so a check has no meaning any more.
+            // The upgrade has started, so a check has no meaning any more.
             Some(Stage::Upgrading(_) | Stage::Upgraded | Stage::Started) => {
                 return Ok(Probe::Done(Output::default()));
             }
-            _ => return Ok(Probe::Blocked(format!("{} is not initialised yet", node.data_dir))),
+            _ => return Ok(Probe::Blocked(StepError::new(Code::NewDirectoryNotInitialized, format!("data directory \"{}\" is not initialized yet", node.data_dir)))),
         }
         Ok(match ctl::manager(seed).state().await? {
             ServerState::Running { .. } => Probe::Ready,
-            ServerState::Stopped => Probe::Blocked(format!(
-                "node {} (PostgreSQL {} in {}) does not run; a standby can only be checked while it runs: start it",
-                seed.name, seed.major, seed.data_dir
-            )),
+            ServerState::Stopped => Probe::Blocked(StepError::new(Code::StandbyNotRunning, format!("node {} (PostgreSQL {} in \"{}\") is not running", seed.name, seed.major, seed.data_dir))
+            .with_detail("A standby can only be checked while it is running.")
+            .with_hint("Start the node.")),
         })
     }
 
     async fn act(&self, cx: &Context) -> Result<()> {
         let (seed, node) = self.nodes()?;
         let work_dir = pg_upgrade::work_dir(cx)?;
-        let sockets = socket_dir::make(cx, SOCKETS)?;
+        let sockets = socket_dir::make(cx, SOCKET_PURPOSE)?;
         if cx.jobs.status(JOB)? != JobStatus::Running {
-            // Stops a server that a killed check has left. Nobody else starts this server before it is
+            // Stops a server that a killed check has left. Nothing else starts this server before it is
             // upgraded.
             ctl::manager(node).stop(StopMode::Fast).await?;
         }
@@ -73,7 +72,7 @@ impl Step for CheckUpgradeStep {
         pg_upgrade::run(cx, JOB, &command, seed, node).await?;
         new_dir::remove_tree(&Path::new(&node.data_dir).join("pg_upgrade_output.d"))?;
         pg_upgrade::remove_work_dir(cx);
-        socket_dir::remove(cx, SOCKETS);
+        socket_dir::remove(cx, SOCKET_PURPOSE);
         let upstream = Conninfo {
             host: seed.socket_dir.clone(),
             port: seed.port,
@@ -93,13 +92,8 @@ impl Step for CheckUpgradeStep {
         let (_, node) = self.nodes()?;
         // The check starts and stops the new server, which has to be stopped again now.
         if let ServerState::Running { pid } = ctl::manager(node).state().await? {
-            return Err(StepError::new(
-                Code::UpgradeCheckFailed,
-                format!(
-                    "pg_upgrade --check left a server running in {} (process {pid}): retry, which stops it",
-                    node.data_dir
-                ),
-            ));
+            return Err(StepError::new(Code::UpgradeCheckFailed, format!("pg_upgrade --check left a server running in \"{}\" (process {pid})", node.data_dir))
+            .with_hint("Retry the operation, which stops the server."));
         }
         Ok(Output::default())
     }
@@ -118,7 +112,7 @@ impl Step for CheckUpgradeStep {
         }
         Scratch::of(cx, node, &node.superuser)?.remove(cx).await?;
         pg_upgrade::remove_work_dir(cx);
-        socket_dir::remove(cx, SOCKETS);
+        socket_dir::remove(cx, SOCKET_PURPOSE);
         Ok(())
     }
 }

@@ -1,7 +1,7 @@
-//! Creates a physical slot on the upstream of a new standby. The upstream then keeps WAL for the standby from
-//! before the clone, and while the standby is stopped. Works on a primary and on a standby.
+//! Creates a physical slot on the upstream of a new standby. The upstream then retains WAL for the standby
+//! from before the clone, and while the standby is stopped. Works on a primary and on a standby.
 //!
-//! Puts what a base backup would leave out within its reach, too: a configuration outside the data directory.
+//! If the configuration is outside the data directory, the step copies it there for the base backup.
 
 use std::path::Path;
 use std::time::Duration;
@@ -20,8 +20,8 @@ use crate::upgrade::config_copy;
 use crate::wait::Wait;
 use crate::wal_guard::{self, OwnSlot};
 
-/// How many seconds later than checkpoint_timeout the leader's next checkpoint may be replayed.
-const SPREAD: u64 = 60;
+/// How many seconds later than checkpoint_timeout the primary's next checkpoint may be replayed.
+const CHECKPOINT_GRACE_SECONDS: u64 = 60;
 
 /// See [`CreatePhysicalSlot`].
 pub struct CreatePhysicalSlotStep(pub CreatePhysicalSlot);
@@ -31,20 +31,14 @@ impl CreatePhysicalSlotStep {
         crate::error::required(&self.0.node, "node")
     }
 
-    async fn found(&self) -> Result<Option<Slot>> {
+    async fn slot(&self) -> Result<Option<Slot>> {
         let node = self.node()?;
         let found = slots::find(&sql::connect_any(node).await?, &self.0.slot).await?;
         match found {
-            Some(slot) if slot.logical || slot.temporary => Err(StepError::new(
-                Code::DuplicateObject,
-                format!(
-                    "node {} has another replication slot named {} already ({}); if nobody needs it, drop it, then retry; else cancel, give \
-                 the new node another name in the fleet file, start again",
-                    node.name,
-                    self.0.slot,
-                    if slot.logical { "a logical one" } else { "a temporary one" },
-                ),
-            )),
+            Some(slot) if slot.logical || slot.temporary => Err(StepError::new(Code::DuplicateObject, format!("replication slot \"{}\" already exists on node {}", self.0.slot, node.name))
+            .with_detail(format!("It is a {} slot.", if slot.logical { "logical" } else { "temporary" }))
+            .with_hint("If the slot is unused, drop it and retry. Otherwise cancel the operation, rename \
+                     the new node in the fleet file, and start a new operation.")),
             found => Ok(found),
         }
     }
@@ -78,41 +72,38 @@ impl CreatePhysicalSlotStep {
         if let Some(outside) = config_copy::outside(session).await? {
             cx.confine(&node.data_dir)?;
             config_copy::put(node, session, &outside, slot).await?;
-            let told = format!(
-                "the standby receives a copy of the configuration, which node {} keeps elsewhere",
-                node.name
-            );
-            cx.report.log("pgleap", told);
+            let line = format!("copied the configuration of node {} into its data directory for the base backup", node.name);
+            cx.report.log("pgleap", line);
         }
         Ok(())
     }
 }
 
-/// pg_upgrade writes WAL without full pages. Until a standby has replayed a checkpoint made since, it refuses a base
-/// backup (xlog.c, `do_pg_backup_start`). With full_page_writes off it always does, and `check` says so.
+/// pg_upgrade writes WAL without full page images. A standby refuses a base backup until it has replayed a
+/// later checkpoint (xlog.c, `do_pg_backup_start`). With full_page_writes off it always refuses, which
+/// `check` reports.
 async fn wait_for_full_pages(cx: &Context, node: &Node, session: &Session) -> Result<()> {
-    let doing = || format!("looking at the last checkpoint of node {}", node.name);
+    let context = || format!("could not read the last checkpoint of node {}", node.name);
     let sql = "SELECT NOT pg_is_in_recovery() OR current_setting('full_page_writes') = 'off' \
                  OR (SELECT full_page_writes FROM pg_control_checkpoint()), \
                (SELECT setting::int FROM pg_settings WHERE name = 'checkpoint_timeout')";
-    let waits = format!(
-        "node {} can be copied after the next checkpoint of its leader, which was upgraded a moment ago; CHECKPOINT there hastens it",
-        node.name
-    );
+    let waits = format!("node {} can be cloned after the next checkpoint of its recently upgraded primary; run \
+         CHECKPOINT on the primary to shorten the wait", node.name);
     let mut wait: Option<Wait> = None;
     loop {
-        let row = session.query_one(sql, &[]).await.with_context(doing)?;
+        let row = session.query_one(sql, &[]).await.with_context(context)?;
         if row.get(0) {
             return Ok(());
         }
         let wait = wait.get_or_insert_with(|| {
             cx.report.progress(0, 0, "", waits.as_str());
-            Wait::of(Duration::from_secs(u64::from(row.get::<_, i32>(1).unsigned_abs()) + SPREAD))
+            Wait::of(Duration::from_secs(u64::from(row.get::<_, i32>(1).unsigned_abs()) + CHECKPOINT_GRACE_SECONDS))
         });
         // On a standby this only takes over the last checkpoint that it has replayed.
-        session.batch_execute("CHECKPOINT").await.with_context(doing)?;
+        session.batch_execute("CHECKPOINT").await.with_context(context)?;
         if !wait.again().await {
-            // Who adopts a standby needs no copy, and who needs one is told by the server.
+            // An adopted standby needs no base backup. Otherwise the server reports the error during the
+            // backup.
             cx.report.log("pgleap", waits);
             return Ok(());
         }
@@ -122,10 +113,10 @@ async fn wait_for_full_pages(cx: &Context, node: &Node, session: &Session) -> Re
 #[async_trait]
 impl Step for CreatePhysicalSlotStep {
     async fn probe(&self, cx: &Context) -> Result<Probe> {
-        let found = self.found().await?;
+        let found = self.slot().await?;
         if found.as_ref().is_some_and(|slot| !slot.is_lost()) {
-            let whole = self.has_configuration(&sql::connect_any(self.node()?).await?).await?;
-            return Ok(if whole { Probe::Done(Output::default()) } else { Probe::Ready });
+            let complete = self.has_configuration(&sql::connect_any(self.node()?).await?).await?;
+            return Ok(if complete { Probe::Done(Output::default()) } else { Probe::Ready });
         }
         if found.is_none() {
             slots::check_free(&sql::connect_any(self.node()?).await?, 1).await?;
@@ -138,47 +129,38 @@ impl Step for CreatePhysicalSlotStep {
         let session = sql::connect_any(node).await?;
         wait_for_full_pages(cx, node, &session).await?;
         self.copy_configuration(cx, &session).await?;
-        if let Some(slot) = self.found().await? {
+        if let Some(slot) = self.slot().await? {
             if !slot.is_lost() {
                 return Ok(());
             }
-            // The slot keeps no WAL: an earlier run was cut off before it reserved any, or the server has
-            // invalidated the slot since.
-            cx.report.log("pgleap", format!("slot {name} keeps no WAL: made anew"));
+            // The slot retains no WAL: an earlier run was interrupted before it reserved any, or the server
+            // has invalidated the slot since.
+            cx.report.log("pgleap", format!("recreating replication slot \"{name}\" because it retains no WAL"));
             slots::drop(&session, name).await?;
         }
-        // A slot that was there before the step is not recorded: it may be somebody else's, who needs it.
+        // A slot that existed before the step is not recorded, because it may belong to another consumer.
         wal_guard::remember(cx, node, &[OwnSlot::physical(name)])?;
         // Reserves WAL at once, so nothing is lost even if the standby first connects much later.
         let sql = "SELECT lsn::text FROM pg_create_physical_replication_slot($1, true)";
         let row = session.query_one(sql, &[name]).await;
-        let row = row.with_context(|| format!("creating replication slot {name} on node {}", node.name))?;
-        cx.report.log("pgleap", format!("slot {name} keeps WAL from {}", row.get::<_, &str>(0)));
+        let row = row.with_context(|| format!("could not create replication slot \"{name}\" on node {}", node.name))?;
+        cx.report.log("pgleap", format!("replication slot \"{name}\" retains WAL from {}", row.get::<_, &str>(0)));
         Ok(())
     }
 
     async fn verify(&self, _cx: &Context) -> Result<Output> {
-        match self.found().await? {
+        let (name, node) = (&self.0.slot, &self.node()?.name);
+        match self.slot().await? {
             Some(slot) if !slot.is_lost() => Ok(Output::default()),
-            found => Err(StepError::new(
-                Code::PhysicalSlotDropped,
-                format!(
-                    "replication slot {} of node {} {}, then retry",
-                    self.0.slot,
-                    self.node()?.name,
-                    match found {
-                        Some(slot) => format!(
-                            "has lost its WAL already (wal_status {}): raise max_slot_wal_keep_size there",
-                            slot.wal_status
-                        ),
-                        None => "is gone again: end what drops it".to_owned(),
-                    }
-                ),
-            )),
+            Some(slot) => Err(StepError::new(Code::PhysicalSlotLostWal, format!("replication slot \"{name}\" on node {node} has already lost its WAL"))
+                .with_detail(format!("Its wal_status is \"{}\".", slot.wal_status))
+                .with_hint("Increase max_slot_wal_keep_size on that node, then retry.")),
+            None => Err(StepError::new(Code::PhysicalSlotDropped, format!("replication slot \"{name}\" on node {node} was dropped after it was created"))
+                .with_hint("Stop whatever drops the slot, then retry.")),
         }
     }
 
-    /// The slot goes first: it keeps WAL, and the copy only takes room.
+    /// Drops the slot first, because it retains WAL. The copy of the configuration is small.
     async fn undo(&self, cx: &Context) -> Result<()> {
         self.drop_slot(cx).await?;
         config_copy::remove(self.node()?, Some(&self.0.slot))

@@ -26,12 +26,12 @@ use crate::patroni::{Source, check_scope, cycles, lies, rest, source};
 use crate::step::{Probe, Step};
 use crate::wait::Wait;
 
-/// Number of tries. Somebody else may change the configuration between reading and patching it.
-const TRIES: usize = 5;
+/// Another client may change the configuration between reading and patching it.
+const PATCH_ATTEMPTS: usize = 5;
 /// Patroni's own default of `loop_wait`, in seconds.
-const LOOP_WAIT: u64 = 10;
+const DEFAULT_LOOP_WAIT: u64 = 10;
 
-/// The step that the module describes.
+/// See [`ProtectFromPatroni`].
 pub struct ProtectFromPatroniStep(pub ProtectFromPatroni);
 
 impl ProtectFromPatroniStep {
@@ -43,7 +43,7 @@ impl ProtectFromPatroniStep {
         required(&self.node()?.patroni, "patroni")
     }
 
-    /// The side whose Patroni this step configures.
+    /// The cluster whose Patroni this step configures.
     fn side(&self) -> Side {
         self.0.side().max(Side::Old)
     }
@@ -63,24 +63,24 @@ impl ProtectFromPatroniStep {
     }
 
     async fn spare(&self, cx: &Context, rest: &Rest) -> Result<()> {
-        for _ in 0..TRIES {
+        for _ in 0..PATCH_ATTEMPTS {
             let Some(patch) = dynamic::spare(&config(rest).await?, &cx.operation, &self.slots())? else {
                 return Ok(());
             };
             send(rest, &patch).await?;
         }
-        Err(changed_meanwhile("ignore_slots"))
+        Err(concurrent_change("ignore_slots"))
     }
 
     /// Makes Patroni stop writing the client authentication file.
     async fn release(&self, cx: &Context, rest: &Rest) -> Result<()> {
         let file = fence::hba_file(self.node()?).await?;
-        for _ in 0..TRIES {
+        for _ in 0..PATCH_ATTEMPTS {
             let now = config(rest).await?;
             match dynamic::stage(&now, &cx.operation) {
                 Rules::Gone => {
                     if source(&file.original()?, &now) == Source::Local {
-                        self.tell_of_local_rules(cx);
+                        self.log_local_rules(cx);
                     }
                     return Ok(());
                 }
@@ -89,34 +89,35 @@ impl ProtectFromPatroniStep {
                 Rules::There if source(&file.original()?, &now) == Source::File => return Ok(()),
                 Rules::There => send(rest, &dynamic::mark_rules(&now, &cx.operation)?).await?,
                 Rules::Marked(rules) => {
-                    let wait = Wait::of(patience(&now));
+                    let wait = Wait::of(propagation_timeout(&now));
                     while !lies(&file.original()?, &rules) {
                         if !wait.again().await {
-                            self.tell_of_local_rules(cx);
+                            self.log_local_rules(cx);
                             return self.restore(cx, rest).await;
                         }
                     }
                     send(rest, &dynamic::release_rules()).await?;
                     cx.report.log(
                         "pgleap",
-                        "postgresql.pg_hba is taken out of Patroni's configuration until the end of the operation; edit the files \
-                         themselves meanwhile",
+                        "removed postgresql.pg_hba from Patroni's configuration until the end of \
+                             the operation; until then, edit the pg_hba.conf files directly",
                     );
                 }
             }
         }
-        Err(changed_meanwhile("postgresql.pg_hba"))
+        Err(concurrent_change("postgresql.pg_hba"))
     }
 
-    fn tell_of_local_rules(&self, cx: &Context) {
+    fn log_local_rules(&self, cx: &Context) {
         cx.report.log(
             "pgleap",
-            "postgresql.pg_hba stands in the members' own files: where clients are kept out, what Patroni writes by it comes in force later",
+            "postgresql.pg_hba is set in the members' local configuration files; on a fenced \
+                 node, the rules that Patroni writes take effect when the fence is lifted",
         );
     }
 
     async fn restore(&self, cx: &Context, rest: &Rest) -> Result<()> {
-        for _ in 0..TRIES {
+        for _ in 0..PATCH_ATTEMPTS {
             let Some((patch, note)) = dynamic::restore_rules(&config(rest).await?, &cx.operation)? else {
                 return Ok(());
             };
@@ -125,39 +126,35 @@ impl ProtectFromPatroniStep {
                 cx.report.log("pgleap", note);
             }
         }
-        Err(changed_meanwhile("postgresql.pg_hba"))
+        Err(concurrent_change("postgresql.pg_hba"))
     }
 
     async fn unspare(&self, cx: &Context, rest: &Rest) -> Result<()> {
-        for _ in 0..TRIES {
+        for _ in 0..PATCH_ATTEMPTS {
             let Some(patch) = dynamic::unspare(&config(rest).await?, &cx.operation)? else { return Ok(()) };
             send(rest, &patch).await?;
         }
-        Err(changed_meanwhile("ignore_slots"))
+        Err(concurrent_change("ignore_slots"))
     }
 }
 
 async fn config(rest: &Rest) -> Result<Value> {
-    rest.get("/config").await.with_context(|| "asking Patroni for its configuration")
+    rest.get("/config").await.with_context(|| "could not read Patroni's dynamic configuration")
 }
 
 async fn send(rest: &Rest, patch: &Value) -> Result<()> {
     let sent = rest.change(pgleap_common::patroni::PATCH, "/config", patch).await;
-    sent.map(drop).with_context(|| "changing Patroni's dynamic configuration")
+    sent.map(drop).with_context(|| "could not change Patroni's dynamic configuration")
 }
 
-fn changed_meanwhile(what: &str) -> StepError {
-    StepError::new(
-        Code::PatroniConfigurationChanged,
-        format!(
-            "{what} in Patroni's dynamic configuration is being changed by somebody else at the same time; find out by whom, then retry"
-        ),
-    )
+fn concurrent_change(what: &str) -> StepError {
+    StepError::new(Code::PatroniConfigurationChanged, format!("{what} in Patroni's dynamic configuration is being changed concurrently"))
+    .with_hint("Find out what changes it, then retry.")
 }
 
 /// Longest time until a change has arrived: a few of Patroni's cycles.
-fn patience(config: &Value) -> Duration {
-    Duration::from_secs(30 + 3 * config["loop_wait"].as_u64().unwrap_or(LOOP_WAIT))
+fn propagation_timeout(config: &Value) -> Duration {
+    Duration::from_secs(30 + 3 * config["loop_wait"].as_u64().unwrap_or(DEFAULT_LOOP_WAIT))
 }
 
 #[async_trait]
@@ -174,13 +171,12 @@ impl Step for ProtectFromPatroniStep {
         // Comes first: if the rules cannot be removed, nothing else was changed.
         self.release(cx, &rest).await?;
         self.spare(cx, &rest).await?;
-        let limit = patience(&config(&rest).await?);
+        let limit = propagation_timeout(&config(&rest).await?);
         for name in cycles(&cx.config, &self.patroni()?.scope, &rest, limit).await? {
             cx.report.log(
                 "pgleap",
-                format!(
-                    "Patroni of member {name} does not answer; it takes up its configuration when it is back"
-                ),
+                format!("Patroni on member {name} is unreachable; it applies the configuration when it is \
+                     running again"),
             );
         }
         Ok(())
@@ -189,7 +185,7 @@ impl Step for ProtectFromPatroniStep {
     async fn verify(&self, cx: &Context) -> Result<Output> {
         let now = config(&self.rest(cx)?).await?;
         if dynamic::spare(&now, &cx.operation, &self.slots())?.is_some() {
-            return Err(changed_meanwhile("ignore_slots"));
+            return Err(concurrent_change("ignore_slots"));
         }
         Ok(Output::default())
     }
@@ -202,23 +198,20 @@ impl Step for ProtectFromPatroniStep {
                 // The cluster goes away, and its configuration with it.
                 cx.report.log(
                     "pgleap",
-                    format!("what was put into Patroni's configuration stays there: {}", error.message),
+                    format!("could not remove pgleap's entries from Patroni's configuration: {error}"),
                 );
                 return Ok(());
             }
             return Err(error);
         }
         if cx.finishing && stays != own {
-            // The leader of the side that goes away stays fenced. If Patroni wrote its rules again, they
+            // The leader of the cluster that goes away stays fenced. If Patroni wrote its rules again, they
             // would open it.
             if let Some((patch, _)) = dynamic::restore_rules(&config(&rest).await?, &cx.operation)? {
                 cx.report.log(
                     "pgleap",
-                    format!(
-                        "cluster {} stays closed to clients, so that postgresql.pg_hba stays out of its Patroni's configuration; it was {}",
-                        self.patroni()?.scope,
-                        patch["postgresql"]["pg_hba"]
-                    ),
+                    format!("cluster {} remains fenced, so postgresql.pg_hba is not restored in its \
+                         Patroni configuration; the original value was {}", self.patroni()?.scope, patch["postgresql"]["pg_hba"]),
                 );
             }
         } else {

@@ -12,8 +12,8 @@
 //!
 //! The agent creates the scratch cluster while it dumps the schema, since neither needs the other.
 //!
-//! Then it writes some real rows into tables whose indexes, constraints or generated columns call functions of
-//! the users.
+//! Then it writes some real rows into tables whose indexes, constraints or generated columns call functions
+//! of users.
 //!
 //! The rehearsal changes nothing on the old cluster and leaves nothing on this host. It returns a fingerprint
 //! of what it rehearsed, so that a later step need not rehearse the same schema again.
@@ -23,6 +23,7 @@ use std::sync::OnceLock;
 
 use async_trait::async_trait;
 use futures::{StreamExt as _, TryStreamExt as _};
+use pgleap_common::units::count;
 use pgleap_proto::node::{Conninfo, Node};
 use pgleap_proto::step::{Output, Rehearse, RehearsedOutput, output};
 
@@ -37,17 +38,17 @@ use crate::upgrade::restore_errors::Failures;
 use crate::upgrade::sample_rows;
 use crate::upgrade::scratch::Scratch;
 
-/// Number of tries for a dump. A standby cancels a dump if replaying a lock conflicts with it ("conflict with
-/// recovery"), and roles may change meanwhile.
+/// Number of attempts for a dump. A standby cancels a dump if replaying a lock conflicts with it ("conflict
+/// with recovery"), and roles may change meanwhile.
 const DUMP_ATTEMPTS: u32 = 3;
 
-/// Databases that are dumped or restored at the same time, on a host with so many processors.
-const MOST_AT_ONCE: usize = 4;
+/// Maximum number of databases that are dumped or restored in parallel.
+const MAX_PARALLEL_JOBS: usize = 4;
 
 /// Objects in one transaction of the restore. Much larger transactions are slower again.
 const TRANSACTION_SIZE: usize = 50;
 
-/// The step that the module describes.
+/// See [`Rehearse`].
 pub struct RehearseStep {
     params: Rehearse,
     /// The fingerprint of what `act` has rehearsed, for `verify`.
@@ -86,16 +87,13 @@ impl Step for RehearseStep {
 
 /// Runs the rehearsal and removes the scratch cluster in any case. Returns the fingerprint of what it
 /// rehearsed, or an empty text if there is none. Does nothing if the fingerprint equals `rehearsed`.
-///
-/// # Errors
-/// Names the first statement that fails, with all of them as evidence.
 pub async fn rehearse(cx: &Context, params: &Rehearse, rehearsed: &str) -> Result<String> {
     let node = required(&params.node, "node")?;
     let upstream = required(&params.upstream, "upstream")?;
-    let mut old = look(node, upstream, &params.databases).await?;
+    let mut old = inspect_old_server(node, upstream, &params.databases).await?;
     old.libraries.get_or_insert_with(|| params.libraries.clone());
     if !rehearsed.is_empty() && fingerprint(cx, node, upstream, &old).await == rehearsed {
-        cx.report.log("pgleap", "the schema is the one that was rehearsed before: it is not restored again");
+        cx.report.log("pgleap", "skipping the restore because the schema is unchanged since the last rehearsal");
         return Ok(rehearsed.to_owned());
     }
     let scratch = Scratch::of(cx, node, &old.install_user)?;
@@ -108,28 +106,29 @@ pub async fn rehearse(cx: &Context, params: &Rehearse, rehearsed: &str) -> Resul
         }
         removed?;
         attempt += 1;
-        cx.report.log("pgleap", "the schema names a role that the dump of the roles lacks: again");
+        cx.report.log("pgleap", "the schema refers to a role that is missing from the dump of the roles; retrying");
     }
 }
 
-/// Roles and databases are dumped one after the other, so somebody may have made or renamed a role in between.
+/// Roles and databases are dumped one after the other, so a role may be created or renamed in between. The
+/// messages come from the scratch cluster, which is initialized without a locale.
 fn lacks_a_role(error: &StepError) -> bool {
     error.evidence.iter().any(|line| line.starts_with("role \"") && line.ends_with("\" does not exist"))
 }
 
-/// As [`fingerprint::of`]. If the fingerprint cannot be computed, the rehearsal goes on, since the schema may
-/// still be fine.
-async fn fingerprint(cx: &Context, node: &Node, upstream: &Conninfo, old: &Old) -> String {
-    // `check` belongs to no operation, so no later step asks.
+/// As [`fingerprint::of`]. If the fingerprint cannot be computed, the rehearsal continues, since the schema
+/// may still be fine.
+async fn fingerprint(cx: &Context, node: &Node, upstream: &Conninfo, old: &OldServer) -> String {
+    // `check` belongs to no operation, so no later step uses the fingerprint.
     if cx.operation == REHEARSAL {
         return String::new();
     }
     let libraries = old.libraries.as_deref().unwrap_or_default();
     let subject = fingerprint::Subject { node, upstream, databases: &old.databases, libraries };
-    match fingerprint::of(subject, at_once()).await {
+    match fingerprint::of(subject, parallel_jobs()).await {
         Ok(found) => found.unwrap_or_default(),
         Err(error) => {
-            cx.report.log("pgleap", format!("whether the schema changes later cannot be told: {error}"));
+            cx.report.log("pgleap", format!("could not compute the schema fingerprint: {error}"));
             String::new()
         }
     }
@@ -137,7 +136,7 @@ async fn fingerprint(cx: &Context, node: &Node, upstream: &Conninfo, old: &Old) 
 
 /// Facts about the old server.
 #[derive(Debug, serde::Deserialize)]
-struct Old {
+struct OldServer {
     version: String,
     install_user: String,
     /// Oid of the role that reads over the network.
@@ -147,7 +146,7 @@ struct Old {
     libraries: Option<String>,
 }
 
-async fn look(node: &Node, upstream: &Conninfo, wanted: &[String]) -> Result<Old> {
+async fn inspect_old_server(node: &Node, upstream: &Conninfo, wanted: &[String]) -> Result<OldServer> {
     let query = "SELECT pg_catalog.json_build_object(
         'version', pg_catalog.current_setting('server_version'),
         'install_user', (SELECT rolname FROM pg_catalog.pg_roles WHERE oid = 10),
@@ -158,23 +157,17 @@ async fn look(node: &Node, upstream: &Conninfo, wanted: &[String]) -> Result<Old
     let target = conninfo(upstream, Some("template1"), "pgleap");
     let psql = program(node, "psql").args(["-X", "-A", "-t", "-q", "-d", &target, "-c", query]);
     let printed = psql.env("PGCLIENTENCODING", "UTF8").run().await.map_err(|error| {
-        let message = format!(
-            "host {} cannot ask the old server at {}:{} as {}: {}",
-            node.host, upstream.host, upstream.port, upstream.user, error.message
-        );
-        StepError { message, ..error }
+        error
+            .context(format!("could not query the old server at {}:{} as role \"{}\" from host {}", upstream.host, upstream.port, upstream.user, node.host))
+            .with_code(Code::SchemaRestoreFailed)
     })?;
-    let old: Old =
-        serde_json::from_str(printed.stdout.trim()).with_context(|| "reading the old server's answer")?;
+    let old: OldServer =
+        serde_json::from_str(printed.stdout.trim()).with_context(|| "could not parse the reply of the old server")?;
     if let Some(missing) = wanted.iter().find(|name| !old.databases.contains(name)) {
-        return Err(StepError::new(
-            Code::DatabaseUnavailable,
-            format!(
-                "database \"{missing}\" does not exist on the old server at {}:{}, or allows no connections; allow them and retry, or cancel, then start \
-             again without it",
-                upstream.host, upstream.port
-            ),
-        ));
+        return Err(StepError::new(Code::DatabaseUnavailable, format!("database \"{missing}\" on the old server at {}:{} does not exist or does not allow \
+                 connections", upstream.host, upstream.port))
+        .with_hint("Allow connections and retry, or cancel the operation and start a new one without \
+                 this database."));
     }
     Ok(old)
 }
@@ -195,7 +188,7 @@ async fn restore(
     cx: &Context,
     node: &Node,
     upstream: &Conninfo,
-    old: &Old,
+    old: &OldServer,
     scratch: &Scratch,
 ) -> Result<String> {
     scratch.prepare(cx).await?;
@@ -205,42 +198,42 @@ async fn restore(
         let fingerprint = fingerprint(cx, node, upstream, old).await;
         dump(cx, node, upstream, old, scratch).await.map(|dumps| (fingerprint, dumps))
     };
-    let ((), (fingerprint, dumps)) = tokio::try_join!(make(cx, upstream, old, scratch), dumped)?;
+    let ((), (fingerprint, dumps)) = tokio::try_join!(create_scratch(cx, upstream, old, scratch), dumped)?;
     // Transactions of many objects are quicker, as in pg_upgrade, but they end at the first error.
     let batched = node.major >= 17;
     let mut restored = restore_dumps(cx, old, dumps.clone(), batched).await;
     if batched && !restored.as_ref().is_ok_and(|(failures, _)| failures.count == 0) {
         scratch.empty(cx).await?;
-        make(cx, upstream, old, scratch).await?;
+        create_scratch(cx, upstream, old, scratch).await?;
         restored = restore_dumps(cx, old, dumps, false).await;
     }
     let (failures, place) = restored?;
-    verdict(node, upstream, old, &failures, &place)?;
+    check_restore(node, upstream, old, &failures, &place)?;
     let mut failing = Vec::new();
-    let tries = old.databases.iter().cloned().map(|database| async move {
+    let samples = old.databases.iter().cloned().map(|database| async move {
         sample_rows::failures(cx, (node, upstream), scratch, &database).await.map(|found| (database, found))
     });
-    let (mut tries, mut done) = (futures::stream::iter(tries).buffered(at_once()), 0);
-    while let Some((database, found)) = tries.try_next().await? {
+    let (mut samples, mut done) = (futures::stream::iter(samples).buffered(parallel_jobs()), 0);
+    while let Some((database, found)) = samples.try_next().await? {
         done += 1;
-        cx.report.progress(done, old.databases.len() as u64, "databases tried with real rows", &database);
+        cx.report.progress(done, old.databases.len() as u64, "databases tested with sample rows", &database);
         failing.extend(found.into_iter().map(|failure| format!("{failure} (database \"{database}\")")));
     }
-    meets_rows(node, &failing).map(|()| fingerprint)
+    check_sample_rows(node, &failing).map(|()| fingerprint)
 }
 
-/// Restores the dumps, several at the same time where possible. Returns the errors of all statements, and the place
-/// of the first one.
+/// Restores the dumps, several at the same time where possible. Returns the errors of all statements, and the
+/// place of the first one.
 async fn restore_dumps(
     cx: &Context,
-    old: &Old,
+    old: &OldServer,
     dumps: Vec<Dump>,
     batched: bool,
 ) -> Result<(Failures, String)> {
     let mut failures = Failures::expecting(format!("role \"{}\" already exists", old.install_user));
     let mut place = None;
     let total = dumps.len() as u64;
-    // A database that exists already is dropped first, which fails as long as somebody else is connected.
+    // A database that exists already is dropped first, which fails as long as another session is connected.
     let (alone, together): (Vec<Dump>, Vec<Dump>) = dumps.into_iter().partition(|dump| dump.alone);
     for (done, dump) in (0..).zip(&alone) {
         cx.report.progress(done, total, "databases restored", &dump.place);
@@ -257,7 +250,7 @@ async fn restore_dumps(
         let found = run_restore(cx, &dump, Failures::default()).await?;
         Ok::<_, StepError>((dump.place, found))
     });
-    let mut restores = futures::stream::iter(restores).buffer_unordered(at_once());
+    let mut restores = futures::stream::iter(restores).buffer_unordered(parallel_jobs());
     let mut all = BTreeMap::new();
     while let Some((restored, found)) = restores.try_next().await? {
         cx.report.progress((alone.len() + all.len() + 1) as u64, total, "databases restored", &restored);
@@ -272,23 +265,22 @@ async fn restore_dumps(
     Ok((failures, place.unwrap_or_default()))
 }
 
-/// Refuses functions that failed on real rows.
-fn meets_rows(node: &Node, failing: &[String]) -> Result<()> {
+/// Fails if a function failed on sample rows.
+fn check_sample_rows(node: &Node, failing: &[String]) -> Result<()> {
     let Some(first) = failing.first() else { return Ok(()) };
     let more = match failing.len() {
         1 => String::new(),
-        count => format!("; {} more tables have such functions", count - 1),
+        more => format!(" Such functions are also used by {}.", count(more - 1, "other table", "other tables")),
     };
-    Err(StepError::new(Code::SampleRowsRejected, format!(
-        "PostgreSQL {} cannot write rows of the old cluster with an empty search_path, as replication and ANALYZE do: {first}{more}; \
-         ALTER FUNCTION … SET search_path = SCHEMA, pg_temp on the old cluster, or write the schema in front of the name",
-        node.major
-    ))
+    Err(StepError::new(Code::SampleRowsRejected, format!("PostgreSQL {} cannot write rows of the old cluster with an empty search_path: {first}", node.major))
+    .with_detail(format!("Logical replication and ANALYZE run functions with an empty search_path.{more}"))
+    .with_hint("Run ALTER FUNCTION … SET search_path = SCHEMA, pg_temp on the old cluster, or \
+             schema-qualify the name.")
     .with_evidence(failing.iter().cloned()))
 }
 
 /// Creates and starts the scratch cluster.
-async fn make(cx: &Context, upstream: &Conninfo, old: &Old, scratch: &Scratch) -> Result<()> {
+async fn create_scratch(cx: &Context, upstream: &Conninfo, old: &OldServer, scratch: &Scratch) -> Result<()> {
     scratch.make(cx).await?;
     scratch.start(cx, old.libraries.as_deref().unwrap_or_default()).await?;
     // In binary-upgrade mode pg_dumpall does not create the role that it connects as (dumpRoles). For
@@ -309,7 +301,7 @@ async fn dump(
     cx: &Context,
     node: &Node,
     upstream: &Conninfo,
-    old: &Old,
+    old: &OldServer,
     scratch: &Scratch,
 ) -> Result<Vec<Dump>> {
     let total = old.databases.len() as u64 + 1;
@@ -320,7 +312,7 @@ async fn dump(
         program(node, "pg_dumpall").args(["--globals-only", "--quote-all-identifiers", "--binary-upgrade"]);
     let globals = globals.args(["--no-tablespaces", "--no-role-passwords", "-d", &target, "-f", &file]);
     run_dump(cx, "globals", &globals, upstream).await?;
-    pgleap_common::failpoint::reach("rehearse.roles-dumped").await.with_context(|| "dumping")?;
+    pgleap_common::failpoint::reach("rehearse.roles-dumped").await.with_context(|| "could not dump the schema")?;
     let psql = scratch.client("psql").args(["-X", "-q", "-b", "-d", "template1", "-o", "/dev/null"]);
     let mut dumps = vec![Dump {
         job: "globals".to_owned(),
@@ -331,7 +323,7 @@ async fn dump(
     let databases = old.databases.iter().cloned().enumerate().map(|(number, database)| async move {
         dump_database(cx, (node, upstream), scratch, (number, &database)).await.map(|dump| (database, dump))
     });
-    let mut databases = futures::stream::iter(databases).buffered(at_once());
+    let mut databases = futures::stream::iter(databases).buffered(parallel_jobs());
     while let Some((database, dump)) = databases.try_next().await? {
         cx.report.progress(dumps.len() as u64, total, "databases dumped", &database);
         dumps.push(dump);
@@ -365,32 +357,25 @@ async fn dump_database(
 }
 
 /// Databases that are dumped or restored at the same time.
-fn at_once() -> usize {
-    std::thread::available_parallelism().map_or(1, usize::from).min(MOST_AT_ONCE)
+fn parallel_jobs() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from).min(MAX_PARALLEL_JOBS)
 }
 
-fn verdict(node: &Node, upstream: &Conninfo, old: &Old, failures: &Failures, place: &str) -> Result<()> {
+fn check_restore(node: &Node, upstream: &Conninfo, old: &OldServer, failures: &Failures, place: &str) -> Result<()> {
     let Some(first) = failures.first.first() else { return Ok(()) };
     let hint = if first.error.contains("unrecognized") {
-        " (an option of a later release set: update the new binaries to a minor release at least as new as the old server's)"
+        "The schema uses an option of a later minor release. Update the new binaries to a minor \
+             release that is at least as recent as the old server's."
     } else if first.error.contains("could not access file") || first.error.contains("could not load library")
     {
-        " (install the package with that library for the new major)"
+        "Install the package that provides this library for the new major version."
     } else {
         ""
     };
-    Err(StepError::new(Code::SchemaRestoreFailed, format!(
-        "the schema of the old cluster ({} at {}:{}) cannot be restored by PostgreSQL {} of {} on host {}: {}, in {place}{hint}; \
-         {} statements fail, so pg_upgrade would fail too",
-        old.version,
-        upstream.host,
-        upstream.port,
-        node.major,
-        node.bin_dir,
-        node.host,
-        first.error,
-        failures.count,
-    ))
+    Err(StepError::new(Code::SchemaRestoreFailed, format!("could not restore the schema of the old cluster with PostgreSQL {}: {}, in {place}", node.major, first.error))
+    .with_detail(format!("{} failed, so pg_upgrade would also fail. The old server is PostgreSQL {} at {}:{}. The \
+             new binaries are in \"{}\" on host {}.", count(failures.count, "statement", "statements"), old.version, upstream.host, upstream.port, node.bin_dir, node.host))
+    .with_hint(hint)
     .with_evidence(failures.evidence()))
 }
 
@@ -401,25 +386,22 @@ async fn run_dump(cx: &Context, name: &str, dump: &Program, upstream: &Conninfo)
             Ok(()) => return Ok(()),
             Err(error) => error,
         };
-        let said = |text: &str| error.evidence.iter().any(|line| line.contains(text));
-        if said("conflict with recovery") && attempt < DUMP_ATTEMPTS {
+        // pg_dump prints no SQLSTATE, and the server's message may be translated. Only pg_dump's own prefix
+        // is reliable, so every failed query is treated as a possible recovery conflict or missing privilege.
+        let query_failed = error.evidence.iter().any(|line| line.contains("query failed"));
+        if query_failed && attempt < DUMP_ATTEMPTS {
             attempt += 1;
-            cx.report.log("pgleap", "the standby cancelled the dump because of a lock it replayed: again");
+            cx.report.log("pgleap", "a query of the dump failed, possibly in a conflict with recovery; retrying");
             continue;
         }
-        let cure = if said("permission denied") {
-            format!(
-                "; make role {} a superuser or, from PostgreSQL 14 on, a member of pg_read_all_data",
-                upstream.user
-            )
-        } else {
-            String::new()
-        };
-        let message = format!(
-            "the schema of {}:{} cannot be read: {}{cure}",
-            upstream.host, upstream.port, error.message
-        );
-        return Err(StepError { message, ..error });
+        let error = error
+            .context(format!("could not dump the schema from {}:{}", upstream.host, upstream.port))
+            .with_code(Code::SchemaRestoreFailed);
+        if !query_failed {
+            return Err(error);
+        }
+        return Err(error.with_hint(format!("If permission was denied, make role \"{}\" a superuser or, on PostgreSQL 14 and \
+                 later, a member of pg_read_all_data.", upstream.user)));
     }
 }
 

@@ -19,10 +19,10 @@ use crate::patroni::{Seed, Streams};
 use crate::pg::ctl::{self, StopMode};
 use crate::pg::marker::Marker;
 use crate::step::seed::clone_node::preflight;
-use crate::step::seed::clone_node::record::{self, Found, Record};
+use crate::step::seed::clone_node::record::{self, CloneState, Record};
 use crate::step::{Probe, Step};
 
-/// The step that the module describes.
+/// See [`SeedByPatroni`].
 pub struct SeedByPatroniStep(pub SeedByPatroni);
 
 impl SeedByPatroniStep {
@@ -60,9 +60,9 @@ impl SeedByPatroniStep {
     /// Prepares the record. All its checks fail before anything was changed.
     async fn plan(&self, cx: &Context) -> Result<Record> {
         let (node, upstream) = (self.node()?, self.upstream()?);
-        let origin = preflight::ask(cx, node, upstream, self.0.system_identifier).await?;
+        let origin = preflight::inspect_upstream(cx, node, upstream, self.0.system_identifier).await?;
         let filled = preflight::directories(cx, node, &origin)?;
-        preflight::check_room(node, &origin)?;
+        preflight::check_disk_space(node, &origin)?;
         Ok(Record { marker: Marker::of(cx), filled, aside: Vec::new(), bytes: 0, undoing: false })
     }
 
@@ -70,7 +70,7 @@ impl SeedByPatroniStep {
     /// exist before.
     async fn clear(&self, cx: &Context, record: &Record, remove: bool) -> Result<()> {
         self.seed(cx)?.stop(cx).await?;
-        // Nobody needs the data any more, so an immediate stop is enough.
+        // The data is no longer needed, so an immediate stop is enough.
         ctl::manager(self.node()?).stop(StopMode::Immediate).await?;
         record.clear(remove).await
     }
@@ -83,37 +83,26 @@ impl Step for SeedByPatroniStep {
         let running = seed.is_running().await?;
         if self.0.adopted {
             if running {
-                let there = self.streams()?.is_there(&seed).await.unwrap_or(false);
-                return Ok(if there { Probe::Done(Output::default()) } else { Probe::Ready });
+                let streaming = self.streams()?.is_there(&seed).await.unwrap_or(false);
+                return Ok(if streaming { Probe::Done(Output::default()) } else { Probe::Ready });
             }
-            return Err(StepError::new(
-                Code::PatroniSeedStopped,
-                format!(
-                    "Patroni of node {} does not run any more (cluster {}), which was to be adopted with its standby cluster; start it, then retry",
-                    node.name,
-                    self.patroni()?.scope
-                ),
-            ));
+            return Err(StepError::new(Code::PatroniSeedStopped, format!("cannot adopt node {} with standby cluster {} because its Patroni is not running", node.name, self.patroni()?.scope))
+            .with_hint("Start Patroni, then retry."));
         }
         match record::find(cx, data_dir)? {
             // pgleap has taken the node over from Patroni since.
-            Found::Made(_) => return Ok(Probe::Done(Output::default())),
-            Found::Begun(record) if !record.undoing => {
-                let there = running && self.streams()?.is_there(&seed).await.unwrap_or(false);
-                return Ok(if there { Probe::Done(Output::default()) } else { Probe::Ready });
+            CloneState::Complete(_) => return Ok(Probe::Done(Output::default())),
+            CloneState::Started(record) if !record.undoing => {
+                let streaming = running && self.streams()?.is_there(&seed).await.unwrap_or(false);
+                return Ok(if streaming { Probe::Done(Output::default()) } else { Probe::Ready });
             }
-            Found::Begun(_) => return Ok(Probe::Ready),
-            Found::Nothing => {}
+            CloneState::Started(_) => return Ok(Probe::Ready),
+            CloneState::Absent => {}
         }
         if running {
-            return Err(StepError::new(
-                Code::PatroniStartedMeanwhile,
-                format!(
-                    "a Patroni of cluster {} runs on host {} already, and did not when the operation was planned; stop it, then cancel and start again",
-                    self.patroni()?.scope,
-                    node.host
-                ),
-            ));
+            return Err(StepError::new(Code::PatroniStartedMeanwhile, format!("Patroni for cluster {} is already running on host {}", self.patroni()?.scope, node.host))
+            .with_detail("It was not running when the operation was planned.")
+            .with_hint("Stop Patroni, cancel the operation, and start a new one."));
         }
         seed.check_template()?;
         self.plan(cx).await?;
@@ -124,13 +113,13 @@ impl Step for SeedByPatroniStep {
         let (data_dir, seed) = (self.data_dir(cx)?, self.seed(cx)?);
         if !self.0.adopted {
             match record::find(cx, data_dir)? {
-                Found::Made(_) => return Ok(()),
-                Found::Begun(record) if record.undoing => {
+                CloneState::Complete(_) => return Ok(()),
+                CloneState::Started(record) if record.undoing => {
                     self.clear(cx, &record, false).await?;
                     Record { undoing: false, ..record }.begin(data_dir)?;
                 }
-                Found::Begun(_) => {}
-                Found::Nothing => self.plan(cx).await?.begin(data_dir)?,
+                CloneState::Started(_) => {}
+                CloneState::Absent => self.plan(cx).await?.begin(data_dir)?,
             }
             if !seed.is_running().await? {
                 let remote = required(&self.0.remote, "remote")?;
@@ -145,13 +134,8 @@ impl Step for SeedByPatroniStep {
         if self.streams()?.is_there(&self.seed(cx)?).await? {
             return Ok(Output::default());
         }
-        Err(StepError::new(
-            Code::StandbyNotStreaming,
-            format!(
-                "node {} stopped streaming again right after Patroni had made it; see its log, then retry",
-                self.node()?.name
-            ),
-        ))
+        Err(StepError::new(Code::PatroniSeedFailed, format!("node {} stopped streaming right after Patroni created it", self.node()?.name))
+        .with_hint("Check the server log, then retry."))
     }
 
     async fn undo(&self, cx: &Context) -> Result<()> {
@@ -161,8 +145,8 @@ impl Step for SeedByPatroniStep {
         }
         let record = match record::find(cx, data_dir)? {
             // The step never began, or it is undone already.
-            Found::Nothing => return Ok(()),
-            Found::Begun(record) | Found::Made(record) => record,
+            CloneState::Absent => return Ok(()),
+            CloneState::Started(record) | CloneState::Complete(record) => record,
         };
         let record = Record { undoing: true, ..record };
         record.begin(data_dir)?;
@@ -173,17 +157,14 @@ impl Step for SeedByPatroniStep {
         let scope = &self.patroni()?.scope;
         cx.report.log(
             "pgleap",
-            format!(
-                "removed {}; Patroni's store keeps a few keys of cluster {scope}, which nothing uses again: {}",
-                node.data_dir,
-                seed.removal()
-            ),
+            format!("removed \"{}\"; unused keys of cluster {scope} remain in the DCS and can be removed \
+                 with \"{}\"", node.data_dir, seed.removal()),
         );
         if seed.failed().exists() {
             let left = seed.failed();
             cx.report.log(
                 "pgleap",
-                format!("Patroni left {}, which it could not finish: remove it", left.display()),
+                format!("Patroni left an incomplete copy in \"{}\"; remove it manually", left.display()),
             );
         }
         Ok(())

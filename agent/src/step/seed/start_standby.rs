@@ -40,24 +40,18 @@ impl StartStandbyStep {
         if sql::in_recovery(&session).await? {
             return Ok(session);
         }
-        Err(StepError::new(
-            Code::NoLongerStandby,
-            format!(
-                "node {} accepts writes, so it is no standby any more and cannot follow {}; it must be made anew: \
-             cancel, then start again",
-                self.node()?.name,
-                upstream::place(self.upstream()?)
-            ),
-        ))
+        Err(StepError::new(Code::NoLongerStandby, format!("node {} is no longer a standby", self.node()?.name))
+        .with_detail(format!("It accepts writes, so it cannot replicate from {}.", upstream::place(self.upstream()?)))
+        .with_hint("The node must be recreated. Cancel the operation and start a new one."))
     }
 
     /// Whether the running server was started with the requested upstream and slot.
-    async fn is_pointed_right(&self, cx: &Context, session: &Session) -> Result<bool> {
+    async fn has_requested_upstream(&self, cx: &Context, session: &Session) -> Result<bool> {
         if self.is_left_as_found(cx)? {
             return Ok(true);
         }
         let sql = "SELECT current_setting('primary_conninfo'), current_setting('primary_slot_name')";
-        let row = session.query_one(sql, &[]).await.with_context(|| "reading primary_conninfo")?;
+        let row = session.query_one(sql, &[]).await.with_context(|| "could not read primary_conninfo")?;
         let wanted = standby::primary_conninfo(self.node()?, self.upstream()?);
         Ok(row.get::<_, &str>(0) == wanted && row.get::<_, &str>(1) == self.0.slot)
     }
@@ -75,14 +69,9 @@ impl Step for StartStandbyStep {
         let data_dir = cx.confine(&node.data_dir)?;
         if ctl::manager(node).state().await? == ServerState::Stopped {
             if !data_dir.join("standby.signal").exists() {
-                return Err(StepError::new(
-                    Code::NoLongerStandby,
-                    format!(
-                        "node {} ({}) is stopped and has no standby.signal: started now it would be a second primary; \
-                     it must be made anew: cancel, then start again",
-                        node.name, node.data_dir
-                    ),
-                ));
+                return Err(StepError::new(Code::NoLongerStandby, format!("node {} (\"{}\") is stopped and has no standby.signal", node.name, node.data_dir))
+                .with_detail("It would start as a second primary.")
+                .with_hint("The node must be recreated. Cancel the operation and start a new one."));
             }
             settings::check_data_directory(node).await?;
             upstream::identify(node, self.upstream()?).await?;
@@ -91,8 +80,8 @@ impl Step for StartStandbyStep {
         let session = self.session().await?;
         let upstream = upstream::identify(node, self.upstream()?).await?;
         let receiver = standby::receiver(&session).await?;
-        let there = Goal::all_of(&upstream, self.0.timeline).reached(&receiver);
-        if there && self.is_pointed_right(cx, &session).await? {
+        let caught_up = Goal::all_of(&upstream, self.0.timeline).reached(&receiver);
+        if caught_up && self.has_requested_upstream(cx, &session).await? {
             return Ok(Probe::Done(Self::output(&receiver)));
         }
         Ok(Probe::Ready)
@@ -104,7 +93,7 @@ impl Step for StartStandbyStep {
         let log = ServerLog::from_now(node);
         if manager.state().await? != ServerState::Stopped {
             let session = self.session().await?;
-            if !self.is_pointed_right(cx, &session).await? {
+            if !self.has_requested_upstream(cx, &session).await? {
                 manager.stop(StopMode::Fast).await?;
             }
         }
@@ -123,15 +112,11 @@ impl Step for StartStandbyStep {
 
     async fn verify(&self, _cx: &Context) -> Result<Output> {
         let receiver = standby::receiver(&self.session().await?).await?;
-        // Does not ask for "caught up with now": under load a standby is always a little behind.
+        // Does not require zero lag: under load a standby is always slightly behind.
         if !(Goal { lsn: Lsn::INVALID, timeline: self.0.timeline }).reached(&receiver) {
-            return Err(StepError::new(
-                Code::StandbyNotStreaming,
-                format!(
-                    "the standby {} stopped streaming again right after it had caught up: {receiver:?}; its log says why, repair that and retry",
-                    self.node()?.name
-                ),
-            ));
+            return Err(StepError::new(Code::StandbyNotStreaming, format!("standby {} stopped streaming right after it had caught up", self.node()?.name))
+            .with_detail(format!("Its state is {receiver:?}."))
+            .with_hint("Fix the error in the server log, then retry."));
         }
         Ok(Self::output(&receiver))
     }

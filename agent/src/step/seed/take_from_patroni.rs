@@ -1,8 +1,8 @@
 //! TakeFromPatroni: pgleap takes the seed over from its Patroni. The step first pauses Patroni, so that
-//! PostgreSQL goes on when the daemon is stopped, and no other member becomes leader meanwhile. It takes the
-//! replicas first and the leader last.
+//! PostgreSQL continues when the daemon is stopped, and no other member becomes leader meanwhile. It takes
+//! the standbys first and the leader last.
 //!
-//! If pgleap made the seed, the step removes Patroni's configuration, so that nothing can start Patroni
+//! If pgleap created the seed, the step removes Patroni's configuration, so that nothing can start Patroni
 //! again. The undo gives an adopted seed back as long as it is a standby. Patroni then restarts the server,
 //! because it learns only a part of the settings from a server that it has not started.
 
@@ -21,7 +21,7 @@ use crate::pg::{marker, sql};
 use crate::step::seed::clone_node::record::{self, Record};
 use crate::step::{Probe, Step};
 
-/// The step that the module describes.
+/// See [`TakeFromPatroni`].
 pub struct TakeFromPatroniStep(pub TakeFromPatroni);
 
 impl TakeFromPatroniStep {
@@ -63,7 +63,7 @@ impl TakeFromPatroniStep {
         }
         let leader = SeedPatroni { rest: self.0.leader_rest.clone(), ..self.patroni()?.clone() };
         let runs = Seed::of(&cx.config, self.node()?, &leader)?.is_running().await?;
-        Ok((!runs).then(|| format!("the Patroni of its leader does not run ({})", self.0.leader_rest)))
+        Ok((!runs).then(|| format!("Patroni is not running on its leader ({})", self.0.leader_rest)))
     }
 }
 
@@ -74,7 +74,7 @@ impl Step for TakeFromPatroniStep {
         if !self.0.adopted && self.is_taken(cx, &seed).await? {
             return Ok(Probe::Done(self.verify(cx).await?));
         }
-        // A Patroni that does not answer may hang, or its service may start it again. So the step stops it in
+        // A Patroni that is unreachable may hang, or its service may start it again. So the step stops it in
         // any case.
         Ok(Probe::Ready)
     }
@@ -86,7 +86,7 @@ impl Step for TakeFromPatroniStep {
         }
         seed.stop(cx).await?;
         if !self.0.adopted {
-            // From here on, nobody else can replace the data directory.
+            // From here on, Patroni can no longer replace the data directory.
             if let Some(record) = self.record(cx)? {
                 record.complete(self.data_dir(cx)?)?;
             }
@@ -98,31 +98,22 @@ impl Step for TakeFromPatroniStep {
     async fn verify(&self, cx: &Context) -> Result<Output> {
         let node = self.node()?;
         if self.seed(cx)?.is_running().await? {
-            return Err(StepError::new(
-                Code::StandbyRestarted,
-                format!(
-                    "Patroni of node {} runs again after it was stopped; something else starts it: switch that off, then retry",
-                    node.name
-                ),
-            ));
+            return Err(StepError::new(Code::PatroniDoesNotRelease, format!("Patroni on node {} is running again after it was stopped", node.name))
+            .with_detail("Another service restarts it.")
+            .with_hint("Disable that service, then retry."));
         }
         if ctl::manager(node).state().await? != ServerState::Stopped {
             let session = sql::connect_running(node).await?;
             if !sql::in_recovery(&session).await? {
-                return Err(StepError::new(
-                    Code::NoLongerStandby,
-                    format!(
-                        "node {} accepts writes after its Patroni was stopped; it must be made anew: cancel, then start again",
-                        node.name
-                    ),
-                ));
+                return Err(StepError::new(Code::NoLongerStandby, format!("node {} accepts writes after its Patroni was stopped", node.name))
+                .with_hint("The node must be recreated. Cancel the operation and start a new one."));
             }
         }
         Ok(Output::default())
     }
 
-    /// Gives an adopted node back to Patroni. A seed that pgleap made is removed by the undo of the step that
-    /// made it.
+    /// Gives an adopted node back to Patroni. A seed that pgleap created is removed by the undo of the step
+    /// that created it.
     async fn undo(&self, cx: &Context) -> Result<()> {
         if !self.0.adopted {
             return Ok(());
@@ -132,11 +123,8 @@ impl Step for TakeFromPatroniStep {
             if let Some(why) = self.lost(cx).await? {
                 cx.report.log(
                     "pgleap",
-                    format!(
-                        "node {} is not given back to its Patroni (cluster {}, which is paused): {why}; it must be made anew",
-                        node.name,
-                        self.patroni()?.scope
-                    ),
+                    format!("cannot return node {} to Patroni (cluster {}, which is paused): {why}; the \
+                         node must be recreated", node.name, self.patroni()?.scope),
                 );
                 return Ok(());
             }

@@ -1,10 +1,10 @@
 //! Analyze: gathers planner statistics of the new cluster by `vacuumdb`, in the way that the majors need.
 //!
-//! `pg_upgrade` to 18 carries most statistics over. So this step first gathers only the missing ones, in
-//! stages, and then analyses everything once: cumulative statistics, by which autovacuum decides, are never
-//! carried over (pg_upgrade manual, "Statistics"). Before 18 `pg_upgrade` carries nothing over, and the step
-//! gathers everything in stages. A move has the statistics in its files, and the step gathers them once: text
-//! may sort differently on this host, and the cumulative statistics are gone as well.
+//! `pg_upgrade` to 18 transfers most statistics. So this step first gathers only the missing ones, in stages,
+//! and then analyses everything once: cumulative statistics, by which autovacuum decides, are never
+//! transferred (pg_upgrade manual, "Statistics"). Before 18 `pg_upgrade` transfers no statistics, and the
+//! step gathers everything in stages. A move has the statistics in its files, and the step gathers them once:
+//! text may sort differently on this host, and the cumulative statistics are gone as well.
 
 use async_trait::async_trait;
 use pgleap_proto::node::Node;
@@ -12,13 +12,13 @@ use pgleap_proto::step::{Analyze, Output};
 
 use crate::context::Context;
 use crate::error::required;
-use crate::error::{Result, WithContext};
+use crate::error::{Code, Result, WithContext};
 use crate::host::jobs::JobStatus;
 use crate::host::program::Program;
 use crate::pg::{program, sql};
 use crate::step::{Probe, Step};
 
-/// The step that the module describes.
+/// See [`Analyze`].
 pub struct AnalyzeStep(pub Analyze);
 
 /// One run of `vacuumdb`.
@@ -49,8 +49,9 @@ fn command(node: &Node, run: &Run, jobs: u32) -> Program {
         .args(["--all", "--verbose", "--jobs", &jobs])
         .args(["--host", &node.socket_dir, "--port", &port, "--username", &node.superuser, "--no-password"])
         .args(run.options.iter().copied())
-        // A limit that somebody set for the role or the database is not meant for this run.
-        .env("PGOPTIONS", "-c statement_timeout=0 -c lock_timeout=0")
+        // Timeouts of the role or the database must not apply, and the progress is parsed from English
+        // messages.
+        .env("PGOPTIONS", "-c statement_timeout=0 -c lock_timeout=0 -c lc_messages=C")
 }
 
 #[async_trait]
@@ -80,7 +81,8 @@ impl Step for AnalyzeStep {
                     cx.report.progress(done, total, "tables", table);
                 }
             };
-            cx.jobs.run_observed(run.job, &command(node, run, self.0.jobs), &mut observe).await?;
+            let outcome = cx.jobs.run_observed(run.job, &command(node, run, self.0.jobs), &mut observe).await;
+            outcome.map_err(|error| crate::step::with_program_code(error, Code::AnalyzeFailed))?;
         }
         Ok(())
     }
@@ -90,7 +92,7 @@ impl Step for AnalyzeStep {
     }
 
     async fn undo(&self, cx: &Context) -> Result<()> {
-        // The statistics disappear with the new cluster. A run under way would delay stopping it.
+        // The statistics disappear with the new cluster. A run in progress would delay stopping it.
         cx.jobs.stop_all().await
     }
 }
@@ -98,17 +100,17 @@ impl Step for AnalyzeStep {
 /// Number of relations that `vacuumdb` will process in all databases: the kinds that ANALYZE takes
 /// (vacuumdb.c, retrieve_objects).
 async fn tables(node: &Node) -> Result<u64> {
-    let doing = || format!("counting the tables of node {}", node.name);
+    let context = || format!("could not count the tables of node {}", node.name);
     let databases =
         "SELECT datname::text FROM pg_catalog.pg_database WHERE datallowconn AND datconnlimit <> -2";
     let relations =
         "SELECT count(*) FROM pg_catalog.pg_class WHERE relkind IN ('r', 'm') AND relpersistence <> 't'";
-    let rows = sql::connect_any(node).await?.query(databases, &[]).await.with_context(doing)?;
+    let rows = sql::connect_any(node).await?.query(databases, &[]).await.with_context(context)?;
     let mut total = 0;
     for row in rows {
-        let database: String = row.try_get(0).with_context(doing)?;
-        let row = sql::connect(node, &database).await?.query_one(relations, &[]).await.with_context(doing)?;
-        total += u64::try_from(row.try_get::<_, i64>(0).with_context(doing)?).unwrap_or(0);
+        let database: String = row.try_get(0).with_context(context)?;
+        let row = sql::connect(node, &database).await?.query_one(relations, &[]).await.with_context(context)?;
+        total += u64::try_from(row.try_get::<_, i64>(0).with_context(context)?).unwrap_or(0);
     }
     Ok(total)
 }
@@ -127,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn goes_over_the_local_socket_only() {
+    fn connects_through_the_unix_socket() {
         let node =
             Node { socket_dir: "/s".into(), port: 6001, superuser: "postgres".into(), ..Default::default() };
         let args = command(&node, &runs(15, 18)[1], 0).args.join(" ");

@@ -1,5 +1,4 @@
-//! Keeps every client out of the new leader, from before its first start until it takes writes. See
-//! [`crate::fence`].
+//! Fences the new primary, from before its first start until it accepts writes. See [`crate::fence`].
 
 use std::path::Path;
 use std::time::Duration;
@@ -14,7 +13,7 @@ use crate::fence::{self, Fence};
 use crate::step::{Probe, Step};
 
 /// How long clients may take to leave a running server.
-const EVICT: Duration = Duration::from_secs(30);
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// See [`FenceNode`].
 pub struct FenceNodeStep(pub FenceNode);
@@ -35,14 +34,14 @@ impl FenceNodeStep {
 impl Step for FenceNodeStep {
     async fn probe(&self, cx: &Context) -> Result<Probe> {
         let fence = self.fence(cx).await?;
-        let there =
+        let fenced =
             fence.is_put()? && !fence.lacks_persistent_guard()? && fence::is_fenced(self.node()?).await?;
-        Ok(if there { Probe::Done(Output::default()) } else { Probe::Ready })
+        Ok(if fenced { Probe::Done(Output::default()) } else { Probe::Ready })
     }
 
     async fn act(&self, cx: &Context) -> Result<()> {
         let fence = self.fence(cx).await?;
-        let applied = fence.ensure(EVICT).await?;
+        let applied = fence.ensure(DISCONNECT_TIMEOUT).await?;
         // Patroni starts in a later step and overwrites the file, possibly after a restart of this agent.
         fence.persist_guard()?;
         for note in applied.notes {
@@ -54,23 +53,16 @@ impl Step for FenceNodeStep {
     async fn verify(&self, cx: &Context) -> Result<Output> {
         let node = self.node()?;
         if self.fence(cx).await?.lacks_persistent_guard()? {
-            return Err(StepError::new(
-                Code::FenceIneffective,
-                format!("the guard of the fence of node {} is not on disk: retry", node.name),
-            ));
+            return Err(StepError::new(Code::FenceIneffective, format!("the guard record for the fence of node {} is missing on disk", node.name))
+            .with_hint("Retry the operation."));
         }
         let state = fence::state(node).await?;
         if state.is_fenced() && state.operation() == Some(self.0.operation.as_str()) {
             return Ok(Output::default());
         }
-        Err(StepError::new(
-            Code::FenceOverwritten,
-            format!(
-                "node {} is {}; something else writes that file or restored it: stop that, then retry",
-                node.name,
-                state.describe()
-            ),
-        ))
+        Err(StepError::new(Code::FenceOverwritten, format!("node {} is {}", node.name, state.describe()))
+        .with_detail("Another process overwrites the client authentication file or has restored it.")
+        .with_hint("Stop that process, then retry."))
     }
 
     async fn undo(&self, cx: &Context) -> Result<()> {
@@ -84,7 +76,7 @@ impl Step for FenceNodeStep {
             fence::Content::Fenced { operation, .. } if operation != self.0.operation => {
                 cx.report.log(
                     "pgleap",
-                    format!("node {} is fenced for operation {operation}: left alone", node.name),
+                    format!("node {} is fenced by operation {operation}; leaving the fence in place", node.name),
                 );
             }
             _ => {

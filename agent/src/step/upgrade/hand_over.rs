@@ -1,9 +1,9 @@
-//! HandOver: starts the new leader's own Patroni, while the server runs behind the fence and nobody depends
-//! on it yet.
+//! HandOver: starts the new primary's own Patroni, while the server is fenced and no client depends on it
+//! yet.
 //!
 //! Patroni adopts the running server as its leader, without a new timeline. If the server has stopped
 //! meanwhile, Patroni starts and promotes it. Patroni may write its own rules for clients over the fence; the
-//! agent then puts the fence back. At the end this step checks again that the fence is in force.
+//! agent then puts the fence back. At the end this step checks again that the fence is in effect.
 
 use std::time::Duration;
 
@@ -18,10 +18,10 @@ use crate::patroni::{Daemon, Role, Seen};
 use crate::step::{Probe, Step};
 use crate::wait::Wait;
 
-/// How long it may take until a fence that Patroni has written over is in force again.
-const CLOSED: Duration = Duration::from_secs(30);
+/// How long it may take until a fence that Patroni has written over is in effect again.
+const REFENCE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The step that the module describes.
+/// See [`HandOver`].
 pub struct HandOverStep(pub HandOver);
 
 #[async_trait]
@@ -34,8 +34,8 @@ impl Role for HandOverStep {
 #[async_trait]
 impl Step for HandOverStep {
     async fn probe(&self, cx: &Context) -> Result<Probe> {
-        let there = Daemon::of_request(cx, &self.0.node)?.has_it_already(self).await?;
-        Ok(if there { Probe::Done(self.verify(cx).await?) } else { Probe::Ready })
+        let managed = Daemon::of_request(cx, &self.0.node)?.has_it_already(self).await?;
+        Ok(if managed { Probe::Done(self.verify(cx).await?) } else { Probe::Ready })
     }
 
     async fn act(&self, cx: &Context) -> Result<()> {
@@ -44,7 +44,7 @@ impl Step for HandOverStep {
 
     async fn verify(&self, cx: &Context) -> Result<Output> {
         let node = required(&self.0.node, "node")?;
-        let wait = Wait::of(CLOSED);
+        let wait = Wait::of(REFENCE_TIMEOUT);
         let state = loop {
             let state = fence::with_both_locks(node, &cx.operation).await?;
             if state.is_fenced() {
@@ -54,30 +54,25 @@ impl Step for HandOverStep {
                 break state;
             }
         };
-        // Stops Patroni, and its server with it, before a client writes something that the old side would
+        // Stops Patroni, and its server with it, before a client writes something that the old cluster would
         // never receive.
         let daemon = Daemon::of_request(cx, &self.0.node)?;
         daemon.stop(cx).await?;
-        Err(StepError::new(
-            Code::FenceLostInTakeover,
-            format!(
-                "node {} was {} when its Patroni had taken it over, which was stopped again; the agent's log says what writes that file: stop \
-             that, remove the keys of cluster {} from Patroni's store ({}), cancel, then start again",
-                node.name,
-                state.describe(),
-                daemon.scope(),
-                daemon.removal()
-            ),
-        ))
+        Err(StepError::new(Code::FenceLostInTakeover, format!("node {} was not fenced after Patroni took it over", node.name))
+        .with_detail(format!("The node was {}. Patroni has been stopped again.", state.describe()))
+        .with_hint(format!("Find in the agent's log what writes the client authentication file, and stop it. \
+                 Remove the keys of cluster {} from the DCS with \"{}\", cancel the operation, and \
+                 start a new one.", daemon.scope(), daemon.removal())))
     }
 
     async fn undo(&self, cx: &Context) -> Result<()> {
         let daemon = Daemon::of_request(cx, &self.0.node)?;
         daemon.stop(cx).await?;
         // The REST API has no call for this.
-        let (scope, cure) = (daemon.scope(), daemon.removal());
+        let (scope, command) = (daemon.scope(), daemon.removal());
         let line =
-            format!("Patroni's store keeps the keys of cluster {scope}: before it is used again, {cure}");
+            format!("the keys of cluster {scope} remain in the DCS; before reusing the name, run \
+                 \"{command}\"");
         cx.report.log("pgleap", line);
         Ok(())
     }

@@ -1,9 +1,9 @@
-//! HandOverReplica: starts the Patroni of a new replica that streams. Patroni takes the replica as it is,
+//! HandOverReplica: starts the Patroni of a new standby that streams. Patroni takes the standby as it is,
 //! without cloning, and gives it a slot of its own.
 //!
-//! Unlike the leader, the replica is stopped first. From a running standby, Patroni learns only a part of the
-//! settings (those of its own file, not the member's), and it looks for the standby on another socket. Until
-//! the replica streams again, pgleap's slot keeps WAL for it.
+//! Unlike the primary, the standby is stopped first. From a running standby, Patroni learns only a part of
+//! the settings (those of its own file, not the member's), and it looks for the standby on another socket.
+//! Until the standby streams again, pgleap's slot retains WAL for it.
 
 use async_trait::async_trait;
 use pgleap_proto::node::Node;
@@ -17,12 +17,12 @@ use crate::pg::ctl::{self, StopMode};
 use crate::pg::sql;
 use crate::step::{Probe, Step};
 
-/// The step that the module describes.
+/// See [`HandOverReplica`].
 pub struct HandOverReplicaStep(pub HandOverReplica);
 
 #[async_trait]
 impl Role for HandOverReplicaStep {
-    /// Whether the replica streams by a slot other than pgleap's.
+    /// Whether the standby streams by a slot other than pgleap's.
     async fn is_played(&self, seen: &Seen) -> Result<bool> {
         // "streaming" since Patroni 3.1, "running" before.
         if seen.member.role == "leader" || !matches!(seen.member.state.as_str(), "streaming" | "running") {
@@ -35,7 +35,7 @@ impl Role for HandOverReplicaStep {
         let rows = session
             .query(sql, &[])
             .await
-            .with_context(|| format!("looking at the stream of node {}", node.name))?;
+            .with_context(|| format!("could not read the WAL receiver status of node {}", node.name))?;
         Ok(rows.first().is_some_and(|row| row.get::<_, &str>(0) != self.0.slot))
     }
 }
@@ -43,8 +43,8 @@ impl Role for HandOverReplicaStep {
 #[async_trait]
 impl Step for HandOverReplicaStep {
     async fn probe(&self, cx: &Context) -> Result<Probe> {
-        let there = Daemon::of_request(cx, &self.0.node)?.has_it_already(self).await?;
-        Ok(if there { Probe::Done(Output::default()) } else { Probe::Ready })
+        let managed = Daemon::of_request(cx, &self.0.node)?.has_it_already(self).await?;
+        Ok(if managed { Probe::Done(Output::default()) } else { Probe::Ready })
     }
 
     async fn act(&self, cx: &Context) -> Result<()> {
@@ -61,13 +61,8 @@ impl Step for HandOverReplicaStep {
     async fn verify(&self, cx: &Context) -> Result<Output> {
         let node = required(&self.0.node, "node")?;
         if !Daemon::of_request(cx, &self.0.node)?.has_taken_over(self).await? {
-            return Err(StepError::new(
-                Code::StandbyStoppedAfterTakeover,
-                format!(
-                    "replica {} stopped streaming again right after its Patroni had taken it over; see its log, then retry",
-                    node.name
-                ),
-            ));
+            return Err(StepError::new(Code::StandbyStoppedAfterTakeover, format!("standby {} stopped streaming right after Patroni took it over", node.name))
+            .with_hint("Check the server log, then retry."));
         }
         Ok(Output::default())
     }

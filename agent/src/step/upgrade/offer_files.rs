@@ -1,4 +1,4 @@
-//! `offer_files`: the upgraded leader lets the agents of its replicas read the seed, the data directory and
+//! `offer_files`: the upgraded primary lets the agents of its standbys read the seed, the data directory and
 //! the tablespaces.
 //!
 //! The step changes only one file in the agent's own state, which the undo removes.
@@ -6,6 +6,7 @@
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
+use pgleap_common::units::count;
 use pgleap_proto::step::{OfferFiles, Output};
 
 use crate::context::Context;
@@ -21,8 +22,8 @@ pub struct OfferFilesStep(pub OfferFiles);
 #[async_trait]
 impl Step for OfferFilesStep {
     async fn probe(&self, cx: &Context) -> Result<Probe> {
-        let there = Offer::load(&cx.config.state_dir, &cx.operation)?;
-        if there.is_some() && there == Some(self.offer(cx).await?) {
+        let saved = Offer::load(&cx.config.state_dir, &cx.operation)?;
+        if saved.is_some() && saved == Some(self.offer(cx).await?) {
             return Ok(Probe::Done(Output::default()));
         }
         Ok(Probe::Ready)
@@ -33,13 +34,7 @@ impl Step for OfferFilesStep {
         offer.save(&cx.config.state_dir)?;
         cx.report.log(
             "pgleap",
-            format!(
-                "{}, {} and {} tablespaces may be read by {}",
-                offer.seed.display(),
-                offer.data.display(),
-                offer.tablespaces.len(),
-                offer.readers.join(", ")
-            ),
+            format!("\"{}\", \"{}\" and {} can be read by {}", offer.seed.display(), offer.data.display(), count(offer.tablespaces.len(), "tablespace", "tablespaces"), offer.readers.join(", ")),
         );
         Ok(())
     }
@@ -48,12 +43,10 @@ impl Step for OfferFilesStep {
         match Offer::load(&cx.config.state_dir, &cx.operation)? {
             Some(offer) => match offer.stale() {
                 None => Ok(Output::default()),
-                Some(why) => Err(StepError::unspecified(why)),
+                Some(error) => Err(error),
             },
-            None => Err(StepError::new(
-                Code::RelinkDirectoryChanged,
-                "the offer is not there after it was written: retry",
-            )),
+            None => Err(StepError::new(Code::RelinkDirectoryChanged, "the record of the offered files is missing after it was written")
+            .with_hint("Retry the operation.")),
         }
     }
 
@@ -66,56 +59,35 @@ impl OfferFilesStep {
     /// The offer, with the directories as they are now.
     async fn offer(&self, cx: &Context) -> Result<Offer> {
         let (Some(seed), Some(node)) = (&self.0.seed, &self.0.node) else {
-            return Err(StepError::new(Code::IncompatibleRequest, "offer_files needs a seed and a node"));
+            return Err(StepError::new(Code::IncompatibleRequest, "the offer_files request must name a seed and a node"));
         };
         let (seed_dir, data_dir) = (cx.confine(&seed.data_dir)?, cx.confine(&node.data_dir)?);
         for directory in [seed_dir, data_dir] {
             if let Some(pid) = running_in(directory) {
-                return Err(StepError::new(
-                    Code::RelinkDirectoryInUse,
-                    format!(
-                        "a server (process {pid}) runs in {}; its files cannot be offered until it is stopped: stop it, then retry",
-                        directory.display()
-                    ),
-                ));
+                return Err(StepError::new(Code::RelinkDirectoryInUse, format!("cannot offer the files in \"{}\" while a server is running there (process \
+                         {pid})", directory.display()))
+                .with_hint("Stop the server, then retry."));
             }
         }
         if seed_dir.join("global/pg_control").exists() || !seed_dir.join("global/pg_control.old").exists() {
-            return Err(StepError::new(
-                Code::RelinkFilesMismatch,
-                format!(
-                    "{} has not been upgraded with pg_upgrade --link: its global/pg_control has not become \
-                 pg_control.old; cancel, then start again",
-                    seed_dir.display()
-                ),
-            ));
+            return Err(StepError::new(Code::RelinkFilesMismatch, format!("\"{}\" has not been upgraded with pg_upgrade --link", seed_dir.display()))
+            .with_detail("Its global/pg_control has not been renamed to pg_control.old.")
+            .with_hint("Cancel the operation and start a new one."));
         }
         let state = control::read(node, data_dir).await?.state;
         if state != "shut down" {
-            return Err(StepError::new(
-                Code::RelinkDirectoryChanged,
-                format!(
-                    "{} is \"{state}\" and not \"shut down\": its files are not final; start and stop it cleanly, or \
-                 cancel the operation",
-                    data_dir.display()
-                ),
-            ));
+            return Err(StepError::new(Code::RelinkDirectoryChanged, format!("cannot offer the files in \"{}\" because they can still change", data_dir.display()))
+            .with_detail(format!("The cluster state is \"{state}\" instead of \"shut down\"."))
+            .with_hint("Start the server and shut it down cleanly, or cancel the operation."));
         }
-        let real = |path: &Path| path.canonicalize().with_context(|| path.display().to_string());
+        let real = |path: &Path| path.canonicalize().with_context(|| format!("could not access \"{}\"", path.display()));
         let (seed_real, data_real) = (real(seed_dir)?, real(data_dir)?);
         let (declared, actual) = (Pair::of(seed_dir, data_dir)?, Pair::of(&seed_real, &data_real)?);
         if (&declared.old, &declared.new) != (&actual.old, &actual.new) {
-            return Err(StepError::new(
-                Code::RelinkLayout,
-                format!(
-                    "{} and {} lead through symbolic links to {} and {}; cancel, name the real directories in the fleet file and \
-                 apply it, start again",
-                    seed_dir.display(),
-                    data_dir.display(),
-                    seed_real.display(),
-                    data_real.display()
-                ),
-            ));
+            return Err(StepError::new(Code::RelinkLayout, "cannot relink data directories whose paths contain symbolic links")
+            .with_detail(format!("\"{}\" and \"{}\" resolve to \"{}\" and \"{}\".", seed_dir.display(), data_dir.display(), seed_real.display(), data_real.display()))
+            .with_hint("Cancel the operation, set the resolved paths in the fleet file, apply the file, \
+                     and start a new operation."));
         }
         Ok(Offer {
             operation: cx.operation.clone(),
@@ -123,7 +95,7 @@ impl OfferFilesStep {
             wal: self.wal(cx, &data_real)?,
             tablespaces: tablespaces(cx, seed.major, node.major, &seed_real, &data_real)?,
             control: control_digest(&data_real)
-                .with_context(|| format!("{}/global/pg_control", data_real.display()))?,
+                .with_context(|| format!("could not read file \"{}/global/pg_control\"", data_real.display()))?,
             seed: seed_real,
             data: data_real,
         })
@@ -134,7 +106,7 @@ impl OfferFilesStep {
         if !link.symlink_metadata().is_ok_and(|m| m.is_symlink()) {
             return Ok(None);
         }
-        let target = link.canonicalize().with_context(|| link.display().to_string())?;
+        let target = link.canonicalize().with_context(|| format!("could not access \"{}\"", link.display()))?;
         cx.confine(&target.to_string_lossy())?;
         usable(&target)?;
         Ok(Some(target))
@@ -147,28 +119,23 @@ fn tablespaces(cx: &Context, old: u32, new: u32, seed: &Path, data: &Path) -> Re
     let old = format!("PG_{old}_{}", catalog_version(&seed.join("global/pg_control.old"))?);
     let new = format!("PG_{new}_{}", catalog_version(&data.join("global/pg_control"))?);
     let links = data.join("pg_tblspc");
-    let doing = || links.display().to_string();
+    let context = || format!("could not access \"{}\"", links.display());
     let mut found = Vec::new();
-    for entry in std::fs::read_dir(&links).with_context(doing)? {
-        let link = entry.with_context(doing)?.path();
+    for entry in std::fs::read_dir(&links).with_context(context)? {
+        let link = entry.with_context(context)?.path();
         let oid = link.file_name().and_then(|name| name.to_str()).and_then(|name| name.parse().ok());
         let (Some(oid), Ok(location)) = (oid, std::fs::read_link(&link)) else {
-            return Err(StepError::new(
-                Code::RelinkLayout,
-                format!(
-                    "{} is not a tablespace's symbolic link; tablespaces within the data directory cannot be relinked",
-                    link.display()
-                ),
-            ));
+            return Err(StepError::new(Code::RelinkLayout, "cannot relink a tablespace inside the data directory")
+            .with_detail(format!("\"{}\" is not the symbolic link of a tablespace.", link.display())));
         };
         cx.confine(&location.to_string_lossy())?;
         usable(&location)?;
         for name in [&old, &new] {
             let directory = location.join(name);
-            if !directory.symlink_metadata().with_context(|| directory.display().to_string())?.is_dir() {
+            if !directory.symlink_metadata().with_context(|| format!("could not access \"{}\"", directory.display()))?.is_dir() {
                 return Err(StepError::new(
                     Code::RelinkFilesMismatch,
-                    format!("{} is not a directory", directory.display()),
+                    format!("\"{}\" is not a directory", directory.display()),
                 ));
             }
         }
@@ -182,9 +149,9 @@ fn tablespaces(cx: &Context, old: u32, new: u32, seed: &Path, data: &Path) -> Re
 /// `pg_control_version` in every major (pg_control.h). `pg_controldata` would not do, because it knows only
 /// one name of the file.
 fn catalog_version(control: &Path) -> Result<u32> {
-    let bytes = std::fs::read(control).with_context(|| control.display().to_string())?;
+    let bytes = std::fs::read(control).with_context(|| format!("could not access \"{}\"", control.display()))?;
     let field = bytes.get(12..16).and_then(|field| field.try_into().ok());
     field.map(u32::from_ne_bytes).ok_or_else(|| {
-        StepError::new(Code::RelinkFilesMismatch, format!("{} is too short", control.display()))
+        StepError::new(Code::RelinkFilesMismatch, format!("control file \"{}\" is too short", control.display()))
     })
 }

@@ -1,9 +1,10 @@
-//! Upgrade: runs `pg_upgrade --link` from the stopped leader's seed into its new directory.
+//! Upgrade: runs `pg_upgrade --link` from the stopped primary's seed into its new directory.
 //!
-//! The mark in the new directory says how far the upgrade is. After an interruption the step joins the run,
-//! finds it finished, or undoes it and begins again. The undo is safe until the new server is started for
-//! users. `pg_upgrade` starts both servers only in binary-upgrade mode, in which nothing writes to a user's
-//! table. Linking adds names to inodes without changing them (pg_upgrade manual, "Reverting to old cluster").
+//! The ownership file in the new directory says how far the upgrade is. After an interruption the step joins
+//! the run, finds it finished, or undoes it and starts over. The undo is safe until the new server is started
+//! for users. `pg_upgrade` starts both servers only in binary-upgrade mode, in which nothing writes to a
+//! user's table. Linking adds names to inodes without changing them (pg_upgrade manual, "Reverting to old
+//! cluster").
 
 use std::path::Path;
 
@@ -23,11 +24,11 @@ use crate::upgrade::pg_upgrade::{self, Mode};
 use crate::upgrade::{new_dir, old_control, socket_dir, tablespaces};
 
 /// Purpose of the socket directory.
-const SOCKETS: &str = "pg_upgrade";
+const SOCKET_PURPOSE: &str = "pg_upgrade";
 /// State of a cleanly stopped primary (pg_controldata.c, dbState).
-const CLEAN: &str = "shut down";
+const SHUT_DOWN: &str = "shut down";
 
-/// The step that the module describes.
+/// See [`Upgrade`].
 pub struct UpgradeStep(pub Upgrade);
 
 #[async_trait]
@@ -41,22 +42,18 @@ impl Step for UpgradeStep {
             Some(Stage::Upgrading(_) | Stage::Initdb) => return Ok(Probe::Ready),
             Some(Stage::Initialised) => {}
             Some(Stage::Relinking | Stage::Relinked) | None => {
-                return Err(StepError::new(
-                    Code::NewDirectoryReplaced,
-                    format!(
-                        "{} of node {} is a replica's copy, not a new cluster made for pg_upgrade: cancel, then start again",
-                        node.data_dir, node.name
-                    ),
-                ));
+                return Err(StepError::new(Code::NewDirectoryReplaced, format!("cannot upgrade into \"{}\" of node {}", node.data_dir, node.name))
+                .with_detail("The directory is a standby's copy, not a new cluster that was initialized \
+                         for pg_upgrade.")
+                .with_hint("Cancel the operation and start a new one."));
             }
         }
-        for side in [seed, node] {
-            if let ServerState::Running { pid } = ctl::manager(side).state().await? {
-                return Ok(Probe::Blocked(format!(
-                    "a server runs in {} on host {} (process {pid}); pg_upgrade needs both stopped: stop it \
-                     and whatever starts it; the step goes on by itself",
-                    side.data_dir, side.host
-                )));
+        for server in [seed, node] {
+            if let ServerState::Running { pid } = ctl::manager(server).state().await? {
+                return Ok(Probe::Blocked(StepError::new(Code::UpgradeDirectoryInUse, format!("a server is running in \"{}\" on host {} (process {pid})", server.data_dir, server.host))
+                .with_detail("pg_upgrade requires both servers to be stopped.")
+                .with_hint("Stop the server and whatever starts it. The step then continues \
+                         automatically.")));
             }
         }
         check_old(seed, &control::read(seed, Path::new(&seed.data_dir)).await?)?;
@@ -73,12 +70,12 @@ impl Step for UpgradeStep {
         };
         let done = match earlier {
             Some((_, JobStatus::Exited(0))) => true,
-            // Whoever killed the agent may have killed pg_upgrade, too. So if the joined run fails, the step
-            // begins again.
+            // Whatever killed the agent may have killed pg_upgrade, too. So if the joined run fails, the step
+            // starts over.
             Some((run, JobStatus::Running)) => match self.pg_upgrade(cx, &run).await {
                 Ok(()) => true,
                 Err(error) => {
-                    cx.report.log("pgleap", error.message);
+                    cx.report.log("pgleap", error.to_string());
                     false
                 }
             },
@@ -86,17 +83,17 @@ impl Step for UpgradeStep {
         };
         if !done {
             if matches!(marker.stage, Some(Stage::Upgrading(_) | Stage::Initdb)) {
-                self.take_back(cx, &mut marker).await?;
+                self.reset(cx, &mut marker).await?;
             }
             // Names the run before it starts, so that its job differs from those of earlier runs.
             let run = pg_upgrade::new_run();
             marker.advance(data_dir, Stage::Upgrading(run.clone()))?;
             self.pg_upgrade(cx, &run).await?;
         }
-        self.keep_scripts(cx)?;
+        self.log_scripts(cx)?;
         marker.advance(data_dir, Stage::Upgraded)?;
         pg_upgrade::remove_work_dir(cx);
-        socket_dir::remove(cx, SOCKETS);
+        socket_dir::remove(cx, SOCKET_PURPOSE);
         Ok(())
     }
 
@@ -105,28 +102,22 @@ impl Step for UpgradeStep {
         let data_dir = cx.confine(&node.data_dir)?;
         let marker = Marker::own(data_dir, &cx.operation)?;
         let new = control::read(node, data_dir).await?;
-        let mut wrong = Vec::new();
+        let mut problems = Vec::new();
         if marker.stage != Some(Stage::Upgraded) {
-            wrong.push(format!("its stage is {:?}", marker.stage));
+            problems.push(format!("Its stage is {:?}.", marker.stage));
         }
-        if new.state != CLEAN {
-            wrong.push(format!("its control file says \"{}\"", new.state));
+        if new.state != SHUT_DOWN {
+            problems.push(format!("Its cluster state is \"{}\".", new.state));
         }
         if !old_control::is_set_aside(Path::new(&seed.data_dir)) {
-            wrong.push(format!("{} still has its control file, so nothing was linked", seed.data_dir));
+            problems.push(format!("\"{}\" still has its control file, so no files were linked.", seed.data_dir));
         }
-        if wrong.is_empty() {
+        if problems.is_empty() {
             return Ok(Output::default());
         }
-        Err(StepError::new(
-            Code::NewDirectoryReplaced,
-            format!(
-                "{} of node {} is not an upgraded cluster although pg_upgrade succeeded: {}; cancel, then start again",
-                node.data_dir,
-                node.name,
-                wrong.join(", ")
-            ),
-        ))
+        Err(StepError::new(Code::NewDirectoryReplaced, format!("\"{}\" of node {} is not an upgraded cluster, although pg_upgrade succeeded", node.data_dir, node.name))
+        .with_detail(problems.join(" "))
+        .with_hint("Cancel the operation and start a new one."))
     }
 
     async fn undo(&self, cx: &Context) -> Result<()> {
@@ -138,7 +129,7 @@ impl Step for UpgradeStep {
         };
         match marker.stage {
             Some(Stage::Upgrading(_) | Stage::Upgraded | Stage::Initdb) => {
-                self.withdraw(cx).await?;
+                self.abort_upgrade(cx).await?;
                 // The content of the new directory is useless now. If the step runs again, it begins with
                 // initdb.
                 marker.advance(data_dir, Stage::Initdb)?;
@@ -146,10 +137,8 @@ impl Step for UpgradeStep {
             Some(Stage::Started) => {
                 cx.report.log(
                     "pgleap",
-                    format!(
-                        "the new server was started, so the old one in {} must not run again: its control file stays aside",
-                        seed.data_dir
-                    ),
+                    format!("the new server has been started, so the old server in \"{}\" must not run \
+                         again; its control file is not restored", seed.data_dir),
                 );
                 ctl::manager(node).stop(StopMode::Fast).await?;
                 tablespaces::remove_of_major(cx, Path::new(&seed.data_dir), node.major)?;
@@ -157,7 +146,7 @@ impl Step for UpgradeStep {
             Some(Stage::Initialised | Stage::Relinking | Stage::Relinked) | None => {}
         }
         pg_upgrade::remove_work_dir(cx);
-        socket_dir::remove(cx, SOCKETS);
+        socket_dir::remove(cx, SOCKET_PURPOSE);
         Ok(())
     }
 }
@@ -171,34 +160,34 @@ impl UpgradeStep {
     async fn pg_upgrade(&self, cx: &Context, run: &str) -> Result<()> {
         let (seed, node) = self.nodes()?;
         let work_dir = pg_upgrade::work_dir(cx)?;
-        let sockets = socket_dir::make(cx, SOCKETS)?;
+        let sockets = socket_dir::make(cx, SOCKET_PURPOSE)?;
         let command = pg_upgrade::command(seed, node, self.0.jobs, Mode::Link, &sockets, &work_dir)?;
         pg_upgrade::run(cx, run, &command, seed, node).await
     }
 
     /// Brings both directories back to the state at the beginning of the step.
-    async fn take_back(&self, cx: &Context, marker: &mut Marker) -> Result<()> {
+    async fn reset(&self, cx: &Context, marker: &mut Marker) -> Result<()> {
         let (seed, node) = self.nodes()?;
-        cx.report.log("pgleap", "an earlier pg_upgrade was cut off: taking it back and beginning again");
-        self.withdraw(cx).await?;
+        cx.report.log("pgleap", "an earlier pg_upgrade was interrupted; undoing it and starting over");
+        self.abort_upgrade(cx).await?;
         let control = control::read(seed, Path::new(&seed.data_dir)).await?;
-        if control.state != CLEAN {
+        if control.state != SHUT_DOWN {
             self.recover_old(cx, &control).await?;
         }
         check_old(seed, &control::read(seed, Path::new(&seed.data_dir)).await?)?;
-        new_dir::make_again(cx, node, marker).await
+        new_dir::recreate(cx, node, marker).await
     }
 
-    /// Ends every running process, and undoes the changes to the old side.
-    async fn withdraw(&self, cx: &Context) -> Result<()> {
+    /// Terminates all processes, and undoes the changes to the old data directory.
+    async fn abort_upgrade(&self, cx: &Context) -> Result<()> {
         let (seed, node) = self.nodes()?;
-        // The order matters: ends pg_upgrade, stops its servers cleanly, and then ends the rest of the job,
-        // which would kill the servers.
-        pg_upgrade::end(&node.data_dir).await?;
-        pg_upgrade::stop_strays(cx, seed, node).await?;
+        // The order matters: terminate pg_upgrade, stop its servers cleanly, and only then terminate the rest
+        // of the job, which would kill the servers.
+        pg_upgrade::terminate(&node.data_dir).await?;
+        pg_upgrade::stop_leftover_servers(cx, seed, node).await?;
         cx.jobs.stop_all().await?;
         if old_control::put_back(Path::new(&seed.data_dir))? {
-            cx.report.log("pgleap", format!("{}: global/pg_control.old is pg_control again", seed.data_dir));
+            cx.report.log("pgleap", format!("renamed global/pg_control.old back to pg_control in \"{}\"", seed.data_dir));
         }
         tablespaces::remove_of_major(cx, Path::new(&seed.data_dir), node.major)
     }
@@ -210,9 +199,9 @@ impl UpgradeStep {
         if control.state.contains("recovery") && control.state != "in crash recovery" {
             return Ok(());
         }
-        cx.report.log("pgleap", format!("{} was not shut down cleanly: recovering it", seed.data_dir));
-        pg_upgrade::forget_dead(Path::new(&seed.data_dir)).await;
-        let socket_dir = socket_dir::make(cx, SOCKETS)?.to_string_lossy().into_owned();
+        cx.report.log("pgleap", format!("\"{}\" was not shut down cleanly; running crash recovery", seed.data_dir));
+        pg_upgrade::wait_until_reaped(Path::new(&seed.data_dir)).await;
+        let socket_dir = socket_dir::make(cx, SOCKET_PURPOSE)?.to_string_lossy().into_owned();
         let alone = Node { socket_dir, ..seed.clone() };
         let server = ctl::manager(&alone);
         let settings = [
@@ -229,19 +218,19 @@ impl UpgradeStep {
 
     /// Logs which scripts `pg_upgrade` has left. Later steps do their work, except for the script that
     /// deletes the old cluster.
-    fn keep_scripts(&self, cx: &Context) -> Result<()> {
+    fn log_scripts(&self, cx: &Context) -> Result<()> {
         let work_dir = pg_upgrade::work_dir(cx)?;
         let script = work_dir.join("update_extensions.sql");
         if let Ok(text) = std::fs::read_to_string(&script) {
             for line in text.lines().filter(|line| line.starts_with("ALTER EXTENSION")) {
-                cx.report.log("pgleap", format!("for the step that updates extensions: {line}"));
+                cx.report.log("pgleap", format!("deferred to the step that updates extensions: {line}"));
             }
         }
         let known = ["update_extensions.sql", "delete_old_cluster.sh"];
-        for entry in std::fs::read_dir(&work_dir).with_context(|| work_dir.display().to_string())?.flatten() {
+        for entry in std::fs::read_dir(&work_dir).with_context(|| format!("could not access \"{}\"", work_dir.display()))?.flatten() {
             let name = entry.file_name();
             if !known.iter().any(|k| *k == name) {
-                cx.report.log("pgleap", format!("pg_upgrade also left {}", name.display()));
+                cx.report.log("pgleap", format!("pg_upgrade also created \"{}\"", name.display()));
             }
         }
         Ok(())
@@ -249,22 +238,14 @@ impl UpgradeStep {
 }
 
 fn check_old(seed: &Node, control: &ControlData) -> Result<()> {
-    if control.state == CLEAN {
+    if control.state == SHUT_DOWN {
         return Ok(());
     }
-    Err(StepError::new(
-        Code::UncleanShutdown,
-        format!(
-            "pg_upgrade needs {} of node {} on host {} shut down cleanly as a primary, but its control file says \"{}\": {}",
-            seed.data_dir,
-            seed.name,
-            seed.host,
-            control.state,
-            if control.state.contains("recovery") {
-                "it was never promoted; cancel, then start again"
-            } else {
-                "start it and stop it cleanly, then retry"
-            }
-        ),
-    ))
+    let message = format!("pg_upgrade requires a cleanly shut down primary in \"{}\" of node {} on host {}", seed.data_dir, seed.name, seed.host);
+    let error = StepError::new(Code::UncleanShutdown, message).with_detail(format!("The cluster state is \"{}\".", control.state));
+    Err(if control.state.contains("recovery") {
+        error.with_detail("The node was never promoted.").with_hint("Cancel the operation and start a new one.")
+    } else {
+        error.with_hint("Start the server, shut it down cleanly, then retry.")
+    })
 }

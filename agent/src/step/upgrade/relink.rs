@@ -1,8 +1,8 @@
-//! `relink`: gives the replica the leader's upgraded data directory by rsync. Files that the replica already
+//! `relink`: gives the standby the primary's upgraded data directory by rsync. Files that the standby already
 //! has are linked, and only the rest is copied.
 //!
-//! The transfers are jobs: they outlive the agent, and the next agent joins them. If a relink was cut off in
-//! another way, it begins again from the seed. Otherwise `--size-only` could take an incomplete file of an
+//! The transfers are jobs: they outlive the agent, and the next agent joins them. If a relink was interrupted
+//! in another way, it starts over from the seed. Otherwise `--size-only` could take an incomplete file of an
 //! earlier attempt for a complete one.
 
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use pgleap_proto::node::Node;
 use pgleap_proto::step::{Output, Relink};
 
 use crate::context::Context;
-use crate::error::{Code, Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithCode, WithContext};
 use crate::host::jobs::JobStatus;
 use crate::pg::{auto_conf, control, listen, paths};
 use crate::relink::command::{Shell, progress, rsync};
@@ -25,10 +25,10 @@ use crate::upgrade::config_file;
 use crate::upgrade::marker::{Marker, Stage};
 
 /// How often a transfer is tried if its connection breaks.
-const ATTEMPTS: u32 = 5;
+const TRANSFER_ATTEMPTS: u32 = 5;
 /// rsync's exit codes for a broken connection (errcode.h: socket I/O, protocol stream, timeouts), for a
 /// signal that rsync caught, and for a failure of our remote shell.
-const BROKEN: [i32; 6] = [10, 12, 20, 30, 35, 255];
+const CONNECTION_EXIT_CODES: [i32; 6] = [10, 12, 20, 30, 35, 255];
 
 /// See [`Relink`].
 pub struct RelinkStep(pub Relink);
@@ -38,28 +38,23 @@ impl Step for RelinkStep {
     async fn probe(&self, cx: &Context) -> Result<Probe> {
         if !self.0.same_checkpoint {
             cx.report
-                .log("pgleap", "the replica did not stop at the leader's checkpoint: it is not relinked");
+                .log("pgleap", "skipping the relink because the standby did not stop at the primary's checkpoint");
             return Ok(Probe::Done(Output::default()));
         }
         let nodes = self.nodes()?;
         let data = cx.confine(&nodes.node.data_dir)?;
-        if nodes.is_whole(cx, data)? {
+        if nodes.is_complete(cx, data)? {
             return Ok(Probe::Done(Output::default()));
         }
         nodes.check_stopped()?;
         let ours = nodes.owned(cx, data)?.is_some();
         if !ours && !made::is_free(data)? {
-            return Err(StepError::new(
-                Code::RelinkDirectoryChanged,
-                format!(
-                    "{} is not empty and was not made by this operation; empty it and retry, or cancel, name another data_dir \
-                 for node {} in the fleet file and apply it, start again",
-                    data.display(),
-                    nodes.node.name
-                ),
-            ));
+            return Err(StepError::new(Code::RelinkDirectoryChanged, format!("directory \"{}\" is not empty and was not created by this operation", data.display()))
+            .with_hint(format!("Empty the directory and retry. Alternatively, cancel the operation, set another \
+                     data_dir for node {} in the fleet file, apply the file, and start a new \
+                     operation.", nodes.node.name)));
         }
-        // Once a transfer has begun, the seed changes towards the leader's files, so it is checked only
+        // Once a transfer has started, the seed changes towards the primary's files, so it is checked only
         // before.
         if !ours {
             nodes.check_seed().await?;
@@ -81,7 +76,7 @@ impl Step for RelinkStep {
             nodes.prepare(cx, &place)?;
         }
         for transfer in &place.transfers {
-            // Only a job of a run that this one joins can have ended already.
+            // Only a job of a run that this one joins can have finished already.
             if running && cx.jobs.status(&transfer.job)? == JobStatus::Exited(0) {
                 continue;
             }
@@ -97,19 +92,17 @@ impl Step for RelinkStep {
         let nodes = self.nodes()?;
         let data = cx.confine(&nodes.node.data_dir)?;
         let seed = Path::new(&nodes.seed.data_dir);
-        // rsync has removed the seed's control file, as on the leader. So nobody can start the old server,
-        // which shares its inodes.
+        // rsync has removed the seed's control file, as on the primary. So the old server, which shares its
+        // inodes, cannot be started.
         let seed_closed = !seed.join("global/pg_control").exists();
-        if nodes.is_whole(cx, data)?
+        if nodes.is_complete(cx, data)?
             && seed_closed
             && control::read(nodes.node, data).await?.state == "shut down"
         {
             return Ok(Output::default());
         }
-        Err(StepError::new(
-            Code::RelinkDirectoryChanged,
-            format!("{} is not a whole copy of the leader's after rsync; retry", data.display()),
-        ))
+        Err(StepError::new(Code::RelinkDirectoryChanged, format!("\"{}\" is not a complete copy of the primary's data directory after rsync", data.display()))
+        .with_hint("Retry the operation."))
     }
 
     async fn undo(&self, cx: &Context) -> Result<()> {
@@ -118,16 +111,14 @@ impl Step for RelinkStep {
         let data = cx.confine(&nodes.node.data_dir)?;
         let Some(made) = nodes.owned(cx, data)? else { return Ok(()) };
         if let Some(pid) = running_in(data) {
-            return Err(StepError::new(
-                Code::RelinkDirectoryInUse,
-                format!("a server (process {pid}) runs in {}; stop it, then retry", data.display()),
-            ));
+            return Err(StepError::new(Code::CleanupServerRunning, format!("cannot remove \"{}\" while a server is running there (process {pid})", data.display()))
+            .with_hint("Stop the server, then retry."));
         }
         for directory in &made.made {
             made::remove(cx.confine(&directory.to_string_lossy())?)?;
         }
         config_file::remove(cx, nodes.node)?;
-        // Removes the mark last, so that a repeated undo recognizes the directory.
+        // Removes the ownership file last, so that a repeated undo recognizes the directory.
         made::empty(data)?;
         made::remove(data)
     }
@@ -137,11 +128,11 @@ impl RelinkStep {
     fn nodes(&self) -> Result<Nodes<'_>> {
         match (&self.0.seed, &self.0.node, &self.0.leader) {
             (Some(seed), Some(node), Some(leader)) => Ok(Nodes { seed, node, leader }),
-            _ => Err(StepError::new(Code::IncompatibleRequest, "relink needs a seed, a node and a leader")),
+            _ => Err(StepError::new(Code::IncompatibleRequest, "the relink request must name a seed, a node and a primary")),
         }
     }
 
-    /// Runs one rsync. Repeats it if the connection breaks, because the leader's agent may have restarted.
+    /// Runs one rsync. Repeats it if the connection breaks, because the primary's agent may have restarted.
     async fn transfer(&self, cx: &Context, leader: &Leader<'_>, transfer: &Transfer) -> Result<()> {
         let executable = cx.jobs.executable()?;
         let shell = Shell {
@@ -162,13 +153,13 @@ impl RelinkStep {
             };
             let Err(error) = cx.jobs.run_observed(&transfer.job, &program, &mut observe).await else { break };
             let broken = match cx.jobs.status(&transfer.job)? {
-                JobStatus::Exited(code) => BROKEN.contains(&code),
+                JobStatus::Exited(code) => CONNECTION_EXIT_CODES.contains(&code),
                 status => status == JobStatus::Lost,
             };
-            if !broken || attempt == ATTEMPTS {
+            if !broken || attempt == TRANSFER_ATTEMPTS {
                 return Err(error);
             }
-            cx.report.log("pgleap", format!("taking the transfer up again: {error}"));
+            cx.report.log("pgleap", format!("resuming the transfer: {error}"));
             leader.layout(cx).await?;
         }
         Ok(())
@@ -182,48 +173,38 @@ struct Nodes<'a> {
 }
 
 impl Nodes<'_> {
-    /// The mark, if this step of this operation made the directory.
+    /// The ownership file, if this step of this operation created the directory.
     fn owned(&self, cx: &Context, data: &Path) -> Result<Option<Marker>> {
-        Ok(Marker::read(data)?.filter(|mark| mark.operation == cx.operation && mark.step == cx.step))
+        Ok(Marker::read(data)?.filter(|marker| marker.operation == cx.operation && marker.step == cx.step))
     }
 
     /// Whether every transfer has succeeded and the node's own settings are in place.
-    fn is_whole(&self, cx: &Context, data: &Path) -> Result<bool> {
-        let mark = self.owned(cx, data)?;
-        let whole = mark.is_some_and(|mark| mark.stage == Some(Stage::Relinked));
-        Ok(whole && data.join("global/pg_control").exists())
+    fn is_complete(&self, cx: &Context, data: &Path) -> Result<bool> {
+        let marker = self.owned(cx, data)?;
+        let complete = marker.is_some_and(|marker| marker.stage == Some(Stage::Relinked));
+        Ok(complete && data.join("global/pg_control").exists())
     }
 
     fn check_stopped(&self) -> Result<()> {
         for node in [self.seed, self.node] {
             if let Some(pid) = running_in(Path::new(&node.data_dir)) {
-                return Err(StepError::new(
-                    Code::RelinkDirectoryInUse,
-                    format!(
-                        "a server (process {pid}) runs in {}; nothing can be relinked until it is stopped: stop it, then retry",
-                        node.data_dir
-                    ),
-                ));
+                return Err(StepError::new(Code::RelinkDirectoryInUse, format!("cannot relink \"{}\" while a server is running there (process {pid})", node.data_dir))
+                .with_hint("Stop the server, then retry."));
             }
         }
         Ok(())
     }
 
     /// Refuses a seed that was not stopped cleanly as a standby: it contains pages that were not replayed up
-    /// to the leader's checkpoint.
+    /// to the primary's checkpoint.
     async fn check_seed(&self) -> Result<()> {
         let state = control::read(self.seed, Path::new(&self.seed.data_dir)).await?.state;
         if state == "shut down in recovery" {
             return Ok(());
         }
-        Err(StepError::new(
-            Code::RelinkFilesMismatch,
-            format!(
-                "{} is \"{state}\" and not \"shut down in recovery\": its files do not equal the leader's; cancel, \
-             then start again",
-                self.seed.data_dir
-            ),
-        ))
+        Err(StepError::new(Code::RelinkFilesMismatch, format!("the files in \"{}\" do not match those of the primary", self.seed.data_dir))
+        .with_detail(format!("The cluster state is \"{state}\" instead of \"shut down in recovery\"."))
+        .with_hint("Cancel the operation and start a new one."))
     }
 
     /// Marks the directory as pgleap's, then removes what an interrupted attempt has left.
@@ -237,32 +218,27 @@ impl Nodes<'_> {
             } else if made::is_free(&directory)? {
                 made.push(directory);
             } else {
-                return Err(StepError::new(
-                    Code::RelinkDirectoryChanged,
-                    format!(
-                        "{} is not empty and was not made by this operation; remove it, then retry",
-                        directory.display()
-                    ),
-                ));
+                return Err(StepError::new(Code::RelinkDirectoryChanged, format!("directory \"{}\" is not empty and was not created by this operation", directory.display()))
+                .with_hint("Remove the directory, then retry."));
             }
         }
         crate::host::durable::private_directory(data)
-            .with_context(|| format!("creating {}", data.display()))?;
+            .with_context(|| format!("could not create \"{}\"", data.display()))?;
         let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
-        std::fs::set_permissions(data, private).with_context(|| data.display().to_string())?;
-        let mark = Marker {
+        std::fs::set_permissions(data, private).with_context(|| format!("could not access \"{}\"", data.display()))?;
+        let marker = Marker {
             operation: cx.operation.clone(),
             step: cx.step.clone(),
             made,
             initdb: Vec::new(),
             stage: Some(Stage::Relinking),
         };
-        mark.write(data)?;
+        marker.write(data)?;
         made::empty(data)?;
         if place.wal {
             let wal = data.join("pg_wal");
-            crate::host::durable::private_directory(&wal).with_context(|| wal.display().to_string())?;
-            cx.report.log("pgleap", "pg_wal lies elsewhere on the leader; here it becomes a directory");
+            crate::host::durable::private_directory(&wal).with_context(|| format!("could not access \"{}\"", wal.display()))?;
+            cx.report.log("pgleap", "pg_wal is a symbolic link on the primary; creating it as a directory on this standby");
         }
         Ok(())
     }
@@ -274,7 +250,7 @@ impl Nodes<'_> {
         for space in &place.spaces {
             let link = data.join("pg_tblspc").join(space.oid.to_string());
             made::remove_link(&link)?;
-            std::os::unix::fs::symlink(&space.location, &link).with_context(|| link.display().to_string())?;
+            std::os::unix::fs::symlink(&space.location, &link).with_context(|| format!("could not access \"{}\"", link.display()))?;
         }
         let port = self.node.port.to_string();
         auto_conf::edit(
@@ -289,25 +265,26 @@ impl Nodes<'_> {
         )?;
         if config_file::is_wanted(cx, self.node)? {
             config_file::check_source(self.node, data)?;
-            config_file::write(cx, self.node, data)?;
+            cx.confine(&self.node.config_file)?;
+            config_file::write(cx, self.node, data).with_code(Code::NewDirectoryUnusable)?;
         }
         let listens = listen::correct(self.node).await?;
-        for told in
+        for line in
             paths::correct(self.node, Path::new(&self.leader.data_dir)).await?.into_iter().chain(listens)
         {
-            cx.report.log("pgleap", told);
+            cx.report.log("pgleap", line);
         }
         for directory in place.transfers.iter().map(|transfer| &transfer.destination) {
             // rsync does not sync what it writes.
-            let doing = || format!("syncing the file system of {}", directory.display());
-            let file = std::fs::File::open(directory).with_context(doing)?;
-            nix::unistd::syncfs(&file).with_context(doing)?;
+            let context = || format!("could not sync the file system of \"{}\"", directory.display());
+            let file = std::fs::File::open(directory).with_context(context)?;
+            nix::unistd::syncfs(&file).with_context(context)?;
         }
-        let mark = self.owned(cx, data)?;
-        let mut mark = mark.ok_or_else(|| {
-            StepError::new(Code::RelinkFilesMismatch, format!("{} has lost its mark", data.display()))
+        let marker = self.owned(cx, data)?;
+        let mut marker = marker.ok_or_else(|| {
+            StepError::new(Code::RelinkFilesMismatch, format!("the ownership file is missing from \"{}\"", data.display()))
         })?;
-        mark.advance(data, Stage::Relinked)
+        marker.advance(data, Stage::Relinked)
     }
 }
 
@@ -316,9 +293,7 @@ fn find_rsync() -> Result<PathBuf> {
     let found =
         std::env::split_paths(&path).map(|directory| directory.join("rsync")).find(|file| file.is_file());
     found.ok_or_else(|| {
-        StepError::new(
-            Code::ProgramMissing,
-            "rsync is not installed on the replica's host; install it and retry",
-        )
+        StepError::new(Code::ProgramMissing, "rsync is not installed on the standby's host")
+        .with_hint("Install rsync, then retry.")
     })
 }

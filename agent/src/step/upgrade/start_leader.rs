@@ -1,9 +1,9 @@
-//! StartLeader: starts the new leader and checks it: it has the right major, is not in recovery, and every
+//! StartLeader: starts the new primary and checks it: it has the right major, is not in recovery, and every
 //! database is open.
 //!
-//! In a move, the new leader is the promoted seed, and gets the settings of a side that follows. After an
-//! upgrade, old and new files share inodes. From the new server's first start on, their content does not
-//! match what the old server knows. So the mark records the start beforehand, and nothing starts the old
+//! In a move, the new primary is the promoted seed, and gets the settings of a subscriber. After an upgrade,
+//! old and new files share inodes. From the new server's first start on, their content does not match what
+//! the old server knows. So the ownership file records the start beforehand, and nothing starts the old
 //! server after that.
 
 use std::path::Path;
@@ -21,7 +21,7 @@ use crate::step::{Probe, Step};
 use crate::upgrade::marker::{Marker, Stage};
 use crate::upgrade::moved;
 
-/// The step that the module describes.
+/// See [`StartLeader`].
 pub struct StartLeaderStep(pub StartLeader);
 
 #[async_trait]
@@ -34,14 +34,9 @@ impl Step for StartLeaderStep {
         } else {
             let marker = Marker::own(data_dir, &cx.operation)?;
             if !matches!(marker.stage, Some(Stage::Upgraded | Stage::Started)) {
-                return Err(StepError::new(
-                    Code::NotUpgraded,
-                    format!(
-                        "{} of node {} on host {} has not been upgraded (stage {:?}), so it is not started: \
-                     cancel, then start again",
-                        node.data_dir, node.name, node.host, marker.stage
-                    ),
-                ));
+                return Err(StepError::new(Code::NotUpgraded, format!("cannot start node {} on host {} because \"{}\" has not been upgraded", node.name, node.host, node.data_dir))
+                .with_detail(format!("Its stage is {:?}.", marker.stage))
+                .with_hint("Cancel the operation and start a new one."));
             }
         }
         Ok(match ctl::manager(node).state().await? {
@@ -59,15 +54,10 @@ impl Step for StartLeaderStep {
             moved::write(cx, node, moved).await?;
         }
         if let Some(scheduler) = schedulers::configured_in(node).await? {
-            return Err(StepError::new(
-                Code::SchedulerConfigured,
-                format!(
-                    "node {} is not started: by its configuration {} launches jobs in it, which would write to the side that follows; \
-                 switch that off in its files (cron.launch_active_jobs = off, pg_partman_bgw.dbname = ''), then retry",
-                    node.name,
-                    scheduler.library()
-                ),
-            ));
+            return Err(StepError::new(Code::SchedulerConfigured, format!("cannot start node {} because {} is configured to run jobs", node.name, scheduler.library()))
+            .with_detail("The jobs would write to the subscriber.")
+            .with_hint("Disable the jobs in its configuration files (cron.launch_active_jobs = off, \
+                     pg_partman_bgw.dbname = ''), then retry."));
         }
         if self.0.moved.is_none() {
             Marker::own(data_dir, &cx.operation)?.advance(data_dir, Stage::Started)?;
@@ -79,7 +69,7 @@ impl Step for StartLeaderStep {
 
     async fn verify(&self, _cx: &Context) -> Result<Output> {
         let node = required(&self.0.node, "node")?;
-        let doing = || format!("looking at the upgraded node {}", node.name);
+        let context = || format!("could not check the upgraded node {}", node.name);
         let session = sql::connect_running(node).await?;
         let row = session
             .query_one(
@@ -92,53 +82,40 @@ impl Step for StartLeaderStep {
                 &[],
             )
             .await
-            .with_context(doing)?;
+            .with_context(context)?;
         let (standby, major): (bool, i32) =
-            (row.try_get("standby").with_context(doing)?, row.try_get("major").with_context(doing)?);
-        let directory: String = row.try_get("data_directory").with_context(doing)?;
+            (row.try_get("standby").with_context(context)?, row.try_get("major").with_context(context)?);
+        let directory: String = row.try_get("data_directory").with_context(context)?;
         let same = std::fs::canonicalize(&directory).ok() == std::fs::canonicalize(&node.data_dir).ok();
         if standby || u32::try_from(major).ok() != Some(node.major) || !same {
-            return Err(StepError::new(
-                Code::PortInUse,
-                format!(
-                    "what answers on port {} in {} on host {} is not the upgraded leader {}: major {major}, data directory \
-                 {directory}, in recovery: {standby}; if no cluster or operation needs that server, stop it, then retry",
-                    node.port, node.socket_dir, node.host, node.name
-                ),
-            ));
+            let role = if standby { "standby" } else { "primary" };
+            return Err(StepError::new(Code::PortInUse, format!("the server on port {} in \"{}\" on host {} is not the upgraded primary {}", node.port, node.socket_dir, node.host, node.name))
+            .with_detail(format!("It is a PostgreSQL {major} {role} with data directory \"{directory}\"."))
+            .with_hint("If no cluster or operation needs that server, stop it, then retry."));
         }
         let (archives, workers): (String, String) =
-            (row.try_get("archive_mode").with_context(doing)?, row.try_get("workers").with_context(doing)?);
+            (row.try_get("archive_mode").with_context(context)?, row.try_get("workers").with_context(context)?);
         if self.0.moved.is_some() && (archives != "off" || workers == "0") {
-            return Err(StepError::new(
-                Code::NotPromoted,
-                format!(
-                    "node {} runs without the settings of a side that follows (archive_mode = {archives}, \
-                 max_logical_replication_workers = {workers}): something else started it; stop it, then retry",
-                    node.name
-                ),
-            ));
+            return Err(StepError::new(Code::NotPromoted, format!("node {} is running without the settings that a subscriber needs", node.name))
+            .with_detail(format!("It was started outside of pgleap, with archive_mode = {archives} and \
+                     max_logical_replication_workers = {workers}."))
+            .with_hint("Stop the node, then retry."));
         }
         if let Some(scheduler) = schedulers::running(&session).await? {
-            return Err(StepError::new(
-                Code::SchedulerRunning,
-                format!(
-                    "node {} is to follow the old cluster, but {scheduler}; what its jobs wrote there is not on the old one: stop it, \
-                 cancel, then start again",
-                    node.name
-                ),
-            ));
+            return Err(StepError::new(Code::SchedulerRunning, format!("node {} cannot be a subscriber of the old cluster: {scheduler}", node.name))
+            .with_detail("Changes that its jobs have made do not exist on the old cluster.")
+            .with_hint("Stop the node, cancel the operation, and start a new one."));
         }
-        for database in row.try_get::<_, Vec<String>>("databases").with_context(doing)? {
-            sql::connect(node, &database).await?.simple_query("SELECT 1").await.with_context(doing)?;
+        for database in row.try_get::<_, Vec<String>>("databases").with_context(context)? {
+            sql::connect(node, &database).await?.simple_query("SELECT 1").await.with_context(context)?;
         }
         Ok(Output::default())
     }
 
     async fn undo(&self, cx: &Context) -> Result<()> {
         let node = required(&self.0.node, "node")?;
-        // In a move this includes an adopted node: it was promoted, and a second writable leader must not run
-        // without its fence.
+        // In a move this includes an adopted node: it was promoted, and a second writable primary must not
+        // run without its fence.
         if self.0.moved.is_some() || marker::made_by_operation(cx, Path::new(&node.data_dir))? {
             ctl::manager(node).stop(StopMode::Fast).await?;
         }
@@ -153,12 +130,7 @@ impl StartLeaderStep {
         if data_dir.join("global/pg_control").exists() && !data_dir.join("standby.signal").exists() {
             return Ok(());
         }
-        Err(StepError::new(
-            Code::NotPromoted,
-            format!(
-                "{} of node {} on host {} has not been promoted, so it is not started as the leader: cancel, then start again",
-                node.data_dir, node.name, node.host
-            ),
-        ))
+        Err(StepError::new(Code::NotPromoted, format!("cannot start node {} on host {} as the primary because \"{}\" has not been promoted", node.name, node.host, node.data_dir))
+        .with_hint("Cancel the operation and start a new one."))
     }
 }

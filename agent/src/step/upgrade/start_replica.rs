@@ -1,9 +1,9 @@
-//! StartReplica: starts a replica of the new leader and waits until it streams. The replica was relinked,
+//! StartReplica: starts a standby of the new primary and waits until it streams. The standby was relinked,
 //! cloned again or moved.
 //!
-//! The step starts a relinked replica only if it was proven equal to the leader. Otherwise it starts only a
-//! new clone. The mark in the directory tells them apart: a clone's mark has another form than that of a
-//! relink or of the leader.
+//! The step starts a relinked standby only if it was proven equal to the primary. Otherwise it starts only a
+//! new clone. The ownership file in the directory distinguishes them: a clone's ownership file has another
+//! form than that of a relink or of the primary.
 
 use std::path::Path;
 
@@ -27,7 +27,7 @@ use crate::pg::{control, marker, primary_limits, settings};
 use crate::step::{Probe, Step};
 use crate::upgrade::moved;
 
-/// The step that the module describes.
+/// See [`StartReplica`].
 pub struct StartReplicaStep(pub StartReplica);
 
 impl StartReplicaStep {
@@ -43,27 +43,23 @@ impl StartReplicaStep {
         upstream::identify(self.node()?, self.upstream()?).await
     }
 
-    /// Returns the session if its server is the replica and has the right major.
-    async fn known(&self, session: Session) -> Result<Session> {
+    /// Returns the session if its server is the standby and has the right major.
+    async fn check_identity(&self, session: Session) -> Result<Session> {
         let node = self.node()?;
         let query = "SELECT pg_catalog.pg_is_in_recovery(),
                             pg_catalog.current_setting('server_version_num')::int / 10000";
         let row = session
             .query_one(query, &[])
             .await
-            .with_context(|| format!("looking at replica {}", node.name))?;
+            .with_context(|| format!("could not check standby {}", node.name))?;
         let (standby, major): (bool, i32) = (row.get(0), row.get(1));
         if standby && u32::try_from(major).ok() == Some(node.major) {
             return Ok(session);
         }
-        Err(StepError::new(
-            Code::PortInUse,
-            format!(
-                "what answers on port {} in {} on host {} is not replica {}: its major is {major}, in recovery: {standby}; if no \
-             cluster or operation needs that server, stop it, then retry",
-                node.port, node.socket_dir, node.host, node.name
-            ),
-        ))
+        let role = if standby { "standby" } else { "primary" };
+        Err(StepError::new(Code::PortInUse, format!("the server on port {} in \"{}\" on host {} is not standby {}", node.port, node.socket_dir, node.host, node.name))
+        .with_detail(format!("It is a PostgreSQL {major} {role}."))
+        .with_hint("If no cluster or operation needs that server, stop it, then retry."))
     }
 }
 
@@ -77,37 +73,29 @@ impl Step for StartReplicaStep {
     async fn probe(&self, cx: &Context) -> Result<Probe> {
         let node = self.node()?;
         let data_dir = cx.confine(&node.data_dir)?;
-        let mark = marker::read_file(&data_dir.join(marker::FILE))?;
-        // In a move, the replica is the standby that followed the leader through its promotion. It may be an
+        let file = marker::read_file(&data_dir.join(marker::FILE))?;
+        // In a move, the standby is the standby that followed the primary through its promotion. It may be an
         // adopted one.
         if self.0.moved.is_none() {
-            may_start(node, &cx.operation, self.0.verified, mark.as_ref())?;
+            may_start(node, &cx.operation, self.0.verified, file.as_ref())?;
         }
-        let leader = self.identify().await?;
+        let primary = self.identify().await?;
         if ctl::manager(node).state().await? == ServerState::Stopped {
             settings::check_data_directory(node).await?;
             let own = control::read(node, data_dir).await?.system_identifier;
-            if own != leader.system_identifier {
-                return Err(StepError::new(
-                    Code::NoLongerStandby,
-                    format!(
-                        "replica {} on host {} is of another cluster than its leader {}: system identifier {own} instead of {}; \
-                     it must be made anew: cancel, then start again",
-                        node.name,
-                        node.host,
-                        upstream::place(self.upstream()?),
-                        leader.system_identifier
-                    ),
-                ));
+            if own != primary.system_identifier {
+                return Err(StepError::new(Code::NoLongerStandby, format!("standby {} on host {} belongs to a different cluster than its primary {}", node.name, node.host, upstream::place(self.upstream()?)))
+                .with_detail(format!("Its system identifier is {own} instead of {}.", primary.system_identifier))
+                .with_hint("The node must be recreated. Cancel the operation and start a new one."));
             }
             return Ok(Probe::Ready);
         }
-        // An agent that was killed while it started the replica leaves it in this state. `act` then waits,
+        // An agent that was killed while it started the standby leaves it in this state. `act` then waits,
         // and finds errors in the log.
         let Ok(session) = sql::connect_any(node).await else { return Ok(Probe::Ready) };
-        let receiver = standby::receiver(&self.known(session).await?).await?;
-        let there = Goal::all_of(&leader, leader.timeline).reached(&receiver);
-        Ok(if there { Probe::Done(output(&receiver)) } else { Probe::Ready })
+        let receiver = standby::receiver(&self.check_identity(session).await?).await?;
+        let caught_up = Goal::all_of(&primary, primary.timeline).reached(&receiver);
+        Ok(if caught_up { Probe::Done(output(&receiver)) } else { Probe::Ready })
     }
 
     async fn act(&self, cx: &Context) -> Result<()> {
@@ -123,34 +111,30 @@ impl Step for StartReplicaStep {
                 moved::write(cx, node, moved).await?;
             }
             standby::write_upstream(node, upstream, &self.0.slot)?;
-            // If Patroni has restarted the leader, its limits may be higher than in this configuration, which
-            // is older.
+            // If Patroni has restarted the primary, its limits may be higher than in this configuration,
+            // which is older.
             let missing = primary_limits::missing_for(node, upstream).await?;
             let limits: Vec<(&str, String)> =
                 missing.iter().map(|(name, n)| (*name, n.to_string())).collect();
             let limits: Vec<(&str, &str)> = limits.iter().map(|(name, n)| (*name, n.as_str())).collect();
             server.launch(&limits).await?;
         }
-        let leader = self.identify().await?;
-        let goal = Goal::all_of(&leader, leader.timeline);
+        let primary = self.identify().await?;
+        let goal = Goal::all_of(&primary, primary.timeline);
         standby::wait_for(cx, node, upstream, goal, &log).await.map(|_| ())
     }
 
     async fn verify(&self, _cx: &Context) -> Result<Output> {
         let session = sql::connect_any(self.node()?).await?;
-        let receiver = standby::receiver(&self.known(session).await?).await?;
+        let receiver = standby::receiver(&self.check_identity(session).await?).await?;
         let timeline = self.identify().await?.timeline;
-        // Does not ask for "caught up with now": there is always a little more to replay.
+        // Does not require zero lag: there is always a little more to replay.
         if (Goal { lsn: Lsn::INVALID, timeline }).reached(&receiver) {
             return Ok(output(&receiver));
         }
-        Err(StepError::new(
-            Code::StandbyNotStreaming,
-            format!(
-                "replica {} stopped streaming again right after it had caught up: {receiver:?}; retry",
-                self.node()?.name
-            ),
-        ))
+        Err(StepError::new(Code::StandbyNotStreaming, format!("standby {} stopped streaming right after it had caught up", self.node()?.name))
+        .with_detail(format!("Its state is {receiver:?}."))
+        .with_hint("Retry the operation."))
     }
 
     async fn undo(&self, cx: &Context) -> Result<()> {
@@ -162,10 +146,10 @@ impl Step for StartReplicaStep {
     }
 }
 
-/// The part of any step's mark that identifies a clone: only a clone's mark names the directories that it
-/// filled.
+/// The part of any step's ownership file that identifies a clone: only a clone's ownership file names the
+/// directories that it filled.
 #[derive(Debug, Deserialize)]
-struct Mark {
+struct OwnershipFile {
     operation: String,
     #[serde(default)]
     filled: Option<Vec<IgnoredAny>>,
@@ -173,25 +157,21 @@ struct Mark {
     undoing: bool,
 }
 
-/// Refuses a directory that is neither proven equal to the leader's nor a clone of it.
-fn may_start(node: &Node, operation: &str, verified: bool, mark: Option<&Mark>) -> Result<()> {
-    let place = format!("{} of replica {} on host {}", node.data_dir, node.name, node.host);
-    let Some(mark) = mark.filter(|mark| mark.operation == operation) else {
-        return Err(StepError::new(
-            Code::DirectoryNotVerified,
-            format!("{place} was not made by this operation, so it is not started: cancel, then start again"),
-        ));
+/// Refuses a directory that is neither proven equal to the primary's nor a clone of it.
+fn may_start(node: &Node, operation: &str, verified: bool, file: Option<&OwnershipFile>) -> Result<()> {
+    let place = format!("standby {} on host {} in \"{}\"", node.name, node.host, node.data_dir);
+    let Some(file) = file.filter(|file| file.operation == operation) else {
+        return Err(StepError::new(Code::DirectoryNotVerified, format!("cannot start {place}"))
+        .with_detail("The directory was not created by this operation.")
+        .with_hint("Cancel the operation and start a new one."));
     };
-    if verified || mark.filled.is_some() && !mark.undoing {
+    if verified || file.filled.is_some() && !file.undoing {
         return Ok(());
     }
-    Err(StepError::new(
-        Code::DirectoryNotVerified,
-        format!(
-            "{place} was relinked but not proven equal to the leader's, and was not cloned again, so it is not started: \
-         cancel, then start again"
-        ),
-    ))
+    Err(StepError::new(Code::DirectoryNotVerified, format!("cannot start {place}"))
+    .with_detail("The directory was relinked but not verified against the primary, and it was not cloned \
+             again.")
+    .with_hint("Cancel the operation and start a new one."))
 }
 
 #[cfg(test)]
@@ -199,14 +179,14 @@ mod tests {
     use super::*;
     use crate::upgrade::marker::{Marker, Stage};
 
-    fn mark(text: &str) -> Option<Mark> {
+    fn file(text: &str) -> Option<OwnershipFile> {
         Some(serde_json::from_str(text).unwrap())
     }
 
     #[test]
-    fn only_the_verified_or_the_cloned_is_started() {
+    fn only_verified_or_cloned_directory_is_started() {
         let node = Node::default();
-        let start = |verified, mark: Option<Mark>| may_start(&node, "o", verified, mark.as_ref()).is_ok();
+        let start = |verified, file: Option<OwnershipFile>| may_start(&node, "o", verified, file.as_ref()).is_ok();
         let staged = |stage| {
             let marker = Marker {
                 operation: "o".into(),
@@ -218,14 +198,14 @@ mod tests {
             serde_json::to_string(&marker).unwrap()
         };
         let relinked = staged(Stage::Relinked);
-        assert!(start(true, mark(&relinked)));
-        assert!(!start(false, mark(&relinked)));
-        // The leader's own mark, which an unfinished base backup has copied.
-        assert!(!start(false, mark(&staged(Stage::Started))));
+        assert!(start(true, file(&relinked)));
+        assert!(!start(false, file(&relinked)));
+        // The primary's own ownership file, which an unfinished base backup has copied.
+        assert!(!start(false, file(&staged(Stage::Started))));
         let clone = r#"{"operation":"o","step":"c","filled":[{"path":"/d","existed":false}],"aside":[],"bytes":1,"undoing":false}"#;
-        assert!(start(false, mark(clone)));
-        assert!(!start(false, mark(&clone.replace("false}", "true}"))), "half undone");
-        assert!(!start(true, mark(&clone.replace("\"o\"", "\"other\""))));
+        assert!(start(false, file(clone)));
+        assert!(!start(false, file(&clone.replace("false}", "true}"))), "half undone");
+        assert!(!start(true, file(&clone.replace("\"o\"", "\"other\""))));
         assert!(!start(true, None));
     }
 }

@@ -1,8 +1,8 @@
-//! StopReplica: stops a replica at exactly the checkpoint at which its leader stopped, and proves that from
+//! StopReplica: stops a standby at exactly the checkpoint at which its primary stopped, and proves that from
 //! the control data.
 //!
-//! The leader is stopped already, and has sent everything to the connected replicas. If a replica stops at
-//! another position, that is no error: the step reports it, and the replica is cloned again instead of
+//! The primary is stopped already, and has sent everything to the connected standbys. If a standby stops at
+//! another position, that is no error: the step reports it, and the standby is cloned again instead of
 //! relinked.
 
 use std::path::Path;
@@ -21,11 +21,11 @@ use crate::pg::{control, sql};
 use crate::step::{Probe, Step};
 use crate::wait::Wait;
 
-/// Longest wait without any replay. The replica replays what it has received without the leader, and cannot
+/// Longest wait without any replay. The standby replays what it has received without the primary, and cannot
 /// receive more.
-const NO_PROGRESS: Duration = Duration::from_secs(30);
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The step that the module describes.
+/// See [`StopReplica`].
 pub struct StopReplicaStep(pub StopReplica);
 
 #[async_trait]
@@ -42,9 +42,9 @@ impl Step for StopReplicaStep {
         let node = required(&self.0.node, "node")?;
         let leader = required(&self.0.leader, "leader")?;
         let session = sql::connect_any(node).await?;
-        let doing = || format!("preparing node {} for its stop", node.name);
+        let context = || format!("could not prepare node {} for shutdown", node.name);
         let target = Lsn(leader.checkpoint_lsn);
-        let mut wait = Wait::of(NO_PROGRESS);
+        let mut wait = Wait::of(STALL_TIMEOUT);
         let mut replayed = Lsn::INVALID;
         loop {
             let state = session
@@ -55,16 +55,16 @@ impl Step for StopReplicaStep {
                     &[],
                 )
                 .await
-                .with_context(doing)?;
-            if !state.try_get::<_, bool>("standby").with_context(doing)? {
+                .with_context(context)?;
+            if !state.try_get::<_, bool>("standby").with_context(context)? {
                 cx.report.log("pgleap", format!("node {} is not a standby", node.name));
                 break;
             }
-            if state.try_get::<_, bool>("paused").with_context(doing)? {
+            if state.try_get::<_, bool>("paused").with_context(context)? {
                 session
                     .batch_execute("SELECT pg_catalog.pg_wal_replay_resume()")
                     .await
-                    .with_context(doing)?;
+                    .with_context(context)?;
             }
             let now = sql::lsn(&state, "replayed")?;
             // The checkpoint's location is the beginning of its record, and the replay position is the end of
@@ -80,14 +80,15 @@ impl Step for StopReplicaStep {
             if !wait.again().await {
                 cx.report.log(
                     "pgleap",
-                    format!("node {} stays at {now}, before the leader's checkpoint at {target}", node.name),
+                    format!("replay on node {} stalled at {now}, before the primary's checkpoint at \
+                         {target}", node.name),
                 );
                 break;
             }
         }
         // On a standby this makes a restartpoint. It moves the control file to the last checkpoint record
         // that was replayed.
-        session.batch_execute("CHECKPOINT").await.with_context(doing)?;
+        session.batch_execute("CHECKPOINT").await.with_context(context)?;
         drop(session);
         ctl::manager(node).stop(StopMode::Fast).await
     }
@@ -99,7 +100,7 @@ impl Step for StopReplicaStep {
         {
             cx.report.log(
                 "pgleap",
-                format!("this replica is not at its leader's checkpoint: {}", stopped.difference),
+                format!("the standby did not stop at the primary's checkpoint: {}", stopped.difference),
             );
         }
         Ok(output)
@@ -123,7 +124,7 @@ impl StopReplicaStep {
     }
 }
 
-/// Why the replica is not an exact copy of its leader; empty if it is.
+/// Why the standby is not an exact copy of its primary; empty if it is.
 fn difference(node: &Node, replica: &ControlData, leader: &ControlData) -> String {
     let mut found = Vec::new();
     if replica.system_identifier != leader.system_identifier {
@@ -145,7 +146,7 @@ fn difference(node: &Node, replica: &ControlData, leader: &ControlData) -> Strin
     if found.is_empty() {
         return String::new();
     }
-    format!("node {} stopped elsewhere than its leader: {}", node.name, found.join(", "))
+    format!("node {} stopped in a different state than its primary: {}", node.name, found.join(", "))
 }
 
 #[cfg(test)]
@@ -163,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_only_when_everything_that_decides_is() {
+    fn reports_each_difference_in_control_data() {
         let node = Node { name: "n2".into(), ..Default::default() };
         let leader = ControlData { state: "shut down".into(), ..control() };
         assert_eq!(difference(&node, &control(), &leader), "");

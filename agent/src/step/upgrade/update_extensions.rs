@@ -1,20 +1,21 @@
 //! UpdateExtensions: runs `ALTER EXTENSION … UPDATE` wherever the installed version differs from the default
 //! version of the new binaries.
 //!
-//! Some extensions, such as pg_repack, have no update and are to be dropped and created anew. The step does that
-//! where nothing can be lost by it: the extension has no rows and no rights of the users, and nothing depends on
-//! it.
+//! Some extensions, such as pg_repack, have no update and are to be dropped and recreated. The step does that
+//! where nothing can be lost by it: the extension has no rows and no privileges of users, and nothing depends
+//! on it.
 //!
 //! The step reports and leaves two kinds of extensions:
 //! - The new binaries still provide the installed version, so that pair is supported.
 //! - It has tables and no library, such as `pg_partman`. Its rows replicate in both directions, and an update could
-//!   change the tables on one side only.
+//!   change the tables on one cluster only.
 //!
-//! Otherwise the step fails. With old SQL definitions and a new library, results can be wrong without an error,
-//! and this is the last moment to cure that before anyone uses the new cluster.
+//! Otherwise the step fails. With old SQL definitions and a new library, results can be wrong without an
+//! error, and this is the last moment to fix that before anyone uses the new cluster.
 
 use async_trait::async_trait;
 use pgleap_common::extensions::{self, Decision};
+use pgleap_common::units::count;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{Output, UpdateExtensions};
 
@@ -25,7 +26,7 @@ use crate::pg::extensions::content_of_extensions;
 use crate::pg::sql;
 use crate::step::{Probe, Step};
 
-/// The step that the module describes.
+/// See [`UpdateExtensions`].
 pub struct UpdateExtensionsStep(pub UpdateExtensions);
 
 /// An extension whose version is not the default.
@@ -45,7 +46,7 @@ impl Outdated {
         self.facts.decide()
     }
 
-    /// Makes it anew as its owner. PostgreSQL refuses if anything depends on it.
+    /// Recreates the extension as its owner. PostgreSQL refuses if anything depends on it.
     fn recreate(&self) -> String {
         let (name, schema) = (sql::ident(&self.name), sql::ident(&self.schema));
         let owner = sql::ident(&self.owner);
@@ -99,11 +100,9 @@ impl Step for UpdateExtensionsStep {
             match extension.decide() {
                 Decision::Leave => cx
                     .report
-                    .log("pgleap", format!("{} is left as it is; update it after `pgleap finish`", extension.describe())),
-                Decision::Refuse => failed.push(format!(
-                    "{}: the new binaries have neither this version nor an update from it, and to make it anew would lose rows or rights",
-                    extension.describe()
-                )),
+                    .log("pgleap", format!("{} is not updated; update it after \"pgleap finish\"", extension.describe())),
+                Decision::Refuse => failed.push(format!("{}: the new binaries provide neither this version nor an update path, and \
+                     recreating the extension would lose rows or privileges", extension.describe())),
                 decision => {
                     let session = sql::connect(node, &extension.database).await?;
                     let statement = match decision {
@@ -112,23 +111,19 @@ impl Step for UpdateExtensionsStep {
                     };
                     match session.batch_execute(&statement).await.with_context(|| extension.describe()) {
                         Ok(()) => {
-                            cx.report.log("pgleap", format!("{statement} in \"{}\"", extension.database))
+                            cx.report.log("pgleap", format!("executed {statement} in database \"{}\"", extension.database))
                         }
-                        Err(error) => failed.push(error.message),
+                        Err(error) => failed.push(error.to_string()),
                     }
                 }
             }
         }
         match failed.first() {
             None => Ok(()),
-            Some(first) => Err(StepError::new(Code::ExtensionUpdateFailed, format!(
-                "{} extensions of node {} on host {} cannot be updated, the first: {first}; install the extension's package \
-                 for PostgreSQL {} at least as new as the old cluster's, or update or drop the extension by hand, then retry",
-                failed.len(),
-                node.name,
-                node.host,
-                node.major
-            ))
+            Some(first) => Err(StepError::new(Code::ExtensionUpdateFailed, format!("could not update {} on node {} on host {}", count(failed.len(), "extension", "extensions"), node.name, node.host))
+            .with_detail(format!("First failure: {}.", first.trim_end_matches('.')))
+            .with_hint(format!("Install a package of the extension for PostgreSQL {} that is at least as recent \
+                     as the old cluster's, or update or drop the extension manually, then retry.", node.major))
             .with_evidence(failed)),
         }
     }
@@ -137,10 +132,8 @@ impl Step for UpdateExtensionsStep {
         let left = self.outdated().await?;
         match left.iter().find(|extension| extension.decide() != Decision::Leave) {
             None => Ok(Output::default()),
-            Some(extension) => Err(StepError::new(
-                Code::ExtensionUpdateFailed,
-                format!("{} is still not updated: retry", extension.describe()),
-            )),
+            Some(extension) => Err(StepError::new(Code::ExtensionUpdateFailed, format!("{} is still not updated", extension.describe()))
+            .with_hint("Retry the operation.")),
         }
     }
 
@@ -157,26 +150,26 @@ impl UpdateExtensionsStep {
         let node = required(&self.0.node, "node")?;
         let mut found = Vec::new();
         for database in databases(node).await? {
-            let doing = || format!("reading the extensions of database \"{database}\" of node {}", node.name);
+            let context = || format!("could not read the extensions of database \"{database}\" of node {}", node.name);
             let session = sql::connect(node, &database).await?;
-            for row in session.query(OUTDATED, &[]).await.with_context(doing)? {
-                let default: Option<String> = row.try_get("default").with_context(doing)?;
+            for row in session.query(OUTDATED, &[]).await.with_context(context)? {
+                let default: Option<String> = row.try_get("default").with_context(context)?;
                 let facts = extensions::Outdated {
-                    has_path: row.try_get("has_path").with_context(doing)?,
-                    provided: row.try_get("provided").with_context(doing)?,
+                    has_path: row.try_get("has_path").with_context(context)?,
+                    provided: row.try_get("provided").with_context(context)?,
                     has_default: default.is_some(),
-                    has_rows: row.try_get("has_rows").with_context(doing)?,
-                    has_rights: row.try_get("has_rights").with_context(doing)?,
-                    has_library: row.try_get("has_library").with_context(doing)?,
+                    has_rows: row.try_get("has_rows").with_context(context)?,
+                    has_rights: row.try_get("has_rights").with_context(context)?,
+                    has_library: row.try_get("has_library").with_context(context)?,
                 };
                 found.push(Outdated {
                     database: database.clone(),
-                    name: row.try_get("name").with_context(doing)?,
-                    installed: row.try_get("installed").with_context(doing)?,
+                    name: row.try_get("name").with_context(context)?,
+                    installed: row.try_get("installed").with_context(context)?,
                     default,
                     facts,
-                    schema: row.try_get("schema").with_context(doing)?,
-                    owner: row.try_get("owner").with_context(doing)?,
+                    schema: row.try_get("schema").with_context(context)?,
+                    owner: row.try_get("owner").with_context(context)?,
                 });
             }
         }
@@ -185,11 +178,11 @@ impl UpdateExtensionsStep {
 }
 
 async fn databases(node: &Node) -> Result<Vec<String>> {
-    let doing = || format!("reading the databases of node {}", node.name);
+    let context = || format!("could not read the databases of node {}", node.name);
     let session = sql::connect_any(node).await?;
     let query = "SELECT datname::text FROM pg_catalog.pg_database WHERE datallowconn ORDER BY 1";
-    let rows = session.query(query, &[]).await.with_context(doing)?;
-    rows.iter().map(|row| row.try_get(0).with_context(doing)).collect()
+    let rows = session.query(query, &[]).await.with_context(context)?;
+    rows.iter().map(|row| row.try_get(0).with_context(context)).collect()
 }
 
 #[cfg(test)]
@@ -197,7 +190,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn extension_is_made_anew_as_its_owner() {
+    fn extension_is_recreated_as_its_owner() {
         let outdated = Outdated {
             database: "d".into(),
             name: "postgis".into(),

@@ -1,17 +1,18 @@
-//! `verify_relink`: compares the relinked replica with the leader, file by file, before the replica may
+//! `verify_relink`: compares the relinked standby with the primary, file by file, before the standby may
 //! start.
 //!
 //! The step changes nothing. It returns its verdict as output and not as an error: a later step clones a
-//! replica that differs.
+//! standby that differs.
 
 use std::path::Path;
 
 use async_trait::async_trait;
+use pgleap_common::units::count;
 use pgleap_proto::step::{Output, VerifiedOutput, VerifyRelink, output};
-use tonic::Code;
+use tonic::Code as GrpcCode;
 
 use crate::context::Context;
-use crate::error::{Result, StepError};
+use crate::error::{Code, Result, StepError};
 use crate::peer_client;
 use crate::relink::compare::{CompareError, Tree, compare};
 use crate::relink::layout::replica_tablespace;
@@ -22,7 +23,7 @@ use crate::relink::walk::Root;
 use crate::step::{Probe, Step};
 
 /// How often a comparison is tried if its connection breaks.
-const ATTEMPTS: u32 = 5;
+const COMPARE_ATTEMPTS: u32 = 5;
 /// Files between two progress reports.
 const REPORT_EVERY: u64 = 100;
 
@@ -35,8 +36,8 @@ impl Step for VerifyRelinkStep {
         if self.0.same_checkpoint {
             return Ok(Probe::Ready);
         }
-        let why = "stopped at another checkpoint than the leader; it was not relinked";
-        Ok(Probe::Done(verdict(unequal(vec![why.to_owned()]))))
+        let why = "the standby stopped at a different checkpoint than the primary, so it was not relinked";
+        Ok(Probe::Done(step_output(unequal(vec![why.to_owned()]))))
     }
 
     async fn act(&self, _cx: &Context) -> Result<()> {
@@ -46,17 +47,12 @@ impl Step for VerifyRelinkStep {
 
     async fn verify(&self, cx: &Context) -> Result<Output> {
         let (Some(node), Some(leader)) = (&self.0.node, &self.0.leader) else {
-            return Err(StepError::new(Code::IncompatibleRequest, "verify_relink needs a node and a leader"));
+            return Err(StepError::new(Code::IncompatibleRequest, "the verify_relink request must name a node and a primary"));
         };
         let data = cx.confine(&node.data_dir)?;
         if let Some(pid) = running_in(data) {
-            return Err(StepError::new(
-                Code::RelinkDirectoryInUse,
-                format!(
-                    "a server (process {pid}) runs in {}; it can be compared only while it is stopped: stop it, then retry",
-                    data.display()
-                ),
-            ));
+            return Err(StepError::new(Code::RelinkDirectoryInUse, format!("cannot compare \"{}\" while a server is running there (process {pid})", data.display()))
+            .with_hint("Stop the server, then retry."));
         }
         let agent = Leader { host: &leader.host, agent: &self.0.leader_agent };
         for attempt in 1.. {
@@ -67,24 +63,23 @@ impl Step for VerifyRelinkStep {
                     found.equal &= wrong_links.is_empty();
                     found.differences.splice(0..0, wrong_links);
                     log_result(cx, &found);
-                    return Ok(verdict(found));
+                    return Ok(step_output(found));
                 }
                 Err(CompareError::Here(error)) => {
-                    return Err(StepError::new(Code::RelinkTransferFailed, format!("comparing: {error}")));
+                    return Err(StepError::new(Code::RelinkTransferFailed, format!("could not compare files: {error}")));
                 }
                 Err(CompareError::Leader(status)) => status,
             };
             match status.code() {
-                // Somebody has started a server on the leader meanwhile, so the comparison proves nothing any
-                // more.
-                Code::FailedPrecondition => return Ok(verdict(unequal(vec![status.message().to_owned()]))),
-                _ if is_lost(&status) && attempt < ATTEMPTS => {
-                    cx.report.log("pgleap", format!("comparing again: {}", status.message()));
+                // A server was started on the primary meanwhile, so the comparison proves nothing any more.
+                GrpcCode::FailedPrecondition => return Ok(step_output(unequal(vec![status.message().to_owned()]))),
+                _ if is_lost(&status) && attempt < COMPARE_ATTEMPTS => {
+                    cx.report.log("pgleap", format!("restarting the comparison: {}", status.message()));
                 }
-                _ => return Err(peer_client::refused(agent.host, "listing files", &status)),
+                _ => return Err(peer_client::refused(agent.host, "could not list files", &status)),
             }
         }
-        Err(StepError::new(Code::StepInterrupted, "the comparison was never made to its end"))
+        Err(StepError::new(Code::StepInterrupted, "the comparison did not complete"))
     }
 
     async fn undo(&self, _cx: &Context) -> Result<()> {
@@ -103,19 +98,19 @@ impl VerifyRelinkStep {
         let report = cx.report.clone();
         compare(manifest, trees, move |files| {
             if files.is_multiple_of(REPORT_EVERY) {
-                report.progress(files, 0, "files", "compared with the leader");
+                report.progress(files, 0, "files", "compared with the primary");
             }
         })
         .await
     }
 
-    /// The directories on this host that correspond to the leader's. Also returns tablespace links that lead
+    /// The directories on this host that correspond to the primary's. Also returns tablespace links that lead
     /// to the wrong place.
     fn trees(&self, cx: &Context, layout: &Layout) -> Result<(Vec<Tree>, Vec<String>)> {
         let (Some(seed), Some(node), Some(leader)) = (&self.0.seed, &self.0.node, &self.0.leader) else {
             return Err(StepError::new(
                 Code::IncompatibleRequest,
-                "verify_relink needs a seed, a node and a leader",
+                "the verify_relink request must name a seed, a node and a primary",
             ));
         };
         let (seed, data) = (cx.confine(&seed.data_dir)?, cx.confine(&node.data_dir)?);
@@ -132,7 +127,7 @@ impl VerifyRelinkStep {
             let location = cx.confine(&location)?;
             let link = data.join("pg_tblspc").join(space.oid.to_string());
             if !std::fs::read_link(&link).is_ok_and(|target| target == location) {
-                wrong.push(format!("{} does not lead to {}", link.display(), location.display()));
+                wrong.push(format!("\"{}\" does not point to \"{}\"", link.display(), location.display()));
             }
             trees.push(Tree {
                 root: root(tablespace_root(space.oid), location, &space.new),
@@ -144,16 +139,8 @@ impl VerifyRelinkStep {
 }
 
 fn log_result(cx: &Context, found: &VerifiedOutput) {
-    cx.report.log(
-        "pgleap",
-        format!(
-            "{} linked and {} copied files compared, {} of them by content: {}",
-            found.linked_files,
-            found.copied_files,
-            found.hashed_files,
-            if found.equal { "equal to the leader" } else { "NOT equal to the leader" }
-        ),
-    );
+    let result = if found.equal { "identical to the primary" } else { "NOT identical to the primary" };
+    cx.report.log("pgleap", format!("compared {} and {}, {} of them by content: {result}", count(found.linked_files, "linked file", "linked files"), count(found.copied_files, "copied file", "copied files"), found.hashed_files));
     for difference in &found.differences {
         cx.report.log("pgleap", difference.as_str());
     }
@@ -163,6 +150,6 @@ fn unequal(differences: Vec<String>) -> VerifiedOutput {
     VerifiedOutput { differences, ..VerifiedOutput::default() }
 }
 
-fn verdict(found: VerifiedOutput) -> Output {
+fn step_output(found: VerifiedOutput) -> Output {
     Output { kind: Some(output::Kind::Verified(found)) }
 }

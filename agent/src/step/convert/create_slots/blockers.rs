@@ -10,7 +10,7 @@ use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::sql::Session;
 
 /// The most blockers to name.
-const MOST: usize = 10;
+const MAX_BLOCKERS: usize = 10;
 
 /// One transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub(super) enum Blocker {
 
 /// The oldest of these transactions, while process `pid` creates a slot.
 pub(super) async fn read(session: &Session, pid: i32) -> Result<Vec<Blocker>> {
-    let doing = || "looking for the transactions that are waited for";
+    let context = || "could not list the transactions that block slot creation";
     // First the transaction that the slot waits for right now, then the oldest ones. Transactions that began
     // after the slot do not hold it back. The server does not show which ones these are, since it waits for
     // one transaction after the other.
@@ -41,11 +41,11 @@ pub(super) async fn read(session: &Session, pid: i32) -> Result<Vec<Blocker>> {
                left(coalesce(a.query, ''), 200), a.pid = ANY (pg_blocking_pids($1)) \
                FROM pg_stat_activity a WHERE a.backend_xid IS NOT NULL AND a.pid <> $1 \
                ORDER BY 7 DESC, age(a.backend_xid) DESC LIMIT 10";
-    let sessions = session.query(sql, &[&pid]).await.with_context(doing)?;
+    let sessions = session.query(sql, &[&pid]).await.with_context(context)?;
     let sql = "SELECT gid, database::text, owner::text, \
                extract(epoch FROM clock_timestamp() - prepared)::bigint \
                FROM pg_prepared_xacts ORDER BY age(transaction) DESC LIMIT 10";
-    let prepared = session.query(sql, &[]).await.with_context(doing)?;
+    let prepared = session.query(sql, &[]).await.with_context(context)?;
     let sessions = sessions.iter().map(|row| Blocker::Session {
         pid: row.get(0),
         database: row.get(1),
@@ -61,15 +61,15 @@ pub(super) async fn read(session: &Session, pid: i32) -> Result<Vec<Blocker>> {
         owner: row.get(2),
         age: row.get(3),
     });
-    Ok(prepared.chain(sessions).take(MOST).collect())
+    Ok(prepared.chain(sessions).take(MAX_BLOCKERS).collect())
 }
 
 impl Blocker {
-    fn words(&self) -> String {
+    fn describe(&self) -> String {
         match self {
             Blocker::Session { pid, database, user, application, age, query, waited_for } => format!(
                 "process {pid} of {user} ({application}) in \"{database}\", open for {age} s{}: {}",
-                if *waited_for { ", waited for now" } else { "" },
+                if *waited_for { ", currently blocking" } else { "" },
                 query.split_whitespace().collect::<Vec<_>>().join(" "),
             ),
             Blocker::Prepared { gid, database, owner, age } => {
@@ -86,46 +86,44 @@ impl Blocker {
     }
 }
 
-/// What the slot waits for, for the screen: the transaction that holds it back now, and how many more there are.
-pub(super) fn waits_for(wanted: &DatabaseSlot, blockers: &[Blocker]) -> Option<String> {
+/// The progress diagnostic: the transaction that currently blocks the slot, and the number of others.
+pub(super) fn waits_for(wanted: &DatabaseSlot, blockers: &[Blocker]) -> Option<StepError> {
     let waited = |blocker: &&Blocker| matches!(blocker, Blocker::Session { waited_for: true, .. });
     let first = blockers.iter().find(waited).or(blockers.first())?;
     let who = match first {
         Blocker::Session { pid, database, user, application, age, .. } => {
             format!("process {pid} of {user} ({application}) in \"{database}\", open for {age} s")
         }
-        prepared @ Blocker::Prepared { .. } => prepared.words(),
+        prepared @ Blocker::Prepared { .. } => prepared.describe(),
     };
     let more = match blockers.len() {
         1 => String::new(),
         all => format!(", and {} more", all - 1),
     };
-    Some(format!("slot {} waits for transactions older than it to end: {who}{more}", wanted.slot))
+    let message = format!("replication slot \"{}\" is waiting for older transactions to finish: {who}{more}", wanted.slot);
+    Some(StepError::new(Code::SlotWaitsForTransactions, message))
 }
 
 /// Logs which transactions the slot waits for.
 pub(super) fn log_blockers(cx: &Context, wanted: &DatabaseSlot, waited: Duration, blockers: &[Blocker]) {
     let slot = &wanted.slot;
     let seconds = waited.as_secs();
-    cx.report.log("pgleap", format!("slot {slot} waits for older transactions to end, for {seconds} s now"));
+    cx.report.log("pgleap", format!("replication slot \"{slot}\" has been waiting {seconds} s for older transactions to finish"));
     for blocker in blockers {
-        cx.report.log("pgleap", blocker.words());
+        cx.report.log("pgleap", blocker.describe());
     }
 }
 
 /// The error for a wait that took too long.
 pub(super) fn timed_out(wanted: &DatabaseSlot, timeout_ms: u64, blockers: &[Blocker]) -> StepError {
     let names: Vec<String> = blockers.iter().map(Blocker::name).collect();
-    let whom = if names.is_empty() { "older transactions".to_owned() } else { names.join(", ") };
-    StepError::new(Code::SlotCreationTimeout, format!(
-        "slot {} in database \"{}\" did not become consistent within {} s because transactions older than it are still \
-         open; no slot was left behind; end {whom} (COMMIT PREPARED or ROLLBACK PREPARED, pg_terminate_backend) or wait \
-         until they end, then retry",
-        wanted.slot,
-        wanted.database,
-        timeout_ms / 1000,
-    ))
-    .with_evidence(blockers.iter().map(Blocker::words))
+    let names = if names.is_empty() { "older transactions".to_owned() } else { names.join(", ") };
+    StepError::new(Code::SlotCreationTimeout, format!("could not create replication slot \"{}\" in database \"{}\" within {} s", wanted.slot, wanted.database, timeout_ms / 1000))
+    .with_detail("The slot cannot reach a consistent point while older transactions are open. No slot was \
+             left behind.")
+    .with_hint(format!("Finish {names} (COMMIT PREPARED, ROLLBACK PREPARED or pg_terminate_backend) or wait for \
+             them, then retry."))
+    .with_evidence(blockers.iter().map(Blocker::describe))
 }
 
 #[cfg(test)]
@@ -133,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_error_names_everybody_and_the_cure() {
+    fn diagnostics_name_the_blocking_transactions() {
         let blockers = [
             Blocker::Prepared { gid: "g1".into(), database: "app".into(), owner: "u".into(), age: 90 },
             Blocker::Session {
@@ -147,17 +145,18 @@ mod tests {
             },
         ];
         let slot = DatabaseSlot { database: "app".into(), slot: "pgleap_1_5".into(), lsn: 0 };
-        assert_eq!(
-            waits_for(&slot, &blockers).unwrap(),
-            "slot pgleap_1_5 waits for transactions older than it to end: process 42 of u (etl) in \"app\", open for 7 s, and 1 more"
-        );
+        let delay = waits_for(&slot, &blockers).unwrap();
+        assert!(delay.is(Code::SlotWaitsForTransactions), "{delay}");
+        for fact in ["pgleap_1_5", "process 42 of u (etl) in \"app\"", "7 s", "1 more"] {
+            assert!(delay.message.contains(fact), "{delay}");
+        }
         assert_eq!(waits_for(&slot, &[]), None);
         let error = timed_out(&slot, 5000, &blockers);
-        assert!(error.message.contains("within 5 s"), "{}", error.message);
-        assert!(error.message.contains("prepared transaction 'g1', process 42"), "{}", error.message);
+        assert!(error.is(Code::SlotCreationTimeout) && error.message.contains("5 s"), "{error}");
+        assert!(error.hint.contains("prepared transaction 'g1', process 42"), "{error}");
         assert_eq!(
             error.evidence[1],
-            "process 42 of u (etl) in \"app\", open for 7 s, waited for now: UPDATE t SET x = 1"
+            "process 42 of u (etl) in \"app\", open for 7 s, currently blocking: UPDATE t SET x = 1"
         );
     }
 }

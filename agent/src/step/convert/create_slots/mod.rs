@@ -1,10 +1,9 @@
-//! Creates a logical slot in every database of the old leader, after its publication. Then it writes a WAL
-//! record after all of them, so that recovery has a record before which it can stop, even if nobody else
-//! writes.
+//! Creates a logical slot in every database of the old primary, after its publication. Then it writes a WAL
+//! record after all of them, so that recovery has a record before which it can stop, even on an idle server.
 //!
 //! A slot's LSN is the end of the record that made its snapshot consistent. It equals the slot's confirmed
-//! position until somebody reads from the slot (logical.c, `DecodingContextFindStartpoint`), so the step
-//! reads it from there.
+//! position until the slot is first read (logical.c, `DecodingContextFindStartpoint`), so the step reads it
+//! from there.
 
 mod blockers;
 
@@ -27,22 +26,22 @@ use crate::wait::Wait;
 use crate::wal_guard::{self, OwnSlot};
 
 /// How often the step logs which transactions it waits for.
-const TELL: Duration = Duration::from_secs(5);
+const BLOCKER_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The name of the WAL file begins with the timeline that the server writes.
-const POSITION: &str = "SELECT pg_current_wal_flush_lsn()::text AS lsn, \
+const POSITION_QUERY: &str = "SELECT pg_current_wal_flush_lsn()::text AS lsn, \
     ('x' || substr(pg_walfile_name(pg_current_wal_flush_lsn()), 1, 8))::bit(32)::int AS timeline";
 
 /// See [`CreateSlots`].
 pub struct CreateSlotsStep(pub CreateSlots);
 
-/// What has the slot's name.
+/// The state of the slot with the requested name.
 #[derive(Debug, PartialEq, Eq)]
-enum Found {
-    Nothing,
-    /// An earlier run has created the slot, and nobody has read from it yet.
-    Whole(Lsn),
-    /// An earlier run has begun to create the slot. Its server process still waits, but the agent that
+enum SlotState {
+    Missing,
+    /// An earlier run has created the slot, and it has not been read yet.
+    Complete(Lsn),
+    /// An earlier run has started to create the slot. Its server process still waits, but the agent that
     /// started it is gone.
     Unfinished(i32),
 }
@@ -52,92 +51,89 @@ impl CreateSlotsStep {
         crate::error::required(&self.0.node, "node")
     }
 
-    /// The slots, as the guard of the disk records them.
+    /// The slots, as the WAL guard records them.
     fn own(&self) -> Vec<OwnSlot> {
         self.0.slots.iter().map(OwnSlot::from).collect()
     }
 
-    async fn leader(&self) -> Result<Session> {
+    async fn primary(&self) -> Result<Session> {
         let node = self.node()?;
         let session = sql::connect_any(node).await?;
         if sql::in_recovery(&session).await? {
-            return Err(crate::step::not_leading(node, "logical slots are made", false));
+            return Err(crate::step::not_primary(node, "create logical replication slots", false));
         }
         Ok(session)
     }
 
-    async fn found(&self, session: &Session, wanted: &DatabaseSlot) -> Result<Found> {
-        let Some(slot) = slots::find(session, &wanted.slot).await? else { return Ok(Found::Nothing) };
+    async fn slot_state(&self, session: &Session, wanted: &DatabaseSlot) -> Result<SlotState> {
+        let Some(slot) = slots::find(session, &wanted.slot).await? else { return Ok(SlotState::Missing) };
         if let Some(pid) = slot.active_pid {
             let sql = "SELECT application_name = 'pgleap' AND query LIKE '%pg_create_logical_replication_slot%' \
                        AND state = 'active' FROM pg_stat_activity WHERE pid = $1";
-            let row = session.query_opt(sql, &[&pid]).await.with_context(|| "reading pg_stat_activity")?;
+            let row = session.query_opt(sql, &[&pid]).await.with_context(|| "could not read pg_stat_activity")?;
             if row.is_some_and(|row| row.get(0)) {
-                return Ok(Found::Unfinished(pid));
+                return Ok(SlotState::Unfinished(pid));
             }
         }
-        judge(&slot, wanted, self.0.failover).map(Found::Whole).map_err(|why| {
-            StepError::new(Code::DuplicateObject, format!(
-                "replication slot {} exists already and cannot be used: {why}; drop it and retry, or cancel and start \
-                 anew, which takes other names",
-                wanted.slot
-            ))
+        reusable_lsn(&slot, wanted, self.0.failover).map(SlotState::Complete).map_err(|why| {
+            StepError::new(Code::DuplicateObject, format!("replication slot \"{}\" already exists and cannot be used", wanted.slot))
+            .with_detail(format!("{why}"))
+            .with_hint("Drop the slot and retry, or cancel the operation and start a new one, which uses \
+                     different names.")
         })
     }
 
     /// Returns the timeline and all slots with their LSNs, if every slot exists and a record follows them.
     async fn all(&self, session: &Session) -> Result<Option<SlotsOutput>> {
-        let mut whole = Vec::new();
+        let mut complete = Vec::new();
         for wanted in &self.0.slots {
-            match self.found(session, wanted).await? {
-                Found::Whole(lsn) => whole.push(DatabaseSlot { lsn: lsn.0, ..wanted.clone() }),
+            match self.slot_state(session, wanted).await? {
+                SlotState::Complete(lsn) => complete.push(DatabaseSlot { lsn: lsn.0, ..wanted.clone() }),
                 _ => return Ok(None),
             }
         }
-        let highest = Lsn(whole.iter().map(|slot| slot.lsn).max().unwrap_or(0));
-        let row = session.query_one(POSITION, &[]).await.with_context(|| "reading the WAL position")?;
+        let highest = Lsn(complete.iter().map(|slot| slot.lsn).max().unwrap_or(0));
+        let row = session.query_one(POSITION_QUERY, &[]).await.with_context(|| "could not read the WAL position")?;
         let timeline = row.get::<_, i32>("timeline").cast_unsigned();
         let flushed = sql::lsn(&row, "lsn")?;
-        Ok((flushed > highest).then_some(SlotsOutput { slots: whole, timeline }))
+        Ok((flushed > highest).then_some(SlotsOutput { slots: complete, timeline }))
     }
 
-    async fn create_all(&self, cx: &Context, leader: &Session) -> Result<()> {
+    async fn create_all(&self, cx: &Context, primary: &Session) -> Result<()> {
         let deadline = Instant::now() + Duration::from_millis(self.0.timeout_ms);
         let total = self.0.slots.len() as u64;
         for (done, wanted) in self.0.slots.iter().enumerate() {
             cx.report.progress(done as u64, total, "databases", format!("creating slot {}", wanted.slot));
-            match self.found(leader, wanted).await? {
-                Found::Whole(_) => continue,
-                Found::Unfinished(pid) => self.end_unfinished(cx, leader, wanted, pid).await?,
-                Found::Nothing => {}
+            match self.slot_state(primary, wanted).await? {
+                SlotState::Complete(_) => continue,
+                SlotState::Unfinished(pid) => self.terminate_unfinished(cx, primary, wanted, pid).await?,
+                SlotState::Missing => {}
             }
-            // The creation may have succeeded just before it was ended.
-            if self.found(leader, wanted).await? == Found::Nothing {
-                self.create(cx, leader, (done as u64, wanted), deadline).await?;
+            // The creation may have succeeded just before the backend was terminated.
+            if self.slot_state(primary, wanted).await? == SlotState::Missing {
+                self.create(cx, primary, (done as u64, wanted), deadline).await?;
             }
         }
         cx.report.progress(total, total, "databases", "");
         Ok(())
     }
 
-    async fn end_unfinished(
+    async fn terminate_unfinished(
         &self,
         cx: &Context,
-        leader: &Session,
+        primary: &Session,
         wanted: &DatabaseSlot,
         pid: i32,
     ) -> Result<()> {
         cx.report
-            .log("pgleap", format!("ending process {pid}: an earlier run's creation of {}", wanted.slot));
-        let ended = leader.execute("SELECT pg_terminate_backend($1)", &[&pid]).await;
-        ended.with_context(|| format!("ending process {pid}"))?;
+            .log("pgleap", format!("terminating process {pid}, which an earlier run started to create slot \"{}\"", wanted.slot));
+        let terminated = primary.execute("SELECT pg_terminate_backend($1)", &[&pid]).await;
+        terminated.with_context(|| format!("could not terminate process {pid}"))?;
         let wait = Wait::of(Duration::from_secs(30));
-        while slots::find(leader, &wanted.slot).await?.is_some_and(|slot| slot.active_pid == Some(pid)) {
+        while slots::find(primary, &wanted.slot).await?.is_some_and(|slot| slot.active_pid == Some(pid)) {
             if !wait.again().await {
-                return Err(StepError::new(
-                    Code::SlotInUse,
-                    format!("process {pid} does not end and holds slot {}; end it, then retry", wanted.slot),
-                ));
+                return Err(StepError::new(Code::SlotInUse, format!("replication slot \"{}\" is active for process {pid}, which did not exit", wanted.slot))
+                .with_hint("Terminate the process, then retry."));
             }
         }
         Ok(())
@@ -146,14 +142,14 @@ impl CreateSlotsStep {
     async fn create(
         &self,
         cx: &Context,
-        leader: &Session,
+        primary: &Session,
         (done, wanted): (u64, &DatabaseSlot),
         deadline: Instant,
     ) -> Result<()> {
         let session = sql::connect(self.node()?, &wanted.database).await?;
-        let left = deadline.saturating_duration_since(Instant::now());
+        let remaining = deadline.saturating_duration_since(Instant::now());
         // If this agent dies, the server itself ends the wait.
-        let guard = left.as_millis() as u64 + 10_000;
+        let guard = remaining.as_millis() as u64 + 10_000;
         let pid: i32 = {
             let row = session
                 .query_one(
@@ -161,57 +157,57 @@ impl CreateSlotsStep {
                     &[&guard.to_string()],
                 )
                 .await;
-            row.with_context(|| "preparing the creation of a slot")?.get(0)
+            row.with_context(|| "could not prepare the session that creates the slot")?.get(0)
         };
         let creation = statements::create_slot(&wanted.slot, self.0.failover);
         let create = session.query_one(&creation, &[]);
         tokio::pin!(create);
-        let mut tick = interval(TELL);
+        let mut tick = interval(BLOCKER_LOG_INTERVAL);
         tick.tick().await;
-        let begun = Instant::now();
+        let started = Instant::now();
         let row = loop {
             tokio::select! {
                 created = &mut create => break created.with_context(|| {
-                    format!("creating slot {} in database \"{}\"", wanted.slot, wanted.database)
+                    format!("could not create slot \"{}\" in database \"{}\"", wanted.slot, wanted.database)
                 })?,
                 () = tokio::time::sleep_until(deadline) => {
-                    let waited = blockers::read(leader, pid).await.unwrap_or_default();
+                    let waited = blockers::read(primary, pid).await.unwrap_or_default();
                     // The server drops a slot whose creation was cancelled (slot.c, RS_EPHEMERAL).
                     let _ = session.cancel_token().cancel_query(NoTls).await;
                     let _ = create.await;
                     return Err(blockers::timed_out(wanted, self.0.timeout_ms, &waited));
                 }
                 _ = tick.tick() => {
-                    let waited = blockers::read(leader, pid).await?;
-                    blockers::log_blockers(cx, wanted, begun.elapsed(), &waited);
+                    let waited = blockers::read(primary, pid).await?;
+                    blockers::log_blockers(cx, wanted, started.elapsed(), &waited);
                     if let Some(waits) = blockers::waits_for(wanted, &waited) {
-                        cx.report.progress(done, self.0.slots.len() as u64, "databases", waits);
+                        cx.report.delayed(done, self.0.slots.len() as u64, "databases", waits);
                     }
                 }
             }
         };
         let lsn = sql::lsn(&row, "lsn")?;
-        cx.report.log("pgleap", format!("slot {} in database \"{}\" at {lsn}", wanted.slot, wanted.database));
+        cx.report.log("pgleap", format!("created replication slot \"{}\" in database \"{}\" at {lsn}", wanted.slot, wanted.database));
         Ok(())
     }
 }
 
-/// The LSN of a slot that an earlier run created, if nobody has used the slot since.
-fn judge(slot: &Slot, wanted: &DatabaseSlot, failover: bool) -> std::result::Result<Lsn, String> {
+/// The LSN of a slot that an earlier run created, if the slot has not been used since.
+fn reusable_lsn(slot: &Slot, wanted: &DatabaseSlot, failover: bool) -> std::result::Result<Lsn, String> {
     if !slot.logical || slot.plugin != "pgoutput" || slot.temporary {
-        return Err("it is not a permanent logical slot of pgoutput".to_owned());
+        return Err("It is not a persistent logical slot that uses pgoutput.".to_owned());
     }
     if failover && !slot.failover {
-        return Err("it was made without failover, so standbys keep no copy of it".to_owned());
+        return Err("It was created without failover, so it is not synchronized to standbys.".to_owned());
     }
     if slot.database != wanted.database {
-        return Err(format!("it belongs to database \"{}\", not \"{}\"", slot.database, wanted.database));
+        return Err(format!("It belongs to database \"{}\", not \"{}\".", slot.database, wanted.database));
     }
     if let Some(pid) = slot.active_pid {
-        return Err(format!("process {pid} consumes it"));
+        return Err(format!("It is active for process {pid}."));
     }
     if slot.is_lost() || !slot.confirmed.is_valid() {
-        return Err(format!("the WAL it needs is (about to be) removed (wal_status {})", slot.wal_status));
+        return Err(format!("The WAL that it needs has been or is about to be removed (wal_status is \"{}\").", slot.wal_status));
     }
     Ok(slot.confirmed)
 }
@@ -219,55 +215,51 @@ fn judge(slot: &Slot, wanted: &DatabaseSlot, failover: bool) -> std::result::Res
 #[async_trait]
 impl Step for CreateSlotsStep {
     async fn probe(&self, cx: &Context) -> Result<Probe> {
-        let leader = self.leader().await?;
-        if let Some(slots) = self.all(&leader).await?
+        let primary = self.primary().await?;
+        if let Some(slots) = self.all(&primary).await?
             && wal_guard::remembers(cx, self.node()?, &self.own())?
         {
             return Ok(Probe::Done(Output { kind: Some(output::Kind::Slots(slots)) }));
         }
         let mut missing = 0;
         for wanted in &self.0.slots {
-            missing += usize::from(self.found(&leader, wanted).await? == Found::Nothing);
+            missing += usize::from(self.slot_state(&primary, wanted).await? == SlotState::Missing);
         }
-        slots::check_free(&leader, missing).await?;
+        slots::check_free(&primary, missing).await?;
         Ok(Probe::Ready)
     }
 
     async fn act(&self, cx: &Context) -> Result<()> {
-        let leader = self.leader().await?;
+        let primary = self.primary().await?;
         wal_guard::remember(cx, self.node()?, &self.own())?;
-        if let Err(error) = self.create_all(cx, &leader).await {
-            // An unread slot keeps WAL and old catalog rows. So none remains while the operator decides what
-            // to do.
+        if let Err(error) = self.create_all(cx, &primary).await {
+            // An unread slot retains WAL and old catalog rows, so none is left while the operation is
+            // stopped.
             for wanted in &self.0.slots {
-                if matches!(self.found(&leader, wanted).await, Ok(Found::Whole(_))) {
-                    slots::drop(&leader, &wanted.slot).await?;
-                    cx.report.log("pgleap", format!("slot {} dropped again", wanted.slot));
+                if matches!(self.slot_state(&primary, wanted).await, Ok(SlotState::Complete(_))) {
+                    slots::drop(&primary, &wanted.slot).await?;
+                    cx.report.log("pgleap", format!("dropped replication slot \"{}\" after the failure", wanted.slot));
                 }
             }
             return Err(error);
         }
-        let emit = leader.query_one(statements::END_SLOTS, &[]).await;
-        emit.with_context(|| "writing the record before which recovery can stop")?;
+        let emit = primary.query_one(statements::END_SLOTS, &[]).await;
+        emit.with_context(|| "could not write the WAL record that marks the recovery target")?;
         Ok(())
     }
 
     async fn verify(&self, _cx: &Context) -> Result<Output> {
-        let leader = self.leader().await?;
+        let primary = self.primary().await?;
         // With synchronous_commit = off the server flushes the message a moment later (wal_writer_delay).
         let wait = Wait::of(Duration::from_secs(30));
         loop {
-            if let Some(slots) = self.all(&leader).await? {
+            if let Some(slots) = self.all(&primary).await? {
                 return Ok(Output { kind: Some(output::Kind::Slots(slots)) });
             }
             if !wait.again().await {
-                return Err(StepError::new(
-                    Code::SlotDroppedDuringStep,
-                    format!(
-                        "the slots of node {} are not all there, or no WAL was flushed behind them: retry",
-                        self.node()?.name
-                    ),
-                ));
+                return Err(StepError::new(Code::SlotDroppedDuringStep, format!("could not verify the replication slots on node {}", self.node()?.name))
+                .with_detail("A slot is missing, or no WAL was flushed after the slots were created.")
+                .with_hint("Retry the operation."));
             }
         }
     }
@@ -277,21 +269,21 @@ impl Step for CreateSlotsStep {
         if crate::step::is_gone(cx, node).await? {
             return wal_guard::forget(cx, node, &self.own());
         }
-        // Also works on a former leader that is a standby since a failover: slots belong to the server,
+        // Also works on a former primary that is a standby since a failover: slots belong to the server,
         // whatever its role.
         let server = sql::connect_any(node).await?;
         for wanted in &self.0.slots {
             let Some(slot) = slots::find(&server, &wanted.slot).await? else { continue };
-            // A standby's copy disappears with the leader's slot, and cannot be dropped before.
+            // A standby's copy disappears with the primary's slot, and cannot be dropped before.
             if slot.synced && sql::in_recovery(&server).await? {
                 continue;
             }
-            // The slot belongs to somebody else, and the probe has refused it. pgleap must not drop it.
+            // The slot does not belong to pgleap, and the probe has refused it. pgleap must not drop it.
             if !slot.logical || slot.plugin != "pgoutput" || slot.database != wanted.database {
                 continue;
             }
             slots::drop(&server, &wanted.slot).await?;
-            cx.report.log("pgleap", format!("slot {} dropped", wanted.slot));
+            cx.report.log("pgleap", format!("dropped replication slot \"{}\"", wanted.slot));
         }
         wal_guard::forget(cx, node, &self.own())
     }
@@ -318,12 +310,12 @@ mod tests {
     }
 
     #[test]
-    fn only_an_untouched_slot_of_ours_is_used_again() {
+    fn only_own_unread_slot_is_reused() {
         let wanted = DatabaseSlot { database: "app".into(), slot: "pgleap_abc_5".into(), lsn: 0 };
-        assert_eq!(judge(&slot(), &wanted, true), Ok(Lsn(100)));
+        assert_eq!(reusable_lsn(&slot(), &wanted, true), Ok(Lsn(100)));
         let before_17 = Slot { failover: false, ..slot() };
-        assert_eq!(judge(&before_17, &wanted, false), Ok(Lsn(100)));
-        assert!(judge(&before_17, &wanted, true).is_err());
+        assert_eq!(reusable_lsn(&before_17, &wanted, false), Ok(Lsn(100)));
+        assert!(reusable_lsn(&before_17, &wanted, true).is_err());
         for wrong in [
             Slot { logical: false, ..slot() },
             Slot { plugin: "test_decoding".into(), ..slot() },
@@ -333,7 +325,7 @@ mod tests {
             Slot { wal_status: "unreserved".into(), ..slot() },
             Slot { confirmed: Lsn(0), ..slot() },
         ] {
-            assert!(judge(&wrong, &wanted, true).is_err(), "{wrong:?}");
+            assert!(reusable_lsn(&wrong, &wanted, true).is_err(), "{wrong:?}");
         }
     }
 }

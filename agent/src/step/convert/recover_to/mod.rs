@@ -1,5 +1,5 @@
-//! Recovers the new leader, and only this node, to exactly the target LSN, and promotes it there. The node
-//! then waits for its upgrade, and only the agent and the node's own replicas can use it.
+//! Recovers the new primary, and only this node, to exactly the target LSN, and promotes it there. The node
+//! then waits for its upgrade, and only the agent and the node's own standbys can use it.
 //!
 //! The target is the highest LSN of the logical slots. With `recovery_target_inclusive = off`, recovery stops
 //! before the first record that starts at the target or later (xlogrecovery.c, `recoveryStopsBefore`).
@@ -29,7 +29,7 @@ use crate::step::{Probe, Step};
 use crate::wait::Wait;
 
 /// The step fails if recovery makes no progress for this long.
-const SILENCE: Duration = Duration::from_secs(60);
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// See [`RecoverTo`].
 pub struct RecoverToStep(pub RecoverTo);
@@ -40,7 +40,7 @@ enum Progress {
     /// The node is a standby that has not passed the target.
     Before { running: bool },
     /// The node was promoted exactly at the target, and is on this timeline.
-    There { running: bool, timeline: u32 },
+    Promoted { running: bool, timeline: u32 },
 }
 
 impl RecoverToStep {
@@ -61,50 +61,43 @@ impl RecoverToStep {
         if target.is_valid() {
             return Ok(target);
         }
-        Err(StepError::new(
-            Code::StepInterrupted,
-            "the coordinator asked for a recovery without a target LSN; this is a defect of pgleap",
-        ))
+        Err(StepError::new(Code::StepInterrupted, "the coordinator requested recovery without a target LSN")
+        .with_detail("This is a bug in pgleap."))
     }
 
-    fn must_be_made_anew(&self, why: &str) -> Result<StepError> {
+    fn diverged(&self, why: &str) -> Result<StepError> {
         let node = self.node()?;
-        Ok(StepError::new(
-            Code::SeedDiverged,
-            format!(
-                "node {} ({}) cannot be the new leader: {why}; it must be made anew: cancel, then start again",
-                node.name, node.data_dir
-            ),
-        ))
+        Ok(StepError::new(Code::SeedDiverged, format!("node {} (\"{}\") cannot become the new primary: {why}", node.name, node.data_dir))
+        .with_hint("The node must be recreated. Cancel the operation and start a new one."))
     }
 
-    async fn place(&self) -> Result<Progress> {
+    async fn progress(&self) -> Result<Progress> {
         let node = self.node()?;
         if ctl::manager(node).state().await? != ServerState::Stopped {
             let session = sql::connect_running(node).await?;
             if sql::in_recovery(&session).await? {
                 let replayed = standby::receiver(&session).await?.replayed;
-                self.check_not_past(replayed, "it has replayed")?;
+                self.check_not_past(replayed, "it has replayed WAL")?;
                 return Ok(Progress::Before { running: true });
             }
             // Does not use the control file, which has the new timeline only after the first checkpoint since
             // the promotion.
             let sql = "SELECT pg_walfile_name(pg_current_wal_lsn())";
             let file: String =
-                session.query_one(sql, &[]).await.with_context(|| "reading the timeline")?.get(0);
+                session.query_one(sql, &[]).await.with_context(|| "could not read the timeline")?.get(0);
             let timeline = u32::from_str_radix(file.get(..8).unwrap_or_default(), 16);
-            let timeline = timeline.with_context(|| format!("timeline of WAL file {file}"))?;
+            let timeline = timeline.with_context(|| format!("could not parse the timeline in WAL file name \"{file}\""))?;
             self.check_history(timeline)?;
-            return Ok(Progress::There { running: true, timeline });
+            return Ok(Progress::Promoted { running: true, timeline });
         }
         let control = control::read(node, self.data_dir()?).await?;
         if self.data_dir()?.join("standby.signal").exists() {
-            self.check_not_past(Lsn(control.min_recovery_lsn), "its files hold changes")?;
+            self.check_not_past(Lsn(control.min_recovery_lsn), "its data files contain changes")?;
             return Ok(Progress::Before { running: false });
         }
         // PostgreSQL removes standby.signal at the promotion.
         self.check_history(control.timeline)?;
-        Ok(Progress::There { running: false, timeline: control.timeline })
+        Ok(Progress::Promoted { running: false, timeline: control.timeline })
     }
 
     fn check_not_past(&self, position: Lsn, what: &str) -> Result<()> {
@@ -112,30 +105,29 @@ impl RecoverToStep {
         if position <= target {
             return Ok(());
         }
-        let why = format!("{what} up to {position}, past {target}, where the slots begin");
-        Err(self.must_be_made_anew(&why)?)
+        let why = format!("{what} up to {position}, past the start of the slots at {target}");
+        Err(self.diverged(&why)?)
     }
 
     fn check_history(&self, timeline: u32) -> Result<history::Fork> {
-        let fork = history::read(self.data_dir()?, timeline).map_err(|e| {
-            StepError::new(Code::SeedDiverged, format!(
-                "node {} accepts writes, and how it left its upstream cannot be read ({}); it must be made anew: \
-                 cancel, then start again",
-                self.0.node.as_ref().map(|n| n.name.as_str()).unwrap_or_default(),
-                e.message
-            ))
+        let name = &self.node()?.name;
+        let fork = history::read(self.data_dir()?, timeline).map_err(|error| {
+            error
+                .context(format!("node {name} accepts writes, and its timeline history could not be read"))
+                .with_code(Code::SeedDiverged)
+                .with_hint("The node must be recreated. Cancel the operation and start a new one.")
         })?;
         match fork.check_stopped_at(self.target()?) {
             Ok(()) => Ok(fork),
-            Err(why) => Err(self.must_be_made_anew(&why)?),
+            Err(why) => Err(self.diverged(&why)?),
         }
     }
 
     /// Whether this step has started the running server, which is in recovery, with this target.
-    async fn is_bound(&self, session: &Session) -> Result<bool> {
+    async fn has_recovery_target(&self, session: &Session) -> Result<bool> {
         let sql = "SELECT current_setting('recovery_target_lsn'), current_setting('recovery_target_inclusive'), \
                    current_setting('recovery_target_action')";
-        let row = session.query_one(sql, &[]).await.with_context(|| "reading the recovery target")?;
+        let row = session.query_one(sql, &[]).await.with_context(|| "could not read the recovery target")?;
         let target = row.get::<_, &str>(0).parse::<Lsn>();
         let (inclusive, action): (&str, &str) = (row.get(1), row.get(2));
         Ok(target == Ok(self.target()?) && inclusive == "off" && action == "promote")
@@ -149,7 +141,7 @@ impl RecoverToStep {
         Ok(session
             .query_one(sql, &[])
             .await
-            .with_context(|| "reading how the new leader was started")?
+            .with_context(|| "could not read the settings of the new primary")?
             .get(0))
     }
 
@@ -167,13 +159,11 @@ impl RecoverToStep {
         let manager = ctl::manager(node);
         let mut session: Option<Session> = None;
         let (mut from, mut last) = (None, Lsn::INVALID);
-        let mut silence = Wait::of(SILENCE);
+        let mut stall = Wait::of(STALL_TIMEOUT);
         loop {
             if manager.state().await? == ServerState::Stopped {
-                return Err(StepError::new(Code::RecoveryStalled, format!(
-                    "the new leader {} ended while it recovered to {target}; its log says why, repair that and retry",
-                    node.name
-                ))
+                return Err(StepError::new(Code::RecoveryStalled, format!("the new primary {} exited during recovery to {target}", node.name))
+                .with_hint("Fix the error in the server log, then retry.")
                 .with_evidence(log.evidence(20)));
             }
             if session.as_ref().is_none_or(|session| session.is_closed()) {
@@ -185,30 +175,30 @@ impl RecoverToStep {
                 if !in_recovery {
                     return Ok(());
                 }
-                // The server may have been promoted between the two questions. The loop then simply goes
-                // round again.
+                // The server may have been promoted between the two queries. The next iteration detects that.
                 let now = standby::receiver(session).await.unwrap_or_default();
                 if now.replayed > last {
                     last = now.replayed;
-                    silence.restart();
+                    stall.restart();
                 }
                 let from = *from.get_or_insert(last);
-                cx.report.progress(last.since(from), target.since(from), "bytes", "recovering to the slots");
+                cx.report.progress(last.since(from), target.since(from), "bytes", "recovering to the target LSN");
             }
-            if !silence.again().await {
-                let why = if last >= target {
-                    "it has everything before the target, but the old leader sends no further record, before which it \
-                     could stop; let something be written there (SELECT pg_logical_emit_message(true, 'pgleap', ''))"
+            if !stall.again().await {
+                let (detail, hint) = if last >= target {
+                    (
+                        "It has replayed all WAL before the target. Recovery can stop only when the \
+                         next record arrives, and the old primary has sent none.",
+                        "Write a WAL record on the old primary, for example with SELECT \
+                         pg_logical_emit_message(true, 'pgleap', ''), then retry.",
+                    )
                 } else {
-                    "nothing arrives from its upstream; its log says why, repair that"
+                    ("No WAL arrives from its upstream server.", "Fix the error in the server log, then retry.")
                 };
-                return Err(StepError::new(
-                    Code::RecoveryStalled,
-                    format!(
-                        "the new leader {} does not get from {last} to {target}: {why}, then retry",
-                        node.name
-                    ),
-                )
+                let message = format!("recovery of the new primary {} stalled at {last}, with target {target}", node.name);
+                return Err(StepError::new(Code::RecoveryStalled, message)
+                    .with_detail(detail)
+                    .with_hint(hint)
                 .with_evidence(log.evidence(20)));
             }
         }
@@ -220,28 +210,22 @@ impl Step for RecoverToStep {
     async fn probe(&self, cx: &Context) -> Result<Probe> {
         let node = self.node()?;
         cx.confine(&node.data_dir)?;
-        match self.place().await? {
-            Progress::There { running: true, .. } if self.is_guarded().await? => {
+        match self.progress().await? {
+            Progress::Promoted { running: true, .. } if self.is_guarded().await? => {
                 Ok(Probe::Done(self.verify(cx).await?))
             }
-            // The node was promoted, but has stopped since, or somebody else has started it. It has to run
+            // The node was promoted, but has stopped since, or was started outside of pgleap. It has to run
             // with the settings of this step.
-            Progress::There { .. } => Ok(Probe::Ready),
+            Progress::Promoted { .. } => Ok(Probe::Ready),
             Progress::Before { .. } => {
                 crate::pg::settings::check_data_directory(node).await?;
                 let upstream = upstream::identify(node, self.upstream()?).await?;
                 let own = control::read(node, self.data_dir()?).await?.system_identifier;
                 if upstream.system_identifier != own {
-                    return Err(StepError::new(
-                        Code::SeedDiverged,
-                        format!(
-                            "node {} (system identifier {own}) is no standby of {} (system identifier {}); \
-                         cancel, correct the fleet file and apply it, start again",
-                            node.name,
-                            upstream::place(self.upstream()?),
-                            upstream.system_identifier
-                        ),
-                    ));
+                    return Err(StepError::new(Code::SeedDiverged, format!("node {} is not a standby of {}", node.name, upstream::place(self.upstream()?)))
+                    .with_detail(format!("Its system identifier is {own}, and that of the upstream server is {}.", upstream.system_identifier))
+                    .with_hint("Cancel the operation, correct and apply the fleet file, and start a new \
+                             operation."));
                 }
                 Ok(Probe::Ready)
             }
@@ -251,51 +235,43 @@ impl Step for RecoverToStep {
     async fn act(&self, cx: &Context) -> Result<()> {
         let node = self.node()?;
         let log = ServerLog::from_now(node);
-        let mut place = self.place().await?;
-        if place == (Progress::Before { running: true }) {
+        let mut progress = self.progress().await?;
+        if progress == (Progress::Before { running: true }) {
             let session = sql::connect_any(node).await?;
-            if !self.is_bound(&session).await? {
+            if !self.has_recovery_target(&session).await? {
                 // The server follows its upstream without a target. Stops it and checks again how far it has
                 // come.
                 drop(session);
                 ctl::manager(node).stop(StopMode::Fast).await?;
-                place = self.place().await?;
+                progress = self.progress().await?;
             }
         }
-        if matches!(place, Progress::There { running: true, .. }) && !self.is_guarded().await? {
-            cx.report.log("pgleap", "something else started the new leader: restarted without its workers");
+        if matches!(progress, Progress::Promoted { running: true, .. }) && !self.is_guarded().await? {
+            cx.report.log("pgleap", "the new primary was started outside of pgleap; restarting it without its workers");
             ctl::manager(node).stop(StopMode::Fast).await?;
-            place = self.place().await?;
+            progress = self.progress().await?;
         }
-        if matches!(place, Progress::Before { running: false } | Progress::There { running: false, .. }) {
+        if matches!(progress, Progress::Before { running: false } | Progress::Promoted { running: false, .. }) {
             self.start(cx).await?;
         }
         self.wait_until_promoted(cx, &log).await
     }
 
     async fn verify(&self, cx: &Context) -> Result<Output> {
-        let Progress::There { running: true, timeline } = self.place().await? else {
-            return Err(StepError::new(
-                Code::RecoveryStalled,
-                format!(
-                    "node {} is not promoted yet, or has stopped; its log says more, then retry",
-                    self.node()?.name
-                ),
-            ));
+        let Progress::Promoted { running: true, timeline } = self.progress().await? else {
+            return Err(StepError::new(Code::RecoveryStalled, format!("node {} has not been promoted yet or has stopped", self.node()?.name))
+            .with_hint("Check the server log, then retry."));
         };
         let fork = self.check_history(timeline)?;
         let target = self.target()?;
-        let evidence = format!(
-            "timeline {timeline} left {} at {}: {} (target {target})",
-            fork.parent, fork.switch, fork.reason
-        );
+        let evidence = format!("timeline {timeline} forked from timeline {} at {}: {} (target {target})", fork.parent, fork.switch, fork.reason);
         cx.report.log("pgleap", evidence.clone());
         let recovered = RecoveredOutput { lsn: target.0, timeline, evidence };
         Ok(Output { kind: Some(output::Kind::Recovered(recovered)) })
     }
 
-    /// A promotion cannot be undone. A node that pgleap made is removed by the undo of the step that made it.
-    /// An adopted node stays stopped, because a second writable leader must not run.
+    /// A promotion cannot be undone. A node that pgleap created is removed by the undo of the step that
+    /// created it. An adopted node stays stopped, because a second writable primary must not run.
     async fn undo(&self, cx: &Context) -> Result<()> {
         let node = self.node()?;
         settings::remove_fence(cx, node)?;
@@ -308,18 +284,15 @@ impl Step for RecoverToStep {
         if data_dir.exists() && !left_standby && !marker::made_by_operation(cx, data_dir)? {
             cx.report.log(
                 "pgleap",
-                format!(
-                    "node {} was adopted and has been promoted: it is left stopped in {}, and must be made anew before \
-                     it can follow the old cluster again",
-                    node.name, node.data_dir
-                ),
+                format!("adopted node {} was promoted and is left stopped in \"{}\"; it must be recreated \
+                     before it can be a standby of the old cluster again", node.name, node.data_dir),
             );
         }
         Ok(())
     }
 }
 
-/// The client authentication file with which this step keeps clients out of a node.
+/// The client authentication file with which this step fences a node.
 fn fence_path(cx: &Context, node: &Node) -> PathBuf {
     cx.config.state_dir.join("hba").join(format!("{}-{}.conf", cx.operation, node.name))
 }

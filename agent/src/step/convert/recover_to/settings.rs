@@ -1,5 +1,5 @@
-//! The settings with which the new leader starts: the target, and protection against everything that must not
-//! happen between its promotion and its upgrade.
+//! The settings with which the new primary starts: the target, and protection against everything that must
+//! not happen between its promotion and its upgrade.
 
 use pgleap_proto::Lsn;
 use pgleap_proto::node::{Conninfo, Node};
@@ -12,15 +12,15 @@ use crate::fence::schedulers::stem;
 use crate::pg::settings::configured;
 use crate::pg::{hba, standby};
 
-/// Libraries that start jobs as soon as a server is promoted. The old leader would not have what these jobs
+/// Libraries that start jobs as soon as a server is promoted. The old primary would not have what these jobs
 /// write here.
 const SCHEDULERS: [&str; 2] = ["pg_cron", "pg_partman_bgw"];
 
-/// Writes the client authentication file that keeps clients out. Returns `None` and logs the reason if the
+/// Writes the client authentication file that fences the node. Returns `None` and logs the reason if the
 /// node's own file cannot be narrowed.
 pub(super) async fn write_fence(cx: &Context, node: &Node) -> Result<Option<String>> {
     let original = configured(node, "hba_file").await?;
-    let text = tokio::fs::read_to_string(&original).await.with_context(|| original.clone())?;
+    let text = tokio::fs::read_to_string(&original).await.with_context(|| format!("could not read file \"{original}\""))?;
     let kept = hba::Kept { superuser: node.superuser.clone(), major: node.major, ..hba::Kept::default() };
     let text = hba::expanded(&text, hba::beside(original.as_ref()), node.major)?.text;
     let answers = memberships::of_stopped(&cx.config.state_dir, &cx.operation, node, &text)?;
@@ -31,21 +31,18 @@ pub(super) async fn write_fence(cx: &Context, node: &Node) -> Result<Option<Stri
         Err(refused) => {
             cx.report.log(
                 "pgleap",
-                format!(
-                    "{original}: {refused}. Until then clients are not kept out of node {} while it is converted: make \
-                     sure that none connects to it",
-                    node.name
-                ),
+                format!("cannot fence node {} with \"{original}\": {refused}. Make sure that no client \
+                     connects to the node during the conversion", node.name),
             );
             return Ok(None);
         }
     };
     let path = fence_path(cx, node);
     if let Some(parent) = path.parent() {
-        crate::host::durable::private_directory(parent).with_context(|| parent.display().to_string())?;
+        crate::host::durable::private_directory(parent).with_context(|| format!("could not access \"{}\"", parent.display()))?;
     }
     crate::host::durable::write(&path, fenced.as_bytes())
-        .with_context(|| format!("writing {}", path.display()))?;
+        .with_context(|| format!("could not write \"{}\"", path.display()))?;
     Ok(Some(path.to_string_lossy().into_owned()))
 }
 
@@ -55,7 +52,7 @@ pub(super) fn remove_fence(cx: &Context, node: &Node) -> Result<()> {
     if !path.exists() {
         return Ok(());
     }
-    crate::host::durable::remove(&path).with_context(|| format!("removing {}", path.display()))
+    crate::host::durable::remove(&path).with_context(|| format!("could not remove \"{}\"", path.display()))
 }
 
 /// The settings, in the order in which the server needs them.
@@ -97,7 +94,7 @@ fn fixed(major: u32, target: Lsn) -> Vec<(&'static str, &'static str)> {
         ("recovery_end_command", ""),
         // Inherited subscriptions would start to apply changes at the promotion.
         ("max_logical_replication_workers", "0"),
-        // These names belong to the old leader's standbys, so no standby would ever confirm a commit here.
+        // These names belong to the old primary's standbys, so no standby would ever confirm a commit here.
         ("synchronous_standby_names", ""),
     ];
     if major <= 15 {
@@ -111,7 +108,7 @@ fn fixed(major: u32, target: Lsn) -> Vec<(&'static str, &'static str)> {
         settings.push(("idle_replication_slot_timeout", "0"));
     }
     if major >= 19 {
-        // The replicas have to receive the shutdown checkpoint, however long that takes.
+        // The standbys have to receive the shutdown checkpoint, however long that takes.
         settings.push(("wal_sender_shutdown_timeout", "-1"));
     }
     settings

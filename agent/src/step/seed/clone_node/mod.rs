@@ -12,7 +12,7 @@ use pgleap_proto::node::{Conninfo, Node};
 use pgleap_proto::step::{CloneNode, ClonedOutput, Output, output};
 
 use self::preflight::Origin;
-use self::record::{Aside, Filled, Found, Record};
+use self::record::{Aside, Filled, CloneState, Record};
 use crate::context::Context;
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::host::jobs::JobStatus;
@@ -46,7 +46,7 @@ impl CloneNodeStep {
     }
 
     async fn origin(&self, cx: &Context) -> Result<Origin> {
-        preflight::ask(cx, self.node()?, self.upstream()?, self.0.system_identifier).await
+        preflight::inspect_upstream(cx, self.node()?, self.upstream()?, self.0.system_identifier).await
     }
 
     /// Prepares the record that is written before the first change. All its checks fail before anything was
@@ -65,13 +65,8 @@ impl CloneNodeStep {
         };
         if self.0.replace {
             if ctl::manager(node).state().await? != ServerState::Stopped {
-                return Err(StepError::new(
-                    Code::CloneDirectoryInUse,
-                    format!(
-                        "node {} runs in {}, which is to be replaced by a clone; stop it, then retry",
-                        node.name, node.data_dir
-                    ),
-                ));
+                return Err(StepError::new(Code::CloneDirectoryInUse, format!("cannot replace \"{}\" with a clone because node {} is running in it", node.data_dir, node.name))
+                .with_hint("Stop the node, then retry."));
             }
             let spaces = origin.tablespaces.iter().map(|space| &space.to);
             for path in std::iter::once(&node.data_dir).chain(spaces) {
@@ -88,7 +83,7 @@ impl CloneNodeStep {
         } else {
             record.filled = preflight::directories(cx, node, origin)?;
         }
-        preflight::check_room(node, origin)?;
+        preflight::check_disk_space(node, origin)?;
         Ok(record)
     }
 
@@ -130,24 +125,20 @@ impl CloneNodeStep {
             }
         };
         let run = cx.jobs.run_observed(JOB, &self.basebackup(origin)?, &mut observe).await;
-        run.map_err(|error| self.explained(error, total))
+        run.map_err(|error| self.detect_full_disk(error, total))
     }
 
-    fn explained(&self, error: StepError, total: u64) -> StepError {
+    fn detect_full_disk(&self, error: StepError, total: u64) -> StepError {
         let full = error.evidence.iter().any(|line| line.contains("No space left on device"));
         let Some(node) = self.0.node.as_ref().filter(|_| full) else { return error };
         let free = preflight::free_bytes(Path::new(&node.data_dir)).unwrap_or(0);
         let needed = match total {
-            0 => "more than there is".to_owned(),
-            total => format!("about {} plus the WAL written meanwhile", preflight::megabytes(total)),
+            0 => "more space than is available".to_owned(),
+            total => format!("about {} plus the WAL written during the copy", preflight::megabytes(total)),
         };
-        StepError::new(Code::CloneDiskFull, format!(
-            "the disk became full while node {} was cloned into {}: it needs {needed}, and {} are free now; make room, \
-             then retry",
-            node.name,
-            node.data_dir,
-            preflight::megabytes(free)
-        ))
+        StepError::new(Code::CloneDiskFull, format!("the disk became full while cloning node {} into \"{}\"", node.name, node.data_dir))
+        .with_detail(format!("The clone needs {needed}. Free space is {}.", preflight::megabytes(free)))
+        .with_hint("Free disk space, then retry.")
         .with_evidence(error.evidence)
     }
 
@@ -156,33 +147,22 @@ impl CloneNodeStep {
         let (node, data_dir) = (self.node()?, self.data_dir()?);
         let control = control::read(node, data_dir).await?;
         if control.system_identifier != origin.identity.system_identifier {
-            return Err(StepError::new(
-                Code::CloneMismatch,
-                format!(
-                    "the clone in {} has system identifier {}, but {} has {}: the upstream was exchanged meanwhile; \
-                 cancel, then start again",
-                    node.data_dir,
-                    control.system_identifier,
-                    upstream::place(self.upstream()?),
-                    origin.identity.system_identifier
-                ),
-            ));
+            return Err(StepError::new(Code::CloneMismatch, format!("the upstream server was replaced while it was cloned into \"{}\"", node.data_dir))
+            .with_detail(format!("The clone has system identifier {}, but {} has {}.", control.system_identifier, upstream::place(self.upstream()?), origin.identity.system_identifier))
+            .with_hint("Cancel the operation and start a new one."));
         }
         let wanted = config_file::is_wanted(cx, node)?;
-        if (node.config_file.is_empty() || wanted) && config_copy::take_up(node, &self.0.slot)? {
+        if (node.config_file.is_empty() || wanted) && config_copy::install(node, &self.0.slot)? {
             cx.report
-                .log("pgleap", "the configuration was outside the upstream's data directory: taken over");
+                .log("pgleap", "copied the configuration, which the upstream server keeps outside its data \
+                     directory");
         }
         config_copy::remove(node, None)?;
         if (node.config_file.is_empty() || wanted) && !data_dir.join("postgresql.conf").exists() {
-            return Err(StepError::new(
-                Code::CloneConfigurationMissing,
-                format!(
-                    "the clone of node {} has no postgresql.conf: its upstream keeps it elsewhere, and the agent there did not add it, as agents \
-                 of this release do; cancel, update that agent, start again",
-                    node.name
-                ),
-            ));
+            return Err(StepError::new(Code::CloneConfigurationMissing, format!("the clone of node {} has no postgresql.conf", node.name))
+            .with_detail("The upstream server keeps the file outside its data directory, and its agent did \
+                     not add a copy, as agents of this release do.")
+            .with_hint("Cancel the operation, update that agent, and start a new operation."));
         }
         if wanted {
             config_file::write(cx, node, data_dir)?;
@@ -190,16 +170,16 @@ impl CloneNodeStep {
         standby::write_identity(node)?;
         standby::write_upstream(node, self.upstream()?, &self.0.slot)?;
         if !self.0.upstream_data_dir.is_empty() {
-            for told in paths::correct(node, Path::new(&self.0.upstream_data_dir)).await? {
-                cx.report.log("pgleap", told);
+            for line in paths::correct(node, Path::new(&self.0.upstream_data_dir)).await? {
+                cx.report.log("pgleap", line);
             }
         }
-        if let Some(told) = listen::correct(node).await? {
-            cx.report.log("pgleap", told);
+        if let Some(line) = listen::correct(node).await? {
+            cx.report.log("pgleap", line);
         }
         settings::check_data_directory(node).await?;
         let paths: Vec<PathBuf> = record.filled.iter().map(|filled| filled.path.clone()).collect();
-        let doing = || "measuring the clone";
+        let context = || "could not measure the clone";
         let measured = tokio::task::spawn_blocking(move || {
             paths
                 .iter()
@@ -207,10 +187,10 @@ impl CloneNodeStep {
                 .map(|path| record::size(path))
                 .sum::<std::io::Result<u64>>()
         });
-        let bytes = measured.await.with_context(doing)?.with_context(doing)?;
-        // Comes last: the mark in the directory says that all of this is done.
+        let bytes = measured.await.with_context(context)?.with_context(context)?;
+        // Comes last: the ownership file in the directory says that all of this is done.
         Record { bytes, undoing: false, ..record.clone() }.complete(data_dir)?;
-        cx.report.log("pgleap", format!("cloned {} into {}", preflight::megabytes(bytes), node.data_dir));
+        cx.report.log("pgleap", format!("cloned {} into \"{}\"", preflight::megabytes(bytes), node.data_dir));
         Ok(())
     }
 }
@@ -228,9 +208,9 @@ impl Step for CloneNodeStep {
         let node = self.node()?;
         let data_dir = cx.confine(&node.data_dir)?;
         match record::find(cx, data_dir)? {
-            Found::Made(record) => return Ok(Probe::Done(output(true, record.bytes, true))),
-            Found::Begun(_) => return Ok(Probe::Ready),
-            Found::Nothing => {}
+            CloneState::Complete(record) => return Ok(Probe::Done(output(true, record.bytes, true))),
+            CloneState::Started(_) => return Ok(Probe::Ready),
+            CloneState::Absent => {}
         }
         if !self.0.replace && record::is_empty(data_dir)? == Some(false) {
             adopt::check(cx, node, self.upstream()?, self.0.system_identifier).await?;
@@ -245,15 +225,15 @@ impl Step for CloneNodeStep {
         let data_dir = self.data_dir()?;
         let origin = self.origin(cx).await?;
         let record = match record::find(cx, data_dir)? {
-            Found::Made(_) => return Ok(()),
-            Found::Begun(record) if record.undoing => {
+            CloneState::Complete(_) => return Ok(()),
+            CloneState::Started(record) if record.undoing => {
                 record.clear(false).await?;
                 let again = Record { undoing: false, ..record };
                 again.begin(data_dir)?;
                 again
             }
-            Found::Begun(record) => record,
-            Found::Nothing => {
+            CloneState::Started(record) => record,
+            CloneState::Absent => {
                 let record = self.plan(cx, &origin).await?;
                 record.begin(data_dir)?;
                 record
@@ -261,8 +241,8 @@ impl Step for CloneNodeStep {
         };
         record.move_aside()?;
         for aside in &record.aside {
-            let told = format!("moved {} aside to {}", aside.from.display(), aside.to.display());
-            cx.report.log("pgleap", told);
+            let line = format!("renamed \"{}\" to \"{}\"", aside.from.display(), aside.to.display());
+            cx.report.log("pgleap", line);
         }
         self.copy(cx, &record, &origin).await?;
         self.finish(cx, &record, &origin).await
@@ -271,10 +251,8 @@ impl Step for CloneNodeStep {
     async fn verify(&self, cx: &Context) -> Result<Output> {
         match self.probe(cx).await? {
             Probe::Done(output) => Ok(output),
-            other => Err(StepError::new(
-                Code::CloneDirectoryInUse,
-                format!("node {} is not whole after it was cloned: {other:?}", self.node()?.name),
-            )),
+            other => Err(StepError::new(Code::CloneDirectoryInUse, format!("the clone of node {} is incomplete", self.node()?.name))
+            .with_detail(format!("Its state is {other:?}."))),
         }
     }
 
@@ -284,18 +262,18 @@ impl Step for CloneNodeStep {
         cx.jobs.stop(JOB).await?;
         let record = match record::find(cx, data_dir)? {
             // The node was adopted, the clone never began, or it is undone already.
-            Found::Nothing => return Ok(()),
-            Found::Begun(record) | Found::Made(record) => record,
+            CloneState::Absent => return Ok(()),
+            CloneState::Started(record) | CloneState::Complete(record) => record,
         };
         let record = Record { undoing: true, ..record };
         record.begin(data_dir)?;
-        // Nobody needs the data any more, so an immediate stop is enough.
+        // The data is no longer needed, so an immediate stop is enough.
         ctl::manager(node).stop(StopMode::Immediate).await?;
         config_file::remove(cx, node)?;
         record.clear(true).await?;
         record.move_back()?;
         record.forget(data_dir)?;
-        cx.report.log("pgleap", format!("removed {}", node.data_dir));
+        cx.report.log("pgleap", format!("removed \"{}\"", node.data_dir));
         Ok(())
     }
 }

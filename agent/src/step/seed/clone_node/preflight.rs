@@ -16,7 +16,7 @@ use crate::pg::upstream::{self, Identity};
 pub(in crate::step) struct Tablespace {
     pub(in crate::step) from: String,
     pub(in crate::step) to: String,
-    /// Size in bytes; 0 if the user may not ask for it.
+    /// Size in bytes; 0 if the user lacks the privilege to read it.
     pub(in crate::step) bytes: u64,
 }
 
@@ -25,12 +25,12 @@ pub(in crate::step) struct Tablespace {
 pub(in crate::step) struct Origin {
     pub(in crate::step) identity: Identity,
     pub(in crate::step) tablespaces: Vec<Tablespace>,
-    /// Size of all databases without tablespaces, in bytes; 0 if the user may not ask for it.
+    /// Size of all databases without tablespaces, in bytes; 0 if the user lacks the privilege to read it.
     pub(in crate::step) bytes: u64,
 }
 
-/// Asks the upstream. Refuses an upstream from which this node cannot be cloned.
-pub(in crate::step) async fn ask(
+/// Queries the upstream. Fails if this node cannot be cloned from it.
+pub(in crate::step) async fn inspect_upstream(
     cx: &Context,
     node: &Node,
     upstream: &Conninfo,
@@ -39,29 +39,17 @@ pub(in crate::step) async fn ask(
     let identity = upstream::identify(node, upstream).await?;
     let place = upstream::place(upstream);
     if system_identifier != 0 && identity.system_identifier != system_identifier {
-        return Err(StepError::new(
-            Code::CloneMismatch,
-            format!(
-                "{place} has system identifier {}, but the old cluster has {system_identifier}: it is another cluster; \
-             cancel, correct the fleet file and apply it, start again",
-                identity.system_identifier
-            ),
-        ));
+        return Err(StepError::new(Code::CloneMismatch, format!("{place} belongs to a different cluster"))
+        .with_detail(format!("Its system identifier is {}, but that of the old cluster is {system_identifier}.", identity.system_identifier))
+        .with_hint("Cancel the operation, correct and apply the fleet file, and start a new operation."));
     }
     if identity.version_num / 10_000 != node.major {
-        return Err(StepError::new(
-            Code::CloneMismatch,
-            format!(
-                "{place} is PostgreSQL {}, but the binaries of node {} in {} are of major {}; cancel, correct \
-             bin_dir in the fleet file and apply it, start again",
-                identity.version_num / 10_000,
-                node.name,
-                node.bin_dir,
-                node.major
-            ),
-        ));
+        return Err(StepError::new(Code::CloneMismatch, format!("the binaries of node {} do not match the major version of {place}", node.name))
+        .with_detail(format!("The server is PostgreSQL {}, but the binaries in \"{}\" are PostgreSQL {}.", identity.version_num / 10_000, node.bin_dir, node.major))
+        .with_hint("Cancel the operation, correct bin_dir in the fleet file, apply the file, and start a \
+                 new operation."));
     }
-    // The user may have the right to replicate, but not to open a database. Less is known beforehand then.
+    // The role may be allowed to replicate but not to connect to a database. The sizes are unknown then.
     let sql = "SELECT coalesce(json_agg(json_build_array(oid::bigint, pg_tablespace_location(oid))), '[]') \
                FROM pg_tablespace WHERE spcname NOT IN ('pg_default', 'pg_global')";
     let found = upstream::query::<Vec<(u64, String)>>(node, upstream, "postgres", sql).await;
@@ -69,14 +57,14 @@ pub(in crate::step) async fn ask(
         Ok(found) => (Some(found), sizes(node, upstream).await),
         Err(error) => {
             cx.report
-                .log("pgleap", format!("tablespaces and sizes are not known beforehand: {}", error.message));
+                .log("pgleap", format!("could not determine tablespaces and sizes before cloning: {error}"));
             (None, (0, BTreeMap::new()))
         }
     };
     let tablespaces = match found {
         Some(found) => found
             .into_iter()
-            // "In place" tablespaces (with a relative path) lie within the data directory.
+            // "In place" tablespaces (with a relative path) are within the data directory.
             .filter(|(_, location)| location.starts_with('/'))
             .map(|(oid, from)| Tablespace {
                 to: mapped(node, &from),
@@ -98,13 +86,13 @@ fn mapped(node: &Node, from: &str) -> String {
     map.map_or(from, |map| map.to.as_str()).to_owned()
 }
 
-/// Bytes of all databases, and of each tablespace by oid; zeros if the user may not ask for them.
+/// Bytes of all databases, and of each tablespace by oid; zeros if the user lacks the privilege to read them.
 async fn sizes(node: &Node, upstream: &Conninfo) -> (u64, BTreeMap<u64, u64>) {
     let sql = "SELECT json_build_array((SELECT coalesce(sum(pg_database_size(oid)), 0)::bigint FROM pg_database), \
                (SELECT coalesce(json_object_agg(oid::text, pg_tablespace_size(oid)), '{}') FROM pg_tablespace \
                 WHERE spcname NOT IN ('pg_default', 'pg_global')))";
-    let answer = upstream::query::<(u64, BTreeMap<String, u64>)>(node, upstream, "postgres", sql).await;
-    let Ok((all, spaces)) = answer else { return (0, BTreeMap::new()) };
+    let reply = upstream::query::<(u64, BTreeMap<String, u64>)>(node, upstream, "postgres", sql).await;
+    let Ok((all, spaces)) = reply else { return (0, BTreeMap::new()) };
     (all, spaces.into_iter().filter_map(|(oid, bytes)| Some((oid.parse().ok()?, bytes))).collect())
 }
 
@@ -117,16 +105,10 @@ pub(in crate::step) fn directories(cx: &Context, node: &Node, origin: &Origin) -
             None => false,
             Some(true) => true,
             Some(false) => {
-                return Err(StepError::new(
-                    Code::CloneDirectoryNotEmpty,
-                    format!(
-                        "{} on host {} is not empty, so node {} cannot be cloned into it; empty it and retry, or \
-                     cancel, give another directory in the fleet file and apply it, start again",
-                        path.display(),
-                        cx.config.host,
-                        node.name
-                    ),
-                ));
+                return Err(StepError::new(Code::CloneDirectoryNotEmpty, format!("cannot clone node {} because directory \"{}\" on host {} is not empty", node.name, path.display(), cx.config.host))
+                .with_hint("Empty the directory and retry. Alternatively, cancel the operation, set \
+                         another directory in the fleet file, apply the file, and start a new \
+                         operation."));
             }
         };
         filled.push(Filled { path: path.to_owned(), existed });
@@ -135,28 +117,21 @@ pub(in crate::step) fn directories(cx: &Context, node: &Node, origin: &Origin) -
 }
 
 /// Refuses if a file system has less space than the clone needs, as far as sizes are known.
-pub(in crate::step) fn check_room(node: &Node, origin: &Origin) -> Result<()> {
+pub(in crate::step) fn check_disk_space(node: &Node, origin: &Origin) -> Result<()> {
     let mut needs: BTreeMap<u64, (PathBuf, u64)> = BTreeMap::new();
     let spaces = origin.tablespaces.iter().map(|space| (space.to.as_str(), space.bytes));
     for (path, bytes) in std::iter::once((node.data_dir.as_str(), origin.bytes)).chain(spaces) {
         let existing = nearest_existing(Path::new(path));
-        let device = std::fs::metadata(&existing).with_context(|| existing.display().to_string())?.dev();
+        let device = std::fs::metadata(&existing).with_context(|| format!("could not access \"{}\"", existing.display()))?.dev();
         needs.entry(device).or_insert_with(|| (existing, 0)).1 += bytes;
     }
     for (path, needed) in needs.into_values() {
         let free = free_bytes(&path)?;
         if free < needed {
-            return Err(StepError::new(
-                Code::CloneDiskFull,
-                format!(
-                    "the clone of node {} needs {} below {}, but only {} are free there; make room and retry, or \
-                 cancel, give another directory in the fleet file and apply it, start again",
-                    node.name,
-                    megabytes(needed),
-                    path.display(),
-                    megabytes(free)
-                ),
-            ));
+            return Err(StepError::new(Code::CloneDiskFull, format!("not enough disk space in \"{}\" to clone node {}", path.display(), node.name))
+            .with_detail(format!("The clone needs {}. Free space is {}.", megabytes(needed), megabytes(free)))
+            .with_hint("Free disk space and retry. Alternatively, cancel the operation, set another \
+                     directory in the fleet file, apply the file, and start a new operation."));
         }
     }
     Ok(())
@@ -165,7 +140,7 @@ pub(in crate::step) fn check_room(node: &Node, origin: &Origin) -> Result<()> {
 /// Free bytes for an ordinary user.
 pub(in crate::step) fn free_bytes(path: &Path) -> Result<u64> {
     let existing = nearest_existing(path);
-    let stat = nix::sys::statvfs::statvfs(&existing).with_context(|| existing.display().to_string())?;
+    let stat = nix::sys::statvfs::statvfs(&existing).with_context(|| format!("could not access \"{}\"", existing.display()))?;
     Ok(stat.blocks_available().saturating_mul(stat.fragment_size()))
 }
 
@@ -173,7 +148,7 @@ fn nearest_existing(path: &Path) -> PathBuf {
     path.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/")).to_owned()
 }
 
-/// A size in words.
+/// Formats a size in megabytes, rounded up.
 pub(in crate::step) fn megabytes(bytes: u64) -> String {
     format!("{} MB", bytes.div_ceil(1_000_000))
 }
@@ -183,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn room_is_compared_by_file_system() {
+    fn disk_space_is_checked_per_file_system() {
         let root = tempfile::tempdir().unwrap();
         let node = Node {
             name: "n1".into(),
@@ -193,15 +168,15 @@ mod tests {
         let identity =
             Identity { system_identifier: 1, timeline: 1, lsn: pgleap_proto::Lsn(1), version_num: 150_018 };
         let mut origin = Origin { identity, tablespaces: Vec::new(), bytes: 1 };
-        check_room(&node, &origin).unwrap();
+        check_disk_space(&node, &origin).unwrap();
         let to = root.path().join("t").display().to_string();
         origin.tablespaces.push(Tablespace { from: "/t".into(), to, bytes: u64::MAX / 2 });
-        let error = check_room(&node, &origin).unwrap_err().message;
-        assert!(error.contains("make room") && error.contains(" MB"), "{error}");
+        let error = check_disk_space(&node, &origin).unwrap_err();
+        assert!(error.is(Code::CloneDiskFull) && error.detail.contains(" MB"), "{error}");
     }
 
     #[test]
-    fn tablespaces_go_where_the_fleet_file_says() {
+    fn tablespaces_are_mapped_by_the_fleet_file() {
         let map = pgleap_proto::node::TablespaceMap { from: "/ts/a/".into(), to: "/new/a".into() };
         let node = Node { tablespaces: vec![map], ..Default::default() };
         assert_eq!(mapped(&node, "/ts/a"), "/new/a");

@@ -31,7 +31,7 @@ mod tests {
     }
 
     #[test]
-    fn mapping_protects_the_sign_in_the_middle() {
+    fn mapping_escapes_equals_signs() {
         assert_eq!(mapping("/a=b", "/c"), "--tablespace-mapping=/a\\=b=/c");
     }
 }

@@ -1,10 +1,10 @@
 //! The record that the agent writes before a clone begins. After a crash at any point it says what belongs to
 //! pgleap and may be removed, and what was there before.
 //!
-//! `pg_basebackup` needs an empty directory. So the record first lies beside it (`DATA_DIR.pgleap.created`),
-//! from before the first change until the clone is complete. Then the agent writes the same record as a mark
-//! into the directory, and removes the one beside it. An undo does this in the reverse order. So one of the
-//! two exists as long as there is anything of pgleap's.
+//! `pg_basebackup` needs an empty directory. So the record first is beside it (`DATA_DIR.pgleap.created`),
+//! from before the first change until the clone is complete. Then the agent writes the same record as a
+//! ownership file into the directory, and removes the one beside it. An undo does this in the reverse order.
+//! So one of the two exists as long as there is anything of pgleap's.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -41,47 +41,40 @@ pub(in crate::step) struct Record {
     pub(in crate::step) aside: Vec<Aside>,
     /// Size of the finished clone.
     pub(in crate::step) bytes: u64,
-    /// An undo has begun, so the remaining files are not a clone any more.
+    /// An undo has started, so the remaining files are not a clone any more.
     pub(in crate::step) undoing: bool,
 }
 
 /// What is known of the clone.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::step) enum Found {
+pub(in crate::step) enum CloneState {
     /// There is nothing of pgleap's.
-    Nothing,
-    /// This step has begun the clone, which may be incomplete.
-    Begun(Record),
-    /// This step has made the clone, which is complete.
-    Made(Record),
+    Absent,
+    /// This step has started the clone, which may be incomplete.
+    Started(Record),
+    /// This step has created the clone, which is complete.
+    Complete(Record),
 }
 
 /// Reads the record from both places.
-pub(in crate::step) fn find(cx: &Context, data_dir: &Path) -> Result<Found> {
+pub(in crate::step) fn find(cx: &Context, data_dir: &Path) -> Result<CloneState> {
     let marker = Marker::of(cx);
     if let Some(record) = marker::read_file::<Record>(&beside(data_dir))? {
         if record.marker == marker {
-            return Ok(Found::Begun(record));
+            return Ok(CloneState::Started(record));
         }
-        return Err(StepError::new(
-            Code::OtherOperationsDirectory,
-            format!(
-                "{} says that another operation ({}, step {}) is cloning into {}; cancel that one first; only when `pgleap status` of \
-             it says that it is over, or knows none, remove the file",
-                beside(data_dir).display(),
-                record.marker.operation,
-                record.marker.step,
-                data_dir.display()
-            ),
-        ));
+        return Err(StepError::new(Code::OtherOperationsDirectory, format!("another operation is cloning into \"{}\"", data_dir.display()))
+        .with_detail(format!("File \"{}\" names operation {}, step {}.", beside(data_dir).display(), record.marker.operation, record.marker.step))
+        .with_hint("Cancel that operation first. Remove the file only if \"pgleap status\" shows that \
+                 the operation has ended or does not exist."));
     }
-    // A mark that came with the files of the upstream or the leader belongs to another step and has another
-    // form.
+    // An ownership file that came with the files of the upstream or the primary belongs to another step and
+    // has another form.
     if marker::read(data_dir)? != Some(marker) {
-        return Ok(Found::Nothing);
+        return Ok(CloneState::Absent);
     }
     let record = marker::read_file::<Record>(&data_dir.join(marker::FILE))?;
-    Ok(record.map_or(Found::Nothing, Found::Made))
+    Ok(record.map_or(CloneState::Absent, CloneState::Complete))
 }
 
 impl Record {
@@ -89,17 +82,10 @@ impl Record {
     pub(in crate::step) fn begin(&self, data_dir: &Path) -> Result<()> {
         let path = beside(data_dir);
         if let Some(parent) = path.parent() {
-            crate::host::durable::private_directory(parent).with_context(|| parent.display().to_string())?;
+            crate::host::durable::private_directory(parent).with_context(|| format!("could not access \"{}\"", parent.display()))?;
         }
         marker::write_file(&path, self).map_err(|error| {
-            StepError::new(
-                Code::DirectoryNotPermitted,
-                format!(
-                    "{}; the agent has to be able to create files in the directory that holds {}",
-                    error.message,
-                    data_dir.display()
-                ),
-            )
+            error.with_code(Code::DirectoryNotPermitted).with_hint(format!("The agent must be able to create files in the parent directory of \"{}\".", data_dir.display()))
         })
     }
 
@@ -112,7 +98,7 @@ impl Record {
     /// Removes the record beside the directory.
     pub(in crate::step) fn forget(&self, data_dir: &Path) -> Result<()> {
         let path = beside(data_dir);
-        crate::host::durable::remove(&path).with_context(|| format!("removing {}", path.display()))
+        crate::host::durable::remove(&path).with_context(|| format!("could not remove \"{}\"", path.display()))
     }
 
     /// Empties every directory that the clone fills. With `remove`, removes those that did not exist before.
@@ -126,8 +112,8 @@ impl Record {
             }
             let path = filled.path.clone();
             let cleared = tokio::task::spawn_blocking(move || clear(&filled, remove)).await;
-            let doing = || format!("removing what was cloned into {}", path.display());
-            cleared.with_context(doing)?.with_context(doing)?;
+            let context = || format!("could not remove the clone in \"{}\"", path.display());
+            cleared.with_context(context)?.with_context(context)?;
         }
         Ok(())
     }
@@ -143,7 +129,7 @@ impl Record {
     }
 }
 
-/// Where the record lies while the clone fills the directory.
+/// The path of the record while the clone fills the directory.
 pub(in crate::step) fn beside(data_dir: &Path) -> PathBuf {
     suffixed(data_dir, ".pgleap.created")
 }
@@ -161,7 +147,7 @@ pub(in crate::step) fn is_empty(directory: &Path) -> Result<Option<bool>> {
     match fs::read_dir(directory) {
         Ok(mut entries) => Ok(Some(entries.next().is_none())),
         Err(e) if e.kind() == ErrorKind::NotFound => Ok(None),
-        Err(e) => Err(e).with_context(|| directory.display().to_string()),
+        Err(e) => Err(e).with_context(|| format!("could not access \"{}\"", directory.display())),
     }
 }
 
@@ -201,13 +187,13 @@ fn clear(filled: &Filled, remove: bool) -> io::Result<()> {
 
 /// Renames a directory unless that was done already. The new name is on the disk when this function returns.
 fn rename(from: &Path, to: &Path) -> Result<()> {
-    let doing = || format!("renaming {} to {}", from.display(), to.display());
+    let context = || format!("could not rename \"{}\" to \"{}\"", from.display(), to.display());
     if to.symlink_metadata().is_ok() || from.symlink_metadata().is_err() {
         return Ok(());
     }
-    fs::rename(from, to).with_context(doing)?;
+    fs::rename(from, to).with_context(context)?;
     match to.parent() {
-        Some(parent) => fs::File::open(parent).and_then(|file| file.sync_all()).with_context(doing),
+        Some(parent) => fs::File::open(parent).and_then(|file| file.sync_all()).with_context(context),
         None => Ok(()),
     }
 }
@@ -217,13 +203,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_record_lies_beside_whatever_slash_the_path_ends_with() {
+    fn record_path_ignores_trailing_slash() {
         assert_eq!(beside(Path::new("/data/n1/")), Path::new("/data/n1.pgleap.created"));
         assert_eq!(suffixed(Path::new("/data/n1"), ".failed_1_2"), Path::new("/data/n1.failed_1_2"));
     }
 
     #[tokio::test]
-    async fn clearing_leaves_what_was_there_before_and_nothing_else() {
+    async fn clear_keeps_only_preexisting_directories() {
         let root = tempfile::tempdir().unwrap();
         let (found, made) = (root.path().join("found"), root.path().join("made"));
         for directory in [&found, &made] {
@@ -269,7 +255,7 @@ mod tests {
         record.clear(true).await.unwrap();
         record.move_back().unwrap();
         record.clear(true).await.unwrap();
-        assert!(from.join("theirs").exists(), "an undo that was cut off after it had moved things back");
+        assert!(from.join("theirs").exists(), "an undo that was interrupted after it had moved the directories back");
     }
 
     #[test]
@@ -288,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_reads_as_a_mark() {
+    fn record_parses_as_ownership_file() {
         let record = Record {
             marker: Marker { operation: "o".into(), step: "s".into() },
             filled: Vec::new(),

@@ -47,23 +47,17 @@ WHERE p.partstrat = 'r' AND (
 ORDER BY 1";
 
 /// The indexes that a rebuild corrects, quoted and qualified.
-///
-/// # Errors
-/// When the server does not answer.
 pub(super) async fn of(session: &Session, collations: &[u32]) -> Result<Vec<String>> {
     names(session, INDEXES, collations).await
 }
 
 /// The partitioned tables that a rebuild does not correct, quoted and qualified.
-///
-/// # Errors
-/// When the server does not answer.
 pub(super) async fn partitioned(session: &Session, collations: &[u32]) -> Result<Vec<String>> {
     names(session, PARTITIONED, collations).await
 }
 
 async fn names(session: &Session, sql: &str, collations: &[u32]) -> Result<Vec<String>> {
     let rows = session.query(&format!("{ORDERED}{sql}"), &[&collations]).await;
-    let rows = rows.with_context(|| "looking for what depends on collations")?;
+    let rows = rows.with_context(|| "could not list the objects that depend on collations")?;
     Ok(rows.iter().map(|row| row.get(0)).collect())
 }

@@ -2,13 +2,13 @@
 //! the files come from. Only then does it record the versions of this host.
 //!
 //! The files come from the old cluster unchanged, physically and through `pg_upgrade --link`. If another
-//! glibc or ICU has sorted an index, searches miss rows and duplicates get in. The catalogs on this host do
-//! not tell everything. `initdb` of the new major records the versions of *this* host for system collations,
-//! and before 15 a database has no recorded version. So the coordinator has asked the old leader for its
+//! glibc or ICU has sorted an index, searches miss rows and duplicates get in. The catalogs on this host are
+//! not sufficient. `initdb` of the new major records the versions of *this* host for system collations, and
+//! before 15 a database has no recorded version. So the coordinator has queried the old primary for its
 //! recorded and its actual versions.
 //!
-//! Nobody writes here yet: the subscriptions come later, and clients are kept out. So a plain REINDEX
-//! disturbs nobody. If the step is cut off, it does everything again, because it records the versions last.
+//! Nothing writes here yet: the subscriptions come later, and the node is fenced. So a plain REINDEX blocks
+//! no client. If the step is interrupted, it does everything again, because it records the versions last.
 
 mod indexes;
 
@@ -16,6 +16,7 @@ use std::path::PathBuf;
 
 use async_trait::async_trait;
 use futures::{StreamExt, TryStreamExt};
+use pgleap_common::units::count;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{CollationsOutput, Output, RefreshCollations, output};
 use serde::{Deserialize, Serialize};
@@ -28,11 +29,11 @@ use crate::pg::marker::{self, Marker};
 use crate::pg::sql::{self, Session, ident};
 use crate::step::{Probe, Step};
 
-/// A file in the data directory which says that this step has dealt with the old leader's versions. No
-/// catalog can tell that.
+/// A file in the data directory which says that this step has dealt with the old primary's versions. No
+/// catalog records that.
 const RECORD: &str = "pgleap.collations";
 
-/// The step that the module describes.
+/// See [`RefreshCollations`].
 pub struct RefreshCollationsStep(pub RefreshCollations);
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -55,14 +56,14 @@ impl Affected {
         self.collations.iter().map(|(collation, _)| collation.oid).collect()
     }
 
-    /// Describes only the collations in use: a server knows hundreds by which nobody sorts.
-    fn words(&self) -> impl Iterator<Item = String> + '_ {
+    /// Describes only the collations in use: a server knows hundreds that are unused.
+    fn describe(&self) -> impl Iterator<Item = String> + '_ {
         self.collations.iter().filter(|(collation, _)| collation.used).map(|(collation, passed)| {
             let what = match collation.oid {
                 DEFAULT => "the default collation".to_owned(),
                 _ => format!("collation {}.{}", collation.schema, collation.name),
             };
-            format!("{what} of database \"{}\": {passed} became {}", self.database, collation.actual)
+            format!("{what} of database \"{}\": version changed from {passed} to {}", self.database, collation.actual)
         })
     }
 }
@@ -90,19 +91,16 @@ impl Step for RefreshCollationsStep {
         let mut done = settled.unwrap_or_default();
         let mut stale: Vec<(String, String)> = Vec::new();
         for one in &affected {
-            one.words().for_each(|line| cx.report.log("pgleap", line));
-            done.changed.extend(one.words());
+            one.describe().for_each(|line| cx.report.log("pgleap", line));
+            done.changed.extend(one.describe());
             let session = sql::connect(node, &one.database).await?;
             let found = indexes::of(&session, &one.oids()).await?;
             stale.extend(found.into_iter().map(|index| (one.database.clone(), index)));
             for table in indexes::partitioned(&session, &one.oids()).await? {
-                let told = format!(
-                    "{table} in database \"{}\" is partitioned by ranges that sort otherwise now: see that each row lies in its \
-                     partition",
-                    one.database
-                );
-                cx.report.log("pgleap", told.clone());
-                done.left.push(told);
+                let warning = format!("table {table} in database \"{}\" is range-partitioned, and the sort order has \
+                     changed; verify that every row is in the correct partition", one.database);
+                cx.report.log("pgleap", warning.clone());
+                done.left.push(warning);
             }
         }
         self.rebuild(cx, &stale).await?;
@@ -116,13 +114,13 @@ impl Step for RefreshCollationsStep {
                 .await?
                 .batch_execute(&statement)
                 .await
-                .with_context(|| statement.clone())?;
+                .with_context(|| format!("could not execute {statement}"))?;
         }
         done.changed.sort();
         done.changed.dedup();
         cx.report.log(
             "pgleap",
-            format!("{} indexes rebuilt because of {} collations", stale.len(), done.changed.len()),
+            format!("rebuilt {} because of {}", count(stale.len(), "index", "indexes"), count(done.changed.len(), "changed collation", "changed collations")),
         );
         marker::write_file(&self.record()?, &Record { marker: Marker::of(cx), done })
     }
@@ -130,13 +128,9 @@ impl Step for RefreshCollationsStep {
     async fn verify(&self, cx: &Context) -> Result<Output> {
         match self.probe(cx).await? {
             Probe::Done(output) => Ok(output),
-            other => Err(StepError::new(
-                Code::ReindexFailed,
-                format!(
-                    "collations of node {} still have other versions than its host ({other:?}): retry",
-                    self.node()?.name
-                ),
-            )),
+            other => Err(StepError::new(Code::ReindexFailed, format!("the collation versions recorded on node {} still differ from those of its host", self.node()?.name))
+            .with_detail(format!("The state of the step is {other:?}."))
+            .with_hint("Retry the operation.")),
         }
     }
 
@@ -155,14 +149,14 @@ impl RefreshCollationsStep {
         Ok(PathBuf::from(&self.node()?.data_dir).join(RECORD))
     }
 
-    /// What this operation did about the old leader's versions; `None` if it has not come so far.
+    /// What this operation did about the old primary's versions; `None` if it has not come so far.
     fn settled(&self, cx: &Context) -> Result<Option<CollationsOutput>> {
         let record = marker::read_file::<Record>(&self.record()?)?;
         Ok(record.filter(|record| record.marker == Marker::of(cx)).map(|record| record.done))
     }
 
     /// Databases in which a collation's version differs from the one recorded here. With `old`, also compares
-    /// with the old leader's versions.
+    /// with the old primary's versions.
     async fn affected(&self, old: bool) -> Result<Vec<Affected>> {
         let node = self.node()?;
         let session = sql::connect_any(node).await?;
@@ -170,15 +164,15 @@ impl RefreshCollationsStep {
         let rows = session
             .query(names, &[])
             .await
-            .with_context(|| format!("reading the databases of node {}", node.name))?;
+            .with_context(|| format!("could not read the databases of node {}", node.name))?;
         let mut all = Vec::new();
         for row in rows {
             let database: String = row.get(0);
             let session = sql::connect(node, &database).await?;
             let found = collations::read(&session).await?;
             let passed = |collation: Collation| {
-                let elsewhere = if old { self.elsewhere(&database, &collation) } else { Vec::new() };
-                collation.passed(&elsewhere).map(|passed| (collation, passed))
+                let old_versions = if old { self.old_versions(&database, &collation) } else { Vec::new() };
+                collation.passed(&old_versions).map(|passed| (collation, passed))
             };
             let collations: Vec<_> = found.into_iter().filter_map(passed).collect();
             if !collations.is_empty() {
@@ -188,8 +182,8 @@ impl RefreshCollationsStep {
         Ok(all)
     }
 
-    /// The versions of the same collation on the old leader.
-    fn elsewhere(&self, database: &str, here: &Collation) -> Vec<&str> {
+    /// The versions of the same collation on the old primary.
+    fn old_versions(&self, database: &str, here: &Collation) -> Vec<&str> {
         let databases = self.0.old.iter().filter(|old| old.database == database);
         let same = databases
             .flat_map(|old| &old.collations)
@@ -215,18 +209,14 @@ impl RefreshCollationsStep {
 
     async fn reindex(&self, database: &str, index: &str) -> Result<()> {
         let node = self.node()?;
-        let session = writing(node, database).await?;
+        let session = connect_durable(node, database).await?;
         let rebuilt = session.batch_execute(&format!("REINDEX INDEX {index}")).await;
-        rebuilt.with_context(|| format!("rebuilding index {index} in database \"{database}\" of node {}", node.name)).map_err(
-            |error| {
-                StepError::new(Code::ReindexFailed, format!(
-                    "{}; free what it lacks (space, memory) and retry; if rows are duplicates, they are so on the old cluster, too: \
-                     cancel, remove them there (without its index: SET enable_indexscan = off), start again",
-                    error.message
-                ))
-                .with_evidence(error.evidence)
-            },
-        )
+        let context = || format!("could not rebuild index {index} in database \"{database}\" on node {}", node.name);
+        rebuilt.with_context(context).map_err(|error| {
+            error.with_code(Code::ReindexFailed).with_hint("If disk space or memory ran out, free some and retry. Duplicate rows also exist on \
+                 the old cluster: cancel the operation, remove them there without using the index \
+                 (SET enable_indexscan = off), and start a new operation.")
+        })
     }
 
     /// Only an existing recorded version can be replaced (collationcmds.c, AlterCollation).
@@ -236,10 +226,10 @@ impl RefreshCollationsStep {
         let statements: Vec<String> = old
             .map(|c| format!("ALTER COLLATION {}.{} REFRESH VERSION", ident(&c.schema), ident(&c.name)))
             .collect();
-        let session = writing(self.node()?, &affected.database).await?;
+        let session = connect_durable(self.node()?, &affected.database).await?;
         let recorded = session.batch_execute(&statements.join("; ")).await;
         recorded
-            .with_context(|| format!("recording collation versions in database \"{}\"", affected.database))
+            .with_context(|| format!("could not record collation versions in database \"{}\"", affected.database))
     }
 
     /// Databases whose own recorded version is not that of this host. Includes databases that accept no
@@ -253,18 +243,18 @@ impl RefreshCollationsStep {
         let sql = "SELECT datname::text FROM pg_database \
                    WHERE datcollversion <> pg_database_collation_actual_version(oid) ORDER BY 1";
         let rows = sql::connect_any(node).await?.query(sql, &[]).await;
-        let rows = rows.with_context(|| format!("reading the collation versions of node {}", node.name))?;
+        let rows = rows.with_context(|| format!("could not read the collation versions of node {}", node.name))?;
         Ok(rows.iter().map(|row| row.get(0)).collect())
     }
 }
 
 /// A session whose commits are on the disk when the server answers, because the record follows them. They
 /// wait for no standby.
-async fn writing(node: &Node, database: &str) -> Result<Session> {
+async fn connect_durable(node: &Node, database: &str) -> Result<Session> {
     let session = sql::connect(node, database).await?;
     session
         .batch_execute("SET synchronous_commit = local")
         .await
-        .with_context(|| "setting synchronous_commit")?;
+        .with_context(|| "could not set synchronous_commit")?;
     Ok(session)
 }
