@@ -1,4 +1,5 @@
-//! RefreshCollations on a real PostgreSQL 18: what sorts otherwise is rebuilt, and nothing else; versions are recorded last.
+//! RefreshCollations on a real PostgreSQL 18: only affected indexes are rebuilt, and versions are recorded
+//! last.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test")]
 
 mod fake;
@@ -10,7 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use pgleap_agent::context::Context;
-use pgleap_agent::error::Result;
+use pgleap_agent::error::{Code, Result};
 use pgleap_agent::host::jobs::Jobs;
 use pgleap_agent::reporting::report::Reporter;
 use pgleap_agent::step::upgrade::refresh_collations::RefreshCollationsStep;
@@ -20,7 +21,7 @@ use pgleap_proto::step::output::Kind;
 use pgleap_proto::step::{CollationVersion, CollationsOutput, DatabaseCollations, RefreshCollations};
 use postgres::{Cluster, binaries};
 
-/// Indexes whose names say which order they hang on.
+/// Indexes that are named after the collation on which they depend.
 const SCHEMA: &str = r#"
 CREATE TABLE t (en text COLLATE "en-x-icu", de text COLLATE "de-x-icu", c text, n int);
 INSERT INTO t SELECT md5(g::text), md5(g::text), md5(g::text), g FROM generate_series(1, 500) g;
@@ -121,7 +122,7 @@ impl World {
         text.lines().map(|line| line.split_once('\t').unwrap()).map(|(n, f)| (n.into(), f.into())).collect()
     }
 
-    /// Names of the indexes whose rows lie elsewhere than they did.
+    /// Names of the indexes whose files have changed.
     fn rebuilt(&self, before: &BTreeMap<String, String>) -> BTreeSet<String> {
         self.files().into_iter().filter(|(name, file)| before[name] != *file).map(|(name, _)| name).collect()
     }
@@ -180,26 +181,27 @@ async fn only_indexes_with_changed_collation_are_rebuilt() {
     assert_eq!(found.rebuilt, of_en.len() as u64);
     assert_eq!(found.changed.len(), 2, "{found:?}");
     assert!(
-        found.changed[0].starts_with("collation pg_catalog.en-x-icu of database \"app\": 1.2 became "),
+        found.changed[0].starts_with("collation pg_catalog.en-x-icu of database \"app\": version changed from 1.2 to "),
         "{found:?}"
     );
     assert!(
-        found.changed[1].starts_with("the default collation of database \"it's\": 1.2 became "),
+        found.changed[1].starts_with("the default collation of database \"it's\": version changed from 1.2 to "),
         "{found:?}"
     );
     assert_eq!(found.left.len(), 1, "{found:?}");
     assert!(
-        found.left[0].starts_with("public.parts in database \"app\" is partitioned by ranges"),
+        found.left[0].contains("public.parts in database \"app\""),
         "{found:?}"
     );
-    assert_eq!(world.unrecorded(), "", "also of the database that nobody may connect to");
+    assert_eq!(world.unrecorded(), "", "also of the database that allows no connections");
 
     let before = world.files();
     assert_eq!(world.run(Vec::new()).await.unwrap(), (false, found), "done once");
     assert_eq!(world.rebuilt(&before), BTreeSet::new());
 }
 
-/// As after pg_upgrade: the catalogs have the versions of this host, and the indexes are sorted by those of another.
+/// As after pg_upgrade: the catalogs have the versions of this host, and the indexes are sorted by those of
+/// another.
 #[tokio::test(flavor = "multi_thread")]
 async fn collation_versions_of_old_leader_decide_after_pg_upgrade() {
     let world = World::new();
@@ -242,10 +244,10 @@ async fn collation_versions_are_recorded_after_last_index_rebuild() {
     );
     let error = world.run(Vec::new()).await.unwrap_err();
     assert!(
-        error.message.contains("rebuilding index public.en_function in database \"app\" of node n1"),
+        error.is(Code::ReindexFailed) && error.message.contains("public.en_function in database \"app\""),
         "{error}"
     );
-    assert!(error.message.contains("broken") && error.message.contains("retry"), "{error}");
+    assert!(error.message.contains("n1") && error.message.contains("broken"), "{error}");
     assert_eq!(world.recorded(), "1.2", "so that it is found again");
 
     sql(
@@ -257,7 +259,7 @@ async fn collation_versions_are_recorded_after_last_index_rebuild() {
     assert_eq!(
         world.rebuilt(&before).len(),
         10,
-        "what was rebuilt before is rebuilt again: nobody knows of it"
+        "an interrupted run records nothing, so its indexes are rebuilt again"
     );
     assert_eq!(world.unrecorded(), "");
 }

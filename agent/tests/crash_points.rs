@@ -1,7 +1,7 @@
-//! The agent ended at every point of a step, done and undone: the next start finds the truth, nothing is done twice, and a
-//! long program is joined and never run twice at once.
+//! Kills the agent at every point of a step and of its undo. The next agent finds the actual state, repeats
+//! nothing, and joins a long-running program instead of starting a second one.
 //!
-//! The agent is a process: this test binary started again, with the agent's own server and runner and steps whose world is a
+//! The agent is this test binary, started again with the real server and runner and with steps that work on a
 //! directory.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "helpers of tests may fail them")]
 
@@ -40,7 +40,7 @@ const AGENT: &str = env!("CARGO_BIN_EXE_pgleap-agent");
 /// Names the state directory of the agent that this binary is to be.
 const HELPER: &str = "PGLEAP_TEST_CRASH_HELPER";
 
-/// A step whose world is files: `half` after the first part of its work, `whole` after the second.
+/// A step that creates files: `half` after the first part of its work, `whole` after the second.
 struct Filed;
 
 fn note(cx: &Context, what: &str) -> Result<()> {
@@ -71,7 +71,7 @@ impl Step for Filed {
             );
             cx.jobs.run("program", &Program::new("/bin/sh").args(["-c", &script])).await?;
         } else {
-            // Where it can be cut off.
+            // Where it can be interrupted.
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         fs::write(file(cx, "whole"), "").with_context(|| "whole")
@@ -149,7 +149,7 @@ impl World {
         agent.wait().unwrap();
     }
 
-    /// It ends by itself, at a failpoint.
+    /// Waits until the agent exits at a failpoint.
     async fn dies(&mut self) {
         let mut agent = self.agent.take().unwrap();
         until("the agent dies", || agent.try_wait().unwrap().is_some()).await;
@@ -163,7 +163,7 @@ impl World {
         fs::remove_file(self.path("failpoints").join(format!("{failpoint}@{step}.hold"))).unwrap();
     }
 
-    /// How it ended; none when the agent broke off.
+    /// The outcome. `None` if the agent exited first.
     async fn ask(&self, request: StepRequest) -> Option<Outcome> {
         let identity = self.authority.issue(&self.path("coordinator"), Role::Coordinator, "c1");
         let address = fs::read_to_string(self.path("address")).unwrap();
@@ -202,8 +202,8 @@ fn already(outcome: Option<Outcome>) -> bool {
     done.already
 }
 
-/// What each point leaves: calls until the agent died, then those of the next start, and whether that found it done.
-/// The coordinator repeats its call under the same fence; the next leader's is newer.
+/// What each point leaves: calls until the agent died, then those of the next start, and whether that found
+/// it done. The coordinator repeats its call under the same fence; the next primary's is newer.
 #[tokio::test]
 async fn step_survives_agent_crash_at_every_point_and_acts_once() {
     type Calls = &'static [&'static str];
@@ -264,14 +264,14 @@ async fn undo_survives_agent_crash_at_every_point() {
         for left in ["half", "whole"] {
             assert!(!world.path(&format!("{step}.{left}")).exists(), "{step}: {left}");
         }
-        // The do that it took back is of the past.
+        // The request that was undone is stale.
         assert!(world.ask(request(&step, 1, 1, Verb::Do)).await.is_none(), "{step}");
         world.kill();
     }
 }
 
-/// SIGKILL while the program runs, at the moment when it has just been started, and several times in a row; each new start
-/// has a newer fence, as the next leader's has.
+/// SIGKILL while the program runs, at the moment when it has just been started, and several times in a row;
+/// each new start has a newer fence, as the next primary's has.
 #[tokio::test]
 async fn long_program_survives_agent_crashes_and_runs_once() {
     let mut world = World::new();

@@ -1,10 +1,11 @@
-//! Making nodes: with tablespaces, cut off in the middle, adopted, replaced, taken back.
+//! Cloning nodes: with tablespaces, interrupted, adopted, replaced and undone.
 
 use std::fs;
 use std::path::Path;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use pgleap_agent::error::{Code, StepError};
 use pgleap_agent::host::jobs::JobStatus;
 use pgleap_agent::step::{Probe, of};
 use pgleap_proto::node::{Node, TablespaceMap};
@@ -15,15 +16,15 @@ use crate::exact::{clone, halt, physical_slot, standby};
 use crate::on_servers;
 use crate::servers::Servers;
 
-async fn cloned(servers: &Servers, step: &CloneNode) -> Result<ClonedOutput, String> {
-    let output = servers.step("clone", Kind::CloneNode(step.clone())).await.map_err(|e| e.message)?;
+async fn cloned(servers: &Servers, step: &CloneNode) -> Result<ClonedOutput, StepError> {
+    let output = servers.step("clone", Kind::CloneNode(step.clone())).await?;
     match output.kind {
         Some(output::Kind::Cloned(cloned)) => Ok(cloned),
         other => panic!("{other:?}"),
     }
 }
 
-/// An old leader with a tablespace and some megabytes, and a slot for one standby.
+/// An old primary with a tablespace and some megabytes, and a slot for one standby.
 async fn prepared(servers: &Servers) -> (Node, u64) {
     let old = servers.old_leader("o1");
     let space = servers.path("ts=1");
@@ -71,20 +72,20 @@ fn clone_of_node_survives_crashes_and_undo_removes_it() {
         fs::create_dir(&space).unwrap();
         let step = clone(&node, &old, "s1", identifier);
 
-        // What is wrong is refused before anything is changed.
+        // Invalid requests fail before anything is changed.
         let wrong = CloneNode { system_identifier: 1, ..step.clone() };
-        assert!(cloned(servers, &wrong).await.unwrap_err().contains("another cluster"));
+        assert!(cloned(servers, &wrong).await.unwrap_err().is(Code::CloneMismatch));
         fs::write(space.join("theirs"), "").unwrap();
         let error = cloned(servers, &step).await.unwrap_err();
-        assert!(error.contains("n1-ts=1 on host here is not empty"), "{error}");
+        assert!(error.is(Code::CloneDirectoryNotEmpty) && error.message.contains("n1-ts=1"), "{error}");
         fs::remove_file(space.join("theirs")).unwrap();
         let outside = Node { data_dir: "/var/tmp/pgleap-none".into(), ..node.clone() };
         let error = cloned(servers, &clone(&outside, &old, "s1", identifier)).await.unwrap_err();
-        assert!(error.contains("outside the directories"), "{error}");
+        assert!(error.is(Code::DirectoryNotPermitted) && error.message.contains("pgleap-none"), "{error}");
         let elsewhere = Node { config_file: "/nonexistent/postgresql.conf".into(), ..node.clone() };
         let error = cloned(servers, &clone(&elsewhere, &old, "s1", identifier)).await.unwrap_err();
         assert!(
-            error.contains("/nonexistent/postgresql.conf on host here lies outside the directories"),
+            error.is(Code::DirectoryNotPermitted) && error.message.contains("/nonexistent/postgresql.conf"),
             "{error}"
         );
         assert_eq!((count(&data_dir), count(&space)), (None, Some(0)));
@@ -95,7 +96,7 @@ fn clone_of_node_survives_crashes_and_undo_removes_it() {
         {
             let first = of(action.clone()).unwrap();
             tokio::select! {
-                _ = first.act(&cx) => panic!("it ended before it could be cut off"),
+                _ = first.act(&cx) => panic!("it finished before it could be interrupted"),
                 () = async {
                     while cx.jobs.status("pg_basebackup").unwrap() != JobStatus::Running {
                         tokio::time::sleep(std::time::Duration::from_millis(1)).await;
@@ -110,16 +111,16 @@ fn clone_of_node_survives_crashes_and_undo_removes_it() {
         assert_eq!(servers.ask(&node, "postgres", rows).await, "100000");
         assert_eq!(servers.ask(&node, "postgres", "SELECT current_setting('cluster_name')").await, "n1");
 
-        // Taken back while it runs; the directory that was found is left, empty.
+        // Undone while it runs: the preexisting directory remains, empty.
         servers.undo("clone", Kind::CloneNode(step.clone())).await;
         assert_eq!((count(&data_dir), count(&space)), (None, Some(0)));
         assert!(!servers.path("n1.pgleap.created").exists());
 
-        // pg_basebackup is killed, and the agent too: what it left is ours, and is made anew.
+        // pg_basebackup and the agent are killed: the partial copy belongs to pgleap and is recreated.
         {
             let first = of(action).unwrap();
             tokio::select! {
-                _ = first.act(&cx) => panic!("it ended before it could be cut off"),
+                _ = first.act(&cx) => panic!("it finished before it could be interrupted"),
                 () = async {
                     while !data_dir.join("base").exists() {
                         tokio::time::sleep(std::time::Duration::from_millis(1)).await;
@@ -136,7 +137,7 @@ fn clone_of_node_survives_crashes_and_undo_removes_it() {
         servers.step("start", standby(&node, &old, "s1", 0)).await.unwrap();
         assert_eq!(servers.ask(&node, "postgres", rows).await, "100000");
 
-        // A standby that is there is adopted, running or stopped, by an operation that did not make it.
+        // An existing standby, running or stopped, is adopted by an operation that did not create it.
         fs::remove_file(data_dir.join("pgleap.created")).unwrap();
         assert!(!cloned(servers, &step).await.unwrap().created);
         let conf = fs::read(data_dir.join("postgresql.auto.conf")).unwrap();
@@ -150,7 +151,7 @@ fn clone_of_node_survives_crashes_and_undo_removes_it() {
         servers.undo("clone", Kind::CloneNode(step.clone())).await;
         assert_eq!(servers.ask(&node, "postgres", rows).await, "100000");
         let error = cloned(servers, &CloneNode { system_identifier: 1, ..step }).await.unwrap_err();
-        assert!(error.contains("system identifier"), "{error}");
+        assert!(error.is(Code::CloneDirectoryNotEmpty) && error.message.contains("system identifier"), "{error}");
     });
 }
 
@@ -174,7 +175,7 @@ fn clone_moves_failed_node_aside_and_undo_restores_it() {
         assert!(data_dir.join("failed").exists());
 
         let step = CloneNode { verified: false, ..step };
-        // Cut off right after the record was written, and taken back: what was there stays.
+        // Interrupted right after the record was written, and undone: the original files remain.
         let cx = servers.context("clone");
         let action = Action { kind: Some(Kind::CloneNode(step.clone())) };
         assert_eq!(of(action).unwrap().probe(&cx).await.unwrap(), Probe::Ready);

@@ -1,8 +1,9 @@
-//! From the first slot to caught up, with writes going on: what is on the new leader afterwards is exactly what is on
-//! the old one, in every database, also when the target LSN falls on a commit record.
+//! From the first slot to caught up, with writes going on: what is on the new primary afterwards is exactly
+//! what is on the old one, in every database, also when the target LSN falls on a commit record.
 
 use std::time::Duration;
 
+use pgleap_agent::error::Code;
 use pgleap_proto::Lsn;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::action::Kind;
@@ -64,8 +65,8 @@ pub fn create_slots(node: &Node, databases: &[String], timeout_ms: u64) -> Creat
     CreateSlots { node: Some(node.clone()), slots, timeout_ms, failover: node.major >= 17 }
 }
 
-/// Makes the slots again and again until the highest LSN is the start of a commit record, as one in ten is under load.
-/// The last ones stay, hit or not.
+/// Makes the slots again and again until the highest LSN is the start of a commit record, as one in ten is
+/// under load. The last ones stay, hit or not.
 async fn slots_on_a_commit(servers: &Servers, old: &Node, databases: &[String]) -> (Vec<DatabaseSlot>, bool) {
     let step = create_slots(old, databases, 60_000);
     for attempt in 1..=150 {
@@ -114,7 +115,8 @@ fn conversion_under_load_applies_every_transaction_once() {
             );
         }
         servers.sql(&old, "app", "CREATE TABLE public.slow (id bigserial PRIMARY KEY, t text)").await;
-        // Open while the slots are made: those that are older than a slot are waited for, others straddle the target.
+        // Open while the slots are created: those that are older than a slot are waited for, others straddle
+        // the target.
         let slow = "BEGIN;\nINSERT INTO public.slow (t) VALUES ('a');\nSELECT pg_sleep(0.2);\n\
                     INSERT INTO public.slow (t) VALUES ('b');\nCOMMIT;\n";
         std::fs::write(servers.path("slow.sql"), slow).unwrap();
@@ -128,7 +130,7 @@ fn conversion_under_load_applies_every_transaction_once() {
         let identifier = servers.ask(&old, "app", "SELECT system_identifier FROM pg_control_system()").await;
         let identifier: u64 = identifier.parse().unwrap();
 
-        // Seed: the leader from the old one, its replica from it.
+        // Seed: the primary from the old one, its standby from it.
         for (node, upstream, slot) in [(&leader, &old, "pgleap_n1"), (&replica, &leader, "pgleap_n2")] {
             let name = |step: &str| format!("{step}_{}", node.name);
             let (make, start) = (clone(node, upstream, slot, identifier), standby(node, upstream, slot, 0));
@@ -142,7 +144,8 @@ fn conversion_under_load_applies_every_transaction_once() {
             servers.step(&name("start"), start).await.unwrap();
         }
 
-        // Where WAL is archived, a standby may find there what comes behind the slots, too, as soon as it is written.
+        // Where WAL is archived, a standby may find there what comes behind the slots, too, as soon as it is
+        // written.
         for node in [&leader, &replica] {
             let conf = format!("{}/postgresql.conf", node.data_dir);
             let restore = format!("restore_command = 'cp \"{}/pg_wal/%f\" \"%p\"'\n", old.data_dir);
@@ -179,7 +182,7 @@ fn conversion_under_load_applies_every_transaction_once() {
         assert_eq!(followed.timeline, 2);
         assert_eq!(servers.ask(&leader, "app", "SELECT current_setting('archive_mode')").await, "off");
 
-        // Clients are kept out, the replica is not.
+        // Clients are rejected, and the standby is accepted.
         let psql = std::process::Command::new(format!("{}/psql", old.bin_dir))
             .args([
                 "-XAtw",
@@ -195,10 +198,10 @@ fn conversion_under_load_applies_every_transaction_once() {
             ])
             .output()
             .unwrap();
-        let said = String::from_utf8_lossy(&psql.stderr).into_owned();
-        assert!(!psql.status.success() && said.contains("no pg_hba.conf entry"), "{said}");
+        let stderr = String::from_utf8_lossy(&psql.stderr).into_owned();
+        assert!(!psql.status.success() && stderr.contains("no pg_hba.conf entry"), "{stderr}");
 
-        // A restart by something else is noticed, and put right.
+        // A restart outside of pgleap is detected and corrected.
         servers.stop(&leader);
         servers.step("recover", recover_leader.clone()).await.unwrap();
         servers.stop(&leader);
@@ -237,7 +240,7 @@ fn conversion_under_load_applies_every_transaction_once() {
             publisher_node: Some(old.clone()),
             publisher_agent: servers.serve(&old, &["app", SNOWMAN]),
         });
-        // While writes go on, and once more when they have ended, so that the two can be compared.
+        // While writes continue, and once more when they have ended, so that the two can be compared.
         servers.step("catch_up", catch_up.clone()).await.unwrap();
         tokio::time::sleep(Duration::from_secs(2)).await;
         drop(load);
@@ -253,7 +256,8 @@ fn conversion_under_load_applies_every_transaction_once() {
 
         same(servers, &old, &leader, "app", "public.slow").await;
 
-        // A worker that cannot apply ends the waiting with the reason, and is not given up: repaired, it goes on by itself.
+        // A failing apply worker fails the step with its error. Replication resumes automatically after a
+        // repair.
         let change = async |sql: &str| servers.sql(&leader, "app", sql).await;
         change("ALTER SYSTEM SET wal_retrieve_retry_interval = '100ms'").await;
         change("SELECT pg_reload_conf()").await;
@@ -261,14 +265,14 @@ fn conversion_under_load_applies_every_transaction_once() {
         servers.sql(&old, "app", "INSERT INTO public.pgbench_history (tid) VALUES (-1)").await;
         let refused = servers.step("catch_up", catch_up.clone()).await.unwrap_err();
         assert!(
-            refused.message.contains("database \"app\"") && refused.message.contains("has failed"),
+            refused.is(Code::SubscriptionFailing) && refused.message.contains("database \"app\""),
             "{refused}"
         );
         change("ALTER TABLE public.pgbench_history DROP CONSTRAINT broken").await;
         servers.step("catch_up", catch_up).await.unwrap();
         same(servers, &old, &leader, "app", "public.pgbench_history").await;
 
-        // And everything back: the old leader has nothing left of it.
+        // Undoing everything leaves nothing on the old primary.
         servers.undo("enable", enable).await;
         servers.undo("subscribe", subscribe).await;
         servers.stop(&leader);

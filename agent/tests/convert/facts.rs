@@ -1,4 +1,4 @@
-//! What would stop a subscription for good is among the facts of its database, by name: and only that.
+//! The facts of a database name exactly the objects that would permanently stop a subscription.
 
 use pgleap_agent::inspect::inspect;
 use pgleap_proto::agent::{InspectReply, InspectRequest, NodeQuery};
@@ -96,7 +96,7 @@ fn inspect_reports_schema_objects_that_break_replication() {
         assert_eq!(refused("names"), [r#"role "two\nlines""#]);
         assert_eq!(facts.refusals.len(), 3, "{:?}", facts.refusals);
 
-        // Whoever follows the advice gets no other one.
+        // Following the hint leads to no further finding.
         let of = |table: &str| {
             let cure = facts.cures.iter().find(|cure| cure.entry.starts_with(table));
             cure.map(|cure| cure.statement.as_str())

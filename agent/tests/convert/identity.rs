@@ -1,7 +1,9 @@
-//! No statement of an application fails because pgleap publishes: whatever tables it makes and alters, on the old major and on the new one.
+//! Publishing makes no statement of an application fail, whatever tables it creates or alters, on both
+//! majors.
 
 use std::time::Duration;
 
+use pgleap_agent::error::Code;
 use pgleap_agent::pg::sql;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::Publish;
@@ -21,7 +23,8 @@ fn publish(node: &Node) -> Kind {
     })
 }
 
-/// Ways to a table without a usable replica identity, by an owner without any privilege. Each table has a column `a` and one row.
+/// Ways to a table without a usable replica identity, by an owner without any privilege. Each table has a
+/// column `a` and one row.
 const MADE: [(&str, &[&str]); 14] = [
     ("plain", &["CREATE TABLE plain (a int)"]),
     ("copied", &["CREATE TABLE copied AS SELECT 1 AS a"]),
@@ -77,7 +80,7 @@ const LEFT: &str = "(SELECT string_agg(concat_ws(' ', relname, relreplident, obj
     || (SELECT string_agg(nspname, ' ' ORDER BY nspname) FROM pg_namespace WHERE nspname !~ '^pg_')";
 
 async fn on_one(servers: &Servers, node: &Node) {
-    // What was made since the check, and what a transaction makes that began before the event trigger.
+    // Tables created since the check, and by a transaction that started before the event trigger existed.
     servers
         .sql(
             node,
@@ -120,7 +123,8 @@ async fn on_one(servers: &Servers, node: &Node) {
         run(&format!("DELETE FROM {table}")).await;
     }
     run("UPDATE whole SET a = 3").await;
-    // Nothing of pgleap's settings outlives the trigger in the application's transaction, and its own tables are its own.
+    // Nothing of pgleap's settings outlives the trigger in the application's transaction, and its own tables
+    // are its own.
     run("BEGIN").await;
     run("CREATE TABLE in_transaction (a int)").await;
     for (setting, value) in
@@ -141,7 +145,7 @@ async fn on_one(servers: &Servers, node: &Node) {
     run("RESET search_path").await;
     servers.sql(node, "postgres", "INSERT INTO app.loaded VALUES (1); UPDATE app.loaded SET a = 2").await;
 
-    // Where the trigger can do nothing, the statement goes on all the same and the log says so.
+    // Where the trigger can do nothing, the statement continues all the same and the log says so.
     run("CREATE TABLE app.computed (a int, b int GENERATED ALWAYS AS (a * 2) STORED)").await;
     let log = std::fs::read_to_string(servers.path(&format!("{}.log", node.name))).unwrap();
     let warned = log.contains("WARNING:  pgleap: UPDATE and DELETE fail in table app.computed");
@@ -204,7 +208,7 @@ fn publication_without_event_trigger_is_completed_or_undone() {
     });
 }
 
-/// From 18 on: an identity that production could not write with is refused before anything is published, by table and cure.
+/// From 18 on, a replica identity that would block writes is rejected before anything is published.
 #[test]
 fn publish_refuses_table_that_would_become_read_only() {
     on_servers("identity::publish_refuses_table_that_would_become_read_only", async |servers| {
@@ -220,7 +224,7 @@ fn publish_refuses_table_that_would_become_read_only() {
             .await;
         let error = servers.step("publish", publish(&new)).await.unwrap_err();
         assert!(
-            error.message.contains("table public.computed") && error.message.contains("add a primary key"),
+            error.is(Code::NoReplicaIdentity) && error.message.contains("public.computed") && error.to_string().contains("primary key"),
             "{error}"
         );
         servers

@@ -1,5 +1,5 @@
-//! Transactions that are prepared while the slots are made and committed when they have been: each arrives exactly once, and one
-//! that is rolled back does not.
+//! Transactions that are prepared while the slots are created and committed when they have been: each arrives
+//! exactly once, and one that is rolled back does not.
 
 use std::time::Duration;
 
@@ -52,8 +52,9 @@ fn prepared_transaction_spanning_slot_creation_arrives_once() {
         servers.step("publish", publish(&old, &databases)).await.unwrap();
         servers.step("halt", halt(&leader)).await.unwrap();
 
-        // The slot waits for what is older than it, prepared or not, and then for what has begun during that first wait. What
-        // begins during the second one straddles its position (snapbuild.c): prepared before it, and committed after.
+        // The slot waits for what is older than it, prepared or not, and then for what has started during
+        // that first wait. What begins during the second one straddles its position (snapbuild.c): prepared
+        // before it, and committed after.
         let before = prepare(servers, &old, "before").await;
         let make_slots = Kind::CreateSlots(create_slots(&old, &databases, 60_000));
         let (made, ()) = tokio::join!(servers.step("slots", make_slots), async {
@@ -84,7 +85,7 @@ fn prepared_transaction_spanning_slot_creation_arrives_once() {
         assert_eq!(
             servers.ask(&old, "app", inherited).await,
             "after straddles undone",
-            "the old leader keeps its own"
+            "the old primary keeps its own"
         );
 
         // In place of the upgrade: a plain restart.

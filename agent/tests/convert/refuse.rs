@@ -1,7 +1,8 @@
-//! What must not go on does not, with one clear error, and leaves nothing behind.
+//! A step that must not continue fails with one clear error and leaves nothing behind.
 
 use std::time::Duration;
 
+use pgleap_agent::error::Code;
 use pgleap_agent::step::of;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::action::Kind;
@@ -52,14 +53,13 @@ fn slot_creation_names_blocking_transactions_and_leaves_no_slot() {
         let open = pgleap_agent::pg::sql::connect(&old, "postgres").await.unwrap();
         open.batch_execute("BEGIN; INSERT INTO public.t VALUES (2)").await.unwrap();
         let error = servers.step("slots", slots(&old, 1500)).await.unwrap_err();
-        println!("{}\n{:#?}", error.message, error.evidence);
-        assert!(error.message.contains("prepared transaction 'it's'"), "{}", error.message);
-        assert!(error.message.contains("no slot was left behind"), "{}", error.message);
+        assert!(error.is(Code::SlotCreationTimeout), "{error}");
+        assert!(error.hint.contains("prepared transaction 'it's'"), "{error}");
         assert!(error.evidence.iter().any(|line| line.contains("INSERT INTO public.t VALUES (2)")));
         let count = "SELECT count(*) FROM pg_replication_slots";
         assert_eq!(servers.ask(&old, "postgres", count).await, "0");
 
-        // An agent that died leaves a backend that waits; the next run ends it and makes the slot.
+        // An agent that died leaves a backend that waits; the next run terminates it and creates the slot.
         let orphan = pgleap_agent::pg::sql::connect(&old, "postgres").await.unwrap();
         let waiting = tokio::spawn(async move {
             let sql = "SELECT pg_create_logical_replication_slot('pgleap_abc123_5', 'pgoutput')::text";
@@ -87,15 +87,15 @@ fn slot_creation_names_blocking_transactions_and_leaves_no_slot() {
         // Names that are taken.
         servers.sql(&old, "postgres", "CREATE PUBLICATION pgleap_abc123 FOR TABLE public.t").await;
         let error = servers.step("publish", publish(&old)).await.unwrap_err();
-        assert!(error.message.contains("another publication named pgleap_abc123"), "{}", error.message);
+        assert!(error.is(Code::DuplicateObject) && error.message.contains("\"pgleap_abc123\""), "{error}");
         servers.undo("publish", publish(&old)).await;
         assert_eq!(servers.ask(&old, "postgres", "SELECT count(*) FROM pg_publication").await, "1");
         let taken = "SELECT pg_create_logical_replication_slot('pgleap_abc123_5', 'test_decoding')";
         servers.sql(&old, "postgres", taken).await;
         let error = servers.step("slots", slots(&old, 1000)).await.unwrap_err();
-        assert!(error.message.contains("exists already and cannot be used"), "{}", error.message);
+        assert!(error.is(Code::DuplicateObject) && error.message.contains("pgleap_abc123_5"), "{error}");
         let error = servers.step("slot", physical_slot(&old, "pgleap_abc123_5")).await.unwrap_err();
-        assert!(error.message.contains("another replication slot"), "{}", error.message);
+        assert!(error.is(Code::DuplicateObject) && error.message.contains("pgleap_abc123_5"), "{error}");
         servers.undo("slots", slots(&old, 1)).await;
         servers.undo("slot", physical_slot(&old, "pgleap_abc123_5")).await;
         assert_eq!(servers.ask(&old, "postgres", count).await, "1");
@@ -113,14 +113,14 @@ fn recovery_refuses_seed_past_target_and_works_on_idle_primary() {
         servers.sql(&old, "postgres", "INSERT INTO public.t SELECT generate_series(1, 1000)").await;
         servers.step("start", standby(&node, &old, "s1", 0)).await.unwrap();
         let error = servers.step("recover", recover(&node, &old, "s1", past.0)).await.unwrap_err();
-        assert!(error.message.contains("it has replayed up to"), "{}", error.message);
+        assert!(error.is(Code::SeedDiverged) && error.message.contains("replayed WAL"), "{error}");
         servers.step("halt", halt(&node)).await.unwrap();
         let error = servers.step("recover", recover(&node, &old, "s1", past.0)).await.unwrap_err();
-        assert!(error.message.contains("its files hold changes up to"), "{}", error.message);
+        assert!(error.is(Code::SeedDiverged) && error.message.contains("data files"), "{error}");
         let error = servers.step("halt", halt(&old)).await.unwrap_err();
-        assert!(error.message.contains("is not a standby: it accepts writes"), "{}", error.message);
+        assert!(error.is(Code::SeedPromotedEarly) && error.detail.contains("accepts writes"), "{error}");
 
-        // Nobody writes: the slots' own record is what recovery stops before.
+        // The primary is idle: recovery stops before the record that the step wrote after the slots.
         let output = servers.step("slots", slots(&old, 10_000)).await.unwrap();
         let Some(output::Kind::Slots(made)) = output.kind else { panic!("{output:?}") };
         // The agent dies as soon as the server runs: the next one finds it bound to the target, or promoted.
@@ -137,10 +137,10 @@ fn recovery_refuses_seed_past_target_and_works_on_idle_primary() {
         }
         servers.step("recover", recover(&node, &old, "s1", made.slots[0].lsn)).await.unwrap();
         let error = servers.step("start", standby(&node, &old, "s1", 0)).await.unwrap_err();
-        assert!(error.message.contains("is no standby any more"), "{}", error.message);
+        assert!(error.is(Code::NoLongerStandby) && error.detail.contains("accepts writes"), "{error}");
         let error =
             servers.step("recover", recover(&node, &old, "s1", made.slots[0].lsn + 8)).await.unwrap_err();
-        assert!(error.message.contains("it must be made anew"), "{}", error.message);
+        assert!(error.is(Code::SeedDiverged), "{error}");
     });
 }
 
@@ -163,7 +163,8 @@ fn promoted_seed_drops_inherited_objects_and_old_leader_keeps_them() {
             .sql(&old, "postgres", "BEGIN; INSERT INTO public.t VALUES (7); PREPARE TRANSACTION 'two'")
             .await;
         servers.step("start", standby(&node, &old, "s1", 0)).await.unwrap();
-        // As in an operation, the standby halts before there is a target. The server writes WAL by itself, too.
+        // As in an operation, the standby halts before there is a target. The server writes WAL on its own,
+        // too.
         servers.step("halt", halt(&node)).await.unwrap();
         // A target that is the end of a record, as a slot's LSN is.
         let message = "SELECT pg_logical_emit_message(true, 'x', 'y')";
@@ -208,8 +209,7 @@ fn standby_without_wal_and_subscription_at_wrong_lsn_are_refused() {
         }
         servers.step("slot", physical_slot(&old, "s1")).await.unwrap();
         let error = servers.step("start", standby(&node, &old, "s1", 0)).await.unwrap_err();
-        println!("{}\n{:#?}", error.message, error.evidence);
-        assert!(error.message.contains("has to be made anew"), "{}", error.message);
+        assert!(error.is(Code::StandbyNotStreaming) && error.to_string().contains("recreate"), "{error}");
         assert!(error.evidence.iter().any(|line| line.contains("has already been removed")));
 
         // The origin decides whether a subscription may run.
@@ -234,24 +234,18 @@ fn standby_without_wal_and_subscription_at_wrong_lsn_are_refused() {
             slots: made.slots.clone(),
             target_lsn,
         });
-        assert!(
-            servers
-                .step("enable", enable(target_lsn))
-                .await
-                .unwrap_err()
-                .message
-                .contains("has no subscription")
-        );
+        let error = servers.step("enable", enable(target_lsn)).await.unwrap_err();
+        assert!(error.is(Code::ReplicationPositionLost) && error.message.contains("does not exist"), "{error}");
         servers.step("subscribe", subscribe.clone()).await.unwrap();
         let error = servers.step("enable", enable(target_lsn + 8)).await.unwrap_err();
-        assert!(error.message.contains("it would apply transactions twice"), "{}", error.message);
+        assert!(error.is(Code::ReplicationPositionLost) && error.detail.contains("twice"), "{error}");
         // Changes of a table that the subscription does not follow would be skipped silently.
         let fence =
             FenceNode { operation: "app-abc123".into(), node: Some(new.clone()), login: "postgres".into() };
         servers.step("fence", Kind::FenceNode(fence)).await.unwrap();
         servers.sql(&new, "postgres", "CREATE TABLE public.late (id int PRIMARY KEY)").await;
         let error = servers.step("subscribe", subscribe.clone()).await.unwrap_err();
-        assert!(error.message.contains("public.late: published but not subscribed"), "{}", error.message);
+        assert!(error.is(Code::TableSetsDiffer) && error.to_string().contains("public.late"), "{error}");
         servers.sql(&new, "postgres", "DROP TABLE public.late").await;
         servers.step("enable", enable(target_lsn)).await.unwrap();
         servers.sql(&old, "postgres", "INSERT INTO public.t VALUES (1)").await;
@@ -262,6 +256,6 @@ fn standby_without_wal_and_subscription_at_wrong_lsn_are_refused() {
         servers.undo("subscribe", subscribe).await;
         assert_eq!(servers.ask(&new, "postgres", "SELECT count(*) FROM pg_subscription").await, "0");
         let count = "SELECT count(*) FROM pg_replication_slots WHERE slot_type = 'logical' AND NOT active";
-        assert_eq!(servers.ask(&old, "postgres", count).await, "1", "the slot is the old leader's to drop");
+        assert_eq!(servers.ask(&old, "postgres", count).await, "1", "the slot is dropped on the old primary");
     });
 }

@@ -66,7 +66,7 @@ fn replication_password_never_leaves_its_passfile() {
             ..clone(&node, &old, "s1", identifier.parse().unwrap())
         };
 
-        // Refused by the server: the wrong one is not told either.
+        // Rejected by the server: the wrong password does not appear either.
         fs::write(&upstream.passfile, format!("127.0.0.1:*:*:rep:{CANARY}x\n")).unwrap();
         no_canary(&servers.step("clone", Kind::CloneNode(step.clone())).await.unwrap_err());
 

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use pgleap_agent::config::AgentConfig;
 use pgleap_agent::context::Context;
-use pgleap_agent::error::{Result, StepError};
+use pgleap_agent::error::Result;
 use pgleap_agent::host::jobs::Jobs;
 use pgleap_agent::pg::sql;
 use pgleap_agent::reporting::report::Reporter;
@@ -49,7 +49,7 @@ impl Servers {
         self.root.path().join(name)
     }
 
-    /// A node of that name on a free port; nothing is made yet.
+    /// A node of that name on a free port; nothing is created yet.
     pub fn node(&self, name: &str) -> Node {
         let node = Node {
             name: name.into(),
@@ -88,7 +88,7 @@ impl Servers {
         address
     }
 
-    /// initdb and start of an old leader.
+    /// initdb and start of an old primary.
     pub fn old_leader(&self, name: &str) -> Node {
         self.leader(self.node(name))
     }
@@ -178,14 +178,15 @@ impl Servers {
         }
     }
 
-    /// Runs a step as the agent does: probe, act unless done, verify. Then probes it again: every step run twice.
+    /// Runs a step as the agent does: probe, act unless done, verify. Then probes it again: every step run
+    /// twice.
     pub async fn step(&self, name: &str, kind: action::Kind) -> Result<Output> {
         let cx = self.context(name);
         let step = of(Action { kind: Some(kind) }).unwrap();
         let begun = std::time::Instant::now();
         let outcome = match step.probe(&cx).await? {
             Probe::Done(output) => Ok(output),
-            Probe::Blocked(why) => Err(StepError::unspecified(why)),
+            Probe::Blocked(error) => Err(error),
             Probe::Ready => match step.act(&cx).await {
                 Ok(()) => step.verify(&cx).await,
                 Err(error) => Err(error),
@@ -255,7 +256,7 @@ fn run_in(node: &Node, program: &str, arguments: &[&str]) -> String {
 
 fn run_from(bin: &Path, program: &str, arguments: &[&str]) -> String {
     let output = Command::new(bin.join(program)).args(arguments).env("LC_ALL", "C").output().unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{program} {arguments:?}: {said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{program} {arguments:?}: {stderr}");
     String::from_utf8_lossy(&output.stdout).into_owned()
 }

@@ -50,7 +50,8 @@ pub fn rehearse(world: &World, node: &Node, upstream: &Node) -> Kind {
     })
 }
 
-/// What was rehearsed on the primary needs no second rehearsal on its standby, until anything of it has changed.
+/// What was rehearsed on the primary needs no second rehearsal on its standby, until anything of it has
+/// changed.
 pub async fn rehearsed_once(world: &World, new: &New) {
     let params = |upstream: Node| Rehearse {
         node: Some(new.node.clone()),
@@ -65,13 +66,13 @@ pub async fn rehearsed_once(world: &World, new: &New) {
     let restored_again = async |rehearsed: &str| {
         let cx = world.context("rehearse");
         let fingerprint = step::seed::rehearse::rehearse(&cx, &seed, rehearsed).await.unwrap();
-        let saved = cx.report.last_lines(50).iter().any(|line| line.contains("not restored again"));
+        let saved = cx.report.last_lines(50).iter().any(|line| line.contains("skipping the restore"));
         assert_eq!(saved, fingerprint == rehearsed);
         !saved
     };
     assert!(!restored_again(&fingerprint).await, "the standby has the same schema");
     assert!(restored_again("").await, "nothing was rehearsed");
-    // Vacuum and statistics are no part of it; the smallest DDL is, also when it was taken back.
+    // Vacuum and statistics do not change the fingerprint. Any DDL does, even if it was reverted.
     world.sql(&world.old, "app", &["VACUUM ANALYZE"]).await;
     world.eventually_replayed(&new.seed).await;
     assert!(!restored_again(&fingerprint).await, "only statistics have changed");

@@ -1,4 +1,4 @@
-//! Deaths at a chosen moment.
+//! Kills processes at a chosen moment.
 #![allow(clippy::unwrap_used, reason = "helpers of tests")]
 
 use nix::sys::signal::{Signal, kill};
@@ -6,7 +6,7 @@ use nix::unistd::Pid;
 
 use crate::world::New;
 
-/// Who dies.
+/// The processes to kill.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Victims {
     /// `pg_upgrade` alone: its supervisor writes the status.

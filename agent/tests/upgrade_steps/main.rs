@@ -1,4 +1,5 @@
-//! The upgrade phase's steps on real PostgreSQL 15 and 18: done, done twice, cut off, taken back, refused.
+//! The steps of the upgrade phase on real PostgreSQL 15 and 18: run, repeated, interrupted, undone and
+//! refused.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "helpers of tests")]
 
@@ -14,6 +15,7 @@ mod world;
 
 use std::path::Path;
 
+use pgleap_agent::error::Code;
 use pgleap_agent::pg::ctl::StopMode;
 use pgleap_agent::pg::marker::{self, Marker};
 use pgleap_agent::pg::{auto_conf, collations, control, sql};
@@ -33,7 +35,7 @@ use kill::{Victims, kill_some};
 use support::was_run_as_ordinary_user;
 use world::{New, OPERATION, World, setting};
 
-/// Old settings of every kind: taken over, gone, renamed, an extension's, a file in the data directory.
+/// Old settings of every kind: copied, gone, renamed, an extension's, a file in the data directory.
 const SETTINGS: &str = "\
 work_mem = 7MB
 vacuum_defer_cleanup_age = 0
@@ -127,7 +129,7 @@ async fn upgrade_phase_steps_are_idempotent_and_can_be_undone() {
     assert_eq!(replica.control.unwrap().checkpoint_lsn, leader.checkpoint_lsn);
 
     let error = world.run("start-n1", start_leader(n1)).await.unwrap_err();
-    assert!(error.message.contains("has not been upgraded"), "{error}");
+    assert!(error.is(Code::NotUpgraded), "{error}");
 
     world.twice("upgrade", upgrade(n1)).await;
     let spaces = world.list(world.dir.path().join("d/n1/ts"));
@@ -135,9 +137,9 @@ async fn upgrade_phase_steps_are_idempotent_and_can_be_undone() {
     world.twice("start-n1", start_leader(n1)).await;
     assert_eq!(world.value(&n1.node, "app", rows_query()).await, rows);
 
-    // A replica that was neither verified nor cloned is refused; a clone (its own mark) is started.
+    // A standby that was neither verified nor cloned is refused; a clone (its own ownership file) is started.
     world.sql(&n1.node, "postgres", &["SELECT pg_create_physical_replication_slot('again')"]).await;
-    // What the plan has to say: from where the leader has its tablespaces.
+    // What the plan has to say: from where the primary has its tablespaces.
     let map =
         TablespaceMap { from: n1.node.tablespaces[0].to.clone(), to: n2.node.tablespaces[0].to.clone() };
     let clone = Kind::CloneNode(CloneNode {
@@ -164,7 +166,7 @@ async fn upgrade_phase_steps_are_idempotent_and_can_be_undone() {
     let relinked = Marker { operation: OPERATION.into(), step: "relink".into() };
     marker::write(Path::new(&n2.node.data_dir), &relinked).unwrap();
     let error = world.run("start-n2", replica(false)).await.unwrap_err();
-    assert!(error.message.contains("not proven equal"), "{error}");
+    assert!(error.is(Code::DirectoryNotVerified) && error.detail.contains("relinked"), "{error}");
     world.twice("clone-n2", clone).await;
     world.twice("start-n2", replica(false)).await;
     assert_eq!(world.value(&n2.node, "app", rows_query()).await, rows);
@@ -196,7 +198,7 @@ async fn upgrade_phase_steps_are_idempotent_and_can_be_undone() {
         Kind::RefreshCollations(RefreshCollations { node: Some(n1.node.clone()), old, jobs: 2 })
     };
     let session = sql::connect(&world.old, "app").await.unwrap();
-    let told =
+    let versions =
         collations::read(&session).await.unwrap().into_iter().filter(|c| c.used).map(|c| CollationVersion {
             schema: c.schema,
             name: c.name,
@@ -204,15 +206,15 @@ async fn upgrade_phase_steps_are_idempotent_and_can_be_undone() {
             recorded: c.recorded,
             actual: c.actual,
         });
-    let told: Vec<_> = told.collect();
+    let versions: Vec<_> = versions.collect();
     assert_eq!(
-        told.iter().map(|c| c.name.as_str()).collect::<Vec<_>>(),
+        versions.iter().map(|c| c.name.as_str()).collect::<Vec<_>>(),
         ["en-x-icu"],
         "C.UTF-8 has no version"
     );
     let file = "SELECT pg_relation_filenode('public.named_pkey')::text";
     let before = world.value(&n1.node, "app", file).await;
-    world.twice("collations", collations(told)).await;
+    world.twice("collations", collations(versions)).await;
     assert_ne!(world.value(&n1.node, "app", file).await, before, "it was sorted by the old ICU");
 
     world
@@ -235,7 +237,7 @@ async fn upgrade_phase_steps_are_idempotent_and_can_be_undone() {
     );
 }
 
-/// `pg_upgrade` is killed as soon as it says a line, for several lines; then the step is run again.
+/// Kills `pg_upgrade` as soon as it prints a line, for several lines, and runs the step again.
 #[tokio::test]
 async fn killed_pg_upgrade_is_undone_and_repeated() {
     if was_run_as_ordinary_user("killed_pg_upgrade_is_undone_and_repeated") {
@@ -293,11 +295,11 @@ async fn act_and_kill(
     let step = step::of(Action { kind: Some(upgrade(new)) }).unwrap();
     let (_, mut events) = cx.report.watch();
     let killing = async {
-        // A run that is joined tells its lines again: only those of a new one count.
+        // A joined run repeats its lines. Only those of a new run count.
         let mut new_run = first;
         loop {
             let Some(step_event::Kind::Log(line)) = events.recv().await.unwrap().kind else { continue };
-            new_run |= line.source == "pgleap" && line.line.contains("beginning again");
+            new_run |= line.source == "pgleap" && line.line.contains("starting over");
             if new_run && line.source == "pg_upgrade" && line.line.starts_with(at) {
                 break;
             }

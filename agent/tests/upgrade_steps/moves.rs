@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Within a major: the promoted seed and its replica go on in their directories, with the settings of a side that follows.
+/// In a move, the promoted seed and its standby keep their directories and get the settings of a subscriber.
 #[tokio::test]
 async fn move_within_major_continues_in_seed_directories() {
     if was_run_as_ordinary_user("moves::move_within_major_continues_in_seed_directories") {
@@ -30,7 +30,7 @@ async fn move_within_major_continues_in_seed_directories() {
 
     world.stop(&n1, StopMode::Fast).await;
     let error = world.run("start-n1", leader.clone()).await.unwrap_err();
-    assert!(error.message.contains("has not been promoted"), "{error}");
+    assert!(error.is(Code::NotPromoted) && error.message.contains("promoted"), "{error}");
     world.start(&n1).await;
     world.promote().await;
     world
@@ -40,10 +40,10 @@ async fn move_within_major_continues_in_seed_directories() {
             "SELECT coalesce((SELECT received_tli = 2 FROM pg_stat_wal_receiver), false)::text",
         )
         .await;
-    // Started by somebody else, and not as a side that follows.
+    // Started outside of pgleap, without the settings of a subscriber.
     let error = world.run("start-n1", leader.clone()).await.unwrap_err();
     assert!(
-        error.message.contains("archive_mode = on") && error.message.contains("stop it, then retry"),
+        error.is(Code::NotPromoted) && error.detail.contains("archive_mode = on"),
         "{error}"
     );
 
@@ -80,7 +80,7 @@ async fn move_within_major_continues_in_seed_directories() {
     for node in [&n1, &n2] {
         assert!(
             !Path::new(&node.data_dir).join("postmaster.pid").exists(),
-            "{} is stopped, though nobody marked it",
+            "{} is stopped, although it has no ownership file",
             node.name
         );
         assert!(Path::new(&node.data_dir).join("PG_VERSION").exists(), "and stays");

@@ -14,7 +14,7 @@ async fn rehearsal_refuses_new_binaries_older_than_old_minor() {
     let node = Node { name: "n1".into(), major: 18, bin_dir: b18, data_dir, ..world.old.clone() };
     let error = world.run("rehearse", rehearse(&world, &node, &world.old)).await.unwrap_err();
     assert!(
-        error.message.contains("pg_attver") && error.message.contains("update the new binaries"),
+        error.is(Code::SchemaRestoreFailed) && error.message.contains("pg_attver") && error.hint.contains("minor release"),
         "{error}"
     );
     assert!(error.evidence.iter().any(|line| line.contains("SET (pg_attver=")), "{:#?}", error.evidence);
@@ -55,7 +55,8 @@ async fn rehearsal_writes_real_rows() {
         "ALTER TABLE public.keyed OWNER TO bob",
         // More rows than are read.
         "INSERT INTO public.keyed SELECT g, 'row ' || g FROM generate_series(3, 50000) g",
-        // If a query on the old cluster read the rows, its planner would call this function, and they would be left out.
+        // If a query on the old cluster read the rows, its planner would call this function, and they would
+        // be left out.
         &function("planned", "RETURN $1;"),
         "CREATE INDEX ON public.keyed ((id::text || public.planned('')))",
         &function("planned", "ASSERT current_setting('server_version_num')::int >= 180000; RETURN $1;")
@@ -64,7 +65,8 @@ async fn rehearsal_writes_real_rows() {
     world.sql(&world.old, "app", &index).await;
     let error = world.run("rehearse", rehearse(&world, &node, &world.old)).await.unwrap_err();
     let words = ["function plain(text) does not exist", "index by_key", "public.keyed", "SET search_path"];
-    assert!(words.iter().all(|word| error.message.contains(word)), "{error}");
+    assert!(error.is(Code::SampleRowsRejected), "{error}");
+    assert!(words.iter().all(|word| error.to_string().contains(word)), "{error}");
     world.sql(&world.old, "app", &["ALTER FUNCTION public.key SET search_path = public, pg_temp"]).await;
     world.run("rehearse", rehearse(&world, &node, &world.old)).await.unwrap();
 }
@@ -84,7 +86,7 @@ async fn upgrade_steps_refuse_bad_state_without_changes() {
     std::fs::create_dir(data_dir).unwrap();
     std::fs::write(data_dir.join("precious"), "x").unwrap();
     let error = world.run("init", init(n1)).await.unwrap_err();
-    assert!(error.message.contains("not empty") && error.message.contains("precious"), "{error}");
+    assert!(error.is(Code::NewDirectoryUnusable) && error.detail.contains("precious"), "{error}");
     world.undo("init", init(n1)).await;
     assert_eq!(world.list(data_dir), ["precious"]);
     std::fs::remove_file(data_dir.join("precious")).unwrap();
@@ -99,13 +101,13 @@ async fn upgrade_steps_refuse_bad_state_without_changes() {
     preload(Some(&library));
     world.start(&n1.seed).await;
     let error = world.run("init", init(n1)).await.unwrap_err();
-    assert!(error.message.contains("only_15") && error.message.contains("install the package"), "{error}");
+    assert!(error.is(Code::SettingRejected) && error.to_string().contains("only_15"), "{error}");
     world.undo("init", init(n1)).await;
     world.stop(&n1.seed, StopMode::Fast).await;
     preload(None);
     world.start(&n1.seed).await;
 
-    // A half-made directory of ours is made again; an empty one that existed stays after undo.
+    // pgleap's own incomplete directory is recreated. A preexisting empty one remains after the undo.
     let own = Marker { operation: OPERATION.into(), step: "init".into() };
     marker::write(data_dir, &own).unwrap();
     std::fs::create_dir_all(data_dir.join("pgleap.staging/base")).unwrap();
@@ -115,7 +117,7 @@ async fn upgrade_steps_refuse_bad_state_without_changes() {
     assert_eq!(world.list(data_dir), Vec::<String>::new());
     assert!(data_dir.exists(), "it was there before");
 
-    // What pg_upgrade itself objects to is told with the names of the objects.
+    // A failed check of pg_upgrade is reported with the names of the objects.
     world.twice("init", init(n1)).await;
     world.sql(&world.old, "app", &["CREATE TABLE bad (a aclitem)"]).await;
     world
@@ -132,7 +134,7 @@ async fn upgrade_steps_refuse_bad_state_without_changes() {
         "{error}\n{:#?}",
         error.evidence
     );
-    assert!(error.message.contains("aclitem"), "{error}");
+    assert!(error.is(Code::UpgradeCheckFailed) && error.message.contains("aclitem"), "{error}");
     world.sql(&world.old, "app", &["DROP TABLE bad"]).await;
     world
         .eventually_in("the table goes", &n1.seed, "app", "SELECT (to_regclass('public.bad') IS NULL)::text")
@@ -142,7 +144,7 @@ async fn upgrade_steps_refuse_bad_state_without_changes() {
     // Never promoted.
     world.stop(&n1.seed, StopMode::Fast).await;
     let error = world.run("upgrade", upgrade(n1)).await.unwrap_err();
-    assert!(error.message.contains("never promoted"), "{error}");
+    assert!(error.is(Code::UncleanShutdown) && error.detail.contains("never promoted"), "{error}");
     let error = world.run("check", check(n1)).await.unwrap_err();
-    assert!(error.message.contains("does not run"), "{error}");
+    assert!(error.is(Code::StandbyNotRunning), "{error}");
 }

@@ -1,4 +1,4 @@
-//! An old primary with two promoted-to-be standbys on this machine, and steps called as the agent's runner calls them.
+//! An old primary with two standbys to promote, and steps that are called as the agent's runner calls them.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test's world")]
 
 use std::path::{Path, PathBuf};
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use pgleap_agent::config::AgentConfig;
 use pgleap_agent::context::Context;
-use pgleap_agent::error::{Result, StepError};
+use pgleap_agent::error::Result;
 use pgleap_agent::host::jobs::Jobs;
 use pgleap_agent::pg::ctl::{self, StopMode};
 use pgleap_agent::pg::{auto_conf, program, sql};
@@ -42,7 +42,7 @@ pub struct World {
     pub new: Vec<New>,
 }
 
-/// One new node, in its two faces.
+/// One new node, before and after its upgrade.
 pub struct New {
     pub seed: Node,
     pub node: Node,
@@ -145,7 +145,7 @@ impl World {
         self.new.push(New { seed, node });
     }
 
-    /// Recovery ends at once; a cascading replica follows by itself.
+    /// Recovery ends at once; a cascading standby follows on its own.
     pub async fn promote(&self) {
         self.sql(&self.new[0].seed, "postgres", &["SELECT pg_promote()"]).await;
     }
@@ -189,7 +189,7 @@ impl World {
         let step = step::of(Action { kind: Some(kind) }).unwrap();
         match step.probe(&cx).await? {
             Probe::Done(output) => Ok((true, output)),
-            Probe::Blocked(reason) => Err(StepError::unspecified(format!("blocked: {reason}"))),
+            Probe::Blocked(error) => Err(error),
             Probe::Ready => {
                 step.act(&cx).await?;
                 Ok((false, step.verify(&cx).await?))
@@ -252,7 +252,7 @@ impl World {
         self.eventually_in(what, node, "postgres", query).await;
     }
 
-    /// Waits until a standby has replayed what the old leader has written now.
+    /// Waits until a standby has replayed what the old primary has written now.
     pub async fn eventually_replayed(&self, standby: &Node) {
         let mark = self.value(&self.old, "postgres", "SELECT pg_current_wal_lsn()::text").await;
         let sql = format!("SELECT (pg_last_wal_replay_lsn() >= '{mark}')::text");
