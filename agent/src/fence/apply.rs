@@ -9,7 +9,7 @@ use crate::pg::sql::Session;
 use crate::wait::Wait;
 
 /// A postmaster that does not react within this time is stuck.
-const LIMIT: Duration = Duration::from_secs(10);
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 const LOADED: &str = "SELECT (extract(epoch FROM pg_conf_load_time()) * 1000000)::bigint";
 const RELOAD: &str = "SELECT pg_reload_conf()";
@@ -19,7 +19,7 @@ const HBA_ERRORS: &str = "SELECT 'line ' || line_number || ': ' || error FROM pg
 /// Prepares the statements of [`reload`].
 pub(super) async fn ready(session: &Session) -> Result<()> {
     let all = [LOADED, RELOAD, HBA_ERRORS].map(|sql| session.ready(sql));
-    try_join_all(all).await.map(drop).with_context(|| "preparing to reload the configuration")
+    try_join_all(all).await.map(drop).with_context(|| "could not prepare to reload the configuration")
 }
 
 /// When the session's server last read its configuration, in microseconds since 1970. On a reload, one
@@ -30,67 +30,61 @@ pub(super) async fn load_time_us(session: &Session) -> Result<i64> {
     Ok(session
         .fetch_one(LOADED, &[])
         .await
-        .with_context(|| "reading when the configuration was loaded")?
+        .with_context(|| "could not read the configuration load time")?
         .get(0))
 }
 
 /// Makes the server read its files again. Waits until the new rules apply to every connection that the server
 /// accepts from now on.
-///
-/// # Errors
-/// When the server does not react, or as [`ask_to_reload`].
 pub(super) async fn reload(session: &Session) -> Result<()> {
-    // Somebody else's reload may be under way. It signals the children before it reads the rules. So if it
+    // Another reload may be in progress. It signals the children before it reads the rules. So if it
     // read the rules before the file changed, `before` already includes its time.
     ready(session).await?;
-    let (before, ()) = try_join(load_time_us(session), ask_to_reload(session)).await?;
-    let wait = Wait::quick(LIMIT);
+    let (before, ()) = try_join(load_time_us(session), signal_reload(session)).await?;
+    let wait = Wait::quick(RELOAD_TIMEOUT);
     while load_time_us(session).await? <= before {
         if !wait.again().await {
             let evidence = errors(session).await?;
-            return Err(StepError::new(
+            let error = StepError::new(
                 Code::FenceIneffective,
-                format!(
-                    "the server did not reload its configuration within {} seconds; {}",
-                    LIMIT.as_secs(),
-                    evidence.first().map_or("its log says why", String::as_str)
-                ),
-            )
+                format!("the server did not reload its configuration within {} seconds", RELOAD_TIMEOUT.as_secs()),
+            );
+            return Err(match evidence.first() {
+                Some(first) => error.with_detail(format!("The configuration contains an error: {first}.")),
+                None => error.with_hint("Check the server log."),
+            }
             .with_evidence(evidence));
         }
     }
     Ok(())
 }
 
-/// Signals the postmaster, and does not wait for it. The new rules apply to every connection that a client begins from now
-/// on, since the postmaster looks for signals before each one that it accepts (postmaster.c, `ServerLoop`). One that is
-/// in the queue already may still meet the old rules.
-///
-/// # Errors
-/// When the file has an error. The server then keeps the old rules, and the message names the error.
-pub(super) async fn ask_to_reload(session: &Session) -> Result<()> {
+/// Signals the postmaster, and does not wait for it. The new rules apply to every connection that a client
+/// starts afterwards, since the postmaster checks for signals before each one that it accepts (postmaster.c,
+/// `ServerLoop`). A connection that is already queued may still get the old rules. Fails if the file has an
+/// error; the server then keeps the old rules.
+pub(super) async fn signal_reload(session: &Session) -> Result<()> {
     // Prepared statements go out together, and run in this order.
     ready(session).await?;
-    let doing = || "asking the server to reload its configuration";
-    let asked = async { session.fetch(RELOAD, &[]).await.with_context(doing) };
-    let (wrong, _) = try_join(hba_errors(session), asked).await?;
-    match wrong.first() {
+    let context = || "could not signal the server to reload its configuration";
+    let signal = async { session.fetch(RELOAD, &[]).await.with_context(context) };
+    let (errors, _) = try_join(hba_errors(session), signal).await?;
+    match errors.first() {
         None => Ok(()),
-        Some(first) => Err(StepError::new(Code::FenceIneffective, format!(
-            "the server does not take its client authentication file and goes on by the rules it had before: {first}"
-        ))
-        .with_evidence(wrong)),
+        Some(first) => Err(StepError::new(
+            Code::FenceIneffective,
+            format!("the server rejected its client authentication file: {first}"),
+        )
+        .with_detail("The previous rules remain active.")
+        .with_evidence(errors)),
     }
 }
 
 /// Errors in the configuration files, including the rules for clients.
-///
-/// # Errors
-/// When the server does not answer.
 pub(crate) async fn errors(session: &Session) -> Result<Vec<String>> {
     let sql = "SELECT sourcefile || ' line ' || sourceline || ': ' || error FROM pg_file_settings \
                WHERE error IS NOT NULL AND error <> 'setting could not be applied' ORDER BY seqno";
-    let rows = session.query(sql, &[]).await.with_context(|| "looking for errors in the configuration")?;
+    let rows = session.query(sql, &[]).await.with_context(|| "could not check the configuration for errors")?;
     let mut errors: Vec<String> = rows.iter().map(|row| row.get(0)).collect();
     errors.extend(hba_errors(session).await?);
     Ok(errors)
@@ -102,6 +96,6 @@ pub(super) async fn hba_errors(session: &Session) -> Result<Vec<String>> {
     let rows = session
         .fetch(HBA_ERRORS, &[])
         .await
-        .with_context(|| "looking for errors in the client authentication file")?;
+        .with_context(|| "could not check the client authentication file for errors")?;
     Ok(rows.iter().map(|row| row.get(0)).collect())
 }

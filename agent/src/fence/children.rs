@@ -1,4 +1,4 @@
-//! Ends every session that the narrowed rules would not let in, and proves that these sessions are gone.
+//! Terminates every session that the restricted rules would reject, and proves that these sessions are gone.
 //!
 //! The rules apply only to new connections. A connection that is authenticating uses the rules from the
 //! moment of its fork. The postmaster is single-threaded: one handler signals its children and reads the
@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use pgleap_common::units::count;
 use tokio::time::Instant;
 
 use crate::error::{Code, Result, StepError, WithContext};
@@ -17,14 +18,14 @@ use crate::pg::hba::Kept;
 use crate::pg::sql::{Session, TERMINATE};
 use crate::wait::Wait;
 
-/// A new process may take this long to appear in `pg_stat_activity`, where pgleap can judge it.
-const GRACE: Duration = Duration::from_millis(10);
+/// A new process may take this long to appear in `pg_stat_activity`, where pgleap can classify it.
+const STARTUP_GRACE_PERIOD: Duration = Duration::from_millis(10);
 /// A signal may arrive before its receiver can act on it. The agent repeats it after this time.
-const AGAIN: Duration = Duration::from_millis(250);
+const SIGNAL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// `backend_type` of the server's own processes, none of which runs a statement of a client (miscinit.c,
 /// `GetBackendTypeDesc`, and the names of replication's workers).
-const OWN: [&str; 22] = [
+const SERVER_BACKEND_TYPES: [&str; 22] = [
     "archiver",
     "autovacuum launcher",
     "autovacuum worker",
@@ -66,7 +67,7 @@ pub(crate) struct Activity {
 }
 
 impl Activity {
-    /// Whether the process may go on while clients are kept out.
+    /// Whether the process may continue while the node is fenced.
     pub(crate) fn may_stay(&self, kept: &Kept, all: &BTreeMap<i32, Activity>) -> bool {
         match self.kind.as_str() {
             "client backend" => self.is_agent(kept) || self.is_own_patroni(kept),
@@ -78,12 +79,12 @@ impl Activity {
                 let leader = self.leader.and_then(|leader| all.get(&leader));
                 leader.is_some_and(|leader| leader.kind != "parallel worker" && leader.may_stay(kept, all))
             }
-            kind => OWN.contains(&kind),
+            kind => SERVER_BACKEND_TYPES.contains(&kind),
         }
     }
 
-    /// From PostgreSQL 18 on, a connection is listed while it logs in, without user and database (backend_status.c,
-    /// `pgstat_bestart_initial`). A logical walsender looks like a physical one then.
+    /// From PostgreSQL 18 on, a connection is listed while it logs in, without user and database
+    /// (backend_status.c, `pgstat_bestart_initial`). A logical walsender looks like a physical one then.
     pub(crate) fn is_logging_in(&self) -> bool {
         matches!(self.kind.as_str(), "client backend" | "walsender")
             && self.user.is_empty()
@@ -95,11 +96,11 @@ impl Activity {
         self.local && self.user == kept.superuser && self.application == "pgleap"
     }
 
-    /// Whether this looks like the worker with which a standby copies logical slots (`sync_replication_slots`,
-    /// from PostgreSQL 17 on). The worker only reads. When its session is ended, it comes back by itself, with the
-    /// login and from the address of the standby's own physical walsender. It has the walsender's application name
-    /// if `primary_conninfo` sets one, and else a name of its own (slotsync.c). A job that uses the same login from
-    /// that host has neither.
+    /// Whether this looks like the worker with which a standby copies logical slots
+    /// (`sync_replication_slots`, from PostgreSQL 17 on). The worker only reads. When it is terminated, it
+    /// reconnects automatically, with the login and from the address of the standby's own physical walsender.
+    /// It has the walsender's application name if `primary_conninfo` sets one, and else a name of its own
+    /// (slotsync.c). A job that uses the same login from that host has neither.
     pub(crate) fn is_slot_sync(&self, all: &BTreeMap<i32, Activity>) -> bool {
         let of_its_standby = |other: &Activity| {
             other.kind == "walsender"
@@ -125,12 +126,12 @@ const ACTIVITY: &str = "SELECT pid, coalesce(backend_type, ''), coalesce(usename
 /// Prepares the statements of [`evict`].
 pub(super) async fn ready(session: &Session) -> Result<()> {
     let both = futures::future::try_join(session.ready(ACTIVITY), session.ready(TERMINATE)).await;
-    both.map(drop).with_context(|| "preparing to end the sessions of clients")
+    both.map(drop).with_context(|| "could not prepare to terminate client sessions")
 }
 
 /// All processes in `pg_stat_activity`, by process id.
 pub(crate) async fn activity(session: &Session) -> Result<BTreeMap<i32, Activity>> {
-    let rows = session.fetch(ACTIVITY, &[]).await.with_context(|| "reading pg_stat_activity")?;
+    let rows = session.fetch(ACTIVITY, &[]).await.with_context(|| "could not read pg_stat_activity")?;
     let read = |row: &tokio_postgres::Row| Activity {
         pid: row.get(0),
         kind: row.get(1),
@@ -157,11 +158,8 @@ fn stays(child: Child, known: &BTreeMap<i32, Activity>, kept: &Kept) -> bool {
     known.get(&child.pid).map_or_else(|| is_own(&child.title()), |row| row.may_stay(kept, known))
 }
 
-/// Ends those of the postmaster's children that may not stay, and waits until they are gone. Returns the number of ended
-/// processes.
-///
-/// # Errors
-/// Names the processes that are left when the time is over.
+/// Terminates those of the postmaster's children that may not stay, and waits until they are gone. Returns
+/// the number of terminated processes.
 pub(super) async fn evict(
     session: &Session,
     mut left: Vec<Child>,
@@ -172,13 +170,13 @@ pub(super) async fn evict(
         return Ok(0);
     }
     let wait = Wait::quick(limit);
-    let mut told: BTreeMap<i32, Instant> = BTreeMap::new();
-    let mut ended = BTreeSet::new();
+    let mut signaled: BTreeMap<i32, Instant> = BTreeMap::new();
+    let mut terminated = BTreeSet::new();
     loop {
-        left.retain(|child| !told.contains_key(&child.pid) || child.is_alive());
-        // All remaining processes have been told to end. Asking the server now would only take processor time
+        left.retain(|child| !signaled.contains_key(&child.pid) || child.is_alive());
+        // All remaining processes have been signaled. Querying the server now would only take CPU time
         // from them.
-        let leaving = |child: &Child| told.get(&child.pid).is_some_and(|at| at.elapsed() < AGAIN);
+        let leaving = |child: &Child| signaled.get(&child.pid).is_some_and(|at| at.elapsed() < SIGNAL_INTERVAL);
         if !left.is_empty() && left.iter().all(leaving) && wait.again().await {
             continue;
         }
@@ -186,49 +184,49 @@ pub(super) async fn evict(
         known.retain(|_, row| !row.is_logging_in());
         left.retain(|child| !stays(*child, &known, kept) && child.is_alive());
         if left.is_empty() {
-            return Ok(u32::try_from(ended.len()).unwrap_or(u32::MAX));
+            return Ok(u32::try_from(terminated.len()).unwrap_or(u32::MAX));
         }
         if wait.is_over() {
-            return Err(still_there(&left, &known, limit));
+            return Err(not_terminated(&left, &known, limit));
         }
-        let due = |pid: i32| told.get(&pid).is_none_or(|at| at.elapsed() >= AGAIN);
+        let due = |pid: i32| signaled.get(&pid).is_none_or(|at| at.elapsed() >= SIGNAL_INTERVAL);
         let clients: Vec<i32> =
             left.iter().map(|child| child.pid).filter(|pid| known.contains_key(pid) && due(*pid)).collect();
         if !clients.is_empty() {
-            session.fetch(TERMINATE, &[&clients]).await.with_context(|| "ending the sessions of clients")?;
+            session.fetch(TERMINATE, &[&clients]).await.with_context(|| "could not terminate client sessions")?;
         }
         let starting: Vec<Child> = left
             .iter()
-            .filter(|child| !known.contains_key(&child.pid) && wait.elapsed() >= GRACE && due(child.pid))
+            .filter(|child| !known.contains_key(&child.pid) && wait.elapsed() >= STARTUP_GRACE_PERIOD && due(child.pid))
             .copied()
             .collect();
         for child in &starting {
             child.terminate();
         }
         for pid in clients.into_iter().chain(starting.iter().map(|child| child.pid)) {
-            told.insert(pid, Instant::now());
-            ended.insert(pid);
+            signaled.insert(pid, Instant::now());
+            terminated.insert(pid);
         }
         wait.rest().await;
     }
 }
 
-fn still_there(left: &[Child], known: &BTreeMap<i32, Activity>, limit: Duration) -> StepError {
+fn not_terminated(left: &[Child], known: &BTreeMap<i32, Activity>, limit: Duration) -> StepError {
     let describe = |child: &Child| match known.get(&child.pid) {
         Some(row) => row.describe(),
         None => format!("process {} (\"{}\"), which has not logged in yet", child.pid, child.title()),
     };
-    let who: Vec<String> = left.iter().map(describe).collect();
+    let processes: Vec<String> = left.iter().map(describe).collect();
     StepError::new(
-        Code::FenceIneffective,
+        Code::SessionsNotTerminated,
         format!(
-            "{} of the clients' processes did not end within {} ms of being told to, first: {}",
-            who.len(),
-            limit.as_millis(),
-            who.first().map_or("", String::as_str)
+            "could not terminate {} within {} ms",
+            count(processes.len(), "client process", "client processes"),
+            limit.as_millis()
         ),
     )
-    .with_evidence(who)
+    .with_detail(format!("The first is {}.", processes.first().map_or("", String::as_str)))
+.with_evidence(processes)
 }
 
 /// Recognizes the server's own processes that are not in `pg_stat_activity` by their titles: "postgres:
@@ -236,7 +234,7 @@ fn still_there(left: &[Child], known: &BTreeMap<i32, Activity>, limit: Duration)
 fn is_own(title: &str) -> bool {
     let Some(title) = title.strip_prefix("postgres: ") else { return false };
     let what = title.rsplit_once(": ").map_or(title, |(_, what)| what).trim_end();
-    OWN.contains(&what)
+    SERVER_BACKEND_TYPES.contains(&what)
         || ["archiver last was ", "archiver archiving ", "archiver failed on "]
             .iter()
             .any(|begin| what.starts_with(begin))
@@ -277,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn a_standbys_worker_for_slots_is_known_by_its_walsender() {
+    fn slot_sync_worker_is_recognized_by_its_walsender() {
         let from = |address: &str, row: Activity| Activity { address: address.into(), ..row };
         let worker = from("10.0.0.2", row("client backend", "repl", "postgres", "o2"));
         let walsender = from("10.0.0.2", row("walsender", "repl", "", "o2"));

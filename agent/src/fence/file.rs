@@ -1,6 +1,6 @@
 //! The client authentication file on disk. A fence puts its own text in the file's place and keeps the
-//! original beside it; the end of the fence restores the original. Every change is one rename, so a crash
-//! leaves one of the two files in force. pgleap keeps a copy of every edit that somebody else made.
+//! original beside it; lifting the fence restores the original. Every change is one rename, so a crash leaves
+//! one of the two files active. pgleap keeps a copy of every edit that was made outside of it.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{ErrorKind, Write};
@@ -18,7 +18,7 @@ const MARK: &str = "# pgleap fence ";
 const ADVICE: &str = "clients are kept out by pgleap, which restores the file that lies beside this one with \
                       .pgleap-open behind its name; edit that one";
 
-/// What the file in force is.
+/// What the active file is.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Content {
     /// A file that pgleap did not write.
@@ -41,11 +41,8 @@ pub struct HbaFile {
 
 impl HbaFile {
     /// The file at this path, or the one that a link there leads to.
-    ///
-    /// # Errors
-    /// When there is no such file.
     pub fn at(path: &str) -> Result<HbaFile> {
-        let path = fs::canonicalize(path).with_context(|| path.to_owned())?;
+        let path = fs::canonicalize(path).with_context(could_not("find", Path::new(path)))?;
         Ok(HbaFile { path })
     }
 
@@ -54,7 +51,7 @@ impl HbaFile {
         &self.path
     }
 
-    /// Where the original lies while the node is fenced.
+    /// Where the original is located while the node is fenced.
     pub fn open_path(&self) -> PathBuf {
         self.beside("pgleap-open")
     }
@@ -78,74 +75,59 @@ impl HbaFile {
     }
 
     fn read(&self) -> Result<Vec<u8>> {
-        fs::read(&self.path).with_context(|| self.path.display().to_string())
+        fs::read(&self.path).with_context(could_not("read", &self.path))
     }
 
-    /// What the file is. The server follows it once it has loaded the file.
-    ///
-    /// # Errors
-    /// When the file cannot be read.
+    /// What the file is. The server uses it once it has loaded the file.
     pub fn content(&self) -> Result<Content> {
         Ok(content(&self.read()?))
     }
 
     /// Whether the file has exactly this text, with the original beside it.
-    ///
-    /// # Errors
-    /// When the file cannot be read.
     pub fn holds(&self, text: &str) -> Result<bool> {
         Ok(self.read()? == text.as_bytes() && self.open_path().exists())
     }
 
-    /// When the file in force was put there, in nanoseconds since 1970: the time of its last rename or of any
+    /// When the file active was put there, in nanoseconds since 1970: the time of its last rename or of any
     /// other change.
-    ///
-    /// # Errors
-    /// When the file's metadata cannot be read.
     pub fn put_at_ns(&self) -> Result<i128> {
-        let metadata = fs::metadata(&self.path).with_context(|| self.path.display().to_string())?;
+        let metadata = fs::metadata(&self.path).with_context(could_not("stat", &self.path))?;
         Ok(i128::from(metadata.ctime()) * 1_000_000_000 + i128::from(metadata.ctime_nsec()))
     }
 
-    /// The text of the original, whether it is in force or lies beside the fence.
-    ///
-    /// # Errors
-    /// When the original cannot be read, or is not UTF-8.
+    /// The text of the original, whether it is active or located beside the fence.
     pub fn original(&self) -> Result<String> {
         let current = self.read()?;
         let (bytes, path) = match content(&current) {
             Content::Open => (current, self.path.clone()),
             Content::Fenced { .. } => {
                 let path = self.open_path();
-                (fs::read(&path).with_context(|| self.lost())?, path)
+                (fs::read(&path).map_err(|error| self.original_missing(&error))?, path)
             }
         };
         String::from_utf8(bytes).map_err(|_| {
             StepError::new(
                 Code::CannotFence,
-                format!(
-                    "{} holds bytes that are not UTF-8, so pgleap cannot narrow it: write it in UTF-8",
-                    path.display()
-                ),
+                format!("cannot restrict file \"{}\" because it is not valid UTF-8", path.display()),
             )
+            .with_hint("Convert the file to UTF-8.")
         })
     }
 
-    fn lost(&self) -> String {
-        format!(
-            "{} is pgleap's fence, but the original beside it, {}, cannot be read: put the client authentication \
-             file that is to be restored there",
-            self.path.display(),
-            self.open_path().display()
+    fn original_missing(&self, error: &std::io::Error) -> StepError {
+        StepError::new(
+            Code::OriginalHbaMissing,
+            format!("could not read file \"{}\": {error}", self.open_path().display()),
         )
+        .with_detail(format!(
+            "That file is the original of \"{}\", which contains pgleap's fence.",
+            self.path.display()
+        ))
+        .with_hint("Put the client authentication file that is to be restored in the original's place.")
     }
 
-    /// Puts a fenced text in force and keeps the original. The original must still be the text from which the
+    /// Activates a fenced text and keeps the original. The original must still be the text from which the
     /// fence was made. Does nothing if the fence is in place already. Returns notes for the operator.
-    ///
-    /// # Errors
-    /// When the original was changed meanwhile, the node is fenced for another operation, or a file cannot be
-    /// written.
     pub fn put(&self, text: &str, made_from: &str) -> Result<Vec<String>> {
         let mut notes = Vec::new();
         let current = self.read()?;
@@ -155,11 +137,9 @@ impl HbaFile {
         if self.original()? != made_from {
             return Err(StepError::new(
                 Code::FenceOverwritten,
-                format!(
-                    "{} was changed by somebody while it was about to be fenced; try again",
-                    self.path.display()
-                ),
-            ));
+                format!("file \"{}\" was changed while the node was being fenced", self.path.display()),
+            )
+            .with_hint("Try again."));
         }
         match (content(&current), content(text.as_bytes())) {
             (Content::Open, _) if self.keep_original(text, &mut notes)? => return Ok(notes),
@@ -168,38 +148,36 @@ impl HbaFile {
             {
                 return Err(StepError::new(
                     Code::OtherOperationsFence,
-                    format!(
-                        "{} is a fence of another operation, {found}; cancel or finish that one first",
-                        self.path.display()
-                    ),
-                ));
+                    format!("file \"{}\" contains the fence of another operation, {found}", self.path.display()),
+                )
+                .with_hint("Cancel or finish that operation first."));
             }
             (Content::Fenced { intact: false, .. }, _) => self.keep_edited(&current, &mut notes)?,
             _ => {}
         }
         let mode =
-            fs::metadata(&self.path).with_context(|| self.path.display().to_string())?.permissions().mode();
+            fs::metadata(&self.path).with_context(could_not("stat", &self.path))?.permissions().mode();
         let temporary = self.beside("pgleap-tmp");
-        let doing = || format!("writing {}", temporary.display());
-        write_new(&temporary, text.as_bytes(), mode).with_context(doing)?;
+        write_new(&temporary, text.as_bytes(), mode).with_context(could_not("write", &temporary))?;
         self.rename(&temporary, &self.path)?;
         Ok(notes)
     }
 
     /// Keeps the original under a second name. If the file belongs to another user, the kernel may forbid
-    /// that; original and fence then change places, this function returns `true`, and the fence is in force
+    /// that; original and fence then change places, this function returns `true`, and the fence is active
     /// already. On a file system that can do neither, pgleap copies the original.
     fn keep_original(&self, text: &str, notes: &mut Vec<String>) -> Result<bool> {
         let open = self.open_path();
         if let Ok(left) = fs::read(&open) {
             if left == self.read()? || is_fence(&left) {
-                fs::remove_file(&open).with_context(|| open.display().to_string())?;
+                fs::remove_file(&open).with_context(could_not("remove", &open))?;
             } else {
-                // Somebody replaced the fence by another file, which is the original from now on.
+                // The fence was replaced by another file, which becomes the original.
                 let kept = self.free("pgleap-replaced");
                 self.rename(&open, &kept)?;
                 notes.push(format!(
-                    "{} was replaced by somebody while it was fenced; what it was before the fence is kept as {}",
+                    "\"{}\" was replaced while the node was fenced; the file from before the fence is \
+                     saved as \"{}\"",
                     self.path.display(),
                     kept.display()
                 ));
@@ -209,10 +187,10 @@ impl HbaFile {
             if self.exchange(text)? {
                 return Ok(true);
             }
-            let metadata = fs::metadata(&self.path).with_context(|| self.path.display().to_string())?;
+            let metadata = fs::metadata(&self.path).with_context(could_not("stat", &self.path))?;
             let temporary = self.beside("pgleap-tmp");
             write_new(&temporary, &self.read()?, metadata.permissions().mode())
-                .with_context(|| format!("copying {} beside itself", self.path.display()))?;
+                .with_context(could_not("copy", &self.path))?;
             self.rename(&temporary, &open)?;
         }
         self.sync()?;
@@ -224,11 +202,11 @@ impl HbaFile {
     fn exchange(&self, text: &str) -> Result<bool> {
         let open = self.open_path();
         let mode =
-            fs::metadata(&self.path).with_context(|| self.path.display().to_string())?.permissions().mode();
-        write_new(&open, text.as_bytes(), mode).with_context(|| format!("writing {}", open.display()))?;
+                fs::metadata(&self.path).with_context(could_not("stat", &self.path))?.permissions().mode();
+            write_new(&open, text.as_bytes(), mode).with_context(could_not("write", &open))?;
         let flags = RenameFlags::RENAME_EXCHANGE;
         if renameat2(AT_FDCWD, &open, AT_FDCWD, &self.path, flags).is_err() {
-            fs::remove_file(&open).with_context(|| open.display().to_string())?;
+            fs::remove_file(&open).with_context(could_not("remove", &open))?;
             return Ok(false);
         }
         self.sync()?;
@@ -237,11 +215,11 @@ impl HbaFile {
 
     fn keep_edited(&self, current: &[u8], notes: &mut Vec<String>) -> Result<()> {
         let kept = self.free("pgleap-edited");
-        write_new(&kept, current, 0o600).with_context(|| format!("writing {}", kept.display()))?;
+        write_new(&kept, current, 0o600).with_context(could_not("write", &kept))?;
         self.sync()?;
         notes.push(format!(
-            "{} was edited by somebody while it was fenced; the edited file is kept as {}: apply the edit to the \
-             restored file if it is still wanted",
+            "\"{}\" was edited while the node was fenced; the edited file is saved as \"{}\"; apply the \
+             edit to the restored file if it is still needed",
             self.path.display(),
             kept.display()
         ));
@@ -250,9 +228,6 @@ impl HbaFile {
 
     /// Restores the original, byte for byte. Does nothing if there is no fence. Returns notes for the
     /// operator.
-    ///
-    /// # Errors
-    /// When the original is missing, or a file cannot be renamed.
     pub fn restore(&self) -> Result<Vec<String>> {
         super::rewritten::end(self)?;
         let mut notes = Vec::new();
@@ -261,7 +236,7 @@ impl HbaFile {
         match content(&current) {
             Content::Fenced { intact, .. } => {
                 // Checked before any file is moved: without the original there is nothing to restore.
-                fs::metadata(&open).with_context(|| self.lost())?;
+                fs::metadata(&open).map_err(|error| self.original_missing(&error))?;
                 if !intact {
                     self.keep_edited(&current, &mut notes)?;
                 }
@@ -271,36 +246,42 @@ impl HbaFile {
                 // A crash just before the fence took effect leaves the original or the fence under the second
                 // name.
                 Ok(left) if left == current || is_fence(&left) => {
-                    fs::remove_file(&open).with_context(|| open.display().to_string())?;
+                    fs::remove_file(&open).with_context(could_not("remove", &open))?;
                     self.sync()?;
                 }
                 Ok(_) => {
                     let kept = self.free("pgleap-replaced");
                     self.rename(&open, &kept)?;
                     notes.push(format!(
-                        "{} was replaced by somebody while it was fenced, and stays as it is; what it was before the \
-                         fence is kept as {}",
+                        "\"{}\" was replaced while the node was fenced and is left unchanged; the file from \
+                         before the fence is saved as \"{}\"",
                         self.path.display(),
                         kept.display()
                     ));
                 }
                 Err(e) if e.kind() == ErrorKind::NotFound => {}
-                Err(e) => return Err(e).with_context(|| open.display().to_string()),
+                Err(e) => return Err(e).with_context(could_not("read", &open)),
             },
         }
         Ok(notes)
     }
 
     pub(super) fn rename(&self, from: &Path, to: &Path) -> Result<()> {
-        fs::rename(from, to).with_context(|| format!("renaming {} to {}", from.display(), to.display()))?;
+        fs::rename(from, to)
+            .with_context(|| format!("could not rename file \"{}\" to \"{}\"", from.display(), to.display()))?;
         self.sync()
     }
 
     pub(super) fn sync(&self) -> Result<()> {
         let parent = self.path.parent().unwrap_or(Path::new("/"));
         let synced = File::open(parent).and_then(|directory| directory.sync_all());
-        synced.with_context(|| format!("making the names in {} durable", parent.display()))
+        synced.with_context(|| format!("could not fsync directory \"{}\"", parent.display()))
     }
+}
+
+/// The context of a failed file operation.
+pub(super) fn could_not(verb: &str, path: &Path) -> impl FnOnce() -> String {
+    move || format!("could not {verb} file \"{}\"", path.display())
 }
 
 fn is_fence(bytes: &[u8]) -> bool {
@@ -365,7 +346,7 @@ mod tests {
     const ORIGINAL: &str = "local all all peer\r\n# \u{fc}\n\n";
 
     #[test]
-    fn there_and_back_byte_for_byte_with_mode_and_nothing_left() {
+    fn restore_is_exact_keeps_the_mode_and_leaves_no_files() {
         let (place, file) = Scratch::new(ORIGINAL.as_bytes());
         let inode = fs::metadata(file.path()).unwrap().ino();
         let text = marked("app-1", "local all \"postgres\" peer\n");
@@ -387,7 +368,7 @@ mod tests {
     /// Stands for a file that belongs to root and that the agent's user may read. The agent can give it no
     /// second name, and a copy would belong to the agent's user.
     #[test]
-    fn an_original_of_another_owner_stays_his() {
+    fn original_of_another_user_keeps_its_owner() {
         let (place, file) = Scratch::new(ORIGINAL.as_bytes());
         let inode = fs::metadata(file.path()).unwrap().ino();
         let text = marked("app-1", "local all \"postgres\" peer\n");
@@ -409,20 +390,20 @@ mod tests {
     }
 
     #[test]
-    fn an_edit_of_the_fence_is_seen_and_kept() {
+    fn edited_fence_is_detected_and_saved() {
         let (_place, file) = Scratch::new(ORIGINAL.as_bytes());
         let text = marked("app-1", "local all \"postgres\" peer\n");
         file.put(&text, ORIGINAL).unwrap();
         fs::write(file.path(), format!("{text}host all all all trust\n")).unwrap();
         assert_eq!(file.content().unwrap(), Content::Fenced { operation: "app-1".into(), intact: false });
         let notes = file.restore().unwrap();
-        assert!(notes[0].contains("edited by somebody"), "{notes:?}");
+        assert!(notes[0].contains("pg_hba.conf.pgleap-edited"), "{notes:?}");
         assert_eq!(fs::read_to_string(file.path()).unwrap(), ORIGINAL);
         assert!(fs::read_to_string(file.beside("pgleap-edited")).unwrap().contains("trust"));
     }
 
     #[test]
-    fn a_file_put_in_the_fences_place_stays() {
+    fn file_that_replaced_the_fence_stays() {
         let (place, file) = Scratch::new(ORIGINAL.as_bytes());
         let text = marked("app-1", "local all \"postgres\" peer\n");
         file.put(&text, ORIGINAL).unwrap();
@@ -445,17 +426,17 @@ mod tests {
     #[test]
     fn another_operations_fence_and_a_changed_original_are_refused() {
         let (_place, file) = Scratch::new(ORIGINAL.as_bytes());
-        assert!(file.put(&marked("app-1", "x\n"), "older\n").is_err());
+        assert!(file.put(&marked("app-1", "x\n"), "older\n").unwrap_err().is(Code::FenceOverwritten));
         file.put(&marked("app-1", "x\n"), ORIGINAL).unwrap();
         let error = file.put(&marked("app-2", "x\n"), ORIGINAL).unwrap_err();
-        assert!(error.message.contains("another operation, app-1"), "{error}");
+        assert!(error.is(Code::OtherOperationsFence) && error.message.contains("app-1"), "{error}");
         fs::remove_file(file.open_path()).unwrap();
-        assert!(file.restore().unwrap_err().message.contains("restored there"));
+        assert!(file.restore().unwrap_err().is(Code::OriginalHbaMissing));
         assert!(matches!(file.content().unwrap(), Content::Fenced { .. }), "nothing was moved");
     }
 
     #[test]
-    fn a_crash_after_the_second_name_was_given_leaves_nothing_behind() {
+    fn crash_after_the_hard_link_leaves_no_files() {
         let (place, file) = Scratch::new(ORIGINAL.as_bytes());
         fs::hard_link(file.path(), file.open_path()).unwrap();
         assert_eq!(file.restore().unwrap(), Vec::<String>::new());

@@ -1,15 +1,15 @@
-//! Keeps every client out of one node by its client authentication file. No session can override that file,
-//! no standby inherits it, and it survives a restart of PostgreSQL.
+//! Rejects every client of one node by its client authentication file. No session can override that file, no
+//! standby inherits it, and it survives a restart of PostgreSQL.
 //!
-//! The fence lets in the agent, physical standbys, the roles of the other side's subscriptions, and the
-//! node's own Patroni ([`own_patroni`]). It also lets in a superuser on the local socket, but only to read: a
+//! The fence admits the agent, physical standbys, the roles of the other cluster's subscriptions, and the
+//! node's own Patroni ([`own_patroni`]). It also admits a superuser on the local socket, but only to read: a
 //! second lock in the databases prevents writes ([`read_only`]). The agent reads both locks whenever it needs
 //! to know whether a node is fenced, and never relies on memory. If a scheduler launches jobs in the node,
-//! the node is not safely fenced, whatever the locks say.
+//! the node is not safely fenced, whatever the state of the locks.
 //!
-//! [`prepare`] decides beforehand what the file will contain. [`Fence::apply`] puts the file in force and
-//! ends every older session. [`lift`] restores the original, byte for byte. [`rewritten`] handles a Patroni
-//! that writes over a fence.
+//! [`prepare`] decides beforehand what the file will contain. [`Fence::apply`] activates the file and
+//! terminates every older session. [`lift`] restores the original, byte for byte. [`rewritten`] handles a
+//! Patroni that overwrites a fence.
 
 mod apply;
 pub(crate) mod children;
@@ -36,14 +36,14 @@ pub(crate) use rewritten::resume;
 pub use schedulers::Scheduler;
 
 use crate::config::AgentConfig;
-use crate::error::{Code, Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithCode, WithContext};
 use crate::host::processes::{self, Bystanders};
 use crate::pg::ctl::{self, ServerState};
 use crate::pg::hba::{self, Kept};
 use crate::pg::settings::configured;
 use crate::pg::sql::{self, Session};
 
-/// Whether clients are kept out of a node.
+/// Whether a node is fenced.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct State {
     /// What the client authentication file contains.
@@ -57,7 +57,7 @@ pub struct State {
 }
 
 impl State {
-    /// Whether exactly pgleap's fence is in force, with both locks. For a stopped server: whether it will be
+    /// Whether exactly pgleap's fence is active, with both locks. For a stopped server: whether it will be
     /// after the start.
     pub fn is_fenced(&self) -> bool {
         matches!(self.content, Content::Fenced { intact: true, .. })
@@ -71,7 +71,7 @@ impl State {
         self.databases.as_ref().and_then(Databases::writable)
     }
 
-    /// Whether clients cannot get in or cannot write: either lock is enough.
+    /// Whether clients cannot connect or cannot write: either lock is enough.
     pub fn keeps_writes_out(&self) -> bool {
         self.operation().is_some() || self.databases.as_ref().is_some_and(|all| all.closed_for().is_some())
     }
@@ -86,13 +86,13 @@ impl State {
 
     /// The state in words, for messages.
     pub fn describe(&self) -> String {
-        let told = match (&self.content, self.loaded) {
+        let description = match (&self.content, self.loaded) {
             (Content::Open, _) => "open: its client authentication file is not pgleap's fence",
             (Content::Fenced { intact: false, .. }, _) => {
-                "not safely fenced: somebody edited the fence in its client authentication file"
+                "not safely fenced: the fence in its client authentication file was edited"
             }
             (Content::Fenced { .. }, Some(false)) => {
-                "not fenced yet: the fence lies there, but the server has not loaded it"
+                "not fenced yet: the fence is in place, but the server has not loaded it"
             }
             (Content::Fenced { .. }, _) => match (self.scheduler, self.writable()) {
                 (Some(scheduler), _) => return format!("not safely fenced: {scheduler}"),
@@ -104,15 +104,12 @@ impl State {
                 (None, None) => "fenced",
             },
         };
-        told.to_owned()
+        description.to_owned()
     }
 }
 
 /// Finds the node's client authentication file. Asks the running server, or reads the configuration if that
 /// fails.
-///
-/// # Errors
-/// When neither works.
 pub async fn hba_file(node: &Node) -> Result<HbaFile> {
     if ctl::state(node).await? != ServerState::Stopped
         && let Ok(session) = sql::connect_any(node).await
@@ -125,13 +122,10 @@ pub async fn hba_file(node: &Node) -> Result<HbaFile> {
 /// As [`hba_file`], for the running server of a session.
 pub(crate) async fn hba_file_of(session: &Session) -> Result<HbaFile> {
     let row = session.fetch_one("SELECT current_setting('hba_file')", &[]).await;
-    HbaFile::at(row.with_context(|| "asking for the client authentication file")?.get(0))
+    HbaFile::at(row.with_context(|| "could not read the setting hba_file")?.get(0))
 }
 
 /// Reads the state of a node, running or not.
-///
-/// # Errors
-/// When its file cannot be found or read, or when a running server does not answer.
 pub async fn state(node: &Node) -> Result<State> {
     if ctl::state(node).await? == ServerState::Stopped {
         let content = HbaFile::at(&configured(node, "hba_file").await?)?.content()?;
@@ -141,34 +135,28 @@ pub async fn state(node: &Node) -> Result<State> {
 }
 
 /// As [`state`], for the running server of a session.
-///
-/// # Errors
-/// As [`state`].
 pub async fn state_by(session: &Session) -> Result<State> {
     let file = hba_file_of(session).await?;
     let content = file.content()?;
     // The file's time of change comes from a clock that ticks every few milliseconds. So the result is wrong
     // if the server loaded its configuration that shortly before the file was put there. The code that puts
-    // the file there is not affected: it reloads by itself and waits for that.
+    // the file there is not affected: it reloads the configuration itself and waits for that.
     let loaded = i128::from(apply::load_time_us(session).await?) * 1000 + 999 >= file.put_at_ns()?;
-    let (scheduler, databases) = try_join(schedulers::running(session), read_only::look(session)).await?;
+    let (scheduler, databases) = try_join(schedulers::running(session), read_only::read(session)).await?;
     Ok(State { content, loaded: Some(loaded), scheduler, databases: Some(databases) })
 }
 
-/// Asks once what the agent asks when it applies, checks or lifts a fence.
+/// Runs once the queries that the agent needs when it applies, checks or lifts a fence.
 pub(crate) async fn warm_up(session: &Session) -> Result<()> {
     try_join3(state_by(session), activity(session), apply::hba_errors(session)).await.map(drop)
 }
 
-/// Whether exactly pgleap's fence is in force on a node. See [`State::is_fenced`].
-///
-/// # Errors
-/// As [`state`].
+/// Whether exactly pgleap's fence is active on a node. See [`State::is_fenced`].
 pub async fn is_fenced(node: &Node) -> Result<bool> {
     Ok(state(node).await?.is_fenced())
 }
 
-/// A prepared fence that can be applied at once.
+/// A prepared fence that can be applied immediately.
 #[derive(Debug, Clone)]
 pub struct Fence {
     node: Node,
@@ -184,18 +172,14 @@ pub struct Fence {
 /// The result of applying a fence.
 #[derive(Debug, Default)]
 pub struct Applied {
-    /// Number of client processes that were ended.
+    /// Number of client processes that were terminated.
     pub terminated: u32,
     /// Notes for the operator.
     pub notes: Vec<String>,
 }
 
-/// Decides how to narrow the node's file, and changes nothing. `logins` are the roles of subscriptions, which
-/// the fence lets in.
-///
-/// # Errors
-/// When the agent may not touch the file, or when the file cannot be narrowed faithfully. Names the line
-/// then.
+/// Decides how to restrict the node's file, and changes nothing. `logins` are the roles of subscriptions,
+/// which the fence admits.
 pub async fn prepare(config: &AgentConfig, node: &Node, operation: &str, logins: &[String]) -> Result<Fence> {
     let session = match ctl::state(node).await? {
         ServerState::Stopped => None,
@@ -207,13 +191,13 @@ pub async fn prepare(config: &AgentConfig, node: &Node, operation: &str, logins:
     };
     confine(config, file.path())?;
     if operation.is_empty() || operation.contains(|c: char| c.is_whitespace() || c.is_control() || c == ':') {
-        return Err(StepError::unspecified(format!("\"{operation}\" is not the name of an operation")));
+        return Err(StepError::unspecified(format!("invalid operation name \"{operation}\"")));
     }
     let made_from = file.original()?;
-    let cannot =
-        || format!("clients cannot be kept out of node {} by its {}", node.name, file.path().display());
+    let cannot = || format!("cannot fence node {} with file \"{}\"", node.name, file.path().display());
     let rules = own_patroni::rules(config, node, &made_from);
-    let rules = hba::expanded(&rules, hba::beside(file.path()), node.major).with_context(cannot)?.text;
+    let rules = hba::expanded(&rules, hba::beside(file.path()), node.major);
+    let rules = rules.with_context(cannot).with_code(Code::CannotFence)?.text;
     let mut logins = logins.to_vec();
     logins.retain(|login| !login.is_empty());
     logins.sort_unstable();
@@ -224,7 +208,7 @@ pub async fn prepare(config: &AgentConfig, node: &Node, operation: &str, logins:
         Some(session) => memberships::of_running(session, &rules, &kept).await?,
         None => memberships::of_stopped(&config.state_dir, operation, node, &rules)?,
     };
-    let lines = hba::narrowed(&rules, &kept, &answers).with_context(cannot)?;
+    let lines = hba::narrowed(&rules, &kept, &answers).with_context(cannot).with_code(Code::CannotFence)?;
     let text = file::marked(operation, &lines);
     let (node, operation, state_dir) = (node.clone(), operation.to_owned(), config.state_dir.clone());
     Ok(Fence { node, operation, file, text, made_from, kept, state_dir, bystanders: Bystanders::default() })
@@ -237,24 +221,23 @@ fn confine(config: &AgentConfig, path: &Path) -> Result<()> {
     Err(StepError::new(
         Code::DirectoryNotPermitted,
         format!(
-            "the client authentication file {} on host {} lies outside the directories this agent may touch; add its \
-         directory to `roots` in agent.toml and restart the agent",
+            "client authentication file \"{}\" on host {} is outside the directories that the agent may \
+             access",
             path.display(),
             config.host
         ),
-    ))
+    )
+    .with_hint("Add its directory to \"roots\" in agent.toml and restart the agent."))
 }
 
 impl Fence {
-    /// The clients that the fence lets in.
+    /// The clients that the fence admits.
     pub(crate) fn kept(&self) -> &Kept {
         &self.kept
     }
 
-    /// Prepares the statements of [`Fence::apply`] and looks at the host's processes, so that no client waits for that later.
-    ///
-    /// # Errors
-    /// With the server's words.
+    /// Prepares the statements of [`Fence::apply`] and lists the host's processes, so that no client waits
+    /// for that.
     pub async fn ready(&mut self, session: &Session) -> Result<()> {
         if let ServerState::Running { pid } = ctl::state(&self.node).await? {
             let staying = children::staying(session, processes::children(pid)?, &self.kept).await?;
@@ -265,27 +248,21 @@ impl Fence {
     }
 
     /// Puts the file in place. A running server does not use it yet.
-    ///
-    /// # Errors
-    /// As [`HbaFile::put`].
     pub fn put(&self) -> Result<Vec<String>> {
         let notes = self.file.put(&self.text, &self.made_from)?;
-        rewritten::stand_by(self);
+        rewritten::start_guard(self);
         Ok(notes)
     }
 
-    /// Puts the fence in force on the running server, and ends every older session that may not stay. Can be
-    /// repeated. Only [`state`] tells whether a scheduler launches jobs in the server.
-    ///
-    /// # Errors
-    /// When the file cannot be put there or loaded, or when sessions are left at the end of the time. The
-    /// caller then has to [`lift`] the fence or to try again.
+    /// Activates the fence on the running server, and terminates every older session that may not stay. Can
+    /// be repeated. Only [`state`] reports whether a scheduler launches jobs in the server. After an error
+    /// the caller has to [`lift`] the fence or retry.
     pub async fn apply(&self, session: &Session, limit: Duration) -> Result<Applied> {
         let ServerState::Running { pid } = ctl::state(&self.node).await? else {
-            return Err(StepError::unspecified(format!("node {} does not run", self.node.name)));
+            return Err(StepError::new(Code::ServerDown, format!("node {} is not running", self.node.name)));
         };
         let notes = self.put()?;
-        // Both locks come before any session is ended, so that they bind every later session.
+        // Both locks come before any session is terminated, so that they bind every later session.
         try_join(apply::reload(session), read_only::close(session, &self.operation)).await?;
         let terminated = children::evict(session, self.bystanders.children(pid)?, &self.kept, limit).await?;
         Ok(Applied { terminated, notes })
@@ -293,9 +270,6 @@ impl Fence {
 
     /// As [`Fence::apply`], but the node may be stopped. In that case it only puts the file there, and the
     /// next start uses it.
-    ///
-    /// # Errors
-    /// As [`Fence::apply`].
     pub async fn ensure(&self, limit: Duration) -> Result<Applied> {
         match ctl::state(&self.node).await? {
             ServerState::Stopped => Ok(Applied { terminated: 0, notes: self.put()? }),
@@ -303,47 +277,34 @@ impl Fence {
         }
     }
 
-    /// Whether the file is exactly the text of this fence, including the clients that it lets in.
-    ///
-    /// # Errors
-    /// When the file cannot be read.
+    /// Whether the file is exactly the text of this fence, including the clients that it admits.
     pub fn is_put(&self) -> Result<bool> {
         self.file.holds(&self.text)
     }
 
     /// Whether an intact fence of this operation is in place.
-    ///
-    /// # Errors
-    /// When the file cannot be read.
     pub fn is_there(&self) -> Result<bool> {
         let content = self.file.content()?;
         Ok(content == Content::Fenced { operation: self.operation.clone(), intact: true })
     }
 
-    /// As [`lift`], with a known file and an open session. Clients who come from now on get in, but the server may still be
-    /// reading its files.
-    ///
-    /// # Errors
-    /// As [`lift`].
+    /// As [`lift`], with a known file and an open session. New connections are accepted afterwards, but the
+    /// server may still be reading its files.
     pub async fn lift(&self, session: &Session) -> Result<Vec<String>> {
         check_operation(&self.file, &self.node, &self.operation)?;
-        // Opens the databases first, because clients may write as soon as they get in.
+        // Opens the databases first, because clients may write as soon as they connect.
         read_only::open(session, &self.operation).await?;
         let notes = self.file.restore()?;
-        apply::ask_to_reload(session).await?;
+        apply::signal_reload(session).await?;
         Ok(notes)
     }
 }
 
-/// Lets clients in again and lets them write: restores the databases' own settings and the original file,
-/// byte for byte. A running server loads the file at once. Does nothing if the node is open. Returns notes
-/// for the operator, above all about edits that somebody made meanwhile.
+/// Accepts clients and their writes again: restores the databases' own settings and the original file, byte
+/// for byte. A running server loads the file immediately. Does nothing if the node is open. Returns notes for
+/// the operator, above all about edits that were made meanwhile.
 ///
 /// The databases of a stopped server stay closed; see [`open_databases`].
-///
-/// # Errors
-/// When the fence belongs to another operation, the original is missing, or a running server refuses the
-/// file.
 pub async fn lift(node: &Node, operation: &str) -> Result<Vec<String>> {
     let file = hba_file(node).await?;
     check_operation(&file, node, operation)?;
@@ -359,9 +320,6 @@ pub async fn lift(node: &Node, operation: &str) -> Result<Vec<String>> {
 
 /// As [`state`], but first closes the databases if only the file of this operation's fence is in place. Older
 /// agents knew no other lock.
-///
-/// # Errors
-/// As [`state`], or when the server refuses.
 pub async fn with_both_locks(node: &Node, operation: &str) -> Result<State> {
     let found = state(node).await?;
     if found.writable().is_none() || found.operation() != Some(operation) {
@@ -372,18 +330,12 @@ pub async fn with_both_locks(node: &Node, operation: &str) -> Result<State> {
 }
 
 /// Closes the databases of a running server whose file is fenced already, after its first start.
-///
-/// # Errors
-/// When the server does not answer or refuses.
 pub async fn close_databases(node: &Node, operation: &str) -> Result<()> {
     read_only::close(&sql::connect_running(node).await?, operation).await
 }
 
 /// Opens the databases of a running node whose file lets clients in. They are still closed if the server was
 /// stopped when its fence was lifted, or if a standby was promoted before it had replayed the opening.
-///
-/// # Errors
-/// When the server does not answer or refuses.
 pub async fn open_databases(node: &Node, operation: &str) -> Result<()> {
     let session = sql::connect_running(node).await?;
     if hba_file_of(&session).await?.content()? == Content::Open {
@@ -392,20 +344,18 @@ pub async fn open_databases(node: &Node, operation: &str) -> Result<()> {
     Ok(())
 }
 
-/// Opens a stopped replica that was cloned from a fenced leader. A base backup copies the fence and the
+/// Opens a stopped replica that was cloned from a fenced primary. A base backup copies the fence and the
 /// original beside it. This concerns only a file within the replica's own data directory; any other file may
-/// be the leader's.
-///
-/// # Errors
-/// When the file cannot be found, or the original is not beside it.
+/// be the primary's.
 pub async fn open_clone(node: &Node) -> Result<Vec<String>> {
     let file = HbaFile::at(&configured(node, "hba_file").await?)?;
-    let own = std::fs::canonicalize(&node.data_dir).with_context(|| node.data_dir.clone())?;
+    let own = std::fs::canonicalize(&node.data_dir)
+        .with_context(|| format!("could not find directory \"{}\"", node.data_dir))?;
     if !file.path().starts_with(own) || file.content()? == Content::Open {
         return Ok(Vec::new());
     }
     let mut notes = file.restore()?;
-    notes.push(format!("{} came along fenced from the leader and is open now", file.path().display()));
+    notes.push(format!("lifted the fence in \"{}\", which was copied from the primary", file.path().display()));
     Ok(notes)
 }
 
@@ -413,11 +363,9 @@ fn check_operation(file: &HbaFile, node: &Node, operation: &str) -> Result<()> {
     match file.content()? {
         Content::Fenced { operation: found, .. } if found != operation => Err(StepError::new(
             Code::OtherOperationsFence,
-            format!(
-                "node {} is fenced for operation {found}, not for {operation}; that one has to lift it",
-                node.name
-            ),
-        )),
+            format!("node {} is fenced for operation {found}, not for {operation}", node.name),
+        )
+        .with_detail(format!("Only operation {found} can lift the fence."))),
         _ => Ok(()),
     }
 }

@@ -1,4 +1,4 @@
-//! Has one lock for each node. A task has to hold it to open a node, to fence it, or to move its slots. It
+//! Has one lock for each node. A task has to hold it to open a node, to fence it, or to advance its slots. It
 //! keeps a switchover and the work between switchovers apart.
 
 use std::collections::HashMap;

@@ -1,6 +1,7 @@
 //! Finds the Patroni that runs a node. Patroni connects to the node as a superuser, and over TCP unless it is
-//! configured otherwise. If it cannot reach the server, it takes the server for dead. So a fence lets it in:
-//! its role, from the addresses of the node's own host. Clients that use this role from other hosts stay out.
+//! configured otherwise. If it cannot reach the server, it considers the server dead. So a fence admits it:
+//! its role, from the addresses of the node's own host. Clients that use this role from other hosts are
+//! rejected.
 
 use std::net::IpAddr;
 
@@ -16,7 +17,7 @@ use crate::pg::sql::Session;
 
 /// Names of Patroni's sessions (Patroni's postgresql/connection.py). "Patroni ctl" is a person and not among
 /// them.
-const NAMES: [&str; 3] = ["Patroni", "Patroni heartbeat", "Patroni restapi"];
+const APPLICATION_NAMES: [&str; 3] = ["Patroni", "Patroni heartbeat", "Patroni restapi"];
 
 /// The superusers among these sessions, and whether one of them came over TCP.
 const SESSIONS: &str = "SELECT usename::text, bool_or(client_addr IS NOT NULL) FROM pg_stat_activity JOIN pg_roles r ON r.oid = usesysid \
@@ -29,9 +30,9 @@ pub(super) async fn find(config: &AgentConfig, node: &Node, session: Option<&Ses
     if node.patroni.is_some() {
         found.users.push(node.superuser.clone());
         if let Some(session) = session {
-            let names: Vec<&str> = NAMES.to_vec();
+            let names: Vec<&str> = APPLICATION_NAMES.to_vec();
             let rows = session.query(SESSIONS, &[&names]).await;
-            for row in rows.with_context(|| "asking who Patroni connects as")? {
+            for row in rows.with_context(|| "could not determine the roles that Patroni connects as")? {
                 found.users.push(row.get(0));
                 if row.get(1) {
                     found.over_tcp.push(row.get(0));
@@ -69,7 +70,7 @@ pub(super) fn rules(config: &AgentConfig, node: &Node, file: &str) -> String {
 impl Activity {
     /// Whether this is a reading session of the node's own Patroni.
     pub(super) fn is_own_patroni(&self, kept: &Kept) -> bool {
-        NAMES.contains(&self.application.as_str()) && !self.has_xid && self.comes_as_own_patroni(kept)
+        APPLICATION_NAMES.contains(&self.application.as_str()) && !self.has_xid && self.comes_as_own_patroni(kept)
     }
 
     /// Whether the session has the role and an address of the node's own Patroni.
@@ -84,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn its_sessions_are_known_by_role_and_address() {
+    fn patroni_sessions_are_recognized_by_role_and_address() {
         let patroni =
             OwnPatroni { users: vec!["admin".into()], addresses: own_addresses(), ..OwnPatroni::default() };
         let kept = Kept { patroni, ..Kept::default() };

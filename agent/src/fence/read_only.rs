@@ -1,11 +1,11 @@
-//! The second lock binds the sessions that the client authentication file lets in: superusers on the local
-//! socket, such as operators, jobs of the host, monitoring and Patroni. Every database of a side that follows
+//! The second lock binds the sessions that the client authentication file admits: superusers on the local
+//! socket, such as operators, jobs of the host, monitoring and Patroni. Every database of the subscriber
 //! has `default_transaction_read_only = on`, so these sessions can read but not write.
 //!
 //! The lock is in the catalog (`pg_db_role_setting`) and not in a file, for three reasons. One transaction
 //! sets it or removes it. Standbys receive it with the WAL, so a promoted standby is closed from its first
-//! moment. A clone that goes on replaying is opened together with its leader. `CONNECTION LIMIT 0` would
-//! reach the standbys too, and would turn away readers there. Two more settings go with the lock: the
+//! moment. A clone that keeps replaying is opened together with its primary. `CONNECTION LIMIT 0` would
+//! reach the standbys too, and would reject readers there. Two more settings go with the lock: the
 //! operation that owns it (`pgleap.closed`), and the value that the database's owner had set before
 //! (`pgleap.found`), which pgleap restores.
 //!
@@ -21,7 +21,7 @@ use crate::error::{Result, WithContext};
 use crate::pg::sql::Session;
 
 /// Keeps the value that the database's owner had set for the lock's setting.
-const FOUND: &str = "pgleap.found";
+const SAVED_VALUE: &str = "pgleap.found";
 
 /// Longest wait for a session that drops or alters one of the databases at this moment.
 const LOCK_TIMEOUT: &str = "2s";
@@ -69,7 +69,7 @@ impl Database {
         }
         // If the database is marked, pgleap has saved the owner's value already.
         let found = self.get(LOCK).filter(|_| self.closed_for().is_none());
-        let found = found.map_or_else(String::new, |found| self.set(FOUND, found));
+        let found = found.map_or_else(String::new, |found| self.set(SAVED_VALUE, found));
         found + &close_database(&self.name, operation).join(";") + ";"
     }
 
@@ -78,8 +78,8 @@ impl Database {
         if self.closed_for() != Some(operation) {
             return String::new();
         }
-        let lock = self.get(FOUND).map_or_else(|| self.reset(LOCK), |found| self.set(LOCK, found));
-        lock + &self.reset(FOUND) + &self.reset(MARK)
+        let lock = self.get(SAVED_VALUE).map_or_else(|| self.reset(LOCK), |found| self.set(LOCK, found));
+        lock + &self.reset(SAVED_VALUE) + &self.reset(MARK)
     }
 }
 
@@ -101,15 +101,12 @@ impl Databases {
 
 /// Prepares the statement of [`close`] and [`open`].
 pub(super) async fn ready(session: &Session) -> Result<()> {
-    session.ready(SETTINGS).await.map(drop).with_context(|| "preparing to read the settings of databases")
+    session.ready(SETTINGS).await.map(drop).with_context(|| "could not prepare to read the database settings")
 }
 
 /// Reads the settings of all databases.
-///
-/// # Errors
-/// When the server does not answer.
-pub(super) async fn look(session: &Session) -> Result<Databases> {
-    let rows = session.fetch(SETTINGS, &[]).await.with_context(|| "reading the settings of databases")?;
+pub(super) async fn read(session: &Session) -> Result<Databases> {
+    let rows = session.fetch(SETTINGS, &[]).await.with_context(|| "could not read the database settings")?;
     Ok(Databases(rows.iter().map(database).collect()))
 }
 
@@ -118,24 +115,18 @@ fn database(row: &Row) -> Database {
 }
 
 /// Closes every database of a primary for this operation, in one transaction. Existing sessions are not bound
-/// by that. A standby receives the lock from its leader.
-///
-/// # Errors
-/// When the server refuses; then nothing was changed.
+/// by that. A standby receives the lock from its primary.
 pub(super) async fn close(session: &Session, operation: &str) -> Result<()> {
-    alter(session, |database| database.close(operation), "closing the databases to writes").await
+    alter(session, |database| database.close(operation), "could not make the databases read-only").await
 }
 
 /// Restores the earlier settings of every database that this operation has closed.
-///
-/// # Errors
-/// As [`close`].
 pub(super) async fn open(session: &Session, operation: &str) -> Result<()> {
-    alter(session, |database| database.open(operation), "opening the databases to writes").await
+    alter(session, |database| database.open(operation), "could not make the databases writable").await
 }
 
-async fn alter(session: &Session, change: impl Fn(&Database) -> String, what: &str) -> Result<()> {
-    let rows = session.fetch(SETTINGS, &[]).await.with_context(|| what.to_owned())?;
+async fn alter(session: &Session, change: impl Fn(&Database) -> String, context: &str) -> Result<()> {
+    let rows = session.fetch(SETTINGS, &[]).await.with_context(|| context.to_owned())?;
     let on_primary = rows.iter().filter(|row| !row.get::<_, bool>(2));
     let statements: String = on_primary.map(|row| change(&database(row))).collect();
     if statements.is_empty() {
@@ -144,7 +135,7 @@ async fn alter(session: &Session, change: impl Fn(&Database) -> String, what: &s
     // One message is one transaction. It does not wait for a standby, because clients wait.
     let local = "SELECT set_config('synchronous_commit', 'local', true)";
     let all = format!("{local}, set_config('lock_timeout', '{LOCK_TIMEOUT}', true); {statements}");
-    session.batch_execute(&all).await.with_context(|| what.to_owned())
+    session.batch_execute(&all).await.with_context(|| context.to_owned())
 }
 
 #[cfg(test)]
@@ -156,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_owner_had_set_is_kept_beside_the_lock_and_given_back() {
+    fn previous_setting_is_saved_and_restored() {
         let plain = database(&["work_mem=5MB"]);
         assert_eq!(
             plain.close("app-1"),
@@ -177,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_that_somebody_took_off_is_put_on_again_and_not_taken_for_the_owners() {
+    fn removed_lock_is_set_again_and_not_saved_as_the_previous_setting() {
         let off = database(&["default_transaction_read_only=off", "pgleap.closed=app-1"]);
         assert_eq!(Databases(vec![off.clone()]).writable(), Some("app"));
         assert!(!off.close("app-1").contains("pgleap.found"));

@@ -1,12 +1,12 @@
 //! Finds schedulers inside the server. They run their jobs as background workers, or as a superuser from the
-//! server's own socket. Neither passes the client authentication file, so no fence keeps these jobs out. A
-//! side that follows must not have a scheduler that launches jobs.
+//! server's own socket. Neither passes the client authentication file, so a fence cannot block these jobs.
+//! The subscriber must not have a scheduler that launches jobs.
 //!
-//! This module reads settings and judges them, but never changes one: the operator decides whether jobs run.
+//! This module evaluates settings, but never changes one: the operator decides whether jobs run.
 
 use std::fmt;
 
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::preload;
 use crate::pg::settings::configured;
 use crate::pg::sql::Session;
@@ -23,7 +23,7 @@ pub struct Scheduler {
 
 impl fmt::Display for Scheduler {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} launches jobs in it, which no fence keeps out ({})", self.library, self.off)
+        write!(f, "{} launches jobs in it, which a fence cannot block ({})", self.library, self.off)
     }
 }
 
@@ -33,7 +33,7 @@ impl Scheduler {
     }
 }
 
-/// pg_cron from 1.6 on. A SIGHUP is enough to stop it, and it drops jobs that are due but have not begun
+/// pg_cron from 1.6 on. A SIGHUP is enough to stop it, and it drops jobs that are due but have not started
 /// (pg_cron, src/task_states.c, `RefreshTaskHash`).
 const CRON: Scheduler = Scheduler {
     library: "pg_cron",
@@ -41,8 +41,8 @@ const CRON: Scheduler = Scheduler {
 };
 const OLD_CRON: Scheduler = Scheduler {
     library: "pg_cron",
-    off: "it is older than 1.6 and cannot be stopped: install a newer one, or take it out of shared_preload_libraries, and restart \
-          PostgreSQL",
+    off: "versions before 1.6 cannot be stopped: install a newer version, or remove it from \
+          shared_preload_libraries, and restart PostgreSQL",
 };
 /// pg_partman's background worker, which does nothing without a database.
 const PARTMAN: Scheduler = Scheduler {
@@ -65,9 +65,8 @@ pub(crate) fn preloads(list: &str, library: &str) -> bool {
     preload::split(list).iter().any(|name| stem(name) == library)
 }
 
-/// PURE. `launch` and `dbname` are the values of the two settings; `None` if the server does not know the
-/// setting.
-fn judged(libraries: &str, launch: Option<&str>, dbname: Option<&str>) -> Option<Scheduler> {
+/// `launch` and `dbname` are the values of the two settings; `None` if the server does not know the setting.
+fn active_scheduler(libraries: &str, launch: Option<&str>, dbname: Option<&str>) -> Option<Scheduler> {
     if preloads(libraries, CRON.library) {
         match launch {
             Some("off") => {}
@@ -79,48 +78,40 @@ fn judged(libraries: &str, launch: Option<&str>, dbname: Option<&str>) -> Option
     (preloads(libraries, PARTMAN.library) && !idle).then_some(PARTMAN)
 }
 
-/// Reads `pg_settings`, because `current_setting` also returns values that merely stand in a file and that no
-/// library knows.
-const ASK: &str = "SELECT CASE WHEN pg_is_in_recovery() THEN '' ELSE l.list END, \
+/// Reads `pg_settings`, because `current_setting` also returns values that are merely set in a file and that
+/// no library knows.
+const SCHEDULER_SETTINGS: &str = "SELECT CASE WHEN pg_is_in_recovery() THEN '' ELSE l.list END, \
     CASE WHEN l.list LIKE '%pg_cron%' THEN (SELECT setting FROM pg_settings WHERE name = 'cron.launch_active_jobs') END, \
     CASE WHEN l.list LIKE '%pg_partman_bgw%' THEN (SELECT setting FROM pg_settings WHERE name = 'pg_partman_bgw.dbname') END \
     FROM (SELECT current_setting('shared_preload_libraries')) AS l(list)";
 
 /// Prepares the statement of [`running`].
 pub(super) async fn ready(session: &Session) -> Result<()> {
-    session.ready(ASK).await.map(drop).with_context(|| "preparing to look for schedulers")
+    session.ready(SCHEDULER_SETTINGS).await.map(drop).with_context(|| "could not prepare to check for schedulers")
 }
 
 /// The scheduler that launches jobs in a running server. A standby launches none.
-///
-/// # Errors
-/// When the server does not answer.
 pub(crate) async fn running(session: &Session) -> Result<Option<Scheduler>> {
     let row =
-        session.fetch_one(ASK, &[]).await.with_context(|| "asking whether a scheduler launches jobs")?;
+        session.fetch_one(SCHEDULER_SETTINGS, &[]).await.with_context(|| "could not check whether a scheduler launches jobs")?;
     let (libraries, launch, dbname): (&str, Option<&str>, Option<&str>) =
         (row.get(0), row.get(1), row.get(2));
-    Ok(judged(libraries, launch, dbname))
+    Ok(active_scheduler(libraries, launch, dbname))
 }
 
 /// Refuses a server in which a scheduler launches jobs.
-///
-/// # Errors
-/// Then, with the cure, or when the server does not answer.
 pub(crate) async fn refuse(node: &Node, session: &Session) -> Result<()> {
     match running(session).await? {
-        Some(scheduler) => Err(StepError::unspecified(format!(
-            "node {} is not safe from writes: {scheduler}; stop that there, then try again",
-            node.name
-        ))),
+        Some(scheduler) => Err(StepError::new(
+            Code::TargetSchedulerEnabled,
+            format!("node {} is not protected from writes: {scheduler}", node.name),
+        )
+        .with_hint("Stop the scheduler on that node, then retry.")),
         None => Ok(()),
     }
 }
 
 /// The scheduler that would launch jobs after a stopped server has started with its present files.
-///
-/// # Errors
-/// When the files cannot be read.
 pub(crate) async fn configured_in(node: &Node) -> Result<Option<Scheduler>> {
     let libraries = configured(node, "shared_preload_libraries").await?;
     // `postgres -C` does not know the setting if no file contains it. The default then applies, which is on.
@@ -129,7 +120,7 @@ pub(crate) async fn configured_in(node: &Node) -> Result<Option<Scheduler>> {
         _ => "on",
     };
     let dbname = configured(node, "pg_partman_bgw.dbname").await.ok();
-    Ok(judged(&libraries, Some(launch), dbname.as_deref()))
+    Ok(active_scheduler(&libraries, Some(launch), dbname.as_deref()))
 }
 
 /// Whether this process runs a job.
@@ -142,15 +133,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_scheduler_launches_unless_it_is_told_not_to() {
+    fn scheduler_launches_jobs_unless_disabled() {
         let cron = "pg_stat_statements, $libdir/pg_cron.so";
-        assert_eq!(judged("pg_stat_statements", Some("on"), Some("app")), None, "not loaded");
-        assert_eq!(judged(cron, Some("on"), None), Some(CRON));
-        assert_eq!(judged(cron, Some("off"), None), None);
-        assert_eq!(judged(cron, None, None), Some(OLD_CRON), "before 1.6");
-        assert_eq!(judged("pg_cron,\"pg_partman_bgw\"", Some("off"), Some("app")), Some(PARTMAN));
+        assert_eq!(active_scheduler("pg_stat_statements", Some("on"), Some("app")), None, "not loaded");
+        assert_eq!(active_scheduler(cron, Some("on"), None), Some(CRON));
+        assert_eq!(active_scheduler(cron, Some("off"), None), None);
+        assert_eq!(active_scheduler(cron, None, None), Some(OLD_CRON), "before 1.6");
+        assert_eq!(active_scheduler("pg_cron,\"pg_partman_bgw\"", Some("off"), Some("app")), Some(PARTMAN));
         for idle in [None, Some(""), Some(" ")] {
-            assert_eq!(judged("pg_partman_bgw", None, idle), None);
+            assert_eq!(active_scheduler("pg_partman_bgw", None, idle), None);
         }
     }
 }

@@ -1,19 +1,20 @@
-//! Lists the sessions whose open transactions hold up a pause, and ends them if the operator's policy says
-//! so.
+//! Lists the sessions whose open transactions delay a pause, and terminates them if the operator's policy
+//! allows it.
 
 use pgleap_proto::traffic::{Blocker, BlockersReply, BlockersRequest};
 
-use crate::error::{Result, StepError, WithContext};
+use super::view::missing_field;
+use crate::error::{Result, WithContext};
 use crate::reporting::values::statement;
 use crate::validate::sessions;
 
 /// The reply contains at most this many characters of a statement.
-const QUERY: usize = 400;
+const MAX_QUERY_LENGTH: usize = 400;
 
 pub(super) async fn run(request: BlockersRequest) -> Result<BlockersReply> {
-    let node = request.node.ok_or_else(|| StepError::unspecified("the request names no node"))?;
-    let doing = || format!("looking for open transactions on node {}", node.name);
-    // The pause follows at once, and a session of its own would end within it.
+    let node = request.node.ok_or_else(|| missing_field("node"))?;
+    let context = || format!("could not list the open transactions on node {}", node.name);
+    // The pause follows immediately, and a dedicated session would exit during it.
     let session = sessions::lease_any(&node).await?;
     // A server process that the pooler uses without a transaction is between two statements of a session
     // pool. Its age is the time since its last change of state.
@@ -27,19 +28,19 @@ pub(super) async fn run(request: BlockersRequest) -> Result<BlockersReply> {
                     AND application_name NOT IN ('Patroni', 'Patroni heartbeat', 'Patroni restapi')) \
                ORDER BY coalesce(xact_start, state_change), pid";
     let after = i64::try_from(request.terminate_after_ms).unwrap_or(i64::MAX / 1000);
-    let length = i32::try_from(QUERY).unwrap_or(i32::MAX);
+    let length = i32::try_from(MAX_QUERY_LENGTH).unwrap_or(i32::MAX);
     let rows = session
         .fetch(sql, &[&request.pids, &length, &after, &request.all_clients])
         .await
-        .with_context(doing)?;
+        .with_context(context)?;
     let mut blockers = Vec::new();
     for row in &rows {
         let (pid, old): (i32, bool) = (row.get(0), row.get(7));
-        // Ends only sessions for which the switchover waits.
+        // Terminates only sessions for which the switchover waits.
         let waited_for = request.all_clients || request.pids.contains(&pid);
         let terminated = request.terminate_after_ms > 0 && old && waited_for && {
             let end = session.query_one("SELECT pg_terminate_backend($1)", &[&pid]).await;
-            end.with_context(|| format!("ending process {pid} of node {}", node.name))?.get(0)
+            end.with_context(|| format!("could not terminate process {pid} on node {}", node.name))?.get(0)
         };
         blockers.push(Blocker {
             pid,

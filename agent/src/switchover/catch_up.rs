@@ -1,5 +1,5 @@
-//! Settle: waits until the target has every change of the source on its disk, then stops its subscriptions.
-//! It also finds the position behind everything that came from the source, from which the source follows later.
+//! Catch up (the call Settle): waits until the target has flushed every change of the source, then stops its
+//! subscriptions. It also finds the position after all replicated changes, where reverse replication starts.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -17,19 +17,19 @@ use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::ctl::{self, ServerState};
 use crate::wait::Wait;
 
-/// After this time without progress, the source writes another message that moves its slots on, and the
+/// After this time without progress, the source writes another message that advances its slots, and the
 /// target wakes its apply workers.
-const NUDGE: Duration = Duration::from_millis(50);
+const NUDGE_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) async fn run(target: &Target, request: SettleRequest) -> Result<SettleReply> {
     let mut watch = Watch::start();
     let limit = Wait::quick(Duration::from_millis(request.timeout_ms));
     let held = crate::fence::hold(target.view.node()).await;
-    // Sets the time limit first in each session, so that the server gives up every later wait in time.
-    let most = target.sessions.limit(Duration::from_millis(request.timeout_ms.max(1)));
-    // The merge runs to its end, so that it records what it has applied.
+    // Sets the timeout first in each session, so that the server cancels every later wait in time.
+    let set_timeout = target.sessions.limit(Duration::from_millis(request.timeout_ms.max(1)));
+    // The merge runs to completion, so that it records what it has applied.
     let (followed, merged) = tokio::select! {
-        both = join(try_join(most, follow_to_mark(target, &request, limit)), globals::before_mark(target)) => both,
+        both = join(try_join(set_timeout, follow_to_mark(target, &request, limit)), globals::before_mark(target)) => both,
         never = keep_nudging(target) => match never {},
     };
     followed?;
@@ -46,53 +46,55 @@ pub(super) async fn run(target: &Target, request: SettleRequest) -> Result<Settl
         wait_for_confirmation(target, Lsn(request.lsn), woken, limit.anew()).await?;
         watch.lap("confirmed");
         own_subscriptions::disable(view, session).await?;
-        // A worker that could still commit is a reason to go back, so it is waited for before the decision.
+        // A worker that could still commit is a reason to abort, so it is waited for before the decision.
         let which = if request.workers_may_linger { Workers::InTransaction } else { Workers::All };
         workers::end(view, session, which, limit).await?;
         workers::last_commit(session).await
     };
-    // Everything is applied, and the source is fenced. So the source can follow from behind all of it.
-    // Both run to their end: a statement that disables must not be under way when the try is taken back.
+    // Everything is applied, and the source is fenced. So reverse replication can start after all of it.
+    // Both run to completion: a disabling statement must not be in progress when the attempt is aborted.
     let (last_commit, positions) = join(stop, slots::skipping_to(view, sessions, &held, applied)).await;
     let mut positions = positions?;
-    // Somebody has written behind the fence, and that has arrived meanwhile. It must not go back.
+    // A write that bypassed the fence has arrived meanwhile. It must not be replicated back.
     if last_commit? > applied {
         positions = slots::next(view, sessions, &held).await?;
     }
     watch.lap("disabled");
-    pgleap_common::failpoint::reach("side.settled").await.with_context(|| "settling")?;
+    pgleap_common::failpoint::reach("side.settled").await.with_context(|| "could not catch up")?;
     Ok(SettleReply { positions, timings: watch.timings() })
 }
 
-/// Waits until the source's mark has arrived in every database, and sets its sequences then. Each database has
-/// one subscription, which applies commits in their order. So the mark arrives after every write of the clients,
-/// and after a `TRUNCATE … RESTART IDENTITY`, which sets sequences back here, too.
+/// Waits until the source's mark has arrived in every database, and sets its sequences then. Each database
+/// has one subscription, which applies commits in their order. So the mark arrives after every write of the
+/// clients, and after a `TRUNCATE … RESTART IDENTITY`, which sets sequences back here, too.
 async fn follow_to_mark(target: &Target, request: &SettleRequest, limit: Wait) -> Result<()> {
     let (row, mark) = (target.view.other_row(), request.mark);
     let positions =
         &sequences::positions(&target.sequences, &request.sequences, request.sequence_positions.as_ref())?;
-    // One session at a time asks again. All of them together would take the processors from the apply workers.
+    // One session at a time polls. All of them together would take CPU time from the apply workers.
     let turn = &tokio::sync::Mutex::new(());
     let databases = target.sessions.0.iter().zip(&target.marks).zip(&target.writers).zip(&target.left_ddl);
     let wait = databases.map(|(((database, statement), writer), left_ddl)| async move {
-        let (name, mut asking) = (&database.facts.database, None);
+        let (name, mut polling) = (&database.facts.database, None);
         loop {
             let found = database.session.query_one(statement, &[&row]).await;
-            let found: i64 = found.with_context(|| format!("waiting for the mark in database \"{name}\""))?.get(0);
+            let context = || format!("could not read the marker in database \"{name}\"");
+            let found: i64 = found.with_context(context)?.get(0);
             if found == mark {
-                drop(asking);
+                drop(polling);
                 let all_ran = async {
                     left_ddl.refuse(&target.view, database, !request.refuse_left_ddl).await
                 };
                 return try_join(all_ran, writer.set(database, positions)).await;
             }
-            if asking.is_none() {
-                asking = Some(turn.lock().await);
+            if polling.is_none() {
+                polling = Some(turn.lock().await);
                 continue;
             }
             if !limit.again().await {
                 return Err(StepError::timeout(Code::PauseLimitExceeded, format!(
-                    "the last write of the source did not arrive in database \"{name}\" of node {} within {} ms",
+                    "the last write of the publisher did not arrive in database \"{name}\" of node {} \
+                     within {} ms",
                     target.view.node().name,
                     limit.elapsed().as_millis()
                 )));
@@ -102,45 +104,46 @@ async fn follow_to_mark(target: &Target, request: &SettleRequest, limit: Wait) -
     try_join_all(wait).await.map(drop)
 }
 
-/// From PostgreSQL 16 on, a walsender misses a flush that comes between its last look and its sleep (walsender.c, `WalSndWait`).
-/// Behind the fence no other follows, and it would sleep on until its worker reports, which takes up to 600 ms.
+/// From PostgreSQL 16 on, a walsender misses a flush that happens between its last check and its sleep
+/// (walsender.c, `WalSndWait`). No other flush follows on a fenced node, so it would sleep until its worker
+/// reports, which takes up to 600 ms.
 async fn keep_nudging(target: &Target) -> Infallible {
     loop {
-        sleep(NUDGE).await;
+        sleep(NUDGE_INTERVAL).await;
         if let Err(error) = confirmed(target, true).await {
-            tracing::debug!(%error, "the source was not nudged");
+            tracing::debug!(%error, "could not wake the walsenders of the publisher");
         }
     }
 }
 
-/// Waits until the source's slots confirm that everything before `lsn` is on this side's disk. Workers that were `woken`
-/// mostly need no nudge.
+/// Waits until the source's slots confirm that everything before `lsn` is on this cluster's disk. Workers
+/// that were `woken` mostly need no nudge.
 async fn wait_for_confirmation(target: &Target, lsn: Lsn, woken: bool, limit: Wait) -> Result<()> {
-    let (mut told, mut nudged) = (woken.then(Instant::now), false);
+    let (mut last_nudge, mut nudged) = (woken.then(Instant::now), false);
     loop {
         // When the source has something new to send, it also sends a keepalive. The worker answers with the
         // position that is on its disk (walsender.c, `WalSndWaitForWal`; worker.c, `LogicalRepApplyLoop`).
         // Without that, the answer takes between some milliseconds and a second.
-        let tell = told.is_none_or(|at| at.elapsed() >= NUDGE);
-        if tell {
+        let nudge = last_nudge.is_none_or(|at| at.elapsed() >= NUDGE_INTERVAL);
+        if nudge {
             if nudged {
                 // A reload wakes the apply workers too. It also wakes every other process, so it comes
                 // last.
                 let woke = target.sessions.any()?.fetch("SELECT pg_reload_conf()", &[]).await;
-                woke.with_context(|| "waking the apply workers")?;
+                woke.with_context(|| "could not wake the apply workers")?;
             }
-            (told, nudged) = (Some(Instant::now()), true);
+            (last_nudge, nudged) = (Some(Instant::now()), true);
         }
-        let at = confirmed(target, tell).await?;
+        let at = confirmed(target, nudge).await?;
         if at.lowest >= lsn {
             return Ok(());
         }
         // The answer to a nudge mostly comes sooner than the shortest sleep ends.
-        if (!tell || limit.is_over()) && !limit.again().await {
+        if (!nudge || limit.is_over()) && !limit.again().await {
             return Err(StepError::timeout(
                 Code::PauseLimitExceeded,
                 format!(
-                    "replication slot {} is confirmed up to {} and not to {lsn} after {} ms",
+                    "replication slot \"{}\" is confirmed up to {} instead of {lsn} after {} ms",
                     at.slot,
                     at.lowest,
                     limit.elapsed().as_millis()

@@ -1,16 +1,17 @@
-//! Seal: the last check of the source before the decision. After it, only a coordinator may lift the fence,
-//! and the agent may not.
+//! Confirm (the call Seal): the last check of the source before the decision. After it, only a coordinator
+//! may lift the fence; the agent may not.
 
 use std::time::Duration;
 
 use futures::future::{try_join, try_join_all};
+use pgleap_common::units::count;
 use pgleap_proto::Lsn;
 use pgleap_proto::traffic::{SealReply, SealRequest};
 use tokio::time::Instant;
 
 use super::prepare::Source;
 use super::sessions::{Database, Watch, check_none_prepared, flushed};
-use super::{Call, slots};
+use super::{Call, RETRY_HINT, slots};
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::fence;
 use crate::pg::sql::ident;
@@ -21,20 +22,18 @@ pub(super) async fn run(call: &Call, source: &Source, request: SealRequest) -> R
     let limit = Wait::quick(Duration::from_millis(request.timeout_ms));
     let Some((deadline, fenced)) = &source.fenced else {
         return Err(StepError::unspecified(format!(
-            "node {} was not fenced in this try, so there is nothing to seal",
+            "cannot confirm the fence of node {} because it was not fenced in this attempt",
             source.view.node().name
         )));
     };
     if fenced.lsn != request.lsn {
-        return Err(StepError::new(
-            Code::StepInterrupted,
-            "the fence ended at another position; this is a defect of pgleap",
-        ));
+        return Err(StepError::new(Code::Internal, "the request and the fence have different WAL positions")
+            .with_detail("This is a bug in pgleap."));
     }
     let _held = crate::fence::hold(source.view.node()).await;
     check_time(source, *deadline)?;
-    nobody(source).await?;
-    nothing_left(source, Lsn(request.lsn), limit).await?;
+    check_no_clients(source).await?;
+    check_slots_drained(source, Lsn(request.lsn), limit).await?;
     if request.refuse_unlogged_rows {
         let databases = source.sessions.0.iter().zip(&source.unlogged);
         try_join_all(databases.map(|(database, unlogged)| unlogged.refuse_rows(database))).await?;
@@ -44,11 +43,9 @@ pub(super) async fn run(call: &Call, source: &Source, request: SealRequest) -> R
     let Some(record) = &mut record else {
         return Err(StepError::new(
             Code::AttemptExpired,
-            format!(
-                "the fence of node {} is no longer this try's: it was lifted meanwhile; try again",
-                source.view.node().name
-            ),
-        ));
+            format!("the fence of node {} was lifted during this attempt", source.view.node().name),
+        )
+        .with_hint(RETRY_HINT));
     };
     // Comes last: the task that would lift the fence waits until this call has ended, and then finds the
     // fence sealed.
@@ -56,7 +53,7 @@ pub(super) async fn run(call: &Call, source: &Source, request: SealRequest) -> R
     (record.sealed, record.lsn) = (true, request.lsn);
     call.records.write(record)?;
     watch.lap("sealed");
-    pgleap_common::failpoint::reach("side.sealed").await.with_context(|| "sealing")?;
+    pgleap_common::failpoint::reach("side.sealed").await.with_context(|| "could not confirm the fence")?;
     Ok(SealReply { timings: watch.timings() })
 }
 
@@ -66,20 +63,18 @@ fn check_time(source: &Source, deadline: Instant) -> Result<()> {
     }
     Err(StepError::new(
         Code::AttemptExpired,
-        format!(
-            "the time for which node {} may be fenced without a decision is over; try again",
-            source.view.node().name
-        ),
-    ))
+        format!("the time limit for fencing node {} without a decision has expired", source.view.node().name),
+    )
+    .with_hint(RETRY_HINT))
 }
 
 /// Counts the pgoutput messages Insert, Update, Delete and Truncate. Others (Begin, Commit, Relation,
 /// Message) change no rows.
-const LEFT: &str = "SELECT count(*) FROM pg_logical_slot_peek_binary_changes($1::text::name, NULL, NULL, \
+const REMAINING_CHANGES: &str = "SELECT count(*) FROM pg_logical_slot_peek_binary_changes($1::text::name, NULL, NULL, \
     'proto_version', '1', 'publication_names', $2::text) WHERE chr(get_byte(data, 0)) IN ('I', 'U', 'D', 'T')";
 
 /// Checks that the slots are confirmed up to the last write, and hold no more changes of rows.
-async fn nothing_left(source: &Source, lsn: Lsn, limit: Wait) -> Result<()> {
+async fn check_slots_drained(source: &Source, lsn: Lsn, limit: Wait) -> Result<()> {
     // A slot that is confirmed up to the end of WAL holds nothing. The others have to be read.
     let end = flushed(source.sessions.any()?).await?;
     let slots = loop {
@@ -88,12 +83,15 @@ async fn nothing_left(source: &Source, lsn: Lsn, limit: Wait) -> Result<()> {
             return Err(StepError::new(
                 Code::AttemptExpired,
                 format!(
-                    "replication slot {} is confirmed up to {} only, not to {lsn}: the other side did not tell in time; try again",
+                    "replication slot \"{}\" is confirmed only up to {} instead of {lsn}",
                     slot.name, slot.confirmed
                 ),
-            ));
+            )
+            .with_detail("The subscriber did not report its position in time.")
+            .with_hint(RETRY_HINT));
         }
-        // A walsender tells its worker of the WAL that is left. That wakes the worker, which exits, and then the slot can be read.
+        // A walsender notifies its worker of the remaining WAL. That wakes the worker, which exits, and then
+        // the slot can be read.
         let used = slots
             .iter()
             .filter(|slot| slot.confirmed < end)
@@ -102,38 +100,41 @@ async fn nothing_left(source: &Source, lsn: Lsn, limit: Wait) -> Result<()> {
         if !limit.again().await {
             return Err(StepError::timeout(
                 Code::PauseLimitExceeded,
-                format!(
-                    "replication slot {name} is still in use by process {pid}: the other side still follows"
-                ),
-            ));
+                format!("replication slot \"{name}\" is still in use by process {pid}"),
+            )
+            .with_detail("The subscriber is still replicating."));
         }
     };
     let behind = source.sessions.0.iter().zip(slots).filter(|(_, slot)| slot.confirmed < end);
-    try_join_all(behind.map(|(database, _)| empty(source, database))).await.map(drop)
+    try_join_all(behind.map(|(database, _)| check_slot_empty(source, database))).await.map(drop)
 }
 
-async fn empty(source: &Source, database: &Database) -> Result<()> {
+async fn check_slot_empty(source: &Source, database: &Database) -> Result<()> {
     let name = source.view.own_slot(&database.facts);
-    let row = database.session.fetch_one(LEFT, &[&name, &ident(source.view.publication())]).await;
+    let row = database.session.fetch_one(REMAINING_CHANGES, &[&name, &ident(source.view.publication())]).await;
     let changes: i64 =
-        row.with_context(|| format!("looking what is left in replication slot {name}"))?.get(0);
+        row.with_context(|| format!("could not read the changes in replication slot \"{name}\""))?.get(0);
     if changes == 0 {
         return Ok(());
     }
     Err(StepError::new(
         Code::WritesBehindFence,
         format!(
-            "database \"{}\" of node {} was written to behind the fence: {changes} changes are left in replication slot {name}; stop \
-         what writes inside the server (a scheduler, a superuser on its socket), then try again",
+            "database \"{}\" of node {} was written to while it was fenced",
             database.facts.database,
             source.view.node().name
         ),
+    )
+    .with_detail(format!("{} in replication slot \"{name}\".", count(changes, "change remains", "changes remain")))
+    .with_hint(
+        "Stop whatever writes inside the server, such as a scheduler or a superuser on the local socket. \
+         Then retry the switchover.",
     ))
 }
 
-/// Checks that the fence is in force and belongs to this operation, that no client is connected, and that no
+/// Checks that the fence is active and belongs to this operation, that no client is connected, and that no
 /// open or prepared transaction can still commit.
-async fn nobody(source: &Source) -> Result<()> {
+async fn check_no_clients(source: &Source) -> Result<()> {
     let session = source.sessions.any()?;
     // In this order, since a session that prepares a transaction may end right afterwards.
     let sessions =
@@ -145,15 +146,13 @@ async fn nobody(source: &Source) -> Result<()> {
     {
         return Err(StepError::new(
             Code::AttemptFenceOverwritten,
-            format!(
-                "node {} is {} in the middle of a switchover; stop what writes that file, then try again",
-                source.view.node().name,
-                state.describe()
-            ),
-        ));
+            format!("the fence of node {} changed during the switchover", source.view.node().name),
+        )
+        .with_detail(format!("The node is {}.", state.describe()))
+        .with_hint("Stop whatever writes the client authentication file, then retry the switchover."));
     }
-    // A superuser on the local socket, or one who comes as the node's own Patroni does, is the operator or
-    // one of the operator's probes. Such a session may stay as long as it has written nothing.
+    // A superuser on the local socket, or one who connects as the node's own Patroni does, is the operator
+    // or one of the operator's probes. Such a session may stay as long as it has written nothing.
     let operator = |row: &fence::Activity| {
         row.kind == "client backend"
             && (row.local && row.user == source.view.node().superuser
@@ -168,7 +167,7 @@ async fn nobody(source: &Source) -> Result<()> {
     let left = |row: &&fence::Activity| {
         !row.may_stay(source.fence.kept(), &all)
             && !operator(row)
-            // It has to pass the fence, which has ended every older session.
+            // It has to pass the fence, which has terminated every older session.
             && !row.is_logging_in()
             && !idle_worker(row)
             && !row.is_slot_sync(&all)
@@ -178,11 +177,9 @@ async fn nobody(source: &Source) -> Result<()> {
         None => Ok(()),
         Some(first) => Err(StepError::new(
             Code::SessionsNotTerminated,
-            format!(
-                "node {} is fenced, but {first} is connected; end it (pg_terminate_backend), then try again",
-                source.view.node().name
-            ),
+            format!("node {} is fenced, but {first} is still connected", source.view.node().name),
         )
+        .with_hint("Terminate the session with pg_terminate_backend(), then retry the switchover.")
         .with_evidence(left)),
     }
 }

@@ -1,5 +1,6 @@
-//! Brings the source's roles and settings to the target before the decision.
+//! Replicates the source's roles and settings to the target before the decision.
 
+use super::STATUS_HINT;
 use super::prepare::Target;
 use crate::error::{Code, Result, StepError};
 use crate::globals::{Pass, Report};
@@ -23,12 +24,13 @@ pub(super) async fn after_mark(target: &Target, before: Report, refuse: bool) ->
     Err(StepError::new(
         Code::DdlNotReplicated,
         format!(
-            "{} of {} was done on the {} cluster and not on {}: {}; `pgleap status` says what to do, then try again",
+            "{} of {} ran on the {} cluster but not on node {}: {}",
             problem.tag,
             problem.object,
             target.view.other_row(),
             target.view.node().name,
             problem.reason
         ),
-    ))
+    )
+    .with_hint(STATUS_HINT))
 }

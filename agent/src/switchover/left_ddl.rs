@@ -1,44 +1,45 @@
-//! Finds DDL of the source that has arrived on the target and has not run there. The monitor lists such statements
-//! every few seconds, which misses the last ones before the fence.
+//! Finds DDL of the source that has arrived on the target and has not run there. The monitor lists such
+//! statements every few seconds, which misses the last ones before the fence.
 
 use pgleap_common::statements::ddl::{COMPARE, RESYNC};
 use tokio_postgres::Statement;
 
+use super::STATUS_HINT;
 use super::sessions::Database;
 use super::view::View;
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::sql::{ident, literal};
 use crate::upgrade::altered_settings::TOLD;
 
-/// The condition for rows of the table `ddl`. A switchover takes settings over by itself.
+/// The condition for rows of the table `ddl`. A switchover applies settings itself.
 pub(crate) const IS_LEFT: &str = "outcome <> 'done' AND (tag, outcome) <> ('ALTER SYSTEM', 'later')";
 
 /// The condition for rows that stand for a table without all its rows, triggers and keys.
 pub(crate) const IS_INCOMPLETE: &str = "tag = 'RESYNC' AND facts ->> 'step' IN ('stale', 'copying')";
 
-/// The prepared question of one database. None: the operation carries no DDL.
+/// The prepared query of one database. None: the operation does not replicate DDL.
 pub(super) struct LeftDdl(Option<Statement>);
 
 impl LeftDdl {
     pub async fn prepare(view: &View, database: &Database) -> Result<LeftDdl> {
         let table = format!("{}.ddl", ident(&view.cluster.tag));
-        let there = database.session.fetch_one("SELECT to_regclass($1) IS NOT NULL", &[&table]).await;
-        if !there.with_context(|| doing(database))?.get::<_, bool>(0) {
+        let exists = database.session.fetch_one("SELECT to_regclass($1) IS NOT NULL", &[&table]).await;
+        if !exists.with_context(|| context(database))?.get::<_, bool>(0) {
             return Ok(LeftDdl(None));
         }
-        let told = literal(TOLD);
+        let notice = literal(TOLD);
         let sql = format!(
-            "SELECT tag FROM {table} WHERE {IS_LEFT} AND tag <> '{COMPARE}' AND NOT starts_with(outcome, {told}) \
+            "SELECT tag FROM {table} WHERE {IS_LEFT} AND tag <> '{COMPARE}' AND NOT starts_with(outcome, {notice}) \
              AND (NOT $1 OR {IS_INCOMPLETE}) ORDER BY at LIMIT 1"
         );
-        Ok(LeftDdl(Some(database.session.prepare(&sql).await.with_context(|| doing(database))?)))
+        Ok(LeftDdl(Some(database.session.prepare(&sql).await.with_context(|| context(database))?)))
     }
 
     /// The command tag of the oldest such statement. An incomplete table counts even if they are `accepted`.
     pub async fn first(&self, database: &Database, accepted: bool) -> Result<Option<String>> {
         let Some(statement) = &self.0 else { return Ok(None) };
         let row =
-            database.session.query_opt(statement, &[&accepted]).await.with_context(|| doing(database))?;
+            database.session.query_opt(statement, &[&accepted]).await.with_context(|| context(database))?;
         Ok(row.map(|row| row.get(0)))
     }
 
@@ -49,15 +50,16 @@ impl LeftDdl {
         Err(StepError::new(
             Code::DdlNotReplicated,
             format!(
-                "database \"{}\": {tag} was done on the {} cluster and not on {}; `pgleap status` says what to do, then try again",
+                "{tag} in database \"{}\" ran on the {} cluster but not on node {}",
                 database.facts.database,
                 view.other_row(),
                 view.node().name
             ),
-        ))
+        )
+        .with_hint(STATUS_HINT))
     }
 }
 
-fn doing(database: &Database) -> String {
-    format!("listing DDL that did not run in database \"{}\"", database.facts.database)
+fn context(database: &Database) -> String {
+    format!("could not list the pending DDL in database \"{}\"", database.facts.database)
 }

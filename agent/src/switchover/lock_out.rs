@@ -1,5 +1,5 @@
-//! Fence: keeps clients out of the source, writes a mark after their last write, and reads the sequences once
-//! nobody can draw from them. If no Seal call comes in time, the agent lifts the fence by itself.
+//! Lock out (the call Fence): fences the source, writes a mark after the clients' last write, and reads the
+//! sequences once no client can call `nextval`. If no Seal call arrives in time, the agent lifts the fence.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -20,10 +20,10 @@ use crate::globals::{self, legacy};
 use crate::pg::ctl::{self, ServerState};
 use crate::state::fencing_tokens::FencingToken;
 
-/// Time between two tries to lift a fence.
-const RETRY: Duration = Duration::from_secs(1);
+/// Time between two attempts to lift a fence.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long the agent waits for a stopped server to start, to open its databases after it lifted the fence.
-const START: Duration = Duration::from_secs(600);
+const START_TIMEOUT: Duration = Duration::from_secs(600);
 
 pub(super) async fn run(call: &Call, source: &mut Source, request: FenceRequest) -> Result<FenceReply> {
     if let Some((_, reply)) = &source.fenced {
@@ -50,10 +50,9 @@ pub(super) async fn run(call: &Call, source: &mut Source, request: FenceRequest)
                     error.evidence.extend(notes);
                     call.records.remove(&call.token.operation)?;
                 }
-                Err(again) => {
-                    error.message =
-                        format!("{}; and the fence could not be lifted again: {again}", error.message);
-                    // Tries again at once, and repeats until the fence is lifted.
+                Err(lift_error) => {
+                    error = error.with_detail(format!("The fence could not be lifted: {lift_error}."));
+                    // Retries immediately, and repeats until the fence is lifted.
                     let now = Instant::now();
                     lift_later(call.operation.clone(), call.records.clone(), call.token.clone(), now);
                 }
@@ -67,9 +66,9 @@ async fn fenced(source: &Source, request: &FenceRequest, watch: &mut Watch) -> R
     let session = source.sessions.any()?;
     let applied = source.fence.apply(session, Duration::from_millis(request.timeout_ms)).await?;
     watch.lap("fence");
-    pgleap_common::failpoint::reach("side.fenced").await.with_context(|| "fencing")?;
-    let mark = i64::try_from(source.token.attempt).with_context(|| "the count of attempts")?;
-    // Nobody can write, draw or create anything now, so the order of these four does not matter.
+    pgleap_common::failpoint::reach("side.fenced").await.with_context(|| "could not fence the node")?;
+    let mark = i64::try_from(source.token.attempt).with_context(|| "invalid attempt number")?;
+    // No client can write, call `nextval` or run DDL here, so the order of these four does not matter.
     let node = &source.view.node().name;
     let same = tables::check_same(node, &source.sessions, &source.tables, &source.readers);
     let read = source.sessions.0.iter().zip(&source.readers).map(|(database, reader)| reader.read(database));
@@ -77,7 +76,7 @@ async fn fenced(source: &Source, request: &FenceRequest, watch: &mut Watch) -> R
     let ((), lsn, positions, ()) =
         try_join4(prepared, marked(source, mark), try_join_all(read), same).await?;
     watch.lap("mark");
-    pgleap_common::failpoint::reach("side.marked").await.with_context(|| "fencing")?;
+    pgleap_common::failpoint::reach("side.marked").await.with_context(|| "could not fence the node")?;
     for note in applied.notes {
         tracing::warn!(node = source.view.node().name, "{note}");
     }
@@ -92,23 +91,23 @@ async fn fenced(source: &Source, request: &FenceRequest, watch: &mut Watch) -> R
     Ok(reply)
 }
 
-/// Writes this side's row in every database. Returns a position that is on the disk and after all of these
+/// Writes this cluster's row in every database. Returns a position that is on the disk and after all of these
 /// commits.
 async fn marked(source: &Source, mark: i64) -> Result<Lsn> {
     let row = source.view.row();
     let databases = source.sessions.0.iter().map(|database| database.facts.database.as_str());
     let home = globals::home(databases).filter(|_| source.shares);
     let write = source.sessions.0.iter().zip(&source.marks).map(|(database, statement)| async move {
-        let doing = || format!("writing the mark in database \"{}\"", database.facts.database);
+        let context = || format!("could not update the marker in database \"{}\"", database.facts.database);
         if home == Some(database.facts.database.as_str()) {
             // The mark proves that these changes have arrived, too.
             legacy::share(&database.session, &source.view.cluster.tag, row).await?;
         }
-        let written = database.session.execute(statement, &[&mark, &row]).await.with_context(doing)?;
+        let written = database.session.execute(statement, &[&mark, &row]).await.with_context(context)?;
         if written == 1 {
             Ok(())
         } else {
-            Err(StepError::unspecified(format!("{}: {written} rows", doing())))
+            Err(StepError::unspecified(format!("{}: {written} rows were updated instead of 1", context())))
         }
     });
     try_join_all(write).await?;
@@ -134,7 +133,7 @@ pub(super) fn lift_later(
                     if lifted {
                         tracing::warn!(
                             operation = token.operation,
-                            "no decision came in time, so the fence was lifted"
+                            "lifted the fence because no decision arrived in time"
                         );
                     }
                     if source.as_ref().is_some_and(|source| source.token == token && lifted) {
@@ -143,29 +142,29 @@ pub(super) fn lift_later(
                     return;
                 }
                 Err(error) => {
-                    tracing::error!(operation = token.operation, %error, "lifting a fence; trying again")
+                    tracing::error!(operation = token.operation, %error, "could not lift the fence; retrying")
                 }
             }
             drop(source);
-            sleep(RETRY).await;
+            sleep(RETRY_DELAY).await;
         }
     });
 }
 
 /// Opens the databases of a node that was stopped when the agent lifted its fence, as soon as the node runs.
-/// Stops if somebody fences the node again. Gives up after [`START`]; then the coordinators open the node.
+/// Stops if the node is fenced again. Gives up after [`START_TIMEOUT`]; then the coordinators open the node.
 pub(super) fn open_when_started(node: Node, operation: String) {
     tokio::spawn(async move {
-        let begun = Instant::now();
-        while begun.elapsed() < START {
-            sleep(RETRY).await;
+        let started = Instant::now();
+        while started.elapsed() < START_TIMEOUT {
+            sleep(RETRY_DELAY).await;
             if !matches!(ctl::state(&node).await, Ok(ServerState::Running { .. })) {
                 continue;
             }
             let _held = crate::fence::hold(&node).await;
             match fence::open_databases(&node, &operation).await {
                 Ok(()) => return,
-                Err(error) => tracing::warn!(node = node.name, %error, "opening the databases; trying again"),
+                Err(error) => tracing::warn!(node = node.name, %error, "could not open the databases; retrying"),
             }
         }
     });

@@ -8,7 +8,7 @@ use pgleap_proto::node::Node;
 use serde::{Deserialize, Serialize};
 
 use super::memory::Memory;
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
 use crate::host::durable;
 use crate::pg::marker::{read_file, write_file};
 use crate::state::fencing_tokens::FencingToken;
@@ -19,13 +19,13 @@ pub(super) struct Record {
     pub operation: String,
     pub term: u64,
     pub attempt: u64,
-    /// The closed node.
+    /// The fenced node.
     pub node: Node,
     /// When the agent lifts the fence unless it is sealed, in milliseconds since 1970. Only people read this.
     pub deadline_ms: u64,
     pub sealed: bool,
-    /// Up to here the other side has everything, as Seal has proved. 0: it is not sealed, or an older agent
-    /// sealed it.
+    /// The other cluster has everything up to here, as Seal has proved. 0: it is not sealed, or an older
+    /// agent sealed it.
     #[serde(default)]
     pub lsn: u64,
 }
@@ -69,7 +69,7 @@ impl Records {
     fn path(&self, operation: &str) -> Result<PathBuf> {
         let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
         if operation.is_empty() || operation.starts_with('.') || !operation.chars().all(fits) {
-            return Err(StepError::unspecified(format!("\"{operation}\" is not the name of an operation")));
+            return Err(StepError::unspecified(format!("invalid operation name \"{operation}\"")));
         }
         Ok(self.directory.join(format!("{operation}.json")))
     }
@@ -83,11 +83,12 @@ impl Records {
         let path = self.path(&record.operation)?;
         let directory = &self.directory;
         if !directory.exists() {
-            durable::private_directory(directory).with_context(|| directory.display().to_string())?;
+            durable::private_directory(directory)
+                .with_context(|| format!("could not create directory \"{}\"", directory.display()))?;
             let parent = directory.parent().unwrap_or(directory);
             std::fs::File::open(parent)
                 .and_then(|d| d.sync_all())
-                .with_context(|| parent.display().to_string())?;
+                .with_context(|| format!("could not fsync directory \"{}\"", parent.display()))?;
         }
         if record.sealed {
             // Removes the note in memory first: if the agent dies in between, only the coordinator may lift
@@ -101,16 +102,18 @@ impl Records {
     }
 
     fn forget(&self, operation: &str) -> Result<()> {
-        self.memory.forget(operation).with_context(|| format!("forgetting the fence of {operation}"))
+        self.memory
+            .forget(operation)
+            .with_context(|| format!("could not remove the in-memory fence record of operation {operation}"))
     }
 
     pub fn remove(&self, operation: &str) -> Result<()> {
         let path = self.path(operation)?;
         self.forget(operation)?;
-        durable::remove(&path).with_context(|| format!("removing {}", path.display()))
+        durable::remove(&path).with_context(|| format!("could not remove file \"{}\"", path.display()))
     }
 
-    /// Returns all records. Logs a record that cannot be read, and goes on with the others.
+    /// Returns all records. Logs a record that cannot be read, and continues with the others.
     pub fn all(&self) -> Vec<Record> {
         let entries = std::fs::read_dir(&self.directory).into_iter().flatten().flatten();
         let paths =
@@ -118,7 +121,11 @@ impl Records {
         let read = |path: PathBuf| match read_file::<Record>(&path) {
             Ok(record) => record,
             Err(error) => {
-                tracing::error!(%error, "the record of a fence cannot be read: a node may be fenced without need");
+                tracing::error!(
+                    code = %Code::FenceRecordUnreadable,
+                    %error,
+                    "could not read a fence record; a node may be fenced unnecessarily"
+                );
                 None
             }
         };
@@ -131,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_survives_and_an_odd_name_is_refused() {
+    fn record_survives_a_restart_and_invalid_names_are_rejected() {
         let directory = tempfile::tempdir().unwrap();
         let memory = Memory::below(directory.path(), "j", directory.path());
         let records = Records::below(directory.path(), memory.clone());

@@ -1,8 +1,8 @@
-//! Notes in the machine's memory which fences this host may still lift by itself. A note survives a restart
+//! Notes in the machine's memory which fences this host may still lift on its own. A note survives a restart
 //! of the agent, but no disk image contains it.
 //!
 //! The record on disk (`lockout_record.rs`) may come from an image that was taken between Fence and Seal. An
-//! agent that trusted it would open a side after the other side has become the write owner. So the agent
+//! agent that trusted it would open a cluster after the other one has become the write owner. So the agent
 //! needs this note to lift a fence. The agent writes the note with the record and removes it before it seals
 //! the fence; a reboot removes it, too. A note never proves that a node is fenced, and only this module reads
 //! it.
@@ -17,7 +17,7 @@ use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 /// Where Linux keeps files in memory, for every user. Units with `PrivateDevices` have it, too.
 const SHARED_MEMORY: &str = "/dev/shm";
 /// Most bytes to read from a note, which is a single line.
-const LONGEST: u64 = 4096;
+const MAX_NOTE_BYTES: u64 = 4096;
 
 /// The notes of one agent.
 #[derive(Debug, Clone)]
@@ -37,7 +37,8 @@ impl Memory {
             return Memory::below(shared, journal, state_dir);
         }
         tracing::warn!(
-            "{SHARED_MEMORY} is not kept in memory: a fence that the agent leaves when it ends is lifted by the coordinator only"
+            "\"{SHARED_MEMORY}\" is not a tmpfs; if the agent exits while a node is fenced, only the \
+             coordinator can lift the fence"
         );
         Memory { prefix: None, state_dir: state_dir.to_owned() }
     }
@@ -72,14 +73,11 @@ impl Memory {
             file.write_all(self.line(term, attempt).as_bytes())
         };
         if let Err(error) = write() {
-            tracing::warn!(path = %path.display(), %error, "a fence could not be noted in memory");
+            tracing::warn!(path = %path.display(), %error, "could not record the fence in memory");
         }
     }
 
     /// Removes the note, so that the agent may not lift this operation's fence.
-    ///
-    /// # Errors
-    /// When the note exists and cannot be removed.
     pub(super) fn forget(&self, operation: &str) -> io::Result<()> {
         self.path(operation).map_or(Ok(()), |path| remove(&path))
     }
@@ -91,7 +89,7 @@ impl Memory {
             let file = OpenOptions::new().read(true).custom_flags(nix::libc::O_NOFOLLOW).open(path)?;
             let mut text = String::new();
             if is_own(&file.metadata()?) {
-                file.take(LONGEST).read_to_string(&mut text)?;
+                file.take(MAX_NOTE_BYTES).read_to_string(&mut text)?;
             }
             Ok(text)
         };
@@ -118,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_note_is_of_one_token_and_one_state_directory() {
+    fn note_belongs_to_one_token_and_one_state_directory() {
         let place = tempfile::tempdir().unwrap();
         let (shared, state) = (place.path().join("shm"), place.path().join("state"));
         fs::create_dir_all(&shared).unwrap();
@@ -138,7 +136,7 @@ mod tests {
         memory.forget("app-1").unwrap();
         memory.forget("app-1").unwrap();
         assert!(!memory.holds("app-1", 1, 2));
-        // The agent neither reads nor writes through a link that somebody put there.
+        // The agent neither reads nor writes through a symbolic link in the note's place.
         let other = place.path().join("other");
         fs::write(&other, memory.line(1, 2)).unwrap();
         std::os::unix::fs::symlink(&other, shared.join("pgleap-agent-j-app-1")).unwrap();
@@ -149,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_without_files_in_memory_notes_nothing() {
+    fn no_note_is_written_without_tmpfs() {
         let memory = Memory { prefix: None, state_dir: "/".into() };
         memory.keep("app-1", 1, 1);
         memory.forget("app-1").unwrap();

@@ -1,25 +1,26 @@
-//! Handles the leaders of both sides in a switchover: the fence, the last LSN, the sequences, and who follows
-//! whom.
+//! Handles the primaries of both clusters in a switchover: the fence, the last LSN, the sequences, and the
+//! direction of replication.
 //!
 //! | file | call |
 //! | --- | --- |
 //! | `prepare.rs`, `refresh_sequences.rs` | ArmSource, ArmTarget: everything that can be done before clients wait |
-//! | `warm_up.rs` | WarmUp: what has to be fresh when the pause begins |
+//! | `warm_up.rs` | WarmUp: what has to be fresh when the pause starts |
 //! | `lock_out.rs`, `lockout_record.rs`, `memory.rs` | Fence, and lifting it if no Seal follows |
 //! | `catch_up.rs`, `left_ddl.rs`, `globals.rs` | Settle, on the target |
 //! | `confirm_lockout.rs`, `unlogged.rs` | Seal, on the source: the last call before the decision |
 //! | `open.rs`, `reverse_replication.rs` | Lead and Follow, after the decision |
-//! | `abort.rs` | Abort: brings a leader from any state into the one that fits the write owner |
-//! | `blockers.rs`, `leadership.rs` | answers to coordinators and to agents of other hosts |
-//! | `slots.rs`, `strays.rs` | between switchovers: move idle slots on, unless somebody wrote on the side that follows |
-//! | `carry/` | carries rows that somebody wrote there over to the side that takes the writes |
-//! | `own_subscriptions.rs`, `workers.rs` | stop and start a side's subscriptions; end their processes |
-//! | `rush.rs` | puts off a leader's upkeep while clients wait |
-//! | `standbys.rs` | waits for the standbys without which the server does not move a slot |
+//! | `abort.rs` | Abort: puts a primary from any state into the one that fits the write owner |
+//! | `blockers.rs`, `leadership.rs` | replies to coordinators and to agents of other hosts |
+//! | `slots.rs`, `strays.rs` | between switchovers: advance idle slots, unless the subscriber has local writes |
+//! | `carry/` | copies rows that were inserted on the subscriber to the publisher |
+//! | `own_subscriptions.rs`, `workers.rs` | stop and start a cluster's subscriptions; terminate their workers |
+//! | `rush.rs` | defers the maintenance of a primary while clients wait |
+//! | `standbys.rs` | waits for the standbys without which the server does not advance a slot |
 //!
-//! The agent keeps the armed source and target in memory, under the fencing token that armed them. Lead,
-//! Follow and Abort work without them. Calls of one operation wait for each other if they use the same role
-//! (source or target). A call runs to its end even if the caller disconnects, so no fence stays half applied.
+//! The agent keeps the prepared source and target in memory, under the fencing token that prepared them.
+//! Lead, Follow and Abort work without them. Calls of one operation wait for each other if they use the same
+//! role (source or target). A call runs to completion even if the caller disconnects, so no fence stays half
+//! applied.
 
 mod abort;
 mod blockers;
@@ -77,26 +78,29 @@ use crate::error::{Code, Result, StepError};
 use crate::state::fencing_tokens::FencingToken;
 use crate::validate::request::switchover_begins;
 
-/// Allows the agent itself to write to a node that takes writes. Nobody fences the node while this value
+/// The hint for an error that another attempt may not meet.
+const RETRY_HINT: &str = "Retry the switchover.";
+/// The hint for an error whose fix is shown by `pgleap status`.
+const STATUS_HINT: &str = "Run \"pgleap status\" to see what to do, then retry the switchover.";
+
+/// Allows the agent itself to write to a node that accepts writes. The node cannot be fenced while this value
 /// exists.
 #[derive(Debug)]
 pub struct MayWrite {
     _held: OwnedMutexGuard<()>,
 }
 
-/// Whether the agent itself may write to a leader now, for example a heartbeat. Returns `None` if the leader
-/// is fenced, since nothing may be written after the mark of a switchover.
-///
-/// # Errors
-/// When the state of the fence cannot be determined. The agent may not write then.
+/// Whether the agent itself may write to a primary, for example a heartbeat. Returns `None` if the primary is
+/// fenced, since nothing may be written after the mark of a switchover. After an error it may not write
+/// either.
 pub async fn may_write(node: &Node, session: &crate::pg::sql::Session) -> Result<Option<MayWrite>> {
     let held = crate::fence::hold(node).await;
     let state = crate::fence::state_by(session).await?;
     Ok((!state.keeps_writes_out()).then_some(MayWrite { _held: held }))
 }
 
-/// What one operation has armed on this host. Source and target are on different hosts, except in tests and
-/// small fleets.
+/// What one operation has prepared on this host. Source and target are on different hosts, except in tests
+/// and small fleets.
 #[derive(Default)]
 struct Operation {
     /// The newest fencing token seen. A call that waited under an older one is refused.
@@ -121,27 +125,26 @@ impl Call {
         if newest.as_ref().is_none_or(|newest| *newest <= self.token) {
             return Ok(());
         }
-        Err(StepError::new(
-            Code::AttemptExpired,
-            "this call is void: a newer try of the switchover has begun, or this one is being taken back",
-        ))
+        Err(StepError::new(Code::AttemptExpired, "the call has been superseded")
+            .with_detail("A newer switchover attempt has started, or this one is being aborted."))
     }
 
-    fn not_armed<T>(&self, what: &str, under: Option<&FencingToken>) -> Result<T> {
-        let why = match under {
-            Some(other) => format!("it was prepared for term {} attempt {}", other.term, other.attempt),
-            None => {
-                "nothing is prepared: the agent was restarted, or no decision came in time and it lifted its fence"
-                    .to_owned()
-            }
+    fn not_prepared<T>(&self, what: &str, under: Option<&FencingToken>) -> Result<T> {
+        let detail = match under {
+            Some(other) => format!("It was prepared for term {}, attempt {}.", other.term, other.attempt),
+            None => "Nothing is prepared: the agent was restarted, or it lifted its fence because no decision \
+                     arrived in time."
+                .to_owned(),
         };
         Err(StepError::new(
             Code::AttemptExpired,
             format!(
-                "the {what} is not prepared for this try (term {} attempt {}): {why}; take the try back and begin a new one",
+                "the {what} is not prepared for this attempt (term {}, attempt {})",
                 self.token.term, self.token.attempt
             ),
-        ))
+        )
+        .with_detail(detail)
+        .with_hint("Abort the attempt and start a new one."))
     }
 
     async fn source(&self) -> Result<OwnedMutexGuard<Option<Source>>> {
@@ -157,7 +160,7 @@ impl Call {
     }
 }
 
-/// The switchover calls of this agent, and what each operation has armed on this host.
+/// The switchover calls of this agent, and what each operation has prepared on this host.
 pub struct SwitchoverService {
     config: Arc<AgentConfig>,
     tls: TlsIdentity,
@@ -167,41 +170,44 @@ pub struct SwitchoverService {
 
 impl std::fmt::Debug for SwitchoverService {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Sides").field("records", &self.records).finish_non_exhaustive()
+        f.debug_struct("SwitchoverService").field("records", &self.records).finish_non_exhaustive()
     }
 }
 
 impl SwitchoverService {
-    /// Starts with nothing armed. It lifts, in the background of the current runtime, every unsealed fence
+    /// Starts with nothing prepared. It lifts, in the background of the current runtime, every unsealed fence
     /// that an earlier run of the agent set since this machine started. It leaves all others to the
     /// coordinator: sealed fences, and fences that only the disk records, since the disk may be an image from
     /// before the seal.
     pub fn new(config: Arc<AgentConfig>, tls: TlsIdentity, memory: Memory) -> Arc<SwitchoverService> {
         let records = Records::below(&config.state_dir, memory);
-        let sides = Arc::new(SwitchoverService { config, tls, records, operations: Mutex::default() });
-        for record in sides.records.all() {
-            if !sides.records.may_lift(&record) {
+        let service = Arc::new(SwitchoverService { config, tls, records, operations: Mutex::default() });
+        for record in service.records.all() {
+            if !service.records.may_lift(&record) {
                 tracing::warn!(
+                    code = %Code::AgentRestartedDuringSwitchover,
                     operation = record.operation,
                     sealed = record.sealed,
-                    "a fence was found that this agent may not lift by itself: the writes may have moved, or the machine was started or restored \
-                     since; the coordinator opens the side that takes the writes"
+                    "found a fence that only the coordinator may lift, because the switchover may have \
+                     been decided, or the machine was rebooted or restored since; the coordinator opens the \
+                     cluster that accepts writes"
                 );
                 continue;
             }
             tracing::warn!(
+                code = %Code::AgentRestartedDuringSwitchover,
                 operation = record.operation,
-                "the fence of an interrupted switchover was found and is lifted"
+                "lifting the fence of an interrupted switchover"
             );
             let token = FencingToken {
                 operation: record.operation.clone(),
                 term: record.term,
                 attempt: record.attempt,
             };
-            let operation = sides.operation(&token);
-            lock_out::lift_later(operation, sides.records.clone(), token, Instant::now());
+            let operation = service.operation(&token);
+            lock_out::lift_later(operation, service.records.clone(), token, Instant::now());
         }
-        sides
+        service
     }
 
     fn operation(&self, token: &FencingToken) -> Arc<Operation> {
@@ -216,7 +222,7 @@ impl SwitchoverService {
         operation
     }
 
-    /// Runs a call to its end, whether its caller waits or not.
+    /// Runs a call to completion, whether its caller waits or not.
     async fn run<T, F>(&self, token: FencingToken, work: impl FnOnce(Call) -> F) -> Result<T>
     where
         T: Send + 'static,
@@ -231,14 +237,11 @@ impl SwitchoverService {
         };
         match tokio::spawn(work(call)).await {
             Ok(result) => result,
-            Err(error) => Err(StepError::unspecified(format!("the call ended abnormally: {error}"))),
+            Err(error) => Err(StepError::unspecified(format!("the call terminated abnormally: {error}"))),
         }
     }
 
-    /// The service's comments in traffic.proto describe this call and all the following ones.
-    ///
-    /// # Errors
-    /// In words for the operator, with evidence.
+    /// Prepares the publisher. The comments in traffic.proto describe this call and all the following ones.
     pub async fn arm_source(&self, token: FencingToken, request: ArmSourceRequest) -> Result<ArmSourceReply> {
         switchover_begins(&self.config.state_dir, &token.operation);
         self.run(token, |call| async move {
@@ -252,8 +255,7 @@ impl SwitchoverService {
         .await
     }
 
-    /// # Errors
-    /// As [`SwitchoverService::arm_source`].
+    /// Prepares the subscriber.
     pub async fn arm_target(&self, token: FencingToken, request: ArmTargetRequest) -> Result<ArmTargetReply> {
         switchover_begins(&self.config.state_dir, &token.operation);
         self.run(token, |call| async move {
@@ -267,8 +269,7 @@ impl SwitchoverService {
         .await
     }
 
-    /// # Errors
-    /// As [`SwitchoverService::arm_source`].
+    /// Runs the statements of the pause once without effect.
     pub async fn warm_up(&self, token: FencingToken, request: WarmUpRequest) -> Result<WarmUpReply> {
         let warm = self.run(token, |call| async move {
             if request.target {
@@ -277,7 +278,7 @@ impl SwitchoverService {
                         rush::begin(target.view.node());
                         warm_up::target(target).await
                     }
-                    other => call.not_armed("leader that follows", other.map(|target| &target.token)),
+                    other => call.not_prepared("subscriber", other.map(|target| &target.token)),
                 }
             } else {
                 match call.source().await?.as_ref() {
@@ -285,15 +286,14 @@ impl SwitchoverService {
                         rush::begin(source.view.node());
                         warm_up::source(source).await
                     }
-                    other => call.not_armed("leader that takes writes", other.map(|source| &source.token)),
+                    other => call.not_prepared("publisher", other.map(|source| &source.token)),
                 }
             }
         });
         warm.await.map(|()| WarmUpReply {})
     }
 
-    /// # Errors
-    /// As [`SwitchoverService::arm_source`]. The agent lifts the fence again then.
+    /// Locks clients out of the publisher. After an error the agent lifts the fence again.
     pub async fn fence(&self, token: FencingToken, request: FenceRequest) -> Result<FenceReply> {
         self.run(token, |call| async move {
             let mut held = call.source().await?;
@@ -306,14 +306,13 @@ impl SwitchoverService {
                     }
                     fenced
                 }
-                other => call.not_armed("leader that takes writes", other.map(|source| &source.token)),
+                other => call.not_prepared("publisher", other.map(|source| &source.token)),
             }
         })
         .await
     }
 
-    /// # Errors
-    /// As [`SwitchoverService::arm_source`].
+    /// Waits until the subscriber has caught up.
     pub async fn settle(&self, token: FencingToken, request: SettleRequest) -> Result<SettleReply> {
         self.run(token, |call| async move {
             match call.target().await?.as_ref() {
@@ -321,28 +320,26 @@ impl SwitchoverService {
                     rush::begin(target.view.node());
                     catch_up::run(target, request).await
                 }
-                other => call.not_armed("leader that follows", other.map(|target| &target.token)),
+                other => call.not_prepared("subscriber", other.map(|target| &target.token)),
             }
         })
         .await
     }
 
-    /// # Errors
-    /// As [`SwitchoverService::arm_source`]. The fence is not sealed then.
+    /// Confirms the lockout. After an error the fence is not sealed.
     pub async fn seal(&self, token: FencingToken, request: SealRequest) -> Result<SealReply> {
         self.run(token, |call| async move {
             match call.source().await?.as_ref() {
                 Some(source) if source.token == call.token => {
                     confirm_lockout::run(&call, source, request).await
                 }
-                other => call.not_armed("leader that takes writes", other.map(|source| &source.token)),
+                other => call.not_prepared("publisher", other.map(|source| &source.token)),
             }
         })
         .await
     }
 
-    /// # Errors
-    /// As [`SwitchoverService::arm_source`]. The caller has to repeat the call.
+    /// Opens the target to clients. After an error the caller has to repeat the call.
     pub async fn lead(&self, token: FencingToken, request: LeadRequest) -> Result<LeadReply> {
         self.run(token, |call| async move {
             let armed = call.target().await?.take();
@@ -351,8 +348,7 @@ impl SwitchoverService {
         .await
     }
 
-    /// # Errors
-    /// As [`SwitchoverService::arm_source`]. The caller has to repeat the call.
+    /// Starts reverse replication. After an error the caller has to repeat the call.
     pub async fn follow(&self, token: FencingToken, request: FollowRequest) -> Result<FollowReply> {
         self.run(token, |call| async move {
             let mut held = call.source().await?;
@@ -362,8 +358,7 @@ impl SwitchoverService {
         .await
     }
 
-    /// # Errors
-    /// As [`SwitchoverService::arm_source`]. The caller has to repeat the call.
+    /// Aborts an attempt. After an error the caller has to repeat the call.
     pub async fn abort(&self, token: FencingToken, request: AbortRequest) -> Result<AbortReply> {
         self.run(token, |call| async move {
             let (mut source, mut target) = (call.source().await?, call.target().await?);
@@ -373,16 +368,12 @@ impl SwitchoverService {
         .await
     }
 
-    /// Needs no fencing token: see [`carry`].
-    ///
-    /// # Errors
-    /// As [`SwitchoverService::arm_source`].
+    /// Copies local writes of the subscriber to the publisher. Needs no fencing token: see [`carry`].
     pub async fn carry(&self, request: CarryRequest) -> Result<CarryReply> {
         carry::run(&self.config, &self.tls, request).await
     }
 
-    /// # Errors
-    /// When the node does not answer.
+    /// Lists the transactions that delay a pause.
     pub async fn blockers(&self, _token: FencingToken, request: BlockersRequest) -> Result<BlockersReply> {
         blockers::run(request).await
     }

@@ -1,4 +1,4 @@
-//! Lead: after the decision, the target lets clients in.
+//! Open (the call Lead): after the decision, the target accepts clients.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -10,22 +10,22 @@ use tokio::time::{sleep, timeout};
 use super::prepare::Target;
 use super::sessions::{Sessions, Watch};
 use super::view::View;
-use super::workers::{self, STOP, Workers};
+use super::workers::{self, STOP_TIMEOUT, Workers};
 use super::{Call, own_subscriptions};
 use crate::error::{Result, WithContext};
 use crate::fence;
 use crate::pg::sql;
 use crate::wait::Wait;
 
-/// How long clients wait for settings that `ALTER SYSTEM` has changed on the source in the last moment. What is
-/// left then follows within seconds. This applies only to operations that have the table `shared`.
-const SETTINGS: Duration = Duration::from_millis(250);
-/// Clients get so long to log in before the apply workers end and the heartbeat writes to every database.
-const HEAD_START: Duration = Duration::from_millis(100);
-/// The sessions of the try end so much later, because their end would take the processors from clients who log in.
-const LINGER: Duration = Duration::from_millis(500);
+/// How long clients wait for settings that `ALTER SYSTEM` has changed on the source in the last moment. What
+/// is left then follows within seconds. This applies only to operations that have the table `shared`.
+const SETTINGS_TIMEOUT: Duration = Duration::from_millis(250);
+/// Clients get this long to log in before the apply workers exit and the heartbeat writes to every database.
+const LOGIN_HEAD_START: Duration = Duration::from_millis(100);
+/// The attempt's sessions exit this much later, because that would take CPU time from clients that log in.
+const SESSION_CLOSE_DELAY: Duration = Duration::from_millis(500);
 
-/// `armed` saves new connections if this try is still in memory.
+/// `armed` saves new connections if this attempt is still in memory.
 pub(super) async fn run(call: &Call, armed: Option<Target>, request: LeadRequest) -> Result<LeadReply> {
     let mut watch = Watch::start();
     let view = View::of(&call.config, request.cluster, request.side)?;
@@ -42,44 +42,45 @@ pub(super) async fn run(call: &Call, armed: Option<Target>, request: LeadRequest
     log_notes(&view, notes);
     watch.lap("open");
     tokio::spawn(async move {
-        sleep(HEAD_START).await;
+        sleep(LOGIN_HEAD_START).await;
         drop(held);
         if let Some(armed) = &armed
-            && let Err(error) = end_workers(armed).await
+            && let Err(error) = terminate_workers(armed).await
         {
-            tracing::warn!(reason = error.message, "apply workers of disabled subscriptions are left");
+            tracing::warn!(reason = %error, "could not terminate the apply workers of disabled subscriptions");
         }
-        sleep(LINGER).await;
+        sleep(SESSION_CLOSE_DELAY).await;
         drop(armed);
     });
-    pgleap_common::failpoint::reach("side.led").await.with_context(|| "leading")?;
+    pgleap_common::failpoint::reach("side.led").await.with_context(|| "could not open the node")?;
     Ok(LeadReply { timings: watch.timings() })
 }
 
 async fn open_armed(armed: &Target) -> Result<Vec<String>> {
     let session = armed.sessions.any()?;
-    // Settle has disabled the subscriptions, so this finds nothing to do. Its limit for statements no longer applies.
-    let stopped = try_join(armed.sessions.limit_any(STOP), own_subscriptions::disable(&armed.view, session));
+    // Settle has disabled the subscriptions, so this finds nothing to do. Its limit for statements no longer
+    // applies.
+    let stopped = try_join(armed.sessions.limit_any(STOP_TIMEOUT), own_subscriptions::disable(&armed.view, session));
     let settings = async {
         let Some(rows) = &armed.legacy_settings else { return Ok(()) };
         rows.after_switchover(session, &mut HashSet::new()).await
     };
-    // Nobody wants to meet the old settings, but the writes wait for no setting.
-    let (stopped, settings) = tokio::join!(stopped, timeout(SETTINGS, settings));
+    // Clients should not see the old settings, but writes do not wait for a setting.
+    let (stopped, settings) = tokio::join!(stopped, timeout(SETTINGS_TIMEOUT, settings));
     stopped?;
     match settings {
         Ok(Err(error)) => {
-            tracing::warn!(reason = error.message, "changes by ALTER SYSTEM come a little later")
+            tracing::warn!(reason = %error, "ALTER SYSTEM changes will be applied with a short delay")
         }
-        Err(_) => tracing::warn!("changes by ALTER SYSTEM come a little later"),
+        Err(_) => tracing::warn!("ALTER SYSTEM changes will be applied with a short delay"),
         Ok(Ok(())) => {}
     }
-    tokio::join!(workers::hold_back(armed.sessions.other()?), armed.fence.lift(session)).1
+    tokio::join!(workers::defer_exit(armed.sessions.other()?), armed.fence.lift(session)).1
 }
 
-async fn end_workers(armed: &Target) -> Result<()> {
-    workers::let_go(armed.sessions.other()?).await;
-    workers::end(&armed.view, armed.sessions.any()?, Workers::All, Wait::of(STOP)).await
+async fn terminate_workers(armed: &Target) -> Result<()> {
+    workers::allow_exit(armed.sessions.other()?).await;
+    workers::end(&armed.view, armed.sessions.any()?, Workers::All, Wait::of(STOP_TIMEOUT)).await
 }
 
 pub(super) fn log_notes(view: &View, notes: Vec<String>) {
@@ -88,7 +89,7 @@ pub(super) fn log_notes(view: &View, notes: Vec<String>) {
     }
 }
 
-/// Refuses to open a standby, which takes no writes.
+/// Refuses to open a standby, which accepts no writes.
 pub(super) async fn check_primary(view: &View) -> Result<()> {
     let session = sql::connect_any(view.node()).await?;
     super::sessions::check_primary(view, &session).await.map(drop)

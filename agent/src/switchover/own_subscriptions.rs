@@ -1,6 +1,6 @@
-//! Stops this side's own subscriptions (one in each database), resumes them where they stopped, or starts
-//! them at a position. A side that takes writes does not follow. Its subscriptions then name no slot, so that
-//! nobody can enable one by accident.
+//! Stops this cluster's own subscriptions (one in each database), resumes them where they stopped, or starts
+//! them at a position. A cluster that accepts writes does not replicate from the other. Its subscriptions
+//! then name no slot, so that they cannot be enabled by accident.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::sessions::{Database, Sessions};
 use super::view::View;
-use super::workers::{self, STOP, Workers};
+use super::workers::{self, STOP_TIMEOUT, Workers};
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::sql::{Session, ident, literal};
 use crate::pg::subscriptions::{self, Launcher, Subscription};
@@ -31,22 +31,24 @@ pub(super) async fn find(view: &View, database: &Database) -> Result<Subscriptio
         Some(found) => Err(StepError::new(
             Code::MarkerInvalid,
             format!(
-                "subscription {name} in database \"{}\" of node {} is not the one that pgleap made: publications {}, slot \"{}\" \
-             instead of \"{slot}\"",
+                "subscription \"{name}\" in database \"{}\" of node {} is not the one that pgleap created",
                 database.facts.database,
                 view.node().name,
-                found.publications,
-                found.slot
             ),
-        )),
+        )
+        .with_detail(format!(
+            "Its publications are {}, and its slot is \"{}\"; the expected slot is \"{slot}\".",
+            found.publications, found.slot
+        ))),
         None => Err(StepError::new(
             Code::MarkerInvalid,
             format!(
-                "database \"{}\" of node {} has no subscription {name}; route traffic anew, or cancel",
+                "subscription \"{name}\" does not exist in database \"{}\" of node {}",
                 database.facts.database,
                 view.node().name
             ),
-        )),
+        )
+        .with_hint("Repeat the phase \"route\", or cancel the operation.")),
     }
 }
 
@@ -55,29 +57,32 @@ pub(super) async fn find_all(view: &View, sessions: &Sessions) -> Result<Vec<Sub
     try_join_all(sessions.0.iter().map(|database| find(view, database))).await
 }
 
-/// `ALTER SUBSCRIPTION` reaches only its own database, and from PostgreSQL 16 on wakes the worker. It sets these columns
-/// of the shared catalog.
+/// `ALTER SUBSCRIPTION` reaches only its own database, and from PostgreSQL 16 on wakes the worker. It sets
+/// these columns of the shared catalog.
 const DISABLE: &str = "UPDATE pg_subscription SET subenabled = false, subslotname = NULL \
     WHERE subname::text = $1 AND (subenabled OR subslotname IS NOT NULL)";
 
-/// Disables the subscriptions of all databases in one durable transaction, and removes the names of their slots. Does
-/// nothing if they are stopped already. Their [workers](super::workers) stay until something wakes them.
+/// Disables the subscriptions of all databases in one durable transaction, and removes the names of their
+/// slots. Does nothing if they are stopped already. Their [workers](super::workers) stay until something
+/// wakes them.
 pub(super) async fn disable(view: &View, session: &Session) -> Result<()> {
     let name = view.subscription();
     let disabled = session.fetch(DISABLE, &[&name]).await;
-    disabled.map(drop).with_context(|| format!("disabling subscription {name} of node {}", view.node().name))
+    disabled
+        .map(drop)
+        .with_context(|| format!("could not disable subscription \"{name}\" on node {}", view.node().name))
 }
 
-/// As [`disable`], and waits until all workers have ended.
+/// As [`disable`], and waits until all workers have exited.
 pub(super) async fn stop(view: &View, sessions: &Sessions) -> Result<()> {
-    sessions.limit_any(STOP).await?;
+    sessions.limit_any(STOP_TIMEOUT).await?;
     disable(view, sessions.any()?).await?;
-    workers::end(view, sessions.any()?, Workers::All, Wait::quick(STOP)).await
+    workers::end(view, sessions.any()?, Workers::All, Wait::quick(STOP_TIMEOUT)).await
 }
 
 /// Runs the statement of [`disable`] for no subscription.
 pub(super) async fn warm_up(session: &Session) -> Result<()> {
-    session.fetch(DISABLE, &[&""]).await.map(drop).with_context(|| "preparing statements")
+    session.fetch(DISABLE, &[&""]).await.map(drop).with_context(|| "could not prepare statements")
 }
 
 /// Resumes the stopped subscriptions exactly where they stopped, without changing their origins. Returns
@@ -90,7 +95,7 @@ pub(super) async fn resume<'s>(view: &View, sessions: &'s Sessions) -> Result<Ve
         return Err(StepError::new(
             Code::MarkerInvalid,
             format!(
-                "subscription {} in database \"{}\" of node {} has no position from which it could go on",
+                "subscription \"{}\" in database \"{}\" of node {} has no position to resume from",
                 view.subscription(),
                 stopped.get(at).map_or("", |database| database.facts.database.as_str()),
                 view.node().name
@@ -98,7 +103,7 @@ pub(super) async fn resume<'s>(view: &View, sessions: &'s Sessions) -> Result<Ve
         ));
     }
     // Otherwise one of them might exit just after it was found running.
-    workers::end(view, sessions.any()?, Workers::All, Wait::quick(STOP)).await?;
+    workers::end(view, sessions.any()?, Workers::All, Wait::quick(STOP_TIMEOUT)).await?;
     try_join_all(stopped.iter().map(|database| name_slot(view, database))).await?;
     enable(view, &stopped).await?;
     Ok(stopped)
@@ -106,7 +111,7 @@ pub(super) async fn resume<'s>(view: &View, sessions: &'s Sessions) -> Result<Ve
 
 /// Starts the subscriptions at these positions, or further on if an origin is past its position. An origin
 /// never goes back, since everything before it was applied. Leaves enabled subscriptions alone.
-pub(super) async fn begin_at(view: &View, sessions: &Sessions, positions: &[SlotAt]) -> Result<()> {
+pub(super) async fn start_at(view: &View, sessions: &Sessions, positions: &[SlotAt]) -> Result<()> {
     let set = sessions.0.iter().map(|database| async move {
         let at = positions.iter().find(|at| at.database == database.facts.database);
         let stopped = set_to(view, database, Lsn(at.map_or(0, |at| at.lsn))).await?;
@@ -124,15 +129,17 @@ async fn set_to(view: &View, database: &Database, position: Lsn) -> Result<bool>
     }
     if !position.is_valid() {
         return Err(StepError::new(
-            Code::StepInterrupted,
-            format!(
-                "the decision has no position for database \"{}\"; this is a defect of pgleap",
-                database.facts.database
-            ),
-        ));
+            Code::Internal,
+            format!("the decision has no position for database \"{}\"", database.facts.database),
+        )
+        .with_detail("This is a bug in pgleap."));
     }
-    let doing = || {
-        format!("setting the origin of {} in database \"{}\"", view.subscription(), database.facts.database)
+    let context = || {
+        format!(
+            "could not set the replication origin of subscription \"{}\" in database \"{}\"",
+            view.subscription(),
+            database.facts.database
+        )
     };
     follow_all_tables(view, database).await?;
     name_slot(view, database).await?;
@@ -147,27 +154,27 @@ async fn set_to(view: &View, database: &Database, position: Lsn) -> Result<bool>
         );
         if let Err(error) = database.session.batch_execute(&statements).await {
             let _ = database.session.batch_execute("ROLLBACK").await;
-            return Err(error).with_context(doing);
+            return Err(error).with_context(context);
         }
     }
     // Reads the position back: a subscription that starts at a wrong position would lose transactions or
     // apply them twice.
     let origin = find(view, database).await?.origin;
     if origin < position || origin != position && origin != found.origin {
-        return Err(StepError::unspecified(format!(
-            "{}: it stands at {origin} and not at {position}",
-            doing()
-        )));
+        return Err(StepError::unspecified(context())
+            .with_detail(format!("The origin is at {origin} instead of {position}.")));
     }
     Ok(true)
 }
 
-/// The event trigger adds each new table to the subscription, unless the table's transaction is too old to see the
-/// subscription. Behind the fence no such transaction is left.
+/// The event trigger adds each new table to the subscription, unless the table's transaction is too old to
+/// see the subscription. No such transaction is left on a fenced node.
 async fn follow_all_tables(view: &View, database: &Database) -> Result<()> {
     let name = view.subscription();
     let added = database.session.batch_execute(&statements::follow_tables(name)).await;
-    added.with_context(|| format!("adding tables to {name} in database \"{}\"", database.facts.database))
+    added.with_context(|| {
+        format!("could not add tables to subscription \"{name}\" in database \"{}\"", database.facts.database)
+    })
 }
 
 async fn name_slot(view: &View, database: &Database) -> Result<()> {
@@ -175,12 +182,15 @@ async fn name_slot(view: &View, database: &Database) -> Result<()> {
     let slot = view.upstream_slot(&database.facts);
     let sql = format!("ALTER SUBSCRIPTION {} SET (slot_name = {})", ident(name), literal(slot).trim_start());
     let named = database.session.batch_execute(&sql).await;
-    named.with_context(|| format!("naming the slot of {name} in database \"{}\"", database.facts.database))
+    named.with_context(|| {
+        format!("could not set the slot of subscription \"{name}\" in database \"{}\"", database.facts.database)
+    })
 }
 
 /// Up to PostgreSQL 15, the launcher starts all workers that it finds missing, and then rests for
-/// wal_retrieve_retry_interval (5 s; launcher.c, `ApplyLauncherMain`). So one transaction has to enable all of them.
-/// `ALTER SUBSCRIPTION` reaches only its own database; it sets this column of the shared catalog, and wakes the launcher.
+/// wal_retrieve_retry_interval (5 s; launcher.c, `ApplyLauncherMain`). So one transaction has to enable all
+/// of them. `ALTER SUBSCRIPTION` reaches only its own database; it sets this column of the shared catalog,
+/// and wakes the launcher.
 async fn enable_in_one_transaction(view: &View, databases: &[&Database]) -> Result<()> {
     let Some(first) = databases.first() else { return Ok(()) };
     let name = view.subscription();
@@ -194,7 +204,7 @@ async fn enable_in_one_transaction(view: &View, databases: &[&Database]) -> Resu
         literal(name)
     );
     let enabled = first.session.batch_execute(&statements).await;
-    enabled.with_context(|| format!("enabling subscription {name} of node {}", view.node().name))
+    enabled.with_context(|| format!("could not enable subscription \"{name}\" on node {}", view.node().name))
 }
 
 /// Enables the subscriptions of these databases as close together as possible.
@@ -207,7 +217,7 @@ async fn enable(view: &View, databases: &[&Database]) -> Result<()> {
             let done = database.session.batch_execute(sql).await;
             done.with_context(|| {
                 format!(
-                    "enabling subscription {} in database \"{}\"",
+                    "could not enable subscription \"{}\" in database \"{}\"",
                     view.subscription(),
                     database.facts.database
                 )
@@ -224,13 +234,13 @@ async fn enable(view: &View, databases: &[&Database]) -> Result<()> {
     all("COMMIT").await
 }
 
-/// A worker that cannot connect or has no slot ends at once. One that lives this long is connected.
-const STEADY: Duration = Duration::from_millis(500);
+/// A worker that cannot connect or has no slot exits immediately. One that lives this long is connected.
+const MIN_WORKER_UPTIME: Duration = Duration::from_millis(500);
 
-/// Waits until every subscription has a worker that has received something from the other side, or that keeps
-/// running. If nobody writes on the other side, a worker may receive nothing for half a minute.
+/// Waits until every subscription has a worker that has received something from the publisher, or that keeps
+/// running. If the publisher is idle, a worker may receive nothing for half a minute.
 pub(super) async fn wait_running(view: &View, sessions: &Sessions, limit: Wait) -> Result<()> {
-    let (mut seen, mut launcher) = (HashMap::<i32, Instant>::new(), Launcher::asked());
+    let (mut first_observed, mut launcher) = (HashMap::<i32, Instant>::new(), Launcher::asked());
     loop {
         let all = find_all(view, sessions).await?;
         let missing = |found: &Subscription| found.enabled && found.worker.is_none();
@@ -238,29 +248,30 @@ pub(super) async fn wait_running(view: &View, sessions: &Sessions, limit: Wait) 
             launcher.remind(&database.session, view.subscription()).await?;
         }
         for worker in all.iter().filter_map(|found| found.worker) {
-            seen.entry(worker).or_insert_with(Instant::now);
+            first_observed.entry(worker).or_insert_with(Instant::now);
         }
-        let steady = |pid: i32| seen.get(&pid).is_some_and(|since| since.elapsed() >= STEADY);
+        let steady = |pid: i32| first_observed.get(&pid).is_some_and(|since| since.elapsed() >= MIN_WORKER_UPTIME);
         let silent = |found: &Subscription| {
             !found.enabled || !found.worker.is_some_and(|pid| found.received.is_valid() || steady(pid))
         };
         let Some(at) = all.iter().position(silent) else { return Ok(()) };
         if !limit.again().await {
             let database = sessions.0.get(at).map_or("", |database| database.facts.database.as_str());
-            let how = match all.get(at) {
-                Some(found) if !found.enabled => "was disabled meanwhile",
-                Some(found) if found.worker.is_none() => "has no worker yet",
-                _ => "hears nothing from the other side yet",
+            let (code, problem) = match all.get(at) {
+                Some(found) if !found.enabled => (Code::AttemptSubscriptionDisabled, "was disabled concurrently"),
+                Some(found) if found.worker.is_none() => (Code::TargetNotStreaming, "has no apply worker"),
+                _ => (Code::TargetNotStreaming, "has received nothing from the publisher"),
             };
             return Err(StepError::timeout(
-                Code::PauseLimitExceeded,
+                code,
                 format!(
-                    "subscription {} in database \"{database}\" of node {} {how} (waited {} ms); its server's log says more",
+                    "subscription \"{}\" in database \"{database}\" of node {} {problem}",
                     view.subscription(),
                     view.node().name,
-                    limit.elapsed().as_millis()
                 ),
-            ));
+            )
+            .with_detail(format!("The agent waited {} ms.", limit.elapsed().as_millis()))
+            .with_hint("Check the server log of that node."));
         }
     }
 }

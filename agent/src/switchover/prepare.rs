@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use futures::future::{try_join, try_join_all};
+use pgleap_common::units::count;
 use pgleap_proto::Lsn;
 use pgleap_proto::agent::peer_client::PeerClient;
 use pgleap_proto::agent::{SlotPositionsRequest, TablesRequest};
@@ -20,9 +21,11 @@ use super::sequences::{Reader, Writer, differences};
 use super::sessions::{Database, Sessions, check_none_prepared, check_primary, flushed};
 use super::tables::Tables;
 use super::unlogged::Unlogged;
-use super::view::View;
-use super::workers::{self, STOP, Workers};
-use super::{Call, own_subscriptions, refresh_sequences, running_transactions, slots, standbys, tables};
+use super::view::{View, missing_field};
+use super::workers::{self, STOP_TIMEOUT, Workers};
+use super::{
+    Call, RETRY_HINT, own_subscriptions, refresh_sequences, running_transactions, slots, standbys, tables,
+};
 use crate::definitions;
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::fence::{self, Fence, schedulers};
@@ -33,13 +36,13 @@ use crate::pg::{ddl, relations, subscription_owner};
 use crate::state::fencing_tokens::FencingToken;
 use crate::wait::Wait;
 
-/// How long remaining clients may take to leave a target that is already fenced.
-const EVICT_TARGET: Duration = Duration::from_secs(10);
+/// How long remaining client sessions may take to exit on a target that is already fenced.
+const TERMINATE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long reading the definitions may hold a switchover up. The reading goes on after that.
-const KEEP_DEFINITIONS: Duration = Duration::from_secs(10);
+/// How long the schema snapshot may delay a switchover. It continues in the background after that.
+const SCHEMA_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A leader that takes writes, ready to be fenced.
+/// The primary that accepts writes, ready to be fenced.
 pub(super) struct Source {
     pub token: FencingToken,
     pub view: View,
@@ -56,7 +59,7 @@ pub(super) struct Source {
     pub fenced: Option<(Instant, FenceReply)>,
 }
 
-/// A leader that follows, ready to take over.
+/// The primary of the subscriber, ready to take over.
 pub(super) struct Target {
     pub token: FencingToken,
     pub view: View,
@@ -86,12 +89,10 @@ pub(super) async fn source(call: &Call, request: ArmSourceRequest) -> Result<(So
     if let Some(operation) = state.operation() {
         return Err(StepError::new(
             Code::SourceAlreadyFenced,
-            format!(
-                "node {} should take writes, but is fenced (for operation {operation}); an earlier try was not taken back yet: try \
-             again when it was",
-                node.name
-            ),
-        ));
+            format!("node {} should accept writes, but is fenced for operation {operation}", node.name),
+        )
+        .with_detail("An earlier switchover attempt has not been aborted yet.")
+        .with_hint("Retry the switchover after that attempt has been aborted."));
     }
     check_no_jobs(&view, session).await?;
     check_none_prepared(&view, session).await?;
@@ -101,28 +102,31 @@ pub(super) async fn source(call: &Call, request: ArmSourceRequest) -> Result<(So
         return Err(StepError::new(
             Code::SourceSubscriptionEnabled,
             format!(
-                "node {} takes writes, but its own subscription {} in database \"{}\" is enabled: changes would go round in \
-             circles; disable it",
+                "node {} accepts writes, but its own subscription \"{}\" in database \"{}\" is enabled",
                 node.name,
                 view.subscription(),
                 sessions.0.get(at).map_or("", |database| database.facts.database.as_str())
             ),
-        ));
+        )
+        .with_detail("Changes would be replicated in a loop.")
+        .with_hint("Disable the subscription."));
     }
-    // One that is left from the last switchover would keep this side from following after the decision.
-    workers::end(&view, session, Workers::All, Wait::of(STOP)).await?;
+    // A worker left from the last switchover would block reverse replication after the decision.
+    workers::end(&view, session, Workers::All, Wait::of(STOP_TIMEOUT)).await?;
     slots::find_all(&view, &sessions).await?;
     for database in &sessions.0 {
         if let Some(tables) = ddl::maintain(&database.session, &tag, true).await? {
             return Err(StepError::unspecified(format!(
-                "in database \"{}\" of node {} these tables are not published yet, because they are in use: {tables}; try again",
+                "could not publish all tables in database \"{}\" of node {}",
                 database.facts.database, node.name
-            )));
+            ))
+            .with_detail(format!("These tables are in use: {tables}."))
+            .with_hint(RETRY_HINT));
         }
     }
-    // After the decision this side follows, and its databases are read-only by default then.
+    // After the decision this cluster is the subscriber, and its databases are read-only by default.
     subscription_owner::bring_over(node, session, view.subscription()).await?;
-    // One flush brings the marks of all databases to the disk, and wakes everybody who sends WAL only once.
+    // One flush writes the marks of all databases to disk, and wakes each walsender only once.
     let sql = format!(
         "UPDATE {}.marker SET at = clock_timestamp(), mark = $1 \
          FROM set_config('synchronous_commit', 'off', true) WHERE side = $2",
@@ -144,7 +148,7 @@ pub(super) async fn source(call: &Call, request: ArmSourceRequest) -> Result<(So
     // Prepares the statements that run while clients wait, so that they run quickly then.
     fence.ready(session).await?;
     running_transactions::note_before(node, session).await?;
-    // No statement may outlast the hold, which cannot end a running statement. The checks of Seal read WAL,
+    // No statement may outlast the pause limit, which cannot cancel a statement. The checks of Seal read WAL,
     // and take longer the more WAL there is.
     sessions.limit(Duration::from_millis(request.hold_ms)).await?;
     let reply = ArmSourceReply {
@@ -155,10 +159,10 @@ pub(super) async fn source(call: &Call, request: ArmSourceRequest) -> Result<(So
         seals_slots_in_use: true,
     };
     let token = call.token.clone();
-    // When this node subscribes again, it starts from the other side's initial state.
+    // When this node subscribes again, it starts from the other cluster's initial state.
     globals::forget_base(&call.config.state_dir, &view.cluster.operation, node)?;
     let shares = Mode::of(session, &tag).await? == Mode::Table;
-    // What is left for the pause is less then, and the server has planned it.
+    // This leaves less for the pause, and the server has planned the statement.
     legacy::share(session, &tag, view.row()).await?;
     Ok((
         Source { token, view, sessions, fence, readers, marks, tables, unlogged, shares, fenced: None },
@@ -170,7 +174,7 @@ async fn prepare_all(view: &View, sessions: &Sessions, sql: &str) -> Result<Vec<
     let prepare = sessions.0.iter().map(|database| async {
         database.session.prepare(sql).await.with_context(|| {
             format!(
-                "preparing the marker of database \"{}\" of node {}",
+                "could not prepare the marker statement in database \"{}\" of node {}",
                 database.facts.database,
                 view.node().name
             )
@@ -184,33 +188,37 @@ async fn check_rows(view: &View, sessions: &Sessions, tag: &str) -> Result<()> {
     let sql = format!("SELECT count(*) FROM {}.marker WHERE side IN ('old', 'new')", ident(tag));
     for database in &sessions.0 {
         let row = database.session.query_one(&sql, &[]).await;
-        let rows: i64 =
-            row.with_context(|| format!("reading the marker of \"{}\"", database.facts.database))?.get(0);
+        let context = || format!("could not read the marker in database \"{}\"", database.facts.database);
+        let rows: i64 = row.with_context(context)?.get(0);
         if rows != 2 {
             return Err(StepError::new(
                 Code::MarkerInvalid,
                 format!(
-                    "table {tag}.marker in database \"{}\" of node {} has {rows} rows instead of one for each side; cancel, \
-                 then start again",
+                    "table {tag}.marker in database \"{}\" of node {} has {} instead of one for each cluster",
                     database.facts.database,
-                    view.node().name
+                    view.node().name,
+                    count(rows, "row", "rows")
                 ),
-            ));
+            )
+            .with_hint("Cancel the operation, then start it again."));
         }
     }
     Ok(())
 }
 
 /// Refuses if a scheduler inside the server can launch jobs, or if one of its jobs runs. Such a job could
-/// write after the fence, and so could the scheduler when it records the end of a job that the fence has cut
-/// off.
+/// write after the fence, and so could the scheduler when it records the end of a job that the fence has
+/// terminated.
 async fn check_no_jobs(view: &View, session: &crate::pg::sql::Session) -> Result<()> {
     let node = view.node();
     if let Some(scheduler) = schedulers::running(session).await? {
-        return Err(StepError::unspecified(format!(
-            "node {} is about to follow the other side, and {scheduler}; stop that there, wait until no job runs, then try again; \
-             jobs may be launched on node {} as soon as it takes the writes",
-            node.name,
+        return Err(StepError::new(
+            Code::SourceSchedulerEnabled,
+            format!("node {} cannot become the subscriber because {scheduler}", node.name),
+        )
+        .with_hint(format!(
+            "Stop the scheduler on that node, wait until no job is running, then retry the switchover. Jobs \
+             may be launched on node {} as soon as it accepts writes.",
             view.other().node.as_ref().map_or("", |node| node.name.as_str())
         )));
     }
@@ -219,16 +227,14 @@ async fn check_no_jobs(view: &View, session: &crate::pg::sql::Session) -> Result
         None => Ok(()),
         Some(row) => Err(StepError::new(
             Code::SourceSchedulerEnabled,
-            format!(
-                "a job of pg_cron still runs on node {}: {}; wait until it has ended, or end it, then try again",
-                node.name,
-                row.describe()
-            ),
-        )),
+            format!("a pg_cron job is still running on node {}", node.name),
+        )
+        .with_detail(format!("The job runs as {}.", row.describe()))
+        .with_hint("Wait until the job has finished, or terminate it. Then retry the switchover.")),
     }
 }
 
-/// Notes for the operator about clients that the fence does not keep out.
+/// Notes for the operator about clients that the fence does not block.
 async fn notes(view: &View, session: &crate::pg::sql::Session, fence: &Fence) -> Result<Vec<String>> {
     let mut notes = Vec::new();
     let all = fence::activity(session).await?;
@@ -236,8 +242,8 @@ async fn notes(view: &View, session: &crate::pg::sql::Session, fence: &Fence) ->
         let server_side = !matches!(row.kind.as_str(), "client backend" | "walsender" | "parallel worker");
         if server_side && !row.database.is_empty() && !row.may_stay(fence.kept(), &all) {
             notes.push(format!(
-                "{} of node {} runs inside the server, so that no fence keeps it out: it is ended once, and must not write \
-                 from then on",
+                "{} on node {} runs inside the server, so a fence cannot block it; it is terminated once \
+                 and must not write afterwards",
                 row.describe(),
                 view.node().name
             ));
@@ -245,8 +251,8 @@ async fn notes(view: &View, session: &crate::pg::sql::Session, fence: &Fence) ->
     }
     if fence.kept().logins.contains(&view.node().superuser) {
         notes.push(format!(
-            "the other side's subscriptions connect as {}, the superuser: clients that use it over the network are not kept \
-             out, so give replication a role of its own",
+            "the subscriptions of the other cluster connect as superuser {}, so the fence does not block \
+             clients that use this role over the network; create a dedicated replication role",
             view.node().superuser
         ));
     }
@@ -268,23 +274,23 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
     let state = fence::state_by(session).await?;
     // The fence need not be loaded yet: it is loaded below.
     if !matches!(state.content, fence::Content::Fenced { intact: true, .. }) {
-        return Err(StepError::unspecified(format!(
-            "node {} must take no writes, but is {}: what clients wrote there would be lost or meet what is replicated; \
-             bring the operation into line (resume it), then look what they wrote",
-            node.name,
-            state.describe()
-        )));
+        return Err(StepError::new(
+            Code::TargetNotFenced,
+            format!("node {} must not accept writes, but is {}", node.name, state.describe()),
+        )
+        .with_detail("What clients wrote there would be lost or would conflict with replicated changes.")
+        .with_hint("Resume the operation to restore the fence, then check what the clients wrote."));
     }
-    // From now on, only the application changes definitions here.
+    // From this point on, only the application changes the schema here.
     let kept = definitions::keep_takeover(&call.config.state_dir, &view.cluster.operation, node);
     let fence = fence::prepare(&call.config, node, &view.cluster.operation, &view.logins()).await?;
     subscription_owner::bring_over(node, session, view.subscription()).await?;
-    // The fence is in force already. Applying it again proves that no older session is left and that no other
+    // The fence is active already. Applying it again proves that no older session is left and that no other
     // rules are loaded.
-    let mut notes = fence.apply(session, EVICT_TARGET).await?.notes;
+    let mut notes = fence.apply(session, TERMINATE_TIMEOUT).await?.notes;
     schedulers::refuse(node, session).await?;
     check_none_prepared(&view, session).await?;
-    notes.extend(cure(&view, &sessions).await?);
+    notes.extend(resume_stopped_subscriptions(&view, &sessions).await?);
     own_subscriptions::wait_running(&view, &sessions, Wait::quick(Duration::from_millis(request.wait_ms)))
         .await?;
     try_join_all(sessions.0.iter().map(|database| refresh_sequences::run(&view, database))).await?;
@@ -304,7 +310,7 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
             &call.config,
             &view.cluster,
             Side::of_message(request.side)
-                .ok_or_else(|| StepError::unspecified("the request names no side"))?,
+                .ok_or_else(|| missing_field("side"))?,
             &call.tls,
         )
         .await?,
@@ -318,8 +324,8 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
     check_sequences(&target, &target.sequences)?;
     let writers = target.sessions.0.iter().zip(&mut target.writers);
     try_join_all(writers.map(|(database, writer)| writer.set_ahead(database, &target.sequences))).await?;
-    // Reading them loads the server, so clients should not wait meanwhile.
-    let _ = timeout(KEEP_DEFINITIONS, kept).await;
+    // Reading the schema loads the server, so clients should not wait meanwhile.
+    let _ = timeout(SCHEMA_SNAPSHOT_TIMEOUT, kept).await;
     wait_for_lag(&mut target, request.max_lag_bytes, request.wait_ms).await?;
     running_transactions::note_before(target.view.node(), target.sessions.any()?).await?;
     let home = target.sessions.any()?;
@@ -340,27 +346,27 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
     Ok((target, reply))
 }
 
-/// Resumes the subscriptions that an earlier try has stopped; they have no slot name. A subscription that was
-/// disabled by an error keeps its slot name, and only the operator may enable it again.
-async fn cure(view: &View, sessions: &Sessions) -> Result<Vec<String>> {
+/// Resumes the subscriptions that an earlier attempt has stopped; they have no slot name. A subscription that
+/// was disabled by an error keeps its slot name, and only the operator may enable it again.
+async fn resume_stopped_subscriptions(view: &View, sessions: &Sessions) -> Result<Vec<String>> {
     for (database, found) in sessions.0.iter().zip(own_subscriptions::find_all(view, sessions).await?) {
         if !found.enabled && !found.slot.is_empty() {
             return Err(StepError::new(
                 Code::AttemptSubscriptionDisabled,
                 format!(
-                    "subscription {} in database \"{}\" of node {} was disabled by somebody; see the \
-                 server's log, repair it, and enable it",
+                    "subscription \"{}\" in database \"{}\" of node {} was disabled outside of pgleap",
                     view.subscription(),
                     database.facts.database,
                     view.node().name
                 ),
-            ));
+            )
+            .with_hint("Check the server log, fix the cause, and enable the subscription."));
         }
     }
     let resumed = own_subscriptions::resume(view, sessions).await?;
     let note = |database: &&Database| {
         format!(
-            "the subscription in database \"{}\" was still stopped by an earlier try; it goes on now",
+            "resumed the subscription in database \"{}\", which an earlier attempt had stopped",
             database.facts.database
         )
     };
@@ -382,7 +388,7 @@ async fn check_tables(target: &mut Target, limit: Duration) -> Result<()> {
             let tables = target.peer.tables(request).await;
             let host = other.node.as_ref().map_or("", |node| node.host.as_str());
             let tables =
-                tables.map_err(|status| peer_client::refused(host, "listing published tables", &status))?;
+                tables.map_err(|status| peer_client::refused(host, "could not list the published tables", &status))?;
             let published: Vec<(String, String)> =
                 tables.into_inner().tables.into_iter().map(|table| (table.schema, table.table)).collect();
             let subscribed = relations::subscribed(&database.session, &subscription).await?;
@@ -401,16 +407,18 @@ fn check_sequences(target: &Target, source: &[SequenceState]) -> Result<()> {
     let found = differences(source, &own);
     match found.first() {
         None => Ok(()),
-        Some(first) => Err(StepError::new(Code::SequencesDiffer, format!(
-            "the sequences of node {} are not those of the side that takes writes: {first}; make them equal, then try again",
-            target.view.node().name
-        ))
+        Some(first) => Err(StepError::new(
+            Code::SequencesDiffer,
+            format!("the sequences of node {} differ from those of the publisher", target.view.node().name),
+        )
+        .with_detail(format!("Sequence {first}."))
+        .with_hint("Make the sequence definitions equal, then retry the switchover.")
         .with_evidence(found)),
     }
 }
 
-/// Returns the positions of the source's slots: up to there this side has applied the changes and has them on
-/// its disk.
+/// Returns the positions of the source's slots: up to there this cluster has applied the changes and has them
+/// on its disk.
 pub(super) async fn confirmed(target: &Target, nudge: bool) -> Result<Confirmed> {
     let other = target.view.other();
     let slots: Vec<String> = target
@@ -424,11 +432,11 @@ pub(super) async fn confirmed(target: &Target, nudge: bool) -> Result<Confirmed>
     let host = other.node.as_ref().map_or("", |node| node.host.as_str());
     let reply = target.peer.clone().slot_positions(request).await;
     let reply =
-        reply.map_err(|status| peer_client::refused(host, "reading slot positions", &status))?.into_inner();
+        reply.map_err(|status| peer_client::refused(host, "could not read the slot positions", &status))?.into_inner();
     let mut lowest: Option<(Lsn, String)> = None;
     for slot in slots {
         let found = reply.slots.iter().find(|found| found.slot == slot).ok_or_else(|| {
-            StepError::unspecified(format!("replication slot {slot} on host {host} is not there (any more)"))
+            StepError::new(Code::AttemptSlotLost, format!("replication slot \"{slot}\" does not exist on host {host}"))
         })?;
         let at = (Lsn(found.confirmed_lsn), slot);
         lowest = Some(lowest.map_or(at.clone(), |low| low.min(at)));
@@ -444,25 +452,27 @@ pub(super) struct Confirmed {
     pub slot: String,
 }
 
-async fn wait_for_lag(target: &mut Target, most: u64, wait_ms: u64) -> Result<()> {
+async fn wait_for_lag(target: &mut Target, max_lag: u64, wait_ms: u64) -> Result<()> {
     let wait = Wait::of(Duration::from_millis(wait_ms));
     loop {
         // Without a nudge, an idle source sends nothing that could be confirmed.
         let at = confirmed(target, true).await?;
         let lag = at.current.since(at.lowest);
-        if lag <= most {
+        if lag <= max_lag {
             return Ok(());
         }
         if !wait.again().await {
             return Err(StepError::new(
                 Code::TargetLagging,
-                format!(
-                    "node {} is {lag} bytes of WAL behind (slot {}), and at most {most} are allowed for a switchover; try again \
-                 when it has caught up",
-                    target.view.node().name,
-                    at.slot
-                ),
-            ));
+                format!("the replication lag of node {} is too large for a switchover", target.view.node().name),
+            )
+            .with_detail(format!(
+                "Replication slot \"{}\" is {} of WAL behind, and the limit is {}.",
+                at.slot,
+                count(lag, "byte", "bytes"),
+                count(max_lag, "byte", "bytes")
+            ))
+            .with_hint("Retry the switchover when the node has caught up."));
         }
     }
 }

@@ -1,8 +1,9 @@
-//! With PostgreSQL 19 on both sides, the target's server copies the sequences before the pause. In the pause only those
-//! have to be set that clients draw from.
+//! With PostgreSQL 19 in both clusters, the target's server copies the sequences before the pause. In the
+//! pause, only the sequences that clients use have to be set.
 //!
-//! Nothing depends on the copy. But no copy may come later, when it would set a sequence back. So the subscription has
-//! sequences only for this moment, and its worker for them is gone before the switchover goes on.
+//! Nothing depends on the copy. But no copy may happen later, when it would set a sequence back. So the
+//! subscription has sequences only for this moment, and their worker has exited before the switchover
+//! continues.
 
 use std::time::Duration;
 
@@ -13,18 +14,18 @@ use crate::pg::sql::{ident, literal};
 use crate::wait::Wait;
 
 /// The copy never comes if no worker is free, or if the subscription's login may not read the sequences.
-const COPY: Duration = Duration::from_secs(3);
-/// How long the worker may take to end.
-const END: Duration = Duration::from_secs(10);
+const COPY_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long the worker may take to exit.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) async fn run(view: &View, database: &Database) -> Result<()> {
     if view.node().major < 19 || view.other().node.as_ref().is_none_or(|source| source.major < 19) {
         return Ok(());
     }
     let (session, name) = (&database.session, view.subscription());
-    let doing = || {
+    let context = || {
         format!(
-            "refreshing the sequences of database \"{}\" of node {}",
+            "could not refresh the sequences in database \"{}\" of node {}",
             database.facts.database,
             view.node().name
         )
@@ -45,25 +46,26 @@ pub(super) async fn run(view: &View, database: &Database) -> Result<()> {
             ident(name)
         );
         session.batch_execute(&refresh).await?;
-        let (left, wait) = (format!("SELECT FROM {rows} AND srsubstate <> 'r' LIMIT 1"), Wait::of(COPY));
+        let (left, wait) = (format!("SELECT FROM {rows} AND srsubstate <> 'r' LIMIT 1"), Wait::of(COPY_TIMEOUT));
         while session.execute(&left, &[]).await? > 0 && wait.again().await {}
         Ok::<_, tokio_postgres::Error>(())
     };
-    if let Err(error) = copy.await.with_context(doing) {
-        tracing::warn!(%error, "the agent sets all sequences itself");
+    if let Err(error) = copy.await.with_context(context) {
+        tracing::warn!(%error, "the server did not copy the sequences; the agent sets all of them");
     }
     let end = format!(
         "SELECT pg_terminate_backend(pid) FROM pg_stat_subscription WHERE subid = {own} AND worker_type = 'sequence synchronization'"
     );
-    // A worker holds the rows that it has begun with. One that starts after their removal finds nothing to copy.
-    let forget = format!("SET LOCAL lock_timeout = '{}s'; {end}; DELETE FROM {rows}", END.as_secs());
-    session.batch_execute(&forget).await.with_context(doing)?;
-    let wait = Wait::of(END);
-    while session.execute(&end, &[]).await.with_context(doing)? > 0 {
+    // A worker locks the rows that it started with. One that starts after their removal finds nothing to
+    // copy.
+    let forget = format!("SET LOCAL lock_timeout = '{}s'; {end}; DELETE FROM {rows}", EXIT_TIMEOUT.as_secs());
+    session.batch_execute(&forget).await.with_context(context)?;
+    let wait = Wait::of(EXIT_TIMEOUT);
+    while session.execute(&end, &[]).await.with_context(context)? > 0 {
         if !wait.again().await {
             return Err(StepError::timeout(
                 Code::PauseLimitExceeded,
-                format!("{}: its workers do not end", doing()),
+                format!("{}: the synchronization workers did not exit", context()),
             ));
         }
     }

@@ -9,35 +9,35 @@ use crate::error::{Result, WithContext};
 use crate::pg::sql::Session;
 
 /// Longest wait for open transactions. The server writes the record even if they do not end.
-const LIMIT_MS: u32 = 50;
+const STATEMENT_TIMEOUT_MS: u32 = 50;
 
 /// Writes the record if that is cheap (PostgreSQL 16 and later).
 pub(super) async fn note(node: &Node, session: &Session) -> Result<()> {
     if node.major >= 16 {
         let noted = session.fetch("SELECT pg_log_standby_snapshot()", &[]).await;
-        noted.with_context(|| "noting the running transactions")?;
+        noted.with_context(|| "could not log the running transactions")?;
     }
     Ok(())
 }
 
 /// Writes the record on every major, before clients wait. Before PostgreSQL 16 only creating a logical slot
 /// does that (slot.c, `ReplicationSlotReserveWal`), so this creates a temporary slot and drops it at once.
-/// The record only saves time: if there is no free slot, the switchover goes on without it.
+/// The record only saves time: if there is no free slot, the switchover continues without it.
 pub(super) async fn note_before(node: &Node, session: &Session) -> Result<()> {
     if node.major >= 16 {
         return note(node, session).await;
     }
-    // Sends each statement by itself: `statement_timeout` counts from the first statement of a message.
-    let doing = || "noting the running transactions";
-    session.batch_execute(&format!("SET statement_timeout = '{LIMIT_MS}ms'")).await.with_context(doing)?;
+    // Sends each statement separately: `statement_timeout` counts from the first statement of a message.
+    let context = || "could not log the running transactions";
+    session.batch_execute(&format!("SET statement_timeout = '{STATEMENT_TIMEOUT_MS}ms'")).await.with_context(context)?;
     let name = "'pgleap_note_' || pg_backend_pid()";
     let create = format!("SELECT pg_create_logical_replication_slot({name}, 'pgoutput', true)");
     if let Err(error) = session.batch_execute(&create).await {
-        tracing::debug!(node = node.name, %error, "no slot to note the running transactions with");
+        tracing::debug!(node = node.name, %error, "could not create a slot to log the running transactions");
     }
-    session.batch_execute("SET statement_timeout = 0").await.with_context(doing)?;
+    session.batch_execute("SET statement_timeout = 0").await.with_context(context)?;
     let drop = format!(
         "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name::text = {name}"
     );
-    session.batch_execute(&drop).await.with_context(doing)
+    session.batch_execute(&drop).await.with_context(context)
 }

@@ -1,5 +1,5 @@
-//! Puts off a leader's upkeep while clients wait for that leader: moving idle slots, completing the publication and
-//! taking over settings. Each opens connections of its own, and a switchover does all of it itself.
+//! Defers the maintenance of a primary while clients wait for it: advancing idle slots, completing the
+//! publication and applying settings. Each opens its own connections, and a switchover does all of it itself.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -8,19 +8,20 @@ use std::time::Duration;
 use pgleap_proto::node::Node;
 use tokio::time::Instant;
 
-/// From one call of a switchover to the next, or from the last one until clients have their connections again.
-const LASTS: Duration = Duration::from_secs(2);
+/// From one call of a switchover to the next, or from the last one until clients have their connections
+/// again.
+const DEFER_DURATION: Duration = Duration::from_secs(2);
 
 /// By data directory.
-static ENDS: Mutex<BTreeMap<String, Instant>> = Mutex::new(BTreeMap::new());
+static DEFERRED_UNTIL: Mutex<BTreeMap<String, Instant>> = Mutex::new(BTreeMap::new());
 
 /// Clients wait for this node, or will in a moment.
 pub(super) fn begin(node: &Node) {
-    ENDS.lock().unwrap_or_else(PoisonError::into_inner).insert(node.data_dir.clone(), Instant::now() + LASTS);
+    DEFERRED_UNTIL.lock().unwrap_or_else(PoisonError::into_inner).insert(node.data_dir.clone(), Instant::now() + DEFER_DURATION);
 }
 
-/// Whether the upkeep has to wait.
+/// Whether maintenance has to wait.
 pub(crate) fn lasts(node: &Node) -> bool {
-    let ends = ENDS.lock().unwrap_or_else(PoisonError::into_inner);
+    let ends = DEFERRED_UNTIL.lock().unwrap_or_else(PoisonError::into_inner);
     ends.get(&node.data_dir).is_some_and(|end| *end > Instant::now())
 }

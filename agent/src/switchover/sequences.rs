@@ -1,22 +1,25 @@
-//! Reads the definitions and exact positions of a database's sequences, and sets the positions on the other
-//! side. Logical replication does not carry sequences.
+//! Reads the definitions and exact positions of a database's sequences, and sets the positions in the other
+//! cluster. Logical replication does not replicate sequences.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
 use futures::future::{try_join, try_join_all};
+use pgleap_common::units::count;
 use pgleap_proto::traffic::{SequencePositions, SequenceState};
 use tokio_postgres::{Error, Statement};
 
+use super::RETRY_HINT;
 use super::sessions::Database;
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::sql::{NO_VIEWS, ident};
 
-/// Number of sequences that one statement reads or sets. A larger statement would take many locks at once and long to
-/// plan.
-const BATCH: usize = 200;
-/// Before the switchover, each sequence on the target that clients draw from is set this many draws ahead. Its
-/// exact position is set later. The others stand where they stand on the source, and clients wait for none of them.
+/// Number of sequences that one statement reads or sets. A larger statement would take many locks at once and
+/// long to plan.
+const BATCH_SIZE: usize = 200;
+/// Before the switchover, each sequence that clients use is set this many values ahead on the target. Its
+/// exact position is set later. The others have the same position as on the source, and clients wait for none
+/// of them.
 const HEADROOM: i128 = 10_000;
 
 /// Identifies a sequence by its database, schema and name.
@@ -26,7 +29,7 @@ fn key(sequence: &SequenceState) -> Key {
     (sequence.database.clone(), sequence.schema.clone(), sequence.name.clone())
 }
 
-fn place(sequence: &SequenceState) -> String {
+fn qualified_name(sequence: &SequenceState) -> String {
     format!("{}.{} in database \"{}\"", ident(&sequence.schema), ident(&sequence.name), sequence.database)
 }
 
@@ -39,7 +42,7 @@ async fn list(database: &Database, tag: &str) -> Result<Vec<(u32, SequenceState)
                AND n.nspname::text <> $1 ORDER BY c.oid";
     let rows = database.session.query(sql, &[&tag]).await;
     let rows =
-        rows.with_context(|| format!("listing the sequences of database \"{}\"", database.facts.database))?;
+        rows.with_context(|| format!("could not list the sequences in database \"{}\"", database.facts.database))?;
     let read = |row: &tokio_postgres::Row| {
         let sequence = SequenceState {
             database: database.facts.database.clone(),
@@ -70,7 +73,8 @@ pub(super) struct Reader {
 /// A function is a third of the work of a statement that names each sequence.
 const BY_FUNCTION: &str = "SELECT $2::int8 + k.n - 1, s.last_value, s.is_called \
     FROM unnest($1::oid[]) WITH ORDINALITY AS k(oid, n), pg_get_sequence_data(k.oid::regclass) AS s";
-/// Before PostgreSQL 18, the function knows only sequences that were drawn from since they were made or restarted.
+/// Before PostgreSQL 18, the function knows only sequences that were used since they were created or
+/// restarted.
 const BY_OLDER_FUNCTION: &str = "SELECT $2::int8 + k.n - 1, pg_sequence_last_value(k.oid::regclass), true FROM unnest($1::oid[]) WITH ORDINALITY AS k(oid, n)";
 
 impl Reader {
@@ -78,14 +82,14 @@ impl Reader {
     pub async fn prepare(database: &Database, major: u32, tag: &str) -> Result<Reader> {
         let restricted = database.session.batch_execute(NO_VIEWS).await;
         restricted
-            .with_context(|| format!("preparing a session in database \"{}\"", database.facts.database))?;
+            .with_context(|| format!("could not prepare a session in database \"{}\"", database.facts.database))?;
         let sequences = list(database, tag).await?;
-        let doing = || format!("preparing to read the sequences of database \"{}\"", database.facts.database);
+        let context = || format!("could not prepare to read the sequences in database \"{}\"", database.facts.database);
         let function = if major >= 18 { BY_FUNCTION } else { BY_OLDER_FUNCTION };
-        let function = database.session.prepare(function).await.with_context(doing)?;
+        let function = database.session.prepare(function).await.with_context(context)?;
         let mut reader = Reader { sequences, function, by_name: Vec::new(), tag: tag.to_owned() };
-        let known = reader.ask(database, &[]).await.with_context(doing)?;
-        reader.by_name = reader.name_unknown(database, &known).await.with_context(doing)?;
+        let known = reader.query_positions(database, &[]).await.with_context(context)?;
+        reader.by_name = reader.name_unknown(database, &known).await.with_context(context)?;
         Ok(reader)
     }
 
@@ -102,15 +106,15 @@ impl Reader {
                 format!("SELECT {at}::int8, last_value, is_called FROM {schema}.{name}")
             })
             .collect();
-        let batches: Vec<String> = each.chunks(BATCH).map(|batch| batch.join(" UNION ALL ")).collect();
+        let batches: Vec<String> = each.chunks(BATCH_SIZE).map(|batch| batch.join(" UNION ALL ")).collect();
         try_join_all(batches.iter().map(|sql| database.session.prepare(sql))).await
     }
 
     /// The positions that the function and these statements know.
-    async fn ask(&self, database: &Database, by_name: &[Statement]) -> Result<Vec<Option<Position>>, Error> {
+    async fn query_positions(&self, database: &Database, by_name: &[Statement]) -> Result<Vec<Option<Position>>, Error> {
         let oids: Vec<u32> = self.sequences.iter().map(|(oid, _)| *oid).collect();
         let named = try_join_all(by_name.iter().map(|statement| database.session.query(statement, &[])));
-        let batches = oids.chunks(BATCH).zip((0_i64..).step_by(BATCH));
+        let batches = oids.chunks(BATCH_SIZE).zip((0_i64..).step_by(BATCH_SIZE));
         let batches = batches.map(|(oids, first)| async move {
             database.session.query(&self.function, &[&oids, &first]).await
         });
@@ -126,7 +130,7 @@ impl Reader {
         Ok(positions)
     }
 
-    /// Refuses if somebody created, dropped or altered a sequence since [`Reader::prepare`].
+    /// Fails if a sequence was created, dropped or altered since [`Reader::prepare`].
     pub async fn check_same(&self, database: &Database) -> Result<()> {
         if list(database, &self.tag).await? == self.sequences {
             return Ok(());
@@ -134,10 +138,12 @@ impl Reader {
         Err(StepError::new(
             Code::SequencesDiffer,
             format!(
-                "sequences of database \"{}\" were created, dropped or altered since the switchover was prepared; try again",
+                "sequences in database \"{}\" were created, dropped or altered since the switchover was \
+                 prepared",
                 database.facts.database
             ),
-        ))
+        )
+        .with_hint(RETRY_HINT))
     }
 
     /// The sequences that were listed, at these positions.
@@ -153,22 +159,22 @@ impl Reader {
 
     /// Reads the present positions of the sequences that were listed.
     pub async fn read(&self, database: &Database) -> Result<Vec<Position>> {
-        let doing = || format!("reading the sequences of database \"{}\"", database.facts.database);
-        let mut positions = self.ask(database, &self.by_name).await.with_context(doing)?;
+        let context = || format!("could not read the sequences in database \"{}\"", database.facts.database);
+        let mut positions = self.query_positions(database, &self.by_name).await.with_context(context)?;
         if positions.contains(&None) {
-            let restarted = self.name_unknown(database, &positions).await.with_context(doing)?;
-            let again = self.ask(database, &restarted).await.with_context(doing)?;
+            let restarted = self.name_unknown(database, &positions).await.with_context(context)?;
+            let again = self.query_positions(database, &restarted).await.with_context(context)?;
             positions = positions.into_iter().zip(again).map(|(first, again)| first.or(again)).collect();
         }
         positions
             .into_iter()
             .collect::<Option<_>>()
-            .ok_or_else(|| StepError::unspecified(format!("{}: some are missing", doing())))
+            .ok_or_else(|| StepError::unspecified(format!("{}: some sequences are missing", context())))
     }
 }
 
-/// The positions of the source's sequences after its fence, in the order in which it had `listed` them. An older agent or
-/// coordinator sends `named` instead of `packed`.
+/// The positions of the source's sequences after its fence, in the order in which it had `listed` them. An
+/// older agent or coordinator sends `named` instead of `packed`.
 pub(super) fn positions(
     listed: &[SequenceState],
     named: &[SequenceState],
@@ -177,12 +183,15 @@ pub(super) fn positions(
     let positions: Vec<Position> = match packed {
         Some(packed) => packed.last_values.iter().copied().zip(packed.called.iter().copied()).collect(),
         None if named.iter().map(key).eq(listed.iter().map(key)) => named.iter().map(position).collect(),
-        None => return Err(StepError::unspecified(OTHERS)),
+        None => return Err(position_mismatch()),
     };
-    if positions.len() == listed.len() { Ok(positions) } else { Err(StepError::unspecified(OTHERS)) }
+    if positions.len() == listed.len() { Ok(positions) } else { Err(position_mismatch()) }
 }
 
-const OTHERS: &str = "the positions are not those of the sequences that the source had listed; try again";
+fn position_mismatch() -> StepError {
+    StepError::unspecified("the positions do not match the sequences that the publisher listed")
+        .with_hint(RETRY_HINT)
+}
 
 /// Sets the positions of a database's sequences in one round trip, as far as they differ.
 pub(super) struct Writer {
@@ -193,8 +202,8 @@ pub(super) struct Writer {
     ahead: Vec<u32>,
     definitions: Vec<SequenceState>,
     statement: Statement,
-    /// Where they stand, by this agent's own doing or since it looked. What triggers of the apply workers draw
-    /// meanwhile only leaves a gap.
+    /// Their positions, as this agent last set or read them. Values that triggers of the apply workers take
+    /// meanwhile only leave a gap.
     positions: Mutex<BTreeMap<u32, Position>>,
     /// The sequences and their files. A sequence that is restarted, as by a replicated `TRUNCATE … RESTART
     /// IDENTITY`, gets another file.
@@ -218,15 +227,15 @@ impl Writer {
         // Settle brings all of them to the disk at once.
         let sql = "SELECT count(setval(t.oid::regclass, t.value, t.called)), set_config('synchronous_commit', 'off', true) \
                    FROM unnest($1::oid[], $2::int8[], $3::bool[]) AS t(oid, value, called)";
-        let doing = || format!("preparing to set the sequences of database \"{}\"", database.facts.database);
-        let statement = database.session.prepare(sql).await.with_context(doing)?;
+        let context = || format!("could not prepare to set the sequences in database \"{}\"", database.facts.database);
+        let statement = database.session.prepare(sql).await.with_context(context)?;
         let files = "SELECT oid, relfilenode FROM pg_class WHERE oid = ANY ($1::oid[])";
         let oids: Vec<u32> = listed.iter().map(|(oid, _)| *oid).collect();
-        let files = database.session.query(files, &[&oids]).await.with_context(doing)?;
+        let files = database.session.query(files, &[&oids]).await.with_context(context)?;
         let files = files.iter().map(|row| (row.get::<_, u32>(0), row.get::<_, u32>(1))).unzip();
         let restarted = "SELECT k.oid FROM unnest($1::oid[], $2::oid[]) AS k(oid, file) \
                          WHERE pg_relation_filenode(k.oid) <> k.file";
-        let restarted = database.session.prepare(restarted).await.with_context(doing)?;
+        let restarted = database.session.prepare(restarted).await.with_context(context)?;
         let known = listed.iter().map(|(oid, sequence)| (key(sequence), *oid)).collect();
         let positions = listed.iter().zip(&present).map(|((oid, _), position)| (*oid, *position)).collect();
         let definitions = listed.into_iter().map(|(_, sequence)| sequence).collect();
@@ -246,7 +255,8 @@ impl Writer {
         self.positions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Finds this database's sequences in the source's list, and sets those that the source has drawn from [well ahead](HEADROOM).
+    /// Finds this database's sequences in the source's list, and sets those that the source has used [well
+    /// ahead](HEADROOM).
     pub async fn set_ahead(&mut self, database: &Database, listed: &[SequenceState]) -> Result<()> {
         let mut wanted: Vec<Position> = listed.iter().map(position).collect();
         for (at, (state, wanted)) in listed.iter().zip(&mut wanted).enumerate() {
@@ -256,7 +266,7 @@ impl Writer {
             let missing = || {
                 StepError::new(
                     Code::SequencesDiffer,
-                    format!("there is no sequence {} to be set", place(state)),
+                    format!("could not set sequence {} because it does not exist", qualified_name(state)),
                 )
             };
             let oid = *self.known.get(&key(state)).ok_or_else(missing)?;
@@ -271,14 +281,14 @@ impl Writer {
 
     /// Runs the statements of [`Writer::set`], and sets nothing.
     pub async fn warm_up(&self, database: &Database) -> Result<()> {
-        let (session, doing) = (&database.session, || "preparing statements");
-        session.query(&self.restarted, &[&self.files.0, &self.files.1]).await.with_context(doing)?;
+        let (session, context) = (&database.session, || "could not prepare statements");
+        session.query(&self.restarted, &[&self.files.0, &self.files.1]).await.with_context(context)?;
         let open = "SELECT count(pg_sequence_last_value(oid::regclass)) FROM unnest($1::oid[]) AS oid";
-        for batch in self.ahead.chunks(BATCH) {
-            session.fetch(open, &[&batch]).await.with_context(doing)?;
+        for batch in self.ahead.chunks(BATCH_SIZE) {
+            session.fetch(open, &[&batch]).await.with_context(context)?;
         }
         let (oids, values, called): (&[u32], &[i64], &[bool]) = (&[], &[], &[]);
-        session.query(&self.statement, &[&oids, &values, &called]).await.map(drop).with_context(doing)
+        session.query(&self.statement, &[&oids, &values, &called]).await.map(drop).with_context(context)
     }
 
     /// The sequences of this database, without positions.
@@ -292,15 +302,15 @@ impl Writer {
             self.places.iter().filter_map(|(at, oid)| Some((*oid, *positions.get(*at)?))).collect();
         if mine.len() != self.known.len() {
             return Err(StepError::unspecified(format!(
-                "{} positions were given for {} sequences of database \"{}\"",
-                mine.len(),
-                self.known.len(),
+                "received {} for {} in database \"{}\"",
+                count(mine.len(), "position", "positions"),
+                count(self.known.len(), "sequence", "sequences"),
                 database.facts.database
             )));
         }
-        let doing = || format!("setting the sequences of database \"{}\"", database.facts.database);
+        let context = || format!("could not set the sequences in database \"{}\"", database.facts.database);
         let (all, files) = &self.files;
-        for row in database.session.query(&self.restarted, &[all, files]).await.with_context(doing)? {
+        for row in database.session.query(&self.restarted, &[all, files]).await.with_context(context)? {
             self.positions().remove(&row.get::<_, u32>(0));
         }
         let (mut moved, mut values, mut called) = (Vec::new(), Vec::new(), Vec::new());
@@ -311,21 +321,21 @@ impl Writer {
                 called.push(position.1);
             }
         }
-        let batches = moved.chunks(BATCH).zip(values.chunks(BATCH)).zip(called.chunks(BATCH));
+        let batches = moved.chunks(BATCH_SIZE).zip(values.chunks(BATCH_SIZE)).zip(called.chunks(BATCH_SIZE));
         let batches = batches.map(|((oids, values), called)| async move {
             database.session.query_one(&self.statement, &[&oids, &values, &called]).await
         });
-        let rows = try_join_all(batches).await.with_context(doing)?;
+        let rows = try_join_all(batches).await.with_context(context)?;
         let set: i64 = rows.iter().map(|row| row.get::<_, i64>(0)).sum();
         if usize::try_from(set) != Ok(moved.len()) {
-            return Err(StepError::new(Code::SequencesDiffer, "some sequences were not set"));
+            return Err(StepError::new(Code::SequencesDiffer, format!("{}: some were not set", context())));
         }
         self.positions().extend(moved.into_iter().zip(values.into_iter().zip(called)));
         Ok(())
     }
 }
 
-/// Lists the differences between the sequences of two sides: missing ones and other definitions, but not
+/// Lists the differences between the sequences of two clusters: missing ones and other definitions, but not
 /// positions.
 pub(super) fn differences(source: &[SequenceState], target: &[SequenceState]) -> Vec<String> {
     let definition =
@@ -337,21 +347,21 @@ pub(super) fn differences(source: &[SequenceState], target: &[SequenceState]) ->
     let mut found = Vec::new();
     for (key, ours) in &source {
         match target.get(key) {
-            None => found.push(format!("{} is missing on the side that would take writes", place(ours))),
+            None => found.push(format!("{} is missing on the subscriber", qualified_name(ours))),
             Some(theirs) if theirs != ours => {
-                found.push(format!("{}: {} instead of {}", place(ours), said(theirs), said(ours)));
+                found.push(format!("{} has {} instead of {}", qualified_name(ours), options(theirs), options(ours)));
             }
             Some(_) => {}
         }
     }
     let extra = target.iter().filter(|(key, _)| !source.contains_key(*key));
     found.extend(
-        extra.map(|(_, theirs)| format!("{} exists only on the side that would take writes", place(theirs))),
+        extra.map(|(_, theirs)| format!("{} exists only on the subscriber", qualified_name(theirs))),
     );
     found
 }
 
-fn said(sequence: &SequenceState) -> String {
+fn options(sequence: &SequenceState) -> String {
     let SequenceState { increment, minimum, maximum, start, cycle, cache, .. } = sequence;
     format!(
         "increment {increment}, minimum {minimum}, maximum {maximum}, start {start}, cycle {cycle}, cache {cache}"
@@ -359,7 +369,7 @@ fn said(sequence: &SequenceState) -> String {
 }
 
 /// Returns a position well beyond the given one, in the direction of the sequence and within its bounds. The
-/// source draws no value past it in the meantime. A sequence that cycles keeps its position, since nothing
+/// source uses no value past it in the meantime. A sequence that cycles keeps its position, since nothing
 /// lies beyond it.
 fn ahead(sequence: &SequenceState) -> SequenceState {
     if sequence.cycle {

@@ -1,9 +1,10 @@
-//! Opens sessions with every database of a leader before clients wait, and has queries about the whole
+//! Opens sessions with every database of a primary before clients wait, and has queries about the whole
 //! server.
 
 use std::time::Duration;
 
 use futures::future::try_join_all;
+use pgleap_common::units::count;
 use pgleap_proto::Lsn;
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{SideDatabase, Timing};
@@ -25,28 +26,30 @@ impl Database {
     async fn open(node: &Node, facts: &SideDatabase) -> Result<Database> {
         let session = sql::connect(node, &facts.database).await?;
         let settings = "SET synchronous_commit = local; SET max_parallel_workers_per_gather = 0";
-        session.batch_execute(settings).await.with_context(|| "preparing a session")?;
+        session.batch_execute(settings).await.with_context(|| "could not prepare a session")?;
         Ok(Database { facts: facts.clone(), session })
     }
 
-    async fn limit(&self, most: Duration) -> Result<()> {
-        let set = format!("SET statement_timeout = '{}ms'", most.as_millis());
-        self.session.batch_execute(&set).await.with_context(|| "limiting how long a statement may run")
+    async fn limit(&self, timeout: Duration) -> Result<()> {
+        let set = format!("SET statement_timeout = '{}ms'", timeout.as_millis());
+        self.session.batch_execute(&set).await.with_context(|| "could not set statement_timeout")
     }
 }
 
-/// The sessions with all databases of a leader, and perhaps [one more](Sessions::with_one_more).
+/// The sessions with all databases of a primary, and perhaps [one more](Sessions::with_one_more).
 pub(super) struct Sessions(pub Vec<Database>, Option<Database>);
 
 impl Sessions {
     /// Opens one session with every database. Commits wait for this server's disk but for no standby: a
-    /// standby that hangs must not hold up clients. What the agent writes here is checked on the other side.
+    /// standby that hangs must not hold up clients. What the agent writes here is checked on the other
+    /// cluster.
     pub async fn open(view: &View) -> Result<Sessions> {
         let open = view.cluster.databases.iter().map(|facts| Database::open(view.node(), facts));
         Ok(Sessions(try_join_all(open).await?, None))
     }
 
-    /// Adds a session for [`Sessions::any`]. It reads no slot, so it neither waits for that nor loses its plans by it.
+    /// Adds a session for [`Sessions::any`]. It reads no slot, so it neither waits for that nor loses its
+    /// plans by it.
     pub async fn with_one_more(mut self, view: &View) -> Result<Sessions> {
         self.1 = Some(Database::open(view.node(), &self.home()?.facts).await?);
         Ok(self)
@@ -56,7 +59,7 @@ impl Sessions {
         let home = globals::home(self.0.iter().map(|database| database.facts.database.as_str()));
         let home = self.all().find(|database| home.is_none_or(|home| home == database.facts.database));
         home.ok_or_else(|| {
-            StepError::new(Code::StepInterrupted, "the cluster has no database; this is a defect of pgleap")
+            StepError::new(Code::Internal, "the cluster has no database").with_detail("This is a bug in pgleap.")
         })
     }
 
@@ -69,17 +72,17 @@ impl Sessions {
         let each = self
             .all()
             .map(|database| database.session.batch_execute("SET plan_cache_mode = force_generic_plan"));
-        try_join_all(each).await.map(drop).with_context(|| "preparing statements")
+        try_join_all(each).await.map(drop).with_context(|| "could not prepare statements")
     }
 
     /// Limits how long each later statement may run. Zero means no limit, as for the server.
-    pub async fn limit(&self, most: Duration) -> Result<()> {
-        try_join_all(self.all().map(|database| database.limit(most))).await.map(drop)
+    pub async fn limit(&self, timeout: Duration) -> Result<()> {
+        try_join_all(self.all().map(|database| database.limit(timeout))).await.map(drop)
     }
 
-    /// As [`Sessions::limit`], for the session of [`Sessions::any`] alone. The others sleep on.
-    pub async fn limit_any(&self, most: Duration) -> Result<()> {
-        self.home()?.limit(most).await
+    /// As [`Sessions::limit`], for the session of [`Sessions::any`] alone. The others stay idle.
+    pub async fn limit_any(&self, timeout: Duration) -> Result<()> {
+        self.home()?.limit(timeout).await
     }
 
     /// Whether the server has closed one of the sessions. The caller then has to open all of them again.
@@ -92,11 +95,12 @@ impl Sessions {
         Ok(&self.home()?.session)
     }
 
-    /// A session other than that of [`Sessions::any`]. Only [`Sessions::with_one_more`] makes sure that there is one.
+    /// A session other than that of [`Sessions::any`]. Only [`Sessions::with_one_more`] makes sure that there
+    /// is one.
     pub fn other(&self) -> Result<&Session> {
         let other = self.0.first().filter(|_| self.1.is_some()).map(|database| &database.session);
         other.ok_or_else(|| {
-            StepError::new(Code::StepInterrupted, "there is no second session; this is a defect of pgleap")
+            StepError::new(Code::Internal, "there is no second session").with_detail("This is a bug in pgleap.")
         })
     }
 }
@@ -114,44 +118,47 @@ pub(super) async fn check_primary(view: &View, session: &Session) -> Result<Prim
     if sql::in_recovery(session).await? {
         return Err(StepError::new(
             Code::AttemptPrimaryUnavailable,
-            format!(
-                "node {} is in recovery: it is not the leader of its side (any more); after a failover, correct the leader",
-                node.name
-            ),
-        ));
+            format!("node {} is in recovery, so it is not the primary of its cluster", node.name),
+        )
+        .with_hint("After a failover, correct which node is the primary."));
     }
-    let wrong = configuration_errors(session).await?;
-    if let Some(first) = wrong.first() {
-        return Err(StepError::new(Code::AttemptFenceIneffective, format!(
-            "the configuration of node {} has an error, so that a reload would not take it: {first}; correct it, then try \
-             again",
-            node.name
-        ))
-        .with_evidence(wrong));
+    let errors = configuration_errors(session).await?;
+    if let Some(first) = errors.first() {
+        return Err(StepError::new(
+            Code::AttemptFenceIneffective,
+            format!("the configuration of node {} contains an error: {first}", node.name),
+        )
+        .with_detail("A reload would not take effect.")
+        .with_hint("Correct the configuration, then retry the switchover.")
+        .with_evidence(errors));
     }
     // The name of a WAL file begins with the timeline that the server writes now. pg_control may still have
     // the previous one.
     let sql = "SELECT substr(pg_walfile_name(pg_current_wal_insert_lsn()), 1, 8), system_identifier::text \
                FROM pg_control_system()";
-    let row = session.query_one(sql, &[]).await.with_context(|| "asking for timeline and identity")?;
+    let row = session.query_one(sql, &[]).await.with_context(|| "could not read the timeline and system identifier")?;
     Ok(Primary {
-        timeline: u32::from_str_radix(row.get(0), 16).with_context(|| "reading the timeline")?,
-        system_identifier: row.get::<_, &str>(1).parse().with_context(|| "reading the system identifier")?,
+        timeline: u32::from_str_radix(row.get(0), 16).with_context(|| "could not parse the timeline")?,
+        system_identifier: row.get::<_, &str>(1).parse().with_context(|| "could not parse the system identifier")?,
     })
 }
 
-/// Refuses while there are prepared transactions: somebody may still commit them, and that would be a write.
+/// Fails while there are prepared transactions: they can still be committed, and that would be a write.
 pub(super) async fn check_none_prepared(view: &View, session: &Session) -> Result<()> {
     let sql = "SELECT database::text || ': ' || gid FROM pg_prepared_xacts ORDER BY 1";
-    let rows = session.fetch(sql, &[]).await.with_context(|| "looking for prepared transactions")?;
+    let rows = session.fetch(sql, &[]).await.with_context(|| "could not list the prepared transactions")?;
     let found: Vec<String> = rows.iter().map(|row| row.get(0)).collect();
     match found.first() {
         None => Ok(()),
-        Some(first) => Err(StepError::new(Code::PreparedTransactions, format!(
-            "node {} has {} prepared transactions ({first}); let them be committed or rolled back, then try again",
-            view.node().name,
-            found.len()
-        ))
+        Some(first) => Err(StepError::new(
+            Code::PreparedTransactions,
+            format!(
+                "node {} has {} ({first})",
+                view.node().name,
+                count(found.len(), "prepared transaction", "prepared transactions")
+            ),
+        )
+        .with_hint("Commit or roll back every prepared transaction, then retry the switchover.")
         .with_evidence(found)),
     }
 }
@@ -162,16 +169,16 @@ const EMIT: &str = "SELECT pg_logical_emit_message(true, 'pgleap', $1)";
 /// Returns the position up to which WAL is on the disk.
 pub(super) async fn flushed(session: &Session) -> Result<Lsn> {
     let row = session.fetch_one(FLUSHED, &[]).await;
-    sql::lsn(&row.with_context(|| "reading the WAL position")?, "lsn")
+    sql::lsn(&row.with_context(|| "could not read the WAL position")?, "lsn")
 }
 
-/// Brings everything that was committed before onto the disk. Returns the position up to which WAL is on the
-/// disk then. The message turns this transaction into a write; no subscriber applies it.
+/// Flushes everything that was committed before, and returns the flush position. The message turns this
+/// transaction into a write; no subscriber applies it.
 pub(super) async fn make_durable(session: &Session, what: &str) -> Result<Lsn> {
-    let doing = || "writing everything to the disk";
-    // Prepared first. Otherwise the question for the position would overtake the commit.
-    session.ready(EMIT).await.with_context(doing)?;
-    let commit = async { session.fetch(EMIT, &[&what]).await.with_context(doing) };
+    let context = || "could not flush the WAL";
+    // Prepared first. Otherwise the query for the position would overtake the commit.
+    session.ready(EMIT).await.with_context(context)?;
+    let commit = async { session.fetch(EMIT, &[&what]).await.with_context(context) };
     let (_, lsn) = futures::future::try_join(commit, flushed(session)).await?;
     Ok(lsn)
 }

@@ -1,6 +1,6 @@
-//! Manages the slots on a leader from which the other side follows. While this side takes no writes, nobody
-//! reads from them. The agent then keeps moving them on, so that they never send changes back to the side
-//! they came from.
+//! Manages the slots on a primary from which the other cluster replicates. While this cluster accepts no
+//! writes, nothing reads from them. The agent then keeps advancing them, so that they never send changes back
+//! to the cluster they came from.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ pub(super) async fn find(view: &View, database: &Database) -> Result<Slot> {
     check(view, database, slots::find(&database.session, view.own_slot(&database.facts)).await?)
 }
 
-/// As [`find`], for all databases in one question.
+/// As [`find`], for all databases in one query.
 pub(super) async fn find_all(view: &View, sessions: &Sessions) -> Result<Vec<Slot>> {
     let names: Vec<&str> = sessions.0.iter().map(|database| view.own_slot(&database.facts)).collect();
     let found = slots::find_all(sessions.any()?, &names).await?;
@@ -35,67 +35,66 @@ pub(super) async fn find_all(view: &View, sessions: &Sessions) -> Result<Vec<Slo
 
 fn check(view: &View, database: &Database, found: Option<Slot>) -> Result<Slot> {
     let (name, node) = (view.own_slot(&database.facts), &view.node().name);
-    let wrong = |why: String| {
-        StepError::unspecified(format!(
-            "replication slot {name} of node {node} {why}: while the old cluster takes the writes, cancel and start again; \
-             later there is no way back: finish"
-        ))
+    let unusable = |problem: String| {
+        StepError::new(Code::AttemptSlotLost, format!("replication slot \"{name}\" on node {node} {problem}"))
+            .with_detail("The other cluster cannot replicate from this node.")
+            .with_hint(
+                "If the old cluster accepts writes, cancel the operation and start it again. Otherwise a \
+                 rollback is no longer possible; finish the operation.",
+            )
     };
-    let slot =
-        found.ok_or_else(|| wrong("is not there (any more), so the other side cannot follow".to_owned()))?;
+    let slot = found.ok_or_else(|| unusable("does not exist".to_owned()))?;
     if !slot.logical
         || slot.plugin != "pgoutput"
         || slot.temporary
         || slot.database != database.facts.database
     {
-        return Err(wrong(format!(
-            "is not the one that pgleap made for database \"{}\"",
+        return Err(unusable(format!(
+            "is not the one that pgleap created for database \"{}\"",
             database.facts.database
         )));
     }
     if slot.is_lost() {
-        return Err(wrong(format!("has lost the WAL it needs (wal_status {})", slot.wal_status)));
+        return Err(unusable(format!("has lost required WAL (wal_status {})", slot.wal_status)));
     }
     Ok(slot)
 }
 
 /// The most WAL to read while the node is locked, since a switchover may wait for the lock.
-const AT_ONCE: u64 = 8 << 20;
+const MAX_ADVANCE_BYTES: u64 = 8 << 20;
 /// Longest time that a statement may run while the node is locked, including every wait in the server.
-const HELD: Duration = Duration::from_secs(10);
+const LOCKED_STATEMENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The result of [`advance_idle`].
 #[derive(Debug, Default)]
 pub struct Idle {
     /// The positions of the slots.
     pub positions: Vec<SlotAt>,
-    /// Rows that somebody wrote on this side itself. The slots that contain them stay before these rows.
+    /// Local writes on this cluster. The slots that contain them stay before these rows.
     pub strays: Vec<StrayRows>,
 }
 
-/// Moves the idle slots of a leader that takes no writes to its present position, but stops before rows that
-/// somebody wrote on this leader. It runs between switchovers, and clients do not wait for it. If an older
-/// agent fenced this leader, this also closes its databases.
+/// Advances the idle slots of a primary that accepts no writes to its current position, but stops before
+/// local writes. It runs between switchovers, and clients do not wait for it. If an older agent fenced this
+/// primary, this also closes its databases.
 ///
-/// # Errors
-/// When the node is not fenced, or does not follow in every database. A skipped change could then be a
-/// client's write that the other side lacks, so no slot is moved. Also when the node cannot be reached, or a
-/// slot is in use.
+/// No slot is advanced unless the node is fenced and replicates in every database. A skipped change could
+/// otherwise be a client's write that the other cluster lacks.
 pub async fn advance_idle(cluster: &Cluster, node: &pgleap_proto::node::Node, side: Side) -> Result<Idle> {
     let view = View::new(cluster.clone(), side.into())?;
     if view.node() != node {
-        return Err(StepError::unspecified(format!(
-            "node {} is not the leader of its side, {}; only a leader's slots are moved on",
-            node.name,
-            view.node().name
-        )));
+        return Err(StepError::unspecified(format!("cannot advance the replication slots of node {}", node.name))
+            .with_detail(format!(
+                "Slots are advanced only on the primary of a cluster, which is node {}.",
+                view.node().name
+            )));
     }
     // Connects before it takes the lock, since connecting takes too long for others to wait.
     let sessions = Sessions::open(&view).await?;
-    sessions.limit(HELD).await?;
+    sessions.limit(LOCKED_STATEMENT_TIMEOUT).await?;
     let position = {
         let _held = crate::fence::hold(node).await;
-        check_follows(&view, &sessions).await?;
+        check_subscribes(&view, &sessions).await?;
         view.close_databases(sessions.any()?).await?;
         check_fenced(&view, sessions.any()?).await?;
         // Flushes first: the position then is the end of a record, and not just how far a page was written.
@@ -105,7 +104,7 @@ pub async fn advance_idle(cluster: &Cluster, node: &pgleap_proto::node::Node, si
     loop {
         let held = crate::fence::hold(node).await;
         check_idle(&view, &sessions).await?;
-        let each = sessions.0.iter().map(|database| advance_a_little(&view, database, position));
+        let each = sessions.0.iter().map(|database| advance_step(&view, database, position));
         let each = try_join_all(each).await?;
         drop(held);
         let all_there = each.iter().all(|(at, strays)| at.lsn >= position.0 || !strays.is_empty());
@@ -116,40 +115,39 @@ pub async fn advance_idle(cluster: &Cluster, node: &pgleap_proto::node::Node, si
     }
 }
 
-/// Checks that this leader takes no writes and follows, so that only replication can have written to it.
+/// Checks that this primary is a fenced subscriber, so that only replication can have written to it.
 pub(super) async fn check_idle(view: &View, sessions: &Sessions) -> Result<()> {
-    check_follows(view, sessions).await?;
+    check_subscribes(view, sessions).await?;
     check_fenced(view, sessions.any()?).await
 }
 
-/// Checks that this leader follows in every database. A fence alone does not prove that: in the middle of a
-/// switchover the source is fenced, too, and its slots hold changes that the target has yet to apply.
-async fn check_follows(view: &View, sessions: &Sessions) -> Result<()> {
+/// Checks that this primary replicates in every database. A fence alone does not prove that: in the middle of
+/// a switchover the source is fenced, too, and its slots hold changes that the target has yet to apply.
+async fn check_subscribes(view: &View, sessions: &Sessions) -> Result<()> {
     let own = own_subscriptions::find_all(view, sessions).await?;
     if let Some(at) = own.iter().position(|found| !found.enabled) {
         return Err(StepError::new(
             Code::ReverseSlotsInvalid,
-            format!(
-                "node {} does not follow in database \"{}\" (its subscription {} is disabled), so its replication slots are not idle \
-             and are not moved on",
-                view.node().name,
-                sessions.0[at].facts.database,
-                view.subscription()
-            ),
-        ));
+            format!("cannot advance the replication slots of node {} because they are not idle", view.node().name),
+        )
+        .with_detail(format!(
+            "Its subscription \"{}\" in database \"{}\" is disabled.",
+            view.subscription(),
+            sessions.0[at].facts.database
+        )));
     }
     Ok(())
 }
 
-/// Moves one slot by at most [`AT_ONCE`] bytes, and only past replicated changes. Returns the other rows if
-/// it finds any.
-async fn advance_a_little(
+/// Moves one slot by at most [`MAX_ADVANCE_BYTES`] bytes, and only past replicated changes. Returns the other
+/// rows if it finds any.
+async fn advance_step(
     view: &View,
     database: &Database,
     position: Lsn,
 ) -> Result<(SlotAt, Vec<StrayRows>)> {
     let slot = find(view, database).await?;
-    let next = position.min(Lsn(slot.confirmed.0.saturating_add(AT_ONCE)));
+    let next = position.min(Lsn(slot.confirmed.0.saturating_add(MAX_ADVANCE_BYTES)));
     if slot.confirmed < next {
         let strays = strays::count(view, database, slot.confirmed, next).await?;
         if !strays.is_empty() {
@@ -163,17 +161,17 @@ async fn advance_a_little(
     Ok((advance_one(view, database, next).await?, Vec::new()))
 }
 
-/// Moves the slots past everything that was replicated, all the way at once. The caller holds the lock, so nobody can
-/// open the node between the check of the fence and the move.
+/// Advances the slots past everything that was replicated, in one go. The caller holds the lock, so the node
+/// cannot be opened between the check of the fence and the advance.
 pub(super) async fn advance(view: &View, sessions: &Sessions, held: &OwnedMutexGuard<()>) -> Result<()> {
     let next = next(view, sessions, held).await?;
     let position = next.first().map_or(Lsn::INVALID, |at| Lsn(at.lsn));
     try_join_all(sessions.0.iter().map(|database| advance_one(view, database, position))).await.map(drop)
 }
 
-/// Returns the position behind everything that was replicated. A subscriber that starts there gets no earlier
-/// transaction, wherever the slot stands (logical.c, `CreateDecodingContext`): no client has to wait until the
-/// slots have moved.
+/// Returns the position after everything that was replicated. A subscriber that starts there gets no earlier
+/// transaction, whatever the slot's position is (logical.c, `CreateDecodingContext`): no client has to wait
+/// until the slots have advanced.
 pub(super) async fn next(
     view: &View,
     sessions: &Sessions,
@@ -206,19 +204,20 @@ async fn check_fenced(view: &View, session: &Session) -> Result<()> {
     Err(StepError::new(
         Code::ReverseSlotsInvalid,
         format!(
-            "node {} is {}; its replication slots are not moved on, since what they would skip could be a client's write",
+            "cannot advance the replication slots of node {} because it is {}",
             view.node().name,
             state.describe()
         ),
-    ))
+    )
+    .with_detail("The skipped changes could include a client's write."))
 }
 
-/// The row of the marker table that holds the position of this side's last seal.
+/// The row of the marker table that holds the position of this cluster's last seal.
 fn sealed_row(view: &View) -> String {
     format!("{}, sealed", view.row())
 }
 
-/// Records in every database the position that Seal has proved to be on the other side.
+/// Records in every database the position that Seal has proved to be on the other cluster.
 pub(super) async fn record_sealed(view: &View, sessions: &Sessions, sealed: Lsn) -> Result<()> {
     let sql = format!(
         "INSERT INTO {}.marker VALUES ($1, clock_timestamp(), $2) \
@@ -228,14 +227,14 @@ pub(super) async fn record_sealed(view: &View, sessions: &Sessions, sealed: Lsn)
     let (row, position) = (sealed_row(view), sealed.0.cast_signed());
     let record = async |database: &Database| database.session.execute(&sql, &[&row, &position]).await;
     let recorded = try_join_all(sessions.0.iter().map(record)).await;
-    recorded.map(drop).with_context(|| "recording the position of the switchover")
+    recorded.map(drop).with_context(|| "could not record the position of the switchover")
 }
 
-/// Moves a slot past the rows that the other side is known to have, if it is still before them. That happens after
-/// a crash of the server, because a slot's position is written to disk only by a checkpoint.
+/// Moves a slot past the rows that the other cluster is known to have, if it is still before them. That
+/// happens after a crash of the server, because a slot's position is written to disk only by a checkpoint.
 pub(super) async fn skip_delivered(view: &View, database: &Database) -> Result<Option<SlotAt>> {
     let sealed = marker_position(view, database, &sealed_row(view)).await?;
-    let delivered = sealed.max(carry::came_back(view, database).await?);
+    let delivered = sealed.max(carry::replicated_back(view, database).await?);
     if find(view, database).await?.confirmed >= delivered {
         return Ok(None);
     }
@@ -247,7 +246,7 @@ pub(super) async fn marker_position(view: &View, database: &Database, row: &str)
     let sql = format!("SELECT mark FROM {}.marker WHERE side = $1", ident(&view.cluster.tag));
     let found = database.session.query_opt(&sql, &[&row]).await;
     let found =
-        found.with_context(|| format!("reading the marker of database \"{}\"", database.facts.database))?;
+        found.with_context(|| format!("could not read the marker in database \"{}\"", database.facts.database))?;
     Ok(found.map_or(Lsn::INVALID, |found| Lsn(found.get::<_, i64>(0).cast_unsigned())))
 }
 
@@ -264,15 +263,16 @@ pub(super) async fn advance_one(view: &View, database: &Database, position: Lsn)
     if slot.confirmed >= position {
         return Ok(at(slot.confirmed));
     }
-    let doing = || format!("moving replication slot {name} of node {} to {position}", view.node().name);
+    let context = || format!("could not advance replication slot \"{name}\" on node {} to {position}", view.node().name);
     let reached = {
         // Uses the position that was read while the node was fenced, and not one that the server finds later.
         let position = position.to_string();
         let row = database.session.fetch_one(ADVANCE, &[&name, &position]).await;
-        sql::lsn(&row.with_context(doing)?, "lsn")?
+        sql::lsn(&row.with_context(context)?, "lsn")?
     };
     if reached < position {
-        return Err(StepError::unspecified(format!("{}: it stays at {reached}", doing())));
+        return Err(StepError::new(Code::ReverseSlotsInvalid, context())
+            .with_detail(format!("The slot remains at {reached}.")));
     }
     Ok(at(reached))
 }

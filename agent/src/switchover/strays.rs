@@ -1,13 +1,14 @@
-//! Finds rows that were written on a side that follows, but not by replication. A session that made itself
-//! read-write may have written them, or something inside the server. No other side has these rows. This
-//! side's own slots contain them, and nobody reads these slots now. Applied changes carry a replication
-//! origin, and local writes carry none.
+//! Finds local writes on the subscriber: rows that were written there, but not by replication. A session that
+//! made itself read-write may have written them, or something inside the server. The publisher does not have
+//! these rows. The subscriber's own slots contain them, and nothing reads these slots. Applied changes have a
+//! replication origin, and local writes have none.
 //!
-//! The server counts the rows, so that only totals travel. From PostgreSQL 16 on, decoding skips changes with
-//! an origin, which costs as little as moving the slot. Before, the server decodes every applied change
+//! The server counts the rows, so that only totals are sent. From PostgreSQL 16 on, decoding skips changes
+//! with an origin, which costs as little as moving the slot. Before, the server decodes every applied change
 //! (about 10 µs a row).
 
 use futures::future::try_join_all;
+use pgleap_common::units;
 use pgleap_proto::Lsn;
 use pgleap_proto::traffic::StrayRows;
 
@@ -22,10 +23,10 @@ use crate::pg::sql::ident;
 pub(super) const GUIDE: &str = "docs/runbook.md, Rows written on the side that follows";
 
 /// The most tables to name in each database.
-const MOST: i64 = 20;
+const MAX_TABLES: i64 = 20;
 
 /// Counts changes by table, from messages of pgoutput (version 1). Insert, Update and Delete begin with the
-/// table's oid. Truncate has its first oid behind a count and a byte. Origin follows the Begin of a
+/// table's oid. Truncate has its first oid after a count and a byte. Origin follows the Begin of a
 /// transaction that was applied. The numbers are the codes of the messages' letters.
 const COUNT: &str = "WITH found AS MATERIALIZED (SELECT xid, lsn, get_byte(data, 0) AS kind, \
        ('x' || encode(substring(data FROM CASE get_byte(data, 0) WHEN 84 THEN 7 ELSE 2 END FOR 4), 'hex'))::bit(32)::bigint AS relation \
@@ -38,7 +39,7 @@ const COUNT: &str = "WITH found AS MATERIALIZED (SELECT xid, lsn, get_byte(data,
          WHERE r.relation = f.relation AND f.lsn BETWEEN r.since AND r.until) \
      GROUP BY 1 ORDER BY 2 DESC, 1 LIMIT $5";
 
-/// Options that make pgoutput send what this side publishes.
+/// Options that make pgoutput send what this cluster publishes.
 pub(super) fn options(view: &View) -> Vec<String> {
     let publication = ident(view.publication());
     let mut options = vec!["proto_version", "1", "publication_names", &publication];
@@ -48,42 +49,42 @@ pub(super) fn options(view: &View) -> Vec<String> {
     options.into_iter().map(str::to_owned).collect()
 }
 
-/// Counts the rows in this side's slot of one database, up to a position.
+/// Counts the rows in this cluster's slot of one database, up to a position.
 pub(super) async fn count(view: &View, database: &Database, from: Lsn, upto: Lsn) -> Result<Vec<StrayRows>> {
     let slot = view.own_slot(&database.facts);
     let position = upto.to_string();
     let (session, schema, options) = (&database.session, &view.cluster.tag, options(view));
-    let doing = || format!("looking for rows that were not replicated in replication slot {slot}");
+    let context = || format!("could not check replication slot \"{slot}\" for local writes");
     let count_without = async |replaced: &str| {
         session
-            .fetch(COUNT, &[&slot, &position, &options, schema, &MOST, &replaced])
+            .fetch(COUNT, &[&slot, &position, &options, schema, &MAX_TABLES, &replaced])
             .await
-            .with_context(doing)
+            .with_context(context)
     };
     let mut rows = count_without("[]").await?;
     if !rows.is_empty() && ddl::installed(session, schema).await? == Installed::Current {
         let sql = format!("SELECT jsonb_agg(r)::text FROM {}.replaced_rows() AS r", ident(schema));
-        if let Some(replaced) = session.query_one(&sql, &[]).await.with_context(doing)?.get(0) {
+        if let Some(replaced) = session.query_one(&sql, &[]).await.with_context(context)?.get(0) {
             rows = count_without(replaced).await?;
         }
     }
-    let stray = |row: &tokio_postgres::Row| StrayRows {
+    let local_writes = |row: &tokio_postgres::Row| StrayRows {
         database: database.facts.database.clone(),
         table: row.get(0),
         rows: u64::try_from(row.get::<_, i64>(1)).unwrap_or_default(),
         slot: slot.to_owned(),
         confirmed_lsn: from.0,
     };
-    Ok(rows.iter().map(stray).collect())
+    Ok(rows.iter().map(local_writes).collect())
 }
 
 /// Has the server plan the count. With a limit of no rows, it reads no slot.
 pub(super) async fn warm_up(view: &View, database: &Database) -> Result<()> {
     let planned = database.session.fetch(COUNT, &[&"", &"0/0", &options(view), &"", &0_i64, &"[]"]).await;
-    planned.map(drop).with_context(|| "preparing statements")
+    planned.map(drop).with_context(|| "could not prepare statements")
 }
 
-/// Refuses to go on if there are any such rows: moving the slots would skip them.
+/// Fails if there are local writes: advancing the slots would skip them.
 pub(super) async fn refuse(view: &View, sessions: &Sessions, upto: Lsn) -> Result<()> {
     let in_database = async |database| {
         let found = count(view, database, Lsn::INVALID, upto).await?;
@@ -95,17 +96,22 @@ pub(super) async fn refuse(view: &View, sessions: &Sessions, upto: Lsn) -> Resul
     let all = sessions.0.iter().map(in_database);
     let found: Vec<StrayRows> = try_join_all(all).await?.into_iter().flatten().collect();
     let Some(first) = found.first() else { return Ok(()) };
-    Err(StepError::new(Code::AttemptLocalWrites, format!(
-        "{} rows of table {} in database \"{}\" were written on node {} itself while it followed, and are not on the other side: look them up and carry \
-         them over ({GUIDE}), then try again",
-        first.rows,
-        first.table,
-        first.database,
-        view.node().name
-    ))
+    Err(StepError::new(
+        Code::AttemptLocalWrites,
+        format!(
+            "{} of table {} in database \"{}\" {} written on node {} while it was the subscriber",
+            units::count(first.rows, "row", "rows"),
+            first.table,
+            first.database,
+            if first.rows == 1 { "was" } else { "were" },
+            view.node().name
+        ),
+    )
+    .with_detail("The publisher does not have these changes.")
+    .with_hint(format!("Find the rows and copy them to the publisher ({GUIDE}), then retry the switchover."))
     .with_evidence(found.iter().map(describe)))
 }
 
-fn describe(stray: &StrayRows) -> String {
-    format!("database \"{}\": {} rows of {}", stray.database, stray.rows, stray.table)
+fn describe(local_writes: &StrayRows) -> String {
+    format!("database \"{}\": {} of {}", local_writes.database, units::count(local_writes.rows, "row", "rows"), local_writes.table)
 }

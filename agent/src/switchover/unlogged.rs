@@ -1,5 +1,5 @@
-//! Finds rows in unlogged tables of the fenced source. The coordinator asks for no consent if these tables are empty,
-//! but clients can write to them until the fence.
+//! Finds rows in unlogged tables of the fenced source. The coordinator asks for no consent if these tables
+//! are empty, but clients can write to them until the fence.
 
 use tokio_postgres::Statement;
 
@@ -12,27 +12,28 @@ pub(super) struct Unlogged(Option<Statement>);
 
 impl Unlogged {
     pub async fn prepare(database: &Database) -> Result<Unlogged> {
-        let statement = database.session.prepare(UNLOGGED).await.with_context(|| doing(database))?;
-        let tables = database.session.query(&statement, &[]).await.with_context(|| doing(database))?;
+        let statement = database.session.prepare(UNLOGGED).await.with_context(|| context(database))?;
+        let tables = database.session.query(&statement, &[]).await.with_context(|| context(database))?;
         Ok(Unlogged((!tables.is_empty()).then_some(statement)))
     }
 
     pub async fn refuse_rows(&self, database: &Database) -> Result<()> {
         let Some(statement) = &self.0 else { return Ok(()) };
-        let tables = database.session.query(statement, &[]).await.with_context(|| doing(database))?;
+        let tables = database.session.query(statement, &[]).await.with_context(|| context(database))?;
         let Some(table) = tables.iter().find(|table| !table.get::<_, bool>(1)) else { return Ok(()) };
         Err(StepError::new(
             Code::UnloggedTableNotEmpty,
             format!(
-                "unlogged table {} in database \"{}\" is no longer empty, and its rows are not replicated; use --accept \
-             unlogged-tables to switch over without them",
+                "unlogged table {} in database \"{}\" is no longer empty",
                 table.get::<_, &str>(0),
                 database.facts.database
             ),
-        ))
+        )
+        .with_detail("The rows of an unlogged table are not replicated.")
+        .with_hint("Use \"--accept unlogged-tables\" to switch over without them."))
     }
 }
 
-fn doing(database: &Database) -> String {
-    format!("listing the unlogged tables of database \"{}\"", database.facts.database)
+fn context(database: &Database) -> String {
+    format!("could not list the unlogged tables in database \"{}\"", database.facts.database)
 }

@@ -1,5 +1,5 @@
-//! Shows a cluster from one of its two leaders: which publication, subscription, slots and login belong to
-//! this side.
+//! An operation as seen from one of its two primaries: which publication, subscription, slots and login
+//! belong to that cluster.
 
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{Cluster, Leader, Side, SideDatabase};
@@ -10,7 +10,7 @@ use crate::fence::{self, State};
 use crate::pg::sql::Session;
 use crate::pg::subscription_owner;
 
-/// One side of a cluster, whose leader is on this host.
+/// The old or the new cluster, whose primary is on this host.
 #[derive(Debug, Clone)]
 pub(crate) struct View {
     pub cluster: Cluster,
@@ -19,57 +19,61 @@ pub(crate) struct View {
     other: Leader,
 }
 
-fn lacks(what: &str) -> StepError {
-    StepError::new(
-        Code::IncompatibleRequest,
-        format!(
-            "the request lacks {what}: coordinator and agent are of different versions; install the same on both"
-        ),
-    )
+/// The error for a request that lacks a required field.
+pub(super) fn missing_field(name: &str) -> StepError {
+    StepError::new(Code::IncompatibleRequest, format!("the request has no field \"{name}\""))
+        .with_hint("Install the same pgleap version on the coordinators and the agent.")
 }
 
 impl View {
     /// Takes the cluster from a request. Its node must be on this host, and below the agent's roots.
     pub fn of(config: &AgentConfig, cluster: Option<Cluster>, side: i32) -> Result<View> {
-        let view = View::new(cluster.ok_or_else(|| lacks("the cluster"))?, side)?;
+        let view = View::new(cluster.ok_or_else(|| missing_field("cluster"))?, side)?;
         let node = view.node();
         if node.host != config.host {
             return Err(StepError::new(
-                Code::StepInterrupted,
-                format!(
-                    "node {} is on host {}, but this is the agent of host {}; this is a defect of pgleap",
-                    node.name, node.host, config.host
-                ),
-            ));
+                Code::Internal,
+                format!("node {} is on host {}, but this is the agent of host {}", node.name, node.host, config.host),
+            )
+            .with_detail("This is a bug in pgleap."));
         }
         if !config.allows(std::path::Path::new(&node.data_dir)) {
-            return Err(StepError::unspecified(format!(
-                "{} of node {} lies outside the directories that the agent of host {} may touch; add its parent to `roots` in \
-                 agent.toml and restart the agent, then try again",
-                node.data_dir, node.name, config.host
-            )));
+            return Err(StepError::new(
+                Code::DirectoryNotPermitted,
+                format!(
+                    "data directory \"{}\" of node {} is outside the directories that the agent of host {} \
+                     may access",
+                    node.data_dir, node.name, config.host
+                ),
+            )
+            .with_hint("Add its parent directory to \"roots\" in agent.toml, restart the agent, then retry."));
         }
         Ok(view)
     }
 
     pub fn new(cluster: Cluster, side: i32) -> Result<View> {
         let side = Side::try_from(side).ok().filter(|side| *side != Side::Unspecified);
-        let side = side.ok_or_else(|| lacks("the side"))?;
-        let leader = |leader: &Option<Leader>| leader.clone().ok_or_else(|| lacks("a leader"));
-        let (old, new) = (leader(&cluster.old_leader)?, leader(&cluster.new_leader)?);
-        if cluster.databases.is_empty() || cluster.tag.is_empty() || cluster.reverse_tag.is_empty() {
-            return Err(lacks("the databases or the names of the cluster"));
+        let side = side.ok_or_else(|| missing_field("side"))?;
+        let old = cluster.old_leader.clone().ok_or_else(|| missing_field("old_leader"))?;
+        let new = cluster.new_leader.clone().ok_or_else(|| missing_field("new_leader"))?;
+        let is_empty = [
+            ("databases", cluster.databases.is_empty()),
+            ("tag", cluster.tag.is_empty()),
+            ("reverse_tag", cluster.reverse_tag.is_empty()),
+        ];
+        if let Some((name, _)) = is_empty.into_iter().find(|(_, is_empty)| *is_empty) {
+            return Err(missing_field(name));
         }
         let (own, other) = if side == Side::Old { (old, new) } else { (new, old) };
-        Ok(View { cluster, side, node: own.node.ok_or_else(|| lacks("the leader's node"))?, other })
+        Ok(View { cluster, side, node: own.node.ok_or_else(|| missing_field("node"))?, other })
     }
 
-    /// This side's leader.
+    /// This cluster's primary.
     pub fn node(&self) -> &Node {
         &self.node
     }
 
-    /// The other side's leader.
+    /// The other cluster's primary.
     pub fn other(&self) -> &Leader {
         &self.other
     }
@@ -78,39 +82,39 @@ impl View {
         if self.side == Side::Old { old } else { new }
     }
 
-    /// Name of this side's row in the marker table.
+    /// Name of this cluster's row in the marker table.
     pub fn row(&self) -> &'static str {
         self.pick("old", "new")
     }
 
-    /// Name of the other side's row.
+    /// Name of the other cluster's row.
     pub fn other_row(&self) -> &'static str {
         self.pick("new", "old")
     }
 
-    /// The publication of this side.
+    /// The publication of this cluster.
     pub fn publication(&self) -> &str {
         self.pick(&self.cluster.tag, &self.cluster.reverse_tag)
     }
 
-    /// The subscription by which this side follows the other.
+    /// The subscription by which this cluster replicates from the other.
     pub fn subscription(&self) -> &str {
         self.pick(&self.cluster.reverse_tag, &self.cluster.tag)
     }
 
-    /// The slot on this leader from which the other side follows.
+    /// The slot on this primary from which the other cluster replicates.
     pub fn own_slot<'a>(&self, database: &'a SideDatabase) -> &'a str {
         self.pick(&database.forward_slot, &database.reverse_slot)
     }
 
-    /// The slot on the other leader from which this side follows.
+    /// The slot on the other primary from which this cluster replicates.
     pub fn upstream_slot<'a>(&self, database: &'a SideDatabase) -> &'a str {
         self.pick(&database.reverse_slot, &database.forward_slot)
     }
 
-    /// Returns the state of this side's leader, which follows. An older agent fenced only the client
-    /// authentication file. In that case this function closes the databases, too, after it has made sure that
-    /// the apply workers can go on.
+    /// Returns the state of this cluster's primary, which is the subscriber. An older agent fenced only the
+    /// client authentication file. In that case this function closes the databases, too, after it has made
+    /// sure that the apply workers can continue.
     pub async fn close_databases(&self, session: &Session) -> Result<State> {
         let state = fence::state_by(session).await?;
         let operation = &self.cluster.operation;
@@ -122,7 +126,7 @@ impl View {
         fence::state_by(session).await
     }
 
-    /// The role by which the other side's subscriptions log in to this leader.
+    /// The role by which the other cluster's subscriptions log in to this primary.
     pub fn logins(&self) -> Vec<String> {
         vec![self.pick(&self.cluster.new_login, &self.cluster.old_login).to_owned()]
     }
@@ -153,7 +157,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn each_side_has_its_own_names() {
+    fn each_cluster_has_its_own_names() {
         let old = View::new(cluster(), Side::Old.into()).unwrap();
         let new = View::new(cluster(), Side::New.into()).unwrap();
         let database = &cluster().databases[0];
@@ -163,7 +167,8 @@ pub(super) mod tests {
         assert_eq!((old.own_slot(database), old.upstream_slot(database)), ("t_5", "t_r_5"));
         assert_eq!((new.own_slot(database), new.upstream_slot(database)), ("t_r_5", "t_5"));
         assert_eq!((old.logins(), new.logins()), (vec!["new_in".to_owned()], vec!["old_in".to_owned()]));
-        assert!(View::new(cluster(), 0).is_err());
-        assert!(View::new(Cluster { databases: vec![], ..cluster() }, 1).is_err());
+        assert!(View::new(cluster(), 0).unwrap_err().is(Code::IncompatibleRequest));
+        let no_databases = Cluster { databases: vec![], ..cluster() };
+        assert!(View::new(no_databases, 1).unwrap_err().is(Code::IncompatibleRequest));
     }
 }

@@ -1,6 +1,6 @@
-//! WarmUp: in the last moment before the pause, moves the target's slots on and runs the statements of the pause
-//! once without effect. The first run of a statement in a session takes much longer than the next: the server
-//! reads catalogs, plans, and compiles the functions of triggers.
+//! WarmUp: in the last moment before the pause, advances the target's slots and runs the statements of the
+//! pause once without effect. The first run of a statement in a session takes much longer than the next: the
+//! server reads catalogs, plans, and compiles the functions of triggers.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::fence;
 use crate::globals::legacy;
 
 /// Longest time for a statement on the target.
-const LIMIT: Duration = Duration::from_secs(20);
+const STATEMENT_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) async fn source(source: &Source) -> Result<()> {
     // Nothing may be written after the mark.
@@ -26,7 +26,7 @@ pub(super) async fn source(source: &Source) -> Result<()> {
     sessions.keep_plans().await?;
     let marks = sessions.0.iter().zip(&source.marks);
     let marks = marks.map(|(database, mark)| database.session.execute(mark, &[&0_i64, &"no side"]));
-    try_join_all(marks).await.with_context(|| "preparing statements")?;
+    try_join_all(marks).await.with_context(|| "could not prepare statements")?;
     tables::check_same(&view.node().name, sessions, &source.tables, &source.readers).await?;
     try_join_all(sessions.0.iter().zip(&source.readers).map(|(database, reader)| reader.read(database)))
         .await?;
@@ -44,7 +44,7 @@ pub(super) async fn target(target: &Target) -> Result<()> {
     let session = sessions.any()?;
     running_transactions::note_before(view.node(), session).await?;
     standbys::wait(view, sessions, flushed(session).await?).await?;
-    sessions.limit(LIMIT).await?;
+    sessions.limit(STATEMENT_TIMEOUT).await?;
     let held = fence::hold(view.node()).await;
     // First: a session that has read a slot has forgotten its catalogs and plans (`InvalidateSystemCaches`).
     slots::advance(view, sessions, &held).await?;
@@ -53,7 +53,7 @@ pub(super) async fn target(target: &Target) -> Result<()> {
     workers::warm_up(session).await?;
     let databases = sessions.0.iter().zip(&target.marks).zip(&target.writers).zip(&target.left_ddl);
     let each = databases.map(|(((database, mark), writer), left_ddl)| async move {
-        database.session.query(mark, &[&view.other_row()]).await.with_context(|| "preparing statements")?;
+        database.session.query(mark, &[&view.other_row()]).await.with_context(|| "could not prepare statements")?;
         writer.warm_up(database).await?;
         left_ddl.first(database, false).await?;
         strays::warm_up(view, database).await

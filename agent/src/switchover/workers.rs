@@ -1,8 +1,9 @@
-//! Wakes apply workers, and ends those of disabled subscriptions.
+//! Wakes apply workers, and terminates those of disabled subscriptions.
 //!
-//! The worker of such a subscription can do no harm outside a transaction: before it applies the first change of one, it reads its
-//! subscription again and exits (worker.c, `begin_replication_step`). Its end and that of its walsender take several
-//! milliseconds of processor time in each database, so a switchover leaves them for when clients are served.
+//! The worker of such a subscription can do no harm outside a transaction: before it applies the first change
+//! of one, it reads its subscription again and exits (worker.c, `begin_replication_step`). Its exit and that
+//! of its walsender take several milliseconds of CPU time in each database, so a switchover defers them until
+//! clients are served.
 
 use std::time::Duration;
 
@@ -14,8 +15,8 @@ use crate::host::processes;
 use crate::pg::sql::{self, Session, TERMINATE};
 use crate::wait::Wait;
 
-/// How long they may take to end where no client waits for it.
-pub(super) const STOP: Duration = Duration::from_secs(10);
+/// How long the workers may take to exit when no client waits for that.
+pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Which workers are meant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,32 +26,31 @@ pub(super) enum Workers {
     InTransaction,
 }
 
-/// The workers of all databases, and those of the given processes that still run. Every transaction holds a lock.
+/// The workers of all databases, and those of the given processes that still run. Every transaction holds a
+/// lock.
 const WORKERS: &str = "SELECT w.pid FROM pg_stat_subscription w JOIN pg_subscription s ON s.oid = w.subid \
     WHERE s.subname::text = $1 AND NOT s.subenabled AND w.pid IS NOT NULL AND ($2 OR w.pid IN (SELECT pid FROM pg_locks)) \
     UNION SELECT pid FROM pg_stat_activity WHERE pid = ANY ($3::int[])";
 
-/// Tells them to end, and waits until they have.
+/// Terminates the workers, and waits until they have exited.
 pub(super) async fn end(view: &View, session: &Session, which: Workers, limit: Wait) -> Result<()> {
     let (name, all) = (view.subscription(), which == Workers::All);
-    let doing = || format!("ending the workers of subscription {name} on node {}", view.node().name);
-    let mut told = Vec::<i32>::new();
+    let context = || format!("could not terminate the workers of subscription \"{name}\" on node {}", view.node().name);
+    let mut signaled = Vec::<i32>::new();
     loop {
-        let rows = session.fetch(WORKERS, &[&name, &all, &told]).await.with_context(doing)?;
+        let rows = session.fetch(WORKERS, &[&name, &all, &signaled]).await.with_context(context)?;
         let left: Vec<i32> = rows.iter().map(|row| row.get(0)).collect();
         if left.is_empty() {
             return Ok(());
         }
-        let new: Vec<i32> = left.iter().copied().filter(|pid| !told.contains(pid)).collect();
+        let new: Vec<i32> = left.iter().copied().filter(|pid| !signaled.contains(pid)).collect();
         if !new.is_empty() {
-            session.fetch(TERMINATE, &[&new]).await.with_context(doing)?;
-            told.extend(new);
+            session.fetch(TERMINATE, &[&new]).await.with_context(context)?;
+            signaled.extend(new);
         }
         if !limit.again().await {
-            return Err(StepError::timeout(
-                Code::PauseLimitExceeded,
-                format!("{}: {left:?} do not end", doing()),
-            ));
+            return Err(StepError::timeout(Code::PauseLimitExceeded, context())
+                .with_detail(format!("These processes did not exit: {left:?}.")));
         }
     }
 }
@@ -60,43 +60,43 @@ const RUNNING: &str = "SELECT pid FROM pg_stat_subscription WHERE subname::text 
 /// The workers that run now.
 pub(super) async fn running(view: &View, session: &Session) -> Result<Vec<i32>> {
     let rows = session.fetch(RUNNING, &[&view.subscription()]).await;
-    Ok(rows.with_context(|| "listing the apply workers")?.iter().map(|row| row.get(0)).collect())
+    Ok(rows.with_context(|| "could not list the apply workers")?.iter().map(|row| row.get(0)).collect())
 }
 
-/// Wakes these workers, so that they tell their source what is on the disk by now (worker.c, `LogicalRepApplyLoop`). By
-/// themselves they do that after `wal_writer_delay`. Returns whether all were reached.
+/// Wakes these workers, so that they report their flush position to the publisher (worker.c,
+/// `LogicalRepApplyLoop`). Otherwise they do that after `wal_writer_delay`. Returns whether all were reached.
 pub(super) fn wake(postmaster: i32, workers: &[i32]) -> bool {
     workers.iter().all(|pid| processes::child(postmaster, *pid).is_some_and(|worker| worker.wake()))
 }
 
-/// The position behind the last transaction that any worker has applied.
+/// The position after the last transaction that any worker has applied.
 pub(super) async fn last_commit(session: &Session) -> Result<Lsn> {
     let row =
         session.fetch_one("SELECT max(local_lsn)::text AS lsn FROM pg_replication_origin_status", &[]).await;
-    sql::lsn(&row.with_context(|| "reading what was applied last")?, "lsn")
+    sql::lsn(&row.with_context(|| "could not read the last applied position")?, "lsn")
 }
 
-/// Runs the statement of [`last_commit`], and those of [`running`] and [`end`] for nobody.
+/// Runs the statement of [`last_commit`], and those of [`running`] and [`end`] for no process.
 pub(super) async fn warm_up(session: &Session) -> Result<()> {
-    let (nobody, doing) = (Vec::<i32>::new(), || "preparing statements");
+    let (no_pids, context) = (Vec::<i32>::new(), || "could not prepare statements");
     last_commit(session).await?;
-    session.fetch(RUNNING, &[&""]).await.with_context(doing)?;
-    session.fetch(WORKERS, &[&"", &false, &nobody]).await.with_context(doing)?;
-    session.fetch(TERMINATE, &[&nobody]).await.map(drop).with_context(doing)
+    session.fetch(RUNNING, &[&""]).await.with_context(context)?;
+    session.fetch(WORKERS, &[&"", &false, &no_pids]).await.with_context(context)?;
+    session.fetch(TERMINATE, &[&no_pids]).await.map(drop).with_context(context)
 }
 
-/// Keeps the workers from reading their subscriptions, and so from exiting, until [`let_go`]. The reload that opens the node
-/// wakes them all, just when clients log in. This only saves time, so it gives up at the first obstacle. The server ends a
-/// session that holds the lock for too long.
-pub(super) async fn hold_back(session: &Session) {
+/// Keeps the workers from reading their subscriptions, and so from exiting, until [`allow_exit`]. The reload
+/// that opens the node wakes them all, just when clients log in. This only saves time, so it gives up at the
+/// first obstacle. The server terminates a session that holds the lock for too long.
+pub(super) async fn defer_exit(session: &Session) {
     let lock = "BEGIN; SET LOCAL idle_in_transaction_session_timeout = '500ms'; LOCK pg_subscription NOWAIT";
     if let Err(error) = session.batch_execute(lock).await {
-        tracing::debug!(%error, "apply workers end while clients log in");
+        tracing::debug!(%error, "could not defer the exit of the apply workers until clients have logged in");
     }
 }
 
-/// Ends the transaction of [`hold_back`].
-pub(super) async fn let_go(session: &Session) {
+/// Ends the transaction of [`defer_exit`].
+pub(super) async fn allow_exit(session: &Session) {
     // A session that has ended holds nothing.
     let _ = session.batch_execute("ROLLBACK").await;
 }

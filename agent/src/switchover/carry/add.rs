@@ -1,12 +1,13 @@
-//! Try and Write: add the offered rows on the leader that takes the writes. Triggers do not fire, as with
+//! Try and Write: insert the offered rows on the primary that accepts writes. Triggers do not fire, as with
 //! replication: they fired where the rows were first written. The agent checks foreign keys itself.
 
 use pgleap_common::tls::TlsIdentity;
+use pgleap_common::units::count;
 use pgleap_proto::agent::{OfferedRowsReply, OfferedRowsRequest, OfferedTable};
 use pgleap_proto::traffic::{CarryReply, SlotAt};
 
-use super::{Known, carried_row, name_of, open, sequences, texts};
-use crate::error::{Result, StepError, WithContext};
+use super::{LocalTable, carried_row, name_of, open, sequences, texts};
+use crate::error::{Code, Result, StepError, WithContext};
 use crate::peer_client;
 use crate::pg::as_owner;
 use crate::pg::sql::{Session, ident};
@@ -14,16 +15,16 @@ use crate::switchover::may_write;
 use crate::switchover::sessions::Database;
 use crate::switchover::view::View;
 
-pub(super) async fn run(view: &View, tls: &TlsIdentity, keep: bool) -> Result<CarryReply> {
+pub(super) async fn run(view: &View, tls: &TlsIdentity, commit: bool) -> Result<CarryReply> {
     let other = view.other();
     let host = other.node.as_ref().map_or("", |node| node.host.as_str());
     let mut peer = peer_client::connect(&other.agent, host, tls).await?;
     let sessions = open(view).await?;
     let Some(_held) = may_write(view.node(), sessions.any()?).await? else {
-        return Err(StepError::unspecified(format!(
-            "node {} takes no writes: nothing is carried over to it",
-            view.node().name
-        )));
+        return Err(StepError::new(
+            Code::RowsNotCopied,
+            format!("cannot copy rows to node {} because it does not accept writes", view.node().name),
+        ));
     };
     let mut reply = CarryReply::default();
     for database in &sessions.0 {
@@ -32,12 +33,12 @@ pub(super) async fn run(view: &View, tls: &TlsIdentity, keep: bool) -> Result<Ca
             OfferedRowsRequest { operation: view.cluster.operation.clone(), database: name.clone() };
         let rows = peer.offered_rows(request).await;
         let rows =
-            rows.map_err(|status| peer_client::refused(host, "reading the rows that are offered", &status))?;
+            rows.map_err(|status| peer_client::refused(host, "could not read the offered rows", &status))?;
         let rows = rows.into_inner();
         if rows.tables.is_empty() {
             continue;
         }
-        if let Some(lsn) = add(view, database, &rows, keep).await? {
+        if let Some(lsn) = add(view, database, &rows, commit).await? {
             let slot = view.upstream_slot(&database.facts).to_owned();
             reply.carried.push(SlotAt { database: name, slot, lsn });
         }
@@ -45,59 +46,59 @@ pub(super) async fn run(view: &View, tls: &TlsIdentity, keep: bool) -> Result<Ca
     Ok(reply)
 }
 
-/// Returns the position up to which the rows of this database are carried over, if these rows are among them:
+/// Returns the position up to which the rows of this database are copied, if these rows are among them:
 /// by this call or by an earlier one.
-async fn add(view: &View, database: &Database, rows: &OfferedRowsReply, keep: bool) -> Result<Option<u64>> {
+async fn add(view: &View, database: &Database, rows: &OfferedRowsReply, commit: bool) -> Result<Option<u64>> {
     let session = &database.session;
-    let doing = || {
+    let context = || {
         let (database, node) = (&database.facts.database, &view.node().name);
-        format!("adding rows in database \"{database}\" of node {node}")
+        format!("could not insert rows in database \"{database}\" of node {node}")
     };
     let marker = format!("{}.marker", ident(&view.cluster.tag));
     let row = carried_row(view.other_row());
-    session.batch_execute("BEGIN; SET LOCAL session_replication_role = replica").await.with_context(doing)?;
+    session.batch_execute("BEGIN; SET LOCAL session_replication_role = replica").await.with_context(context)?;
     let sql = format!("INSERT INTO {marker} VALUES ($1, clock_timestamp(), 0) ON CONFLICT DO NOTHING");
-    session.execute(&sql, &[&row]).await.with_context(doing)?;
+    session.execute(&sql, &[&row]).await.with_context(context)?;
     let sql = format!("SELECT mark FROM {marker} WHERE side = $1 FOR UPDATE");
-    let mark = session.query_one(&sql, &[&row]).await.with_context(doing)?.get::<_, i64>(0).cast_unsigned();
+    let mark = session.query_one(&sql, &[&row]).await.with_context(context)?.get::<_, i64>(0).cast_unsigned();
     if mark > rows.from {
-        session.batch_execute("ROLLBACK").await.with_context(doing)?;
+        session.batch_execute("ROLLBACK").await.with_context(context)?;
         return Ok(Some(mark));
     }
     let mut added = Vec::new();
     for table in &rows.tables {
-        let known = Known::find(session, table).await?;
-        // Passes over the numbers before it inserts: a client that draws one of them meanwhile could not add
-        // its own row. Rolling back does not return drawn numbers.
-        sequences::pass(session, table, known.oid, keep).await?;
-        let places = insert(session, table, &known).await?;
-        added.push((table, known, places));
+        let local = LocalTable::find(session, table).await?;
+        // Advances the sequences before it inserts: a client that gets one of these values meanwhile could
+        // not insert its own row. A rollback does not return sequence values.
+        sequences::advance(session, table, local.oid, commit).await?;
+        let ctids = insert(session, table, &local).await?;
+        added.push((table, local, ctids));
     }
-    for (table, known, places) in &added {
-        refuse_dangling(session, table, known, places).await?;
+    for (table, local, ctids) in &added {
+        refuse_dangling(session, table, local, ctids).await?;
     }
-    if !keep {
-        session.batch_execute("ROLLBACK").await.with_context(doing)?;
+    if !commit {
+        session.batch_execute("ROLLBACK").await.with_context(context)?;
         return Ok(None);
     }
     let sql = format!("UPDATE {marker} SET at = clock_timestamp(), mark = $2 WHERE side = $1");
-    session.execute(&sql, &[&row, &rows.upto.cast_signed()]).await.with_context(doing)?;
-    session.batch_execute("COMMIT").await.with_context(doing)?;
+    session.execute(&sql, &[&row, &rows.upto.cast_signed()]).await.with_context(context)?;
+    session.batch_execute("COMMIT").await.with_context(context)?;
     Ok(Some(rows.upto))
 }
 
 /// Inserts the rows and returns their places (`ctid`) as the server prints them.
-async fn insert(session: &Session, table: &OfferedTable, known: &Known) -> Result<Vec<String>> {
+async fn insert(session: &Session, table: &OfferedTable, local: &LocalTable) -> Result<Vec<String>> {
     let name = name_of(table);
     let columns: Vec<String> = table.columns.iter().map(|column| ident(column)).collect();
-    let values: Vec<String> = (0..columns.len()).map(|at| known.value(at, at + 1)).collect();
+    let values: Vec<String> = (0..columns.len()).map(|at| local.value(at, at + 1)).collect();
     let sql = format!(
         "INSERT INTO {name} ({}) OVERRIDING SYSTEM VALUE VALUES ({}) RETURNING ctid::text",
         columns.join(", "),
         values.join(", ")
     );
     let rows = table.rows.iter().map(|row| texts(row.values.iter())).collect::<Result<Vec<_>>>()?;
-    as_owner::run(session, (&known.owner, &format!("add_{}", known.oid)), &sql, rows.into_iter()).await
+    as_owner::run(session, (&local.owner, &format!("add_{}", local.oid)), &sql, rows.into_iter()).await
 }
 
 /// Foreign keys of a table: name, the other table, its owner, the key's columns in this table, and the
@@ -116,17 +117,17 @@ const REFERENCES: &str = "SELECT k.conname::text, format('%I.%I', n.nspname, t.r
      GROUP BY k.oid, k.conname, n.nspname, t.relname, t.relowner";
 
 /// Refuses rows whose foreign keys refer to missing rows. The server checks foreign keys by triggers, which
-/// do not fire for replicated rows. As those triggers do, this check reads each table as its owner, and locks the
-/// referenced rows.
+/// do not fire for replicated rows. As those triggers do, this check reads each table as its owner, and locks
+/// the referenced rows.
 async fn refuse_dangling(
     session: &Session,
     table: &OfferedTable,
-    known: &Known,
-    places: &[String],
+    local: &LocalTable,
+    ctids: &[String],
 ) -> Result<()> {
     let name = name_of(table);
-    let doing = || format!("looking at the foreign keys of table {name}");
-    for key in session.query(REFERENCES, &[&known.oid]).await.with_context(doing)? {
+    let context = || format!("could not check the foreign keys of table {name}");
+    for key in session.query(REFERENCES, &[&local.oid]).await.with_context(context)? {
         let (constraint, other, other_owner, columns, same): (&str, &str, &str, Vec<&str>, &str) =
             (key.get(0), key.get(1), key.get(2), key.get(3), key.get(4));
         let sql = format!(
@@ -134,19 +135,23 @@ async fn refuse_dangling(
             columns.join("), format('%s', "),
             columns.join(", ")
         );
-        let places = places.iter().map(|place| vec![Some(place.as_str())]);
-        let values = as_owner::run(session, (&known.owner, "keys"), &sql, places).await?;
+        let ctids = ctids.iter().map(|place| vec![Some(place.as_str())]);
+        let values = as_owner::run(session, (&local.owner, "keys"), &sql, ctids).await?;
         let keys =
             values.chunks(columns.len()).map(|key| key.iter().map(|value| Some(value.as_str())).collect());
         let sql =
             format!("SELECT ''::text WHERE NOT EXISTS (SELECT FROM {other} p WHERE {same} FOR KEY SHARE)");
         let dangling = as_owner::run(session, (other_owner, "dangling"), &sql, keys).await?.len();
         if dangling > 0 {
-            return Err(StepError::unspecified(format!(
-                "{dangling} rows that would be added to table {name} refer to rows of {other} that are not there (foreign key \
-                 {constraint}): a person has to say what becomes of them ({}). Nothing was carried over",
-                crate::switchover::strays::GUIDE
-            )));
+            return Err(StepError::new(
+                Code::RowsNotCopied,
+                format!(
+                    "{} for table {name} would violate foreign key {constraint}",
+                    count(dangling, "row", "rows")
+                ),
+            )
+            .with_detail(format!("The referenced rows do not exist in table {other}. Nothing was copied."))
+            .with_hint(format!("Reconcile the rows manually ({}).", crate::switchover::strays::GUIDE)));
         }
     }
     Ok(())

@@ -1,5 +1,5 @@
 //! Applies messages of pgoutput (version 1, values as text) in memory. The result is the rows that were
-//! added, with their later changes, and the number of changes to rows that existed before. PURE.
+//! inserted, with their later changes, and the number of changes to rows that existed before.
 
 use std::collections::HashMap;
 
@@ -8,11 +8,11 @@ use pgleap_proto::agent::{OfferedRow, OfferedTable, OfferedValue};
 
 /// PostgreSQL's own types have oids below this one (transam.h, `FirstNormalObjectId`). Their equality
 /// operators need no search path.
-const FIRST_OF_USERS: u32 = 16_384;
+const FIRST_NORMAL_OID: u32 = 16_384;
 
 /// A message ended too early.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("a change has another form than expected")]
+#[error("invalid pgoutput message")]
 pub(super) struct Malformed;
 
 impl From<TryGetError> for Malformed {
@@ -35,7 +35,7 @@ pub(super) struct Changes {
 
 #[derive(Debug, Default)]
 struct Table {
-    told: OfferedTable,
+    offered: OfferedTable,
     /// Columns that identify a row; all columns if the table has no key.
     identity: Vec<usize>,
     rows: Vec<Option<OfferedRow>>,
@@ -94,27 +94,27 @@ impl Changes {
         let mut comparable = true;
         for at in 0..message.try_get_u16()? {
             let in_identity = message.try_get_u8()? & 1 == 1;
-            table.told.columns.push(text(message)?);
+            table.offered.columns.push(text(message)?);
             let kind = message.try_get_u32()?;
             message.try_get_u32()?;
             if in_identity {
                 table.identity.push(at.into());
-                comparable &= kind < FIRST_OF_USERS;
+                comparable &= kind < FIRST_NORMAL_OID;
             }
         }
         let keyed = matches!(identity, b'd' | b'i') && !table.identity.is_empty() && comparable;
         if keyed {
-            table.told.key = table.identity.iter().filter_map(|at| u32::try_from(*at).ok()).collect();
+            table.offered.key = table.identity.iter().filter_map(|at| u32::try_from(*at).ok()).collect();
         }
         if table.identity.is_empty() {
-            table.identity = (0..table.told.columns.len()).collect();
+            table.identity = (0..table.offered.columns.len()).collect();
         }
-        (table.told.schema, table.told.name) = (schema, name);
+        (table.offered.schema, table.offered.name) = (schema, name);
         // The server describes a table again after its definition has changed. Rows from before the change
         // keep the old columns.
         let known = self.at.get(&oid).and_then(|at| self.tables.get(*at));
         if known
-            .is_none_or(|known| known.told.columns != table.told.columns || known.identity != table.identity)
+            .is_none_or(|known| known.offered.columns != table.offered.columns || known.identity != table.identity)
         {
             self.at.insert(oid, self.tables.len());
             self.tables.push(table);
@@ -131,14 +131,14 @@ impl Changes {
     /// or deleted, with the number of changes. Both leave out pgleap's own schema.
     pub fn end(self, own_schema: &str) -> (Vec<OfferedTable>, Vec<(OfferedTable, u64)>) {
         let (mut added, mut touched) = (Vec::new(), Vec::new());
-        for table in self.tables.into_iter().filter(|table| table.told.schema != own_schema) {
-            let Table { mut told, rows, touched: count, .. } = table;
+        for table in self.tables.into_iter().filter(|table| table.offered.schema != own_schema) {
+            let Table { mut offered, rows, touched: count, .. } = table;
             if count > 0 {
-                touched.push((told.clone(), count));
+                touched.push((offered.clone(), count));
             }
-            told.rows = rows.into_iter().flatten().collect();
-            if !told.rows.is_empty() {
-                added.push(told);
+            offered.rows = rows.into_iter().flatten().collect();
+            if !offered.rows.is_empty() {
+                added.push(offered);
             }
         }
         (added, touched)
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_that_were_added_have_their_later_changes() {
+    fn inserted_rows_include_their_later_changes() {
         let insert = |id, v| change(b'I', &[tuple(b'N', [Some(id), v])]);
         let messages = [
             relation(b'd'),
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_rows_without_a_key_are_told_one_by_one() {
+    fn equal_rows_without_a_key_are_tracked_separately() {
         let same = [Some("1"), Some("a")];
         let insert = change(b'I', &[tuple(b'N', same)]);
         let delete = change(b'D', &[tuple(b'O', same)]);
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_that_is_cut_off_is_refused_wherever_that_is() {
+    fn truncated_message_is_rejected_at_any_length() {
         let whole = change(b'I', &[tuple(b'N', [Some("1"), Some("a")])]);
         for end in 0..whole.len() {
             let mut changes = Changes::default();

@@ -1,10 +1,10 @@
-//! Clear: deletes the offered rows on the leader that follows, without this deletion being replicated.
-//! Replication then brings the same rows back from the other side.
+//! Clear: deletes the offered rows on the subscriber, without this deletion being replicated. Replication
+//! then delivers the same rows from the publisher.
 
 use pgleap_proto::agent::{OfferedRow, OfferedRowsReply, OfferedTable};
 use pgleap_proto::traffic::CarryReply;
 
-use super::{Known, came_back, name_of, no_offer, offered, open, texts};
+use super::{LocalTable, replicated_back, name_of, no_offer, offered, open, texts};
 use crate::error::{Result, WithContext};
 use crate::pg::as_owner;
 use crate::pg::sql::{Session, ident, literal};
@@ -28,37 +28,35 @@ pub(super) async fn run(view: &View) -> Result<CarryReply> {
 
 async fn clear(view: &View, database: &Database, rows: &OfferedRowsReply) -> Result<()> {
     let session = &database.session;
-    let doing = || {
+    let context = || {
         let (database, node) = (&database.facts.database, &view.node().name);
-        format!(
-            "taking rows out of database \"{database}\" of node {node} that come back from the other side"
-        )
+        format!("could not delete the rows to be copied in database \"{database}\" of node {node}")
     };
     let origin = literal(&origin(view));
-    // The origin marks this deletion, so that pgleap does not take it for a write by somebody else.
+    // The origin marks this deletion, so that pgleap does not count it as a local write.
     let begin = format!(
         "SELECT pg_replication_origin_create({origin}) WHERE NOT EXISTS (SELECT FROM pg_replication_origin WHERE roname = {origin}); \
          SELECT pg_replication_origin_session_setup({origin})"
     );
-    session.batch_execute(&begin).await.with_context(doing)?;
+    session.batch_execute(&begin).await.with_context(context)?;
     // One snapshot for the whole transaction: the mark arrives in the same transaction as the rows.
     let begin = "BEGIN ISOLATION LEVEL REPEATABLE READ; SET LOCAL session_replication_role = replica";
-    session.batch_execute(begin).await.with_context(doing)?;
-    if came_back(view, database).await?.0 <= rows.from {
+    session.batch_execute(begin).await.with_context(context)?;
+    if replicated_back(view, database).await?.0 <= rows.from {
         for table in &rows.tables {
-            let known = Known::find(session, table).await?;
-            let sql = delete(table, &known);
-            let rows = table.rows.iter().map(|row| tell_apart(table, row)).collect::<Result<Vec<_>>>()?;
-            let name = format!("clear_{}", known.oid);
-            as_owner::run(session, (&known.owner, &name), &sql, rows.into_iter()).await?;
+            let local = LocalTable::find(session, table).await?;
+            let sql = delete(table, &local);
+            let rows = table.rows.iter().map(|row| identifying_values(table, row)).collect::<Result<Vec<_>>>()?;
+            let name = format!("clear_{}", local.oid);
+            as_owner::run(session, (&local.owner, &name), &sql, rows.into_iter()).await?;
         }
     }
     let end = "COMMIT; SELECT pg_replication_origin_session_reset()";
-    session.batch_execute(end).await.with_context(doing)
+    session.batch_execute(end).await.with_context(context)
 }
 
 /// The values that identify one row.
-fn tell_apart<'r>(table: &OfferedTable, row: &'r OfferedRow) -> Result<Vec<Option<&'r str>>> {
+fn identifying_values<'r>(table: &OfferedTable, row: &'r OfferedRow) -> Result<Vec<Option<&'r str>>> {
     match table.key.is_empty() {
         true => texts(row.values.iter()),
         false => texts(table.key.iter().filter_map(|at| row.values.get(*at as usize))),
@@ -67,7 +65,7 @@ fn tell_apart<'r>(table: &OfferedTable, row: &'r OfferedRow) -> Result<Vec<Optio
 
 /// Deletes exactly one row, even if several are equal. Without a key it compares the printed values, because
 /// not every type has an equality operator.
-fn delete(table: &OfferedTable, known: &Known) -> String {
+fn delete(table: &OfferedTable, local: &LocalTable) -> String {
     let column = |at: usize| table.columns.get(at).map(|name| ident(name)).unwrap_or_default();
     let conditions: Vec<String> = match table.key.is_empty() {
         true => (0..table.columns.len())
@@ -78,7 +76,7 @@ fn delete(table: &OfferedTable, known: &Known) -> String {
             .collect(),
         false => {
             let equal = |(n, at): (usize, &u32)| {
-                format!("{} = {}", column(*at as usize), known.value(*at as usize, n + 1))
+                format!("{} = {}", column(*at as usize), local.value(*at as usize, n + 1))
             };
             table.key.iter().enumerate().map(equal).collect()
         }
@@ -95,8 +93,8 @@ fn origin(view: &View) -> String {
 
 /// Drops the replication origin. Call this only when the slots are past everything that Clear deleted. Before
 /// PostgreSQL 16, changes of a dropped origin look like changes of any client.
-pub(super) async fn forget_origin(view: &View, session: &Session) -> Result<()> {
+pub(super) async fn drop_origin(view: &View, session: &Session) -> Result<()> {
     let sql = "SELECT pg_replication_origin_drop(roname) FROM pg_replication_origin WHERE roname = $1";
     let dropped = session.query(sql, &[&origin(view)]).await;
-    dropped.map(drop).with_context(|| format!("dropping replication origin {}", origin(view)))
+    dropped.map(drop).with_context(|| format!("could not drop replication origin \"{}\"", origin(view)))
 }

@@ -1,16 +1,16 @@
-//! Carries rows that were added on the leader that follows over to the leader that takes the writes. It
-//! leaves changed and deleted rows to a person.
+//! Copies rows that were inserted on the subscriber to the publisher. Updated and deleted rows have to be
+//! reconciled manually.
 //!
-//! | part | on the leader that | file |
+//! | part | on the | file |
 //! | --- | --- | --- |
-//! | offer | follows | `offer.rs`: reads the rows from the leader's own slots (`changes.rs`), and keeps them for the agent of the other leader |
-//! | try | takes the writes | `add.rs`: adds the rows and rolls back, so that nothing changes if one of them does not fit |
-//! | clear | follows | `clear.rs`: deletes the rows, since replication brings them back |
-//! | write | takes the writes | `add.rs`: adds the rows, together with a mark of how far the slot has been carried over |
+//! | offer | subscriber | `offer.rs`: reads the rows from its own slots (`changes.rs`), and keeps them for the publisher's agent |
+//! | try | publisher | `add.rs`: inserts the rows and rolls back, so that nothing changes if one of them does not fit |
+//! | clear | subscriber | `clear.rs`: deletes the rows, since replication delivers them again |
+//! | write | publisher | `add.rs`: inserts the rows, together with a mark of how far the slot has been copied |
 //!
-//! The slots keep the rows until replication has brought them back, so every part can be repeated. Even
+//! The slots retain the rows until they have been replicated back, so every part can be repeated. Even
 //! coordinators that do not know of each other may repeat one: the mark arrives in the same transaction as
-//! the rows, and no part adds or clears rows before the mark a second time.
+//! the rows, and no part inserts or deletes rows before the mark a second time.
 
 mod add;
 mod changes;
@@ -27,13 +27,13 @@ use pgleap_proto::agent::{OfferedRowsReply, OfferedRowsRequest, OfferedTable, Of
 use pgleap_proto::traffic::{CarryPart, CarryReply, CarryRequest};
 
 use super::sessions::{Database, Sessions};
-use super::view::View;
+use super::view::{View, missing_field};
 use crate::config::AgentConfig;
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::sql::{PRINTED_ALIKE, Session, ident};
 
 /// Time limits of every statement and every lock in this module.
-const LIMITS: &str = "SET statement_timeout = '60s'; SET lock_timeout = '10s'";
+const TIMEOUTS: &str = "SET statement_timeout = '60s'; SET lock_timeout = '10s'";
 
 /// The rows that one operation offers, by database.
 struct Offer {
@@ -55,9 +55,6 @@ fn offered(operation: &str, database: &str) -> Option<(String, Option<Arc<Offere
 }
 
 /// Returns the rows that are offered to this host; an empty reply for a database without such rows.
-///
-/// # Errors
-/// When the operation offers nothing to this host.
 pub(crate) fn read(reader: &str, request: &OfferedRowsRequest) -> Result<OfferedRowsReply> {
     match offered(&request.operation, &request.database) {
         Some((to, rows)) if to == reader => Ok(rows.map(|rows| rows.as_ref().clone()).unwrap_or_default()),
@@ -66,13 +63,11 @@ pub(crate) fn read(reader: &str, request: &OfferedRowsRequest) -> Result<Offered
 }
 
 fn no_offer(operation: &str) -> StepError {
-    StepError::unspecified(format!("operation {operation} offers no rows (any more): begin anew"))
+    StepError::new(Code::RowsNotCopied, format!("operation {operation} has no rows prepared for copying"))
+        .with_hint("Run the command again.")
 }
 
-/// Runs one part.
-///
-/// # Errors
-/// In words for the operator. After an error this part has changed nothing.
+/// Runs one part. After an error, that part has changed nothing.
 pub(crate) async fn run(
     config: &AgentConfig,
     tls: &TlsIdentity,
@@ -85,36 +80,32 @@ pub(crate) async fn run(
         CarryPart::Try => add::run(&view, tls, false).await,
         CarryPart::Clear => clear::run(&view).await,
         CarryPart::Write => add::run(&view, tls, true).await,
-        CarryPart::Unspecified => Err(StepError::new(
-            Code::IncompatibleRequest,
-            "the request names no part: coordinator and agent are of different versions; install the same on both",
-        )),
+        CarryPart::Unspecified => Err(missing_field("part")),
     }
 }
 
 async fn open(view: &View) -> Result<Sessions> {
     let sessions = Sessions::open(view).await?;
     for database in &sessions.0 {
-        for settings in [PRINTED_ALIKE, LIMITS] {
-            database.session.batch_execute(settings).await.with_context(|| "preparing a session")?;
+        for settings in [PRINTED_ALIKE, TIMEOUTS] {
+            database.session.batch_execute(settings).await.with_context(|| "could not prepare a session")?;
         }
     }
     Ok(sessions)
 }
 
-/// Name of the row in the marker table that says up to where rows of a side were carried over.
+/// Name of the row in the marker table that records up to where the rows of a cluster were copied.
 fn carried_row(of: &str) -> String {
     format!("{of}, carried over")
 }
 
-/// Returns the position up to which this side's rows of a database were carried over and have come back by
-/// replication.
-pub(super) async fn came_back(view: &View, database: &Database) -> Result<Lsn> {
+/// Returns the position up to which this cluster's rows of a database were copied and replicated back.
+pub(super) async fn replicated_back(view: &View, database: &Database) -> Result<Lsn> {
     super::slots::marker_position(view, database, &carried_row(view.row())).await
 }
 
 /// A table of an offer, as this server defines it.
-struct Known {
+struct LocalTable {
     oid: u32,
     /// The agent writes rows as the table's owner, so that no function of a user runs as superuser.
     owner: String,
@@ -122,9 +113,9 @@ struct Known {
     types: Vec<String>,
 }
 
-impl Known {
-    async fn find(session: &Session, table: &OfferedTable) -> Result<Known> {
-        let doing = || format!("looking for table {}", name_of(table));
+impl LocalTable {
+    async fn find(session: &Session, table: &OfferedTable) -> Result<LocalTable> {
+        let context = || format!("could not find table {}", name_of(table));
         let sql = "SELECT c.oid, pg_get_userbyid(c.relowner)::text, \
                    ARRAY(SELECT format_type(a.atttypid, a.atttypmod) FROM unnest($3::text[]) WITH ORDINALITY AS told(name, n) \
                      JOIN pg_attribute a ON a.attrelid = c.oid AND a.attname::text = told.name AND a.attnum > 0 ORDER BY n) \
@@ -132,13 +123,13 @@ impl Known {
         let row = session
             .query_opt(sql, &[&table.schema, &table.name, &table.columns])
             .await
-            .with_context(doing)?;
+            .with_context(context)?;
         let types: Vec<String> = row.as_ref().map(|row| row.get(2)).unwrap_or_default();
         match row {
             Some(row) if types.len() == table.columns.len() => {
-                Ok(Known { oid: row.get(0), owner: row.get(1), types })
+                Ok(LocalTable { oid: row.get(0), owner: row.get(1), types })
             }
-            _ => Err(StepError::unspecified(format!("{}: there is none with these columns", doing()))),
+            _ => Err(StepError::new(Code::RowsNotCopied, format!("{} with the expected columns", context()))),
         }
     }
 
@@ -154,7 +145,7 @@ fn texts<'r>(values: impl Iterator<Item = &'r OfferedValue>) -> Result<Vec<Optio
     values
         .map(text)
         .collect::<std::result::Result<_, _>>()
-        .with_context(|| "reading a value that is no UTF-8")
+        .with_context(|| "could not decode a value as UTF-8")
 }
 
 fn name_of(table: &OfferedTable) -> String {

@@ -1,4 +1,4 @@
-//! Offer: reads the rows that were added on the leader that follows from this leader's own slots.
+//! Offer: reads the rows that were inserted on the subscriber from the subscriber's own slots.
 
 use std::collections::HashMap;
 use std::pin::pin;
@@ -6,13 +6,14 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
+use pgleap_common::units::count;
 use pgleap_proto::Lsn;
 use pgleap_proto::agent::{OfferedRowsReply, OfferedTable};
 use pgleap_proto::traffic::{CarryReply, SlotAt, StrayRows};
 use tokio_postgres::types::ToSql;
 
 use super::changes::Changes;
-use super::{OFFERS, Offer, came_back, clear, name_of, open};
+use super::{OFFERS, Offer, replicated_back, clear, name_of, open};
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::sql::{self, Session};
 use crate::switchover::sessions::{Database, Sessions, make_durable};
@@ -20,17 +21,17 @@ use crate::switchover::view::View;
 use crate::switchover::{slots, strays};
 use crate::wait::Wait;
 
-/// The most rows of one database that pgleap carries over at once. More rows need a migration of their own.
-const MOST_ROWS: usize = 10_000;
-/// The most bytes that the changes of these rows may have: an offer travels as one message.
-const MOST_BYTES: usize = 8 << 20;
-/// Longest wait for replication to bring carried rows back.
-const RETURN: Duration = Duration::from_secs(30);
+/// The most rows of one database that pgleap copies at once. More rows need a migration of their own.
+const MAX_ROWS: usize = 10_000;
+/// The most bytes that the changes of these rows may have: an offer is sent as one message.
+const MAX_BYTES: usize = 8 << 20;
+/// Longest wait for copied rows to be replicated back.
+const REPLICATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) async fn run(view: &View, carried: &[SlotAt]) -> Result<CarryReply> {
     let sessions = open(view).await?;
     wait_for_return(view, &sessions, carried).await?;
-    // Moves the slots past rows that have come back, up to the first rows that exist on this side only.
+    // Advances the slots past rows that were replicated back, up to the first rows that exist only here.
     let idle = slots::advance_idle(&view.cluster, view.node(), view.side).await?;
     let mut offer = Offer {
         reader: view.other().node.as_ref().map(|node| node.host.clone()).unwrap_or_default(),
@@ -38,7 +39,7 @@ pub(super) async fn run(view: &View, carried: &[SlotAt]) -> Result<CarryReply> {
     };
     let mut reply = CarryReply::default();
     if idle.strays.is_empty() {
-        clear::forget_origin(view, sessions.any()?).await?;
+        clear::drop_origin(view, sessions.any()?).await?;
     } else {
         let upto = make_durable(sessions.any()?, "carried").await?;
         let has_some =
@@ -46,7 +47,7 @@ pub(super) async fn run(view: &View, carried: &[SlotAt]) -> Result<CarryReply> {
         for database in sessions.0.iter().filter(has_some) {
             let rows = read(view, database, upto).await?;
             if rows.tables.is_empty() {
-                // Somebody deleted the added rows again, so there is nothing to carry over.
+                // The inserted rows were deleted again, so there is nothing to copy.
                 let _held = crate::fence::hold(view.node()).await;
                 slots::advance_one(view, database, upto).await?;
                 continue;
@@ -72,22 +73,22 @@ pub(super) async fn run(view: &View, carried: &[SlotAt]) -> Result<CarryReply> {
 }
 
 async fn wait_for_return(view: &View, sessions: &Sessions, carried: &[SlotAt]) -> Result<()> {
-    let wait = Wait::of(RETURN);
+    let wait = Wait::of(REPLICATION_TIMEOUT);
     for at in carried {
         let database = sessions.0.iter().find(|database| database.facts.database == at.database);
         let Some(database) = database else { continue };
-        while came_back(view, database).await? < Lsn(at.lsn) {
+        while replicated_back(view, database).await? < Lsn(at.lsn) {
             if !wait.again().await {
                 return Err(StepError::timeout(
-                    Code::PauseLimitExceeded,
+                    Code::RowsNotCopied,
                     format!(
-                        "rows that were carried over from database \"{}\" have not come back to node {} within {} s: see what `status` \
-                     says of its replication, then try again",
+                        "rows copied from database \"{}\" were not replicated back to node {} within {} s",
                         at.database,
                         view.node().name,
-                        RETURN.as_secs()
+                        REPLICATION_TIMEOUT.as_secs()
                     ),
-                ));
+                )
+                .with_hint("Check the node's replication with \"pgleap status\", then retry."));
             }
         }
     }
@@ -110,55 +111,65 @@ const CHANGES: &str = "WITH found AS MATERIALIZED (SELECT n, xid, data, get_byte
 
 async fn read(view: &View, database: &Database, upto: Lsn) -> Result<OfferedRowsReply> {
     let (name, session) = (&database.facts.database, &database.session);
-    let doing = || format!("reading what was written in database \"{name}\" of node {}", view.node().name);
+    let context = || format!("could not read the local writes in database \"{name}\" of node {}", view.node().name);
     let copied = session.query_one(COPY, &[&view.own_slot(&database.facts)]).await;
-    let slot: String = copied.with_context(doing)?.get("slot");
-    let from = sql::lsn(&session.query_one(POSITION, &[&slot]).await.with_context(doing)?, "lsn")?;
+    let slot: String = copied.with_context(context)?.get("slot");
+    let from = sql::lsn(&session.query_one(POSITION, &[&slot]).await.with_context(context)?, "lsn")?;
     let (position, options) = (upto.to_string(), strays::options(view));
     let parameters: [&(dyn ToSql + Sync); 3] = [&slot, &position, &options];
-    let messages = session.query_raw(CHANGES, parameters).await.with_context(doing)?;
+    let messages = session.query_raw(CHANGES, parameters).await.with_context(context)?;
     let mut messages = pin!(messages);
     let (mut changes, mut bytes) = (Changes::default(), 0);
-    while let Some(row) = messages.try_next().await.with_context(doing)? {
+    while let Some(row) = messages.try_next().await.with_context(context)? {
         let message: &[u8] = row.get(0);
         bytes += message.len();
-        if bytes > MOST_BYTES {
+        if bytes > MAX_BYTES {
             return Err(too_many(view, name, "8 MiB of changes"));
         }
-        changes.take(message).with_context(doing)?;
+        changes.take(message).with_context(context)?;
     }
     let (tables, touched) = changes.end(&view.cluster.tag);
     if let Some((table, rows)) = touched.first() {
         let table = describe(session, table).await?;
-        return Err(StepError::unspecified(format!(
-            "{rows} rows of table {table} in database \"{name}\" were changed or deleted on node {}, and not only added: a person has to say \
-             what becomes of them ({}). Nothing was carried over",
-            view.node().name,
-            strays::GUIDE
-        ))
+        return Err(StepError::new(
+            Code::RowsNotCopied,
+            format!(
+                "{} of table {table} in database \"{name}\" {} changed or deleted on node {}",
+                count(*rows, "row", "rows"),
+                if *rows == 1 { "was" } else { "were" },
+                view.node().name
+            ),
+        )
+        .with_detail("Only inserted rows can be copied automatically. Nothing was copied.")
+        .with_hint(format!("Reconcile the rows manually ({}).", strays::GUIDE))
         .with_evidence(touched.iter().map(|(table, rows)| {
-            format!("database \"{name}\": {rows} rows of {} that had been there were changed or deleted", name_of(table))
+            let rows = count(*rows, "existing row", "existing rows");
+            format!("database \"{name}\": {rows} of {} changed or deleted", name_of(table))
         })));
     }
-    if tables.iter().map(|table| table.rows.len()).sum::<usize>() > MOST_ROWS {
-        return Err(too_many(view, name, &format!("{MOST_ROWS} rows")));
+    if tables.iter().map(|table| table.rows.len()).sum::<usize>() > MAX_ROWS {
+        return Err(too_many(view, name, &format!("{MAX_ROWS} rows")));
     }
     let drop = "SELECT pg_drop_replication_slot($1::text::name)";
-    session.query_one(drop, &[&slot]).await.with_context(doing)?;
+    session.query_one(drop, &[&slot]).await.with_context(context)?;
     Ok(OfferedRowsReply { from: from.0, upto: upto.0, tables })
 }
 
-/// Returns a table's name as a person reads it.
+/// Returns a table's name, quoted only where necessary.
 async fn describe(session: &Session, table: &OfferedTable) -> Result<String> {
     let row =
         session.query_one("SELECT format('%I.%I', $1::text, $2::text)", &[&table.schema, &table.name]).await;
-    Ok(row.with_context(|| "naming a table")?.get(0))
+    Ok(row.with_context(|| "could not format a table name")?.get(0))
 }
 
-fn too_many(view: &View, database: &str, most: &str) -> StepError {
-    StepError::unspecified(format!(
-        "more than {most} were written in database \"{database}\" of node {} while it followed: carry them over by hand ({})",
-        view.node().name,
-        strays::GUIDE
-    ))
+fn too_many(view: &View, database: &str, limit: &str) -> StepError {
+    StepError::new(
+        Code::RowsNotCopied,
+        format!(
+            "more than {limit} were written in database \"{database}\" of node {} while it was the \
+             subscriber",
+            view.node().name
+        ),
+    )
+    .with_hint(format!("Copy the rows manually ({}).", strays::GUIDE))
 }

@@ -1,15 +1,15 @@
-//! Makes sequences skip numbers that carried rows already use. Otherwise the side that takes the writes would
-//! give them out again.
+//! Advances sequences past the values that copied rows already use. Otherwise the cluster that accepts writes
+//! would return them again.
 
 use pgleap_proto::agent::OfferedTable;
 
 use super::name_of;
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::sql::Session;
 
-/// The most numbers to draw from one sequence. If a row's number is further away, the operator has to set the
+/// The most values to skip in one sequence. If a row's value is further away, the operator has to set the
 /// sequence.
-const MOST: i128 = 1_000_000;
+const MAX_SKIPPED_VALUES: i128 = 1_000_000;
 
 /// Sequences that fill columns of a table, or of a partitioned table that it belongs to.
 const SEQUENCES: &str = "WITH relations AS (SELECT $1::oid AS oid UNION SELECT relid::oid FROM pg_partition_ancestors($1::oid)) \
@@ -24,34 +24,36 @@ const SEQUENCES: &str = "WITH relations AS (SELECT $1::oid AS oid UNION SELECT r
      JOIN pg_sequence q ON q.seqrelid = s.oid \
      WHERE NOT q.seqcycle";
 
-/// Draws all numbers up to those of the rows. After `setval`, a session that draws at the same time could get
-/// a number twice; after `nextval` it cannot.
-pub(super) async fn pass(session: &Session, table: &OfferedTable, relation: u32, draw: bool) -> Result<()> {
-    let doing = || format!("passing over the numbers in rows of table {}", name_of(table));
-    for row in session.query(SEQUENCES, &[&relation]).await.with_context(doing)? {
+/// Calls `nextval` up to the values of the rows. With `setval`, a concurrent session could get a value twice;
+/// with `nextval` it cannot.
+pub(super) async fn advance(session: &Session, table: &OfferedTable, relation: u32, apply: bool) -> Result<()> {
+    let context = || format!("could not advance the sequences of table {}", name_of(table));
+    for row in session.query(SEQUENCES, &[&relation]).await.with_context(context)? {
         let (column, sequence, name): (&str, u32, &str) = (row.get(0), row.get(1), row.get(2));
         let (increment, last): (i64, i64) = (row.get(3), row.get(4));
         let Some(at) = table.columns.iter().position(|known| known == column) else { continue };
         let number = |text: &Vec<u8>| std::str::from_utf8(text).ok()?.parse::<i64>().ok();
         let values = table.rows.iter().filter_map(|row| number(row.values.get(at)?.text.as_ref()?));
         let missing = values.map(|value| missing(last, increment, value)).max().unwrap_or_default();
-        if missing > MOST {
-            return Err(StepError::unspecified(format!(
-                "sequence {name} stands at {last}, and a row that would be added has a number that it gives out {missing} steps later: set it \
-                 beyond (setval), or change the row, then try again"
-            )));
+        if missing > MAX_SKIPPED_VALUES {
+            return Err(StepError::new(
+                Code::RowsNotCopied,
+                format!("sequence {name} is too far behind a row that would be copied"),
+            )
+            .with_detail(format!("The sequence is at {last}, and the row's value is {missing} steps ahead."))
+            .with_hint("Set the sequence past that value with setval(), or change the row. Then retry."));
         }
-        if draw && missing > 0 {
+        if apply && missing > 0 {
             let missing = i64::try_from(missing).unwrap_or_default();
             let sql = "SELECT count(nextval($1::oid::regclass)) FROM generate_series(1, $2::bigint)";
-            session.query_one(sql, &[&sequence, &missing]).await.with_context(doing)?;
+            session.query_one(sql, &[&sequence, &missing]).await.with_context(context)?;
         }
     }
     Ok(())
 }
 
-/// Returns how many numbers have to be drawn so that the sequence does not give out a value again. Zero or
-/// less if the sequence is past the value already.
+/// Returns how many values have to be skipped so that the sequence does not return `value`. Zero if the
+/// sequence is past it already.
 fn missing(last: i64, increment: i64, value: i64) -> i128 {
     let (last, increment, value) = (i128::from(last), i128::from(increment), i128::from(value));
     let (distance, step) = if increment < 0 { (last - value, -increment) } else { (value - last, increment) };
@@ -63,8 +65,8 @@ mod tests {
     use super::missing;
 
     #[test]
-    fn as_many_are_drawn_as_lie_between() {
-        for (last, increment, value, drawn) in [
+    fn counts_the_steps_up_to_a_value() {
+        for (last, increment, value, steps) in [
             (10, 1, 10, 0),
             (10, 1, 13, 3),
             (10, 1, 5, 0),
@@ -73,7 +75,7 @@ mod tests {
             (-3, -2, 4, 0),
             (i64::MIN, 1, i64::MAX, (1i128 << 64) - 1),
         ] {
-            assert_eq!(missing(last, increment, value), drawn, "{last} {increment} {value}");
+            assert_eq!(missing(last, increment, value), steps, "{last} {increment} {value}");
         }
     }
 }
