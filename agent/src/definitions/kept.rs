@@ -1,6 +1,6 @@
-//! Keeps the definitions of an earlier time, as files in the agent's state directory:
-//! `definitions/OPERATION/STATE.json`. They tell a change from a definition that another major only prints
-//! differently, and the changes of one side from those of the other. An operation goes on without them.
+//! Stores schema snapshots as files in the agent's state directory: `definitions/OPERATION/STATE.json`. They
+//! distinguish a change from a definition that another major only prints differently, and the changes of one
+//! cluster from those of the other. An operation continues without them.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -17,18 +17,18 @@ use crate::error::{Result, StepError, WithContext};
 use crate::pg::sql;
 use crate::state::records::{self, Record};
 
-/// The definitions of one time.
+/// One schema snapshot.
 #[derive(Debug, Serialize, Deserialize)]
-struct Kept(Vec<(Object, Vec<Part>)>);
+struct SchemaSnapshot(Vec<(Object, Vec<Part>)>);
 
-impl Record for Kept {
+impl Record for SchemaSnapshot {
     const DIRECTORY: &'static str = "definitions";
 }
 
-/// Two tries of a switchover may keep the same record at the same time.
-static KEEPING: Mutex<()> = Mutex::const_new(());
+/// Two switchover attempts may save the same record at the same time.
+static SAVING: Mutex<()> = Mutex::const_new(());
 
-/// The name of a record. Both leaders may be on one host, and each takes over at its own time.
+/// The name of a record. Both primaries may be on one host, and each takes over at its own time.
 fn name(state: State, node: &Node) -> String {
     match state {
         State::OldAtConversion => "old-at-conversion".to_owned(),
@@ -37,54 +37,57 @@ fn name(state: State, node: &Node) -> String {
     }
 }
 
-/// Keeps the present definitions for a step, and replaces what was kept for this state. The step goes on if
-/// that fails: `pgleap diff` then cannot say which side changed what.
+/// Saves a schema snapshot for a step, and replaces the earlier one for this state. The step continues if
+/// that fails: `pgleap diff` then cannot show in which cluster a change was made.
 pub async fn keep(cx: &Context, node: &Node, state: State) {
-    if let Err(error) = keep_now(&cx.config.state_dir, &cx.operation, node, state).await {
-        let told =
-            format!("definitions are not kept, so `pgleap diff` will not know who changed what: {error}");
-        cx.report.log("pgleap", told);
+    if let Err(error) = save_snapshot(&cx.config.state_dir, &cx.operation, node, state).await {
+        let message = format!(
+            "could not save a schema snapshot, so \"pgleap diff\" cannot show in which cluster a change was \
+             made: {error}"
+        );
+        cx.report.log("pgleap", message);
     }
 }
 
-/// Keeps the definitions of a node that is about to take the writes. Later changes are the application's.
-/// Returns at once. The task ends when they are kept, or cannot be; the switchover goes on in both cases.
+/// Saves a schema snapshot of a node that is about to accept writes. Later changes are the application's.
+/// Returns immediately. The switchover continues whether the task succeeds or not.
 pub fn keep_takeover(state_dir: &Path, operation: &str, node: &Node) -> JoinHandle<()> {
     let (state_dir, operation, node) = (state_dir.to_owned(), operation.to_owned(), node.clone());
     tokio::spawn(async move {
-        if let Err(error) = keep_now(&state_dir, &operation, &node, State::AtTakeover).await {
-            tracing::warn!(operation, node = node.name, %error, "definitions before a switchover are not kept");
+        if let Err(error) = save_snapshot(&state_dir, &operation, &node, State::AtTakeover).await {
+            tracing::warn!(operation, node = node.name, %error, "could not save a schema snapshot before the switchover");
         }
     })
 }
 
-async fn keep_now(state_dir: &Path, operation: &str, node: &Node, state: State) -> Result<()> {
-    let _keeping = KEEPING.lock().await;
+async fn save_snapshot(state_dir: &Path, operation: &str, node: &Node, state: State) -> Result<()> {
+    let _saving = SAVING.lock().await;
     // An older record would be wrong from now on.
     remove(state_dir, operation, state, node)?;
     let sql = "SELECT datname::text FROM pg_database WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2";
-    let rows = sql::connect_any(node).await?.query(sql, &[]).await.with_context(|| "listing databases")?;
+    let rows = sql::connect_any(node).await?.query(sql, &[]).await.with_context(|| "could not list the databases")?;
     let databases: Vec<String> = rows.iter().map(|row| row.get(0)).collect();
     let found = super::read(node, &databases, "").await?;
     let (state_dir, operation, name) = (state_dir.to_owned(), operation.to_owned(), name(state, node));
     off_runtime(move || {
-        records::save_compact(&state_dir, &operation, &name, &Kept(found.into_iter().collect()))
+        records::save_compact(&state_dir, &operation, &name, &SchemaSnapshot(found.into_iter().collect()))
     })
     .await
 }
 
-/// Files of large databases have tens of megabytes, so they are written and read beside the runtime's threads.
+/// Files of large databases have tens of megabytes, so they are written and read beside the runtime's
+/// threads.
 async fn off_runtime<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
     let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(|error| StepError::unspecified(format!("the agent shuts down: {error}")))?
+    done.map_err(|error| StepError::unspecified(format!("the agent is shutting down: {error}")))?
 }
 
-/// Whether definitions are kept for this state.
+/// Whether a snapshot exists for this state.
 pub(crate) fn is_kept(state_dir: &Path, operation: &str, state: State, node: &Node) -> bool {
-    records::path::<Kept>(state_dir, operation, &name(state, node)).is_ok_and(|path| path.exists())
+    records::path::<SchemaSnapshot>(state_dir, operation, &name(state, node)).is_ok_and(|path| path.exists())
 }
 
-/// The definitions of this state; `None` if the agent kept none.
+/// The snapshot of this state; `None` if the agent saved none.
 pub(super) async fn load(
     state_dir: &Path,
     operation: &str,
@@ -92,22 +95,16 @@ pub(super) async fn load(
     node: &Node,
 ) -> Result<Option<Definitions>> {
     let (state_dir, operation, name) = (state_dir.to_owned(), operation.to_owned(), name(state, node));
-    let kept: Option<Kept> = off_runtime(move || records::load(&state_dir, &operation, &name)).await?;
-    Ok(kept.map(|Kept(all)| BTreeMap::from_iter(all)))
+    let kept: Option<SchemaSnapshot> = off_runtime(move || records::load(&state_dir, &operation, &name)).await?;
+    Ok(kept.map(|SchemaSnapshot(all)| BTreeMap::from_iter(all)))
 }
 
-/// Removes what was kept for one state.
-///
-/// # Errors
-/// When the record cannot be removed.
+/// Removes the snapshot of one state.
 pub fn remove(state_dir: &Path, operation: &str, state: State, node: &Node) -> Result<()> {
-    records::remove::<Kept>(state_dir, operation, &name(state, node))
+    records::remove::<SchemaSnapshot>(state_dir, operation, &name(state, node))
 }
 
-/// Removes everything that was kept for an operation that is over.
-///
-/// # Errors
-/// When a record cannot be removed.
+/// Removes all snapshots of an operation that has ended.
 pub fn forget(state_dir: &Path, operation: &str) -> Result<()> {
-    records::forget::<Kept>(state_dir, operation)
+    records::forget::<SchemaSnapshot>(state_dir, operation)
 }

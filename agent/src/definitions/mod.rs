@@ -1,8 +1,8 @@
-//! Reads the definitions of everything that users made in a node's databases: tables, functions, roles, and
-//! so on. `pgleap diff` compares them between the two sides. A few queries of the catalogs read all objects
-//! at once. None of them runs a function that a user wrote.
+//! Reads the definitions of everything that users created in a node's databases: tables, functions, roles,
+//! and so on. `pgleap diff` compares them between the two clusters. A few queries of the catalogs read all
+//! objects at once. None of them runs a function that a user wrote.
 //!
-//! Left out is what pgleap itself makes: schemas, roles, publications and event triggers whose names begin
+//! Left out is what pgleap itself creates: schemas, roles, publications and event triggers whose names start
 //! with `pgleap_`, replica identities that it replaced, and the settings by which it closes databases. What
 //! belongs to an extension is left out, too: the extension's version stands for it.
 
@@ -33,7 +33,7 @@ use queries::{IN_DATABASE, OF_SERVER, PASSWORDS, Query, SCOPE};
 pub use recent::Recent;
 
 /// Settings of the reading session. Reading a view's text locks the view's tables for a moment, so a table
-/// that somebody alters must not hold the session up, and others behind it.
+/// that is being altered must not block the session, and others behind it.
 const SETTINGS: &str = "SET quote_all_identifiers = off; SET lock_timeout = '3s'; \
     SET work_mem = '64MB'; SET statement_timeout = '120s'; SET default_transaction_isolation = 'repeatable read'";
 
@@ -80,9 +80,6 @@ pub type Definitions = BTreeMap<Object, Vec<Part>>;
 
 /// Reads the definitions in these databases, and those of roles and databases. Reads passwords only if there
 /// is a salt, and then only their digests.
-///
-/// # Errors
-/// When the server does not answer, or somebody holds a lock for long.
 pub async fn read(node: &Node, databases: &[String], salt: &str) -> Result<Definitions> {
     let session = connect(node, None).await?;
     let mut all = Definitions::new();
@@ -104,7 +101,7 @@ async fn connect(node: &Node, database: Option<&str>) -> Result<Session> {
         None => sql::connect_any(node).await?,
     };
     let begin = format!("{PRINTED_ALIKE}; {SETTINGS}; BEGIN READ ONLY");
-    session.batch_execute(&begin).await.with_context(|| "beginning to read definitions")?;
+    session.batch_execute(&begin).await.with_context(|| "could not start a transaction to read the schema")?;
     Ok(session)
 }
 
@@ -119,8 +116,8 @@ async fn read_all(
         let sql = format!("{SCOPE} {}", query.sql);
         let rows = session.query(&sql, parameters).await;
         let rows = rows.with_context(|| {
-            let place = if database.is_empty() { "the server" } else { database };
-            format!("reading definitions ({}) of {place}", query.what)
+            let place = if database.is_empty() { "the server".to_owned() } else { format!("database \"{database}\"") };
+            format!("could not read the schema ({}) of {place}", query.what)
         })?;
         for row in &rows {
             add(row, database, query, all);
@@ -161,10 +158,8 @@ fn shown(name: &str) -> String {
     if is_plain || is_operator { name.to_owned() } else { ident(name) }
 }
 
-/// Answers a coordinator. The definitions come in several replies, each far below the limit of a message.
-///
-/// # Errors
-/// When the server or a record cannot be read.
+/// Serves a coordinator's request. The definitions come in several replies, each far below the message size
+/// limit.
 pub async fn answer(
     state_dir: &Path,
     recent: &Arc<Recent>,
@@ -173,13 +168,13 @@ pub async fn answer(
     let state = request.state();
     let node = required(&request.node, "node")?;
     let all = if state == State::Now {
-        let question = (node.name.clone(), request.salt.clone());
-        match recent.take(&question).filter(|_| !request.objects.is_empty()) {
+        let key = (node.name.clone(), request.salt.clone());
+        match recent.take(&key).filter(|_| !request.objects.is_empty()) {
             Some(known) => known,
             None => {
                 let found = read(node, &request.databases, &request.salt).await?;
                 if request.objects.is_empty() && !request.salt.is_empty() {
-                    recent.put(question, found.clone());
+                    recent.put(key, found.clone());
                 }
                 found
             }

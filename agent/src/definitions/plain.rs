@@ -1,4 +1,4 @@
-//! PURE: makes texts equal that PostgreSQL prints differently for the same definition.
+//! Makes texts equal that PostgreSQL prints differently for the same definition.
 //!
 //! | cause | one form | the other form |
 //! | --- | --- | --- |
@@ -8,7 +8,8 @@
 //! | a restore moves the cast of an array to its elements | `(ARRAY[a, b])::text[]` | `ARRAY[(a)::text, (b)::text]` |
 //! | a restore flattens `AND` and `OR` | `((a AND b) AND c)` | `(a AND b AND c)` |
 //!
-//! What this module removes still counts when a definition is compared with an earlier one on the same server.
+//! What this module removes still counts when a definition is compared with an earlier one on the same
+//! server.
 
 use std::collections::HashSet;
 
@@ -86,8 +87,8 @@ pub(super) fn normal(aspect: &str, text: &str) -> String {
     kept.map(|(_, token)| token.text.as_str()).collect::<Vec<_>>().join(" ")
 }
 
-/// The text without qualifiers, quotes around names, blanks and parentheses. Older agents know only this form,
-/// so it must not change.
+/// The text without qualifiers, quotes around names, blanks and parentheses. Older agents know only this
+/// form, so it must not change.
 pub(super) fn plain(aspect: &str, text: &str) -> String {
     if aspect == super::queries::GRANTS {
         let privileges = text.split(", ").filter(|privilege| !privilege.starts_with("MAINTAIN"));

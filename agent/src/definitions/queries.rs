@@ -10,7 +10,7 @@ pub(super) struct Query {
     pub what: &'static str,
     /// The names of the columns from the seventh on.
     pub aspects: &'static [&'static str],
-    /// Goes on after [`SCOPE`].
+    /// Continues [`SCOPE`].
     pub sql: &'static str,
 }
 
@@ -43,8 +43,8 @@ pub(super) const IN_DATABASE: [Query; 27] = [
         sql: "SELECT 'schema', '', n.nspname, '', '', '', 'OWNER TO ' || pg_get_userbyid(n.nspowner),
   'COMMENT ' || quote_literal(obj_description(n.oid, 'pg_namespace')) FROM n",
     },
-    // The replica identity is the table's own, also while pgleap has replaced it. It notes that as the comment
-    // of the table's row type.
+    // The replica identity is the table's own, also while pgleap has replaced it. It notes that as the
+    // comment of the table's row type.
     Query {
         what: "tables and views",
         aspects: &[
@@ -259,7 +259,7 @@ GROUP BY 3, 4, 6 ORDER BY 6",
         sql: "SELECT 'statistics', n.nspname, s.stxname::text, '', '', '', pg_get_statisticsobjdef(s.oid)
 FROM pg_statistic_ext s JOIN n ON n.oid = s.stxnamespace",
     },
-    // Those with an exclamation mark let changes of definitions travel with the data.
+    // Those with an exclamation mark implement DDL replication.
     Query {
         what: "event triggers",
         aspects: &["definition", "enabled"],
@@ -348,8 +348,9 @@ pub(super) const OF_SERVER: [Query; 5] = [
   'COMMENT ' || quote_literal(shobj_description(o.oid, 'pg_authid'))
 FROM pg_roles o WHERE o.rolname !~ '^(pg_|pgleap_)'",
     },
-    // From 16 on a role may be a member several times, by several grantors, and each membership has the options
-    // INHERIT and SET. They are listed only where their effect differs from that of a membership in 15.
+    // From 16 on a role may be a member several times, by several grantors, and each membership has the
+    // options INHERIT and SET. They are listed only where their effect differs from that of a membership in
+    // 15.
     Query {
         what: "memberships",
         aspects: &["membership", "inherit", "set"],
@@ -375,7 +376,7 @@ FROM pg_database d WHERE NOT d.datistemplate AND d.datconnlimit <> -2",
 FROM pg_database d CROSS JOIN LATERAL aclexplode(coalesce(d.datacl, acldefault('d', d.datdba))) a
 WHERE a.grantee <> d.datdba AND NOT d.datistemplate AND d.datconnlimit <> -2 GROUP BY 3, 6 ORDER BY 6",
     },
-    // pgleap closes the databases of a side that follows. It keeps the owner's value as `pgleap.found`.
+    // pgleap closes the databases of the subscriber. It saves the owner's value as `pgleap.found`.
     Query {
         what: "settings of roles and databases",
         aspects: &["setting"],
@@ -392,7 +393,7 @@ ORDER BY 6",
 ];
 
 /// Digests of what the server stores instead of passwords. The salt keeps them from being compared with
-/// anything but the answer of the other side to the same question.
+/// anything but the other cluster's reply to the same request.
 pub(super) const PASSWORDS: [Query; 1] = [Query {
     what: "passwords",
     aspects: &["password"],

@@ -1,5 +1,5 @@
-//! Remembers for a moment what was read. A coordinator asks twice, first for digests and then for the objects
-//! that differ. Its second question is answered from the same reading.
+//! Caches a schema briefly. A coordinator sends two requests, first for digests and then for the objects that
+//! differ. The second is served from the same data.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -7,26 +7,26 @@ use std::time::Duration;
 
 use super::Definitions;
 
-/// How long a reading waits for the second question, which does not come if nothing differs.
-const KEEP: Duration = Duration::from_secs(30);
+/// How long an entry waits for the second request, which does not come if nothing differs.
+const CACHE_TTL: Duration = Duration::from_secs(30);
 
-/// Readings by node and salt. Each comparison has its own salt.
+/// Schemas by node and salt. Each comparison has its own salt.
 #[derive(Debug, Default)]
 pub struct Recent(Mutex<HashMap<(String, String), Definitions>>);
 
 impl Recent {
-    /// Removes a reading and returns it.
-    pub(super) fn take(&self, question: &(String, String)) -> Option<Definitions> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(question)
+    /// Removes an entry and returns it.
+    pub(super) fn take(&self, key: &(String, String)) -> Option<Definitions> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(key)
     }
 
-    /// Keeps a reading until it is taken, or for [`KEEP`].
-    pub(super) fn put(self: &Arc<Self>, question: (String, String), found: Definitions) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(question.clone(), found);
+    /// Caches an entry until it is taken, or for [`CACHE_TTL`].
+    pub(super) fn put(self: &Arc<Self>, key: (String, String), found: Definitions) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(key.clone(), found);
         let recent = Arc::downgrade(self);
         tokio::spawn(async move {
-            tokio::time::sleep(KEEP).await;
-            drop(recent.upgrade().and_then(|recent| recent.take(&question)));
+            tokio::time::sleep(CACHE_TTL).await;
+            drop(recent.upgrade().and_then(|recent| recent.take(&key)));
         });
     }
 }

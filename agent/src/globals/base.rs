@@ -13,7 +13,8 @@ use super::state::{Key, State, Value};
 use crate::error::Result;
 use crate::state::records::{self, Record};
 
-/// A primary's own state from before it became the publisher. Differences that existed then are not replicated.
+/// A primary's own state from before it became the publisher. Differences that existed then are not
+/// replicated.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Initial {
     pub id: String,
@@ -52,7 +53,7 @@ impl Record for Progress {
 }
 
 impl Progress {
-    /// PURE: chooses the base of a merge. `initial` is the publisher's record if its id is not the known one.
+    /// Chooses the base of a merge. `initial` is the publisher's record if its id is not the known one.
     /// `logins` are the roles that may have been changed on purpose before a base was recorded.
     pub fn resume(
         known: Option<Progress>,
@@ -86,9 +87,6 @@ impl Progress {
 }
 
 /// Records the present state of a primary as the one from which its subscriber starts.
-///
-/// # Errors
-/// When the server does not answer, or the record cannot be written.
 pub async fn record_initial_state(state_dir: &Path, operation: &str, node: &Node) -> Result<()> {
     save_initial(state_dir, operation, node, read::snapshot_of(node).await?.state)
 }

@@ -28,7 +28,7 @@ async fn call(home: &Session, schema: &str, function: &str, side: &str) -> Resul
     match home.batch_execute(&format!("SELECT {}.{function}({})", ident(schema), literal(side))).await {
         // The table was dropped in between.
         Err(_) if Mode::of(home, schema).await? != Mode::Table => Ok(()),
-        result => result.with_context(|| "recording changes of roles"),
+        result => result.with_context(|| "could not record the changes of roles"),
     }
 }
 
@@ -53,11 +53,11 @@ impl AlterSystem {
             ident(schema)
         );
         let rows =
-            home.prepare(&sql).await.with_context(|| "preparing to look for changes by ALTER SYSTEM")?;
+            home.prepare(&sql).await.with_context(|| "could not prepare to list the ALTER SYSTEM changes")?;
         Ok(AlterSystem { rows, major: node.major, schema: schema.to_owned(), side })
     }
 
-    /// On a subscriber, which notes each outcome in the row.
+    /// On a subscriber, which records each outcome in the row.
     pub async fn while_subscribed(&self, home: &Session) -> Result<()> {
         for (id, change) in self.pending(home, true).await? {
             let outcome = match altered_settings::apply(home, &change, self.major).await? {
@@ -69,7 +69,7 @@ impl AlterSystem {
             let sql = format!("UPDATE {}.ddl SET outcome = $1 WHERE id::text = $2", ident(&self.schema));
             home.execute(&sql, &[&outcome, &id])
                 .await
-                .with_context(|| "noting the outcome of ALTER SYSTEM")?;
+                .with_context(|| "could not record the outcome of ALTER SYSTEM")?;
         }
         Ok(())
     }
@@ -82,7 +82,8 @@ impl AlterSystem {
                 continue;
             }
             if altered_settings::apply(home, &change, self.major).await? == Outcome::Altered {
-                // Before the reload: whoever sees the new value and changes it changes a value that is recorded.
+                // Before the reload: whoever sees the new value and changes it changes a value that is
+                // recorded.
                 share(home, &self.schema, self.side).await?;
                 altered_settings::reload(home).await?;
             }
@@ -93,7 +94,7 @@ impl AlterSystem {
 
     async fn pending(&self, home: &Session, all: bool) -> Result<Vec<(String, Change)>> {
         let rows =
-            home.query(&self.rows, &[&all]).await.with_context(|| "looking for changes by ALTER SYSTEM")?;
+            home.query(&self.rows, &[&all]).await.with_context(|| "could not list the ALTER SYSTEM changes")?;
         Ok(rows
             .iter()
             .map(|row| (row.get(0), Change { name: row.get(1), was: row.get(2), now: row.get(3) }))

@@ -11,13 +11,13 @@ use pgleap_proto::node::Node;
 use pgleap_proto::side::Side;
 use pgleap_proto::traffic::Cluster;
 use tonic::transport::Channel;
-use tonic::{Code, Response, Status};
+use tonic::{Response, Status};
 
-use crate::error::{Result, StepError, WithContext, required};
+use crate::error::{Code, Result, StepError, WithContext, required};
 use crate::peer_client;
 
-/// Longest wait for an answer. The subscriber's node is locked meanwhile.
-const ANSWER: Duration = Duration::from_secs(5);
+/// Longest wait for a reply. The subscriber's node is locked meanwhile.
+const RPC_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub struct Link {
     peer: PeerClient<Channel>,
@@ -42,14 +42,14 @@ impl Link {
 
     pub async fn globals(&self, known_digest: &str, known_initial_id: &str) -> Result<GlobalsReply> {
         let mut peer = self.peer.clone();
-        self.call("reading roles and settings", peer.globals(self.request(known_digest, known_initial_id)))
+        self.call("could not read roles and settings", peer.globals(self.request(known_digest, known_initial_id)))
             .await
     }
 
     pub async fn user_mappings(&self, database: &str) -> Result<Vec<UserMapping>> {
         let request =
             UserMappingsRequest { node: Some(self.publisher.clone()), database: database.to_owned() };
-        Ok(self.call("reading user mappings", self.peer.clone().user_mappings(request)).await?.mappings)
+        Ok(self.call("could not read user mappings", self.peer.clone().user_mappings(request)).await?.mappings)
     }
 
     /// The publisher's WAL position, and the position that all slots of the subscriber have confirmed.
@@ -59,7 +59,7 @@ impl Link {
             slots: self.slots.clone(),
             nudge: false,
         };
-        let reply = self.call("reading slot positions", self.peer.clone().slot_positions(request)).await?;
+        let reply = self.call("could not read the slot positions", self.peer.clone().slot_positions(request)).await?;
         Ok((reply.current_lsn, reply.slots.iter().map(|slot| slot.confirmed_lsn).min().unwrap_or(0)))
     }
 
@@ -74,31 +74,30 @@ impl Link {
 
     async fn call<T>(
         &self,
-        doing: &str,
+        context: &str,
         call: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<T> {
         let host = &self.publisher.host;
-        match tokio::time::timeout(ANSWER, call).await.with_context(|| format!("{doing} on host {host}"))? {
+        match tokio::time::timeout(RPC_TIMEOUT, call).await.with_context(|| format!("{context} on host {host}"))? {
             Ok(reply) => Ok(reply.into_inner()),
-            Err(status) if status.code() == Code::Unimplemented => Err(StepError::unspecified(format!(
-                "{doing} on host {host}: its agent is too old for this operation; replace the agent on host {host}"
-            ))),
-            Err(status) => Err(peer_client::refused(host, doing, &status)),
+            Err(status) if status.code() == tonic::Code::Unimplemented => Err(StepError::new(
+                Code::AgentTooOld,
+                format!("{context} on host {host}: its agent is too old for this operation"),
+            )
+            .with_hint(format!("Update the agent on host {host}."))),
+            Err(status) => Err(peer_client::refused(host, context, &status)),
         }
     }
 }
 
 /// Whether the agent of the other primary can replicate global objects. `side` is the caller's own.
-///
-/// # Errors
-/// When that agent cannot be reached, or refuses for another reason than its version.
 pub async fn peer_is_current(cluster: &Cluster, side: Side, tls: &TlsIdentity) -> Result<bool> {
     let link = Link::connect(cluster, side, tls).await?;
     let call = async {
         match link.peer.clone().globals(link.request("", "")).await {
-            Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(false)),
-            answer => answer.map(|reply| reply.map(|_| true)),
+            Err(status) if status.code() == tonic::Code::Unimplemented => Ok(Response::new(false)),
+            result => result.map(|reply| reply.map(|_| true)),
         }
     };
-    link.call("reading roles and settings", call).await
+    link.call("could not read roles and settings", call).await
 }

@@ -1,4 +1,4 @@
-//! PURE: the three-way merge. The base is the publisher's state as far as it has been merged. A key whose value
+//! The three-way merge. The base is the publisher's state as far as it has been merged. A key whose value
 //! on the publisher differs from the base has changed, and the subscriber takes the new value if it still has
 //! that of the base. A change that is not applied stays out of the base, so the next merge finds it again.
 
@@ -56,7 +56,8 @@ pub fn merge(
             Key::Property(..) | Key::Setting { .. } | Key::DatabaseLimit(_) if ours.get(&key) != was => {
                 Action::Keep
             }
-            // Grants and owners always follow a change, so that no role keeps what the publisher took from it.
+            // Grants and owners always follow a change, so that no role keeps what the publisher took from
+            // it.
             _ => Action::Run(statements::change(&key, base, publisher, own).join("; ")),
         };
         actions.push((key, action));

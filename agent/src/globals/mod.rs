@@ -5,9 +5,9 @@
 //! | file | job |
 //! | --- | --- |
 //! | `state.rs`, `read.rs`, `read.sql` | the typed state of a server, and reading it from the catalogs |
-//! | `merge.rs`, `renames.rs`, `versions.rs`, `statements.rs` | PURE: what the subscriber has to run |
+//! | `merge.rs`, `renames.rs`, `versions.rs`, `statements.rs` | what the subscriber has to run; no I/O |
 //! | `base.rs` | the records from which a merge starts |
-//! | `publisher.rs`, `link.rs`, `subscriber.rs` | answering a pull; pulling; applying the merge |
+//! | `publisher.rs`, `link.rs`, `subscriber.rs` | serving a pull; pulling; applying the merge |
 //! | `problem.rs` | changes that were not applied, as `status` shows them |
 //! | `user_mappings.rs` | options of user mappings, which may contain passwords |
 //! | `legacy.rs` | operations that still replicate through the table `shared` |
@@ -36,7 +36,7 @@ pub use subscriber::{Report, Subscriber};
 use crate::error::{Result, WithContext};
 use crate::pg::sql::{Session, ident};
 
-/// The database whose schema decides the [`Mode`]. Both sides choose the same one.
+/// The database whose schema decides the [`Mode`]. Both clusters choose the same one.
 pub(crate) fn home<'d>(mut databases: impl Iterator<Item = &'d str>) -> Option<&'d str> {
     // A session with template1 would make CREATE DATABASE fail.
     databases.find(|database| *database != "template1")
@@ -45,7 +45,7 @@ pub(crate) fn home<'d>(mut databases: impl Iterator<Item = &'d str>) -> Option<&
 /// How an operation replicates global objects. It can change from `Table` to `Agents` at any time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mode {
-    /// Not at all: the release that began the operation did not replicate DDL.
+    /// Not at all: the release that started the operation did not replicate DDL.
     Off,
     /// Through the table `shared`: see [`legacy`].
     Table,
@@ -59,7 +59,7 @@ impl Mode {
         let [shared, ddl] = ["shared", "ddl"].map(|table| format!("{}.{table}", ident(schema)));
         let sql = "SELECT to_regclass($1) IS NOT NULL, to_regclass($2) IS NOT NULL";
         let row =
-            home.fetch_one(sql, &[&shared, &ddl]).await.with_context(|| format!("looking for {ddl}"))?;
+            home.fetch_one(sql, &[&shared, &ddl]).await.with_context(|| format!("could not look up table {ddl}"))?;
         Ok(match (row.get(0), row.get(1)) {
             (true, _) => Mode::Table,
             (false, true) => Mode::Agents,

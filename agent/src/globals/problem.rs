@@ -1,4 +1,4 @@
-//! PURE: describes a change of the publisher that the subscriber does not have.
+//! Describes a change of the publisher that the subscriber does not have.
 
 use pgleap_proto::traffic::LeftDdl;
 
@@ -7,7 +7,7 @@ use super::statements::granted;
 use crate::pg::sql::ident;
 use crate::reporting::redact::redacted;
 
-/// A change that was not applied. Each merge finds its problems anew.
+/// A change that was not applied. Each merge finds its problems again.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
     /// The command, such as `ALTER ROLE`.

@@ -11,7 +11,7 @@ use crate::upgrade::altered_settings::translated;
 use crate::validate::sessions::lease_any;
 
 /// Keeps the text of statements, which may contain secrets, out of the server log and the statistics views.
-/// A statement waits only briefly for a lock or a standby, because it is tried again.
+/// A statement waits only briefly for a lock or a standby, because it is retried.
 const FOR_CHANGES: &str = "SET log_statement = none; SET log_min_error_statement = panic; \
     SET log_min_duration_statement = -1; SET log_min_duration_sample = -1; SET log_transaction_sample_rate = 0; \
     SET track_activities = off; SET pg_stat_statements.track = 'none'; SET pgaudit.log = 'none'; \
@@ -20,7 +20,7 @@ const FOR_CHANGES: &str = "SET log_statement = none; SET log_min_error_statement
 /// Prepares a session for [`snapshot`] and for statements that contain secrets.
 pub async fn for_changes(session: Session) -> Result<Session> {
     let settings = format!("{}; {FOR_CHANGES}", sql::PRINTED_ALIKE);
-    session.batch_execute(&settings).await.with_context(|| "preparing a session for changes of roles")?;
+    session.batch_execute(&settings).await.with_context(|| "could not prepare a session for changes of roles")?;
     Ok(session)
 }
 
@@ -34,11 +34,11 @@ pub async fn snapshot_of(node: &Node) -> Result<Snapshot> {
 
 /// The session must have the settings [`sql::PRINTED_ALIKE`].
 pub async fn snapshot(session: &Session, node: &Node) -> Result<Snapshot> {
-    let doing = || format!("reading the roles and settings of node {}", node.name);
+    let context = || format!("could not read the roles and settings of node {}", node.name);
     let mut snapshot = Snapshot { major: node.major, ..Snapshot::default() };
-    for row in session.fetch(include_str!("read.sql"), &[]).await.with_context(doing)? {
-        let Json(mut key) = row.try_get(0).with_context(doing)?;
-        let Json(mut value) = row.try_get(1).with_context(doing)?;
+    for row in session.fetch(include_str!("read.sql"), &[]).await.with_context(context)? {
+        let Json(mut key) = row.try_get(0).with_context(context)?;
+        let Json(mut value) = row.try_get(1).with_context(context)?;
         match (&mut key, &value) {
             (Key::Property(role, Property::Password), Value::Text(verifier)) => {
                 snapshot.verifiers.insert(role.clone(), verifier.clone());
@@ -53,7 +53,7 @@ pub async fn snapshot(session: &Session, node: &Node) -> Result<Snapshot> {
             }
             _ => {}
         }
-        if let Some(grantors) = row.try_get(2).with_context(doing)? {
+        if let Some(grantors) = row.try_get(2).with_context(context)? {
             snapshot.grantors.insert(key.clone(), grantors);
         }
         snapshot.state.insert(key, value);

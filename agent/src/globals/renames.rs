@@ -1,4 +1,4 @@
-//! PURE: finds roles that the publisher has renamed, by their OIDs, and plans the renames on the subscriber.
+//! Finds roles that the publisher has renamed, by their OIDs, and plans the renames on the subscriber.
 
 use std::collections::{BTreeMap, HashMap};
 

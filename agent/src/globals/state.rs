@@ -1,4 +1,4 @@
-//! PURE: the global objects of a server as a map. A property that has its default value has no entry, so a
+//! The global objects of a server as a map. A property that has its default value has no entry, so a
 //! role made by a plain `CREATE ROLE` has only its [`Key::Role`].
 
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! PURE: the statements that give one key of the subscriber the publisher's value. Every name and value in
+//! The statements that give one key of the subscriber the publisher's value. Every name and value in
 //! them is quoted.
 
 use super::state::{Key, Privilege, Property, RETIRED_ROLE, Snapshot, State, Value};
@@ -128,7 +128,8 @@ fn grant(key: &Key, value: &Value, major: u32) -> Option<String> {
     Some(format!("GRANT {what} TO {grantee}{options}"))
 }
 
-/// Removes the grants of all grantors. A plain `REVOKE` removes only that of the owner or bootstrap superuser.
+/// Removes the grants of all grantors. A plain `REVOKE` removes only that of the owner or bootstrap
+/// superuser.
 fn revoke(key: &Key, grantors: &[String]) -> Vec<String> {
     let Some((what, grantee)) = granted(key) else { return Vec::new() };
     let revoke = format!("REVOKE {what} FROM {grantee}");

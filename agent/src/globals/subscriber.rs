@@ -18,7 +18,7 @@ use super::renames::{self, Renames};
 use super::state::{Key, Snapshot, State};
 use super::{Mode, legacy, read, versions};
 use crate::config::AgentConfig;
-use crate::error::{Result, StepError, WithContext, required};
+use crate::error::{Code, Result, StepError, WithContext, required};
 use crate::fence;
 use crate::patroni;
 use crate::pg::sql::{self, Session, ident};
@@ -30,7 +30,7 @@ use crate::upgrade::altered_settings::{self, Outcome};
 pub(crate) enum Pass {
     /// Only if the publisher's state has changed.
     IfChanged,
-    /// In any case, so that it tries again what earlier merges have left.
+    /// In any case, so that it retries what earlier merges have left.
     Always,
     /// The publisher is fenced and all its DDL is replayed, so nothing has to wait any more.
     Last,
@@ -64,9 +64,6 @@ pub struct Subscriber {
 
 impl Subscriber {
     /// Connects to the primary of `side` and to the agent of the other primary.
-    ///
-    /// # Errors
-    /// When one of them cannot be reached.
     pub async fn connect(
         config: &AgentConfig,
         cluster: &Cluster,
@@ -100,11 +97,9 @@ impl Subscriber {
     }
 
     /// Merges once, between switchovers. Does nothing unless the node is fenced and subscribes.
-    ///
-    /// # Errors
-    /// When a server or the publisher's agent does not answer.
     pub async fn replicate(&self, home: &Session) -> Result<Report> {
-        // The pull happens under the lock too, so that no older state can replace one that a switchover applied.
+        // The pull happens under the lock too, so that no older state can replace one that a switchover
+        // applied.
         let _held = fence::hold(&self.node).await;
         if subscribes(home, &self.cluster, self.side).await?
             && fence::state_by(home).await?.keeps_writes_out()
@@ -118,11 +113,11 @@ impl Subscriber {
     pub(crate) async fn has_placeholder(&self) -> Result<bool> {
         let sql = "SELECT EXISTS (SELECT FROM pg_shdescription WHERE description = $1)";
         let row = self.session.fetch_one(sql, &[&PLACEHOLDER_ROLE]).await;
-        Ok(row.with_context(|| "looking for placeholder roles")?.get(0))
+        Ok(row.with_context(|| "could not check for placeholder roles")?.get(0))
     }
 
-    /// Pulls and merges, if the operation replicates from agent to agent. The caller holds the node's lock and
-    /// knows that the node is fenced.
+    /// Pulls and merges, if the operation replicates from agent to agent. The caller holds the node's lock
+    /// and knows that the node is fenced.
     pub(crate) async fn merge(&self, home: &Session, pass: Pass) -> Result<Report> {
         let (tag, operation) = (&self.cluster.tag, &self.cluster.operation);
         if Mode::of(home, tag).await? != Mode::Agents {
@@ -188,14 +183,15 @@ pub(crate) async fn subscribes(session: &Session, cluster: &Cluster, side: Side)
     Ok(session
         .fetch_one(sql, &[name])
         .await
-        .with_context(|| format!("looking for subscription {name}"))?
+        .with_context(|| format!("could not look up subscription \"{name}\""))?
         .get(0))
 }
 
 /// The parser's own message could quote a secret.
 fn decode<T: serde::de::DeserializeOwned>(json: &[u8]) -> Result<T> {
     serde_json::from_slice(json).map_err(|_| {
-        StepError::unspecified("the roles and settings from the other agent cannot be read; install the same version on both hosts")
+        StepError::new(Code::IncompatibleRequest, "could not decode the roles and settings from the other agent")
+            .with_hint("Install the same pgleap version on both hosts.")
     })
 }
 
@@ -220,7 +216,7 @@ impl Merging<'_> {
         let Err(error) = self.subscriber.session.batch_execute(statements).await else { return Ok(true) };
         match error.as_db_error() {
             Some(refusal) => self.problems.push(Problem::new(key, format!("failed: {}", refusal.message()))),
-            None => return Err(error).with_context(|| "applying changes of roles and settings"),
+            None => return Err(error).with_context(|| "could not apply the changes of roles and settings"),
         }
         Ok(false)
     }
@@ -234,9 +230,9 @@ impl Merging<'_> {
         if self.pass != Pass::Last {
             // DDL from before the rename still needs the former name.
             let (current, confirmed) = self.subscriber.link.positions().await?;
-            let seen_at = waiting.filter(|(seen, _)| *seen == found).map_or(current, |(_, lsn)| lsn);
-            self.progress.waiting = Some((found.clone(), seen_at));
-            if confirmed < seen_at {
+            let observed_at = waiting.filter(|(observed, _)| *observed == found).map_or(current, |(_, lsn)| lsn);
+            self.progress.waiting = Some((found.clone(), observed_at));
+            if confirmed < observed_at {
                 return Ok(names);
             }
         }
@@ -271,7 +267,7 @@ impl Merging<'_> {
                 _ if key.roles().any(|role| missing.contains(role)) => false,
                 Action::Run(statements) => self.run(&key, &statements).await?,
                 Action::Keep => {
-                    self.leave(Problem::notice(&key, "it was given another value there, which stays"))
+                    self.leave(Problem::notice(&key, "it was set to another value on the subscriber, which is kept"))
                 }
                 Action::AlterSystem(change) => {
                     match altered_settings::apply(session, &change, node.major).await? {
@@ -332,7 +328,7 @@ impl Merging<'_> {
         let sql = "SELECT rolname::text FROM pg_roles r WHERE rolname::text = ANY ($1) AND NOT EXISTS \
             (SELECT FROM pg_shdepend WHERE refclassid = 'pg_authid'::regclass AND refobjid = r.oid)";
         let unused = self.subscriber.session.fetch(sql, &[&roles]).await;
-        let unused = unused.with_context(|| "looking for unused roles")?;
+        let unused = unused.with_context(|| "could not list the unused roles")?;
         for row in &unused {
             self.run(&Key::Role(row.get(0)), &format!("DROP ROLE {}", ident(row.get(0)))).await?;
         }

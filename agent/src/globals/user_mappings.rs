@@ -17,17 +17,15 @@ use crate::pg::sql::{self, Session, ident, literal};
 /// The user mappings of the session's database.
 pub(crate) async fn list(session: &Session) -> Result<Vec<UserMapping>> {
     let sql = "SELECT srvname::text, usename::text, coalesce(umoptions, '{}') FROM pg_user_mappings";
-    let rows = session.fetch(sql, &[]).await.with_context(|| "listing user mappings")?;
+    let rows = session.fetch(sql, &[]).await.with_context(|| "could not list the user mappings")?;
     Ok(rows
         .iter()
         .map(|row| UserMapping { server: row.get(0), role: row.get(1), options: row.get(2) })
         .collect())
 }
 
-/// Gives each user mapping that exists on both sides the publisher's options. `node` is the primary of `side`.
-///
-/// # Errors
-/// When the publisher's agent does not answer, or the subscriber refuses an option.
+/// Gives each user mapping that exists on both clusters the publisher's options. `node` is the primary of
+/// `side`.
 pub async fn copy_options(
     cluster: &Cluster,
     side: Side,
@@ -47,7 +45,7 @@ pub async fn copy_options(
             let reason =
                 error.as_db_error().map_or_else(|| error.to_string(), |error| error.message().to_owned());
             result = Err(StepError::unspecified(format!(
-                "user mapping for {} on server {}: {reason}",
+                "could not alter the user mapping for {} on server {}: {reason}",
                 own.role, own.server
             )));
         }
@@ -55,7 +53,7 @@ pub async fn copy_options(
     result
 }
 
-/// PURE: the statement that makes the options equal; `None` if they are.
+/// The statement that makes the options equal; `None` if they are.
 fn alter(own: &UserMapping, published: &UserMapping) -> Option<String> {
     fn options(mapping: &UserMapping) -> BTreeMap<&str, &str> {
         mapping.options.iter().filter_map(|option| option.split_once('=')).collect()

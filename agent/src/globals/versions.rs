@@ -1,4 +1,4 @@
-//! PURE: reduces a publisher's state to what the subscriber's major can express. No membership gives a role
+//! Reduces a publisher's state to what the subscriber's major can express. No membership gives a role
 //! more on the subscriber than on the publisher.
 
 use std::collections::BTreeSet;

@@ -13,10 +13,9 @@ use pgleap_proto::agent::ResyncRequest;
 use pgleap_proto::agent::resync_request::Call;
 use pgleap_proto::step::{Validate, ValidatedOutput};
 use serde::Deserialize;
-use tonic::Code;
 
 use self::tasks::{Action, Task, Tasks};
-use crate::error::{Result, StepError, WithContext, required};
+use crate::error::{Code, Diagnostic, Result, StepError, WithContext, required};
 use crate::peer_client;
 use crate::reporting::redact::redacted;
 use crate::validate::record::Progress;
@@ -24,7 +23,7 @@ use crate::validate::request::Compare;
 use crate::validate::scope::Scope;
 
 /// Time between two rounds over the tasks.
-const EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// One direction of replication, on the subscriber's host.
 pub struct Resync<'a> {
@@ -40,17 +39,17 @@ struct Outline {
 }
 
 impl Resync<'_> {
-    /// Resynchronizes the tables that `params.tables` names, or goes on with that, and compares them.
-    ///
-    /// # Errors
-    /// Before anything changes, when a pattern matches no table. When a table cannot be created or copied.
+    /// Resynchronizes the tables that `params.tables` names, or continues with that, and compares them. A
+    /// pattern that matches no table fails before anything changes.
     pub async fn run(&self) -> Result<ValidatedOutput> {
         let databases = self.connect().await?;
         if databases.len() < self.params.slots.len() {
-            return Err(StepError::unspecified(
-                "tables cannot be resynchronized with the functions of an older release; replace the agents of both primaries. An \
-                 operation that does not replicate DDL cannot resynchronize tables",
-            ));
+            return Err(StepError::new(
+                Code::ResyncFailed,
+                "cannot resynchronize tables with the functions of an older release",
+            )
+            .with_detail("An operation that does not replicate DDL cannot resynchronize tables at all.")
+            .with_hint("Update the agents of both primaries."));
         }
         let (mut found, mut named) = (Vec::new(), BTreeSet::new());
         for pattern in &self.params.tables {
@@ -58,15 +57,14 @@ impl Resync<'_> {
             for tasks in &databases {
                 let text = self.call(tasks, Call::FindTables(pattern.clone())).await??;
                 let outlines: Vec<Outline> =
-                    serde_json::from_str(&text).with_context(|| "reading the publisher's tables")?;
+                    serde_json::from_str(&text).with_context(|| "could not parse the publisher's table list")?;
                 found.extend((!outlines.is_empty()).then_some((tasks, text)));
                 let name = |Outline { name: (schema, table) }| (&tasks.database, format!("{schema}.{table}"));
                 named.extend(outlines.into_iter().map(name));
             }
             if found.len() == before {
-                return Err(StepError::unspecified(format!(
-                    "no replicated table is called \"{pattern}\"; write schema.table or table, with * for any text"
-                )));
+                return Err(StepError::new(Code::ResyncFailed, format!("no replicated table matches \"{pattern}\""))
+                    .with_hint("Use schema.table or table, with * as a wildcard."));
             }
         }
         for (tasks, outlines) in found {
@@ -78,17 +76,11 @@ impl Resync<'_> {
     }
 
     /// Returns when no table is stale or being copied.
-    ///
-    /// # Errors
-    /// When a table cannot be created or copied.
     pub async fn copy_all(&self) -> Result<()> {
         self.copy(&self.connect().await?, |_| true).await.map(drop)
     }
 
     /// Compares the tables that have been copied or rewritten.
-    ///
-    /// # Errors
-    /// When the comparison cannot run.
     pub async fn compare_due(&self) -> Result<()> {
         let (databases, mut due) = (self.connect().await?, Vec::new());
         for tasks in &databases {
@@ -115,11 +107,11 @@ impl Resync<'_> {
             }
             let copying: Vec<&Task> = all.iter().filter(|task| task.is_copying()).collect();
             let Some(first) = copying.first() else { return failures(&all).map_or(Ok(all), Err) };
-            let doing = if let Action::Wait(doing) = &first.action { doing } else { "asking the publisher" };
+            let activity = if let Action::Wait(text) = &first.action { text } else { "waiting for the publisher" };
             let (done, total) = ((all.len() - copying.len()) as u64, all.len() as u64);
-            let message = format!("{}: {}: {doing}", first.database, first.table);
+            let message = format!("{}: {}: {activity}", first.database, first.table);
             self.compare.report.progress(done, total, "tables", message);
-            tokio::time::sleep(EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -129,14 +121,14 @@ impl Resync<'_> {
         for task in &mut due {
             let call = match &task.action {
                 Action::DropSlot(slot) => Call::DropSlot(slot.clone()),
-                Action::Ask(request) => Call::SendDefinition(request.clone()),
+                Action::RequestDefinition(request) => Call::SendDefinition(request.clone()),
                 _ => continue,
             };
             let is_slot = matches!(call, Call::DropSlot(_));
             match self.call(tasks, call).await? {
                 Ok(_) => tasks.done(task, false).await?,
                 Err(refusal) => {
-                    task.action = Action::Wait(refusal.message);
+                    task.action = Action::Wait(refusal.to_string());
                     // The next copy of that table would use the same slot.
                     if is_slot {
                         break;
@@ -147,7 +139,7 @@ impl Resync<'_> {
         Ok(due)
     }
 
-    /// The inner error is the server's, such as a lock timeout. It may pass.
+    /// The inner error is the server's, such as a lock timeout. It may be transient.
     async fn call(&self, tasks: &Tasks, call: Call) -> Result<Result<String>> {
         let node = required(&self.params.publisher_node, "publisher_node")?;
         let mut peer =
@@ -160,14 +152,15 @@ impl Resync<'_> {
         };
         match peer.resync(request).await {
             Ok(reply) => Ok(Ok(reply.into_inner().outlines)),
-            Err(status) if status.code() == Code::FailedPrecondition => {
-                Ok(Err(StepError::unspecified(status.message())))
+            Err(status) if status.code() == tonic::Code::FailedPrecondition => {
+                let diagnostic = Diagnostic::from_status(&status);
+                Ok(Err(diagnostic.map_or_else(|| StepError::unspecified(status.message()), StepError::from)))
             }
-            Err(status) => Err(peer_client::refused(&node.host, "resynchronizing tables", &status)),
+            Err(status) => Err(peer_client::refused(&node.host, "could not resynchronize tables", &status)),
         }
     }
 
-    async fn compare(&self, databases: &[Tasks], mut due: Vec<Task>, asked: bool) -> Result<ValidatedOutput> {
+    async fn compare(&self, databases: &[Tasks], mut due: Vec<Task>, requested: bool) -> Result<ValidatedOutput> {
         due.retain(|task| task.action == Action::Compare);
         if due.is_empty() {
             return Ok(ValidatedOutput::default());
@@ -177,7 +170,7 @@ impl Resync<'_> {
         let scope = Scope { tables: due.iter().map(|task| task.table.clone()).collect(), sample_percent: 0 };
         let progress = Progress::begin(&self.compare.config.state_dir, self.compare.operation, scope);
         let output =
-            self.compare.rows(&params, if asked { progress } else { progress.in_background() }).await?;
+            self.compare.rows(&params, if requested { progress } else { progress.in_background() }).await?;
         for tasks in databases {
             for task in due.iter().filter(|task| task.database == tasks.database) {
                 let mut differing = output.differing.iter();
@@ -190,13 +183,16 @@ impl Resync<'_> {
     }
 }
 
-/// PURE: one error for all tasks that have failed.
+/// One error for all tasks that have failed.
 fn failures(tasks: &[Task]) -> Option<StepError> {
     let reason = |Task { database, table, action, .. }: &Task| match action {
         Action::Failed(why) => Some(format!("{database}: {table}: {}", redacted(why))),
         _ => None,
     };
     let reasons: Vec<String> = tasks.iter().filter_map(reason).collect();
-    let message = "tables could not be resynchronized; remove the cause, then run pgleap resync for them";
-    (!reasons.is_empty()).then(|| StepError::unspecified(message).with_evidence(reasons))
+    (!reasons.is_empty()).then(|| {
+        StepError::new(Code::ResyncFailed, "could not resynchronize tables")
+            .with_hint("Remove the cause, then run \"pgleap resync\" for these tables.")
+            .with_evidence(reasons)
+    })
 }

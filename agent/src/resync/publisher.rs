@@ -1,4 +1,4 @@
-//! Answers the subscriber's agent during a resynchronization.
+//! Serves the subscriber's agent during a resynchronization.
 
 use pgleap_proto::agent::resync_request::Call;
 use pgleap_proto::agent::{ResyncReply, ResyncRequest};
@@ -13,18 +13,15 @@ const IS_OURS: &str = "SELECT EXISTS (SELECT FROM pg_namespace n JOIN pg_roles r
     WHERE n.nspname::text = $1 AND r.rolsuper AND p.proname = 'send_definition' AND p.proowner = r.oid)";
 
 /// Calls one of the functions of `resync_publisher.sql`.
-///
-/// # Errors
-/// When the node is no publisher of the operation, or the server refuses.
 pub async fn answer(node: &Node, request: &ResyncRequest) -> Result<ResyncReply> {
     let ResyncRequest { database, schema, call, .. } = request;
-    let doing = || format!("resynchronizing tables of database \"{database}\" from node {}", node.name);
+    let context = || format!("could not resynchronize tables in database \"{database}\" from node {}", node.name);
     let session = sql::connect(node, database).await?;
-    let is_ours: bool = session.query_one(IS_OURS, &[schema]).await.with_context(doing)?.get(0);
+    let is_ours: bool = session.query_one(IS_OURS, &[schema]).await.with_context(context)?.get(0);
     if !is_ours || fence::state_by(&session).await?.keeps_writes_out() {
         return Err(StepError::unspecified(format!(
-            "{}: it is not the publisher of this operation",
-            doing()
+            "{}: the node is not the publisher of this operation",
+            context()
         )));
     }
     let (function, argument) = match required(call, "call")? {
@@ -33,5 +30,5 @@ pub async fn answer(node: &Node, request: &ResyncRequest) -> Result<ResyncReply>
         Call::DropSlot(slot) => ("drop_sync_slots($1)", slot),
     };
     let row = session.query_one(&format!("SELECT {}.{function}::text", ident(schema)), &[argument]).await;
-    Ok(ResyncReply { outlines: row.with_context(doing)?.get::<_, Option<String>>(0).unwrap_or_default() })
+    Ok(ResyncReply { outlines: row.with_context(context)?.get::<_, Option<String>>(0).unwrap_or_default() })
 }

@@ -12,7 +12,7 @@ pub(super) enum Action {
     /// Have the publisher drop this slot.
     DropSlot(String),
     /// Pass this request for a definition to the publisher.
-    Ask(String),
+    RequestDefinition(String),
     Compare,
     /// Nothing. The text says what is happening.
     Wait(String),
@@ -51,10 +51,10 @@ impl Tasks {
         Ok(is_current.then(|| Tasks { session, schema: ident(schema), database: database.to_owned() }))
     }
 
-    /// Begins with the tables of these outlines, which the publisher has given.
+    /// Starts the tasks for the tables of these outlines, which the publisher has sent.
     pub async fn begin(&self, outlines: &str) -> Result<()> {
         let sql = format!("SELECT {}.resync($1::text::jsonb, true)", self.schema);
-        self.session.execute(&sql, &[&outlines]).await.map(drop).with_context(|| self.doing())
+        self.session.execute(&sql, &[&outlines]).await.map(drop).with_context(|| self.context())
     }
 
     pub async fn due(&self) -> Result<Vec<Task>> {
@@ -62,16 +62,16 @@ impl Tasks {
             "SELECT token, of_table, action, coalesce(argument, '') FROM {}.due_tasks()",
             self.schema
         );
-        let rows = self.session.query(&sql, &[]).await.with_context(|| self.doing())?;
+        let rows = self.session.query(&sql, &[]).await.with_context(|| self.context())?;
         let task = |row: &tokio_postgres::Row| {
             let action = match row.get(2) {
                 "drop" => Action::DropSlot(row.get(3)),
-                "ask" => Action::Ask(row.get(3)),
+                "ask" => Action::RequestDefinition(row.get(3)),
                 "compare" => Action::Compare,
                 "wait" => Action::Wait(row.get(3)),
                 "failed" => Action::Failed(row.get(3)),
                 other => {
-                    return Err(StepError::unspecified(format!("{}: unknown action {other}", self.doing())));
+                    return Err(StepError::unspecified(format!("{}: unknown action \"{other}\"", self.context())));
                 }
             };
             Ok(Task { database: self.database.clone(), table: row.get(1), token: row.get(0), action })
@@ -81,10 +81,10 @@ impl Tasks {
 
     pub async fn done(&self, task: &Task, differs: bool) -> Result<()> {
         let sql = format!("SELECT {}.task_done($1, $2)", self.schema);
-        self.session.execute(&sql, &[&task.token, &differs]).await.map(drop).with_context(|| self.doing())
+        self.session.execute(&sql, &[&task.token, &differs]).await.map(drop).with_context(|| self.context())
     }
 
-    fn doing(&self) -> String {
-        format!("resynchronizing tables of database \"{}\"", self.database)
+    fn context(&self) -> String {
+        format!("could not resynchronize tables in database \"{}\"", self.database)
     }
 }

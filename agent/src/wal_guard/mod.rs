@@ -1,17 +1,17 @@
 //! Keeps the slots of an operation from filling a server's disk.
 //!
 //! ```text
-//! steps that make slots ──▶ wal_guards/OP/NODE.json ──▶ keeper ─▶ reading ─▶ judge (PURE) ─┬▶ Observe
-//!                                                                                         └▶ drops the slots
+//! steps that create slots ──▶ wal_guards/OP/NODE.json ──▶ monitor ─▶ reading ─▶ limits ─┬▶ Observe
+//!                                                                                       └▶ drops the slots
 //! ```
 //!
-//! A step that is about to make a slot first writes its name and the limits of the guard into a record. The
-//! undo of the step removes the name again. From the record alone the agent decides when to give the slots
-//! up, so it also does that while no coordinator runs. It drops only slots that the record names, and none on
-//! a node that is closed to clients: there a switchover needs them, or nobody writes.
+//! A step that is about to create a slot first writes its name and the limits of the guard into a record. The
+//! undo of the step removes the name again. From the record alone the agent decides when to drop the slots,
+//! so it also does that while no coordinator runs. It drops only slots that the record names, and none on a
+//! fenced node: there a switchover needs them, or no client writes.
 
-mod judge;
-mod keeper;
+mod limits;
+mod monitor;
 mod reading;
 
 use std::path::Path;
@@ -22,15 +22,15 @@ use pgleap_proto::step::DatabaseSlot;
 use pgleap_proto::traffic::{ReleasedSlots, WalGuard};
 use serde::{Deserialize, Serialize};
 
-pub use keeper::WalGuards;
+pub use monitor::WalGuards;
 
 use crate::context::Context;
 use crate::error::{Code, Result, StepError};
 use crate::host::mounts;
 use crate::state::records::{self, Record};
-use judge::{Level, level};
+use limits::{Level, level};
 
-/// The slots of one operation on one node, and when to give them up.
+/// The slots of one operation on one node, and when to drop them.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct GuardedSlots {
@@ -38,9 +38,9 @@ pub struct GuardedSlots {
     pub node: Node,
     /// The limits.
     pub guard: WalGuard,
-    /// The slots. A step may still be about to make some of them.
+    /// The slots. A step may still be about to create some of them.
     pub slots: Vec<OwnSlot>,
-    /// The slots that the agent has given up. It writes this before it drops them.
+    /// The slots that the agent has dropped. It writes this before it drops them.
     pub released: Option<ReleasedSlots>,
 }
 
@@ -48,7 +48,7 @@ impl Record for GuardedSlots {
     const DIRECTORY: &'static str = "wal_guards";
 }
 
-/// A slot that a step of the operation has made.
+/// A slot that a step of the operation has created.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct OwnSlot {
@@ -71,7 +71,7 @@ impl From<&DatabaseSlot> for OwnSlot {
     }
 }
 
-/// Held while a record is read, changed and written again. Steps and the keeper change the same records.
+/// Held while a record is read, changed and written again. Steps and the monitor change the same records.
 static CHANGING: Mutex<()> = Mutex::new(());
 
 /// Changes a record. `None`: there is none, or none is left.
@@ -89,12 +89,9 @@ fn change(
     }
 }
 
-/// Records slots that the step is about to make. Does nothing if the coordinator sent no guard: its plan is
-/// of a version that had none.
-///
-/// # Errors
-/// When the operation has had to give slots up on this node. New ones would not have the WAL that the other
-/// side lacks.
+/// Records slots that the step is about to create. Does nothing if the coordinator sent no guard: its plan is
+/// of a version that had none. Fails if the agent has had to drop slots of the operation on this node,
+/// because new ones would not have the WAL that the subscriber lacks.
 pub fn remember(cx: &Context, node: &Node, slots: &[OwnSlot]) -> Result<()> {
     let Some(guard) = &cx.guard else { return Ok(()) };
     let mut released = None;
@@ -114,19 +111,19 @@ pub fn remember(cx: &Context, node: &Node, slots: &[OwnSlot]) -> Result<()> {
         Some(released) => Err(StepError::new(
             Code::RetryAfterSlotsReleased,
             format!(
-                "slots {} of node {} were given up before they filled its disk, and what the other side lacks is gone with them: \
-             make room there, cancel, then start again",
-                released.slots.join(", "),
+                "the replication slots of node {} were dropped before they filled its disk",
                 node.name
             ),
-        )),
+        )
+        .with_detail(format!(
+            "The WAL that the other cluster still needs was removed with them. Dropped slots: {}.",
+            released.slots.join(", ")
+        ))
+        .with_hint("Free disk space on that node, cancel the operation, then start it again.")),
     }
 }
 
 /// Whether nothing is left for [`remember`] to do.
-///
-/// # Errors
-/// When the record cannot be read.
 pub fn remembers(cx: &Context, node: &Node, slots: &[OwnSlot]) -> Result<bool> {
     let Some(guard) = &cx.guard else { return Ok(true) };
     let record = records::load::<GuardedSlots>(&cx.config.state_dir, &cx.operation, &node.name)?;
@@ -134,10 +131,7 @@ pub fn remembers(cx: &Context, node: &Node, slots: &[OwnSlot]) -> Result<bool> {
         .is_some_and(|record| record.guard == *guard && slots.iter().all(|slot| record.slots.contains(slot))))
 }
 
-/// Removes slots from the record, because they do not exist any more. With the last one the record goes.
-///
-/// # Errors
-/// When the record cannot be changed.
+/// Removes slots that have been dropped from the record. The record is removed with the last one.
 pub fn forget(cx: &Context, node: &Node, slots: &[OwnSlot]) -> Result<()> {
     change(&cx.config.state_dir, (&cx.operation, &node.name), |record| {
         let mut record = record?;
@@ -146,25 +140,26 @@ pub fn forget(cx: &Context, node: &Node, slots: &[OwnSlot]) -> Result<()> {
     })
 }
 
-/// Why a step must not begin now that would keep more WAL on this node. `None`: it may begin.
-pub async fn holds_back(cx: &Context, node: &Node) -> Option<String> {
+/// Why a step that would retain more WAL on this node must wait. `None`: it may start.
+pub async fn holds_back(cx: &Context, node: &Node) -> Option<StepError> {
     let guard = cx.guard.as_ref()?;
     let space = match mounts::space(&reading::wal_directory(node)).await {
         Ok(space) => space,
         Err(why) => {
             // The limits must not stop an operation on a host where they cannot be checked.
-            cx.report.log("pgleap", format!("the free space for the WAL of {} is unknown: {why}", node.name));
+            cx.report.log("pgleap", format!("could not determine the free WAL disk space of node {}: {why}", node.name));
             return None;
         }
     };
     (level(guard, space) >= Level::Hold).then(|| {
-        format!(
-            "held: only {} MB of {} MB are free for the WAL of {}, and this step would keep more of it there (hold_free in \
-             [cluster.guard]); it goes on by itself when there is room again",
-            space.free >> 20,
-            space.size >> 20,
-            node.name
-        )
+        StepError::new(Code::WalDiskHold, format!("waiting for disk space on node {}", node.name))
+            .with_detail(format!(
+                "Only {} MB of {} MB are free for WAL (see hold_free in [cluster.guard]), and this step \
+                 would retain more WAL.",
+                space.free >> 20,
+                space.size >> 20,
+            ))
+            .with_hint("Free disk space; the step then continues automatically.")
     })
 }
 

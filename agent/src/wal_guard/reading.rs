@@ -1,11 +1,11 @@
-//! Reads from a server what the operation's slots keep there. This module only reads.
+//! Reads from a server what the operation's slots retain there. This module only reads.
 
 use std::path::{Path, PathBuf};
 
 use pgleap_proto::node::Node;
 
 use super::OwnSlot;
-use super::judge::SlotNow;
+use super::limits::SlotState;
 use crate::error::{Result, WithContext};
 use crate::pg::sql::{self, Session};
 
@@ -18,26 +18,26 @@ const SERVER: &str = "SELECT (CASE WHEN pg_is_in_recovery() THEN greatest(pg_las
     pg_size_bytes(current_setting('wal_keep_size')) AS keep, pg_size_bytes(current_setting('wal_segment_size')) AS segment, \
     (SELECT coalesce(max(extract(epoch FROM clock_timestamp() - xact_start)), 0)::bigint FROM pg_stat_activity \
       WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()) AS oldest";
-/// A standby's copies of a leader's slots are left out: only the leader can drop them.
+/// A standby's copies of a primary's slots are left out: only the primary can drop them.
 const SLOTS: &str = "SELECT slot_name::text AS name, coalesce(database::text, '') AS database, restart_lsn::text AS restart, \
     coalesce(greatest(age(xmin), age(catalog_xmin)), 0) AS age FROM pg_replication_slots s \
     WHERE slot_name::text = ANY ($1) AND NOT temporary \
       AND NOT (pg_is_in_recovery() AND coalesce((to_jsonb(s) ->> 'synced')::boolean, false)) ORDER BY 1";
 
-/// What a server says.
+/// The state of a server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reading {
     /// The position that the server writes, or has received.
     pub lsn: u64,
     /// The operation's slots that exist.
-    pub slots: Vec<SlotNow>,
+    pub slots: Vec<SlotState>,
     /// Size of a WAL file.
     pub segment: u64,
     /// Age of the oldest transaction of a client, in seconds.
     pub oldest_transaction: u64,
-    /// Age of the oldest transaction whose rows vacuum has to keep for the slots, in transactions.
+    /// Age of the oldest transaction whose rows vacuum has to retain for the slots, in transactions.
     pub vacuum_held: u32,
-    /// Whether the node is closed to clients.
+    /// Whether the node is fenced.
     pub closed: bool,
 }
 
@@ -46,15 +46,12 @@ pub fn wal_directory(node: &Node) -> PathBuf {
     Path::new(&node.data_dir).join("pg_wal")
 }
 
-/// Asks the server about these slots.
-///
-/// # Errors
-/// When the server does not answer.
+/// Queries the server about these slots.
 pub async fn read(session: &Session, node: &Node, own: &[OwnSlot]) -> Result<Reading> {
-    let doing = || format!("looking at the slots of node {}", node.name);
+    let context = || format!("could not read the replication slots of node {}", node.name);
     let names: Vec<&str> = own.iter().map(|slot| slot.name.as_str()).collect();
-    let server = session.fetch_one(SERVER, &[&names]).await.with_context(doing)?;
-    let rows = session.fetch(SLOTS, &[&names]).await.with_context(doing)?;
+    let server = session.fetch_one(SERVER, &[&names]).await.with_context(context)?;
+    let rows = session.fetch(SLOTS, &[&names]).await.with_context(context)?;
     let closed = crate::fence::state_by(session).await?.keeps_writes_out();
     let number = |column: &str| u64::try_from(server.get::<_, i64>(column)).unwrap_or(0);
     let lsn = sql::lsn(&server, "lsn")?.0;
@@ -64,10 +61,10 @@ pub async fn read(session: &Session, node: &Node, own: &[OwnSlot]) -> Result<Rea
         let (name, database): (String, String) = (row.get("name"), row.get("database"));
         let is_own = own.iter().any(|slot| slot.name == name && slot.database == database);
         let restart = sql::lsn(row, "restart")?;
-        // A slot without a position keeps nothing: it is new, or the server has invalidated it.
+        // A slot without a position retains nothing: it is new, or the server has invalidated it.
         if is_own && restart.is_valid() {
             let (kept, gain) = (lsn.saturating_sub(restart.0), needed.saturating_sub(restart.0));
-            slots.push(SlotNow { name, database, kept, gain });
+            slots.push(SlotState { name, database, kept, gain });
             vacuum_held = vacuum_held.max(u32::try_from(row.get::<_, i32>("age")).unwrap_or(0));
         }
     }

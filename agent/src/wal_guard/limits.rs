@@ -1,4 +1,5 @@
-//! PURE: judges how much room is left for WAL, which slots have to go, and when the disk would be full.
+//! Evaluates how much disk space is left for WAL, which slots have to be dropped, and when the disk will be
+//! full.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -7,14 +8,14 @@ use pgleap_proto::traffic::{Room, WalGuard};
 
 use crate::host::mounts::Space;
 
-/// The kept WAL grows by what these last minutes show.
-const WINDOW: Duration = Duration::from_secs(600);
-/// Time between two points that are remembered, and the shortest time from which a rate is calculated.
-const STEP: Duration = Duration::from_secs(5);
-/// A slot is given up only for at least this part of what is still free. So an operation is not lost for a few
-/// files while something else fills the disk. The less is free, the smaller this part becomes, so a slot never
-/// keeps much on a full disk.
-const WORTH: u64 = 4;
+/// The growth of the retained WAL is measured over this time.
+const RATE_WINDOW: Duration = Duration::from_secs(600);
+/// Time between two samples, and the shortest time from which a rate is calculated.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+/// A slot is dropped only if that frees at least this fraction of the free space. So an operation is not lost
+/// for a few files while something else fills the disk. The less is free, the smaller this amount becomes, so
+/// a slot never retains much on a full disk.
+const MIN_GAIN_DIVISOR: u64 = 4;
 
 /// Which limit of the guard is passed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -43,12 +44,12 @@ impl Level {
 
 /// One of the operation's slots, as the server has it now.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SlotNow {
+pub struct SlotState {
     /// Name of the slot.
     pub name: String,
     /// Database of a logical slot. Empty: it is a physical slot.
     pub database: String,
-    /// WAL that the server keeps from the slot's position on.
+    /// WAL that the server retains from the slot's position on.
     pub kept: u64,
     /// WAL that the server could remove without this slot and the operation's other ones.
     pub gain: u64,
@@ -70,60 +71,61 @@ pub fn level(guard: &WalGuard, space: Space) -> Level {
     limits.into_iter().find(|(_, room)| passes(room)).map_or(Level::Fine, |(level, _)| level)
 }
 
-/// The slots to drop now. `closed`: the node is closed to clients. `segment`: size of a WAL file. `begun`:
-/// slots whose release is recorded, and which a crash may have left.
+/// The slots to drop. `closed`: the node is fenced. `segment`: size of a WAL file. `recorded`: slots whose
+/// release is recorded, and which a crash may have left.
 pub fn to_release<'s>(
     guard: &WalGuard,
     (space, closed): (Space, bool),
-    slots: &'s [SlotNow],
+    slots: &'s [SlotState],
     segment: u64,
-    begun: &[String],
-) -> Vec<&'s SlotNow> {
+    recorded: &[String],
+) -> Vec<&'s SlotState> {
     if closed {
         return Vec::new();
     }
-    let worth = (space.free / WORTH).max(segment);
+    let min_gain = (space.free / MIN_GAIN_DIVISOR).max(segment);
     let passed = level(guard, space) == Level::Release;
-    let goes = |slot: &SlotNow| begun.contains(&slot.name) || passed && slot.gain >= worth;
-    // The other side needs the logical slots of all databases together.
-    let logical = slots.iter().any(|slot| !slot.database.is_empty() && goes(slot));
-    slots.iter().filter(|slot| goes(slot) || logical && !slot.database.is_empty()).collect()
+    let is_dropped = |slot: &SlotState| recorded.contains(&slot.name) || passed && slot.gain >= min_gain;
+    // The subscriber needs the logical slots of all databases together.
+    let logical = slots.iter().any(|slot| !slot.database.is_empty() && is_dropped(slot));
+    slots.iter().filter(|slot| is_dropped(slot) || logical && !slot.database.is_empty()).collect()
 }
 
-/// How fast a server writes WAL, and how fast the kept WAL grows.
+/// How fast a server writes WAL, and how fast the retained WAL grows.
 #[derive(Debug, Default)]
-pub struct Pace {
-    /// Time since the first reading, the position written, and the WAL kept. The oldest point comes first.
+pub struct RateEstimator {
+    /// Time since the first sample, the position written, and the WAL retained. The oldest sample comes
+    /// first.
     points: VecDeque<(Duration, u64, u64)>,
 }
 
-/// What [`Pace`] tells.
+/// The result of [`RateEstimator::rate`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Rate {
     /// WAL that the server writes in a second.
     pub bytes_per_second: u64,
-    /// Seconds until the disk is full. `None`: the kept WAL does not grow, or that is not known yet.
+    /// Seconds until the disk is full. `None`: the retained WAL does not grow, or that is not known yet.
     pub full_in: Option<u64>,
 }
 
-impl Pace {
-    /// Takes in a reading, and calculates with it and the oldest one of the last minutes.
+impl RateEstimator {
+    /// Adds a sample, and calculates the rate from it and the oldest one of the last minutes.
     pub fn rate(&mut self, at: Duration, (lsn, kept): (u64, u64), free: u64) -> Rate {
-        // Another leader, or a server that was made anew.
+        // Another primary, or a server that was recreated.
         if self.points.back().is_some_and(|(_, before, _)| *before > lsn) {
             self.points.clear();
         }
-        if self.points.back().is_none_or(|(last, ..)| at.saturating_sub(*last) >= STEP) {
+        if self.points.back().is_none_or(|(last, ..)| at.saturating_sub(*last) >= SAMPLE_INTERVAL) {
             self.points.push_back((at, lsn, kept));
         }
         while self.points.len() > 2
-            && self.points.front().is_some_and(|(first, ..)| at.saturating_sub(*first) > WINDOW)
+            && self.points.front().is_some_and(|(first, ..)| at.saturating_sub(*first) > RATE_WINDOW)
         {
             self.points.pop_front();
         }
         let Some((first, from, before)) = self.points.front() else { return Rate::default() };
         let seconds = at.saturating_sub(*first).as_secs();
-        if seconds < STEP.as_secs() {
+        if seconds < SAMPLE_INTERVAL.as_secs() {
             return Rate::default();
         }
         let grown = kept.saturating_sub(*before);
@@ -171,8 +173,8 @@ mod tests {
     }
 
     #[test]
-    fn slots_go_only_where_that_helps() {
-        let slot = |name: &str, database: &str, gain| SlotNow {
+    fn slots_are_dropped_only_where_that_helps() {
+        let slot = |name: &str, database: &str, gain| SlotState {
             name: name.into(),
             database: database.into(),
             kept: gain,
@@ -184,44 +186,44 @@ mod tests {
             slot("seed", "", 0),
             slot("gone", "", 40 * GB),
         ];
-        let begun = ["seed".to_owned()];
-        let released = |free, closed, slots: &[SlotNow], begun: &[String]| {
+        let recorded = ["seed".to_owned()];
+        let released = |free, closed, slots: &[SlotState], recorded: &[String]| {
             let space = Space { free, size: 100 * GB };
-            let names = to_release(&guard(), (space, closed), slots, SEGMENT, begun);
+            let names = to_release(&guard(), (space, closed), slots, SEGMENT, recorded);
             names.into_iter().map(|slot| slot.name.clone()).collect::<Vec<_>>().join(" ")
         };
         let table = [
-            ("there is room", 6 * GB, false, &slots[..], &begun[..0], ""),
+            ("there is room", 6 * GB, false, &slots[..], &recorded[..0], ""),
             ("a logical slot takes the others along", 5 * GB, false, &slots, &[], "app idle gone"),
-            ("closed to clients", 0, true, &slots, &begun, ""),
-            ("begun before a crash", 50 * GB, false, &slots, &begun, "seed"),
+            ("closed to clients", 0, true, &slots, &recorded, ""),
+            ("begun before a crash", 50 * GB, false, &slots, &recorded, "seed"),
             ("something else fills the disk", GB, false, &[slot("app", "app", GB / 8)], &[], ""),
             ("and has nearly filled it", GB / 4, false, &[slot("app", "app", GB / 8)], &[], "app"),
             ("nothing would be removed", 0, false, &[slot("app", "app", SEGMENT - 1)], &[], ""),
         ];
-        for (case, free, closed, slots, begun, wanted) in table {
-            assert_eq!(released(free, closed, slots, begun), wanted, "{case}");
+        for (case, free, closed, slots, recorded, wanted) in table {
+            assert_eq!(released(free, closed, slots, recorded), wanted, "{case}");
         }
     }
 
     #[test]
-    fn the_disk_is_full_when_kept_wal_has_grown_so_far() {
+    fn time_until_full_follows_the_growth_of_retained_wal() {
         let at = Duration::from_secs;
-        let mut pace = Pace::default();
-        assert_eq!(pace.rate(at(0), (0, 0), 1000), Rate::default(), "one reading tells nothing");
-        assert_eq!(pace.rate(at(1), (10, 10), 1000), Rate::default(), "nor does a second");
-        let rate = pace.rate(at(10), (100, 50), 1000);
+        let mut estimator = RateEstimator::default();
+        assert_eq!(estimator.rate(at(0), (0, 0), 1000), Rate::default(), "one reading tells nothing");
+        assert_eq!(estimator.rate(at(1), (10, 10), 1000), Rate::default(), "nor does a second");
+        let rate = estimator.rate(at(10), (100, 50), 1000);
         assert_eq!(rate, Rate { bytes_per_second: 10, full_in: Some(200) });
-        // The other side reads again: what is kept does not grow.
-        let rate = pace.rate(at(20), (200, 0), 1000);
+        // The subscriber reads again: the retained WAL does not grow.
+        let rate = estimator.rate(at(20), (200, 0), 1000);
         assert_eq!(rate, Rate { bytes_per_second: 10, full_in: None });
         // Only the last minutes count.
         for second in 21..1000 {
-            pace.rate(at(second), (200, 0), 1000);
+            estimator.rate(at(second), (200, 0), 1000);
         }
-        assert_eq!(pace.rate(at(1000), (200, 0), 1000), Rate::default());
-        assert!(pace.points.len() < 130, "{}", pace.points.len());
-        // Another server begins anew.
-        assert_eq!(pace.rate(at(1010), (5, 5), 1000), Rate::default());
+        assert_eq!(estimator.rate(at(1000), (200, 0), 1000), Rate::default());
+        assert!(estimator.points.len() < 130, "{}", estimator.points.len());
+        // Another server starts a new series.
+        assert_eq!(estimator.rate(at(1010), (5, 5), 1000), Rate::default());
     }
 }
