@@ -1,5 +1,5 @@
-//! The slots of an operation do not fill a server's disk: a real server whose WAL lies in a small file system,
-//! and slots that nobody reads.
+//! The slots of an operation do not fill a server's disk: a real server whose WAL lies in a small file
+//! system, and slots that nothing reads.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "helpers of tests may fail them")]
 #![allow(clippy::print_stdout, reason = "tests say what they do")]
 
@@ -17,6 +17,7 @@ use std::sync::Arc;
 
 use fake::caller::{self, Greeted};
 use fake::certificates::Authority;
+use pgleap_agent::error::Code;
 use pgleap_agent::fence;
 use pgleap_agent::server::{Server, prepare};
 use pgleap_agent::step;
@@ -100,7 +101,7 @@ fn may_mount() -> bool {
     root
 }
 
-/// An agent that can be ended and started again on the same state.
+/// An agent that can be stopped and restarted on the same state.
 struct Agent {
     directory: TempDir,
     authority: Authority,
@@ -141,8 +142,9 @@ impl Agent {
         Agent { directory, authority, steps, traffic, running }
     }
 
-    /// Runs a step as a coordinator would, and says how it ended.
-    async fn step(&self, operation: &str, verb: Verb, attempt: u64, kind: &Kind) -> String {
+    /// Runs a step as a coordinator would. Returns the code with which it was blocked or failed; `None`: it
+    /// is done.
+    async fn step(&self, operation: &str, verb: Verb, attempt: u64, kind: &Kind) -> Option<Code> {
         let percent = |percent| Some(Room { percent, bytes: 0 });
         let request = StepRequest {
             operation: operation.into(),
@@ -160,11 +162,13 @@ impl Agent {
         let mut events = self.steps.clone().run_step(request).await.unwrap().into_inner();
         while let Some(event) = events.message().await.unwrap() {
             if let Some(step_event::Kind::Finished(finished)) = event.kind {
-                return match finished.outcome.unwrap() {
-                    Outcome::Done(_) => "done".into(),
-                    Outcome::Blocked(blocked) => blocked.reason,
-                    Outcome::Failed(failed) => failed.message,
+                let diagnostic = match finished.outcome.unwrap() {
+                    Outcome::Done(_) => return None,
+                    Outcome::Blocked(blocked) => blocked.diagnostic(),
+                    Outcome::Failed(failed) => failed.diagnostic(),
                 };
+                println!("{diagnostic}");
+                return Some(diagnostic.code().unwrap_or_else(|| panic!("no code: {diagnostic}")));
             }
         }
         panic!("the step had no outcome")
@@ -176,24 +180,24 @@ impl Agent {
         self.traffic.clone().observe(request).await.unwrap().into_inner().wal
     }
 
-    /// What the agent sees once it has seen disk and slots as they are.
-    async fn seen(&self, server: &Cluster, disk: &SmallDisk) -> KeptWal {
+    /// The agent's observation, once it reflects the current disk and slots.
+    async fn observed(&self, server: &Cluster, disk: &SmallDisk) -> KeptWal {
         let sql = "SELECT count(*), coalesce(max(pg_current_wal_lsn() - restart_lsn), 0)::bigint FROM pg_replication_slots \
                    WHERE slot_name IN ('n1', 'pgleap_aaaaaa_5')";
         let now = server.sql("postgres", sql);
         let (slots, bytes) = now.trim().split_once('|').unwrap();
         let (slots, bytes): (usize, u64) = (slots.parse().unwrap(), bytes.parse().unwrap());
-        let mut seen = None;
+        let mut observed = None;
         eventually("the agent sees what is there", async || {
-            seen = self.kept(&server.node).await;
-            seen.as_ref().is_some_and(|seen| {
-                let same = seen.slots.len() == slots && seen.bytes >= bytes;
-                // Slots that are given up meanwhile are as good as seen.
-                seen.free_bytes == disk.free() && seen.unknown.is_empty() && (same || seen.released.is_some())
+            observed = self.kept(&server.node).await;
+            observed.as_ref().is_some_and(|observed| {
+                let same = observed.slots.len() == slots && observed.bytes >= bytes;
+                // Slots that were dropped meanwhile count as observed.
+                observed.free_bytes == disk.free() && observed.unknown.is_empty() && (same || observed.released.is_some())
             })
         })
         .await;
-        seen.unwrap()
+        observed.unwrap()
     }
 }
 
@@ -214,7 +218,7 @@ fn without_a_guard_a_slot_fills_the_disk_and_the_server_stops() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn slots_are_given_up_before_they_fill_the_disk() {
+async fn slots_are_dropped_before_they_fill_the_disk() {
     if !may_mount() {
         return;
     }
@@ -233,19 +237,19 @@ async fn slots_are_given_up_before_they_fill_the_disk() {
         timeout_ms: 60_000,
         failover: false,
     });
-    assert_eq!(agent.step(OPERATION, Verb::Do, 1, &physical("n1")).await, "done");
-    assert_eq!(agent.step(OPERATION, Verb::Do, 2, &logical).await, "done");
-    let first = agent.seen(&server, &disk).await;
+    assert_eq!(agent.step(OPERATION, Verb::Do, 1, &physical("n1")).await, None);
+    assert_eq!(agent.step(OPERATION, Verb::Do, 2, &logical).await, None);
+    let first = agent.observed(&server, &disk).await;
     assert_eq!((first.level.as_str(), first.slots.len(), first.closed), ("fine", 2, false), "{first:?}");
 
-    // Nobody reads the slots.
+    // Nothing reads the slots.
     let write_until = async |agent: &Agent, level: &str| loop {
         let written = write(&server);
         assert!(written.status.success(), "{}", String::from_utf8_lossy(&written.stderr));
-        let seen = agent.seen(&server, &disk).await;
-        if seen.level == level {
-            println!("{level}: {} MB free, {} MB kept", seen.free_bytes >> 20, seen.bytes >> 20);
-            return seen;
+        let observed = agent.observed(&server, &disk).await;
+        if observed.level == level {
+            println!("{level}: {} MB free, {} MB kept", observed.free_bytes >> 20, observed.bytes >> 20);
+            return observed;
         }
     };
     let warned = write_until(&agent, "warn").await;
@@ -257,34 +261,34 @@ async fn slots_are_given_up_before_they_fill_the_disk() {
 
     write_until(&agent, "hold").await;
     let held = agent.step(ANOTHER, Verb::Do, 1, &physical("n2")).await;
-    assert!(held.starts_with("held: only "), "{held}");
+    assert_eq!(held, Some(Code::WalDiskHold));
     assert_eq!(slots(&server), all);
 
     // As in the pause of a switchover.
     fence::close_databases(&node, OPERATION).await.unwrap();
     let closed = write_until(&agent, "release").await;
     write(&server);
-    let again = agent.seen(&server, &disk).await;
+    let again = agent.observed(&server, &disk).await;
     assert!(closed.closed && again.closed && again.released.is_none(), "{again:?}");
     assert_eq!(slots(&server), all);
     fence::open_databases(&node, OPERATION).await.unwrap();
     eventually("the slots are dropped", async || slots(&server) == "backup pgleap_bbbbbb_5").await;
-    eventually("there is room again", async || disk.free() > (MB << 20) / 2).await;
+    eventually("disk space is free again", async || disk.free() > (MB << 20) / 2).await;
 
-    // It is told afterwards, also by an agent that was started since.
+    // The release is reported afterwards, also by an agent that was restarted since.
     agent = agent.restart().await;
-    let after = agent.seen(&server, &disk).await;
+    let after = agent.observed(&server, &disk).await;
     let released = after.released.unwrap();
     assert_eq!(released.slots, ["n1", "pgleap_aaaaaa_5"]);
     println!("given up at {} MB free, {} MB kept", released.free_bytes >> 20, released.bytes >> 20);
     let refused = agent.step(OPERATION, Verb::Do, 3, &logical).await;
-    assert!(refused.contains("cancel, then start again"), "{refused}");
-    // What was held back goes on.
-    assert_eq!(agent.step(ANOTHER, Verb::Do, 2, &physical("n2")).await, "done");
-    assert_eq!(agent.step(ANOTHER, Verb::Undo, 3, &physical("n2")).await, "done");
+    assert_eq!(refused, Some(Code::RetryAfterSlotsReleased));
+    // The blocked step continues.
+    assert_eq!(agent.step(ANOTHER, Verb::Do, 2, &physical("n2")).await, None);
+    assert_eq!(agent.step(ANOTHER, Verb::Undo, 3, &physical("n2")).await, None);
 
     for (attempt, kind) in [(4, &logical), (5, &physical("n1"))] {
-        assert_eq!(agent.step(OPERATION, Verb::Undo, attempt, kind).await, "done");
+        assert_eq!(agent.step(OPERATION, Verb::Undo, attempt, kind).await, None);
     }
     eventually("nothing is guarded any more", async || agent.kept(&node).await.is_none()).await;
     assert_eq!(slots(&server), "backup pgleap_bbbbbb_5");

@@ -1,6 +1,6 @@
-//! Rows that were added on the side that follows are brought to the side that takes the writes.
+//! Rows that were inserted on the subscriber are copied to the publisher.
 
-use pgleap_agent::error::Result;
+use pgleap_agent::error::{Code, Result};
 use pgleap_agent::pg::{as_owner, sql};
 use pgleap_proto::traffic::{CarryPart, CarryReply, CarryRequest, Side, SlotAt};
 
@@ -8,7 +8,8 @@ use crate::pair::{Pair, other, server};
 use crate::scenario;
 use crate::support::eventually;
 
-/// What jobs of a host keep: values that are printed and read in more than one way, a table without a key, and one that refers to another.
+/// Tables for jobs of a host: values that are printed and read in more than one way, a table without a key,
+/// and one that references another.
 const TABLES: &str = "
 CREATE TYPE mood AS ENUM ('so so', 'well');
 CREATE TABLE run (id serial PRIMARY KEY, job text, begun timestamptz, took interval, share float8, code char(4), ok boolean,
@@ -43,14 +44,14 @@ async fn carry(pair: &Pair, side: Side, part: CarryPart, carried: &[SlotAt]) -> 
     pair.sides.carry(request).await
 }
 
-/// As somebody who insists on writing on the side that follows.
+/// A local write on the subscriber, by a session that makes itself read-write.
 fn write(pair: &Pair, follower: Side, sql: &str) {
     pair.server(follower).sql("app", &format!("SET transaction_read_only = off; {sql}"));
 }
 
 #[test]
-fn rows_written_to_wrong_side_are_carried_over_exactly_once() {
-    scenario("carry::rows_written_to_wrong_side_are_carried_over_exactly_once", async || {
+fn local_writes_are_copied_exactly_once() {
+    scenario("carry::local_writes_are_copied_exactly_once", async || {
         let pair = pair().await;
         for (follower, first) in [(Side::New, 1_000), (Side::Old, 2_000)] {
             let writer = other(follower);
@@ -77,7 +78,7 @@ fn rows_written_to_wrong_side_are_carried_over_exactly_once() {
                 assert_eq!(carry(&pair, writer, CarryPart::Try, &[]).await.unwrap().carried, []);
                 carry(&pair, follower, CarryPart::Clear, &[]).await.unwrap();
             }
-            assert_eq!(there.sql("app", RUNS), before, "a try changes nothing");
+            assert_eq!(there.sql("app", RUNS), before, "a trial run changes nothing");
             assert_eq!(here.sql("app", RUNS), before, "cleared");
             let carried = carry(&pair, writer, CarryPart::Write, &[]).await.unwrap().carried;
             assert_eq!(carried.len(), 1);
@@ -94,13 +95,13 @@ fn rows_written_to_wrong_side_are_carried_over_exactly_once() {
                 );
             }
             let next: i64 = there.sql("app", "SELECT nextval('run_id_seq')").trim().parse().unwrap();
-            assert!(next > first, "{next} would meet a row that was brought over");
+            assert!(next > first, "{next} would meet a copied row");
 
             assert_eq!(
                 carry(&pair, follower, CarryPart::Offer, &carried).await.unwrap(),
                 CarryReply::default()
             );
-            // What is left of it is in nobody's way.
+            // The replication origin has been dropped.
             assert_eq!(
                 here.sql("app", "SELECT count(*) FROM pg_replication_origin WHERE roname LIKE '%carry'")
                     .trim(),
@@ -111,10 +112,10 @@ fn rows_written_to_wrong_side_are_carried_over_exactly_once() {
     });
 }
 
-/// By a job that makes and drops its rows, or by whoever follows the runbook.
+/// By a job that inserts and deletes its rows, or by an operator who follows the runbook.
 #[test]
-fn deleted_rows_of_wrong_side_are_no_longer_reported() {
-    scenario("carry::deleted_rows_of_wrong_side_are_no_longer_reported", async || {
+fn deleted_local_writes_are_not_reported() {
+    scenario("carry::deleted_local_writes_are_not_reported", async || {
         let pair = pair().await;
         write(&pair, Side::New, "INSERT INTO run (id) VALUES (10)");
         write(&pair, Side::New, "DELETE FROM run WHERE id = 10");
@@ -127,8 +128,8 @@ fn deleted_rows_of_wrong_side_are_no_longer_reported() {
 }
 
 #[test]
-fn conflicting_rows_of_wrong_side_are_refused_without_changes() {
-    scenario("carry::conflicting_rows_of_wrong_side_are_refused_without_changes", async || {
+fn conflicting_local_writes_are_refused_without_changes() {
+    scenario("carry::conflicting_local_writes_are_refused_without_changes", async || {
         let pair = pair().await;
         let (here, there) = (pair.server(Side::New), pair.server(Side::Old));
         there.sql("app", "INSERT INTO run (id, job) VALUES (1, 'there'), (2, 'there')");
@@ -145,7 +146,8 @@ fn conflicting_rows_of_wrong_side_are_refused_without_changes() {
         write(&pair, Side::New, "INSERT INTO run (id, job) VALUES (10, 'counted')");
         let refused = carry(&pair, Side::New, CarryPart::Offer, &[]).await.unwrap_err();
         assert!(
-            refused.message.contains("1 rows of table public.seen in database \"app\" were changed"),
+            refused.is(Code::RowsNotCopied)
+                && refused.message.contains("1 row of table public.seen in database \"app\""),
             "{refused}"
         );
         settled("DELETE FROM run WHERE id = 10; UPDATE seen SET runs = 0");
@@ -154,18 +156,18 @@ fn conflicting_rows_of_wrong_side_are_refused_without_changes() {
             write(&pair, Side::New, sql);
             carry(&pair, Side::New, CarryPart::Offer, &[]).await.unwrap();
             let refused = carry(&pair, Side::Old, CarryPart::Try, &[]).await.unwrap_err();
-            assert!(refused.message.contains(why), "{refused}");
+            assert!(refused.to_string().contains(why), "{refused}");
         };
         there.sql("app", "SET pgleap.local = on; ALTER TABLE run ADD CHECK (id <> 5000) NOT VALID");
         refused("INSERT INTO run (id) VALUES (5000)", "violates check constraint").await;
         settled("DELETE FROM run WHERE id = 5000");
         refused(
             "SET session_replication_role = replica; INSERT INTO line VALUES (77, NULL)",
-            "refer to rows of public.run",
+            "foreign key line_run_fkey",
         )
         .await;
         settled("DELETE FROM line WHERE run = 77");
-        refused("INSERT INTO run (id) VALUES (1000000000)", "set it beyond").await;
+        refused("INSERT INTO run (id) VALUES (1000000000)", "run_id_seq").await;
         assert_eq!(there.sql("app", "SELECT count(*) FROM run").trim(), "2");
     });
 }
@@ -181,8 +183,8 @@ CREATE TABLE sale_all PARTITION OF sale DEFAULT;
 INSERT INTO region VALUES (1), (2);";
 
 #[test]
-fn rows_that_reference_a_partitioned_table_are_carried() {
-    scenario("carry::rows_that_reference_a_partitioned_table_are_carried", async || {
+fn rows_that_reference_a_partitioned_table_are_copied() {
+    scenario("carry::rows_that_reference_a_partitioned_table_are_copied", async || {
         let (old, new) = (server("old", 15), server("new", 18));
         for server in [&old, &new] {
             server.sql("app", PARTITIONED);
@@ -198,11 +200,11 @@ fn rows_that_reference_a_partitioned_table_are_carried() {
             .unwrap();
         let dangling = "SET session_replication_role = replica; INSERT INTO sale VALUES (3, 3)";
         let refused = try_after(dangling).await.unwrap_err();
-        assert!(refused.message.contains("refer to rows of public.region that"), "{refused}");
+        assert!(refused.is(Code::RowsNotCopied) && refused.detail.contains("public.region."), "{refused}");
     });
 }
 
-/// Who owns a table has functions run when rows are written to it.
+/// The owner of a table can have functions run when rows are written to it.
 const TRAP: &str = "
 CREATE TABLE acted (who text);
 CREATE TABLE trap (id int PRIMARY KEY);
@@ -215,8 +217,8 @@ ALTER TABLE trap ENABLE ALWAYS TRIGGER soon, ENABLE ALWAYS TRIGGER late;
 ALTER TABLE trap OWNER TO client; ALTER TABLE acted OWNER TO client; ALTER FUNCTION spring OWNER TO client;";
 
 #[test]
-fn carried_rows_run_triggers_as_table_owner_not_superuser() {
-    scenario("carry::carried_rows_run_triggers_as_table_owner_not_superuser", async || {
+fn copied_rows_run_triggers_as_table_owner_not_superuser() {
+    scenario("carry::copied_rows_run_triggers_as_table_owner_not_superuser", async || {
         let (old, new) = (server("old", 15), server("new", 18));
         for server in [&old, &new] {
             server.sql("app", TRAP);

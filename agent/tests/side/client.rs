@@ -1,4 +1,5 @@
-//! Clients over TCP: single ones, and a crowd that writes to whichever side lets it in and keeps account.
+//! Clients over TCP: single ones, and a crowd that writes to whichever cluster accepts it and records the
+//! results.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -24,7 +25,7 @@ pub async fn connect(node: &Node, database: &str) -> Result<Client, Error> {
     connect_as(node, "client", database).await
 }
 
-/// Whether a client is turned away by the rules for clients.
+/// Whether the client authentication rules reject a client.
 pub async fn is_kept_out(node: &Node) -> bool {
     match connect(node, "app").await {
         Ok(_) => false,
@@ -32,11 +33,11 @@ pub async fn is_kept_out(node: &Node) -> bool {
     }
 }
 
-/// What clients tried and what they were told.
+/// The writes that clients attempted, and those that were acknowledged.
 #[derive(Default)]
 pub struct Account {
     tried: Mutex<BTreeSet<String>>,
-    /// Value and the id drawn for it, by database.
+    /// The value and its generated id, by database.
     acknowledged: Mutex<BTreeSet<(usize, String, i64)>>,
     count: AtomicU64,
     over: AtomicBool,
@@ -48,7 +49,7 @@ pub struct Crowd {
 }
 
 impl Crowd {
-    /// Clients that insert all the time, into either leader, whichever lets them in.
+    /// Clients that insert all the time, into whichever primary accepts them.
     pub fn start(nodes: [&Cluster; 2], size: usize) -> Crowd {
         let account = Arc::new(Account::default());
         let nodes = nodes.map(|cluster| cluster.node.clone());
@@ -66,7 +67,7 @@ impl Crowd {
         crate::support::eventually("clients write", async || self.acknowledged() >= goal).await;
     }
 
-    /// Ends them, and holds what a side has against what clients were told.
+    /// Stops the clients, and returns their record of writes.
     pub async fn stop(self) -> Arc<Account> {
         self.account.over.store(true, Ordering::Relaxed);
         for task in self.tasks {
@@ -77,7 +78,7 @@ impl Crowd {
 }
 
 impl Account {
-    /// Everything acknowledged is there with its id, nothing is there that nobody wrote, nothing twice.
+    /// Every acknowledged row exists with its id, no row exists that no client wrote, and none exists twice.
     pub fn check(&self, server: &Cluster) {
         for (at, database) in DATABASES.iter().enumerate() {
             let rows = server.sql(database, "SELECT v || '|' || id FROM t ORDER BY id");

@@ -1,5 +1,6 @@
-//! An agent that ends at a bad moment, and a coordinator that comes too late.
+//! An agent that exits at a bad moment, and a coordinator that comes too late.
 
+use pgleap_agent::error::Code;
 use pgleap_agent::fence;
 use pgleap_agent::pg::sql;
 use pgleap_proto::Lsn;
@@ -15,7 +16,7 @@ fn unsealed_fence_is_lifted_after_timeout_or_restart_sealed_one_stays() {
     let test = "crash::unsealed_fence_is_lifted_after_timeout_or_restart_sealed_one_stays";
     scenario(test, async || {
         let mut pair = Pair::new(15, 18).await;
-        // The time is over.
+        // The time limit expires.
         let token = pair.token();
         pair.arm(&token, Side::Old).await.unwrap();
         let fenced = pair.fence(&token, 1_500).await.unwrap();
@@ -23,7 +24,7 @@ fn unsealed_fence_is_lifted_after_timeout_or_restart_sealed_one_stays() {
         pair.settle(&token, &fenced).await.unwrap();
         eventually("the fence is lifted", async || !is_kept_out(&pair.old.node).await).await;
         let late = pair.seal(&token, fenced.lsn).await.unwrap_err();
-        assert!(late.message.contains("not prepared") || late.message.contains("is over"), "{late}");
+        assert!(late.is(Code::AttemptExpired), "{late}");
         pair.abort(&token, Side::New, Side::Old).await.unwrap();
         pair.abort(&token, Side::Old, Side::Old).await.unwrap();
 
@@ -35,10 +36,11 @@ fn unsealed_fence_is_lifted_after_timeout_or_restart_sealed_one_stays() {
         pair.restart_agent();
         eventually("the fence is lifted at the start", async || !is_kept_out(&pair.old.node).await).await;
         let void = pair.seal(&token, fenced.lsn).await.unwrap_err();
-        assert!(void.message.contains("not prepared"), "{void}");
+        assert!(void.is(Code::AttemptExpired) && void.message.contains("not prepared"), "{void}");
         pair.abort(&token, Side::New, Side::Old).await.unwrap();
 
-        // So is its machine: only the register opens it then, since the disk might be an image from before a seal.
+        // Its machine reboots: only the coordinator opens the node, since the disk might be an image from
+        // before a seal.
         let token = pair.token();
         pair.arm(&token, Side::Old).await.unwrap();
         let fenced = pair.fence(&token, 600_000).await.unwrap();
@@ -47,13 +49,13 @@ fn unsealed_fence_is_lifted_after_timeout_or_restart_sealed_one_stays() {
         }
         pair.restart_agent();
         let void = pair.seal(&token, fenced.lsn).await.unwrap_err();
-        assert!(void.message.contains("not prepared"), "{void}");
+        assert!(void.is(Code::AttemptExpired) && void.message.contains("not prepared"), "{void}");
         pair.abort(&token, Side::New, Side::Old).await.unwrap();
         assert!(is_kept_out(&pair.old.node).await);
         pair.abort(&token, Side::Old, Side::Old).await.unwrap();
         assert!(!is_kept_out(&pair.old.node).await);
 
-        // Behind the seal.
+        // After the seal.
         pair.old.sql("app", "INSERT INTO t (v) VALUES ('last')");
         let token = pair.token();
         let (fenced, positions) = pair.decide(&token, Side::Old).await.unwrap();
@@ -66,7 +68,7 @@ fn unsealed_fence_is_lifted_after_timeout_or_restart_sealed_one_stays() {
         assert!(image.contains(r#""sealed": false"#), "{image}");
         std::fs::write(&record, image).unwrap();
         pair.restart_agent();
-        // Waits for a lift that was begun.
+        // Waits for a lift that is in progress.
         pair.seal(&token, fenced.lsn).await.unwrap_err();
         pair.lead(&token, Side::New).await.unwrap();
         assert!(is_kept_out(&pair.old.node).await && !is_kept_out(&pair.new.node).await);
@@ -93,7 +95,10 @@ fn rows_written_to_an_unlogged_table_before_the_fence_need_consent() {
             pair.settle(&token, &fenced).await.unwrap();
             match pair.seal_with(&token, fenced.lsn, needs_empty).await {
                 Ok(()) => assert!(!is_refused),
-                Err(error) => assert!(is_refused && error.message.contains("public.locks"), "{error}"),
+                Err(error) => assert!(
+                    is_refused && error.is(Code::UnloggedTableNotEmpty) && error.message.contains("public.locks"),
+                    "{error}"
+                ),
             }
             for side in [Side::New, Side::Old] {
                 pair.abort(&token, side, Side::Old).await.unwrap();
@@ -132,7 +137,7 @@ fn apply_workers_end_after_the_decision_and_apply_nothing_before() {
                     from.sql("app", &write);
                 }
                 let error = pair.seal(&token, fenced.lsn).await.unwrap_err();
-                assert!(error.message.contains("behind the fence"), "{late}: {error}");
+                assert!(error.is(Code::WritesBehindFence), "{late}: {error}");
                 let count = format!("SELECT count(*) FROM t WHERE v = '{late}'");
                 assert_eq!(to.sql("app", &count).trim(), "0", "{late}");
                 pair.abort(&token, other(source), source).await.unwrap();
@@ -152,7 +157,7 @@ fn late_write_that_was_applied_does_not_come_back() {
         let (token, holder) = (pair.token(), sql::connect(&pair.new.node, "app").await.unwrap());
         pair.arm(&token, Side::Old).await.unwrap();
         let fenced = pair.fence(&token, 600_000).await.unwrap();
-        // Settle stands still where it disables the subscriptions.
+        // Settle blocks where it disables the subscriptions.
         holder.batch_execute("BEGIN; SELECT FROM pg_subscription FOR UPDATE").await.unwrap();
         let late = async {
             let waits = "SELECT count(*) > 0 FROM pg_locks WHERE NOT granted";
@@ -169,8 +174,8 @@ fn late_write_that_was_applied_does_not_come_back() {
 }
 
 #[test]
-fn write_behind_the_fence_prevents_the_decision() {
-    scenario("crash::write_behind_the_fence_prevents_the_decision", async || {
+fn write_on_a_fenced_node_prevents_the_decision() {
+    scenario("crash::write_on_a_fenced_node_prevents_the_decision", async || {
         let pair = Pair::new(15, 18).await;
         let token = pair.token();
         pair.arm(&token, Side::Old).await.unwrap();
@@ -180,23 +185,23 @@ fn write_behind_the_fence_prevents_the_decision() {
         assert_eq!(pair.old.sql("app", "SHOW transaction_read_only").trim(), "on");
         pair.old.sql("app", "SET transaction_read_only = off; INSERT INTO t (v) VALUES ('behind')");
         let error = pair.seal(&token, fenced.lsn).await.unwrap_err();
-        assert!(error.message.contains("behind the fence"), "{error}");
+        assert!(error.is(Code::WritesBehindFence), "{error}");
         pair.abort(&token, Side::New, Side::Old).await.unwrap();
         pair.abort(&token, Side::Old, Side::Old).await.unwrap();
         pair.new.until("app", "SELECT count(*) = 1 FROM t");
         // A prepared transaction could still be committed.
         pair.old.sql("app", "BEGIN; INSERT INTO t (v) VALUES ('p'); PREPARE TRANSACTION 'forgotten'");
         let error = pair.arm(&pair.token(), Side::Old).await.unwrap_err();
-        assert!(error.message.contains("forgotten"), "{error}");
+        assert!(error.is(Code::PreparedTransactions) && error.message.contains("forgotten"), "{error}");
         pair.old.sql("app", "ROLLBACK PREPARED 'forgotten'");
-        // A fence that somebody took away.
+        // A fence that was overwritten.
         let token = pair.token();
         pair.arm(&token, Side::Old).await.unwrap();
         let fenced = pair.fence(&token, 600_000).await.unwrap();
         pair.settle(&token, &fenced).await.unwrap();
         std::fs::write(crate::pair::hba(&pair.old), "local all all trust\nhost all all all trust\n").unwrap();
         let error = pair.seal(&token, fenced.lsn).await.unwrap_err();
-        assert!(error.message.contains("is open"), "{error}");
+        assert!(error.is(Code::AttemptFenceOverwritten) && error.detail.contains("is open"), "{error}");
         pair.abort(&token, Side::New, Side::Old).await.unwrap();
         let aborted = pair.abort(&token, Side::Old, Side::Old).await.unwrap();
         assert!(aborted.notes.iter().any(|note| note.contains("pgleap-replaced")), "{aborted:?}");
@@ -204,10 +209,10 @@ fn write_behind_the_fence_prevents_the_decision() {
     });
 }
 
-/// By somebody who set himself read-write; on both majors, which tell it in different ways.
+/// By a session that made itself read-write; on both majors, which decode it in different ways.
 #[test]
-fn rows_written_to_wrong_side_are_counted_and_block_switchover() {
-    let test = "crash::rows_written_to_wrong_side_are_counted_and_block_switchover";
+fn local_writes_are_counted_and_block_switchover() {
+    let test = "crash::local_writes_are_counted_and_block_switchover";
     scenario(test, async || {
         let pair = Pair::new(15, 18).await;
         for follower in [Side::New, Side::Old] {
@@ -232,9 +237,9 @@ fn rows_written_to_wrong_side_are_counted_and_block_switchover() {
             }
             assert_eq!(slot("confirmed_flush_lsn"), before);
             let refused = pair.arm(&pair.token(), other(follower)).await.unwrap_err();
-            let told = "2 rows of table public.t in database \"app\" were written";
-            assert!(refused.message.contains(told), "{refused}");
-            // Dealt with by hand.
+            let rows = "2 rows of table public.t in database \"app\"";
+            assert!(refused.is(Code::AttemptLocalWrites) && refused.message.contains(rows), "{refused}");
+            // Reconciled manually.
             here.sql("app", "SET transaction_read_only = off; DELETE FROM t WHERE id < 0");
             slot("pg_replication_slot_advance(slot_name, pg_current_wal_lsn())");
             pair.switch(other(follower)).await;
@@ -244,8 +249,8 @@ fn rows_written_to_wrong_side_are_counted_and_block_switchover() {
 
 /// What a slot has confirmed is on the disk only after the next checkpoint.
 #[test]
-fn writes_from_before_a_switchover_are_no_strays_after_a_crash() {
-    scenario("crash::writes_from_before_a_switchover_are_no_strays_after_a_crash", async || {
+fn writes_from_before_a_switchover_are_not_local_writes_after_a_crash() {
+    scenario("crash::writes_from_before_a_switchover_are_not_local_writes_after_a_crash", async || {
         let pair = Pair::new(15, 18).await;
         let token = pair.token();
         pair.arm(&token, Side::Old).await.unwrap();
@@ -269,8 +274,8 @@ fn writes_from_before_a_switchover_are_no_strays_after_a_crash() {
                 .unwrap()
                 .strays
         };
-        // A row that somebody writes there now is one, whatever else the slot contains.
-        // The heartbeat behind it, as on a leader that somebody opened, does not hide it.
+        // A local write counts, whatever else the slot contains. A heartbeat after it, as on a primary that
+        // was opened manually, does not hide it.
         pair.old.sql("app", "SET transaction_read_only = off; INSERT INTO t VALUES (-1, 'a')");
         let beat = format!("UPDATE {TAG}.marker SET at = clock_timestamp() WHERE side = 'old'");
         pair.old.sql("app", &format!("SET transaction_read_only = off; {beat}"));
@@ -284,8 +289,8 @@ fn writes_from_before_a_switchover_are_no_strays_after_a_crash() {
 
 /// The agent's record of the fence is gone by then, so the database has to keep the sealed position.
 #[test]
-fn slot_that_moves_back_after_follow_has_no_strays() {
-    scenario("crash::slot_that_moves_back_after_follow_has_no_strays", async || {
+fn slot_that_moves_back_after_follow_has_no_local_writes() {
+    scenario("crash::slot_that_moves_back_after_follow_has_no_local_writes", async || {
         let pair = Pair::new(15, 18).await;
         // First the periodic advance finds the slot behind, then a switchover does.
         for (source, advance_first) in [(Side::Old, true), (Side::New, false)] {
@@ -312,7 +317,7 @@ fn slot_that_moves_back_after_follow_has_no_strays() {
     });
 }
 
-/// From 17 on the server itself would wait for it, without end.
+/// From PostgreSQL 17 on, the server itself would wait for it indefinitely.
 #[test]
 fn missing_synchronized_standby_is_named_before_any_pause() {
     scenario("crash::missing_synchronized_standby_is_named_before_any_pause", async || {
@@ -328,10 +333,10 @@ fn missing_synchronized_standby_is_named_before_any_pause() {
         names("away");
         let idle = pgleap_agent::switchover::advance_idle(&pair.cluster, &pair.old.node, Side::Old).await;
         let refused = idle.unwrap_err();
-        assert!(refused.message.contains("keeps up at slot away"), "{refused}");
-        // The way back is refused before anybody is paused.
+        assert!(refused.is(Code::SynchronizedStandbyWait) && refused.detail.contains("\"away\""), "{refused}");
+        // The rollback is refused before any client is paused.
         let refused = pair.arm(&pair.token(), Side::New).await.unwrap_err();
-        assert!(refused.message.contains("keeps up at slot away"), "{refused}");
+        assert!(refused.is(Code::SynchronizedStandbyWait) && refused.detail.contains("\"away\""), "{refused}");
         names("");
         pair.switch(Side::New).await;
     });
@@ -361,7 +366,7 @@ fn slots_of_node_open_to_clients_are_never_advanced() {
         let error = pgleap_agent::switchover::advance_idle(&pair.cluster, &pair.old.node, Side::Old)
             .await
             .unwrap_err();
-        assert!(error.message.contains("not moved on"), "{error}");
+        assert!(error.is(Code::ReverseSlotsInvalid), "{error}");
         fence::lift(&pair.new.node, crate::pair::OPERATION).await.unwrap();
         let before = at();
         assert!(
@@ -370,7 +375,7 @@ fn slots_of_node_open_to_clients_are_never_advanced() {
         assert_eq!(at(), before);
         // And an open target cannot be armed.
         let error = pair.arm(&pair.token(), Side::Old).await.unwrap_err();
-        assert!(error.message.contains("must take no writes"), "{error}");
+        assert!(error.is(Code::TargetNotFenced), "{error}");
     });
 }
 
@@ -383,11 +388,14 @@ fn table_created_during_switchover_preparation_stops_switchover() {
         pair.arm(&token, Side::Old).await.unwrap();
         pair.old.sql("app", "CREATE TABLE late (x int PRIMARY KEY)");
         let refused = pair.fence(&token, 600_000).await.unwrap_err();
-        assert!(refused.message.contains("tables of database \"app\" of node old"), "{refused}");
+        assert!(
+            refused.is(Code::AttemptTablesDiffer) && refused.message.contains("database \"app\" of node old"),
+            "{refused}"
+        );
         assert!(!is_kept_out(&pair.old.node).await, "the fence is lifted again");
         pair.abort(&token, Side::New, Side::Old).await.unwrap();
         pair.abort(&token, Side::Old, Side::Old).await.unwrap();
-        // What empties a table, or is made beside it, is none of it.
+        // Rewriting a table, or creating an unlogged table or an index, does not count.
         pair.old.sql("app", "DROP TABLE late");
         let token = pair.token();
         pair.arm(&token, Side::Old).await.unwrap();
@@ -398,10 +406,10 @@ fn table_created_during_switchover_preparation_stops_switchover() {
     });
 }
 
-/// Its cluster failed over within the try: what was begun is taken back all the same, and nobody waits for ever.
+/// Both clusters failed over during the attempt: it is still aborted, and no client waits indefinitely.
 #[test]
-fn switchover_is_taken_back_after_failover_of_both_leaders() {
-    let test = "crash::switchover_is_taken_back_after_failover_of_both_leaders";
+fn attempt_is_aborted_after_failover_of_both_primaries() {
+    let test = "crash::attempt_is_aborted_after_failover_of_both_primaries";
     scenario(test, async || {
         let pair = Pair::new(15, 18).await;
         let token = pair.token();
@@ -413,7 +421,7 @@ fn switchover_is_taken_back_after_failover_of_both_leaders() {
         assert!(is_kept_out(&pair.old.node).await, "a restart opens no fence");
         for (side, node) in [(Side::New, &pair.new.node), (Side::Old, &pair.old.node)] {
             let aborted = pair.abort(&token, side, Side::Old).await.unwrap();
-            assert!(aborted.notes.iter().any(|note| note.contains("is a standby now")), "{aborted:?}");
+            assert!(aborted.notes.iter().any(|note| note.contains("standby")), "{aborted:?}");
             assert_eq!(is_kept_out(node).await, side == Side::New);
         }
     });

@@ -1,4 +1,4 @@
-//! DDL travels with the rows, in both directions.
+//! DDL is replicated with the rows, in both directions.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -19,7 +19,7 @@ use crate::postgres::Cluster;
 use crate::scenario;
 use crate::support::eventually;
 
-/// Everything that one side has is on the other.
+/// Everything that one cluster has is on the other.
 pub fn arrived(pair: &Pair, writer: Side, what: &str) {
     let row = if writer == Side::Old { "old" } else { "new" };
     let marker = format!("{TAG}.marker WHERE side = '{row}'");
@@ -28,7 +28,7 @@ pub fn arrived(pair: &Pair, writer: Side, what: &str) {
         &format!("UPDATE {TAG}.marker SET mark = mark + 1000 WHERE side = '{row}' RETURNING mark"),
     );
     let follower = pair.server(other(writer));
-    // Tables whose rows are copied anew are ready last.
+    // Tables whose rows are copied again are ready last.
     let there = format!(
         "SELECT (SELECT mark = {} FROM {marker}) AND (SELECT bool_and(srsubstate = 'r') FROM pg_subscription_rel)",
         mark.trim()
@@ -39,7 +39,7 @@ pub fn arrived(pair: &Pair, writer: Side, what: &str) {
     }
 }
 
-/// What a server's workers complain of, the newest last.
+/// The errors in a server's log, the newest last.
 fn errors(server: &Cluster) -> String {
     let log =
         std::fs::read_to_string(Path::new(&server.node.data_dir).join("server.log")).unwrap_or_default();
@@ -48,7 +48,7 @@ fn errors(server: &Cluster) -> String {
     lines.get(lines.len().saturating_sub(4)..).unwrap_or_default().join("\n")
 }
 
-/// The definitions of a database, as the newer `pg_dump` prints them.
+/// The schema of a database, as the newer `pg_dump` prints it.
 fn definitions(pair: &Pair, side: Side) -> Vec<String> {
     let mut dump = pair.new.command("pg_dump");
     let node = &pair.server(side).node;
@@ -59,7 +59,8 @@ fn definitions(pair: &Pair, side: Side) -> Vec<String> {
         .replace("SELECT,INSERT,REFERENCES,DELETE,TRIGGER,TRUNCATE,UPDATE", "ALL")
         // A keyword from 16 on.
         .replace("\"system_user\"", "system_user");
-    // Each server of these tests got its first tables by itself, and has its own event trigger for identities.
+    // Each server of these tests created its first tables itself, and has its own event trigger for
+    // identities.
     let own =
         |line: &String| line.contains("TABLE public.") && line.ends_with(" TO client;") || line.contains(TAG);
     comparable(&text).into_iter().filter(|line| !own(line)).collect()
@@ -111,8 +112,8 @@ fn run(pair: &Pair, side: Side, script: &str) {
 }
 
 #[test]
-fn migrations_travel_both_ways_through_switchovers() {
-    scenario("ddl::migrations_travel_both_ways_through_switchovers", async || {
+fn migrations_are_replicated_both_ways_through_switchovers() {
+    scenario("ddl::migrations_are_replicated_both_ways_through_switchovers", async || {
         let pair = Pair::new(15, 18).await;
         pair.old.sql("app", "CREATE SCHEMA app_one; ALTER ROLE client SET search_path = app_one, public");
         run(&pair, Side::Old, &format!("SET search_path = app_one, public;\n{HISTORY}"));
@@ -131,8 +132,8 @@ fn migrations_travel_both_ways_through_switchovers() {
     });
 }
 
-/// Drops the subscription for the way back in the database `app`. Returns the step that makes it anew.
-fn without_way_back(pair: &Pair) -> Kind {
+/// Drops the reverse subscription in the database `app`. Returns the step that recreates it.
+fn drop_reverse_subscription(pair: &Pair) -> Kind {
     let (name, slot) = (&pair.cluster.reverse_tag, &pair.cluster.databases[0].reverse_slot);
     let drop = format!("ALTER SUBSCRIPTION {name} SET (slot_name = NONE); DROP SUBSCRIPTION {name}");
     pair.old.sql("app", &format!("SET pgleap.local = on; {drop}"));
@@ -150,16 +151,16 @@ fn without_way_back(pair: &Pair) -> Kind {
 }
 
 #[test]
-fn tables_made_while_the_way_back_is_subscribed_get_their_rows() {
-    scenario("ddl::tables_made_while_the_way_back_is_subscribed_get_their_rows", async || {
+fn tables_created_during_the_reverse_subscription_get_their_rows() {
+    scenario("ddl::tables_created_during_the_reverse_subscription_get_their_rows", async || {
         let pair = Pair::new(15, 18).await;
-        let subscribe = without_way_back(&pair);
+        let subscribe = drop_reverse_subscription(&pair);
         let begin = async |statements: &str| {
             let client = connect_as(&pair.old.node, "postgres", "app").await.unwrap();
             client.batch_execute(statements).await.unwrap();
             client
         };
-        // Neither transaction sees the subscription when it makes its table.
+        // Neither transaction sees the subscription when it creates its table.
         let early = begin("BEGIN; CREATE TABLE early (id int PRIMARY KEY)").await;
         let late = begin("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1").await;
         pair.place.step(subscribe.clone()).await.unwrap();
@@ -178,8 +179,8 @@ fn tables_made_while_the_way_back_is_subscribed_get_their_rows() {
 
 /// As the application's statements, which must never fail because pgleap publishes.
 #[test]
-fn table_that_cannot_be_published_takes_writes_and_comes_along_with_its_key() {
-    scenario("ddl::table_that_cannot_be_published_takes_writes_and_comes_along_with_its_key", async || {
+fn unpublishable_table_accepts_writes_and_is_replicated_once_it_has_a_key() {
+    scenario("ddl::unpublishable_table_accepts_writes_and_is_replicated_once_it_has_a_key", async || {
         let pair = Pair::new(15, 18).await;
         identities(&pair);
         pair.switch(Side::Old).await;
@@ -198,14 +199,14 @@ fn table_that_cannot_be_published_takes_writes_and_comes_along_with_its_key() {
         );
         client("UPDATE area SET a = a + 1; DELETE FROM area WHERE a = 5");
         commit(meanwhile);
-        let told = format!("SELECT tag, outcome FROM {TAG}.ddl WHERE settings ->> 'table' = 'public.area'");
-        pair.old.until("app", &format!("SELECT EXISTS ({told})"));
+        let outcome = format!("SELECT tag, outcome FROM {TAG}.ddl WHERE settings ->> 'table' = 'public.area'");
+        pair.old.until("app", &format!("SELECT EXISTS ({outcome})"));
         assert_eq!(
-            pair.old.sql("app", &told).trim(),
+            pair.old.sql("app", &outcome).trim(),
             "INSERT|not carried: PostgreSQL cannot publish a table with generated columns and without a primary key of others"
         );
 
-        // Every other table goes on travelling, and so do new ones, however they are made.
+        // Every other table is still replicated, and so are new ones, however they are created.
         client(
             "CREATE TABLE plain (v int); INSERT INTO plain VALUES (1), (1); CREATE TABLE filled AS SELECT g AS v FROM generate_series(1, 50) g",
         );
@@ -272,8 +273,8 @@ pub fn run_locally(pair: &Pair, follower: Side, sql: &str) {
         .sql("app", &format!("SET transaction_read_only = off; SET pgleap.local = on; {sql}"));
 }
 
-/// Waits until the follower's log says this, and returns the id that it wants to be told.
-pub async fn asked_for(server: &Cluster, why: &str) -> String {
+/// Waits until the subscriber's log contains this text, and returns the id of the statement that waits.
+pub async fn wait_for_pending_ddl(server: &Cluster, why: &str) -> String {
     let id = || {
         let log = std::fs::read_to_string(Path::new(&server.node.data_dir).join("server.log")).unwrap();
         let (_, behind) = log.rsplit_once(why)?.1.split_once("by_hand VALUES ('")?;
@@ -284,17 +285,17 @@ pub async fn asked_for(server: &Cluster, why: &str) -> String {
 }
 
 #[test]
-fn what_cannot_run_there_waits_for_a_person_and_loses_nothing() {
-    scenario("ddl::what_cannot_run_there_waits_for_a_person_and_loses_nothing", async || {
+fn ddl_that_cannot_be_replayed_waits_for_the_operator_and_loses_nothing() {
+    scenario("ddl::ddl_that_cannot_be_replayed_waits_for_the_operator_and_loses_nothing", async || {
         let pair = Pair::new(15, 18).await;
         pair.switch(Side::Old).await;
         // PostgreSQL 15 has no virtual columns, and rows depend on the table.
         pair.new.sql("app", "CREATE TABLE area (a int PRIMARY KEY, b int GENERATED ALWAYS AS (a * a) VIRTUAL); INSERT INTO area VALUES (3)");
-        let id = asked_for(&pair.old, "this CREATE TABLE of the other side cannot run here").await;
+        let id = wait_for_pending_ddl(&pair.old, "this CREATE TABLE of the other side cannot run here").await;
         run_locally(&pair, Side::Old, "CREATE TABLE area (a int PRIMARY KEY, b int)");
         run_locally(&pair, Side::Old, &format!("INSERT INTO {TAG}.by_hand VALUES ('{id}')"));
         pair.old.until("app", "SELECT count(*) = 1 FROM area WHERE a = 3");
-        // A function is noted, and replication goes on.
+        // A failed function is recorded, and replication continues.
         pair.new.sql(
             "app",
             "CREATE FUNCTION younger() RETURNS uuid RETURN uuidv7(); INSERT INTO area VALUES (4)",
@@ -308,7 +309,7 @@ fn what_cannot_run_there_waits_for_a_person_and_loses_nothing() {
     });
 }
 
-/// No monitor runs here, and none would have looked in time.
+/// No monitor runs here, and none would have checked in time.
 #[test]
 fn ddl_that_fails_in_the_last_moment_stops_the_switchover_unless_accepted() {
     scenario("ddl::ddl_that_fails_in_the_last_moment_stops_the_switchover_unless_accepted", async || {
@@ -319,14 +320,17 @@ fn ddl_that_fails_in_the_last_moment_stops_the_switchover_unless_accepted() {
         pair.old.sql("app", "CREATE UNIQUE INDEX in_the_way ON t (v)");
         let fenced = pair.fence(&token, 60_000).await.unwrap();
         let error = pair.settle_with(&token, &fenced, true).await.unwrap_err();
-        assert!(error.message.contains("CREATE INDEX was done on the old cluster and not on"), "{error}");
+        assert!(
+            error.is(pgleap_agent::error::Code::DdlNotReplicated) && error.message.contains("CREATE INDEX"),
+            "{error}"
+        );
         pair.settle_with(&token, &fenced, false).await.unwrap();
     });
 }
 
 #[test]
-fn operator_decides_whether_ddl_travels() {
-    scenario("ddl::operator_decides_whether_ddl_travels", async || {
+fn operator_decides_whether_ddl_is_replicated() {
+    scenario("ddl::operator_decides_whether_ddl_is_replicated", async || {
         let pair = Pair::new(15, 18).await;
         pair.switch(Side::Old).await;
         let (writer, follower) = (&pair.new, &pair.old);
@@ -349,7 +353,7 @@ fn operator_decides_whether_ddl_travels() {
 
         decide("warn");
         writer.sql("app", "CREATE TABLE by_person (id int PRIMARY KEY); INSERT INTO by_person VALUES (1)");
-        let id = asked_for(follower, "was not carried over: the operator wants it done by hand").await;
+        let id = wait_for_pending_ddl(follower, "was not carried over: the operator wants it done by hand").await;
         run_locally(&pair, Side::Old, "CREATE TABLE by_person (id int PRIMARY KEY)");
         run_locally(&pair, Side::Old, &format!("INSERT INTO {TAG}.by_hand VALUES ('{id}')"));
         follower.until("app", "SELECT count(*) = 1 FROM by_person");
@@ -393,8 +397,8 @@ fn pg_repack_and_pg_partman_run_beside_replication() {
 
 /// Random DDL and rows in random transactions. `PGLEAP_DDL_SEED` selects other ones.
 #[test]
-fn random_ddl_and_rows_leave_both_sides_equal() {
-    scenario("ddl::random_ddl_and_rows_leave_both_sides_equal", async || {
+fn random_ddl_and_rows_leave_both_clusters_equal() {
+    scenario("ddl::random_ddl_and_rows_leave_both_clusters_equal", async || {
         let seed = std::env::var("PGLEAP_DDL_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(1);
         println!("PGLEAP_DDL_SEED={seed}");
         let mut random = StdRng::seed_from_u64(seed);

@@ -39,7 +39,8 @@ fn ordinary_role_can_neither_call_nor_write_anything() {
     });
 }
 
-/// `spy` creates a role if it ever runs as superuser. The other functions try to have it run later, or as somebody else.
+/// `spy` creates a role if it ever runs as superuser. The other functions try to have it run later, or as
+/// another role.
 const SPY: &str = "
 SET ROLE client;
 SET search_path = :schema;

@@ -1,5 +1,5 @@
-//! What `pgleap diff` finds on two real leaders: changes of the application, maintenance, and maintenance that
-//! closes the way back.
+//! What `pgleap diff` finds on two real primaries: changes of the application, maintenance, and maintenance
+//! that prevents a rollback.
 
 use pgleap_agent::definitions;
 use pgleap_core::definitions::{Earlier, Objects, States};
@@ -11,10 +11,10 @@ use crate::pair::{OPERATION, Pair};
 use crate::postgres::Cluster;
 use crate::scenario;
 
-/// Lets a session write on the side that follows, and keeps its DDL from travelling to the other side.
+/// Lets a session write on the subscriber, and keeps its DDL from being replicated.
 const HERE: &str = "SET transaction_read_only = off; SET pgleap.local = 'on';";
 
-/// What both databases have before anybody changes anything.
+/// What both databases have before any change.
 const BEFORE: &str = "
 CREATE TYPE mood AS ENUM ('sad', 'ok');
 CREATE TABLE fee (id int PRIMARY KEY, amount numeric(10,2));
@@ -22,14 +22,15 @@ CREATE TABLE price (id int PRIMARY KEY, amount numeric(10,2) NOT NULL, json text
 CREATE VIEW cheap AS SELECT id, json FROM price WHERE amount < 10;
 CREATE FUNCTION twice(int) RETURNS int LANGUAGE sql AS 'SELECT $1 * 2';";
 
-/// What both sides get afterwards, as if the statements had travelled. Majors print some of it differently.
+/// What both clusters get afterwards, as if the statements were replicated. Majors print some of it
+/// differently.
 const ON_BOTH: &str = "
 CREATE VIEW dear AS SELECT id, json FROM price WHERE amount > 100;
 CREATE INDEX ON price (lower(json)) WHERE amount > 1;
 ALTER TABLE price ADD COLUMN label text DEFAULT 'none';
 GRANT ALL ON price TO client;";
 
-/// What the application did where the writes are, before it travels.
+/// What the application did on the publisher, before it is replicated.
 const OF_APPLICATION: &str = "
 ALTER TABLE fee ALTER amount TYPE numeric(14,4);
 ALTER TABLE price ADD COLUMN note text NOT NULL DEFAULT 'x';
@@ -38,7 +39,7 @@ CREATE OR REPLACE FUNCTION twice(int) RETURNS int LANGUAGE sql AS 'SELECT $1 + $
 CREATE ROLE fresh LOGIN PASSWORD 's3cret';
 ALTER ROLE client SET work_mem = '5MB';";
 
-/// What the operator did on the side that follows.
+/// What the operator did on the subscriber.
 const OF_OPERATOR: &str = "
 DROP VIEW cheap, dear;
 ALTER TABLE price ALTER id TYPE bigint;
@@ -91,8 +92,8 @@ async fn found(pair: &Pair) -> Vec<String> {
 }
 
 #[test]
-fn changes_of_the_application_are_told_from_maintenance() {
-    scenario("definitions::changes_of_the_application_are_told_from_maintenance", async || {
+fn application_changes_are_distinguished_from_maintenance() {
+    scenario("definitions::application_changes_are_distinguished_from_maintenance", async || {
         let pair = Pair::new(15, 18).await;
         for server in [&pair.old, &pair.new] {
             server.sql("app", &format!("{HERE} {BEFORE}"));

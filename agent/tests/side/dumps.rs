@@ -1,7 +1,8 @@
-//! Definitions of two majors, compared as `pg_dump --schema-only` prints them. The scenarios with whole fleets use it, too.
+//! Definitions of two majors, compared as `pg_dump --schema-only` prints them. The scenarios with whole
+//! fleets use it, too.
 
-/// The lines of a dump by the newer `pg_dump`, without what differs between majors: names of NOT NULL constraints, and names of tables
-/// in front of the columns of views.
+/// The lines of a dump by the newer `pg_dump`, without what differs between majors: names of NOT NULL
+/// constraints, and names of tables in front of the columns of views.
 pub fn comparable(dump: &str) -> Vec<String> {
     let noise =
         |line: &str| ["--", "\\", "SET ", "SELECT pg_catalog"].iter().any(|start| line.starts_with(start));

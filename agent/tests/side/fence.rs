@@ -1,9 +1,10 @@
-//! The fence on its own: who is kept out, who gets in, what survives, and what is restored.
+//! The fence on its own: who is rejected, who is admitted, what survives, and what is restored.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
+use pgleap_agent::error::Code;
 use pgleap_agent::fence::{self, Content};
 use pgleap_agent::pg::sql;
 
@@ -29,7 +30,7 @@ fn begin_login(server: &Cluster, user: &str) -> TcpStream {
     stream
 }
 
-/// Whether the server has hung up, whatever it said before.
+/// Whether the server has closed the connection, whatever it sent before.
 fn is_closed(mut stream: TcpStream) -> bool {
     stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
     match stream.read_to_end(&mut Vec::new()) {
@@ -173,12 +174,12 @@ fn fence_detects_edited_pg_hba_and_resolves_role_groups() {
             let error = fence::prepare(&place.config, &server.node, OPERATION, &["follower".into()])
                 .await
                 .unwrap_err();
-            assert!(error.message.contains("line 2"), "{error}");
+            assert!(error.is(Code::CannotFence) && error.to_string().contains("line 2"), "{error}");
             std::fs::write(&path, "local all postgres trust\nhost all all 300.0.0.1/99 trust\n").unwrap();
             let broken =
                 fence::prepare(&place.config, &server.node, OPERATION, &["follower".into()]).await.unwrap();
             let error = broken.apply(&session, LIMIT).await.unwrap_err();
-            assert!(error.message.contains("does not take"), "{error}");
+            assert!(error.is(Code::FenceIneffective) && error.message.contains("rejected"), "{error}");
         }
     });
 }

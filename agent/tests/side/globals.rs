@@ -54,7 +54,7 @@ fn exists(server: &Cluster, role: &str) -> bool {
 fn roles_are_replicated_and_deliberate_differences_stay() {
     scenario("globals::roles_are_replicated_and_deliberate_differences_stay", async || {
         let pair = Pair::new(15, 18).await;
-        // Each side's Patroni has a password of its own.
+        // Each cluster's Patroni has a password of its own.
         pair.old.sql("app", "CREATE ROLE patroni LOGIN PASSWORD 'old'");
         assert_eq!(replicate(&pair, Side::New).await, []);
         assert_eq!(value(&pair.new, "SELECT rolcanlogin FROM pg_roles WHERE rolname = 'patroni'"), "t");
@@ -90,8 +90,8 @@ fn roles_are_replicated_and_deliberate_differences_stay() {
 
 /// No monitor runs here: the switchover itself replicates the settings.
 #[test]
-fn changes_until_the_last_moment_count_when_the_other_side_opens() {
-    scenario("globals::changes_until_the_last_moment_count_when_the_other_side_opens", async || {
+fn changes_until_the_last_moment_count_when_the_other_cluster_opens() {
+    scenario("globals::changes_until_the_last_moment_count_when_the_other_cluster_opens", async || {
         let pair = Pair::new(15, 18).await;
         let shown = "SELECT string_agg(setting, ' ' ORDER BY name) FROM pg_settings WHERE name IN ('work_mem', 'log_lock_waits')";
         for (source, work_mem, log) in [(Side::Old, 7168, "on"), (Side::New, 9216, "off")] {
@@ -292,7 +292,11 @@ fn a_role_never_has_more_on_the_subscriber() {
         pair.arm(&token, Side::New).await.unwrap();
         let fenced = pair.fence(&token, 60_000).await.unwrap();
         let error = pair.settle_with(&token, &fenced, true).await.unwrap_err();
-        assert!(error.message.contains("cannot express INHERIT false, SET false"), "{error}");
+        assert!(
+            error.is(pgleap_agent::error::Code::DdlNotReplicated)
+                && error.message.contains("INHERIT false, SET false"),
+            "{error}"
+        );
         let settled = pair.settle_with(&token, &fenced, false).await.unwrap();
         pair.seal(&token, fenced.lsn).await.unwrap();
         pair.lead(&token, Side::Old).await.unwrap();

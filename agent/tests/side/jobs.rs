@@ -1,6 +1,8 @@
-//! Jobs of a real pg_cron, as background workers, which no client authentication file keeps out. Its launcher writes when it
-//! starts, and so fails where databases are read-only by default; that is luck and no fence.
+//! Jobs of a real pg_cron, as background workers, which no client authentication file blocks. Its launcher
+//! writes when it starts, and so fails where databases are read-only by default; that is luck and not a
+//! fence.
 
+use pgleap_agent::error::Code;
 use pgleap_agent::fence;
 use pgleap_agent::pg::sql;
 use pgleap_proto::traffic::Side;
@@ -12,7 +14,8 @@ use crate::scenario;
 use crate::support::eventually;
 use crate::support::skip::skip;
 
-/// A server of the new major with pg_cron, whose jobs are launched or not; none where there is no pg_cron, which is told.
+/// A server of the new major with pg_cron, with jobs enabled or not. Skips the test if pg_cron is not
+/// installed.
 fn with_cron(name: &str, launch: &str) -> Option<Cluster> {
     let programs = binaries(18);
     if !programs.join("../lib/pg_cron.so").exists() {
@@ -36,7 +39,7 @@ fn launch(server: &Cluster, on: &str) {
     server.until("app", &format!("SELECT current_setting('cron.launch_active_jobs') = '{on}'"));
 }
 
-/// No job runs, and the scheduler, which is another one by now, goes by the setting of now.
+/// Waits until no job runs and a restarted scheduler uses the current setting.
 fn settle(server: &Cluster) {
     let launcher = "FROM pg_stat_activity WHERE backend_type = 'pg_cron launcher'";
     let pid = server.sql("app", &format!("SELECT max(pid) {launcher}"));
@@ -62,8 +65,8 @@ async fn a_few_runs_later(server: &Cluster) {
 }
 
 #[test]
-fn leader_with_active_pg_cron_jobs_does_not_count_as_fenced() {
-    scenario("jobs::leader_with_active_pg_cron_jobs_does_not_count_as_fenced", async || {
+fn primary_with_active_pg_cron_jobs_does_not_count_as_fenced() {
+    scenario("jobs::primary_with_active_pg_cron_jobs_does_not_count_as_fenced", async || {
         let Some(server) = with_cron("one", "on") else { return };
         let place = Scratch::new();
         server.sql("app", "CREATE TABLE t (v int)");
@@ -97,13 +100,16 @@ fn pg_cron_jobs_run_only_on_the_write_owner() {
         };
         let pair = Pair::of(old, new).await;
         pair.switch(Side::Old).await;
-        // pgleap took the fence away; to launch jobs is the operator's business.
+        // pgleap has lifted the fence; enabling jobs is up to the operator.
         schedule(&pair.new, "INSERT INTO t (v) VALUES ('job')");
         launch(&pair.new, "on");
         eventually("a job's row is on the other side", async || rows(&pair.old) > 1).await;
 
         let error = pair.arm_source(&pair.token(), Side::New).await.unwrap_err();
-        assert!(error.message.contains("cron.launch_active_jobs = off"), "{error}");
+        assert!(
+            error.is(Code::SourceSchedulerEnabled) && error.message.contains("cron.launch_active_jobs = off"),
+            "{error}"
+        );
         let session = sql::connect(&pair.new.node, "app").await.unwrap();
         session.query_one("SELECT pg_advisory_lock(7)", &[]).await.unwrap();
         schedule(
@@ -114,7 +120,7 @@ fn pg_cron_jobs_run_only_on_the_write_owner() {
         pair.new.until("app", waits);
         launch(&pair.new, "off");
         let error = pair.arm_source(&pair.token(), Side::New).await.unwrap_err();
-        assert!(error.message.contains("still runs"), "{error}");
+        assert!(error.is(Code::SourceSchedulerEnabled) && error.message.contains("still running"), "{error}");
         session.query_one("SELECT pg_advisory_unlock(7)", &[]).await.unwrap();
         settle(&pair.new);
 
@@ -129,12 +135,12 @@ fn pg_cron_jobs_run_only_on_the_write_owner() {
         launch(&pair.old, "off");
         settle(&pair.old);
 
-        // Launched behind the fence by somebody: that side is not safe any more, and the writes are not moved to it.
+        // Jobs are enabled on the fenced cluster: it is not safely fenced, so the switchover is refused.
         launch(&pair.new, "on");
         eventually("it shows", async || !fence::is_fenced(&pair.new.node).await.unwrap()).await;
         let token = pair.token();
         let armed = pair.arm_source(&token, Side::Old).await.unwrap();
         let error = pair.arm_target(&token, Side::New, armed.sequences).await.unwrap_err();
-        assert!(error.message.contains("pg_cron launches jobs"), "{error}");
+        assert!(error.is(Code::TargetSchedulerEnabled) && error.message.contains("pg_cron"), "{error}");
     });
 }

@@ -1,4 +1,5 @@
-//! Switchovers between two leaders on real PostgreSQL: the fence, exact sequences, both directions, and crashes.
+//! Switchovers between two primaries on real PostgreSQL: the fence, exact sequences, both directions, and
+//! crashes.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test")]
 #![allow(clippy::print_stdout, reason = "tests say what they do")]
 

@@ -1,4 +1,5 @@
-//! Two leaders that follow each other as after the phase "route": equal schemas, the new one fenced and following.
+//! Two primaries as after the phase "route": equal schemas, and the new one fenced and replicating from the
+//! old.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -38,7 +39,7 @@ pub const DATABASES: [&str; 2] = ["app", NASTY];
 const CONFIGURATION: &str = "wal_level = logical\nmax_prepared_transactions = 10\nmax_wal_senders = 20\n\
     max_replication_slots = 20\nshared_buffers = 32MB\nmax_logical_replication_workers = 10\nmax_worker_processes = 20";
 
-/// Sequences of every kind, not all of them drawn from.
+/// Sequences of every kind, not all of them used.
 pub const SCHEMA: &str = "
 CREATE TABLE t (id bigserial PRIMARY KEY, v text NOT NULL);
 CREATE TABLE identity (id int GENERATED ALWAYS AS IDENTITY (START 100 INCREMENT 3) PRIMARY KEY, v int);
@@ -106,12 +107,12 @@ impl Scratch {
         Scratch { root, config: Arc::new(config), tls, attempt: AtomicU64::new(0) }
     }
 
-    /// The state directory of the agent that answers this test's own.
+    /// The state directory of the peer agent.
     pub fn served(&self) -> PathBuf {
         self.root.path().join("served")
     }
 
-    /// An agent that lets this test's own read these servers; its address.
+    /// Starts a peer agent that lets the tested agent read these servers. Returns its address.
     fn serve(&self, servers: [&Cluster; 2], databases: &[&str]) -> String {
         let config = AgentConfig { state_dir: self.served(), ..AgentConfig::clone(&self.config) };
         let offer = |server: &Cluster| NodeOffer {
@@ -265,7 +266,7 @@ impl Pair {
         FencingToken { operation: OPERATION.into(), term: 1, attempt }
     }
 
-    /// The agent ends and a new one starts: nothing in memory is left, and what it does at its start it does.
+    /// Restarts the agent: nothing in memory is left, and its startup work runs.
     pub fn restart_agent(&mut self) {
         self.sides = self.place.sides();
     }
@@ -378,7 +379,7 @@ impl Pair {
         self.sides.abort(token.clone(), request).await
     }
 
-    /// As [`Pair::abort`] for the other side, if the side was never opened.
+    /// As [`Pair::abort`] for the other cluster, if the cluster was never opened.
     pub async fn give_up(&self, token: &FencingToken, side: Side) -> Result<AbortReply> {
         let request = AbortRequest {
             token: None,
@@ -390,7 +391,7 @@ impl Pair {
         self.sides.abort(token.clone(), request).await
     }
 
-    /// Transactions of these processes on the old leader.
+    /// Transactions of these processes on the old primary.
     pub async fn blockers(&self, pids: &[i32], terminate_after_ms: u64) -> Result<BlockersReply> {
         let request = BlockersRequest {
             all_clients: false,

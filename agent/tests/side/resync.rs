@@ -1,6 +1,6 @@
 //! Tables are recreated on the subscriber while replication continues.
 
-use pgleap_agent::error::Result;
+use pgleap_agent::error::{Code, Result};
 use pgleap_agent::monitor::resync::replication;
 use pgleap_agent::reporting::report::Reporter;
 use pgleap_agent::resync::Resync;
@@ -9,12 +9,13 @@ use pgleap_common::statements::{create_subscription_owner, let_subscription_owne
 use pgleap_proto::step::{Validate, ValidatedOutput};
 use pgleap_proto::traffic::Side;
 
-use crate::ddl::{arrived, asked_for, check_same, commit, identities, run_locally, transaction};
+use crate::ddl::{arrived, wait_for_pending_ddl, check_same, commit, identities, run_locally, transaction};
 use crate::pair::{OPERATION, Pair, TAG, other};
 use crate::replay::run_strictly;
 use crate::scenario;
 
-/// Workers that start while the new cluster is fenced need the owner that the step `subscribe` gives a subscription.
+/// Workers that start while the new cluster is fenced need the owner that the step `subscribe` gives a
+/// subscription.
 async fn pair() -> Pair {
     let pair = Pair::new(15, 18).await;
     run_locally(
@@ -105,7 +106,7 @@ fn failed_replay_resynchronizes_its_table_and_holds_up_no_other() {
         arrived(&pair, Side::Old, "the table");
         run_locally(&pair, Side::New, "ALTER TABLE m ADD a date");
         pair.old.sql("app", "ALTER TABLE m ADD a int, ADD b int; INSERT INTO m VALUES (2, 2, 2)");
-        asked_for(&pair.new, "this ALTER TABLE of the other side cannot run here").await;
+        wait_for_pending_ddl(&pair.new, "this ALTER TABLE of the other side cannot run here").await;
 
         resync_automatically(&pair);
         pair.old
@@ -114,7 +115,8 @@ fn failed_replay_resynchronizes_its_table_and_holds_up_no_other() {
             .sql("app", "ALTER TABLE m RENAME TO n; UPDATE n SET a = 4; INSERT INTO t (v) VALUES ('other')");
         arrived(&pair, Side::Old, "the other table's row");
         let refusal = pair.arm(&pair.token(), Side::Old).await.unwrap_err();
-        assert!(refusal.message.contains("public.n: published but not subscribed"), "{refusal}");
+        assert!(refusal.is(Code::TableSetsDiffer), "{refusal}");
+        assert!(refusal.to_string().contains("public.n: published but not subscribed"), "{refusal}");
         finish(&pair, Side::New).await;
         check_same(&pair, Side::Old, "after the resynchronization");
     });
@@ -177,13 +179,13 @@ fn refusals_name_their_cause_and_lose_nothing() {
         arrived(&pair, Side::Old, "the table");
         for pattern in ["nothing", "_", "marker", "pg_class", "m'; --"] {
             let error = resync(&pair, Side::New, &["m", pattern]).await.unwrap_err();
-            assert!(error.message.starts_with("no replicated table is called"), "{error}");
+            assert!(error.is(Code::ResyncFailed) && error.message.contains("no replicated table"), "{error}");
         }
         check_same(&pair, Side::Old, "after bad patterns");
 
         let refused = async |reason: &str| {
             let error = resync(&pair, Side::New, &["m"]).await.unwrap_err();
-            assert!(error.evidence.concat().contains(reason), "{error:?}");
+            assert!(error.is(Code::ResyncFailed) && error.evidence.concat().contains(reason), "{error:?}");
             assert_eq!(pair.new.sql("app", "SELECT id FROM m").trim(), "1");
         };
         pair.old.sql("app", "ALTER TABLE m ENABLE ROW LEVEL SECURITY");
@@ -238,6 +240,6 @@ fn table_that_becomes_stale_in_the_last_moment_stops_any_switchover() {
         );
         let fenced = pair.fence(&token, 60_000).await.unwrap();
         let error = pair.settle_with(&token, &fenced, false).await.unwrap_err();
-        assert!(error.message.contains("is being resynchronized"), "{error}");
+        assert!(error.is(Code::DdlNotReplicated) && error.message.contains("resynchronized"), "{error}");
     });
 }

@@ -1,5 +1,6 @@
-//! Sequences of every kind go over exactly, and go on where they were.
+//! Sequences of every kind are copied exactly, and continue where they were.
 
+use pgleap_agent::error::Code;
 use pgleap_proto::traffic::Side;
 
 use crate::ddl::{commit, transaction};
@@ -32,7 +33,7 @@ SELECT 'round', last_value, is_called FROM round UNION ALL
 SELECT 'told', last_value, is_called FROM told UNION ALL
 SELECT 'wide', last_value, is_called FROM wide ORDER BY 1";
 
-/// What the next draws give, where there is a next one.
+/// The next values of the sequences that have one.
 const NEXT: &str = "SELECT nextval('t_id_seq'), nextval('identity_id_seq'), nextval('down'), nextval('untouched'), \
     nextval('bounded'), nextval('round'), nextval('told'), nextval('wide')";
 
@@ -66,8 +67,8 @@ fn switchover_transfers_every_kind_of_sequence_exactly() {
 
 /// Without WarmUp, as an older coordinator does it.
 #[test]
-fn more_sequences_than_one_statement_takes_go_over_exactly() {
-    scenario("sequences::more_sequences_than_one_statement_takes_go_over_exactly", async || {
+fn more_sequences_than_one_batch_are_copied_exactly() {
+    scenario("sequences::more_sequences_than_one_batch_are_copied_exactly", async || {
         let pair = Pair::new(15, 18).await;
         let each =
             |statement: &str| format!("DO $$ BEGIN FOR i IN 1..450 LOOP {statement}; END LOOP; END $$");
@@ -100,7 +101,8 @@ fn switchover_refuses_differing_sequence_definitions() {
         pair.new.sql("app", "SET transaction_read_only = off; ALTER SEQUENCE bounded MAXVALUE 31");
         let token = pair.token();
         let error = pair.arm(&token, Side::Old).await.unwrap_err();
-        assert!(error.message.contains("\"bounded\"") && error.message.contains("maximum 31"), "{error}");
+        assert!(error.is(Code::SequencesDiffer), "{error}");
+        assert!(error.detail.contains("\"bounded\"") && error.detail.contains("maximum 31"), "{error}");
         pair.new.sql("app", "SET transaction_read_only = off; ALTER SEQUENCE bounded MAXVALUE 30");
         let token = pair.token();
         pair.old.sql("app", "SELECT nextval('t_id_seq'), nextval('full_up')");
@@ -109,18 +111,18 @@ fn switchover_refuses_differing_sequence_definitions() {
         assert_eq!(pair.new.sql("app", "SELECT last_value FROM full_up").trim(), "3", "within bounds");
         let idle = "SELECT last_value, is_called FROM identity_id_seq";
         assert_eq!(pair.new.sql("app", idle), pair.old.sql("app", idle), "nobody draws from it");
-        // Changed behind the look at it: the fence is taken back at once.
+        // Changed after the check: the fence is lifted immediately.
         pair.old.sql("app", "CREATE SEQUENCE late");
         let error = pair.fence(&token, 60_000).await.unwrap_err();
-        assert!(error.message.contains("created, dropped or altered"), "{error}");
+        assert!(error.is(Code::SequencesDiffer), "{error}");
         switch::assert_open(&pair, Side::Old).await;
     });
 }
 
-/// Replication restarts the sequence on the other side, too, and may be late with that.
+/// Replication restarts the sequence on the other cluster, too, and may be late with that.
 #[test]
-fn sequence_restarted_right_before_switchover_goes_on_exactly() {
-    scenario("sequences::sequence_restarted_right_before_switchover_goes_on_exactly", async || {
+fn sequence_restarted_right_before_switchover_continues_exactly() {
+    scenario("sequences::sequence_restarted_right_before_switchover_continues_exactly", async || {
         let pair = Pair::new(15, 18).await;
         for server in [&pair.old, &pair.new] {
             server.sql("app", "BEGIN READ WRITE; SET pgleap.local = on; CREATE SEQUENCE set_back; SELECT nextval('set_back'); COMMIT");
@@ -133,9 +135,9 @@ fn sequence_restarted_right_before_switchover_goes_on_exactly() {
         let reading = transaction(&pair.new, "app", "SELECT count(*) FROM t");
         pair.new
             .until("app", "SELECT count(*) = 1 FROM pg_stat_activity WHERE state = 'idle in transaction'");
-        // It stands where it stood when the switchover was prepared.
+        // It has the same position as when the switchover was prepared.
         pair.old.sql("app", &format!("TRUNCATE t RESTART IDENTITY; {fill}"));
-        // The function by which 15 is asked does not know this position.
+        // The function used on PostgreSQL 15 does not know this position.
         pair.old.sql("app", "SELECT setval('set_back', 42, false)");
         let fenced = pair.fence(&token, 60_000).await.unwrap();
         let waits = "SELECT count(*) = 1 FROM pg_stat_activity WHERE backend_type LIKE 'logical replication%' AND wait_event_type = 'Lock'";

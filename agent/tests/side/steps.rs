@@ -1,5 +1,6 @@
 //! The steps of the phase "route": the marker, and the fence of a stopped node and of its clones.
 
+use pgleap_agent::error::Code;
 use pgleap_agent::fence;
 
 use crate::client::is_kept_out;
@@ -13,7 +14,7 @@ fn marker_table_is_created_detected_and_removed_by_undo() {
         let place = Scratch::new();
         let server = server("one", 15);
         let error = place.step(create_marker(&server.node, true)).await.unwrap_err();
-        assert!(error.message.contains("should have come"), "{error}");
+        assert!(error.is(Code::MarkerMissingInCopy), "{error}");
         server.sql("app", &format!("CREATE PUBLICATION {TAG} FOR ALL TABLES"));
         place.step(create_marker(&server.node, false)).await.unwrap();
         // Later, when slots are read, this would lose changes.
@@ -27,7 +28,7 @@ fn marker_table_is_created_detected_and_removed_by_undo() {
         }
         place.undo(create_marker(&server.node, false)).await;
         assert_eq!(server.sql("app", &format!("SELECT to_regnamespace('{TAG}') IS NULL")).trim(), "t");
-        // Another's is neither used nor dropped.
+        // A schema that pgleap did not create is neither used nor dropped.
         server.sql("app", &format!("CREATE SCHEMA {TAG}"));
         assert!(place.step(create_marker(&server.node, false)).await.is_err());
         place.undo(create_marker(&server.node, false)).await;
@@ -51,7 +52,7 @@ fn stopped_node_can_be_fenced_and_its_clone_is_opened() {
         clone.data_dir = place.root.path().join("clone").display().to_string();
         server.run("pg_basebackup", &["-D", &clone.data_dir, "-c", "fast"]);
         let notes = fence::open_clone(&clone).await.unwrap();
-        assert!(notes[0].contains("came along"), "{notes:?}");
+        assert!(notes[0].contains("clone/pg_hba.conf"), "{notes:?}");
         assert_eq!(std::fs::read(place.root.path().join("clone/pg_hba.conf")).unwrap(), original);
         assert!(fence::is_fenced(&server.node).await.unwrap(), "the leader stays fenced");
 

@@ -1,7 +1,8 @@
-//! Whole switchovers, there and back, while clients write.
+//! Whole switchovers and rollbacks while clients write.
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use pgleap_agent::error::Code;
 use pgleap_proto::traffic::Side;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio_postgres::NoTls;
@@ -11,7 +12,7 @@ use crate::pair::{DATABASES, Pair, TAG, hba, other};
 use crate::scenario;
 use crate::support::eventually;
 
-/// Everything that one side has is on the other: a mark written now has arrived.
+/// Everything that one cluster has is on the other: a mark written now has arrived.
 async fn caught_up(pair: &Pair, leader: Side) {
     let mark = 1_000_000 + i64::from(u8::try_from(i32::from(leader)).unwrap());
     for database in DATABASES {
@@ -61,8 +62,8 @@ fn switchovers_between_15_and_18_under_load_lose_nothing() {
 
 /// The launcher of PostgreSQL 15 rests after it has started workers; here for longer than the test lasts.
 #[test]
-fn way_back_begins_in_all_databases_at_once() {
-    scenario("switch::way_back_begins_in_all_databases_at_once", async || {
+fn reverse_replication_starts_in_all_databases_at_once() {
+    scenario("switch::reverse_replication_starts_in_all_databases_at_once", async || {
         let pair = Pair::new(15, 18).await;
         let settings = std::path::Path::new(&pair.old.node.data_dir).join("postgresql.conf");
         let longer = std::fs::read_to_string(&settings).unwrap() + "\nwal_retrieve_retry_interval = '1h'\n";
@@ -88,7 +89,7 @@ fn repeated_follow_does_not_rewind_replication() {
         pair.old.until("app", "SELECT count(*) = 101 FROM t");
         // Enabled: untouched.
         pair.follow(&token, Side::Old, &positions).await.unwrap();
-        // Disabled (by an error of its own, say) after it had moved on: goes on where it is.
+        // Disabled (by an error of its own, for example) after it had advanced: it resumes where it is.
         let subscription = &pair.cluster.reverse_tag;
         pair.old.sql(
             "app",
@@ -105,8 +106,8 @@ fn repeated_follow_does_not_rewind_replication() {
 }
 
 #[test]
-fn switchover_taken_back_at_any_stage_reopens_old_leader() {
-    scenario("switch::switchover_taken_back_at_any_stage_reopens_old_leader", async || {
+fn attempt_aborted_at_any_stage_reopens_old_primary() {
+    scenario("switch::attempt_aborted_at_any_stage_reopens_old_primary", async || {
         let pair = Pair::new(15, 18).await;
         let crowd = Crowd::start([&pair.old, &pair.new], 4);
         for stage in 0..4 {
@@ -123,7 +124,7 @@ fn switchover_taken_back_at_any_stage_reopens_old_leader() {
                     pair.seal(&token, fenced.lsn).await.unwrap();
                 }
             }
-            // It was never opened, so it may be given up.
+            // It was never opened, so it may be abandoned.
             assert!(pair.give_up(&token, Side::New).await.unwrap().unopened);
             for _ in 0..2 {
                 pair.abort(&token, Side::New, Side::Old).await.unwrap();
@@ -131,13 +132,13 @@ fn switchover_taken_back_at_any_stage_reopens_old_leader() {
             }
             assert!(is_kept_out(&pair.new.node).await && !is_kept_out(&pair.old.node).await, "stage {stage}");
             let void = pair.fence(&token, 60_000).await.unwrap_err();
-            assert!(void.message.contains("not prepared"), "{void}");
+            assert!(void.is(Code::AttemptExpired) && void.message.contains("not prepared"), "{void}");
         }
         crowd.more(50).await;
         pair.switch(Side::Old).await;
         // What clients write there from now on is nowhere else.
         let refused = pair.give_up(&pair.token(), Side::New).await.unwrap_err();
-        assert!(refused.message.contains("was opened to clients"), "{refused}");
+        assert!(refused.is(Code::DecisionNotRevertible), "{refused}");
         assert!(is_kept_out(&pair.old.node).await && !is_kept_out(&pair.new.node).await);
         crowd.more(50).await;
         let account = crowd.stop().await;
@@ -148,8 +149,8 @@ fn switchover_taken_back_at_any_stage_reopens_old_leader() {
 }
 
 #[test]
-fn pause_ends_only_blocking_transactions_over_the_age_limit() {
-    scenario("switch::pause_ends_only_blocking_transactions_over_the_age_limit", async || {
+fn pause_terminates_only_blocking_transactions_over_the_age_limit() {
+    scenario("switch::pause_terminates_only_blocking_transactions_over_the_age_limit", async || {
         let pair = Pair::new(15, 18).await;
         let (holder, bystander) =
             (connect(&pair.old.node, "app").await.unwrap(), connect(&pair.old.node, "app").await.unwrap());
@@ -158,19 +159,19 @@ fn pause_ends_only_blocking_transactions_over_the_age_limit() {
             client.batch_execute("BEGIN; INSERT INTO t (v) VALUES ('held')").await.unwrap();
             pids.push(client.query_one("SELECT pg_backend_pid()", &[]).await.unwrap().get::<_, i32>(0));
         }
-        // Younger than the limit: named, and left alone. None at all: the same.
+        // Younger than the limit, or no limit: listed, but not terminated.
         for limit in [3_600_000, 0] {
-            let told = pair.blockers(&pids[..1], limit).await.unwrap().blockers;
+            let blockers = pair.blockers(&pids[..1], limit).await.unwrap().blockers;
             assert_eq!(
-                told.iter().map(|one| (one.pid, one.terminated)).collect::<Vec<_>>(),
+                blockers.iter().map(|one| (one.pid, one.terminated)).collect::<Vec<_>>(),
                 [(pids[0], false)]
             );
             holder.query_one("SELECT 1", &[]).await.unwrap();
         }
-        let told = pair.blockers(&pids[..1], 1).await.unwrap().blockers;
-        assert_eq!(told.iter().map(|one| (one.pid, one.terminated)).collect::<Vec<_>>(), [(pids[0], true)]);
+        let blockers = pair.blockers(&pids[..1], 1).await.unwrap().blockers;
+        assert_eq!(blockers.iter().map(|one| (one.pid, one.terminated)).collect::<Vec<_>>(), [(pids[0], true)]);
         eventually("it is ended", async || holder.query_one("SELECT 1", &[]).await.is_err()).await;
-        // As old, but in nobody's way.
+        // Equally old, but not blocking the pause.
         bystander.batch_execute("COMMIT").await.unwrap();
     });
 }
@@ -182,7 +183,8 @@ fn ask_for_password(pair: &Pair, side: Side, user: &str) {
     pair.server(side).sql("postgres", "SELECT pg_reload_conf()");
 }
 
-/// A login that hangs, from another address than the subscriptions come from. `replication` is the parameter of that name.
+/// A login that hangs, from another address than the subscriptions come from. `replication` is the parameter
+/// of that name.
 async fn hanging_login(pair: &Pair, side: Side, user: &str, replication: &str) -> tokio::net::TcpStream {
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.2:0".parse().unwrap()).unwrap();
@@ -222,10 +224,10 @@ fn unfinished_login_does_not_delay_switchover() {
     });
 }
 
-/// Such a login goes by the rules from before the fence, and a logical walsender can run statements.
+/// Such a login uses the rules from before the fence, and a logical walsender can run statements.
 #[test]
-fn fence_ends_logins_that_began_before_it() {
-    scenario("switch::fence_ends_logins_that_began_before_it", async || {
+fn fence_terminates_logins_that_started_before_it() {
+    scenario("switch::fence_terminates_logins_that_started_before_it", async || {
         let pair = Pair::new(15, 18).await;
         for source in [Side::Old, Side::New] {
             ask_for_password(&pair, source, "client");
@@ -248,8 +250,8 @@ fn fence_ends_logins_that_began_before_it() {
 
 /// The postmaster gets no processor from before the target is opened until a client has connected.
 #[test]
-fn client_that_comes_right_after_the_opening_gets_in() {
-    scenario("switch::client_that_comes_right_after_the_opening_gets_in", async || {
+fn client_that_connects_right_after_the_opening_is_accepted() {
+    scenario("switch::client_that_connects_right_after_the_opening_is_accepted", async || {
         let pair = Pair::new(15, 18).await;
         for source in [Side::Old, Side::New] {
             let node = &pair.server(other(source)).node;
@@ -273,8 +275,8 @@ fn client_that_comes_right_after_the_opening_gets_in() {
 
 /// A walsender that has missed the last flush sleeps until the next. Here that flush is held back.
 #[test]
-fn mark_that_is_not_sent_by_itself_is_asked_for() {
-    scenario("switch::mark_that_is_not_sent_by_itself_is_asked_for", async || {
+fn unsent_mark_is_flushed_by_a_nudge() {
+    scenario("switch::unsent_mark_is_flushed_by_a_nudge", async || {
         let pair = Pair::new(15, 18).await;
         let token = pair.token();
         pair.arm(&token, Side::Old).await.unwrap();
@@ -306,14 +308,14 @@ fn mark_that_is_not_sent_by_itself_is_asked_for() {
 }
 
 #[test]
-fn newer_switchover_try_invalidates_older_one() {
-    scenario("switch::newer_switchover_try_invalidates_older_one", async || {
+fn newer_switchover_attempt_invalidates_older_one() {
+    scenario("switch::newer_switchover_attempt_invalidates_older_one", async || {
         let pair = Pair::new(15, 15).await;
         let (older, newer) = (pair.token(), pair.token());
         pair.arm(&older, Side::Old).await.unwrap();
         pair.arm(&newer, Side::Old).await.unwrap();
         let error = pair.fence(&older, 60_000).await.unwrap_err();
-        assert!(error.message.contains("void"), "{error}");
+        assert!(error.is(Code::AttemptExpired) && error.message.contains("superseded"), "{error}");
         assert!(!is_kept_out(&pair.old.node).await);
         eventually("nothing is left of it", async || {
             std::fs::read_dir(pair.place.config.state_dir.join("fences")).map_or(0, Iterator::count) == 0
