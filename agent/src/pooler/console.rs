@@ -1,5 +1,5 @@
-//! Talks to the admin console of a pooler's process. Consoles know only the simple protocol. Columns are read
-//! by name, because they differ between versions.
+//! The admin console of a pooler. Consoles support only the simple query protocol. Columns are read by name,
+//! because they differ between versions.
 
 use std::error::Error;
 use std::io::ErrorKind;
@@ -8,14 +8,14 @@ use std::time::Duration;
 use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage, SimpleQueryRow};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::error::{Code, Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithCode, WithContext};
 
-/// Longest wait for a connection to a local process.
-const CONNECT: Duration = Duration::from_secs(3);
-/// Longest wait for the answer to a command that does not wait for clients.
-const ANSWER: Duration = Duration::from_secs(3);
+/// Timeout for connecting to a local process.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout of a command that does not wait for clients.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// One connection. Dropping it closes it, even if a command still waits for its answer.
+/// One connection. Dropping it closes it, even while a command is in progress.
 pub struct Console {
     client: Client,
     process: String,
@@ -28,36 +28,29 @@ impl std::fmt::Debug for Console {
     }
 }
 
-/// Whether the queue of connections that wait to be accepted is full, because the process accepts none.
-fn is_crowded(error: &tokio_postgres::Error) -> bool {
+/// Whether the listen backlog is full because the process is not accepting connections.
+fn is_backlog_full(error: &tokio_postgres::Error) -> bool {
     let cause = error.source().and_then(|cause| cause.downcast_ref::<std::io::Error>());
     cause.is_some_and(|cause| cause.kind() == ErrorKind::WouldBlock)
 }
 
 impl Console {
-    /// Connects to a process. `process` is its name and place, and `cure` what an operator looks at if it refuses.
-    ///
-    /// # Errors
-    /// Names process, user, reason and cure. Late when the process takes the connection and does not answer.
-    pub async fn connect(process: String, config: &Config, cure: &str) -> Result<Console> {
+    /// Connects to a process. `process` is its name and address, and `hint` what to check if that fails. The
+    /// error is a timeout if the process listens but does not respond.
+    pub async fn connect(process: String, config: &Config, hint: &str) -> Result<Console> {
         let user = config.get_user().unwrap_or_default();
-        let doing = || format!("connecting to the admin console of {process} as user \"{user}\" ({cure})");
-        let connected = tokio::time::timeout(CONNECT, config.connect(NoTls)).await;
-        let silent = |_| {
-            StepError::timeout(
-                Code::PoolerNotStaged,
-                format!("{}: it did not answer within {} seconds", doing(), CONNECT.as_secs()),
-            )
+        let timed_out = |message: String| StepError::timeout(Code::PoolerNotStaged, message);
+        let connected = match tokio::time::timeout(CONNECT_TIMEOUT, config.connect(NoTls)).await {
+            Ok(Ok(connected)) => Ok(connected),
+            Ok(Err(error)) if is_backlog_full(&error) => Err(timed_out("its listen backlog is full".to_owned())),
+            Ok(Err(error)) => Err(StepError::from_error(&error).with_code(Code::PoolerNotStaged)),
+            Err(_) => Err(timed_out(format!("no response within {} s", CONNECT_TIMEOUT.as_secs()))),
         };
-        let (client, connection) = match connected.map_err(silent)? {
-            Err(error) if is_crowded(&error) => {
-                return Err(StepError::timeout(
-                    Code::PauseLimitExceeded,
-                    format!("{}: it did not answer those who came before", doing()),
-                ));
-            }
-            connected => connected.with_context(doing)?,
-        };
+        let (client, connection) = connected.map_err(|error| {
+            error
+                .context(format!("could not connect to the admin console of {process} as user \"{user}\""))
+                .with_hint(hint)
+        })?;
         let closed = CancellationToken::new();
         let cut = closed.clone();
         tokio::spawn(async move {
@@ -69,18 +62,17 @@ impl Console {
         Ok(Console { client, process, _closed: closed.drop_guard() })
     }
 
-    /// Whether the process has ended or has closed the connection.
+    /// Whether the process has exited or has closed the connection.
     pub fn is_closed(&self) -> bool {
         self.client.is_closed()
     }
 
     /// Runs a command that may wait for clients. The caller limits the time.
-    ///
-    /// # Errors
-    /// With the process's words.
     pub async fn wait_for(&self, command: &str) -> Result<Vec<SimpleQueryRow>> {
-        let answer = self.client.simple_query(command).await;
-        let messages = answer.with_context(|| format!("{command} on {}", self.process))?;
+        let response = self.client.simple_query(command).await;
+        let messages = response
+            .with_context(|| format!("could not run {command} on {}", self.process))
+            .with_code(Code::PoolerNotStaged)?;
         let rows = messages.into_iter().filter_map(|message| match message {
             SimpleQueryMessage::Row(row) => Some(row),
             _ => None,
@@ -88,16 +80,13 @@ impl Console {
         Ok(rows.collect())
     }
 
-    /// Runs a command that the process answers at once.
-    ///
-    /// # Errors
-    /// With the process's words; late when it does not answer.
-    pub async fn ask(&self, command: &str) -> Result<Vec<SimpleQueryRow>> {
-        let answer = tokio::time::timeout(ANSWER, self.wait_for(command)).await;
-        answer.map_err(|_| {
+    /// Runs a command that completes immediately. The error is a timeout if the process does not respond.
+    pub async fn run(&self, command: &str) -> Result<Vec<SimpleQueryRow>> {
+        let response = tokio::time::timeout(COMMAND_TIMEOUT, self.wait_for(command)).await;
+        response.map_err(|_| {
             StepError::timeout(
                 Code::PoolerNotStaged,
-                format!("{} did not answer {command} within {} seconds", self.process, ANSWER.as_secs()),
+                format!("{} did not respond to {command} within {} s", self.process, COMMAND_TIMEOUT.as_secs()),
             )
         })?
     }

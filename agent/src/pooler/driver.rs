@@ -18,7 +18,7 @@ use crate::config::AgentConfig;
 use crate::error::required;
 use crate::error::{Code, Result, StepError};
 
-/// The server that a pooler points to, and the one that it shall point to. Each has the address and port that
+/// The server that a pooler points to, and the one that it is to point to. Each has the address and port that
 /// the pooler uses, which may be those of a proxy.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Ends {
@@ -33,7 +33,7 @@ pub struct Ends {
 }
 
 impl Ends {
-    /// The ends of a move to the side `to`.
+    /// The servers of a switchover to the cluster `to`.
     pub fn toward(to: Side, pooler: &Pooler, old: &Node, new: &Node) -> Ends {
         let endpoints = pooler.endpoints();
         let (at_old, at_new) = (reached(old, endpoints[0]), reached(new, endpoints[1]));
@@ -46,18 +46,18 @@ impl Ends {
         }
     }
 
-    /// The way back.
+    /// The opposite direction.
     pub fn back(&self) -> Ends {
         let [from, to] = self.endpoints;
         Ends { from: self.to.clone(), to: self.from.clone(), leader: self.to.clone(), endpoints: [to, from] }
     }
 
-    /// Why this host gets no answer from the server that clients are to reach, which need not run yet.
+    /// Why the target, which need not be running yet, is unreachable from this host.
     pub async fn unreached(&self) -> Option<String> {
         unreachable(&self.to).await
     }
 
-    /// The ways from this host to both servers, if the configuration names them so.
+    /// The routes from this host to both servers, given their host names in the configuration.
     pub async fn routes(&self, config: &AgentConfig, before: &str, after: &str) -> [Option<Route>; 2] {
         let [from, to] = self.endpoints;
         [Some(route(config, &self.from, before, from).await), Some(route(config, &self.to, after, to).await)]
@@ -83,12 +83,12 @@ pub enum SessionPools {
     Refuse,
     /// A pause waits until they have left.
     Wait,
-    /// Their connections are closed when the pause begins. They connect anew, and wait for its end.
+    /// Their connections are closed when the pause starts. They reconnect and wait until it ends.
     Close,
 }
 
 impl SessionPools {
-    /// As a request says it.
+    /// Converts the flags of a request.
     pub fn of(refuse: bool, close: bool) -> SessionPools {
         match (refuse, close) {
             (true, _) => SessionPools::Refuse,
@@ -126,48 +126,49 @@ pub enum Pause {
 pub struct Resumed {
     /// What the driver found and did.
     pub notes: Vec<String>,
-    /// Set if the process does not run or does not answer. The agent then has to try again.
+    /// Set if the process is not running or does not respond. The agent must then retry.
     pub absent: Option<Absent>,
 }
 
 /// Why a process could not be resumed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Absent {
-    /// The process does not run. Its next start reads the configuration on disk.
+    /// The process is not running. It reads the configuration on disk when it starts.
     Down,
-    /// The process exists but does not answer, for example because a signal stopped it. When it goes on, it
-    /// uses the configuration that it had read before.
+    /// The process exists but does not respond, for example because a signal stopped it. When it continues,
+    /// it uses the configuration that it read earlier.
     Silent,
 }
 
 impl Absent {
-    /// For the operator.
+    /// A note for the operator.
     pub fn note(self, process: &str, place: &str) -> String {
         let why = match self {
-            Absent::Down => "does not run",
-            Absent::Silent => "does not answer",
+            Absent::Down => "is not running",
+            Absent::Silent => "is not responding",
         };
         format!(
-            "{process} {why}: its configuration points to {place}, and it is looked at again until it is resumed"
+            "{process} {why}: its configuration points to {place}, and the agent retries until it is resumed"
         )
     }
 }
 
-/// One pooler. The agent makes one call at a time, and never cuts a call off.
+/// One pooler. The agent makes one call at a time, and never cancels a call.
 #[async_trait]
 pub trait Driver: Send + std::fmt::Debug {
     /// How many clients wait for a server. Changes nothing.
     async fn waiting(&mut self) -> Result<u32> {
-        Err(StepError::unspecified("this kind of pooler does not tell who waits"))
+        Err(StepError::unspecified("this kind of pooler does not report waiting clients"))
     }
 
-    /// Checks whether the pooler could be moved, and leaves nothing behind. Returns what its clients would notice
-    /// all the same, there or on the way back.
+    /// Checks whether the pooler could be moved, and leaves nothing behind. Returns warnings about what its
+    /// clients would notice in a switchover or a rollback.
     async fn look(&mut self, _ends: &Ends, _sessions: SessionPools) -> Result<Vec<String>> {
         Ok(Vec::new())
     }
 
-    /// How the pooler logs in to the server that its clients leave, and will to the other one. Changes nothing.
+    /// How the pooler logs in to the server that its clients leave, and will to the other one. Changes
+    /// nothing.
     async fn logins(&mut self, _ends: &Ends) -> Result<PoolerLogins> {
         Ok(PoolerLogins::default())
     }
@@ -185,12 +186,13 @@ pub trait Driver: Send + std::fmt::Debug {
         Ok(Vec::new())
     }
 
-    /// Writes down the settings that may change for a pause of at most `hold`.
-    async fn borrow_settings(&mut self, _hold: Duration) -> Result<()> {
+    /// Saves the settings that may change for a pause of at most `hold`.
+    async fn save_original_settings(&mut self, _hold: Duration) -> Result<()> {
         Ok(())
     }
 
-    /// Closes the server connections that no client needs at present, if a pause of these entries would close many.
+    /// Closes the server connections that no client needs at present, if a pause of these entries would close
+    /// many.
     async fn close_idle(&mut self, _aliases: &[String]) -> Result<()> {
         Ok(())
     }
@@ -201,10 +203,7 @@ pub trait Driver: Send + std::fmt::Debug {
         Ok(())
     }
 
-    /// Pauses all of these entries or none, within `limit`.
-    ///
-    /// # Errors
-    /// When an entry may be paused and could not be resumed.
+    /// Pauses all of these entries or none, within `limit`. After an error, an entry may still be paused.
     async fn pause(&mut self, ends: &Ends, aliases: &[String], limit: Duration) -> Result<Pause>;
 
     /// Points the pooler to `ends.to` and resumes it. Works in every state: without [`Driver::arm`], after a
@@ -217,8 +216,8 @@ pub trait Driver: Send + std::fmt::Debug {
         Ok(())
     }
 
-    /// Saves the configuration before anything is changed. Returns entries that reach the new leader already;
-    /// the switchover leaves them alone.
+    /// Saves the configuration before anything is changed. Returns entries that reach the new primary
+    /// already; the switchover leaves them alone.
     async fn keep(&mut self, ends: &Ends) -> Result<Vec<String>>;
 
     /// Removes what [`Driver::keep`] has saved.
@@ -226,35 +225,35 @@ pub trait Driver: Send + std::fmt::Debug {
 }
 
 /// Returns the driver for a pooler's definition.
-///
-/// # Errors
-/// When the definition names no kind, or a hook that this host does not have.
 pub fn of(config: &Arc<AgentConfig>, operation: &str, pooler: &Pooler) -> Result<Box<dyn Driver>> {
-    let spared = ExcludedEntries::load(&config.state_dir, operation, &pooler.name)?.unwrap_or_default();
-    let spared = spared.aliases.into_iter().collect();
+    let excluded = ExcludedEntries::load(&config.state_dir, operation, &pooler.name)?.unwrap_or_default();
+    let excluded = excluded.aliases.into_iter().collect();
     Ok(match required(&pooler.kind, "kind")? {
         pooler::Kind::Pgbouncer(definition) => {
             config.confine(&definition.config)?;
             let (config, definition) = (config.clone(), definition.clone());
-            Box::new(PgBouncerDriver::new(config, operation, &pooler.name, definition, spared))
+            Box::new(PgBouncerDriver::new(config, operation, &pooler.name, definition, excluded))
         }
         pooler::Kind::Pgcat(definition) => {
             config.confine(&definition.config)?;
             let (config, definition) = (config.clone(), definition.clone());
-            Box::new(PgCatDriver::new(config, operation, &pooler.name, definition, spared))
+            Box::new(PgCatDriver::new(config, operation, &pooler.name, definition, excluded))
         }
         pooler::Kind::Pgdog(definition) => {
             config.confine(&definition.config)?;
             let (config, definition) = (config.clone(), definition.clone());
-            Box::new(PgDogDriver::new(config, operation, &pooler.name, definition, spared))
+            Box::new(PgDogDriver::new(config, operation, &pooler.name, definition, excluded))
         }
         pooler::Kind::Hook(definition) => {
             let hook = config.hook.iter().find(|hook| hook.name == definition.name).ok_or_else(|| {
-                StepError::new(Code::HookFailed, format!(
-                    "host {} has no hook \"{}\": add it as [[hook]] to agent.toml and restart the agent, then try again; \
-                     if the name is wrong, cancel, correct the fleet file and apply it, start again",
-                    config.host, definition.name
-                ))
+                StepError::new(
+                    Code::HookFailed,
+                    format!("host {} has no hook \"{}\"", config.host, definition.name),
+                )
+                .with_hint(
+                    "Add it as [[hook]] to agent.toml, restart the agent, and retry. If the name is wrong, \
+                     cancel the operation, correct and apply the fleet file, and start again.",
+                )
             })?;
             let end = Duration::from_millis(definition.drain_ms);
             Box::new(HookDriver::new(hook.clone(), operation, end))

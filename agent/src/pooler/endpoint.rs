@@ -1,4 +1,4 @@
-//! The server to which a pooler's configuration leads.
+//! The server to which a pooler's configuration points.
 
 use std::path::Path;
 use std::time::Duration;
@@ -11,22 +11,23 @@ use tokio::net::{TcpStream, UdpSocket, lookup_host};
 use tokio::time::timeout;
 
 use crate::config::AgentConfig;
+use crate::error::{Code, Result, StepError};
 
 /// PostgreSQL's port, for an entry that names none.
 pub const DEFAULT_PORT: u32 = 5432;
 
-/// Longest wait for an answer of a node's port.
-const REACH: Duration = Duration::from_secs(3);
+/// Timeout for a response from a node's port.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A leader, as entries of the configuration name it.
+/// A primary, as entries of the configuration name it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoint {
     /// Address or name as in the fleet file. pgleap compares it as written and never resolves it. On the
-    /// leader's own host, the loopback addresses and the socket lead there, too.
+    /// primary's own host, the loopback addresses and the socket also match.
     pub host: String,
-    /// The leader's port.
+    /// The primary's port.
     pub port: u32,
-    /// Directory of the leader's unix socket, if the leader runs on the pooler's host.
+    /// Directory of the primary's unix socket, if the primary runs on the pooler's host.
     pub socket_dir: Option<String>,
 }
 
@@ -38,7 +39,7 @@ impl Endpoint {
         Endpoint { host: node.address.clone(), port: node.port, socket_dir }
     }
 
-    /// Whether `host` and `port` reach this leader. Without a host, PgBouncer uses the directory of its own
+    /// Whether `host` and `port` reach this primary. Without a host, PgBouncer uses the directory of its own
     /// socket.
     pub fn is_at(&self, host: Option<&str>, port: u32, own_socket_dir: &str) -> bool {
         let host = host.filter(|host| !host.is_empty()).unwrap_or(own_socket_dir);
@@ -59,55 +60,61 @@ fn same_directory(one: &str, other: &str) -> bool {
     one.starts_with('/') && other.starts_with('/') && run(one) == run(other)
 }
 
-/// Returns why this host gets no answer from a node's port. A refusal is an answer: the node may not run yet.
+/// Returns why a node's port is unreachable from this host. A refused connection counts as reachable: the
+/// node may not be running yet.
 pub async fn unreachable(node: &Node) -> Option<String> {
     let place = format!("{}:{}", node.address, node.port);
-    let why = match timeout(REACH, TcpStream::connect(&place)).await {
+    let why = match timeout(CONNECT_TIMEOUT, TcpStream::connect(&place)).await {
         Ok(Ok(_)) => return None,
         Ok(Err(error)) if error.kind() == std::io::ErrorKind::ConnectionRefused => return None,
         Ok(Err(error)) => error.to_string(),
-        Err(_) => format!("no answer within {} s", REACH.as_secs()),
+        Err(_) => format!("no response within {} s", CONNECT_TIMEOUT.as_secs()),
     };
-    Some(format!("{place}, to which its entries are to lead, cannot be reached from there: {why}"))
+    Some(format!("{place}, to which its entries will point, is unreachable from that host: {why}"))
 }
 
-/// Returns why no PostgreSQL answers this host at a node's address. Whether it uses TLS is the only question that it
-/// answers without a login. A proxy that knows no leader closes the connection.
-pub async fn silent(node: &Node) -> Option<String> {
+/// Checks that PostgreSQL responds at a node's address. An SSLRequest is the only request that it answers
+/// without a login. A proxy that knows no primary closes the connection.
+pub async fn probe(node: &Node) -> Result<()> {
     const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
     let port = u16::try_from(node.port).unwrap_or_default();
-    let asking = async {
+    let request = async {
         let mut stream = TcpStream::connect((node.address.as_str(), port)).await?;
         stream.write_all(&SSL_REQUEST).await?;
         stream.read_u8().await
     };
-    let why = match timeout(REACH, asking).await {
-        Ok(Ok(b'S' | b'N')) => return None,
-        Ok(Ok(_)) => "something else answers".to_owned(),
+    let error = match timeout(CONNECT_TIMEOUT, request).await {
+        Ok(Ok(b'S' | b'N')) => return Ok(()),
+        Ok(Ok(_)) => StepError::unspecified("the server does not use the PostgreSQL protocol"),
         Ok(Err(error)) if error.kind() == std::io::ErrorKind::UnexpectedEof => {
-            "the connection is closed at once; a proxy there may know no leader".to_owned()
+            StepError::unspecified("the connection was closed immediately")
+                .with_hint("If this address is a proxy, check that it has found a primary.")
         }
-        Ok(Err(error)) => error.to_string(),
-        Err(_) => format!("no answer within {} s", REACH.as_secs()),
+        Ok(Err(error)) => StepError::from_error(&error),
+        Err(_) => StepError::unspecified(format!("no response within {} s", CONNECT_TIMEOUT.as_secs())),
     };
-    Some(format!("no PostgreSQL answers at {}:{port}, to which its entries are to lead: {why}", node.address))
+    Err(error.with_code(Code::PoolerNotStaged).context(format!(
+        "could not reach PostgreSQL at {}:{port}, to which its entries will point",
+        node.address
+    )))
 }
 
-/// The way from this host to a node, which a configuration names by `host`. Empty, or a directory: its unix socket.
+/// The route from this host to a node that a configuration names by `host`. An empty name or a directory
+/// means its Unix socket.
 pub async fn route(config: &AgentConfig, node: &Node, host: &str, endpoint: bool) -> Route {
     let address = if host.is_empty() || host.starts_with('/') {
         SOCKET.to_owned()
     } else {
-        timeout(REACH, own_address_toward(host)).await.ok().flatten().unwrap_or_default()
+        timeout(CONNECT_TIMEOUT, own_address_toward(host)).await.ok().flatten().unwrap_or_default()
     };
     Route { host: host.to_owned(), address, same_host: node.host == config.host, endpoint }
 }
 
-/// Asks the kernel's routes. Connecting a UDP socket sends nothing.
+/// Looks up the kernel's route. Connecting a UDP socket sends nothing.
 async fn own_address_toward(host: &str) -> Option<String> {
     let mut found = lookup_host((host, 5432)).await.ok()?;
     let there = found.next()?;
-    // Nobody knows which family the pooler takes.
+    // It is unknown which address family the pooler uses.
     if found.any(|other| other.is_ipv4() != there.is_ipv4()) {
         return None;
     }
@@ -121,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn on_its_own_host_a_leader_has_more_names() {
+    fn local_primary_is_also_matched_by_loopback_and_socket() {
         let remote = Endpoint { host: "10.0.0.1".into(), port: 5432, socket_dir: None };
         let local = Endpoint { socket_dir: Some("/run/postgresql".into()), ..remote.clone() };
         let own = "/run/pgbouncer";

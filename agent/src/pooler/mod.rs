@@ -9,9 +9,9 @@
 //! | `state.rs` | records that outlive the agent |
 //! | `waited.rs` | how long clients waited |
 //!
-//! This module never decides which side takes writes. A coordinator names the side; if none does in time, the
-//! state of the leaders decides. A call runs to its end even if the caller disconnects, so no pause is cut
-//! off halfway.
+//! This module never decides which cluster accepts writes. A coordinator names the cluster; if none does in
+//! time, the state of the primaries decides. A call runs to completion even if the caller disconnects, so a
+//! pause is never interrupted halfway.
 
 mod config_file;
 mod console;
@@ -41,11 +41,11 @@ use tokio::time::{Instant, sleep};
 
 use self::driver::{Armed, Pause, Resumed};
 use self::hold::End;
-use self::state::Lent;
+use self::state::SavedSettings;
 use self::waited::{Waited, micros};
 use crate::config::AgentConfig;
 use crate::error::required;
-use crate::error::{Code, Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithCode, WithContext};
 use crate::state::fencing_tokens::FencingToken;
 
 pub(crate) use self::driver::{Absent, Driver, Ends, SessionPools, of};
@@ -56,14 +56,11 @@ type Key = (String, String);
 
 /// Time between the end of a pause and restoring the settings that were changed for it. By then clients have
 /// their servers again, and PgBouncer has not retried a failing server too often.
-const SETTLED: Duration = Duration::from_secs(2);
-/// Longest time between two tries to restore these settings.
-const SETTLE_AGAIN: Duration = Duration::from_secs(60);
+const RESTORE_DELAY: Duration = Duration::from_secs(2);
+/// Longest delay between two attempts to restore these settings.
+const MAX_RESTORE_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// Returns the server processes that serve a pooler.
-///
-/// # Errors
-/// When the pooler does not answer, or is of a kind that cannot know them.
 pub(crate) async fn server_pids(config: &Arc<AgentConfig>, pooler: &Pooler) -> Result<Vec<i32>> {
     let kind = match required(&pooler.kind, "kind")? {
         pooler::Kind::Pgbouncer(definition) => return pgbouncer::server_pids(definition).await,
@@ -72,12 +69,12 @@ pub(crate) async fn server_pids(config: &Arc<AgentConfig>, pooler: &Pooler) -> R
         pooler::Kind::Hook(_) => "a hook",
     };
     Err(StepError::unspecified(format!(
-        "pooler {} is {kind}, which does not tell whom it serves",
+        "cannot list the server connections of pooler {}: {kind} does not report them",
         pooler.name
     )))
 }
 
-/// What tells one process of this host from another. A hook belongs to one cluster.
+/// Identifies a pooler's process on this host. A hook belongs to one cluster, so it has no identity.
 fn process(kind: &pooler::Kind) -> Option<String> {
     match kind {
         pooler::Kind::Pgbouncer(definition) => {
@@ -95,8 +92,8 @@ pub struct Poolers {
     config: Arc<AgentConfig>,
     tls: TlsIdentity,
     slots: Mutex<HashMap<Key, Arc<tokio::sync::Mutex<Slot>>>>,
-    /// Held while a pause is written down, so that two switchovers never pause one process.
-    beginning: tokio::sync::Mutex<()>,
+    /// Held while a pause is recorded, so that two switchovers never pause the same process.
+    pause_lock: tokio::sync::Mutex<()>,
     /// For tasks that outlive a call, but not the agent.
     own: Weak<Poolers>,
 }
@@ -105,11 +102,11 @@ pub struct Poolers {
 #[derive(Debug, Default)]
 struct Slot {
     ready: Option<Ready>,
-    owed: Option<PauseLease>,
+    lease: Option<PauseLease>,
     /// Wait times since the pooler was last armed; `None` after a restart of the agent.
     waited: Option<Waited>,
     /// Until then the settings stay as they were changed for a pause.
-    unsettled: Option<Instant>,
+    restore_at: Option<Instant>,
 }
 
 /// An armed pooler, with the fencing token that armed it.
@@ -123,20 +120,20 @@ struct Ready {
 impl Poolers {
     /// Starts without armed poolers. Takes over the pauses that an earlier agent has not ended.
     pub fn new(config: Arc<AgentConfig>, tls: TlsIdentity) -> Arc<Poolers> {
-        let owed = PauseLease::all(&config.state_dir);
+        let lease = PauseLease::all(&config.state_dir);
         let poolers = Arc::new_cyclic(|own| Poolers {
             config,
             tls,
             slots: Mutex::default(),
-            beginning: tokio::sync::Mutex::default(),
+            pause_lock: tokio::sync::Mutex::default(),
             own: own.clone(),
         });
-        for owed in owed {
-            poolers.take_over(owed);
+        for lease in lease {
+            poolers.take_over(lease);
         }
-        for lent in Lent::all(&poolers.config.state_dir) {
-            let kind = lent.definition.map(pooler::Kind::Pgbouncer);
-            poolers.settle((lent.operation, lent.pooler.clone()), Pooler { name: lent.pooler, kind });
+        for saved in SavedSettings::all(&poolers.config.state_dir) {
+            let kind = saved.definition.map(pooler::Kind::Pgbouncer);
+            poolers.settle((saved.operation, saved.pooler.clone()), Pooler { name: saved.pooler, kind });
         }
         poolers
     }
@@ -144,22 +141,22 @@ impl Poolers {
     /// Takes over a pause of an earlier agent. The coordinator may still be in the middle of that switchover,
     /// so the agent waits for the rest of the pause's time. It uses the clock of the host, and a jump of that
     /// clock cannot make the pause longer than planned.
-    fn take_over(self: &Arc<Self>, owed: PauseLease) {
-        let Some(armed) = &owed.armed else { return };
+    fn take_over(self: &Arc<Self>, lease: PauseLease) {
+        let Some(armed) = &lease.armed else { return };
         let (Some(token), Some(pooler)) = (&armed.token, &armed.pooler) else { return };
         let key = (token.operation.clone(), pooler.name.clone());
-        let left = u64::try_from(owed.deadline_us.saturating_sub(now_us())).unwrap_or(0);
-        let left = Duration::from_micros(left).min(Duration::from_millis(owed.hold_ms));
+        let left = u64::try_from(lease.deadline_us.saturating_sub(now_us())).unwrap_or(0);
+        let left = Duration::from_micros(left).min(Duration::from_millis(lease.hold_ms));
         tracing::warn!(
             operation = key.0,
             pooler = key.1,
             ?left,
-            "an earlier agent paused it: resuming at its deadline"
+            "pooler was paused before the agent restarted; resuming it at its deadline"
         );
         let slot =
-            Slot { owed: Some(owed.clone()), waited: Waited::taken_over(&owed, now_us()), ..Slot::default() };
+            Slot { lease: Some(lease.clone()), waited: Waited::taken_over(&lease, now_us()), ..Slot::default() };
         self.slots().insert(key.clone(), Arc::new(tokio::sync::Mutex::new(slot)));
-        self.watch(key, owed, left);
+        self.watch(key, lease, left);
     }
 
     fn slots(&self) -> std::sync::MutexGuard<'_, HashMap<Key, Arc<tokio::sync::Mutex<Slot>>>> {
@@ -170,43 +167,51 @@ impl Poolers {
         self.slots().entry(key.clone()).or_default().clone()
     }
 
-    fn watch(&self, key: Key, owed: PauseLease, left: Duration) {
-        tokio::spawn(hold::keep(self.own.clone(), key, owed, Instant::now() + left));
+    fn watch(&self, key: Key, lease: PauseLease, left: Duration) {
+        tokio::spawn(hold::enforce_deadline(self.own.clone(), key, lease, Instant::now() + left));
     }
 
     pub(crate) async fn arm(&self, token: FencingToken, request: ArmPoolerRequest) -> Result<ArmPoolerReply> {
         let name = required(&request.pooler, "pooler")?.name.clone();
         let key = (token.operation.clone(), name);
         self.detached(key, move |poolers, key, mut slot| async move {
-            if slot.owed.as_ref().is_some_and(|_| poolers.is_saved(&key)) {
-                return Err(StepError::timeout(Code::PoolerStillPaused, format!(
-                    "pooler {} on host {} is still paused by an earlier try, or was not reached when that ended; it is \
-                     resumed first",
-                    key.1, poolers.config.host
-                )));
+            if slot.lease.as_ref().is_some_and(|_| poolers.is_saved(&key)) {
+                return Err(StepError::timeout(
+                    Code::PoolerStillPaused,
+                    format!(
+                        "pooler {} on host {} is still paused by an earlier attempt",
+                        key.1, poolers.config.host
+                    ),
+                )
+                .with_detail(
+                    "It may have been unreachable when that attempt ended. The agent resumes it first.",
+                ));
             }
-            poolers.is_free(&key, required(&request.pooler, "pooler")?)?;
+            poolers.check_exclusive(&key, required(&request.pooler, "pooler")?)?;
             slot.ready = None;
             slot.waited = Some(Waited::armed(token.attempt));
             let ends = ends(&request, End::Target)?;
             let sessions = SessionPools::of(request.refuse_session_pools, request.close_session_pools);
             let pooler = required(&request.pooler, "pooler")?;
-            // Only a switchover asks this: a step on this host could not start the leader again. A hook finds its own way there.
-            if !matches!(pooler.kind, Some(pooler::Kind::Hook(_))) && let Some(why) = endpoint::silent(&ends.to).await {
-                return Err(StepError::new(Code::PoolerNotStaged, format!("pooler {} on host {}: {why}", key.1, poolers.config.host)));
+            // Only a switchover checks this, because a step on this host could not restart the primary. A
+            // hook has its own route.
+            if !matches!(pooler.kind, Some(pooler::Kind::Hook(_))) {
+                endpoint::probe(&ends.to)
+                    .await
+                    .with_context(|| format!("cannot move pooler {} on host {}", key.1, poolers.config.host))?;
             }
             let mut driver = of(&poolers.config, &key.0, pooler)?;
-            // Trying again would not help: a silent process stays silent.
+            // A retry would not help: an unresponsive process stays unresponsive.
             let armed = driver.arm(&ends, sessions).await;
-            let Armed { aliases, notes } = armed.map_err(|error| StepError { late: false, ..error })?;
+            let Armed { aliases, notes } = armed.map_err(|error| StepError { timed_out: false, ..error })?;
             slot.ready = Some(Ready { token, request, driver });
             Ok(ArmPoolerReply { aliases, notes })
         })
         .await
     }
 
-    /// Closes server connections that no client needs. The pooler has its own settings again within seconds, even if
-    /// no pause follows.
+    /// Closes server connections that no client needs. The pooler's settings are restored within seconds,
+    /// even if no pause follows.
     pub(crate) async fn close_idle(
         &self,
         token: FencingToken,
@@ -218,14 +223,14 @@ impl Poolers {
             let pooler = required(&ready.request.pooler, "pooler")?.clone();
             let aliases = ready.driver.aliases(&ends(&ready.request, End::Target)?).await?;
             let closed = async {
-                let beginning = poolers.beginning.lock().await;
-                poolers.is_free(&key, &pooler)?;
-                ready.driver.borrow_settings(Duration::from_millis(request.hold_ms)).await?;
-                drop(beginning);
+                let pause_lock = poolers.pause_lock.lock().await;
+                poolers.check_exclusive(&key, &pooler)?;
+                ready.driver.save_original_settings(Duration::from_millis(request.hold_ms)).await?;
+                drop(pause_lock);
                 ready.driver.close_idle(&aliases).await
             };
             let closed = closed.await;
-            slot.unsettled = Some(poolers.settle(key, pooler));
+            slot.restore_at = Some(poolers.settle(key, pooler));
             closed.map(|()| CloseIdleReply {})
         })
         .await
@@ -242,7 +247,7 @@ impl Poolers {
         .await
     }
 
-    /// Returns the pooler if this very fencing token has armed it.
+    /// Returns the pooler if it was armed with this fencing token.
     fn armed<'s>(
         &self,
         ready: &'s mut Option<Ready>,
@@ -250,27 +255,29 @@ impl Poolers {
         key: &Key,
     ) -> Result<&'s mut Ready> {
         ready.as_mut().filter(|ready| ready.token == *token).ok_or_else(|| {
-            StepError::new(Code::AttemptExpired, format!(
-                "pooler {} on host {} is not armed for this try (the agent may have been restarted); arm it again",
-                key.1, self.config.host
-            ))
+            StepError::new(
+                Code::AttemptExpired,
+                format!("pooler {} on host {} is not prepared for this attempt", key.1, self.config.host),
+            )
+            .with_detail("The agent may have been restarted.")
+            .with_hint("Retry the switchover.")
         })
     }
 
     pub(crate) async fn pause(&self, token: FencingToken, request: PauseRequest) -> Result<PauseReply> {
         let key = (token.operation.clone(), request.pooler.clone());
         self.detached(key, move |poolers, key, mut slot| async move {
-            let Slot { ready, owed, waited, unsettled } = &mut *slot;
+            let Slot { ready, lease, waited, restore_at } = &mut *slot;
             let ready = poolers.armed(ready, &token, &key)?;
             let ends = ends(&ready.request, End::Target)?;
             let aliases = ready.driver.aliases(&ends).await?;
-            let beginning = poolers.beginning.lock().await;
-            poolers.is_free(&key, required(&ready.request.pooler, "pooler")?)?;
+            let pause_lock = poolers.pause_lock.lock().await;
+            poolers.check_exclusive(&key, required(&ready.request.pooler, "pooler")?)?;
             // Written before anything is paused, so that the pause ends whatever happens from here on.
-            let lease = poolers.lease(&key, &ready.request, aliases.clone(), request.hold_ms).await?;
-            drop(beginning);
-            *owed = Some(lease.clone());
-            poolers.watch(key.clone(), lease, Duration::from_millis(request.hold_ms));
+            let new_lease = poolers.save_lease(&key, &ready.request, aliases.clone(), request.hold_ms).await?;
+            drop(pause_lock);
+            *lease = Some(new_lease.clone());
+            poolers.watch(key.clone(), new_lease, Duration::from_millis(request.hold_ms));
             let limit = Duration::from_millis(request.acquire_ms);
             ready.driver.prepare_pause(&aliases, Duration::from_millis(request.hold_ms)).await?;
             // Clients wait from here on, and not earlier.
@@ -282,14 +289,14 @@ impl Poolers {
                 Pause::Acquired => PauseReply { paused: true, took_us, ..PauseReply::default() },
                 Pause::Busy { pids, reason } => {
                     waited.end();
-                    *owed = None;
+                    *lease = None;
                     poolers.clear_lease(&key).await;
-                    *unsettled =
+                    *restore_at =
                         Some(poolers.settle(key.clone(), required(&ready.request.pooler, "pooler")?.clone()));
                     PauseReply { paused: false, blocking_pids: pids, reason, took_us }
                 }
             };
-            failpoint::reach("pooler.paused").await.with_context(|| "pausing")?;
+            failpoint::reach("pooler.paused").await.with_context(|| "could not pause the pooler")?;
             Ok(reply)
         })
         .await
@@ -304,7 +311,10 @@ impl Poolers {
                 Side::Old => (new, old),
                 Side::New => (old, new),
                 Side::Unspecified => {
-                    return Err(StepError::unspecified("the request does not say to which side"));
+                    return Err(StepError::new(
+                        Code::IncompatibleRequest,
+                        "the request does not name the target cluster",
+                    ));
                 }
             };
             let armed = ArmPoolerRequest {
@@ -316,24 +326,24 @@ impl Poolers {
                 close_session_pools: false,
                 to: request.to,
             };
-            let resumed = poolers.let_go(&key, &mut slot, &armed, End::Target).await?;
+            let resumed = poolers.repoint_and_resume(&key, &mut slot, &armed, End::Target).await?;
             if resumed.absent.is_some() {
                 // The process may be paused, and may have read the configuration just before the agent
                 // changed it. The agent tries again until the process is resumed.
-                let aliases = slot.owed.take().map(|owed| owed.aliases).unwrap_or_default();
-                let lease = poolers.lease(&key, &armed, aliases, 0).await?;
-                slot.owed = Some(lease.clone());
-                poolers.watch(key.clone(), lease, Duration::ZERO);
+                let aliases = slot.lease.take().map(|lease| lease.aliases).unwrap_or_default();
+                let new_lease = poolers.save_lease(&key, &armed, aliases, 0).await?;
+                slot.lease = Some(new_lease.clone());
+                poolers.watch(key.clone(), new_lease, Duration::ZERO);
             }
-            failpoint::reach("pooler.resumed").await.with_context(|| "resuming")?;
+            failpoint::reach("pooler.resumed").await.with_context(|| "could not resume the pooler")?;
             Ok(ResumeReply { notes: resumed.notes, waited: slot.waited.as_ref().map(Waited::message) })
         })
         .await
     }
 
-    /// Points the pooler to one leader and resumes it. Afterwards the pause counts as ended, unless the
+    /// Points the pooler to one primary and resumes it. Afterwards the pause counts as ended, unless the
     /// process is absent.
-    async fn let_go(
+    async fn repoint_and_resume(
         &self,
         key: &Key,
         slot: &mut Slot,
@@ -341,11 +351,11 @@ impl Poolers {
         end: End,
     ) -> Result<Resumed> {
         let ends = ends(armed, end)?;
-        let aliases = slot.owed.as_ref().map(|owed| owed.aliases.clone()).unwrap_or_default();
+        let aliases = slot.lease.as_ref().map(|lease| lease.aliases.clone()).unwrap_or_default();
         let pooler = required(&armed.pooler, "pooler")?;
         if !matches!(pooler.kind, Some(pooler::Kind::Pgbouncer(_))) {
-            // Letting one cluster's clients go would let those of the other one go, too.
-            self.is_free(key, pooler)?;
+            // Resuming one cluster's clients would also resume those of the other one.
+            self.check_exclusive(key, pooler)?;
         }
         let resumed = match &mut slot.ready {
             Some(ready) if ready.request.pooler.as_ref() == Some(pooler) => {
@@ -358,64 +368,64 @@ impl Poolers {
             if let Some(waited) = &mut slot.waited {
                 waited.end();
             }
-            slot.owed = None;
+            slot.lease = None;
             self.clear_lease(key).await;
-            slot.unsettled = Some(self.settle(key.clone(), pooler.clone()));
+            slot.restore_at = Some(self.settle(key.clone(), pooler.clone()));
         }
         Ok(resumed)
     }
 
     /// Has the driver restore, after a while, the settings that it changed for a pause. Returns when.
     fn settle(&self, key: Key, pooler: Pooler) -> Instant {
-        let (own, due) = (self.own.clone(), Instant::now() + SETTLED);
+        let (own, due) = (self.own.clone(), Instant::now() + RESTORE_DELAY);
         tokio::spawn(async move {
-            let mut wait = SETTLED;
+            let mut wait = RESTORE_DELAY;
             loop {
                 sleep(wait).await;
                 let Some(poolers) = own.upgrade() else { return };
                 let pooler = pooler.clone();
                 let settled = poolers.detached(key.clone(), async move |poolers, key, slot| {
                     // Another pause has begun since then, or is about to. Its end restores the settings.
-                    if slot.owed.is_some() || slot.unsettled > Some(due) {
+                    if slot.lease.is_some() || slot.restore_at > Some(due) {
                         return Ok(());
                     }
                     of(&poolers.config, &key.0, &pooler)?.settle().await
                 });
                 let Err(error) = settled.await else { return };
-                tracing::warn!(operation = key.0, pooler = key.1, %error, "settings of a pooler are not as they were yet");
-                wait = (wait * 2).min(SETTLE_AGAIN);
+                tracing::warn!(operation = key.0, pooler = key.1, %error, "could not restore pooler settings yet");
+                wait = (wait * 2).min(MAX_RESTORE_RETRY_DELAY);
             }
         });
         due
     }
 
-    /// Refuses, for now, a process in which the switchover of another cluster has a pause, or settings that are
-    /// not as they were yet.
-    fn is_free(&self, key: &Key, pooler: &Pooler) -> Result<()> {
+    /// Fails with a timeout while another cluster's switchover has paused the process or has changed its
+    /// settings.
+    fn check_exclusive(&self, key: &Key, pooler: &Pooler) -> Result<()> {
         let Some(own) = pooler.kind.as_ref().and_then(process) else { return Ok(()) };
         let paused = PauseLease::all(&self.config.state_dir).into_iter().filter_map(|lease| {
             let ArmPoolerRequest { token, pooler, .. } = lease.armed?;
             Some((token?.operation, process(&pooler?.kind?)?))
         });
-        let lent = Lent::all(&self.config.state_dir).into_iter();
-        let lent = lent
-            .filter_map(|lent| Some((lent.operation, process(&pooler::Kind::Pgbouncer(lent.definition?))?)));
-        let mut others = paused.chain(lent).filter(|(operation, _)| *operation != key.0);
+        let saved = SavedSettings::all(&self.config.state_dir).into_iter();
+        let saved = saved
+            .filter_map(|saved| Some((saved.operation, process(&pooler::Kind::Pgbouncer(saved.definition?))?)));
+        let mut others = paused.chain(saved).filter(|(operation, _)| *operation != key.0);
         match others.find(|(_, process)| *process == own) {
             None => Ok(()),
             Some((operation, _)) => Err(StepError::timeout(
-                Code::PauseLimitExceeded,
+                Code::PoolerNotPrepared,
                 format!(
-                    "pooler {} on host {} is being moved by operation {operation}, whose clients it serves, too; it is free again \
-                 within seconds",
+                    "pooler {} on host {} is being moved by operation {operation}",
                     key.1, self.config.host
                 ),
-            )),
+            )
+            .with_detail("It also serves the clients of that cluster, and will be available within seconds.")),
         }
     }
 
-    /// Writes the record that makes sure of a pause's end, and waits until it is on the disk.
-    async fn lease(
+    /// Durably writes the record that guarantees the end of a pause.
+    async fn save_lease(
         &self,
         key: &Key,
         armed: &ArmPoolerRequest,
@@ -423,7 +433,7 @@ impl Poolers {
         hold_ms: u64,
     ) -> Result<PauseLease> {
         let hold_us = i64::try_from(hold_ms.saturating_mul(1000)).unwrap_or(i64::MAX);
-        let owed = PauseLease {
+        let lease = PauseLease {
             armed: Some(armed.clone()),
             deadline_us: now_us().saturating_add(hold_us),
             aliases,
@@ -431,10 +441,10 @@ impl Poolers {
             hold_ms,
         };
         let (state_dir, (operation, pooler), record) =
-            (self.config.state_dir.clone(), key.clone(), owed.clone());
+            (self.config.state_dir.clone(), key.clone(), lease.clone());
         let saving = tokio::task::spawn_blocking(move || record.save(&state_dir, &operation, &pooler)).await;
-        saving.with_context(|| "writing down a pause")??;
-        Ok(owed)
+        saving.with_context(|| "could not record the pause")??;
+        Ok(lease)
     }
 
     /// Removes the record of a pause that has ended. If that fails, a later agent reads the record and finds
@@ -444,7 +454,7 @@ impl Poolers {
         let removing =
             tokio::task::spawn_blocking(move || PauseLease::remove(&state_dir, &operation, &pooler)).await;
         if let Ok(Err(error)) = removing {
-            tracing::warn!(%error, "the record of a pause that has ended stays");
+            tracing::warn!(%error, "could not remove the record of an ended pause");
         }
     }
 
@@ -452,23 +462,23 @@ impl Poolers {
         PauseLease::is_saved(&self.config.state_dir, &key.0, &key.1)
     }
 
-    /// Whether this very pause still has to be ended.
-    async fn is_owed(&self, key: &Key, id: &str) -> bool {
+    /// Whether this particular pause still has to be ended.
+    async fn has_lease(&self, key: &Key, id: &str) -> bool {
         let slot = self.slot(key);
-        let same = slot.lock().await.owed.as_ref().is_some_and(|owed| owed.id == id);
+        let same = slot.lock().await.lease.as_ref().is_some_and(|lease| lease.id == id);
         // An undo removes the record.
         same && self.is_saved(key)
     }
 
-    /// Ends a pause whose time is over. Returns `false` if the pooler's process is absent.
-    async fn end_lease(self: &Arc<Self>, key: &Key, owed: &PauseLease, end: End) -> Result<bool> {
-        let (id, armed) = (owed.id.clone(), required(&owed.armed, "armed")?.clone());
+    /// Ends an expired pause. Returns `false` if the pooler's process is absent.
+    async fn end_lease(self: &Arc<Self>, key: &Key, lease: &PauseLease, end: End) -> Result<bool> {
+        let (id, armed) = (lease.id.clone(), required(&lease.armed, "armed")?.clone());
         self.detached(key.clone(), move |poolers, key, mut slot| async move {
-            let same = slot.owed.as_ref().is_some_and(|owed| owed.id == id);
+            let same = slot.lease.as_ref().is_some_and(|lease| lease.id == id);
             if !same || !poolers.is_saved(&key) {
                 return Ok(true);
             }
-            let resumed = poolers.let_go(&key, &mut slot, &armed, end).await?;
+            let resumed = poolers.repoint_and_resume(&key, &mut slot, &armed, end).await?;
             if resumed.absent.is_none() {
                 tracing::warn!(operation = key.0, pooler = key.1, ?end, notes = ?resumed.notes, "resumed at the deadline");
             }
@@ -485,17 +495,17 @@ impl Poolers {
         F: Future<Output = Result<T>> + Send,
         W: FnOnce(Arc<Poolers>, Key, tokio::sync::OwnedMutexGuard<Slot>) -> F + Send + 'static,
     {
-        let poolers = self.own.upgrade().ok_or_else(|| StepError::unspecified("the agent is ending"))?;
+        let poolers = self.own.upgrade().ok_or_else(|| StepError::unspecified("the agent is shutting down"))?;
         let slot = self.slot(&key);
         let task = tokio::spawn(async move {
             let slot = slot.lock_owned().await;
             work(poolers, key, slot).await
         });
-        task.await.with_context(|| "working on a pooler")?
+        task.await.with_context(|| "pooler task failed").with_code(Code::Internal)?
     }
 }
 
-/// Describes the move to one leader from the other.
+/// Describes the move to one primary from the other.
 fn ends(armed: &ArmPoolerRequest, end: End) -> Result<Ends> {
     let source = required(&required(&armed.source, "source")?.node, "source.node")?;
     let target = required(&required(&armed.target, "target")?.node, "target.node")?;

@@ -1,5 +1,4 @@
-//! The servers that a pooler's configuration in TOML names, and the same text with other ones. Everything else
-//! stays byte for byte. PURE.
+//! Reads and replaces the servers in a pooler's TOML configuration. All other bytes are preserved.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +18,7 @@ pub struct NamedServer {
 }
 
 impl NamedServer {
-    /// Whether it is this one.
+    /// Whether it matches this endpoint.
     pub fn is_at(&self, place: &Endpoint) -> bool {
         let port = self.port.as_ref().map_or(DEFAULT_PORT, |port| u32::from(*port.get_ref()));
         place.is_at(Some(self.host.get_ref()), port, "")
@@ -29,24 +28,21 @@ impl NamedServer {
 /// Reads the servers of a configuration, or says what is wrong with it.
 pub type Reader = fn(&str) -> Result<Vec<NamedServer>, String>;
 
-/// Where a text cannot be read. It never quotes the text, which has passwords.
-pub fn fault(text: &str, error: &toml::de::Error) -> String {
+/// Locates a parse error. It never quotes the text, which contains passwords.
+pub fn parse_error(text: &str, error: &toml::de::Error) -> String {
     let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
-    format!("line {} cannot be read", before.matches('\n').count() + 1)
+    format!("syntax error or invalid value in line {}", before.matches('\n').count() + 1)
 }
 
 /// Returns the text in which the pools reach `to` instead of `from`, or `None` if none reaches `from`.
-///
-/// # Errors
-/// Says why the text cannot be written.
 pub fn moved(
     text: &str,
     read: Reader,
-    spared: &BTreeSet<String>,
+    excluded: &BTreeSet<String>,
     from: &Endpoint,
     to: &Endpoint,
 ) -> Result<Option<String>, String> {
-    let is_ours = |server: &NamedServer| server.is_at(from) && !spared.contains(&server.pool);
+    let is_ours = |server: &NamedServer| server.is_at(from) && !excluded.contains(&server.pool);
     let mut edits = Vec::new();
     for server in read(text)?.iter().filter(|server| is_ours(server)) {
         let host = server.host.span();
@@ -70,7 +66,7 @@ pub fn moved(
     // An address with a quote in it, or a port that had to be added in braces, would break the text.
     match read(&next) {
         Ok(servers) if from == to || !servers.iter().any(is_ours) => Ok(Some(next)),
-        _ => Err("its servers cannot be replaced: write host and port of each on lines of their own".into()),
+        _ => Err("could not replace its servers; write each host and port on a line of its own".into()),
     }
 }
 
@@ -105,8 +101,9 @@ mod tests {
     }
 
     #[test]
-    fn a_fault_names_its_line_and_quotes_nothing() {
+    fn parse_error_names_its_line_and_quotes_nothing() {
         let text = "[admin]\nuser = \"a\"\npassword = secret\n";
-        assert_eq!(read(text).unwrap_err(), "line 3 cannot be read");
+        let error = read(text).unwrap_err();
+        assert!(error.contains("line 3") && !error.contains("secret"), "{error}");
     }
 }

@@ -1,5 +1,4 @@
-//! What PgCat and PgDog have in common: one file in TOML names their servers and says how to reach their admin
-//! database.
+//! Code shared by PgCat and PgDog: one TOML file names their servers and the login to their admin database.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -19,10 +18,10 @@ use super::named_servers::{NamedServer, moved};
 use crate::config::AgentConfig;
 use crate::error::{Code, Result, StepError};
 
-/// A client may have got a server right before a look at them, so several have to find none in use.
-const LOOKS: u32 = 3;
-/// Time between two looks.
-pub const BETWEEN_LOOKS: Duration = Duration::from_millis(2);
+/// Consecutive polls that must find no server in use, since a client may just have been assigned one.
+const REQUIRED_IDLE_POLLS: u32 = 3;
+/// Interval between two polls.
+pub const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// How the text of one kind of pooler is read.
 #[derive(Debug, Clone, Copy)]
@@ -47,7 +46,7 @@ pub struct OneFile {
     /// Path of the file.
     pub path: String,
     /// Pools that pgleap never moves.
-    pub spared: BTreeSet<String>,
+    pub excluded: BTreeSet<String>,
     /// How to read it.
     pub format: Format,
 }
@@ -61,26 +60,26 @@ pub fn own_address(host: &str) -> &str {
     }
 }
 
-/// Looks at the servers of a pooler until none is in use.
-pub struct Looks {
+/// Polls the servers of a pooler until none is in use.
+pub struct IdlePoll {
     end: Instant,
     free: u32,
 }
 
-impl Looks {
-    /// At the latest until `end`.
-    pub fn until(end: Instant) -> Looks {
-        Looks { end, free: 0 }
+impl IdlePoll {
+    /// Polls until `end` at the latest.
+    pub fn until(end: Instant) -> IdlePoll {
+        IdlePoll { end, free: 0 }
     }
 
-    /// Takes what a look has found. Returns whether all are free once that is certain, or at the end of the time;
-    /// until then, waits for the next look.
+    /// Records the result of a poll. Returns whether all servers are free, once that is certain or the time
+    /// is up. Until then, sleeps until the next poll.
     pub async fn settled(&mut self, is_busy: bool) -> Option<bool> {
         self.free = if is_busy { 0 } else { self.free + 1 };
-        if self.free == LOOKS || Instant::now() >= self.end {
-            return Some(self.free == LOOKS);
+        if self.free == REQUIRED_IDLE_POLLS || Instant::now() >= self.end {
+            return Some(self.free == REQUIRED_IDLE_POLLS);
         }
-        sleep(BETWEEN_LOOKS).await;
+        sleep(POLL_INTERVAL).await;
         None
     }
 }
@@ -90,13 +89,13 @@ impl OneFile {
     pub fn refuse(&self, what: &str) -> StepError {
         StepError::new(
             Code::PoolerNotStaged,
-            format!("pooler {} on host {}: {what}", self.name, self.config.host),
+            format!("cannot move pooler {} on host {}: {what}", self.name, self.config.host),
         )
     }
 
     /// An error about its file.
-    pub fn wrong(&self, what: &str) -> StepError {
-        self.refuse(&format!("{}: {what}", self.path))
+    pub fn file_error(&self, what: &str) -> StepError {
+        self.refuse(&format!("file \"{}\": {what}", self.path))
     }
 
     /// Names of the copies beside the file.
@@ -110,74 +109,60 @@ impl OneFile {
     }
 
     /// Reads the file.
-    ///
-    /// # Errors
-    /// As [`ConfigFile::load`].
     pub fn load(&self) -> Result<ConfigFile> {
         ConfigFile::load(&self.config, &self.path)
     }
 
     /// The pools that reach a server, by this text.
-    ///
-    /// # Errors
-    /// When the text cannot be read.
     pub fn pools_at(&self, text: &str, place: &Endpoint) -> Result<Vec<String>> {
         let mut pools = self.all_at(text, place)?;
-        pools.retain(|pool| !self.spared.contains(pool));
+        pools.retain(|pool| !self.excluded.contains(pool));
         Ok(pools)
     }
 
     /// As [`OneFile::pools_at`], with those that pgleap never moves.
     fn all_at(&self, text: &str, place: &Endpoint) -> Result<Vec<String>> {
-        let servers = (self.format.servers)(text).map_err(|what| self.wrong(&what))?;
+        let servers = (self.format.servers)(text).map_err(|what| self.file_error(&what))?;
         let at = servers.into_iter().filter(|server| server.is_at(place)).map(|server| server.pool);
         Ok(at.collect::<BTreeSet<_>>().into_iter().collect())
     }
 
     /// The pools that a switchover moves.
-    ///
-    /// # Errors
-    /// When there is none.
     pub fn moved_pools(&self, text: &str, from: &Endpoint) -> Result<Vec<String>> {
         let pools = self.pools_at(text, from)?;
         if pools.is_empty() {
-            return Err(self.wrong(&format!(
-                "no server in it is {}:{}; hosts are compared as they are written, so write the address of the fleet file \
-                 there, RELOAD, then try again",
-                from.host, from.port
-            )));
+            return Err(self
+                .file_error(&format!("no server matches {}:{}", from.host, from.port))
+                .with_detail("Host names are compared as written.")
+                .with_hint("Use the address from the fleet file there, run RELOAD, and retry."));
         }
         Ok(pools)
     }
 
-    /// Refuses if the running process does not lead all of these pools where the file says.
-    ///
-    /// # Errors
-    /// Names a pool.
-    pub fn agrees(&self, pools: &[String], running: &[String], from: &Endpoint) -> Result<()> {
+    /// Fails unless all of these pools point to the same server in the running process as in the file.
+    pub fn check_matches_file(&self, pools: &[String], running: &[String], from: &Endpoint) -> Result<()> {
         match pools.iter().find(|pool| !running.contains(pool)) {
             None => Ok(()),
-            Some(other) => Err(self.refuse(&format!(
-                "\"{other}\" reaches {}:{} by {}, but not in the running process; RELOAD it first, or correct the file",
-                from.host, from.port, self.path
-            ))),
+            Some(other) => Err(self
+                .refuse(&format!(
+                    "\"{other}\" points to {}:{} in file \"{}\", but not in the running process",
+                    from.host, from.port, self.path
+                ))
+                .with_hint("Run RELOAD first, or correct the file.")),
         }
     }
 
     /// Notes for the operator about servers of these pools that stay.
-    pub fn left_alone(&self, text: &str, pools: &[String], from: &Endpoint) -> Vec<String> {
+    pub fn unchanged_notes(&self, text: &str, pools: &[String], from: &Endpoint) -> Vec<String> {
         let servers = (self.format.servers)(text).unwrap_or_default().into_iter();
         let behind = servers.filter(|server| pools.contains(&server.pool) && !server.is_at(from));
         let behind: BTreeSet<String> =
             behind.map(|server| format!("{} of {}", server.host.get_ref(), server.pool)).collect();
-        behind.into_iter().map(|one| format!("{one} is left alone: it is not the leader")).collect()
+        behind.into_iter().map(|one| format!("server {one} is not changed: it is not the primary")).collect()
     }
 
-    /// Returns the text in which the pools reach `to` instead of `from`, or `None` if none reaches `from`. On the
-    /// way back that is the original, unless somebody else has changed the file.
-    ///
-    /// # Errors
-    /// When the text cannot be read or written.
+    /// Returns the text in which the pools reach `to` instead of `from`, or `None` if none reaches `from`. In
+    /// a rollback that is the original, unless the file was edited in the meantime.
     pub fn moved(
         &self,
         file: &ConfigFile,
@@ -186,29 +171,23 @@ impl OneFile {
         to: &Endpoint,
     ) -> Result<Option<String>> {
         let moved = |text: &str, from, to| {
-            moved(text, self.format.servers, &self.spared, from, to).map_err(|what| self.wrong(&what))
+            moved(text, self.format.servers, &self.excluded, from, to).map_err(|what| self.file_error(&what))
         };
         let Some(next) = moved(text, from, to)? else { return Ok(None) };
-        let leads_here =
+        let is_inverse =
             |original: &String| moved(original, to, from).is_ok_and(|there| there.as_deref() == Some(text));
-        Ok(Some(file.original(self.names()).filter(leads_here).unwrap_or(next)))
+        Ok(Some(file.original(self.names()).filter(is_inverse).unwrap_or(next)))
     }
 
     /// Checks that the agent may write the file.
-    ///
-    /// # Errors
-    /// When it may not.
     pub fn can_move(&self, file: &ConfigFile) -> Result<()> {
-        // Only a try shows whether the agent may write there with the file's owner and mode.
+        // Only writing shows whether the agent may create a file there with this owner and mode.
         let written = file.stage(self.names(), &file.text);
         file.unstage(self.names());
         written
     }
 
     /// The logins of the pools that move. `of_pool` names the users and databases of one.
-    ///
-    /// # Errors
-    /// When the text cannot be read or written.
     pub async fn logins(
         &self,
         file: &ConfigFile,
@@ -238,22 +217,19 @@ impl OneFile {
         Ok(logins)
     }
 
-    /// Whether nobody listens where the process should.
+    /// Whether nothing listens at the process's address.
     pub async fn is_down(&self) -> bool {
         let Ok(Ok(address)) = self.load().map(|file| (self.format.address)(&file.text)) else { return false };
         TcpStream::connect(address).await.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
     }
 
-    /// How a resume ended, from the pools that it has led to `to`.
-    ///
-    /// # Errors
-    /// That of `led`, unless the process is absent.
-    pub async fn resumed(&self, led: Result<Vec<String>>, to: &Endpoint) -> Result<Resumed> {
+    /// The outcome of a resume, given the pools that point to `to`. An absent process is not an error.
+    pub async fn resumed(&self, reloaded_pools: Result<Vec<String>>, to: &Endpoint) -> Result<Resumed> {
         let place = format!("{}:{}", to.host, to.port);
-        let absent = match led {
+        let absent = match reloaded_pools {
             Ok(pools) => {
                 return Ok(Resumed {
-                    notes: vec![format!("{} reach {place}", pools.join(", "))],
+                    notes: vec![format!("pointed to {place}: {}", pools.join(", "))],
                     absent: None,
                 });
             }
@@ -264,10 +240,7 @@ impl OneFile {
         Ok(Resumed { notes: vec![absent.note(self.format.program, &place)], absent: Some(absent) })
     }
 
-    /// Keeps a copy of the file. Returns the pools that reach the new leader already.
-    ///
-    /// # Errors
-    /// When the file cannot be read or copied.
+    /// Backs up the file. Returns the pools that already point to the new primary.
     pub fn keep(&self, ends: &Ends) -> Result<Vec<String>> {
         let file = self.load()?;
         let there = self.all_at(&file.text, &self.place(&ends.to))?;
@@ -276,11 +249,8 @@ impl OneFile {
     }
 
     /// Removes the copies.
-    ///
-    /// # Errors
-    /// When one exists and cannot be removed.
     pub fn forget(&self) -> Result<()> {
-        // If the configuration is gone, somebody removed the pooler, and its files are gone, too.
+        // If the configuration is gone, the pooler was uninstalled together with its files.
         if Path::new(&self.path).exists() { self.load()?.forget(self.names()) } else { Ok(()) }
     }
 }

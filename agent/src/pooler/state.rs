@@ -14,19 +14,19 @@ use serde::{Deserialize, Serialize};
 use crate::error::{Result, WithContext};
 use crate::host::durable;
 
-const OWED: &str = "owed";
-const LENT: &str = "settings";
-const SPARED: &str = "spared.json";
-const HELD: &str = "gate";
+const LEASE_EXTENSION: &str = "owed";
+const SETTINGS_EXTENSION: &str = "settings";
+const EXCLUDED_EXTENSION: &str = "spared.json";
+const GATE_EXTENSION: &str = "gate";
 
 /// A pause that the agent has to end. The record is on the disk before the pause begins, and is removed after
 /// the pause has ended.
 #[derive(Clone, PartialEq, Message)]
 pub struct PauseLease {
-    /// The pooler, and its two leaders.
+    /// The pooler, and its two primaries.
     #[prost(message, optional, tag = "1")]
     pub armed: Option<ArmPoolerRequest>,
-    /// When the agent ends the pause by itself: microseconds since 1970, by this host's clock.
+    /// When the agent ends the pause automatically: microseconds since 1970, by this host's clock.
     #[prost(int64, tag = "2")]
     pub deadline_us: i64,
     /// Entries that may be paused.
@@ -43,7 +43,7 @@ pub struct PauseLease {
 /// Original settings of a running PgBouncer, while other values apply because of a pause. The record is on
 /// the disk before the settings change, and is removed after they are restored.
 #[derive(Clone, PartialEq, Message)]
-pub struct Lent {
+pub struct SavedSettings {
     /// The operation.
     #[prost(string, tag = "1")]
     pub operation: String,
@@ -55,30 +55,30 @@ pub struct Lent {
     pub definition: Option<PgBouncer>,
     /// The original values, by name.
     #[prost(btree_map = "string, string", tag = "4")]
-    pub found: BTreeMap<String, String>,
+    pub original: BTreeMap<String, String>,
     /// How long the pause was to last, in milliseconds.
     #[prost(uint64, tag = "5")]
     pub hold_ms: u64,
 }
 
-/// The configuration of a PgCat whose clients wait at a gate. The record is on the disk before they are led
+/// The configuration of a PgCat whose clients wait at a gate. The record is on disk before they are directed
 /// there, and is removed after they have left.
 #[derive(Clone, PartialEq, Message)]
 pub struct HeldConfig {
     /// The port of the gate.
     #[prost(uint32, tag = "1")]
     pub gate: u32,
-    /// What the configuration said before.
+    /// The previous contents of the configuration file.
     #[prost(string, tag = "2")]
     pub text: String,
 }
 
-/// Entries that reached the new leader before pgleap changed anything.
+/// Entries that reached the new primary before pgleap changed anything.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExcludedEntries {
     /// Names of the entries.
     pub aliases: Vec<String>,
-    /// Address of the old leader for which the pooler was staged, `address:port`. Empty in a record of an
+    /// Address of the old primary for which the pooler was staged, `address:port`. Empty in a record of an
     /// older agent.
     #[serde(default)]
     pub old: String,
@@ -104,30 +104,35 @@ fn path(state_dir: &Path, operation: &str, pooler: &str, kind: &str) -> PathBuf 
 }
 
 fn write(path: &Path, bytes: &[u8]) -> Result<()> {
-    let doing = || format!("writing {}", path.display());
+    let context = || format!("could not write file \"{}\"", path.display());
     if let Some(directory) = path.parent() {
-        durable::private_directory(directory).with_context(doing)?;
+        durable::private_directory(directory).with_context(context)?;
     }
-    durable::write(path, bytes).with_context(doing)
+    durable::write(path, bytes).with_context(context)
 }
 
 fn load<M: Message + Default>(path: &Path) -> Result<Option<M>> {
     match fs::read(path) {
-        Ok(bytes) => M::decode(bytes.as_slice()).with_context(|| path.display().to_string()).map(Some),
+        Ok(bytes) => M::decode(bytes.as_slice()).with_context(|| unreadable(path)).map(Some),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error).with_context(|| path.display().to_string()),
+        Err(error) => Err(error).with_context(|| unreadable(path)),
     }
+}
+
+fn unreadable(path: &Path) -> String {
+    format!("could not read file \"{}\"", path.display())
+}
+
+fn remove(path: &Path) -> Result<()> {
+    durable::remove(path).with_context(|| format!("could not remove file \"{}\"", path.display()))
 }
 
 impl PauseLease {
     fn path(state_dir: &Path, operation: &str, pooler: &str) -> PathBuf {
-        path(state_dir, operation, pooler, OWED)
+        path(state_dir, operation, pooler, LEASE_EXTENSION)
     }
 
-    /// Writes the record to the disk.
-    ///
-    /// # Errors
-    /// When that fails. Nothing may be paused then.
+    /// Writes the record to disk. If that fails, nothing may be paused.
     pub fn save(&self, state_dir: &Path, operation: &str, pooler: &str) -> Result<()> {
         write(&PauseLease::path(state_dir, operation, pooler), &self.encode_to_vec())
     }
@@ -138,17 +143,13 @@ impl PauseLease {
     }
 
     /// Removes the record after the pause has ended.
-    ///
-    /// # Errors
-    /// When the file cannot be removed.
     pub fn remove(state_dir: &Path, operation: &str, pooler: &str) -> Result<()> {
-        let path = PauseLease::path(state_dir, operation, pooler);
-        durable::remove(&path).with_context(|| format!("removing {}", path.display()))
+        remove(&PauseLease::path(state_dir, operation, pooler))
     }
 
     /// The records that earlier agents have left.
     pub fn all(state_dir: &Path) -> Vec<PauseLease> {
-        records(state_dir, OWED)
+        records(state_dir, LEASE_EXTENSION)
     }
 }
 
@@ -158,7 +159,7 @@ fn records<M: Message + Default>(state_dir: &Path, kind: &str) -> Vec<M> {
         Ok(entries) => entries,
         Err(error) => {
             if error.kind() != ErrorKind::NotFound {
-                tracing::error!(%error, "pauses of an earlier run cannot be looked for");
+                tracing::error!(%error, "could not list the pauses recorded before the agent restarted");
             }
             return Vec::new();
         }
@@ -171,125 +172,96 @@ fn records<M: Message + Default>(state_dir: &Path, kind: &str) -> Vec<M> {
                 bytes.and_then(|bytes| M::decode(bytes.as_slice()).map_err(|error| error.to_string()));
             record
                 .inspect_err(
-                    |error| tracing::error!(%error, path = %path.display(), "a pause cannot be read"),
+                    |error| tracing::error!(%error, path = %path.display(), "could not read the record of a pause"),
                 )
                 .ok()
         });
     records.collect()
 }
 
-impl Lent {
+impl SavedSettings {
     fn path(state_dir: &Path, operation: &str, pooler: &str) -> PathBuf {
-        path(state_dir, operation, pooler, LENT)
+        path(state_dir, operation, pooler, SETTINGS_EXTENSION)
     }
 
     /// Returns `None` if the settings have their original values.
-    ///
-    /// # Errors
-    /// When the record cannot be read.
-    pub fn load(state_dir: &Path, operation: &str, pooler: &str) -> Result<Option<Lent>> {
-        load(&Lent::path(state_dir, operation, pooler))
+    pub fn load(state_dir: &Path, operation: &str, pooler: &str) -> Result<Option<SavedSettings>> {
+        load(&SavedSettings::path(state_dir, operation, pooler))
     }
 
-    /// Writes the record to the disk.
-    ///
-    /// # Errors
-    /// When that fails. No setting may be changed then.
+    /// Writes the record to disk. If that fails, no setting may be changed.
     pub fn save(&self, state_dir: &Path) -> Result<()> {
-        write(&Lent::path(state_dir, &self.operation, &self.pooler), &self.encode_to_vec())
+        write(&SavedSettings::path(state_dir, &self.operation, &self.pooler), &self.encode_to_vec())
     }
 
     /// Removes the record after the settings are restored. Succeeds if there is none.
-    ///
-    /// # Errors
-    /// When the file cannot be removed.
     pub fn remove(state_dir: &Path, operation: &str, pooler: &str) -> Result<()> {
-        let path = Lent::path(state_dir, operation, pooler);
-        durable::remove(&path).with_context(|| format!("removing {}", path.display()))
+        remove(&SavedSettings::path(state_dir, operation, pooler))
     }
 
     /// The records that earlier agents have left.
-    pub fn all(state_dir: &Path) -> Vec<Lent> {
-        records(state_dir, LENT)
+    pub fn all(state_dir: &Path) -> Vec<SavedSettings> {
+        records(state_dir, SETTINGS_EXTENSION)
     }
 }
 
 impl HeldConfig {
     fn path(state_dir: &Path, operation: &str, pooler: &str) -> PathBuf {
-        path(state_dir, operation, pooler, HELD)
+        path(state_dir, operation, pooler, GATE_EXTENSION)
     }
 
-    /// Returns `None` if nobody waits at a gate.
-    ///
-    /// # Errors
-    /// When the record cannot be read.
+    /// Returns `None` if no client waits at a gate.
     pub fn load(state_dir: &Path, operation: &str, pooler: &str) -> Result<Option<HeldConfig>> {
         load(&HeldConfig::path(state_dir, operation, pooler))
     }
 
     /// Writes the record to the disk. It has passwords: only its owner can read it.
-    ///
-    /// # Errors
-    /// When that fails.
     pub fn save(&self, state_dir: &Path, operation: &str, pooler: &str) -> Result<()> {
         write(&HeldConfig::path(state_dir, operation, pooler), &self.encode_to_vec())
     }
 
     /// Removes the record. Succeeds if there is none.
-    ///
-    /// # Errors
-    /// When the file cannot be removed.
     pub fn remove(state_dir: &Path, operation: &str, pooler: &str) -> Result<()> {
-        let path = HeldConfig::path(state_dir, operation, pooler);
-        durable::remove(&path).with_context(|| format!("removing {}", path.display()))
+        remove(&HeldConfig::path(state_dir, operation, pooler))
     }
 }
 
 impl ExcludedEntries {
-    /// A record without entries, for a pooler that points to this old leader.
+    /// A record without entries, for a pooler that points to this old primary.
     pub fn of(old: &Node) -> ExcludedEntries {
         ExcludedEntries { aliases: Vec::new(), old: format!("{}:{}", old.address, old.port) }
     }
 
-    /// Whether the pooler was staged for this old leader. A record without an old leader counts as such.
+    /// Whether the pooler was staged for this old primary. A record without an old primary counts as such.
     pub fn is_of(&self, old: &Node) -> bool {
         self.old.is_empty() || self.old == ExcludedEntries::of(old).old
     }
 
     fn path(state_dir: &Path, operation: &str, pooler: &str) -> PathBuf {
-        path(state_dir, operation, pooler, SPARED)
+        path(state_dir, operation, pooler, EXCLUDED_EXTENSION)
     }
 
     /// Returns `None` if the pooler is not staged.
-    ///
-    /// # Errors
-    /// When the record cannot be read.
     pub fn load(state_dir: &Path, operation: &str, pooler: &str) -> Result<Option<ExcludedEntries>> {
         let path = ExcludedEntries::path(state_dir, operation, pooler);
         match fs::read(&path) {
-            Ok(bytes) => serde_json::from_slice(&bytes).with_context(|| path.display().to_string()).map(Some),
+            Ok(bytes) => serde_json::from_slice(&bytes).with_context(|| unreadable(&path)).map(Some),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error).with_context(|| path.display().to_string()),
+            Err(error) => Err(error).with_context(|| unreadable(&path)),
         }
     }
 
     /// Writes the record to the disk.
-    ///
-    /// # Errors
-    /// When that fails.
     pub fn save(&self, state_dir: &Path, operation: &str, pooler: &str) -> Result<()> {
         let path = ExcludedEntries::path(state_dir, operation, pooler);
-        let bytes = serde_json::to_vec(self).with_context(|| path.display().to_string())?;
+        let bytes = serde_json::to_vec(self)
+            .with_context(|| format!("could not write file \"{}\"", path.display()))?;
         write(&path, &bytes)
     }
 
     /// Removes the record. Succeeds if there is none.
-    ///
-    /// # Errors
-    /// When the file cannot be removed.
     pub fn remove(state_dir: &Path, operation: &str, pooler: &str) -> Result<()> {
-        let path = ExcludedEntries::path(state_dir, operation, pooler);
-        durable::remove(&path).with_context(|| format!("removing {}", path.display()))
+        remove(&ExcludedEntries::path(state_dir, operation, pooler))
     }
 }
 
@@ -301,11 +273,11 @@ mod tests {
     fn a_pause_is_found_by_the_next_agent_until_it_is_removed() {
         let dir = tempfile::tempdir().unwrap();
         assert!(PauseLease::all(dir.path()).is_empty());
-        let owed =
+        let lease =
             PauseLease { deadline_us: 7, aliases: vec!["a".into()], id: "x".into(), ..PauseLease::default() };
-        owed.save(dir.path(), "op", "../we ird").unwrap();
+        lease.save(dir.path(), "op", "../we ird").unwrap();
         fs::write(directory(dir.path()).join("broken.owed"), [255]).unwrap();
-        assert_eq!(PauseLease::all(dir.path()), [owed]);
+        assert_eq!(PauseLease::all(dir.path()), [lease]);
         assert!(PauseLease::is_saved(dir.path(), "op", "../we ird"));
         PauseLease::remove(dir.path(), "op", "../we ird").unwrap();
         PauseLease::remove(dir.path(), "op", "../we ird").unwrap();

@@ -29,14 +29,14 @@ impl Waited {
     }
 
     /// A pause that an earlier agent began, measured by the clock of the host.
-    pub(super) fn taken_over(owed: &PauseLease, now_us: i64) -> Option<Waited> {
-        let attempt = owed.armed.as_ref()?.token.as_ref()?.attempt;
-        let begun_us = owed.deadline_us.saturating_sub_unsigned(owed.hold_ms.saturating_mul(1000));
+    pub(super) fn taken_over(lease: &PauseLease, now_us: i64) -> Option<Waited> {
+        let attempt = lease.armed.as_ref()?.token.as_ref()?.attempt;
+        let begun_us = lease.deadline_us.saturating_sub_unsigned(lease.hold_ms.saturating_mul(1000));
         let ago = Duration::from_micros(u64::try_from(now_us.saturating_sub(begun_us)).unwrap_or(0));
         Some(Waited { attempt, from: Instant::now().checked_sub(ago), to: None })
     }
 
-    /// Clients go on from now. Later calls change nothing, since a pause ends only once.
+    /// Records the end of the pause. Later calls change nothing, since a pause ends only once.
     pub(super) fn end(&mut self) {
         if self.from.is_some() {
             self.to.get_or_insert_with(Instant::now);

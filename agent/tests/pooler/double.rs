@@ -1,5 +1,6 @@
-//! A pooler of transactions with the admin database of PgCat or of PgDog: it does what their processes were seen to do, with
-//! everything that harms clients in a switchover. It serves simple queries, without passwords of clients.
+//! A pooler of transactions with the admin database of PgCat or of PgDog: it does what their processes were
+//! seen to do, with everything that harms clients in a switchover. It serves simple queries, without
+//! passwords of clients.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
@@ -344,7 +345,7 @@ impl Pool {
         self.places.acquire().await.unwrap().forget();
         let place = Permit(&self.places);
         let server = loop {
-            // Nobody looks whether it is still alive.
+            // It is not checked for liveness.
             let idle = self.idle.lock().unwrap().pop();
             if let Some(server) = idle {
                 break server;
@@ -402,7 +403,8 @@ impl Drop for Counted<'_> {
     }
 }
 
-/// Sends a query and what the server answers. Returns the state of the transaction, or `None` if the server has gone.
+/// Sends a query and what the server answers. Returns the state of the transaction, or `None` if the server
+/// has gone.
 async fn relay(client: &mut TcpStream, server: &mut TcpStream, query: &[u8]) -> Option<u8> {
     server.write_all(query).await.ok()?;
     let mut answer = Vec::new();

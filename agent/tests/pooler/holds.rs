@@ -52,7 +52,7 @@ fn long_transaction_prevents_pause_and_is_named() {
         assert!(reply.blocking_pids.contains(&pid.unwrap()), "{reply:?} lacks {pid:?}");
         assert!(paused(&bouncer).await.is_empty());
         assert_eq!(records(world), 0);
-        // Tried again in the same try once it is gone.
+        // A retry within the same attempt succeeds once it has ended.
         load.more(50).await;
         long.simple_query("COMMIT").await.unwrap();
         eventually("it is in nobody's way", async || {
@@ -150,7 +150,7 @@ fn pgbouncer_killed_during_pause_returns_on_the_right_side() {
         world.arm(&pooler, Side::New).await.unwrap();
         assert!(world.pause(&pooler, 10_000, 600_000).await.unwrap().paused);
         bouncer.kill();
-        // It comes back while nobody looks: not paused, and still on the old side.
+        // It restarts unnoticed: not paused, and still pointing to the old cluster.
         bouncer.start().await;
         world.resume(&pooler, Side::New).await.unwrap();
         assert!(bouncer.serves(&["app", "shop"], &world.new).await);
@@ -162,7 +162,7 @@ fn pgbouncer_killed_during_pause_returns_on_the_right_side() {
         assert!(world.pause(&pooler, 10_000, 600_000).await.unwrap().paused);
         bouncer.kill();
         let resumed = world.resume(&pooler, Side::Old).await.unwrap();
-        assert!(resumed.notes.iter().any(|note| note.contains("does not run")), "{:?}", resumed.notes);
+        assert!(resumed.notes.iter().any(|note| note.contains("not running")), "{:?}", resumed.notes);
         let expected = format!("app = {}", World::reach(&world.old));
         assert!(bouncer.text().contains(&expected), "{}", bouncer.text());
         assert_eq!(records(world), 1);
@@ -176,7 +176,8 @@ fn pgbouncer_killed_during_pause_returns_on_the_right_side() {
 #[test]
 fn frozen_pgbouncer_blocks_no_one_and_is_resumed_later() {
     in_world("holds::frozen_pgbouncer_blocks_no_one_and_is_resumed_later", async |world| {
-        // Far above the few seconds that a console is waited for, far below the minutes that it may be frozen.
+        // Far above the few seconds that a console is waited for, far below the minutes that it may be
+        // frozen.
         const SECONDS: Duration = Duration::from_secs(30);
         let bouncer = bouncer(world).await;
         let pooler = bouncer.pooler("b1");
@@ -191,9 +192,9 @@ fn frozen_pgbouncer_blocks_no_one_and_is_resumed_later() {
         bouncer.freeze();
         let begun = Instant::now();
         let resumed = world.resume(&pooler, Side::New).await.unwrap();
-        assert!(resumed.notes.iter().any(|note| note.contains("does not answer")), "{:?}", resumed.notes);
+        assert!(resumed.notes.iter().any(|note| note.contains("not responding")), "{:?}", resumed.notes);
         assert_eq!(records(world), 1);
-        // Nor is it armed, which is told as soon.
+        // Preparing it fails just as quickly.
         world.arm(&pooler, Side::Old).await.unwrap_err();
         assert!(begun.elapsed() < SECONDS, "{:?}", begun.elapsed());
         bouncer.go_on();
@@ -201,11 +202,11 @@ fn frozen_pgbouncer_blocks_no_one_and_is_resumed_later() {
         eventually("the record is gone", async || records(world) == 0).await;
         load.more(50).await;
 
-        // Frozen before the pause, which is taken back then.
+        // Frozen before the pause, which is then undone.
         world.leaders.say("old", Says::Fenced);
         world.arm(&pooler, Side::Old).await.unwrap();
         bouncer.freeze();
-        // So long that nobody is let into the queue for its socket any more.
+        // Frozen for so long that its listen backlog is full.
         let crowd = bouncer.crowd().await;
         let begun = Instant::now();
         world.pause(&pooler, 1_000, 600_000).await.unwrap_err();

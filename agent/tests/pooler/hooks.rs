@@ -3,12 +3,13 @@
 use std::os::unix::fs::PermissionsExt;
 use std::sync::{Arc, Mutex};
 
+use pgleap_proto::Code;
 use pgleap_proto::traffic::{Hook, Pooler, Side, pooler};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::in_world;
 use crate::support::eventually;
-use crate::world::World;
+use crate::world::{World, has_code};
 
 fn hook(name: &str) -> Pooler {
     let definition = Hook { name: name.into(), drain_ms: 1500 };
@@ -63,7 +64,7 @@ fn executable_hook_receives_every_switchover_event() {
         let (old, new) = (world.old.port, world.new.port);
         let shop = hook("shop");
         let status = world.arm(&hook("unknown"), Side::New).await.unwrap_err();
-        assert!(status.message().contains("has no hook \"unknown\""), "{status}");
+        assert!(has_code(&status, Code::HookFailed) && status.message().contains("\"unknown\""), "{status}");
 
         assert_eq!(world.arm(&shop, Side::New).await.unwrap().aliases, ["{}"]);
         pause("exit 0");
@@ -99,7 +100,7 @@ fn executable_hook_receives_every_switchover_event() {
     });
 }
 
-/// Answers each request with the next of these, then with 200; keeps what was asked.
+/// Answers each request with the next of these, then with 200; records the requests.
 async fn serve(answers: Vec<&'static str>) -> (String, Arc<Mutex<Vec<String>>>) {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = format!("http://{}/db?x=1", listener.local_addr().unwrap());

@@ -1,4 +1,4 @@
-//! The agents of both leaders, of which only one question is asked: who takes writes?
+//! Fake agents of both primaries, which only report whether they accept writes.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -15,7 +15,7 @@ use pgleap_proto::agent::{
 };
 use tonic::{Request, Response, Status, Streaming};
 
-/// What a leader says. A node that is not listed cannot be asked.
+/// The state that a primary reports. A node that is not listed is unreachable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Says {
     Open,
@@ -48,7 +48,7 @@ impl Leaders {
         self.says.lock().unwrap().insert(node.to_owned(), says);
     }
 
-    /// How often a node was asked about.
+    /// How often a node was polled.
     pub fn asked(&self, node: &str) -> u32 {
         self.asked.lock().unwrap().get(node).copied().unwrap_or(0)
     }

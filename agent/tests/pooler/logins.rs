@@ -1,5 +1,5 @@
-//! PgBouncer as it is packaged, with a minimum pool: what it logs in for during a pause keeps nobody waiting afterwards, and its settings
-//! are those that were found.
+//! PgBouncer as it is packaged, with a minimum pool: what it logs in for during a pause keeps nobody waiting
+//! afterwards, and its settings are those that were found.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +15,8 @@ use crate::world::{Bouncer, World};
 
 /// Less than PgBouncer's default `server_login_retry`, and much even on a busy machine.
 const SOON: Duration = Duration::from_secs(10);
-/// Several of PgBouncer's rounds of maintenance (three a second), in each of which it looks after the minimum pool.
+/// Several of PgBouncer's rounds of maintenance (three a second), in each of which it looks after the minimum
+/// pool.
 const PAUSE: Duration = Duration::from_millis(1200);
 const SETTINGS: &str = "min_pool_size = 3\nquery_wait_timeout = 1\n";
 
@@ -65,7 +66,8 @@ async fn there_and_back(world: &mut World) {
     idle.simple_query("SELECT 1").await.unwrap();
     let load = Load::start(bouncer.port, &["app", "shop"], 4);
     load.more(100).await;
-    // There, taken back, and back; a pair of user and database that is new to PgBouncer comes in the first two pauses.
+    // There, taken back, and back; a pair of user and database that is new to PgBouncer comes in the first
+    // two pauses.
     for (armed, resumed, user) in
         [(Side::New, Side::New, "eye"), (Side::Old, Side::New, "adm"), (Side::Old, Side::Old, "eye")]
     {

@@ -1,4 +1,5 @@
-//! Poolers moved by a real agent over mutual TLS: real PgBouncers between clients and two real PostgreSQL servers.
+//! Poolers moved by a real agent over mutual TLS: real PgBouncers between clients and two real PostgreSQL
+//! servers.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "helpers of tests may fail them")]
 #![allow(clippy::print_stdout, reason = "tests say what they do")]
 

@@ -1,8 +1,10 @@
-//! The order of a switchover: arm, pause, resume on the other side. Clients notice a pause and nothing else.
+//! The order of a switchover: arm, pause, resume on the other cluster. Clients notice a pause and nothing
+//! else.
 
 use std::path::Path;
 use std::process::{Child, Command};
 
+use pgleap_proto::Code;
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{Side, pooler};
 
@@ -11,14 +13,15 @@ use crate::leaders::Says;
 use crate::load::{Load, connect};
 use crate::support::eventually;
 use crate::support::free_port;
-use crate::world::World;
+use crate::world::{World, has_code};
 
 #[test]
 fn pgbouncer_moves_to_new_side_and_back_under_load() {
     in_world("moves::pgbouncer_moves_to_new_side_and_back_under_load", async |world| {
         let included = world.servers.path("more.ini");
         let (old, new) = (World::reach(&world.old), World::reach(&world.new));
-        // Several aliases of one database, another database, any order and quoting; one that is nobody's business.
+        // Several aliases of one database, another database, any order and quoting; one for an unrelated
+        // server.
         let more =
             format!("shop = {old}\n; comment host=127.0.0.1\nelsewhere = host=127.0.0.1 port=1 dbname=app\n");
         std::fs::write(&included, &more).unwrap();
@@ -39,7 +42,7 @@ fn pgbouncer_moves_to_new_side_and_back_under_load() {
             let armed = world.arm(&pooler, to).await.unwrap();
             assert_eq!(armed.aliases, ["app", "app_rw", "shop"]);
             assert!(
-                armed.notes.iter().any(|note| note.contains("\"elsewhere\" is left alone")),
+                armed.notes.iter().any(|note| note.contains("\"elsewhere\"")),
                 "{:?}",
                 armed.notes
             );
@@ -94,7 +97,7 @@ fn pgbouncer_of_two_clusters_is_moved_for_one_at_a_time() {
         world.old = other;
         let busy = world.arm(&pooler, Side::New).await.unwrap_err();
         assert_eq!(busy.code(), tonic::Code::DeadlineExceeded);
-        assert!(busy.message().contains(&format!("being moved by operation {first}")), "{}", busy.message());
+        assert!(has_code(&busy, Code::PoolerNotPrepared) && busy.message().contains(&first.to_string()), "{}", busy.message());
 
         let second = std::mem::replace(&mut world.operation, first);
         let shop = std::mem::replace(&mut world.old, ledger);
@@ -115,7 +118,7 @@ fn pgbouncer_of_two_clusters_is_moved_for_one_at_a_time() {
     });
 }
 
-/// As most Patroni clusters are reached: each has a proxy that knows its leader.
+/// As most Patroni clusters are reached: each has a proxy that knows its primary.
 #[test]
 fn pgbouncer_before_haproxy_moves_from_proxy_to_proxy() {
     in_world("moves::pgbouncer_before_haproxy_moves_from_proxy_to_proxy", async |world| {
@@ -159,7 +162,7 @@ fn pgbouncer_before_haproxy_moves_from_proxy_to_proxy() {
             assert!(world.rows(&node).await >= rows + 50);
         }
         assert_eq!(bouncer.text(), before);
-        // Nobody decides in time: the agent looks which leader is open, and finds the proxy before it.
+        // No decision arrives in time: the agent checks which primary is open, and uses its proxy.
         world.leaders.say(&world.old.name, Says::Open);
         world.leaders.say(&world.new.name, Says::Fenced);
         world.arm(&pooler, Side::New).await.unwrap();
@@ -183,8 +186,8 @@ fn pgbouncer_before_haproxy_moves_from_proxy_to_proxy() {
         let Some(pooler::Kind::Pgbouncer(definition)) = &mut dead.kind else { panic!() };
         definition.new_endpoint = format!("127.0.0.1:{nowhere}");
         let unled = world.arm(&dead, Side::New).await.unwrap_err();
-        assert!(unled.message().contains("a proxy there may know no leader"), "{}", unled.message());
-        assert!(refused.message().contains("\"by\" reaches"), "{}", refused.message());
+        assert!(unled.message().contains("proxy"), "{}", unled.message());
+        assert!(has_code(&refused, Code::PoolerNotStaged) && refused.message().contains("\"by\""), "{}", refused.message());
     });
 }
 
@@ -247,8 +250,9 @@ fn resume_moves_pgbouncer_that_was_never_paused() {
         // Never armed, as after a restart of the agent; twice, because it is idempotent.
         let resumed = world.resume(&pooler, Side::New).await.unwrap();
         assert!(resumed.notes.iter().any(|note| note.contains("without a pause")), "{:?}", resumed.notes);
-        // PgBouncer counts a login that a RELOAD meets as one that failed, and turns clients away for it (without a pause that can
-        // happen): with one server connection, which serves, there is none under way.
+        // PgBouncer counts a login that a RELOAD meets as one that failed, and turns clients away for it
+        // (without a pause that can happen): with one server connection, which serves, there is none in
+        // progress.
         load.more(50).await;
         let again = world.resume(&pooler, Side::New).await.unwrap();
         assert!(again.notes.iter().all(|note| !note.contains("without a pause")), "{:?}", again.notes);

@@ -1,9 +1,10 @@
-//! PgCat and PgDog, whose clients move without an error. `PGLEAP_PGCAT` and `PGLEAP_PGDOG` name real programs; without them their
-//! doubles are moved.
+//! PgCat and PgDog, whose clients move without an error. `PGLEAP_PGCAT` and `PGLEAP_PGDOG` name real
+//! programs; without them their doubles are moved.
 
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
+use pgleap_proto::Code;
 use pgleap_proto::agent::{InspectRequest, Login, LoginsQuery};
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{PgCat, PgDog, Pooler, Side, pooler};
@@ -14,7 +15,7 @@ use crate::leaders::Says;
 use crate::load::{Load, connect};
 use crate::support::eventually;
 use crate::support::free_port;
-use crate::world::World;
+use crate::world::{World, has_code};
 
 /// One process, until it is dropped.
 struct Process {
@@ -35,7 +36,8 @@ impl Drop for Process {
 }
 
 impl Process {
-    /// With the databases `app` and `shop`, both on the old leader; `more` stands in each pool of PgCat, or in `[general]` of PgDog.
+    /// With the databases `app` and `shop`, both on the old primary; `more` is added to each pool of PgCat,
+    /// or in `[general]` of PgDog.
     async fn start(world: &World, kind: Kind, more: &str) -> Process {
         let (port, dir) = (free_port(), world.servers.path(&format!("{kind:?}")));
         std::fs::create_dir_all(&dir).unwrap();
@@ -169,7 +171,7 @@ async fn moves_without_an_error(world: &mut World, kind: Kind) {
     world.resume(&pooler, Side::Old).await.unwrap();
     load.more(200).await;
 
-    // A transaction that does not end: nobody is held for longer than the limit.
+    // A transaction that does not end: no client is held for longer than the limit.
     let (client, connection) = connect(process.port, "app").await.unwrap();
     tokio::spawn(connection);
     client.simple_query("BEGIN").await.unwrap();
@@ -212,15 +214,15 @@ fn pgcat_that_cannot_be_moved_is_refused_beforehand() {
     in_world("others::pgcat_that_cannot_be_moved_is_refused_beforehand", async |world| {
         let process = Process::start(world, Kind::PgCat, "").await;
         let (good, pooler) = (process.text(), process.pooler());
-        let mut refused = async |from: &str, to: &str, why: &str| {
+        let mut refused = async |from: &str, to: &str, code: Code, why: &str| {
             std::fs::write(&process.config, good.replace(from, to)).unwrap();
             let refused = world.arm(&pooler, Side::New).await.unwrap_err();
-            assert!(refused.message().contains(why), "{}", refused.message());
+            assert!(has_code(&refused, code) && refused.message().contains(why), "{}", refused.message());
         };
-        refused("\"transaction\"", "\"session\"", "its clients keep their server").await;
-        refused("\"127.0.0.1\", ", "\"10.9.9.9\", ", "no server in it is").await;
-        refused("secret", "wrong", "admin_password").await;
-        refused("port = ", "port = x", "line 3 cannot be read").await;
+        refused("\"transaction\"", "\"session\"", Code::SessionPooling, "pool_mode").await;
+        refused("\"127.0.0.1\", ", "\"10.9.9.9\", ", Code::PoolerNotStaged, "no server").await;
+        refused("secret", "wrong", Code::PoolerNotStaged, "admin_password").await;
+        refused("port = ", "port = x", Code::PoolerNotStaged, "line 3").await;
         let (old, new) = (world.old.port.to_string(), world.new.port.to_string());
         std::fs::write(&process.config, good.replace(&old, &new)).unwrap();
         let unread = world.arm(&pooler, Side::Old).await.unwrap_err();

@@ -1,15 +1,16 @@
 //! What cannot be moved is refused beforehand, with the reason.
 
+use pgleap_proto::Code;
 use pgleap_proto::agent::InspectRequest;
 use pgleap_proto::traffic::{PauseRequest, Pooler, Side, pooler};
 
 use crate::in_world;
 use crate::support::eventually;
 use crate::support::free_port;
-use crate::world::World;
+use crate::world::{World, has_code};
 
-/// What `check` says of a pooler, in the words of the later steps.
-async fn looked(world: &World, pooler: &Pooler) -> String {
+/// The error that `check` reports for a pooler.
+async fn checked(world: &World, pooler: &Pooler) -> String {
     let request = InspectRequest {
         poolers: vec![pooler.clone()],
         pooler_sources: vec![world.old.clone()],
@@ -21,11 +22,12 @@ async fn looked(world: &World, pooler: &Pooler) -> String {
     reply.poolers[0].moves[0].refused.clone()
 }
 
-async fn refused(world: &mut World, pooler: &Pooler, expected: &str) {
-    let told = looked(world, pooler).await;
-    assert!(told.contains(expected), "{told} lacks {expected}");
+async fn refused(world: &mut World, pooler: &Pooler, code: Code, expected: &str) {
+    let reported = checked(world, pooler).await;
+    assert!(reported.contains(expected), "{reported} lacks {expected}");
     let status = world.arm(pooler, Side::New).await.unwrap_err();
     assert_eq!(status.code(), tonic::Code::FailedPrecondition);
+    assert!(has_code(&status, code), "{status} is not {code}");
     assert!(status.message().contains(expected), "{} lacks {expected}", status.message());
 }
 
@@ -34,19 +36,19 @@ fn unmovable_pgbouncer_is_refused_with_reason() {
     in_world("refuses::unmovable_pgbouncer_is_refused_with_reason", async |world| {
         let old = World::reach(&world.old);
         let good = world.bouncer("good", free_port(), &format!("app = {old}"), "").await;
-        assert_eq!(looked(world, &good.pooler("good")).await, "");
+        assert_eq!(checked(world, &good.pooler("good")).await, "");
         let left = std::fs::read_dir(good.config.parent().unwrap()).unwrap();
         let mut left = left.map(|file| file.unwrap().file_name().to_string_lossy().into_owned());
-        assert!(left.all(|name| !name.contains("pgleap")), "a look leaves nothing behind");
+        assert!(left.all(|name| !name.contains("pgleap")), "a check leaves nothing behind");
         world.arm(&good.pooler("good"), Side::New).await.unwrap();
 
         let session = world
             .bouncer("session", free_port(), &format!("a = {old}\nb = {old} pool_mode=session"), "")
             .await;
-        refused(world, &session.pooler("s"), "pool_mode of b is session").await;
+        refused(world, &session.pooler("s"), Code::SessionPooling, "for b").await;
 
-        refused(world, &good.pooler_as("eye", "eye"), "add it to admin_users").await;
-        refused(world, &good.pooler_as("nobody", "nobody"), "admin_users").await;
+        refused(world, &good.pooler_as("eye", "eye"), Code::PoolerNotStaged, "read-only").await;
+        refused(world, &good.pooler_as("nobody", "nobody"), Code::PoolerNotStaged, "admin_users").await;
 
         let Some(pooler::Kind::Pgbouncer(definition)) = good.pooler("x").kind else { panic!() };
         let with = |change: &dyn Fn(&mut pgleap_proto::traffic::PgBouncer)| {
@@ -54,36 +56,36 @@ fn unmovable_pgbouncer_is_refused_with_reason() {
             change(&mut definition);
             Pooler { name: "x".into(), kind: Some(pooler::Kind::Pgbouncer(definition)) }
         };
-        refused(world, &with(&|d| d.port = 1), "is it running").await;
-        refused(world, &with(&|d| d.config = "/etc/pgbouncer/pgbouncer.ini".into()), "roots").await;
-        refused(world, &with(&|d| d.config = session.config.display().to_string()), "correct the fleet file")
+        refused(world, &with(&|d| d.port = 1), Code::PoolerNotStaged, ".s.PGSQL.1 ").await;
+        refused(world, &with(&|d| d.config = "/etc/pgbouncer/pgbouncer.ini".into()), Code::DirectoryNotPermitted, "roots").await;
+        refused(world, &with(&|d| d.config = session.config.display().to_string()), Code::PoolerNotStaged, &good.config.to_string_lossy())
             .await;
-        refused(world, &with(&|d| d.config.push_str(".none")), "reading the pooler's configuration").await;
+        refused(world, &with(&|d| d.config.push_str(".none")), Code::PoolerConfigurationFile, ".none").await;
 
         let none = world.bouncer("none", free_port(), "a = host=127.0.0.1 port=1", "").await;
-        refused(world, &none.pooler("n"), "no entry of [databases]").await;
+        refused(world, &none.pooler("n"), Code::PoolerNotStaged, "[databases]").await;
 
         let list = format!("a = host=127.0.0.1,127.0.0.2 port={}", world.old.port);
         let list = world.bouncer("list", free_port(), &format!("{list}\nb = {old}"), "").await;
-        refused(world, &list.pooler("l"), "among several hosts").await;
+        refused(world, &list.pooler("l"), Code::PoolerNotStaged, "127.0.0.1,127.0.0.2").await;
 
         let named = format!("a = host=127.1 port={}\nb = {old}", world.old.port);
         let named = world.bouncer("named", free_port(), &named, "").await;
-        refused(world, &named.pooler("n"), "under the name 127.1").await;
+        refused(world, &named.pooler("n"), Code::PoolerNotStaged, "127.1").await;
 
         good.ask("PAUSE app").await;
-        refused(world, &good.pooler("good"), "paused already").await;
+        refused(world, &good.pooler("good"), Code::PoolerNotStaged, "RESUME").await;
         good.ask("RESUME app").await;
         let stale = good.text().replace(&old, "host=127.0.0.1 port=1");
         std::fs::write(&good.config, stale).unwrap();
-        refused(world, &good.pooler("good"), "RELOAD it first").await;
+        refused(world, &good.pooler("good"), Code::PoolerNotStaged, "running process").await;
         assert!(good.serves(&["app"], &world.old).await, "a refusal changes nothing");
 
         let read_only = world.bouncer("ro", free_port(), &format!("app = {old}"), "").await;
         let dir = read_only.config.parent().unwrap();
         let mode = |mode| std::os::unix::fs::PermissionsExt::from_mode(mode);
         std::fs::set_permissions(dir, mode(0o555)).unwrap();
-        refused(world, &read_only.pooler("ro"), "chmod u+rwx").await;
+        refused(world, &read_only.pooler("ro"), Code::PoolerConfigurationFile, "chmod u+rwx").await;
         std::fs::set_permissions(dir, mode(0o755)).unwrap();
     });
 }
@@ -106,11 +108,11 @@ fn pause_without_arm_is_refused_and_pending_config_changes_are_listed() {
         for expected in ["max_client_conn, database \"late\"", "query_wait_timeout is 2 s"] {
             assert!(notes.contains(expected), "{notes} lacks {expected}");
         }
-        // A newer try makes the older one void.
+        // A newer attempt invalidates the older one.
         let other = Pooler { name: "other".into(), ..pooler.clone() };
         world.arm(&other, Side::New).await.unwrap();
         let status = world.pause(&pooler, 100, 100).await.unwrap_err();
-        assert!(status.message().contains("not armed for this try"), "{status}");
+        assert!(has_code(&status, Code::AttemptExpired), "{status}");
     });
 }
 
@@ -121,13 +123,13 @@ fn wrong_certificate_role_is_refused_and_logged() {
         for _ in 0..3 {
             let refused = client.pause(PauseRequest::default()).await.unwrap_err();
             assert_eq!(refused.code(), tonic::Code::PermissionDenied);
-            assert!(refused.message().contains("coordinator is needed"), "{refused}");
+            assert!(refused.message().contains("coordinator"), "{refused}");
         }
         let log = || std::fs::read_to_string(world.servers.path("agent.log")).unwrap();
-        eventually("the agent warns", async || log().contains("a caller was refused")).await;
-        let told: Vec<String> =
-            log().lines().filter(|line| line.contains("a caller was refused")).map(str::to_owned).collect();
-        let [told] = &told[..] else { panic!("once a minute: {told:?}") };
-        assert!(told.contains("agent there at 127.0.0.1") && told.contains("Traffic/Pause"), "{told}");
+        eventually("the agent warns", async || log().contains("Traffic/Pause")).await;
+        let reported: Vec<String> =
+            log().lines().filter(|line| line.contains("Traffic/Pause")).map(str::to_owned).collect();
+        let [reported] = &reported[..] else { panic!("once a minute: {reported:?}") };
+        assert!(reported.contains("agent there at 127.0.0.1"), "{reported}");
     });
 }

@@ -1,5 +1,5 @@
-//! Passwords in pooler files and hooks' URLs stay where they are: not in answers, logs or records, even when something fails. And
-//! what the agent makes is its own, although it runs with the widest umask.
+//! Passwords in pooler files and hooks' URLs stay where they are: not in answers, logs or records, even when
+//! something fails. And what the agent makes is its own, although it runs with the widest umask.
 
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 

@@ -1,12 +1,13 @@
 //! The step that stages a pooler, and its undo: with the pooler running, and without.
 
+use pgleap_proto::Code;
 use pgleap_proto::step::StagePooler;
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::traffic::Side;
 
 use crate::in_world;
 use crate::support::free_port;
-use crate::world::{Bouncer, World};
+use crate::world::{has_code, Bouncer, World};
 
 fn stage(world: &World, bouncer: &Bouncer) -> Kind {
     Kind::StagePooler(StagePooler {
@@ -22,7 +23,8 @@ fn stage(world: &World, bouncer: &Bouncer) -> Kind {
 #[test]
 fn undo_restores_pgbouncer_configuration_byte_for_byte() {
     in_world("stages::undo_restores_pgbouncer_configuration_byte_for_byte", async |world| {
-        // Over the socket of a leader on the pooler's own host: going back by editing alone would leave its address there.
+        // Over the socket of a primary on the pooler's own host: going back by editing alone would leave its
+        // address there.
         world.old.host = "here".into();
         let entries = format!(
             "app=dbname=app  port={} host='{}' \n\nmine = {}\nother = host=127.0.0.1 port=1",
@@ -43,7 +45,7 @@ fn undo_restores_pgbouncer_configuration_byte_for_byte() {
             assert!(world.pause(&pooler, 10_000, 60_000).await.unwrap().paused);
             world.resume(&pooler, Side::New).await.unwrap();
             assert_ne!(bouncer.text(), before);
-            // What reached the new side before stays there, whichever way the others go.
+            // What reached the new cluster before stays there, whichever way the others go.
             assert_eq!(world.arm(&pooler, Side::Old).await.unwrap().aliases, ["app"]);
             if down {
                 bouncer.kill();
@@ -88,6 +90,6 @@ fn a_new_leader_that_is_down_stops_a_switchover_and_not_the_step() {
         world.new.port = free_port().into();
         world.servers.step("route.stage_pooler", stage(world, &bouncer)).await.unwrap();
         let refused = world.arm(&pooler, Side::New).await.unwrap_err();
-        assert!(refused.message().contains("no PostgreSQL answers at"), "{refused}");
+        assert!(has_code(&refused, Code::PoolerNotStaged) && refused.message().contains("could not reach"), "{refused}");
     });
 }

@@ -1,5 +1,5 @@
-//! Two PostgreSQL servers that stand for the two leaders, PgBouncers, the agent as a process of its own, and a coordinator's
-//! client.
+//! Two PostgreSQL servers that stand for the two primaries, PgBouncers, the agent as a process of its own,
+//! and a coordinator's client.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -16,6 +16,7 @@ use pgleap_proto::traffic::{
     ArmPoolerReply, ArmPoolerRequest, CloseIdleRequest, FencingToken, InUseRequest, Leader, PauseReply,
     PauseRequest, PgBouncer, Pooler, ResumeReply, ResumeRequest, Side, pooler,
 };
+use pgleap_proto::{Code, Diagnostic};
 use tokio::net::UnixStream;
 use tonic::Status;
 use tonic::transport::Channel;
@@ -32,6 +33,11 @@ pub const PGBOUNCER: &str = "/usr/sbin/pgbouncer";
 /// Setting with the path of the newest one, from another suite.
 const NEWEST: &str = "PGLEAP_NEWEST_PGBOUNCER";
 const AGENT: &str = env!("CARGO_BIN_EXE_pgleap-agent");
+
+/// Whether a failed call has this code.
+pub fn has_code(status: &Status, code: Code) -> bool {
+    Diagnostic::from_status(status).is_some_and(|diagnostic| diagnostic.is(code))
+}
 pub const OPERATION: &str = "app-abc123";
 
 pub struct World {
@@ -49,7 +55,7 @@ pub struct World {
     attempt: u64,
     /// The operation that asks from now on.
     pub operation: String,
-    /// What is asked for clients in session mode; otherwise they are refused.
+    /// What is requested for clients in session mode; otherwise they are refused.
     pub close_session_pools: bool,
     /// The PgBouncer of those that are made from now on.
     program: PathBuf,
@@ -169,7 +175,7 @@ impl World {
         self.arm_again(pooler, to).await
     }
 
-    /// Under the same token as the last one: a second pooler of the same try.
+    /// Under the same token as the last one: a second pooler of the same attempt.
     pub async fn arm_again(&mut self, pooler: &Pooler, to: Side) -> Result<ArmPoolerReply, Status> {
         let (source, target) = if to == Side::New { (&self.old, &self.new) } else { (&self.new, &self.old) };
         let request = ArmPoolerRequest {
@@ -291,7 +297,7 @@ impl Bouncer {
         eventually("PgBouncer listens", async || self.try_ask("SHOW VERSION").await.is_ok()).await;
     }
 
-    /// SIGSTOP: it is there, takes connections, and answers nobody until [`Bouncer::go_on`].
+    /// SIGSTOP: it accepts connections, and does not respond until [`Bouncer::go_on`].
     pub fn freeze(&self) {
         self.signal(Signal::SIGSTOP);
     }
@@ -355,7 +361,7 @@ impl Bouncer {
         Ok(rows.map(text).collect())
     }
 
-    /// Those in force, by name.
+    /// Those active, by name.
     pub async fn settings(&self) -> BTreeMap<String, String> {
         let rows = self.try_ask("SHOW CONFIG").await.unwrap();
         let pair = |row: Vec<(String, String)>| (row[0].1.clone(), row[1].1.clone());

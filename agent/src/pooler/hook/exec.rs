@@ -9,24 +9,21 @@ use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use tokio::io::AsyncWriteExt;
 
-use super::Answer;
+use super::Outcome;
 use crate::error::{Result, StepError, WithContext};
 use crate::host::program::{Program, read};
 
 /// Exit code of a hook that could not pause in time.
-const BUSY: i32 = 3;
+const EXIT_BUSY: i32 = 3;
 /// The most bytes that the hook may print on each of its outputs.
-const LONGEST: u64 = 1 << 20;
+const MAX_OUTPUT_BYTES: u64 = 1 << 20;
 /// Number of lines of its standard error that the error contains.
-const TAIL: usize = 10;
+const STDERR_TAIL_LINES: usize = 10;
 
 /// Runs the hook once.
-///
-/// # Errors
-/// When the hook cannot be started, takes too long, or ends with anything but 0 or 3.
-pub(super) async fn send(command: &[String], message: Vec<u8>, limit: Duration) -> Result<Answer> {
+pub(super) async fn send(command: &[String], message: Vec<u8>, limit: Duration) -> Result<Outcome> {
     let Some((path, arguments)) = command.split_first() else {
-        return Err(StepError::unspecified("exec is empty"));
+        return Err(StepError::unspecified("\"exec\" is empty"));
     };
     let program = Program::new(path).args(arguments.iter().cloned());
     let mut process = tokio::process::Command::from(program.command());
@@ -36,7 +33,7 @@ pub(super) async fn send(command: &[String], message: Vec<u8>, limit: Duration) 
         .stderr(Stdio::piped())
         .process_group(0)
         .kill_on_drop(true);
-    let mut child = process.spawn().with_context(|| format!("starting {path}"))?;
+    let mut child = process.spawn().with_context(|| format!("could not start \"{path}\""))?;
     // The child leads its own process group, which was created with it.
     let group = child.id().and_then(|id| i32::try_from(id).ok()).map(Pid::from_raw);
     let input = child.stdin.take();
@@ -49,9 +46,9 @@ pub(super) async fn send(command: &[String], message: Vec<u8>, limit: Duration) 
             }
         }
         let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
-        let (stdout, stderr) = tokio::try_join!(read(stdout, LONGEST), read(stderr, LONGEST))?;
-        if stdout.len().max(stderr.len()) as u64 > LONGEST {
-            return Err(std::io::Error::other(format!("it prints more than {LONGEST} bytes")));
+        let (stdout, stderr) = tokio::try_join!(read(stdout, MAX_OUTPUT_BYTES), read(stderr, MAX_OUTPUT_BYTES))?;
+        if stdout.len().max(stderr.len()) as u64 > MAX_OUTPUT_BYTES {
+            return Err(std::io::Error::other(format!("its output exceeds {MAX_OUTPUT_BYTES} bytes")));
         }
         Ok(Output { status: child.wait().await?, stdout, stderr })
     };
@@ -61,22 +58,20 @@ pub(super) async fn send(command: &[String], message: Vec<u8>, limit: Duration) 
             // The group may be gone already.
             let _ = killpg(group, Signal::SIGKILL);
         }
-        return Err(StepError::unspecified(format!(
-            "{path} took longer than {} ms and was ended with everything it had started",
-            limit.as_millis()
-        )));
+        return Err(StepError::unspecified(format!("\"{path}\" timed out after {} ms", limit.as_millis()))
+            .with_detail("It was killed together with its child processes."));
     };
-    let output = ended.with_context(|| format!("running {path}"))?;
+    let output = ended.with_context(|| format!("could not run \"{path}\""))?;
     let printed = String::from_utf8_lossy(&output.stdout).into_owned();
     match output.status.code() {
-        Some(0) => Ok(Answer::Done(printed)),
-        Some(BUSY) => Ok(Answer::Busy(printed)),
+        Some(0) => Ok(Outcome::Done(printed)),
+        Some(EXIT_BUSY) => Ok(Outcome::Busy(printed)),
         _ => {
-            let said = String::from_utf8_lossy(&output.stderr);
-            let lines: Vec<&str> = said.lines().filter(|line| !line.trim().is_empty()).collect();
-            let tail = lines.get(lines.len().saturating_sub(TAIL)..).unwrap_or_default();
-            let last = tail.last().map_or("it printed nothing on standard error", |line| line.trim());
-            let error = StepError::unspecified(format!("{path} failed ({}): {last}", output.status));
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            let lines: Vec<&str> = stderr.lines().filter(|line| !line.trim().is_empty()).collect();
+            let tail = lines.get(lines.len().saturating_sub(STDERR_TAIL_LINES)..).unwrap_or_default();
+            let last = tail.last().map_or("no output on standard error", |line| line.trim());
+            let error = StepError::unspecified(format!("\"{path}\" failed ({}): {last}", output.status));
             Err(error.with_evidence(tail.iter().copied()))
         }
     }

@@ -13,10 +13,10 @@ use serde::{Deserialize, Serialize};
 
 use super::driver::{Armed, Driver, Ends, Pause, Resumed, SessionPools};
 use crate::config::HookConfig;
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithCode, WithContext};
 
 /// Time limit of every event but a pause.
-const LIMIT: Duration = Duration::from_secs(10);
+const EVENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// One hook.
 #[derive(Debug)]
@@ -45,9 +45,9 @@ struct Server<'a> {
     port: u32,
 }
 
-/// The hook's answer. Every field is optional, and the agent ignores unknown ones.
+/// The hook's reply. Every field is optional, and the agent ignores unknown ones.
 #[derive(Debug, Default, PartialEq, Eq, Deserialize)]
-struct Told {
+struct HookReply {
     #[serde(default)]
     aliases: Vec<String>,
     #[serde(default)]
@@ -56,16 +56,16 @@ struct Told {
 
 /// How a call ended.
 #[derive(Debug, PartialEq, Eq)]
-enum Answer {
+enum Outcome {
     /// Exit code 0, or status 200.
     Done(String),
     /// Exit code 3, or status 409.
     Busy(String),
 }
 
-impl Told {
-    fn read(text: &str) -> Result<Told, serde_json::Error> {
-        if text.trim().is_empty() { Ok(Told::default()) } else { serde_json::from_str(text) }
+impl HookReply {
+    fn read(text: &str) -> Result<HookReply, serde_json::Error> {
+        if text.trim().is_empty() { Ok(HookReply::default()) } else { serde_json::from_str(text) }
     }
 }
 
@@ -84,9 +84,9 @@ impl HookDriver {
     }
 
     /// Sends one event. The first part of the result is `false` if the hook is busy.
-    async fn send(&self, event: &str, ends: &Ends, limit: Duration) -> Result<(bool, Told)> {
+    async fn send(&self, event: &str, ends: &Ends, limit: Duration) -> Result<(bool, HookReply)> {
         let name = &self.hook.name;
-        let doing = || format!("hook \"{name}\", event \"{event}\"");
+        let context = || format!("hook \"{name}\" failed on event \"{event}\"");
         let message = Event {
             operation: &self.operation,
             hook: name,
@@ -96,35 +96,35 @@ impl HookDriver {
             drain_ms: millis(self.drain),
             deadline_ms: millis(limit),
         };
-        let message = serde_json::to_vec(&message).with_context(doing)?;
+        let message = serde_json::to_vec(&message).with_context(context)?;
         let sent = match &self.hook.url {
             Some(address) => url::send(address, message, limit).await,
             None => exec::send(&self.hook.exec, message, limit).await,
         };
-        let answer =
-            sent.map_err(|error| StepError { message: format!("{}: {}", doing(), error.message), ..error })?;
-        let (done, text) = match &answer {
-            Answer::Done(text) => (true, text),
-            Answer::Busy(text) => (false, text),
+        let outcome = sent.map_err(|error| error.context(context())).with_code(Code::HookFailed)?;
+        let (done, text) = match &outcome {
+            Outcome::Done(text) => (true, text),
+            Outcome::Busy(text) => (false, text),
         };
-        match Told::read(text) {
-            Ok(told) => Ok((done, told)),
-            // The hook has done its work, so an unreadable answer does not matter. Only `stage` insists on a
-            // readable answer, because nothing depends on it yet.
-            Err(error) if event == "stage" => {
-                Err(error).with_context(|| format!("{}: its answer is no JSON object", doing()))
-            }
-            Err(_) => Ok((done, Told::default())),
+        match HookReply::read(text) {
+            Ok(reply) => Ok((done, reply)),
+            // The hook has done its work, so an invalid reply does not matter. Only `stage` requires a valid
+            // reply, because nothing depends on it yet.
+            Err(error) if event == "stage" => Err(error)
+                .with_context(|| format!("{}: its reply is not a JSON object", context()))
+                .with_code(Code::HookFailed),
+            Err(_) => Ok((done, HookReply::default())),
         }
     }
 
-    async fn must(&self, event: &str, ends: &Ends) -> Result<Told> {
-        match self.send(event, ends, LIMIT).await? {
-            (true, told) => Ok(told),
-            (false, _) => Err(StepError::unspecified(format!(
-                "hook \"{}\" answers event \"{event}\" with busy; only \"pause\" may be",
-                self.hook.name
-            ))),
+    async fn send_required(&self, event: &str, ends: &Ends) -> Result<HookReply> {
+        match self.send(event, ends, EVENT_TIMEOUT).await? {
+            (true, reply) => Ok(reply),
+            (false, _) => Err(StepError::new(
+                Code::HookFailed,
+                format!("hook \"{}\" reported busy on event \"{event}\"", self.hook.name),
+            )
+            .with_detail("Only event \"pause\" may report busy.")),
         }
     }
 }
@@ -132,7 +132,7 @@ impl HookDriver {
 #[async_trait]
 impl Driver for HookDriver {
     async fn arm(&mut self, ends: &Ends, _sessions: SessionPools) -> Result<Armed> {
-        let mut aliases = self.must("stage", ends).await?.aliases;
+        let mut aliases = self.send_required("stage", ends).await?.aliases;
         if aliases.is_empty() {
             aliases.push(self.hook.name.clone());
         }
@@ -147,17 +147,17 @@ impl Driver for HookDriver {
     async fn pause(&mut self, ends: &Ends, _aliases: &[String], limit: Duration) -> Result<Pause> {
         let (pids, reason) = match self.send("pause", ends, limit).await {
             Ok((true, _)) => return Ok(Pause::Acquired),
-            Ok((false, told)) => (told.busy, format!("hook \"{}\": busy", self.hook.name)),
-            Err(error) => (Vec::new(), error.message),
+            Ok((false, reply)) => (reply.busy, format!("hook \"{}\" is busy", self.hook.name)),
+            Err(error) => (Vec::new(), error.to_string()),
         };
         // The hook may have paused a part of its connections, or was killed while it paused them.
-        self.must("resume", &ends.back()).await?;
+        self.send_required("resume", &ends.back()).await?;
         Ok(Pause::Busy { pids, reason })
     }
 
     async fn resume(&mut self, ends: &Ends, _paused: &[String]) -> Result<Resumed> {
-        self.must("switch", ends).await?;
-        self.must("resume", ends).await?;
+        self.send_required("switch", ends).await?;
+        self.send_required("resume", ends).await?;
         let note = format!("hook \"{}\" points to {}:{}", self.hook.name, ends.to.address, ends.to.port);
         Ok(Resumed { notes: vec![note], absent: None })
     }
@@ -176,10 +176,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_are_optional_but_for_their_form() {
-        assert_eq!(Told::read("  \n").unwrap(), Told::default());
-        let told = Told::read(r#"{"aliases":["a"],"busy":[7],"more":{}}"#).unwrap();
-        assert_eq!(told, Told { aliases: vec!["a".into()], busy: vec![7] });
-        assert!(Told::read("done").is_err());
+    fn reply_is_optional_but_must_be_json() {
+        assert_eq!(HookReply::read("  \n").unwrap(), HookReply::default());
+        let reply = HookReply::read(r#"{"aliases":["a"],"busy":[7],"more":{}}"#).unwrap();
+        assert_eq!(reply, HookReply { aliases: vec!["a".into()], busy: vec![7] });
+        assert!(HookReply::read("done").is_err());
     }
 }

@@ -6,29 +6,29 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use super::console::{open, quoted};
+use super::console::{is_not_admin, open, quoted};
 use super::files::Files;
 use super::ini::pairs;
-use super::look::{self, Database};
+use super::status::{self, Database};
 use super::repoint::reached;
 use super::{Armed, Ends, PgBouncerDriver};
 use crate::error::{Code, Result, StepError};
 use crate::pooler::driver::SessionPools;
 use crate::pooler::endpoint::Endpoint;
 
-/// Longest wait for the addresses of a name. PgBouncer reaches the source all the time, so a name without an
-/// address by then is not the source's.
-const RESOLVE: Duration = Duration::from_secs(5);
+/// Timeout for resolving a name. PgBouncer connects to the source all the time, so a name that does not
+/// resolve within it is not the source's.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// No entry has this name.
-const NOBODY: &str = "pgleap-nobody";
+const NONEXISTENT_ENTRY: &str = "pgleap-nobody";
 
 impl PgBouncerDriver {
     /// Checks the running process and its configuration, stages the new configuration, and opens the
     /// connections that the pause needs.
-    pub(super) async fn look_and_stage(&mut self, ends: &Ends, sessions: SessionPools) -> Result<Armed> {
+    pub(super) async fn inspect_and_stage(&mut self, ends: &Ends, sessions: SessionPools) -> Result<Armed> {
         self.restore_settings().await?;
-        let (files, armed) = self.looked(ends, sessions).await?;
+        let (files, armed) = self.inspect(ends, sessions).await?;
         let (from, to) = (self.place(&ends.from), self.place(&ends.to));
         files.stage(&self.config, self.beside(), self.rule(&from, &to))?;
         self.waiting.clear();
@@ -39,48 +39,48 @@ impl PgBouncerDriver {
     }
 
     /// Checks the running process and its configuration, and changes nothing.
-    pub(super) async fn looked(&mut self, ends: &Ends, sessions: SessionPools) -> Result<(Files, Armed)> {
+    pub(super) async fn inspect(&mut self, ends: &Ends, sessions: SessionPools) -> Result<(Files, Armed)> {
         let (from, to) = (self.place(&ends.from), self.place(&ends.to));
         let files = self.files()?;
         let console = self.control().await?;
-        let shown = look::databases(console).await?;
-        let settings = look::settings(console).await?;
-        let version = look::version(console).await?;
-        let session_users = look::session_users(console).await?;
+        let shown = status::databases(console).await?;
+        let settings = status::settings(console).await?;
+        let version = status::version(console).await?;
+        let session_users = status::session_users(console).await?;
         let explicit: BTreeSet<String> = files.entries().map(|(entry, _)| entry.name.clone()).collect();
         let moved = self.at(&shown, &from, &explicit);
         let aliases: Vec<String> = moved.iter().map(|database| database.name.clone()).collect();
 
-        self.reads_this_file(&settings)?;
-        self.has_something(&files, &from, &aliases)?;
-        self.has_nothing_beside(&files, &from, &self.place(&ends.leader))?;
-        self.is_unambiguous(&files, &from).await?;
-        self.agrees(&files, &moved, &from, &explicit)?;
+        self.check_config_path(&settings)?;
+        self.check_has_entries(&files, &from, &aliases)?;
+        self.check_no_direct_entries(&files, &from, &self.place(&ends.leader))?;
+        self.check_unambiguous(&files, &from).await?;
+        self.check_matches_file(&files, &moved, &from, &explicit)?;
         if let Some(database) = moved.iter().find(|database| database.paused) {
-            return Err(self.refuse(&format!(
-                "\"{}\" is paused already, and not by this try; `RESUME` it on its admin console, or let the switchover \
-                 that paused it end",
-                database.name
-            )));
+            return Err(self
+                .refuse(&format!("\"{}\" is already paused, but not by this attempt", database.name))
+                .with_hint(
+                    "Run RESUME for it on the admin console, or wait until the switchover that paused it ends.",
+                ));
         }
-        self.may_administrate().await?;
-        let told = look::session_pools(&moved, &settings, &session_users, sessions)
-            .map_err(|error| self.refuse(&error.message))?;
+        self.check_admin().await?;
+        let session_note = status::session_pools(&moved, &settings, &session_users, sessions)
+            .map_err(|error| error.context(self.refusal_context()))?;
         let closing = if sessions == SessionPools::Close {
-            look::session_databases(&moved, &settings, &session_users)
+            status::session_databases(&moved, &settings, &session_users)
         } else {
             Vec::new()
         };
 
-        let mut notes: Vec<String> = told.into_iter().chain(look::impatience(&settings)).collect();
-        notes.extend(look::loses_clients(version, ends.from.major, ends.to.major));
-        notes.extend(self.left_alone(&files, &from, &to));
+        let mut notes: Vec<String> = session_note.into_iter().chain(status::short_timeout_note(&settings)).collect();
+        notes.extend(status::loses_clients(version, ends.from.major, ends.to.major));
+        notes.extend(self.unchanged_notes(&files, &from, &to));
         notes.extend(own_minimum(&files, &aliases));
         notes.extend(other_changes(&files, &shown, &settings));
         if moved.iter().any(|database| !explicit.contains(&database.name)) {
             notes.push(
-                "databases reached through * are paused as far as they are open; a name that is first used during the pause \
-                 is not held back: list databases by name"
+                "databases matched by * are paused only if they are open; a name that is first used during the \
+                 pause is not held back, so list the databases by name"
                     .to_owned(),
             );
         }
@@ -88,15 +88,16 @@ impl PgBouncerDriver {
         Ok((files, Armed { aliases, notes }))
     }
 
-    pub(super) fn refuse(&self, what: &str) -> StepError {
-        StepError::new(
-            Code::PoolerNotStaged,
-            format!("pooler {} on host {}: {what}", self.name, self.config.host),
-        )
+    fn refusal_context(&self) -> String {
+        format!("cannot move pooler {} on host {}", self.name, self.config.host)
+    }
+
+    fn refuse(&self, what: &str) -> StepError {
+        StepError::new(Code::PoolerNotStaged, what).context(self.refusal_context())
     }
 
     /// Refuses if the fleet file names the configuration of another process.
-    fn reads_this_file(&self, settings: &BTreeMap<String, String>) -> Result<()> {
+    fn check_config_path(&self, settings: &BTreeMap<String, String>) -> Result<()> {
         let Some(running) = settings.get("conffile").map(Path::new) else { return Ok(()) };
         let named = Path::new(&self.definition.config);
         // A relative path depends on the directory in which the process was started, so only the file names
@@ -109,75 +110,80 @@ impl PgBouncerDriver {
         if same {
             return Ok(());
         }
-        Err(self.refuse(&format!(
-            "the process at {} port {} reads {}, and the fleet file says {}; cancel, correct the fleet file and apply it, start again",
-            self.definition.socket_dir,
-            self.definition.port,
-            running.display(),
-            named.display()
-        )))
+        Err(self
+            .refuse(&format!(
+                "the process at {} port {} reads \"{}\", but the fleet file names \"{}\"",
+                self.definition.socket_dir,
+                self.definition.port,
+                running.display(),
+                named.display()
+            ))
+            .with_hint("Cancel the operation, correct the fleet file and apply it, and start again."))
     }
 
-    fn has_something(&self, files: &Files, from: &Endpoint, aliases: &[String]) -> Result<()> {
+    fn check_has_entries(&self, files: &Files, from: &Endpoint, aliases: &[String]) -> Result<()> {
         let own = &self.definition.socket_dir;
         let on_disk = files.entries().any(|(entry, value)| {
             let (host, port) = reached(value);
-            from.is_at(host.as_deref(), port, own) && !self.spared.contains(&entry.name)
+            from.is_at(host.as_deref(), port, own) && !self.excluded.contains(&entry.name)
         });
         if on_disk || !aliases.is_empty() {
             return Ok(());
         }
-        Err(self.refuse(&format!(
-            "no entry of [databases] in {} reaches {}:{}; hosts are compared as they are written, so write the address of \
-             the fleet file there, RELOAD, then try again",
-            self.definition.config, from.host, from.port
-        )))
+        Err(self
+            .refuse(&format!(
+                "no entry of [databases] in \"{}\" points to {}:{}",
+                self.definition.config, from.host, from.port
+            ))
+            .with_detail("Host names are compared as written.")
+            .with_hint("Use the address from the fleet file there, run RELOAD, and retry."))
     }
 
-    /// Refuses entries that lead to the source itself while the others use an endpoint. They would stay behind.
-    fn has_nothing_beside(&self, files: &Files, from: &Endpoint, leader: &Endpoint) -> Result<()> {
+    /// Refuses entries that bypass the endpoint and point directly to the source. They would not be moved.
+    fn check_no_direct_entries(&self, files: &Files, from: &Endpoint, leader: &Endpoint) -> Result<()> {
         let own = &self.definition.socket_dir;
         let beside = files.entries().find(|(entry, value)| {
             let (host, port) = reached(value);
             let is_at = |place: &Endpoint| place.is_at(host.as_deref(), port, own);
-            is_at(leader) && !is_at(from) && !self.spared.contains(&entry.name)
+            is_at(leader) && !is_at(from) && !self.excluded.contains(&entry.name)
         });
         let Some((entry, _)) = beside else { return Ok(()) };
-        Err(self.refuse(&format!(
-            "\"{}\" reaches {}:{} itself, and the fleet file says that entries reach {}:{}; write that there, too, RELOAD, then \
-             try again",
-            entry.name, leader.host, leader.port, from.host, from.port
-        )))
+        Err(self
+            .refuse(&format!(
+                "\"{}\" points directly to {}:{}, but the endpoint in the fleet file is {}:{}",
+                entry.name, leader.host, leader.port, from.host, from.port
+            ))
+            .with_hint("Use the endpoint in this entry too, run RELOAD, and retry."))
     }
 
     /// Refuses entries that may reach the source under another name, or as one of several hosts. pgleap can
     /// neither move such an entry nor leave it as it is.
-    async fn is_unambiguous(&self, files: &Files, from: &Endpoint) -> Result<()> {
+    async fn check_unambiguous(&self, files: &Files, from: &Endpoint) -> Result<()> {
         let own = &self.definition.socket_dir;
         for (entry, value) in files.entries() {
             let (Some(host), port) = reached(value) else { continue };
-            if from.is_at(Some(&host), port, own) || self.spared.contains(&entry.name) {
+            if from.is_at(Some(&host), port, own) || self.excluded.contains(&entry.name) {
                 continue;
             }
             if host.contains(',') && host.split(',').any(|one| from.is_at(Some(one.trim()), port, own)) {
-                return Err(self.refuse(&format!(
-                    "\"{}\" reaches {} among several hosts ({host}); give it one host, or exclude the pooler",
-                    entry.name, from.host
-                )));
+                return Err(self
+                    .refuse(&format!("\"{}\" lists {} among several hosts ({host})", entry.name, from.host))
+                    .with_hint("Give the entry a single host, or exclude the pooler."));
             }
             if port == from.port && is_name_of(&host, &from.host).await {
-                return Err(self.refuse(&format!(
-                    "\"{}\" reaches {} under the name {host}; write the same in both files, or name it as this \
-                     side's endpoint in the fleet file, so that it is moved",
-                    entry.name, from.host
-                )));
+                return Err(self
+                    .refuse(&format!("\"{}\" points to {} under the name {host}", entry.name, from.host))
+                    .with_hint(
+                        "Use the same name in both files, or declare it as this cluster's endpoint in the \
+                         fleet file, so that the entry is moved.",
+                    ));
             }
         }
         Ok(())
     }
 
     /// Checks that the running process and the configuration agree on the entries to be moved.
-    fn agrees(
+    fn check_matches_file(
         &self,
         files: &Files,
         moved: &[&Database],
@@ -193,12 +199,14 @@ impl PgBouncerDriver {
                 from.is_at(host.as_deref(), port, own)
             });
             if !same {
-                return Err(self.refuse(&format!(
-                    "\"{}\" reaches {} in the running process, but not by {}; RELOAD it first, or correct the file",
-                    database.name,
-                    database.target(),
-                    self.definition.config
-                )));
+                return Err(self
+                    .refuse(&format!(
+                        "\"{}\" points to {} in the running process, but not in file \"{}\"",
+                        database.name,
+                        database.target(),
+                        self.definition.config
+                    ))
+                    .with_hint("Run RELOAD first, or correct the file."));
             }
         }
         Ok(())
@@ -206,31 +214,30 @@ impl PgBouncerDriver {
 
     /// Checks that the user is an administrator, by a harmless command that only an administrator may give:
     /// RESUME of an entry that does not exist. An existing one might be paused by a switchover right now.
-    async fn may_administrate(&mut self) -> Result<()> {
-        let answer = self.control().await?.ask(&format!("RESUME {}", quoted(NOBODY))).await;
-        match answer {
-            Err(error) if error.message.contains("admin access needed") => Err(self.refuse(&format!(
-                "user \"{}\" may only look; add it to admin_users in {}",
-                self.definition.user, self.definition.config
-            ))),
+    async fn check_admin(&mut self) -> Result<()> {
+        let response = self.control().await?.run(&format!("RESUME {}", quoted(NONEXISTENT_ENTRY))).await;
+        match response {
+            Err(error) if is_not_admin(&error) => Err(self
+                .refuse(&format!("user \"{}\" has read-only access to the admin console", self.definition.user))
+                .with_hint(format!("Add the user to admin_users in \"{}\".", self.definition.config))),
             _ => Ok(()),
         }
     }
 
-    fn left_alone(&self, files: &Files, from: &Endpoint, to: &Endpoint) -> Vec<String> {
+    fn unchanged_notes(&self, files: &Files, from: &Endpoint, to: &Endpoint) -> Vec<String> {
         let own = &self.definition.socket_dir;
         let mut notes = Vec::new();
         for (entry, value) in files.entries() {
             let (host, port) = reached(value);
-            if from.is_at(host.as_deref(), port, own) && !self.spared.contains(&entry.name) {
+            if from.is_at(host.as_deref(), port, own) && !self.excluded.contains(&entry.name) {
                 continue;
             }
             let why = if to.is_at(host.as_deref(), port, own) {
-                "reaches the other side already"
+                "it already points to the other cluster"
             } else {
-                "reaches neither side"
+                "it points to neither cluster"
             };
-            notes.push(format!("\"{}\" is left alone: {why}", entry.name));
+            notes.push(format!("\"{}\" is not changed: {why}", entry.name));
         }
         notes
     }
@@ -239,7 +246,7 @@ impl PgBouncerDriver {
 /// Whether two hosts that are written differently have a common address.
 async fn is_name_of(host: &str, other: &str) -> bool {
     let addresses = async |host: &str| -> BTreeSet<std::net::IpAddr> {
-        match timeout(RESOLVE, tokio::net::lookup_host((host, 0))).await {
+        match timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host((host, 0))).await {
             Ok(Ok(found)) => found.map(|address| address.ip()).collect(),
             _ => BTreeSet::new(),
         }
@@ -262,8 +269,8 @@ fn own_minimum(files: &Files, aliases: &[String]) -> Option<String> {
     let names: Vec<&str> = moved.map(|(entry, _)| entry.name.as_str()).collect();
     (!names.is_empty()).then(|| {
         format!(
-            "min_pool_size stands in the entry of {}: a client that comes right after the pause may be turned away once (`server \
-             login has been failing`); set it in [pgbouncer] instead",
+            "min_pool_size is set in the entry of {}: a client that connects right after the pause may be \
+             rejected once (\"server login has been failing\"); set it in [pgbouncer] instead",
             names.join(", ")
         )
     })
@@ -271,7 +278,7 @@ fn own_minimum(files: &Files, aliases: &[String]) -> Option<String> {
 
 /// Notes what RELOAD would change besides the hosts, because the switchover's RELOAD changes that, too.
 fn other_changes(files: &Files, shown: &[Database], settings: &BTreeMap<String, String>) -> Vec<String> {
-    let mut what = look::stale_settings(&files.settings, settings);
+    let mut what = status::stale_settings(&files.settings, settings);
     for (entry, value) in files.entries().filter(|(entry, _)| entry.name != "*") {
         let (host, port) = reached(value);
         let same = shown
@@ -285,7 +292,7 @@ fn other_changes(files: &Files, shown: &[Database], settings: &BTreeMap<String, 
         return Vec::new();
     }
     vec![format!(
-        "the configuration on disk is not what runs, and RELOAD in the switchover applies it: {}",
+        "the configuration on disk differs from the running one, and the switchover's RELOAD will apply it: {}",
         what.join(", ")
     )]
 }

@@ -1,8 +1,8 @@
 //! Reads the configuration on disk with every file that it includes. Writes the new text beside each file,
 //! and puts it in place by a rename.
 //!
-//! Beside each file pgleap keeps the original (`.pgleap-OPERATION.orig`). Pointing back restores exactly
-//! these bytes, unless somebody else has changed the file.
+//! pgleap keeps the original beside each file (`.pgleap-OPERATION.orig`). Pointing back restores exactly
+//! these bytes, unless the file was edited in the meantime.
 
 use std::fs::{self, Metadata};
 use std::path::{Path, PathBuf};
@@ -12,10 +12,10 @@ use super::repoint::Rule;
 use crate::config::AgentConfig;
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::host::durable;
-use crate::pooler::config_file::{BackupNames, read, write_like};
+use crate::pooler::config_file::{BackupNames, read, unreadable, write_like};
 
 /// PgBouncer follows includes to this depth.
-const DEPTH: usize = 10;
+const MAX_INCLUDE_DEPTH: usize = 10;
 
 /// One file of the configuration.
 #[derive(Debug, Clone)]
@@ -41,10 +41,6 @@ pub struct Files {
 
 impl Files {
     /// Reads a configuration file and what it includes.
-    ///
-    /// # Errors
-    /// When a file cannot be read, when PgBouncer would refuse its text, or when the agent would have to
-    /// change a file that it may not write.
     pub fn load(config: &AgentConfig, path: &str) -> Result<Files> {
         let mut files = Files::default();
         files.read(config, Path::new(path), &mut String::new(), 0)?;
@@ -52,41 +48,29 @@ impl Files {
     }
 
     fn read(&mut self, config: &AgentConfig, path: &Path, section: &mut String, depth: usize) -> Result<()> {
-        let doing =
-            || format!("reading the pooler's configuration {} on host {}", path.display(), config.host);
+        let invalid = |message: String| StepError::new(Code::PoolerConfigurationFile, message);
         if path.is_relative() {
-            return Err(StepError::new(
-                Code::PoolerConfigurationFile,
-                format!(
-                    "the pooler's configuration includes {}: name it by its absolute path there, because PgBouncer looks for \
-                 it in whatever directory it was started in",
-                    path.display()
-                ),
-            ));
-        }
-        if depth > DEPTH {
-            return Err(StepError::unspecified(format!(
-                "{}: includes are nested too deeply",
+            return Err(invalid(format!(
+                "the pooler configuration includes the relative path \"{}\"",
                 path.display()
-            )));
+            ))
+            .with_detail("PgBouncer resolves it against the directory in which it was started.")
+            .with_hint("Use an absolute path."));
         }
-        let path = path.canonicalize().with_context(doing)?;
+        if depth > MAX_INCLUDE_DEPTH {
+            return Err(invalid(format!("includes are nested too deeply at file \"{}\"", path.display())));
+        }
+        let path = path.canonicalize().map_err(|error| unreadable(config, path, &error))?;
         if self.files.iter().any(|known| known.path == path) {
-            return Err(StepError::new(
-                Code::PoolerConfigurationFile,
-                format!(
-                    "{} is included twice: its entries could not be told apart; include it once",
-                    path.display()
-                ),
-            ));
+            return Err(invalid(format!("file \"{}\" is included twice", path.display()))
+                .with_detail("Its entries would be ambiguous.")
+                .with_hint("Include it only once."));
         }
-        let metadata = fs::metadata(&path).with_context(doing)?;
-        let text = read(&path, &metadata).with_context(doing)?;
+        let metadata = fs::metadata(&path).map_err(|error| unreadable(config, &path, &error))?;
+        let text = read(config, &path, &metadata)?;
         let refuse = |what| {
-            StepError::new(
-                Code::PoolerConfigurationFile,
-                format!("{}: {what}; PgBouncer would refuse it too", path.display()),
-            )
+            invalid(format!("syntax error in file \"{}\", {what}", path.display()))
+                .with_detail("PgBouncer would also reject this file.")
         };
         let at = self.files.len();
         let file = ConfigFile {
@@ -132,9 +116,6 @@ impl Files {
     }
 
     /// Writes the moved text of each file beside it, so that [`Files::point`] needs only a rename.
-    ///
-    /// # Errors
-    /// When a file cannot be written there, or the agent may not write it.
     pub fn stage(&self, config: &AgentConfig, beside: BackupNames<'_>, rule: Rule<'_>) -> Result<()> {
         for (file, text) in self.moved(beside, rule) {
             config.confine(&file.path.to_string_lossy())?;
@@ -145,9 +126,6 @@ impl Files {
 
     /// Puts the moved text of each file in its place. Returns the changed files; [`sync`] makes the change
     /// durable.
-    ///
-    /// # Errors
-    /// As [`Files::stage`].
     pub fn point(
         &self,
         config: &AgentConfig,
@@ -162,7 +140,7 @@ impl Files {
                 file.write(&staged, &text)?;
             }
             durable::replace(&staged, &file.path)
-                .with_context(|| format!("replacing {}", file.path.display()))?;
+                .with_context(|| format!("could not replace file \"{}\"", file.path.display()))?;
             changed.push(file.path.clone());
         }
         Ok(changed)
@@ -189,10 +167,7 @@ impl Files {
         })
     }
 
-    /// Keeps a copy of each file that the rule changes, unless there is one already.
-    ///
-    /// # Errors
-    /// As [`Files::stage`].
+    /// Backs up each file that the rule changes, unless a backup exists.
     pub fn keep(&self, config: &AgentConfig, beside: BackupNames<'_>, rule: Rule<'_>) -> Result<()> {
         for file in self.files.iter().filter(|file| rule.apply(&file.text, &file.entries).is_some()) {
             config.confine(&file.path.to_string_lossy())?;
@@ -205,9 +180,10 @@ impl Files {
             // A link never replaces the copy of another pooler that shares the file.
             match fs::hard_link(&staged, &orig) {
                 Err(error) if error.kind() != std::io::ErrorKind::AlreadyExists => {
-                    return Err(error).with_context(|| orig.display().to_string());
+                    return Err(error).with_context(|| format!("could not create file \"{}\"", orig.display()));
                 }
-                _ => fs::remove_file(&staged).with_context(|| staged.display().to_string())?,
+                _ => fs::remove_file(&staged)
+                    .with_context(|| format!("could not remove file \"{}\"", staged.display()))?,
             }
         }
         sync(self.files.iter().map(|file| file.path.as_path()))
@@ -222,25 +198,22 @@ impl Files {
     }
 
     /// Removes the copies of [`Files::keep`], and everything else that the operation has left.
-    ///
-    /// # Errors
-    /// When a file exists and cannot be removed.
     pub fn forget(&self, beside: BackupNames<'_>) -> Result<()> {
         self.unstage(beside);
         for file in &self.files {
             let orig = beside.orig(&file.path);
-            durable::remove(&orig).with_context(|| format!("removing {}", orig.display()))?;
+            durable::remove(&orig).with_context(|| format!("could not remove file \"{}\"", orig.display()))?;
         }
         Ok(())
     }
 }
 
 impl ConfigFile {
-    /// Returns the kept original if the rule leads back to it and nobody else has changed the file.
+    /// Returns the backup if the rule leads back to it and the file was not edited in the meantime.
     fn original(&self, beside: BackupNames<'_>, rule: Rule<'_>) -> Option<String> {
-        let kept = fs::read_to_string(beside.orig(&self.path)).ok()?;
+        let backup = fs::read_to_string(beside.orig(&self.path)).ok()?;
         let there = Rule { from: rule.to, to: rule.from, ..rule };
-        (there.apply(&kept, &self.entries_of(&kept)?)? == self.text).then_some(kept)
+        (there.apply(&backup, &self.entries_of(&backup)?)? == self.text).then_some(backup)
     }
 
     /// The entries of `[databases]` in another text of this file.
@@ -265,15 +238,13 @@ impl ConfigFile {
 }
 
 /// Makes renames of these files durable.
-///
-/// # Errors
-/// When the file system refuses.
 pub fn sync<'p>(paths: impl Iterator<Item = &'p Path>) -> Result<()> {
     let mut done: Vec<&Path> = Vec::new();
     for path in paths {
         let Some(parent) = path.parent() else { continue };
         if !done.contains(&parent) {
-            durable::sync_parent(path).with_context(|| parent.display().to_string())?;
+            durable::sync_parent(path)
+                .with_context(|| format!("could not fsync directory \"{}\"", parent.display()))?;
             done.push(parent);
         }
     }
@@ -286,7 +257,7 @@ mod tests {
     use crate::pooler::endpoint::Endpoint;
 
     #[test]
-    fn poolers_that_share_a_file_keep_it_at_the_same_moment() {
+    fn poolers_that_share_a_file_back_it_up_concurrently() {
         let directory = tempfile::tempdir().unwrap();
         let at = |name: &str| directory.path().join(name);
         let shared = "[databases]\nshop = host=127.0.0.1 port=1\n";
@@ -307,7 +278,7 @@ mod tests {
             let text = format!("%include {}\n", at("databases.ini").display());
             fs::write(at(pooler), text).unwrap();
         }
-        let kept = at("databases.ini.pgleap-op.orig");
+        let backup = at("databases.ini.pgleap-op.orig");
         for _ in 0..50 {
             let start = std::sync::Barrier::new(3);
             std::thread::scope(|scope| {
@@ -315,18 +286,18 @@ mod tests {
                     let (start, config, path) = (&start, &config, at(pooler));
                     scope.spawn(move || {
                         let files = Files::load(config, &path.to_string_lossy()).unwrap();
-                        let (from, to, spare) = (place(1), place(2), Default::default());
-                        let rule = Rule { from: &from, to: &to, spare: &spare, own_socket_dir: "" };
+                        let (from, to, excluded) = (place(1), place(2), Default::default());
+                        let rule = Rule { from: &from, to: &to, excluded: &excluded, own_socket_dir: "" };
                         start.wait();
                         let beside = BackupNames { operation: "op", pooler };
                         files.keep(config, beside, rule).unwrap();
                     });
                 }
             });
-            assert_eq!(fs::read_to_string(&kept).unwrap(), shared);
+            assert_eq!(fs::read_to_string(&backup).unwrap(), shared);
             let left = fs::read_dir(directory.path()).unwrap().count();
-            assert_eq!(left, 5, "three poolers, the file they share, and what is kept of it");
-            fs::remove_file(&kept).unwrap();
+            assert_eq!(left, 5, "three poolers, the shared file, and its backup");
+            fs::remove_file(&backup).unwrap();
         }
     }
 

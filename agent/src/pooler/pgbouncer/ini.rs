@@ -1,4 +1,4 @@
-//! Finds the database entries in PgBouncer's configuration text, and the server that each one reaches. PURE.
+//! Finds the database entries in PgBouncer's configuration text, and the server that each one reaches.
 //!
 //! The rules are those of libusual's `cfparser.c` and of PgBouncer's `loader.c`, checked on 1.18. Each line
 //! has one entry. No comment may follow a value. Keys consist of letters, digits and `_.-*` (newer versions
@@ -20,7 +20,7 @@ pub enum Item {
 /// One `name = value`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// In `[databases]` the name that clients use; `*` stands for every name without an entry.
+    /// In `[databases]` the name that clients use; `*` stands permanentlyy name without an entry.
     pub name: String,
     /// Place of the value in the text. In `[databases]` the value is a connection string.
     pub value: Range<usize>,
@@ -39,10 +39,7 @@ pub struct Pair {
     pub place: Range<usize>,
 }
 
-/// Reads a text.
-///
-/// # Errors
-/// Names the line that PgBouncer would refuse.
+/// Parses a text. The error names the line that PgBouncer would reject.
 pub fn items(text: &str) -> Result<Vec<Item>, String> {
     let mut items = Vec::new();
     let mut at = 0;
@@ -63,17 +60,17 @@ pub fn items(text: &str) -> Result<Vec<Item>, String> {
         if let Some(rest) = line.strip_prefix('[') {
             match rest.split_once(']') {
                 Some((name, "")) => items.push(Item::Section(name.to_owned())),
-                // PgBouncer would read on in the same line. Nobody writes files like that, and a wrong guess
-                // would be worse than a refusal.
-                Some(_) => return refuse("something stands behind a section's name"),
-                None => return refuse("a section's name without its ]"),
+                // PgBouncer would continue on the same line. Such files are rare, and a wrong guess would be
+                // worse than an error.
+                Some(_) => return refuse("unexpected text after the section name"),
+                None => return refuse("missing \"]\" after the section name"),
             }
             continue;
         }
-        let Some((name, length)) = key(line) else { return refuse("a name is expected here") };
+        let Some((name, length)) = key(line) else { return refuse("expected a name") };
         let Some(rest) = line.get(length..).map(str::trim_start).and_then(|rest| rest.strip_prefix('='))
         else {
-            return refuse(&format!("\"{name}\" without ="));
+            return refuse(&format!("missing \"=\" after \"{name}\""));
         };
         let value = rest.trim_start_matches([' ', '\t']);
         let from = start + line.len() - value.len();
@@ -107,9 +104,6 @@ fn key(line: &str) -> Option<(String, usize)> {
 }
 
 /// Splits a connection string.
-///
-/// # Errors
-/// When PgBouncer would refuse it.
 pub fn pairs(text: &str) -> Result<Vec<Pair>, String> {
     let mut pairs = Vec::new();
     let mut at = 0;
@@ -125,11 +119,11 @@ pub fn pairs(text: &str) -> Result<Vec<Pair>, String> {
         at = skip(at + end);
         if key.is_empty() || !text.get(at..).unwrap_or_default().starts_with('=') {
             // The message must not contain the text, which may hold a password.
-            return Err("the value is no connection string: it has a word without =".to_owned());
+            return Err("invalid connection string: missing \"=\" after a key".to_owned());
         }
         at = skip(at + 1);
         let (value, length) = value(text.get(at..).unwrap_or_default())
-            .ok_or_else(|| format!("the value of {key} has a quote that does not end"))?;
+            .ok_or_else(|| format!("unterminated quoted string in the value of {key}"))?;
         pairs.push(Pair { key, value, place: at..at + length });
         at += length;
     }
@@ -162,12 +156,12 @@ mod tests {
     use super::*;
 
     fn found(text: &str) -> Vec<String> {
-        let told = items(text).unwrap().into_iter().map(|item| match item {
+        let lines = items(text).unwrap().into_iter().map(|item| match item {
             Item::Entry(Entry { name, value, line }) => format!("{line} {name} {}", &text[value]),
             Item::Section(name) => format!("[{name}]"),
             Item::Include(path) => format!("%{path}"),
         });
-        told.collect()
+        lines.collect()
     }
 
     #[test]
@@ -188,16 +182,16 @@ mod tests {
     }
 
     #[test]
-    fn what_pgbouncer_refuses_is_refused_with_its_line() {
+    fn syntax_errors_name_their_line() {
         for (text, expected) in [
-            ("[databases]\napp", "line 2: \"app\" without ="),
+            ("[databases]\napp", "line 2: missing \"=\" after \"app\""),
             ("[databases\n", "line 1"),
             ("[databases]\n\n= host=a", "line 3"),
         ] {
             let error = items(text).unwrap_err();
             assert!(error.contains(expected), "{text}: {error}");
         }
-        assert!(pairs("host=127.0.0.1 ; c").unwrap_err().contains("no connection string"));
+        assert!(pairs("host=127.0.0.1 ; c").unwrap_err().contains("connection string"));
         assert!(pairs("host='b").unwrap_err().contains("quote"));
     }
 
@@ -220,7 +214,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_text_is_cut_where_it_says(
+        fn ranges_are_valid_for_any_text(
             text in "([a-z]{1,3}|\"|\"\"|=|\\[databases\\]|\\[|%include |host=|'|;|#| |\t|\r|\n|\\PC){0,40}",
         ) {
             let Ok(items) = items(&text) else { return Ok(()) };

@@ -1,4 +1,4 @@
-//! Finds out how a PgBouncer logs in to its servers. It has a pool for each user who has come since its start.
+//! Determines how a PgBouncer logs in to its servers. It has a pool for each user seen since it started.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -8,7 +8,7 @@ use pgleap_proto::agent::{Login, PoolerLogins};
 
 use super::ini::pairs;
 use super::repoint::reached;
-use super::{Ends, PgBouncerDriver, look};
+use super::{Ends, PgBouncerDriver, status};
 use crate::error::Result;
 use crate::pooler::console::column;
 
@@ -17,8 +17,8 @@ impl PgBouncerDriver {
         let (from, to) = (self.place(&ends.from), self.place(&ends.to));
         let files = self.files()?;
         let console = self.control().await?;
-        let (shown, settings) = (look::databases(console).await?, look::settings(console).await?);
-        let pools = console.ask("SHOW POOLS").await?;
+        let (shown, settings) = (status::databases(console).await?, status::settings(console).await?);
+        let pools = console.run("SHOW POOLS").await?;
         let setting = |name: &str| settings.get(name).map_or("", String::as_str);
         // A file that the agent may not read may have any password.
         let passwords =
@@ -56,7 +56,7 @@ impl PgBouncerDriver {
     }
 }
 
-/// PURE: whether the text of an `auth_file` has a password for this user.
+/// Whether the text of an `auth_file` has a password for this user.
 fn has_password(auth_file: &str, user: &str) -> bool {
     let name = super::quoted(user);
     let behind = auth_file.lines().filter_map(|line| line.trim_start().strip_prefix(&name));

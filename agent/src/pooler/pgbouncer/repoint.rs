@@ -1,5 +1,5 @@
 //! Finds the server that an entry reaches, and writes the same text with entries that point to another
-//! server. Everything else stays byte for byte. PURE.
+//! server. Everything else stays byte for byte.
 
 use std::collections::BTreeSet;
 
@@ -16,12 +16,12 @@ pub fn reached(value: &str) -> (Option<String>, u32) {
 /// Decides which entries are moved.
 #[derive(Debug, Clone, Copy)]
 pub struct Rule<'a> {
-    /// Entries that reach this leader are moved.
+    /// Entries that reach this primary are moved.
     pub from: &'a Endpoint,
-    /// The leader that they reach afterwards.
+    /// The primary that they reach afterwards.
     pub to: &'a Endpoint,
     /// Names of entries that stay as they are.
-    pub spare: &'a BTreeSet<String>,
+    pub excluded: &'a BTreeSet<String>,
     /// See [`Endpoint::is_at`].
     pub own_socket_dir: &'a str,
 }
@@ -30,7 +30,7 @@ impl Rule<'_> {
     /// Whether this entry of the text has to be moved.
     pub fn moves(&self, text: &str, entry: &Entry) -> bool {
         let (host, port) = reached(text.get(entry.value.clone()).unwrap_or_default());
-        !self.spare.contains(&entry.name) && self.from.is_at(host.as_deref(), port, self.own_socket_dir)
+        !self.excluded.contains(&entry.name) && self.from.is_at(host.as_deref(), port, self.own_socket_dir)
     }
 
     /// Returns the text with these entries moved, or `None` if no entry has to be moved.
@@ -103,9 +103,9 @@ mod tests {
         entries.collect()
     }
 
-    fn moved(text: &str, from: &Endpoint, to: &Endpoint, spare: &[&str]) -> Option<String> {
-        let spare = spare.iter().map(ToString::to_string).collect();
-        Rule { from, to, spare: &spare, own_socket_dir: "/run/own" }.apply(text, &entries(text))
+    fn moved(text: &str, from: &Endpoint, to: &Endpoint, excluded: &[&str]) -> Option<String> {
+        let excluded = excluded.iter().map(ToString::to_string).collect();
+        Rule { from, to, excluded: &excluded, own_socket_dir: "/run/own" }.apply(text, &entries(text))
     }
 
     #[test]
@@ -164,7 +164,7 @@ mod tests {
         #[test]
         fn there_and_back_is_the_identity_and_nothing_else_changes(text in lines()) {
             let (old, new, third) = (place("10.0.0.1", 5432), place("10.0.0.2", 5433), place("10.0.0.7", 5433));
-            // No entry reaches the third leader at first, so moving back gives the same text.
+            // No entry reaches the third primary at first, so moving back gives the same text.
             match moved(&text, &old, &third, &[]) {
                 None => {
                     let mut places = entries(&text).into_iter().map(|entry| reached(&text[entry.value]));

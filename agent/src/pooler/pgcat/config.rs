@@ -1,4 +1,4 @@
-//! What the driver has to know of PgCat's configuration, and the text that leads its clients to a gate. PURE.
+//! Parses PgCat's configuration, and generates the version that directs its clients to a gate.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,7 +7,8 @@ use serde::Deserialize;
 use toml::{Spanned, Table, Value};
 
 use crate::pooler::endpoint::Endpoint;
-use crate::pooler::named_servers::{NamedServer, fault};
+use crate::error::{Code, StepError};
+use crate::pooler::named_servers::{NamedServer, parse_error};
 use crate::pooler::one_file::own_address;
 
 /// The parts of `pgcat.toml` that matter here.
@@ -28,7 +29,7 @@ pub struct General {
     pub admin_username: String,
     #[serde(default)]
     pub admin_password: String,
-    /// Milliseconds between two looks at the file, which PgCat then reads by itself.
+    /// Interval in milliseconds at which PgCat reloads the file automatically.
     pub autoreload: Option<u64>,
     #[serde(default)]
     server_tls: bool,
@@ -69,11 +70,8 @@ fn default_port() -> u16 {
 
 impl Config {
     /// Reads a text.
-    ///
-    /// # Errors
-    /// Names the line.
     pub fn read(text: &str) -> Result<Config, String> {
-        toml::from_str(text).map_err(|error| fault(text, &error))
+        toml::from_str(text).map_err(|error| parse_error(text, &error))
     }
 
     /// The servers of all pools.
@@ -109,55 +107,54 @@ impl Config {
     }
 
     /// Why these pools cannot be moved.
-    pub fn obstacle(&self, pools: &[String]) -> Option<String> {
+    pub fn obstacle(&self, pools: &[String]) -> Option<StepError> {
         let general = &self.general;
         if general.server_tls && general.verify_server_certificate {
             return Some(
-                "verify_server_certificate is on, and a switchover leads PgCat by another address; set it to false for \
-                 the time of the operation"
-                    .into(),
+                StepError::new(Code::PoolerNotStaged, "verify_server_certificate is on")
+                    .with_detail("During a switchover PgCat connects through another address.")
+                    .with_hint("Set it to false for the duration of the operation."),
             );
         }
         for (name, pool) in self.pools.iter().filter(|(name, _)| pools.contains(name)) {
             let modes = pool.users.values().map(|user| &user.pool_mode).chain([&pool.pool_mode]);
             if modes.flatten().any(|mode| mode == "session") {
-                return Some(format!(
-                    "pool \"{name}\" has pool_mode = \"session\": its clients keep their server; use \"transaction\", or \
-                     exclude the pooler"
-                ));
+                return Some(
+                    StepError::new(Code::SessionPooling, format!("pool \"{name}\" has pool_mode = \"session\""))
+                        .with_detail("Its clients hold their server connections until they disconnect.")
+                        .with_hint("Use \"transaction\", or exclude the pooler."),
+                );
             }
             if general.auth_query.is_some() || pool.auth_query.is_some() {
-                return Some(format!(
-                    "pool \"{name}\" has an auth_query, for which RELOAD waits until the new leader is open; write the \
-                     passwords of its users into the configuration, or exclude the pooler"
-                ));
+                return Some(
+                    StepError::new(Code::PoolerNotStaged, format!("pool \"{name}\" has an auth_query"))
+                        .with_detail("RELOAD would wait for that query until the new primary accepts connections.")
+                        .with_hint("Put the passwords of its users into the configuration, or exclude the pooler."),
+                );
             }
         }
         None
     }
 }
 
-/// Returns the text in which these pools reach a gate on this host instead of `from`, and wait there for `patience`.
-///
-/// # Errors
-/// Names the line that cannot be read.
+/// Returns the text in which these pools reach a gate on this host instead of `from`, with this timeout.
 pub fn at_gate(
     text: &str,
     from: &Endpoint,
     pools: &[String],
     gate: u16,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<String, String> {
-    let mut table: Table = text.parse().map_err(|error| fault(text, &error))?;
-    let patience = Value::Integer(i64::try_from(patience.as_millis()).unwrap_or(i64::MAX));
+    let mut table: Table = text.parse().map_err(|error| parse_error(text, &error))?;
+    let timeout = Value::Integer(i64::try_from(timeout.as_millis()).unwrap_or(i64::MAX));
     let all = table.get_mut("pools").and_then(Value::as_table_mut);
     for (_, pool) in all.into_iter().flatten().filter(|(name, _)| pools.contains(name)) {
         let Some(pool) = pool.as_table_mut() else { continue };
         // A user's value counts before the pool's.
-        pool.insert("connect_timeout".into(), patience.clone());
+        pool.insert("connect_timeout".into(), timeout.clone());
         for (_, user) in pool.get_mut("users").and_then(Value::as_table_mut).into_iter().flatten() {
             let Some(user) = user.as_table_mut() else { continue };
-            user.insert("connect_timeout".into(), patience.clone());
+            user.insert("connect_timeout".into(), timeout.clone());
             // RELOAD would wait for these connections.
             user.remove("min_pool_size");
         }
@@ -227,16 +224,16 @@ shards.0 = { servers = [["127.0.0.1", 7000, "primary"], ["10.0.0.2", 5432, "repl
     }
 
     #[test]
-    fn obstacles_are_told() {
+    fn obstacles_are_reported() {
         let shop = ["shop".to_owned()];
         let with = |from: &str, to: &str| Config::read(&TEXT.replacen(from, to, 1)).unwrap().obstacle(&shop);
         assert_eq!(with("", ""), None);
-        assert!(with("\"transaction\"", "\"session\"").unwrap().contains("keep their server"));
+        assert!(with("\"transaction\"", "\"session\"").unwrap().is(Code::SessionPooling));
         assert!(with("pool_size = 9", "pool_size = 9\npool_mode = \"session\"").is_some());
         assert!(
-            with("port = 6433", "port = 6433\nauth_query = \"SELECT 1\"").unwrap().contains("auth_query")
+            with("port = 6433", "port = 6433\nauth_query = \"SELECT 1\"").unwrap().message.contains("auth_query")
         );
         let tls = "port = 6433\nserver_tls = true\nverify_server_certificate = true";
-        assert!(with("port = 6433", tls).unwrap().contains("verify_server_certificate"));
+        assert!(with("port = 6433", tls).unwrap().message.contains("verify_server_certificate"));
     }
 }

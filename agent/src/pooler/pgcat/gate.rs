@@ -1,5 +1,5 @@
-//! A gate: takes connections of a pooler on this host, and leaves them unanswered until it is told to which
-//! server they lead.
+//! A gate: accepts connections from a pooler on this host, and holds them until it knows the server to
+//! forward them to.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -11,10 +11,10 @@ use tokio::time::sleep;
 
 use crate::error::{Result, WithContext};
 
-/// How long an open gate takes new connections: clients who waited for a server may still ask for one.
-const STAYS_OPEN: Duration = Duration::from_secs(60);
+/// How long an open gate accepts new connections: clients that waited for a server may still request one.
+const OPEN_DURATION: Duration = Duration::from_secs(60);
 
-/// Host and port to which the gate leads; `None` while it is shut.
+/// Host and port to which the gate forwards; `None` while it is shut.
 type Target = Option<(String, u16)>;
 
 /// A gate that is shut. Dropping it closes all connections that wait.
@@ -26,15 +26,12 @@ pub struct Gate {
 
 impl Gate {
     /// Listens on this port, or on any free one for 0.
-    ///
-    /// # Errors
-    /// When the port is taken.
     pub async fn shut(port: u16) -> Result<Gate> {
-        let doing = || format!("listening on port {port} for connections of a pooler");
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.with_context(doing)?;
-        let port = listener.local_addr().with_context(doing)?.port();
-        let (target, told) = watch::channel(None);
-        tokio::spawn(serve(listener, told));
+        let context = || format!("could not listen on port {port} for pooler connections");
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.with_context(context)?;
+        let port = listener.local_addr().with_context(context)?.port();
+        let (target, targets) = watch::channel(None);
+        tokio::spawn(serve(listener, targets));
         Ok(Gate { port, target })
     }
 
@@ -43,49 +40,48 @@ impl Gate {
         self.port
     }
 
-    /// Leads everybody to this server, those who wait first. Connections go on until one of their ends closes
-    /// them.
+    /// Forwards all waiting and new connections to this server, until either end closes them.
     pub fn open(self, host: String, port: u16) {
         self.target.send_replace(Some((host, port)));
         tokio::spawn(async move {
-            sleep(STAYS_OPEN).await;
+            sleep(OPEN_DURATION).await;
             drop(self);
         });
     }
 }
 
-async fn serve(listener: TcpListener, mut told: watch::Receiver<Target>) {
+async fn serve(listener: TcpListener, mut targets: watch::Receiver<Target>) {
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
-                Ok((client, _)) => drop(tokio::spawn(lead(client, told.clone()))),
+                Ok((client, _)) => drop(tokio::spawn(forward(client, targets.clone()))),
                 Err(error) => {
-                    tracing::warn!(%error, "a pooler's connection could not be taken");
+                    tracing::warn!(%error, "could not accept a pooler connection");
                     sleep(Duration::from_millis(10)).await;
                 }
             },
             // The gate is gone.
-            () = closed(&mut told) => return,
+            () = closed(&mut targets) => return,
         }
     }
 }
 
-async fn closed(told: &mut watch::Receiver<Target>) {
-    while told.changed().await.is_ok() {}
+async fn closed(targets: &mut watch::Receiver<Target>) {
+    while targets.changed().await.is_ok() {}
 }
 
-async fn lead(mut client: TcpStream, mut told: watch::Receiver<Target>) {
-    let Ok(target) = told.wait_for(Option::is_some).await.map(|target| target.clone()) else { return };
+async fn forward(mut client: TcpStream, mut targets: watch::Receiver<Target>) {
+    let Ok(target) = targets.wait_for(Option::is_some).await.map(|target| target.clone()) else { return };
     let Some((host, port)) = target else { return };
-    drop(told);
+    drop(targets);
     match TcpStream::connect((host.as_str(), port)).await {
         Ok(mut server) => {
             let _ = (client.set_nodelay(true), server.set_nodelay(true));
-            // Whoever closes the connection has his reasons.
+            // Either end may close the connection at any time.
             let _ = copy_bidirectional(&mut client, &mut server).await;
         }
         // The pooler sees its connection closed, and tries again.
-        Err(error) => tracing::warn!(%error, host, port, "a pooler's connection leads nowhere"),
+        Err(error) => tracing::warn!(%error, host, port, "could not forward a pooler connection"),
     }
 }
 
@@ -96,7 +92,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn whoever_waits_is_led_to_the_server_when_the_gate_opens() {
+    async fn waiting_connections_are_forwarded_when_the_gate_opens() {
         let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let gate = Gate::shut(0).await.unwrap();
         let port = gate.port();
@@ -105,16 +101,16 @@ mod tests {
         client.write_all(b"hello").await.unwrap();
         gate.open("127.0.0.1".into(), server.local_addr().unwrap().port());
         let (mut served, _) = server.accept().await.unwrap();
-        let mut said = [0; 5];
-        served.read_exact(&mut said).await.unwrap();
-        served.write_all(&said).await.unwrap();
-        client.read_exact(&mut said).await.unwrap();
-        assert_eq!(&said, b"hello");
+        let mut buffer = [0; 5];
+        served.read_exact(&mut buffer).await.unwrap();
+        served.write_all(&buffer).await.unwrap();
+        client.read_exact(&mut buffer).await.unwrap();
+        assert_eq!(&buffer, b"hello");
 
-        // Without a decision, nobody is left waiting at a gate that is gone.
+        // Dropping the gate closes the waiting connections.
         let gate = Gate::shut(0).await.unwrap();
         let mut client = TcpStream::connect(("127.0.0.1", gate.port())).await.unwrap();
         drop(gate);
-        assert_eq!(client.read(&mut said).await.unwrap_or(0), 0);
+        assert_eq!(client.read(&mut buffer).await.unwrap_or(0), 0);
     }
 }

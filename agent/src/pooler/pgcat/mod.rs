@@ -1,14 +1,14 @@
-//! Holds, repoints and lets go the clients of one PgCat process.
+//! Pauses, repoints and resumes one PgCat process.
 //!
 //! The code relies on these facts (1.3.0):
-//! - `PAUSE` cannot carry a move: `RELOAD` makes a changed pool anew, and clients of the paused one hang for ever.
-//!   So the driver leads the pools to a gate (`gate.rs`) that takes logins and does not answer. New transactions
-//!   wait there, and running ones end where they are.
-//! - `RELOAD` leaves pools that did not change alone. It closes the connection without a word if PgCat refuses
-//!   the configuration.
-//! - Clients wait for a server as long as `connect_timeout` says, and fail then.
-//! - A process that is started anew reads the file. So the file names the real server again as soon as the
-//!   process has read the other text, except where PgCat reads its file by itself (`autoreload`).
+//! - `PAUSE` is unusable for a move: `RELOAD` recreates a changed pool, and clients of the paused one hang
+//!   permanently. So the driver points the pools to a gate (`gate.rs`) that accepts logins and does not
+//!   respond. New transactions wait there, and running ones finish on their server.
+//! - `RELOAD` leaves unchanged pools alone. It closes the connection without an error if PgCat rejects the
+//!   configuration.
+//! - Clients wait for a server for `connect_timeout`, and then fail.
+//! - A restarted process reads the file. So the file names the real server again as soon as the process has
+//!   read the other text, unless PgCat reloads its file automatically (`autoreload`).
 
 pub mod config;
 mod gate;
@@ -28,13 +28,14 @@ use super::config_file::ConfigFile;
 use super::console::{Console, column};
 use super::driver::{Armed, Driver, Ends, Pause, Resumed, SessionPools};
 use super::endpoint::Endpoint;
-use super::one_file::{Format, Looks, OneFile};
+use super::one_file::{Format, IdlePoll, OneFile};
 use super::state::HeldConfig;
 use crate::config::AgentConfig;
-use crate::error::Result;
+use crate::error::{Code, Result, StepError};
 
-/// Clients may wait this much longer than the hold: until the other side is open, and for a server connection.
-const BEYOND_HOLD: Duration = Duration::from_secs(60);
+/// Clients may wait this much longer than the hold: until the other cluster is open, and for a server
+/// connection.
+const TIMEOUT_MARGIN: Duration = Duration::from_secs(60);
 
 const FORMAT: Format = Format {
     program: "PgCat",
@@ -65,15 +66,15 @@ impl PgCatDriver {
         operation: &str,
         name: &str,
         definition: PgCat,
-        spared: BTreeSet<String>,
+        excluded: BTreeSet<String>,
     ) -> PgCatDriver {
         let (operation, name, path) = (operation.to_owned(), name.to_owned(), definition.config);
-        let own = OneFile { config, operation, name, path, spared, format: FORMAT };
+        let own = OneFile { config, operation, name, path, excluded, format: FORMAT };
         PgCatDriver { own, control: None, armed: None, held: String::new() }
     }
 
     fn read(&self, text: &str) -> Result<Config> {
-        Config::read(text).map_err(|what| self.own.wrong(&what))
+        Config::read(text).map_err(|what| self.own.file_error(&what))
     }
 
     /// Returns the control connection, and opens a new one if it was closed.
@@ -91,28 +92,29 @@ impl PgCatDriver {
         let mut login = tokio_postgres::Config::new();
         login.host(&address).port(port).user(&general.admin_username).password(&general.admin_password);
         login.dbname("pgcat").application_name("pgleap");
-        let cure = format!(
-            "is it running, and are host, port, admin_username and admin_password in {} those that it has read?",
+        let hint = format!(
+            "Check that PgCat is running, and that it has loaded the host, port, admin_username and \
+             admin_password in \"{}\".",
             self.own.path
         );
-        Console::connect(format!("PgCat at {address}:{port}"), &login, &cure).await
+        Console::connect(format!("PgCat at {address}:{port}"), &login, &hint).await
     }
 
     async fn reload(&mut self) -> Result<()> {
-        let answer = self.control().await?.ask("RELOAD").await;
+        let response = self.control().await?.run("RELOAD").await;
         if self.control.as_ref().is_none_or(Console::is_closed) {
             self.control = None;
-            return Err(self.own.refuse(&format!(
-                "it closed the connection at RELOAD; its log says what is wrong with {}",
-                self.own.path
-            )));
+            return Err(self
+                .own
+                .refuse("PgCat closed the connection during RELOAD")
+                .with_hint(format!("Check its log for errors in \"{}\".", self.own.path)));
         }
-        answer.map(drop)
+        response.map(drop)
     }
 
-    /// The pools that the running process leads to a place.
+    /// The pools that point to this endpoint in the running process.
     async fn running_at(&mut self, place: &Endpoint, pools: &[String]) -> Result<Vec<String>> {
-        let rows = self.control().await?.ask("SHOW DATABASES").await?;
+        let rows = self.control().await?.run("SHOW DATABASES").await?;
         let is_there = |pool: &&String| {
             rows.iter().any(|row| {
                 let named =
@@ -126,39 +128,40 @@ impl PgCatDriver {
 
     /// Whether a client of these pools uses a server. Those at the gate are still logging in.
     async fn is_busy(&mut self, pools: &[String]) -> Result<bool> {
-        let rows = self.control().await?.ask("SHOW SERVERS").await?;
+        let rows = self.control().await?.run("SHOW SERVERS").await?;
         Ok(rows.iter().any(|row| {
             let ours = column(row, "database_name").is_some_and(|name| pools.iter().any(|pool| pool == name));
             ours && matches!(column(row, "state"), Some("active" | "tested"))
         }))
     }
 
-    async fn wait_until_free(&mut self, pools: &[String], mut looks: Looks) -> Result<bool> {
+    async fn wait_until_free(&mut self, pools: &[String], mut poll: IdlePoll) -> Result<bool> {
         loop {
             let is_busy = self.is_busy(pools).await?;
-            if let Some(free) = looks.settled(is_busy).await {
+            if let Some(free) = poll.settled(is_busy).await {
                 return Ok(free);
             }
         }
     }
 
-    async fn looked(&mut self, ends: &Ends) -> Result<(ConfigFile, Armed)> {
+    async fn inspect(&mut self, ends: &Ends) -> Result<(ConfigFile, Armed)> {
         let (from, to) = (self.own.place(&ends.from), self.own.place(&ends.to));
         let file = self.own.load()?;
         let aliases = self.own.moved_pools(&file.text, &from)?;
         if let Some(obstacle) = self.read(&file.text)?.obstacle(&aliases) {
-            return Err(self.own.refuse(&obstacle));
+            let context = format!("cannot move pooler {} on host {}", self.own.name, self.own.config.host);
+            return Err(obstacle.context(context));
         }
         let running = self.running_at(&from, &aliases).await?;
-        self.own.agrees(&aliases, &running, &from)?;
-        // Shows that the new text can be made.
+        self.own.check_matches_file(&aliases, &running, &from)?;
+        // Verifies that the new text can be generated.
         self.own.moved(&file, &file.text, &from, &to)?;
-        let notes = self.own.left_alone(&file.text, &aliases, &from);
+        let notes = self.own.unchanged_notes(&file.text, &aliases, &from);
         Ok((file, Armed { aliases, notes }))
     }
 
-    /// Ends a hold that was not acquired: everybody goes on where he was.
-    async fn take_back(&mut self, file: &mut ConfigFile, text: &str) -> Result<()> {
+    /// Undoes a pause that was not acquired: all clients continue on their previous server.
+    async fn undo_pause(&mut self, file: &mut ConfigFile, text: &str) -> Result<()> {
         if let Some((gate, from)) = self.armed.take() {
             gate.open(from.host, u16::try_from(from.port).unwrap_or_default());
         }
@@ -175,24 +178,29 @@ impl PgCatDriver {
     }
 
     /// Has the running process read the file. Returns the pools that reach `to` then.
-    async fn led_to(&mut self, from: &Endpoint, to: &Endpoint, gate: Option<u16>) -> Result<Vec<String>> {
+    async fn reload_toward(&mut self, from: &Endpoint, to: &Endpoint, gate: Option<u16>) -> Result<Vec<String>> {
         self.reload().await?;
         let pools = self.own.pools_at(&self.own.load()?.text, to)?;
         for behind in [Some(from.clone()), gate.map(gate_at)].into_iter().flatten() {
             let left = if behind == *to { Vec::new() } else { self.running_at(&behind, &pools).await? };
             if !left.is_empty() {
-                return Err(self.own.refuse(&format!(
-                    "after RELOAD {} still reach {}:{}; PgCat's log says why",
-                    left.join(", "),
+                return Err(StepError::new(
+                    Code::RoutingNotRestored,
+                    format!("could not repoint pooler {} on host {}", self.own.name, self.own.config.host),
+                )
+                .with_detail(format!(
+                    "Still pointing to {}:{} after RELOAD: {}.",
                     behind.host,
-                    behind.port
-                )));
+                    behind.port,
+                    left.join(", ")
+                ))
+                .with_hint("Check PgCat's log."));
             }
         }
         Ok(pools)
     }
 
-    /// The gate at which clients wait: this driver's own, or that of an agent that has ended.
+    /// The gate at which clients wait: this driver's own, or the one from before the agent restarted.
     async fn gate(&mut self, port: Option<u16>) -> Option<Gate> {
         match (self.armed.take(), port?) {
             (Some((gate, _)), _) => Some(gate),
@@ -200,7 +208,7 @@ impl PgCatDriver {
                 Ok(gate) => Some(gate),
                 Err(error) => {
                     let pooler = &self.own.name;
-                    tracing::warn!(%error, pooler, "clients who wait since before the agent's start may fail");
+                    tracing::warn!(%error, pooler, "clients that were waiting before the agent restarted may fail");
                     None
                 }
             },
@@ -211,12 +219,12 @@ impl PgCatDriver {
 #[async_trait]
 impl Driver for PgCatDriver {
     async fn waiting(&mut self) -> Result<u32> {
-        let pools = self.control().await?.ask("SHOW POOLS").await?;
+        let pools = self.control().await?.run("SHOW POOLS").await?;
         Ok(pools.iter().filter_map(|row| column(row, "cl_waiting")?.parse::<u32>().ok()).sum())
     }
 
     async fn look(&mut self, ends: &Ends, _sessions: SessionPools) -> Result<Vec<String>> {
-        let (file, _) = self.looked(ends).await?;
+        let (file, _) = self.inspect(ends).await?;
         self.own.can_move(&file).map(|()| Vec::new())
     }
 
@@ -228,7 +236,7 @@ impl Driver for PgCatDriver {
     }
 
     async fn arm(&mut self, ends: &Ends, _sessions: SessionPools) -> Result<Armed> {
-        let (_, armed) = self.looked(ends).await?;
+        let (_, armed) = self.inspect(ends).await?;
         self.armed = Some((Gate::shut(0).await?, self.own.place(&ends.from)));
         Ok(armed)
     }
@@ -239,9 +247,9 @@ impl Driver for PgCatDriver {
 
     async fn prepare_pause(&mut self, aliases: &[String], hold: Duration) -> Result<()> {
         let file = self.own.load()?;
-        let (gate, from) = self.armed.as_ref().ok_or_else(|| self.own.refuse("it is not armed"))?;
-        let text = at_gate(&file.text, from, aliases, gate.port(), hold + BEYOND_HOLD);
-        let text = text.map_err(|what| self.own.wrong(&what))?;
+        let (gate, from) = self.armed.as_ref().ok_or_else(|| self.own.refuse("it is not prepared"))?;
+        let text = at_gate(&file.text, from, aliases, gate.port(), hold + TIMEOUT_MARGIN);
+        let text = text.map_err(|what| self.own.file_error(&what))?;
         let record = HeldConfig { gate: gate.port().into(), text: file.text.clone() };
         // An agent that takes over opens the same gate.
         record.save(&self.own.config.state_dir, &self.own.operation, &self.own.name)?;
@@ -254,27 +262,27 @@ impl Driver for PgCatDriver {
         let end = Instant::now() + limit;
         let mut file = self.own.load()?;
         let text = file.text.clone();
-        let reads_by_itself = self.read(&text)?.general.autoreload.is_some();
+        let autoreloads = self.read(&text)?.general.autoreload.is_some();
         let held = std::mem::take(&mut self.held);
         file.put(self.own.names(), &held)?;
         let reloaded = self.reload().await;
-        if !reads_by_itself {
+        if !autoreloads {
             file.put(self.own.names(), &text)?;
         }
         let free = match reloaded {
-            Ok(()) => self.wait_until_free(aliases, Looks::until(end)).await,
+            Ok(()) => self.wait_until_free(aliases, IdlePoll::until(end)).await,
             Err(error) => Err(error),
         };
         let reason = match free {
             Ok(true) => return Ok(Pause::Acquired),
             Ok(false) => format!(
-                "pooler {}: transactions still used a server after {} ms",
+                "pooler {}: servers were still in use after {} ms",
                 self.own.name,
                 limit.as_millis()
             ),
-            Err(error) => error.message,
+            Err(error) => error.to_string(),
         };
-        self.take_back(&mut file, &text).await?;
+        self.undo_pause(&mut file, &text).await?;
         Ok(Pause::Busy { pids: Vec::new(), reason })
     }
 
@@ -283,7 +291,7 @@ impl Driver for PgCatDriver {
         let mut file = self.own.load()?;
         let held = HeldConfig::load(&self.own.config.state_dir, &self.own.operation, &self.own.name)?;
         let port = held.as_ref().and_then(|held| u16::try_from(held.gate).ok());
-        // The file leads to the gate if an agent ended before it could put the other text back.
+        // The file points to the gate if an agent exited before it could restore the other text.
         let at_gate = port.map(|port| self.own.pools_at(&file.text, &gate_at(port))).transpose()?;
         let text = match held {
             Some(held) if at_gate.is_some_and(|pools| !pools.is_empty()) => held.text,
@@ -295,19 +303,19 @@ impl Driver for PgCatDriver {
         if let Some(gate) = gate {
             gate.open(to.host.clone(), u16::try_from(to.port).unwrap_or_default());
         }
-        let mut led = self.led_to(&from, &to, port).await;
-        if led.as_ref().is_err_and(|error| !error.timed_out)
+        let mut reloaded_pools = self.reload_toward(&from, &to, port).await;
+        if reloaded_pools.as_ref().is_err_and(|error| !error.timed_out)
             && self.control.as_ref().is_none_or(Console::is_closed)
         {
-            // The process has ended meanwhile, or a new one runs in its place.
-            led = self.led_to(&from, &to, port).await;
+            // The process has exited or was restarted in the meantime.
+            reloaded_pools = self.reload_toward(&from, &to, port).await;
         }
         file.sync()?;
-        let resumed = self.own.resumed(led, &to).await?;
+        let resumed = self.own.resumed(reloaded_pools, &to).await?;
         if resumed.absent.is_none() {
             self.forget_gate()?;
         } else {
-            // An answer that still arrives must not be taken for the answer to a later question.
+            // A late response must not be mistaken for that of a later command.
             self.control = None;
         }
         file.unstage(self.own.names());

@@ -1,9 +1,9 @@
-//! What the driver has to know of PgDog's configuration. PURE.
+//! Parses the parts of PgDog's configuration that the driver needs.
 
 use serde::Deserialize;
 use toml::Spanned;
 
-use crate::pooler::named_servers::{NamedServer, fault};
+use crate::pooler::named_servers::{NamedServer, parse_error};
 use crate::pooler::one_file::own_address;
 
 /// The parts of `pgdog.toml` that matter here.
@@ -31,7 +31,7 @@ struct General {
 pub struct Admin {
     name: Option<String>,
     user: Option<String>,
-    /// Without one, nobody can log in.
+    /// Without a password, the admin database is inaccessible.
     pub password: Option<String>,
 }
 
@@ -59,11 +59,8 @@ impl Admin {
 
 impl Config {
     /// Reads a text.
-    ///
-    /// # Errors
-    /// Names the line.
     pub fn read(text: &str) -> Result<Config, String> {
-        toml::from_str(text).map_err(|error| fault(text, &error))
+        toml::from_str(text).map_err(|error| parse_error(text, &error))
     }
 
     /// The servers of all databases.
@@ -91,7 +88,7 @@ impl Config {
         }
     }
 
-    /// Whether PgDog finds out by itself which server of these databases is the leader.
+    /// Whether PgDog detects automatically which server of these databases is the primary.
     pub fn finds_roles(&self, databases: &[String]) -> bool {
         self.databases
             .iter()

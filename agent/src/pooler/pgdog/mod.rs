@@ -1,13 +1,13 @@
-//! Holds, repoints and lets go the clients of one PgDog process.
+//! Pauses, repoints and resumes one PgDog process.
 //!
 //! The code relies on these facts (0.1.17, and the source of 0.1.54):
 //! - `MAINTENANCE ON` holds new transactions of the whole process without a limit. It answers at once, outlives
 //!   its connection and `RELOAD`, and nothing shows whether it is on.
 //! - `PAUSE` fails clients after `checkout_timeout`.
-//! - `RELOAD` keeps server connections whose address is unchanged, even those that a fence has ended. Clients
+//! - `RELOAD` keeps server connections whose address is unchanged, even those that a fence terminated. Clients
 //!   would get their errors, unless `RECONNECT` follows.
-//! - A login to a pool that has served nobody yet fails while its server refuses. So `RELOAD` comes only when
-//!   the other side is open.
+//! - A login to a pool that has served no client yet fails while its server rejects connections. So `RELOAD`
+//!   runs only when the other cluster is open.
 
 pub mod config;
 
@@ -26,12 +26,12 @@ use super::config_file::ConfigFile;
 use super::console::{Console, column};
 use super::driver::{Armed, Driver, Ends, Pause, Resumed, SessionPools};
 use super::endpoint::Endpoint;
-use super::one_file::{BETWEEN_LOOKS, Format, Looks, OneFile};
+use super::one_file::{POLL_INTERVAL, Format, IdlePoll, OneFile};
 use crate::config::AgentConfig;
-use crate::error::Result;
+use crate::error::{Code, Result};
 
-/// Longest wait until PgDog has found out that the new leader is one.
-const ROLES: Duration = Duration::from_secs(3);
+/// Timeout for PgDog to detect the new primary.
+const ROLE_DETECTION_TIMEOUT: Duration = Duration::from_secs(3);
 
 const FORMAT: Format = Format {
     program: "PgDog",
@@ -55,12 +55,9 @@ fn is_at(row: &SimpleQueryRow, place: &Endpoint) -> bool {
 }
 
 /// Returns the server processes that serve one PgDog.
-///
-/// # Errors
-/// When the console does not answer.
 pub async fn server_pids(config: &Arc<AgentConfig>, definition: &PgDog) -> Result<Vec<i32>> {
     let mut driver = PgDogDriver::new(config.clone(), "", "", definition.clone(), BTreeSet::new());
-    let rows = driver.ask("SHOW SERVERS").await?;
+    let rows = driver.run("SHOW SERVERS").await?;
     Ok(rows.iter().filter_map(|row| column(row, "remote_pid")?.parse().ok()).collect())
 }
 
@@ -71,106 +68,112 @@ impl PgDogDriver {
         operation: &str,
         name: &str,
         definition: PgDog,
-        spared: BTreeSet<String>,
+        excluded: BTreeSet<String>,
     ) -> PgDogDriver {
         let (operation, name, path) = (operation.to_owned(), name.to_owned(), definition.config);
-        let own = OneFile { config, operation, name, path, spared, format: FORMAT };
+        let own = OneFile { config, operation, name, path, excluded, format: FORMAT };
         PgDogDriver { own, control: None }
     }
 
     async fn open(&self) -> Result<Console> {
-        let config = Config::read(&self.own.load()?.text).map_err(|what| self.own.wrong(&what))?;
+        let config = Config::read(&self.own.load()?.text).map_err(|what| self.own.file_error(&what))?;
         let ((host, port), admin) = (config.address(), &config.admin);
         let Some(password) = &admin.password else {
-            return Err(self.own.wrong(
-                "[admin] has no password, so that nobody can use its admin database; give it one and restart PgDog",
-            ));
+            return Err(self
+                .own
+                .file_error("[admin] has no password")
+                .with_detail("The admin database is inaccessible without one.")
+                .with_hint("Set a password and restart PgDog."));
         };
         let mut login = tokio_postgres::Config::new();
         login.host(&host).port(port).user(admin.user()).password(password).dbname(admin.database());
-        let cure = format!(
-            "is it running, and are its port and [admin] in {} those that it has read?",
+        let hint = format!(
+            "Check that PgDog is running, and that it has loaded the port and [admin] in \"{}\".",
             self.own.path
         );
-        Console::connect(format!("PgDog at {host}:{port}"), &login, &cure).await
+        Console::connect(format!("PgDog at {host}:{port}"), &login, &hint).await
     }
 
-    async fn ask(&mut self, command: &str) -> Result<Vec<SimpleQueryRow>> {
+    async fn run(&mut self, command: &str) -> Result<Vec<SimpleQueryRow>> {
         let console = match self.control.take() {
             Some(console) if !console.is_closed() => console,
             _ => self.open().await?,
         };
-        self.control.insert(console).ask(command).await
+        self.control.insert(console).run(command).await
     }
 
     /// Whether a server is in use. In maintenance every database of the process is held, so all count.
     async fn is_busy(&mut self) -> Result<bool> {
-        let rows = self.ask("SHOW POOLS").await?;
+        let rows = self.run("SHOW POOLS").await?;
         Ok(rows.iter().any(|row| number(row, "sv_active") + number(row, "cl_waiting") > 0))
     }
 
-    async fn wait_until_free(&mut self, mut looks: Looks) -> Result<bool> {
+    async fn wait_until_free(&mut self, mut poll: IdlePoll) -> Result<bool> {
         loop {
             let is_busy = self.is_busy().await?;
-            if let Some(free) = looks.settled(is_busy).await {
+            if let Some(free) = poll.settled(is_busy).await {
                 return Ok(free);
             }
         }
     }
 
-    async fn looked(&mut self, ends: &Ends) -> Result<(ConfigFile, Armed)> {
+    async fn inspect(&mut self, ends: &Ends) -> Result<(ConfigFile, Armed)> {
         let (from, to) = (self.own.place(&ends.from), self.own.place(&ends.to));
         let file = self.own.load()?;
         let aliases = self.own.moved_pools(&file.text, &from)?;
-        let pools = self.ask("SHOW POOLS").await?;
+        let pools = self.run("SHOW POOLS").await?;
         let those = |is_so: &dyn Fn(&SimpleQueryRow) -> bool| -> Vec<String> {
             let rows = pools.iter().filter(|row| is_so(row));
             rows.filter_map(|row| column(row, "database").map(str::to_owned)).collect()
         };
-        self.own.agrees(&aliases, &those(&|row| is_at(row, &from)), &from)?;
+        self.own.check_matches_file(&aliases, &those(&|row| is_at(row, &from)), &from)?;
         let sessions = those(&|row| column(row, "pool_mode") == Some("session"));
         if let Some(name) = aliases.iter().find(|name| sessions.contains(name)) {
-            return Err(self.own.refuse(&format!(
-                "\"{name}\" has pooler_mode = \"session\": its clients keep their server; use \"transaction\", or exclude the pooler"
-            )));
+            return Err(self
+                .own
+                .refuse(&format!("\"{name}\" has pooler_mode = \"session\""))
+                .with_code(Code::SessionPooling)
+                .with_detail("Its clients hold their server connections until they disconnect.")
+                .with_hint("Use \"transaction\", or exclude the pooler."));
         }
-        // Shows that the new text can be made.
+        // Verifies that the new text can be generated.
         self.own.moved(&file, &file.text, &from, &to)?;
-        let mut notes = self.own.left_alone(&file.text, &aliases, &from);
+        let mut notes = self.own.unchanged_notes(&file.text, &aliases, &from);
         notes.push("clients of all its databases wait during the switchover".to_owned());
         Ok((file, Armed { aliases, notes }))
     }
 
-    /// Has the running process read the file, and lets clients go on. Returns the databases that reach `to` then.
-    async fn led_to(&mut self, from: &Endpoint, to: &Endpoint) -> Result<Vec<String>> {
+    /// Reloads the configuration and resumes the clients. Returns the databases that then point to `to`.
+    async fn reload_toward(&mut self, from: &Endpoint, to: &Endpoint) -> Result<Vec<String>> {
         let text = self.own.load()?.text;
         let databases = self.own.pools_at(&text, to)?;
         let is_ours = |row: &SimpleQueryRow| {
             column(row, "database").is_some_and(|name| databases.iter().any(|database| database == name))
         };
-        let stays = self.ask("SHOW POOLS").await?.iter().any(|row| is_ours(row) && is_at(row, to));
-        self.ask("RELOAD").await?;
+        let stays = self.run("SHOW POOLS").await?.iter().any(|row| is_ours(row) && is_at(row, to));
+        self.run("RELOAD").await?;
         if stays {
-            self.ask("RECONNECT").await?;
+            self.run("RECONNECT").await?;
         }
         let finds_roles = Config::read(&text).is_ok_and(|config| config.finds_roles(&databases));
-        let end = Instant::now() + if finds_roles { ROLES } else { Duration::ZERO };
+        let end = Instant::now() + if finds_roles { ROLE_DETECTION_TIMEOUT } else { Duration::ZERO };
         loop {
-            let pools = self.ask("SHOW POOLS").await?;
+            let pools = self.run("SHOW POOLS").await?;
             let ours: Vec<&SimpleQueryRow> = pools.iter().filter(|row| is_ours(row)).collect();
             if from != to && ours.iter().any(|row| is_at(row, from)) {
-                return Err(self.own.refuse(&format!(
-                    "after RELOAD it still reaches {}:{}; PgDog's log says why",
-                    from.host, from.port
-                )));
+                return Err(self
+                    .own
+                    .refuse(&format!("it still points to {}:{} after RELOAD", from.host, from.port))
+                    .with_code(Code::RoutingNotRestored)
+                    .with_hint("Check PgDog's log."));
             }
             let leads = ours.iter().any(|row| is_at(row, to) && column(row, "role") == Some("primary"));
             if leads || Instant::now() >= end {
                 break;
             }
-            sleep(BETWEEN_LOOKS).await;
+            sleep(POLL_INTERVAL).await;
         }
-        self.ask("MAINTENANCE OFF").await?;
+        self.run("MAINTENANCE OFF").await?;
         Ok(databases)
     }
 }
@@ -178,20 +181,20 @@ impl PgDogDriver {
 #[async_trait]
 impl Driver for PgDogDriver {
     async fn waiting(&mut self) -> Result<u32> {
-        // Those whom maintenance holds are not among `cl_waiting` of the pools.
-        let clients = self.ask("SHOW CLIENTS").await?;
+        // Clients held by maintenance mode are not counted in `cl_waiting` of the pools.
+        let clients = self.run("SHOW CLIENTS").await?;
         Ok(clients.iter().map(|row| u32::from(column(row, "state") == Some("waiting"))).sum())
     }
 
     async fn look(&mut self, ends: &Ends, _sessions: SessionPools) -> Result<Vec<String>> {
-        let (file, _) = self.looked(ends).await?;
+        let (file, _) = self.inspect(ends).await?;
         self.own.can_move(&file).map(|()| Vec::new())
     }
 
     async fn logins(&mut self, ends: &Ends) -> Result<PoolerLogins> {
         let file = self.own.load()?;
-        let config = Config::read(&file.text).map_err(|what| self.own.wrong(&what))?;
-        let pools = self.ask("SHOW POOLS").await?;
+        let config = Config::read(&file.text).map_err(|what| self.own.file_error(&what))?;
+        let pools = self.run("SHOW POOLS").await?;
         let of_pool = |pool: &str| {
             let own = pools.iter().filter(|row| column(row, "database") == Some(pool));
             own.filter_map(|row| Some(config.login(column(row, "user")?, pool))).collect()
@@ -201,7 +204,7 @@ impl Driver for PgDogDriver {
     }
 
     async fn arm(&mut self, ends: &Ends, _sessions: SessionPools) -> Result<Armed> {
-        let (file, armed) = self.looked(ends).await?;
+        let (file, armed) = self.inspect(ends).await?;
         let (from, to) = (self.own.place(&ends.from), self.own.place(&ends.to));
         if let Some(next) = self.own.moved(&file, &file.text, &from, &to)? {
             file.stage(self.own.names(), &next)?;
@@ -215,15 +218,15 @@ impl Driver for PgDogDriver {
 
     async fn in_use(&mut self, ends: &Ends) -> Result<Vec<i32>> {
         let from = self.own.place(&ends.from);
-        let rows = self.ask("SHOW SERVERS").await?;
+        let rows = self.run("SHOW SERVERS").await?;
         let busy = rows.iter().filter(|row| is_at(row, &from) && column(row, "state") != Some("idle"));
         Ok(busy.filter_map(|row| column(row, "remote_pid")?.parse().ok()).collect())
     }
 
     async fn pause(&mut self, ends: &Ends, _aliases: &[String], limit: Duration) -> Result<Pause> {
         let end = Instant::now() + limit;
-        let free = match self.ask("MAINTENANCE ON").await {
-            Ok(_) => self.wait_until_free(Looks::until(end)).await,
+        let free = match self.run("MAINTENANCE ON").await {
+            Ok(_) => self.wait_until_free(IdlePoll::until(end)).await,
             Err(error) => Err(error),
         };
         let reason = match free {
@@ -231,11 +234,11 @@ impl Driver for PgDogDriver {
             Ok(false) => {
                 format!("pooler {}: servers were still in use after {} ms", self.own.name, limit.as_millis())
             }
-            Err(error) => error.message,
+            Err(error) => error.to_string(),
         };
         let pids = self.in_use(ends).await.unwrap_or_default();
-        match self.ask("MAINTENANCE OFF").await {
-            // A process that does not run holds nobody, and starts without maintenance.
+        match self.run("MAINTENANCE OFF").await {
+            // A process that is not running holds no clients, and starts without maintenance mode.
             Err(_) if self.own.is_down().await => {}
             other => other.map(drop)?,
         }
@@ -248,17 +251,17 @@ impl Driver for PgDogDriver {
         if let Some(next) = self.own.moved(&file, &file.text, &from, &to)? {
             file.put(self.own.names(), &next)?;
         }
-        let mut led = self.led_to(&from, &to).await;
-        if led.as_ref().is_err_and(|error| !error.timed_out)
+        let mut reloaded_pools = self.reload_toward(&from, &to).await;
+        if reloaded_pools.as_ref().is_err_and(|error| !error.timed_out)
             && self.control.as_ref().is_none_or(Console::is_closed)
         {
-            // The process has ended meanwhile, or a new one runs in its place.
-            led = self.led_to(&from, &to).await;
+            // The process has exited or was restarted in the meantime.
+            reloaded_pools = self.reload_toward(&from, &to).await;
         }
         file.sync()?;
-        let resumed = self.own.resumed(led, &to).await?;
+        let resumed = self.own.resumed(reloaded_pools, &to).await?;
         if resumed.absent.is_some() {
-            // An answer that still arrives must not be taken for the answer to a later question.
+            // A late response must not be mistaken for that of a later command.
             self.control = None;
         }
         file.unstage(self.own.names());

@@ -1,24 +1,23 @@
-//! Reads the state of a running PgBouncer, and finds reasons not to move it. Functions without a console are
-//! PURE.
+//! Reads the state of a running PgBouncer, and finds reasons not to move it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::error::{Result, StepError};
+use crate::error::{Code, Result, StepError};
 use crate::pooler::console::{Console, column};
 use crate::pooler::driver::SessionPools;
 use crate::pooler::endpoint::Endpoint;
 
 /// From this version on, PgBouncer remembers every setting that PostgreSQL reports of a client's session, and
 /// sets it on each server that serves the client.
-const REMEMBERS: (u32, u32) = (1, 26);
+const TRACKS_ALL_SETTINGS_SINCE: (u32, u32) = (1, 26);
 /// From this major on, PostgreSQL reports `scram_iterations`. Earlier ones do not know it.
-const SCRAM_ITERATIONS: u32 = 16;
+const SCRAM_ITERATIONS_SINCE: u32 = 16;
 
 /// The name of the admin console among the databases.
 const CONSOLE: &str = "pgbouncer";
 /// How long a switchover may hold clients by default. Notes mention timeouts that are shorter.
-const HOLD: Duration = Duration::from_secs(15);
+const DEFAULT_MAX_PAUSE: Duration = Duration::from_secs(15);
 
 /// One line of `SHOW DATABASES`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,11 +49,8 @@ impl Database {
 }
 
 /// The databases, without the console itself.
-///
-/// # Errors
-/// When the console does not answer.
 pub async fn databases(console: &Console) -> Result<Vec<Database>> {
-    let rows = console.ask("SHOW DATABASES").await?;
+    let rows = console.run("SHOW DATABASES").await?;
     let text = |row, name| column(row, name).filter(|text| !text.is_empty()).map(str::to_owned);
     let databases = rows.iter().filter_map(|row| {
         let database = Database {
@@ -70,70 +66,56 @@ pub async fn databases(console: &Console) -> Result<Vec<Database>> {
     Ok(databases.collect())
 }
 
-/// The settings that are in force.
-///
-/// # Errors
-/// As [`databases`].
+/// The active settings.
 pub async fn settings(console: &Console) -> Result<BTreeMap<String, String>> {
-    let rows = console.ask("SHOW CONFIG").await?;
+    let rows = console.run("SHOW CONFIG").await?;
     let pair =
         |row| Some((column(row, "key")?.to_owned(), column(row, "value").unwrap_or_default().to_owned()));
     Ok(rows.iter().filter_map(pair).collect())
 }
 
-/// Users whose own pool mode is `session`.
-///
 /// The process's version: its first two numbers.
-///
-/// # Errors
-/// When the console does not answer.
 pub async fn version(console: &Console) -> Result<(u32, u32)> {
-    let rows = console.ask("SHOW VERSION").await?;
+    let rows = console.run("SHOW VERSION").await?;
     let text = rows.first().and_then(|row| row.get(0)).unwrap_or_default().to_owned();
     let mut numbers = text.split([' ', '.']).filter_map(|word| word.parse().ok());
     Ok((numbers.next().unwrap_or_default(), numbers.next().unwrap_or_default()))
 }
 
-/// PURE: whether the second major lacks a setting that the first one reports to clients.
+/// Whether the second major lacks a setting that the first one reports to clients.
 pub fn forgets_a_setting(from: u32, to: u32) -> bool {
-    from >= SCRAM_ITERATIONS && to < SCRAM_ITERATIONS
+    from >= SCRAM_ITERATIONS_SINCE && to < SCRAM_ITERATIONS_SINCE
 }
 
-/// PURE: what clients notice when they move between these majors behind a PgBouncer of this version.
+/// What clients notice when they move between these majors behind a PgBouncer of this version.
 pub fn loses_clients(version: (u32, u32), from: u32, to: u32) -> Option<String> {
-    (version >= REMEMBERS && forgets_a_setting(from, to)).then(|| {
+    (version >= TRACKS_ALL_SETTINGS_SINCE && forgets_a_setting(from, to)).then(|| {
         format!(
-            "from PostgreSQL {from} to {to}, PgBouncer {}.{} closes the connection of every client once, because it remembers \
-             the setting scram_iterations, which {to} does not know; clients that connect anew are served",
+            "when moving from PostgreSQL {from} to {to}, PgBouncer {}.{} closes every client connection once, \
+             because it tracks the setting scram_iterations, which PostgreSQL {to} does not have; clients that \
+             reconnect are served",
             version.0, version.1
         )
     })
 }
 
-/// # Errors
-/// As [`databases`].
+/// Users whose own pool mode is `session`.
 pub async fn session_users(console: &Console) -> Result<Vec<String>> {
-    let rows = console.ask("SHOW USERS").await?;
+    let rows = console.run("SHOW USERS").await?;
     let session = rows.iter().filter(|row| column(row, "pool_mode") == Some("session"));
     Ok(session.filter_map(|row| column(row, "name").map(str::to_owned)).collect())
 }
 
 /// The process ids of all servers that this PgBouncer is connected to.
-///
-/// # Errors
-/// As [`databases`].
 pub async fn server_pids(console: &Console) -> Result<Vec<i32>> {
-    let rows = console.ask("SHOW SERVERS").await?;
+    let rows = console.run("SHOW SERVERS").await?;
     let pids = rows.iter().filter_map(|row| column(row, "remote_pid")?.parse().ok());
     Ok(pids.filter(|pid| *pid != 0).collect())
 }
 
 /// How many clients wait in databases that are paused.
-///
-/// # Errors
-/// As [`databases`].
 pub async fn held(console: &Console) -> Result<u32> {
-    let (databases, pools) = (databases(console).await?, console.ask("SHOW POOLS").await?);
+    let (databases, pools) = (databases(console).await?, console.run("SHOW POOLS").await?);
     let paused = pools
         .iter()
         .filter(|row| databases.iter().any(|one| one.paused && column(row, "database") == Some(&one.name)));
@@ -141,11 +123,8 @@ pub async fn held(console: &Console) -> Result<u32> {
 }
 
 /// Server processes of these databases that are in use.
-///
-/// # Errors
-/// As [`databases`].
 pub async fn busy(console: &Console, aliases: &[String]) -> Result<Vec<i32>> {
-    let rows = console.ask("SHOW SERVERS").await?;
+    let rows = console.run("SHOW SERVERS").await?;
     let used = rows.iter().filter(|row| {
         column(row, "database").is_some_and(|name| aliases.iter().any(|alias| alias == name))
             && column(row, "state").is_some_and(|state| state.starts_with("active"))
@@ -155,7 +134,7 @@ pub async fn busy(console: &Console, aliases: &[String]) -> Result<Vec<i32>> {
     Ok(pids.into_iter().collect())
 }
 
-/// The databases with clients in session mode: all of them if a user is in that mode wherever he goes.
+/// The databases with clients in session mode: all of them if a user has that mode.
 pub fn session_databases(
     moved: &[&Database],
     settings: &BTreeMap<String, String>,
@@ -168,8 +147,7 @@ pub fn session_databases(
     moved.iter().filter(is_session).map(|database| database.name.clone()).collect()
 }
 
-/// # Errors
-/// When there are such databases and `refuse` is set.
+/// Returns a note about pools in session mode, or an error if they are refused.
 pub fn session_pools(
     moved: &[&Database],
     settings: &BTreeMap<String, String>,
@@ -179,37 +157,37 @@ pub fn session_pools(
     let by_database = session_databases(moved, settings, &[]);
     let mut which = Vec::new();
     if !by_database.is_empty() {
-        which.push(format!("of {}", by_database.join(", ")));
+        which.push(format!("for {}", by_database.join(", ")));
     }
     if !users.is_empty() {
-        which.push(format!("of user {}", users.join(", ")));
+        which.push(format!("for user {}", users.join(", ")));
     }
     if which.is_empty() {
         return Ok(None);
     }
     let then = match sessions {
-        SessionPools::Close => "their connections are closed when the pause begins",
-        SessionPools::Refuse | SessionPools::Wait => "a pause waits for clients to leave",
+        SessionPools::Close => "client connections are closed when the pause starts",
+        SessionPools::Refuse | SessionPools::Wait => "a pause waits for clients to disconnect",
     };
-    let said = format!(
-        "pool_mode {} is session: a client holds its server until it disconnects, so {then}",
-        which.join(" and ")
-    );
+    let message = format!("pool_mode is \"session\" {}", which.join(" and "));
+    let consequence = format!("client holds its server connection until it disconnects, so {then}");
     if sessions == SessionPools::Refuse {
-        return Err(StepError::unspecified(format!(
-            "{said}; set pool_mode = transaction there and try again, or cancel, set session_pools = \"reconnect\" in the fleet file and \
-             apply it, start again"
-        )));
+        return Err(StepError::new(Code::SessionPooling, message)
+            .with_detail(format!("A {consequence}."))
+            .with_hint(
+                "Set pool_mode = transaction and retry. Or cancel the operation, set session_pools = \
+                 \"reconnect\" in the fleet file, apply it, and start again.",
+            ));
     }
-    Ok(Some(said))
+    Ok(Some(format!("{message}: a {consequence}")))
 }
 
 /// Timeouts after which a client that waits for the end of a pause gets an error.
-pub const PATIENCE: [&str; 3] = ["query_wait_timeout", "query_timeout", "client_login_timeout"];
+pub const CLIENT_TIMEOUTS: [&str; 3] = ["query_wait_timeout", "query_timeout", "client_login_timeout"];
 
 /// The shortest of these timeouts, and its name.
-pub fn patience(settings: &BTreeMap<String, String>) -> Option<(Duration, String)> {
-    let set = PATIENCE.into_iter().filter_map(|name| {
+pub fn shortest_timeout(settings: &BTreeMap<String, String>) -> Option<(Duration, String)> {
+    let set = CLIENT_TIMEOUTS.into_iter().filter_map(|name| {
         let seconds: f64 = settings.get(name)?.parse().ok()?;
         (seconds > 0.0).then(|| Some((Duration::try_from_secs_f64(seconds).ok()?, name.to_owned()))).flatten()
     });
@@ -217,20 +195,17 @@ pub fn patience(settings: &BTreeMap<String, String>) -> Option<(Duration, String
 }
 
 /// Returns a note if this timeout is shorter than the usual hold.
-pub fn impatience(settings: &BTreeMap<String, String>) -> Option<String> {
-    let (patience, name) = patience(settings).filter(|(patience, _)| *patience < HOLD)?;
+pub fn short_timeout_note(settings: &BTreeMap<String, String>) -> Option<String> {
+    let (shortest_timeout, name) = shortest_timeout(settings).filter(|(shortest_timeout, _)| *shortest_timeout < DEFAULT_MAX_PAUSE)?;
     Some(format!(
-        "{name} is {} s, less than clients may have to wait in a switchover: it is set higher for the time of the pause",
-        patience.as_secs_f64()
+        "{name} is {} s, less than clients may have to wait in a switchover: it is raised during the pause",
+        shortest_timeout.as_secs_f64()
     ))
 }
 
 /// Whether PgBouncer logs in to a server of these databases right now.
-///
-/// # Errors
-/// As [`databases`].
 pub async fn logs_in(console: &Console, aliases: &[String]) -> Result<bool> {
-    let rows = console.ask("SHOW POOLS").await?;
+    let rows = console.run("SHOW POOLS").await?;
     Ok(rows.iter().any(|row| {
         column(row, "database").is_some_and(|name| aliases.iter().any(|alias| alias == name))
             && column(row, "sv_login").is_some_and(|logins| logins != "0")
@@ -238,12 +213,9 @@ pub async fn logs_in(console: &Console, aliases: &[String]) -> Result<bool> {
 }
 
 /// Counts the idle server connections of these entries, and those of all others.
-///
-/// # Errors
-/// When the console does not answer.
 pub async fn idle_servers(console: &Console, aliases: &[String]) -> Result<(u32, u32)> {
     let (mut ours, mut others) = (0, 0);
-    for row in console.ask("SHOW POOLS").await? {
+    for row in console.run("SHOW POOLS").await? {
         let idle =
             ["sv_idle", "sv_used"].into_iter().filter_map(|name| column(&row, name)?.parse::<u32>().ok());
         let moved = column(&row, "database").is_some_and(|name| aliases.iter().any(|alias| alias == name));
@@ -296,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn newest_pgbouncer_loses_clients_on_the_way_back() {
+    fn newest_pgbouncer_loses_clients_in_a_rollback() {
         assert!(loses_clients((1, 26), 18, 15).is_some() && loses_clients((2, 0), 16, 13).is_some());
         for (version, from, to) in [((1, 26), 15, 18), ((1, 26), 18, 16), ((1, 25), 18, 15)] {
             assert_eq!(loses_clients(version, from, to), None);
@@ -304,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn session_pools_are_seen_wherever_they_are_set() {
+    fn session_pools_are_detected_wherever_they_are_set() {
         let (own, general) = (database("own", Some("session")), database("general", None));
         let transaction = database("t", Some("transaction"));
         let session = map(&[("pool_mode", "session")]);
@@ -316,7 +288,7 @@ mod tests {
         )
         .unwrap_err();
         assert!(
-            error.message.contains("of own is session") && error.message.contains("session_pools"),
+            error.is(Code::SessionPooling) && error.message.ends_with(" own") && error.hint.contains("session_pools"),
             "{error}"
         );
         assert!(session_pools(&[&general], &session, &[], SessionPools::Refuse).is_err());
@@ -331,11 +303,11 @@ mod tests {
     }
 
     #[test]
-    fn the_shortest_timeout_is_told_and_zero_is_none() {
+    fn the_shortest_timeout_is_reported_and_zero_is_none() {
         let settings =
             [("query_wait_timeout", "120"), ("query_timeout", "0"), ("client_login_timeout", "2.5")];
-        assert!(impatience(&map(&settings)).unwrap().starts_with("client_login_timeout is 2.5 s"));
-        assert_eq!(impatience(&map(&settings[..2])), None);
+        assert!(short_timeout_note(&map(&settings)).unwrap().starts_with("client_login_timeout is 2.5 s"));
+        assert_eq!(short_timeout_note(&map(&settings[..2])), None);
     }
 
     #[test]
