@@ -1,4 +1,4 @@
-//! PURE: computes patches for Patroni's dynamic configuration: what it needs while an operation lasts, and
+//! Computes patches for Patroni's dynamic configuration: what it needs while an operation lasts, and
 //! how to remove that again.
 //!
 //! The configuration itself records pgleap's changes under the key `pgleap`, since Patroni ignores unknown
@@ -8,7 +8,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use crate::error::{Code, Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError};
 
 /// The key with the records of the operations.
 const KEY: &str = "pgleap";
@@ -32,7 +32,7 @@ struct Record {
 pub enum Rules {
     /// Patroni has no rules that it would write.
     Gone,
-    /// The rules are untouched, or somebody has written new ones.
+    /// The rules are untouched, or an administrator has written new ones.
     There,
     /// A comment of this operation follows the rules. Contains all of them, including the comment.
     Marked(Vec<Value>),
@@ -65,32 +65,33 @@ fn mark(operation: &str) -> Value {
 fn record(config: &Value, operation: &str) -> Result<Option<Record>> {
     match &config[KEY][operation] {
         Value::Null => Ok(None),
-        record => serde_json::from_value(record.clone())
-            .map(Some)
-            .with_context(|| format!("{KEY}.{operation} in Patroni's configuration was edited; correct it")),
+        record => serde_json::from_value(record.clone()).map(Some).map_err(|error| {
+            StepError::new(
+                Code::PatroniConfigurationChanged,
+                format!("invalid value of {KEY}.{operation} in Patroni's configuration: {error}"),
+            )
+            .with_detail("The value was edited outside pgleap.")
+            .with_hint("Correct it with \"patronictl edit-config\", then retry.")
+        }),
     }
 }
 
-fn spared(config: &Value) -> Result<Vec<Value>> {
+fn ignored_slots(config: &Value) -> Result<Vec<Value>> {
     match &config["ignore_slots"] {
         Value::Null => Ok(Vec::new()),
         Value::Array(entries) => Ok(entries.clone()),
         other => Err(StepError::new(
             Code::PatroniConfigurationChanged,
-            format!(
-                "ignore_slots in Patroni's configuration is no list ({other}), so that Patroni spares no slot; correct it with patronictl \
-             edit-config, then retry"
-            ),
-        )),
+            format!("ignore_slots in Patroni's configuration is not a list: {other}"),
+            )
+            .with_detail("With this value Patroni ignores no slot.")
+            .with_hint("Correct it with \"patronictl edit-config\", then retry.")),
     }
 }
 
-/// The patch that makes Patroni spare these slots; `None` if it does already.
-///
-/// # Errors
-/// When the present configuration cannot be understood.
+/// The patch that makes Patroni ignore these slots; `None` if it already does.
 pub fn spare(config: &Value, operation: &str, slots: &[Value]) -> Result<Option<Value>> {
-    let (mut entries, found) = (spared(config)?, record(config, operation)?);
+    let (mut entries, found) = (ignored_slots(config)?, record(config, operation)?);
     let missing: Vec<Value> = slots.iter().filter(|slot| !entries.contains(slot)).cloned().collect();
     if missing.is_empty() && found.is_some() {
         return Ok(None);
@@ -108,9 +109,6 @@ pub fn spare(config: &Value, operation: &str, slots: &[Value]) -> Result<Option<
 
 /// The patch that adds a comment after the rules, and records the rules without it. If the comment arrives in
 /// the file, Patroni takes its rules from here.
-///
-/// # Errors
-/// When the present configuration cannot be understood.
 pub fn mark_rules(config: &Value, operation: &str) -> Result<Value> {
     let rules = rules(config).unwrap_or_default();
     let mut record = record(config, operation)?.unwrap_or_default();
@@ -124,18 +122,16 @@ pub fn release_rules() -> Value {
     json!({"postgresql": {"pg_hba": null}})
 }
 
-/// The patch that restores the rules; `None` if that is not necessary. The note says what somebody else has
-/// changed meanwhile.
-///
-/// # Errors
-/// When the present configuration cannot be understood.
+/// The patch that restores the rules; `None` if that is not necessary. The note reports a change that an
+/// administrator made in the meantime.
 pub fn restore_rules(config: &Value, operation: &str) -> Result<Option<(Value, Option<String>)>> {
     let Some(Record { pg_hba: Some(before), .. }) = record(config, operation)? else { return Ok(None) };
     let forget = json!({operation: {"pg_hba": null}});
     Ok(Some(match stage(config, operation) {
         Rules::There => {
             let note = format!(
-                "postgresql.pg_hba was set by somebody while it was taken out, and stays as it is; before, it was {}",
+                "postgresql.pg_hba was set again after pgleap had removed it, and is left unchanged; the \
+                 original value was {}",
                 json!(before)
             );
             (json!({KEY: forget}), Some(note))
@@ -144,14 +140,11 @@ pub fn restore_rules(config: &Value, operation: &str) -> Result<Option<(Value, O
     }))
 }
 
-/// The patch after which Patroni does not spare the slots any more; `None` if this operation has changed
+/// The patch after which Patroni stops ignoring the slots; `None` if this operation has changed
 /// nothing. Keeps the recorded rules if they are not restored yet.
-///
-/// # Errors
-/// When the present configuration cannot be understood.
 pub fn unspare(config: &Value, operation: &str) -> Result<Option<Value>> {
     let Some(record) = record(config, operation)? else { return Ok(None) };
-    let mut entries = spared(config)?;
+    let mut entries = ignored_slots(config)?;
     entries.retain(|entry| !record.ignore_slots.contains(entry));
     let mut patch = Map::new();
     if !config["ignore_slots"].is_null() {
@@ -201,7 +194,7 @@ mod tests {
         if let Some(patch) = spare(config, OPERATION, slots).unwrap() {
             apply(config, &patch);
         }
-        assert_eq!(spare(config, OPERATION, slots).unwrap(), None, "in force, and again nothing to do");
+        assert_eq!(spare(config, OPERATION, slots).unwrap(), None, "idempotent");
         if rules(config).is_some() {
             apply(config, &mark_rules(config, OPERATION).unwrap());
             assert!(matches!(stage(config, OPERATION), Rules::Marked(_)));
@@ -210,39 +203,39 @@ mod tests {
         assert_eq!(stage(config, OPERATION), Rules::Gone);
     }
 
-    fn take_back(config: &mut Value) -> Option<String> {
-        let mut told = None;
+    fn undo(config: &mut Value) -> Option<String> {
+        let mut warning = None;
         if let Some((patch, note)) = restore_rules(config, OPERATION).unwrap() {
             apply(config, &patch);
-            told = note;
+            warning = note;
         }
         if let Some(patch) = unspare(config, OPERATION).unwrap() {
             apply(config, &patch);
         }
         assert_eq!(restore_rules(config, OPERATION).unwrap(), None);
         assert_eq!(unspare(config, OPERATION).unwrap(), None);
-        told
+        warning
     }
 
     #[test]
-    fn merges_behind_what_is_there_and_takes_out_only_its_own() {
+    fn appends_to_existing_entries_and_removes_only_its_own() {
         let theirs = json!({"type": "logical", "plugin": "wal2json"});
         let mut config = json!({"ttl": 30, "ignore_slots": [theirs, slot("a")]});
         protect(&mut config, &[slot("a"), slot("b")]);
         assert_eq!(config["ignore_slots"], json!([theirs, slot("a"), slot("b")]));
-        // Somebody adds an entry while the operation lasts.
+        // An administrator adds an entry during the operation.
         config["ignore_slots"].as_array_mut().unwrap().push(slot("c"));
-        take_back(&mut config);
+        undo(&mut config);
         assert_eq!(config, json!({"ttl": 30, "ignore_slots": [theirs, slot("a"), slot("c")]}));
     }
 
     #[test]
-    fn rules_that_somebody_set_meanwhile_stay() {
+    fn rules_set_in_the_meantime_are_preserved() {
         let mut config = json!({"postgresql": {"pg_hba": ["local all all peer"]}});
         protect(&mut config, &[slot("a")]);
         config["postgresql"]["pg_hba"] = json!(["theirs"]);
         assert_eq!(stage(&config, OPERATION), Rules::There);
-        let note = take_back(&mut config).unwrap();
+        let note = undo(&mut config).unwrap();
         assert!(note.contains("local all all peer"), "{note}");
         assert_eq!(config, json!({"postgresql": {"pg_hba": ["theirs"]}}));
     }
@@ -260,14 +253,15 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_list_is_refused() {
+    fn ignore_slots_must_be_a_list() {
         let config = json!({"ignore_slots": {"name": "a"}});
-        assert!(spare(&config, OPERATION, &[slot("b")]).unwrap_err().message.contains("is no list"));
+        let error = spare(&config, OPERATION, &[slot("b")]).unwrap_err();
+        assert!(error.is(Code::PatroniConfigurationChanged) && error.message.contains("ignore_slots"));
     }
 
     proptest! {
         #[test]
-        fn taken_back_everything_is_exactly_as_it_was(
+        fn undo_restores_the_exact_configuration(
             had in prop::option::of(prop::collection::vec("[abc]", 0..3)),
             rules in prop::option::of(prop::collection::vec("local [a-z]{1,3}", 0..3)),
             slots in prop::collection::vec("[a-e]", 1..4),
@@ -291,7 +285,7 @@ mod tests {
             for wanted in &slots {
                 prop_assert!(config["ignore_slots"].as_array().unwrap().contains(wanted));
             }
-            take_back(&mut config);
+            undo(&mut config);
             prop_assert_eq!(config, before);
         }
     }

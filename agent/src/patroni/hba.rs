@@ -32,7 +32,7 @@ impl Source {
     }
 }
 
-/// PURE: finds the source from the file as it is while the node is open, and from the dynamic configuration.
+/// Finds the source from the file as it is while the node is open, and from the dynamic configuration.
 pub fn source(file: &str, config: &Value) -> Source {
     if !file.starts_with(HEADER) {
         return Source::File;
@@ -70,7 +70,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn who_decides() {
+    fn source_of_the_rules_is_detected() {
         let rules = ["local all all peer", "host all all all md5"];
         let dynamic = json!({"postgresql": {"pg_hba": rules}});
         let written = format!("{HEADER}local all all peer\nhost all all all md5\n");

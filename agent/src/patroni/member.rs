@@ -1,4 +1,4 @@
-//! PURE: checks whether a member's configuration file (`patroni.yml`) fits the new node that its Patroni will
+//! Checks whether a member's configuration file (`patroni.yml`) fits the new node that its Patroni will
 //! take over, before anything is changed. A missing setting is fine if Patroni's own default fits.
 
 use std::net::IpAddr;
@@ -8,7 +8,7 @@ use pgleap_common::patroni::{Address, Config};
 use pgleap_proto::agent::Complaint;
 use pgleap_proto::node::{Node, Patroni};
 
-use super::judge::{Judge, port};
+use super::validator::{Validator, port};
 use crate::pg::hba::{self, Answers, Kept, OwnPatroni, Refused};
 
 /// Patroni's default superuser (its `validator.py`).
@@ -18,38 +18,38 @@ const USUAL_SOCKETS: [&str; 3] = ["/var/run/postgresql", "/run/postgresql", "/tm
 
 /// Everything that is wrong with the file, in the file's order. If the list is empty, Patroni may take the
 /// node over.
-pub fn judge(file: &Config, path: &str, node: &Node, patroni: &Patroni) -> Vec<Complaint> {
-    let mut judge = Judge::new(path);
+pub fn validate(file: &Config, path: &str, node: &Node, patroni: &Patroni) -> Vec<Complaint> {
+    let mut validator = Validator::new(path);
     if file.scope != patroni.scope {
-        judge.differs("scope", &file.scope, &patroni.scope);
+        validator.differs("scope", &file.scope, &patroni.scope);
     }
-    judge.rest(file, patroni);
-    judge.first(file);
-    judge.places(file, node);
-    judge.sessions(file, node);
+    validator.rest(file, patroni);
+    validator.first(file);
+    validator.places(file, node);
+    validator.sessions(file, node);
     if file.has_hba {
-        judge.rules(file, node);
+        validator.rules(file, node);
     }
-    judge.found()
+    validator.finish()
 }
 
-impl Judge<'_> {
+impl Validator<'_> {
     fn differs(&mut self, key: &str, found: &str, wanted: &str) {
         let what = if found.is_empty() {
             format!("{key} is missing")
         } else {
-            format!("{key} is {found}, which is not what the fleet file says")
+            format!("{key} is {found}, which does not match the fleet file")
         };
-        self.say(what, format!("write {key}: {wanted}, or correct the fleet file"));
+        self.report(what, format!("Set {key} to {wanted}, or correct the fleet file."));
     }
 
     fn rest(&mut self, file: &Config, patroni: &Patroni) {
         // The rules of the fleet file have checked this address.
         let Ok(wanted) = patroni.rest.parse::<Address>() else { return };
         let Some(found) = &file.rest else {
-            return self.say(
+            return self.report(
                 "restapi.connect_address is missing".to_owned(),
-                format!("write restapi.connect_address: {}", wanted.host_port()),
+                format!("Set restapi.connect_address to {}.", wanted.host_port()),
             );
         };
         // A name and an address cannot be compared. After Patroni has started, the agent asks which cluster
@@ -60,9 +60,9 @@ impl Judge<'_> {
             _ => false,
         };
         if elsewhere || found.port != wanted.port || found.tls != wanted.tls {
-            self.say(
-                format!("restapi is at {found}, and rest in the fleet file is {wanted}"),
-                "let both be the same: restapi.connect_address, and https exactly when it has a certfile",
+            self.report(
+                format!("restapi is at {found}, but rest in the fleet file is {wanted}"),
+                "Make restapi.connect_address match, and use https if and only if restapi.certfile is set.",
             );
         }
     }
@@ -71,9 +71,9 @@ impl Judge<'_> {
     /// could undo some of its settings.
     fn first(&mut self, file: &Config) {
         if file.first.standby_cluster {
-            self.say(
-                "bootstrap.dcs.standby_cluster makes it the standby of another cluster".to_owned(),
-                "remove standby_cluster: the new cluster follows the old one by logical replication",
+            self.report(
+                "bootstrap.dcs.standby_cluster would make it a standby of another cluster".to_owned(),
+                "Remove standby_cluster: the new cluster receives changes by logical replication.",
             );
         }
     }
@@ -91,7 +91,7 @@ impl Judge<'_> {
         match hba::narrowed(&file.hba.join("\n"), &kept, &Answers::new()) {
             // Only the server knows groups, and included files may come with the data. Both are asked later.
             Ok(_) | Err(Refused::Unknown { .. } | Refused::OtherFile { .. }) => {}
-            Err(refused) => self.say(format!("postgresql.pg_hba: {refused}"), "correct postgresql.pg_hba"),
+            Err(refused) => self.report(format!("postgresql.pg_hba: {refused}"), "Correct postgresql.pg_hba."),
         }
     }
 
@@ -143,7 +143,7 @@ fn same(a: &str, b: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::patroni::judge::testing::{self, each_edit_is_told};
+    use crate::patroni::validator::testing::{self, assert_each_edit_is_reported};
 
     const PATH: &str = "/etc/patroni.yml";
     const FILE: &str = "
@@ -173,55 +173,55 @@ postgresql:
         Node { bin_dir: "/usr/lib/postgresql/18/bin/".into(), ..testing::node(18) }
     }
 
-    fn judged(file: &str, node: &Node) -> Vec<Complaint> {
+    fn validated(file: &str, node: &Node) -> Vec<Complaint> {
         let patroni = Patroni { scope: "ledger18".into(), rest: "http://10.0.0.3:8008".into() };
-        judge(&Config::parse(file, "patroni.yml").unwrap(), PATH, node, &patroni)
+        validate(&Config::parse(file, "patroni.yml").unwrap(), PATH, node, &patroni)
     }
 
     #[test]
-    fn a_right_one_is_right() {
-        assert_eq!(judged(FILE, &node()), Vec::new());
+    fn valid_files_are_accepted() {
+        assert_eq!(validated(FILE, &node()), Vec::new());
         // Missing settings have the defaults of Patroni and PostgreSQL.
         let file = FILE.replace("superuser: {username: admin}", "replication: {username: r}");
         let file =
             file.replace("    unix_socket_directories: '/tmp, /run/ledger'\n", "    wal_keep_size: 1GB\n");
         let usual = Node { superuser: "postgres".into(), socket_dir: "/var/run/postgresql".into(), ..node() };
-        assert_eq!(judged(&file, &usual), Vec::new());
+        assert_eq!(validated(&file, &usual), Vec::new());
         // Patroni may connect over TCP, which is its default.
-        assert_eq!(judged(&FILE.replace("  use_unix_socket: true\n", ""), &node()), Vec::new());
+        assert_eq!(validated(&FILE.replace("  use_unix_socket: true\n", ""), &node()), Vec::new());
         // With rules for clients, in the member's own file and in the dynamic configuration.
         let rules = "pg_hba: [local all all peer, host all all all md5]\n";
         let file = FILE.replace("  parameters:\n", &format!("  {rules}  parameters:\n"));
         let file = file.replace("      parameters", &format!("      {rules}      parameters"));
-        assert_eq!(judged(&file.replace("  use_unix_socket: true\n", ""), &node()), Vec::new());
+        assert_eq!(validated(&file.replace("  use_unix_socket: true\n", ""), &node()), Vec::new());
         // A name does not show which host it belongs to.
         assert_eq!(
-            judged(&FILE.replace("connect_address: 10.0.0.3:8008", "connect_address: db3:8008"), &node()),
+            validated(&FILE.replace("connect_address: 10.0.0.3:8008", "connect_address: db3:8008"), &node()),
             Vec::new()
         );
     }
 
     #[test]
-    fn each_fault_is_named_with_its_place_and_cure() {
+    fn each_problem_is_reported_with_its_key_and_hint() {
         let wrong = [
-            ("scope: ledger18", "scope: ledger", "scope is ledger,", "write scope: ledger18"),
+            ("scope: ledger18", "scope: ledger", "scope is ledger,", "ledger18"),
             (
                 "  connect_address: 10.0.0.3:8008",
                 "  connect_address: 10.0.0.4:8008",
                 "restapi is at http://10.0.0.4:8008",
-                "the same",
+                "restapi.connect_address",
             ),
             (
                 "  connect_address: 10.0.0.3:8008",
                 "  connect_address: 10.0.0.3:8009",
                 "restapi is at",
-                "the same",
+                "restapi.connect_address",
             ),
             (
                 "  connect_address: 10.0.0.3:8008",
                 "  certfile: /c\n  connect_address: 10.0.0.3:8008",
                 "restapi is at https",
-                "the same",
+                "restapi.certfile",
             ),
             (
                 "  listen: 0.0.0.0:8008\n  connect_address: 10.0.0.3:8008",
@@ -229,18 +229,18 @@ postgresql:
                 "restapi.connect_address is missing",
                 "10.0.0.3:8008",
             ),
-            ("    ttl: 30", "    standby_cluster: {host: a}", "standby_cluster", "remove"),
+            ("    ttl: 30", "    standby_cluster: {host: a}", "standby_cluster", "standby_cluster"),
             (
                 "  parameters:\n",
                 "  pg_hba: [host all all all md5]\n  parameters:\n",
-                "postgresql.pg_hba: no `local` line lets role admin in",
-                "correct",
+                "admin",
+                "postgresql.pg_hba",
             ),
             (
                 "data_dir: /srv/18/ledger/",
                 "data_dir: /srv/15/ledger",
                 "postgresql.data_dir is /srv/15",
-                "write postgresql.data_dir: /srv/18/ledger",
+                "/srv/18/ledger",
             ),
             (
                 "  data_dir",
@@ -260,14 +260,14 @@ postgresql:
             ("{username: admin}", "{username: root}", "superuser.username is root", "admin"),
             ("/tmp, /run/ledger", "/tmp", "unix_socket_directories is /tmp", "/run/ledger"),
         ];
-        each_edit_is_told(PATH, FILE, |file| judged(file, &node()), &wrong);
+        assert_each_edit_is_reported(PATH, FILE, |file| validated(file, &node()), &wrong);
     }
 
     #[test]
     fn a_configuration_outside_the_data_directory_is_patronis_too() {
         let outside = Node { config_file: "/etc/postgresql/18/ledger/postgresql.conf".into(), ..node() };
-        assert!(judged(FILE, &outside)[0].cure.contains("/etc/postgresql/18/ledger"));
+        assert!(validated(FILE, &outside)[0].cure.contains("/etc/postgresql/18/ledger"));
         let file = FILE.replace("  data_dir", "  config_dir: /etc/postgresql/18/ledger\n  data_dir");
-        assert_eq!(judged(&file, &outside), Vec::new());
+        assert_eq!(validated(&file, &outside), Vec::new());
     }
 }

@@ -1,15 +1,15 @@
 //! Talks to the Patroni that runs a node, by its REST API. Patroni remains in charge of its cluster all the
 //! time.
 //!
-//! - [`dynamic`] (PURE) computes what Patroni's dynamic configuration needs while an operation lasts.
-//! - [`Daemon`] is the Patroni that takes over a new node. [`member`] (PURE) judges its file first.
-//! - [`Seed`] is the Patroni that makes a new node. pgleap writes its file from the operator's template
-//!   ([`template`], PURE).
+//! - [`dynamic`] computes what Patroni's dynamic configuration needs during an operation.
+//! - [`Daemon`] is the Patroni that takes over a new node. [`member`] validates its file first.
+//! - [`Seed`] is the Patroni that creates a new node. pgleap writes its file from the operator's
+//!   [`template`].
 
 mod daemon;
 pub mod dynamic;
 mod hba;
-mod judge;
+mod validator;
 pub mod member;
 mod seed;
 mod streams;
@@ -19,6 +19,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use pgleap_common::patroni::{Access, Address, Cluster, Config, Rest, Status};
+use pgleap_proto::agent::Complaint;
 use pgleap_proto::node::{Node, Patroni};
 
 use crate::config::{AgentConfig, PatroniConfig};
@@ -30,19 +31,36 @@ pub use hba::{Source, disowned, is_written_by_patroni, lies, source};
 pub use seed::{Seed, seed_facts, seed_rules};
 pub use streams::Streams;
 
+/// A problem of a file or of `agent.toml` that has the code of the check that reports it.
+fn complaint(problem: impl Into<String>, hint: impl Into<String>) -> Complaint {
+    Complaint { what: problem.into(), cure: hint.into(), diagnostic: None }
+}
+
+/// A problem that is an error, possibly with a code of its own.
+fn complaint_from(error: StepError, hint: &str) -> Complaint {
+    let complaint = complaint(error.to_string(), hint);
+    Complaint { diagnostic: Some(error.diagnostic.with_hint(hint)), ..complaint }
+}
+
+/// The error for the first problem of a file, with all problems as evidence. `None` if there is no problem.
+fn refusal(code: Code, context: &str, complaints: &[Complaint]) -> Option<StepError> {
+    let first = complaints.first()?;
+    let error = StepError::new(code, &first.what).context(context);
+    let lines = complaints.iter().map(|one| format!("{}. {}", one.what.trim_end_matches('.'), one.cure));
+    Some(error.with_hint(&first.cure).with_hint("Then retry.").with_evidence(lines))
+}
+
 /// The REST API of a node's Patroni.
-///
-/// # Errors
-/// When its address or one of the files for it cannot be used.
 pub fn rest(config: &AgentConfig, patroni: &Patroni) -> Result<Rest> {
     open(config, &patroni.scope, &patroni.rest)
 }
 
 fn open(config: &AgentConfig, scope: &str, address: &str) -> Result<Rest> {
-    let address: Address = address.parse().with_context(|| format!("Patroni of cluster {scope}"))?;
+    let address: Address =
+        address.parse().with_context(|| format!("invalid REST API address for Patroni of cluster {scope}"))?;
     let access = access(config, scope)?;
     Rest::new(address, &access)
-        .with_context(|| format!("Patroni of cluster {scope} ([[patroni]] in agent.toml)"))
+        .with_context(|| format!("cannot use [[patroni]] in agent.toml for cluster {scope}"))
 }
 
 /// The entry in `agent.toml` for the Patroni of a cluster.
@@ -68,7 +86,8 @@ fn access(config: &AgentConfig, scope: &str) -> Result<Access> {
     };
     let login = match (user, password_file) {
         (Some(user), Some(file)) => {
-            let password = std::fs::read_to_string(file).with_context(|| format!("{}", file.display()))?;
+            let password = std::fs::read_to_string(file)
+                .with_context(|| format!("could not read password file \"{}\"", file.display()))?;
             Some((user.clone(), password.trim_end_matches(['\r', '\n']).to_owned()))
         }
         _ => None,
@@ -77,68 +96,64 @@ fn access(config: &AgentConfig, scope: &str) -> Result<Access> {
 }
 
 /// Refuses the REST API of another cluster.
-///
-/// # Errors
-/// When the REST API does not answer, or belongs to another scope.
 pub async fn check_scope(rest: &Rest, patroni: &Patroni) -> Result<Status> {
-    let status: Status = rest.get("/patroni").await.with_context(|| "asking Patroni who it is")?;
+    let status: Status = rest.get("/patroni").await.with_context(|| "could not get Patroni's status")?;
     if status.patroni.scope != patroni.scope {
         return Err(StepError::new(
             Code::WrongPatroni,
             format!(
-                "the REST API at {} is of cluster \"{}\", not of \"{}\"; cancel, correct rest or scope in the fleet file and apply it, start again",
+                "the REST API at {} belongs to cluster \"{}\", not \"{}\"",
                 rest.address(),
                 status.patroni.scope,
                 patroni.scope
             ),
-        ));
+        )
+        .with_hint("Cancel the operation, correct rest or scope in the fleet file, apply it, and start again."));
     }
     Ok(status)
 }
 
-/// Waits until every member that answers has begun and ended a complete cycle of its work. After that, no
-/// member acts by the earlier configuration. `entry` is the scope whose `[[patroni]]` says how to reach the
-/// members. Returns the names of members that do not answer.
-///
-/// # Errors
-/// When a member answers, but does not complete a cycle in time.
+/// Waits until every reachable member has run a complete cycle of its HA loop. After that, no member uses the
+/// earlier configuration. `entry` is the scope whose `[[patroni]]` says how to reach the members. Returns
+/// the names of unreachable members.
 pub async fn cycles(config: &AgentConfig, entry: &str, rest: &Rest, limit: Duration) -> Result<Vec<String>> {
-    let cluster: Cluster = rest.get("/cluster").await.with_context(|| "asking Patroni for its members")?;
+    let cluster: Cluster = rest.get("/cluster").await.with_context(|| "could not list Patroni's members")?;
     let one = |name: String, api_url: String| async move {
-        let asked = async {
+        let polling = async {
             let rest = open(config, entry, &api_url)?;
-            let seen = async || rest.get::<Status>("/patroni").await.map(|status| status.dcs_last_seen);
-            let mut last = seen().await.with_context(|| format!("member {name}"))?;
+            let dcs_last_seen_at = async || rest.get::<Status>("/patroni").await.map(|status| status.dcs_last_seen);
+            let mut last = dcs_last_seen_at().await.with_context(|| format!("could not query member {name}"))?;
             let (mut changes, wait) = (0, Wait::of(limit));
             // The first cycle may have begun before this call, so a second one has to end, too.
             while changes < 2 {
                 if !wait.again().await {
                     return Ok(false);
                 }
-                let now = seen().await.with_context(|| format!("member {name}"))?;
+                let now = dcs_last_seen_at().await.with_context(|| format!("could not query member {name}"))?;
                 changes += i32::from(now > last);
                 last = now;
             }
             Ok::<bool, StepError>(true)
         };
-        (name.clone(), asked.await)
+        (name.clone(), polling.await)
     };
     let members = cluster.members.into_iter().map(|member| one(member.name, member.api_url));
-    let mut silent = Vec::new();
-    for (name, went_on) in futures::future::join_all(members).await {
-        match went_on {
+    let mut unreachable = Vec::new();
+    for (name, completed) in futures::future::join_all(members).await {
+        match completed {
             Ok(true) => {}
             Ok(false) => {
                 return Err(StepError::new(
                     Code::PatroniConfigurationNotApplied,
                     format!(
-                        "Patroni of member {name} answers, but has not looked into its store for {} seconds; see its log, then retry",
+                        "Patroni of member {name} responds, but has not read the DCS for {} s",
                         limit.as_secs()
                     ),
-                ));
+                )
+                .with_hint("Check its log, then retry."));
             }
-            Err(_) => silent.push(name),
+            Err(_) => unreachable.push(name),
         }
     }
-    Ok(silent)
+    Ok(unreachable)
 }

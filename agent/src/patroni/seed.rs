@@ -1,6 +1,6 @@
-//! The Patroni that makes a new node as a member of a standby cluster. pgleap writes its configuration from
-//! the operator's template, starts and stops it by the commands of `[patroni.seed]`, and pauses and asks it
-//! by its REST API.
+//! The Patroni that creates a new node as a member of a standby cluster. pgleap writes its configuration from
+//! the operator's template, starts and stops it with the commands of `[patroni.seed]`, and pauses and queries
+//! it through its REST API.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use super::daemon::{Daemon, Seen};
 use super::template::{Part, Template};
-use super::{cycles, entry};
+use super::{complaint, complaint_from, cycles, entry, refusal};
 use crate::config::{AgentConfig, SeedConfig};
 use crate::context::Context;
 use crate::error::{Code, Result, StepError, WithContext};
@@ -25,7 +25,7 @@ const TEMPLATE: &str = "10-template.yml";
 /// files take precedence.
 const PART: &str = "90-pgleap.yml";
 /// Longest time until every member has applied a pause. It is longer than three cycles of the usual length.
-const TAKEN_UP: Duration = Duration::from_secs(60);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The Patroni of one seed.
 pub struct Seed<'n> {
@@ -37,65 +37,52 @@ pub struct Seed<'n> {
 
 impl<'n> Seed<'n> {
     /// The Patroni that `agent.toml` and the plan describe. Does not contact it yet.
-    ///
-    /// # Errors
-    /// When `agent.toml` has no entry for it, or when the REST API's address or a file for it cannot be used.
     pub fn of(config: &AgentConfig, node: &'n Node, patroni: &'n SeedPatroni) -> Result<Seed<'n>> {
         let Some(own) = entry(config, &patroni.entry).and_then(|entry| entry.seed.clone()) else {
-            let Complaint { what, cure } = no_entry(node, patroni);
-            return Err(StepError::unspecified(format!("{what}; {cure}, then retry")));
+            let Complaint { what, cure: hint, .. } = no_entry(node, patroni);
+            return Err(StepError::new(Code::PatroniCommandMissing, what).with_hint(hint).with_hint("Then retry."));
         };
         let daemon = Daemon::of_seed(config, node, patroni, &own)?;
         Ok(Seed { node, patroni, own, daemon })
     }
 
-    /// Refuses a template from which Patroni cannot make this node.
-    ///
-    /// # Errors
-    /// With everything that is wrong as evidence.
+    /// Refuses a template from which Patroni cannot create this node.
     pub fn check_template(&self) -> Result<()> {
         let complaints = match read(&self.own, self.node, self.patroni) {
             Ok((_, complaints)) => complaints,
-            Err(complaint) => vec![complaint],
+            Err(problem) => vec![problem],
         };
-        let Some(first) = complaints.first() else { return Ok(()) };
-        let lines = complaints.iter().map(|one| format!("{}; {}", one.what, one.cure));
-        Err(StepError::new(
-            Code::PatroniTemplateUnusable,
-            format!(
-                "Patroni cannot make node {}: {}; {}, then retry",
-                self.node.name, first.what, first.cure
-            ),
-        )
-        .with_evidence(lines))
+        let context = format!("Patroni cannot create node {}", self.node.name);
+        refusal(Code::PatroniTemplateUnusable, &context, &complaints).map_or(Ok(()), Err)
     }
 
     /// Writes Patroni's configuration: an exact copy of the template, and pgleap's part.
-    ///
-    /// # Errors
-    /// When the template is wrong, or the directory cannot be written.
     pub fn write(&self, remote: &Conninfo, slot: &str, settings: &HashMap<String, String>) -> Result<()> {
         self.check_template()?;
         let (Some(template), Some(directory)) = (&self.own.template, &self.own.config) else { return Ok(()) };
-        let text = std::fs::read_to_string(template).with_context(|| template.display().to_string())?;
-        let parsed =
-            Template::parse(&text, &template.display().to_string()).map_err(StepError::unspecified)?;
+        let text = std::fs::read_to_string(template)
+            .with_context(|| format!("could not read file \"{}\"", template.display()))?;
+        let parsed = Template::parse(&text, &template.display().to_string())
+            .map_err(|message| StepError::new(Code::PatroniTemplateUnusable, message))?;
         let part = parsed.part(&Part { node: self.node, patroni: self.patroni, remote, slot, settings });
-        let part = serde_json::to_string_pretty(&part).with_context(|| "writing Patroni's configuration")?;
+        let part =
+            serde_json::to_string_pretty(&part).with_context(|| "could not generate Patroni's configuration")?;
         // JSON is valid YAML.
         let part = format!(
             "# Written by pgleap, over what {} says. It is removed again.\n{part}\n",
             template.display()
         );
-        let doing = || {
-            format!(
-                "writing {} (config of [patroni.seed] in agent.toml), which the agent's user must be able to make",
-                directory.display()
-            )
-        };
-        crate::host::durable::private_directory(directory).with_context(doing)?;
-        crate::host::durable::write(&directory.join(TEMPLATE), text.as_bytes()).with_context(doing)?;
-        crate::host::durable::write(&directory.join(PART), part.as_bytes()).with_context(doing)
+        crate::host::durable::private_directory(directory)
+            .and_then(|()| crate::host::durable::write(&directory.join(TEMPLATE), text.as_bytes()))
+            .and_then(|()| crate::host::durable::write(&directory.join(PART), part.as_bytes()))
+            .map_err(|error| {
+                StepError::from_error(&error)
+                    .context(format!(
+                        "could not write to directory \"{}\" (config of [patroni.seed] in agent.toml)",
+                        directory.display()
+                    ))
+                    .with_hint("The agent's user must be able to create this directory.")
+            })
     }
 
     /// Whether Patroni's configuration is written.
@@ -104,14 +91,12 @@ impl<'n> Seed<'n> {
     }
 
     /// Removes Patroni's configuration, so that nothing can start it again.
-    ///
-    /// # Errors
-    /// When the configuration cannot be removed.
     pub fn forget(&self) -> Result<()> {
         let Some(directory) = &self.own.config else { return Ok(()) };
         for name in [PART, TEMPLATE] {
             let path = directory.join(name);
-            crate::host::durable::remove(&path).with_context(|| format!("removing {}", path.display()))?;
+            crate::host::durable::remove(&path)
+                .with_context(|| format!("could not remove file \"{}\"", path.display()))?;
         }
         // The directory stays if it contains other files.
         let _ = std::fs::remove_dir(directory);
@@ -119,96 +104,78 @@ impl<'n> Seed<'n> {
     }
 
     /// Whether this Patroni runs. Fails if the REST API belongs to another cluster.
-    ///
-    /// # Errors
-    /// As said, and when the answer is not certain.
     pub async fn is_running(&self) -> Result<bool> {
         self.daemon.is_running().await
     }
 
     /// The member's state in its cluster; `None` if the cluster does not know the member yet.
-    ///
-    /// # Errors
-    /// When the REST API does not answer.
     pub async fn look(&self) -> Result<Option<Seen>> {
         self.daemon.look().await
     }
 
     /// Starts Patroni.
-    ///
-    /// # Errors
-    /// When the command fails.
     pub async fn start(&self, cx: &Context) -> Result<()> {
         self.daemon.start(cx).await
     }
 
     /// Stops Patroni. That also stops PostgreSQL, unless Patroni is paused. Succeeds if Patroni does not run.
-    ///
-    /// # Errors
-    /// When the command fails, or the REST API still answers afterwards.
     pub async fn stop(&self, cx: &Context) -> Result<()> {
         self.daemon.stop(cx).await
     }
 
     /// Pauses or resumes every member of the cluster, and waits until they have applied that.
-    ///
-    /// # Errors
-    /// When Patroni refuses, or a member that answers does not apply it.
     pub async fn pause(&self, cx: &Context, pause: bool) -> Result<()> {
         let rest = self.daemon.rest();
-        let doing =
-            || format!("{} Patroni of node {}", if pause { "pausing" } else { "resuming" }, self.node.name);
-        let config: Value = rest.get("/config").await.with_context(doing)?;
+        let verb = if pause { "pause" } else { "resume" };
+        let context = || format!("could not {verb} Patroni of node {}", self.node.name);
+        let config: Value = rest.get("/config").await.with_context(context)?;
         if config["pause"].as_bool().unwrap_or(false) != pause {
             let patch = json!({"pause": if pause { json!(true) } else { Value::Null }});
-            rest.change(pgleap_common::patroni::PATCH, "/config", &patch).await.with_context(doing)?;
+            rest.change(pgleap_common::patroni::PATCH, "/config", &patch).await.with_context(context)?;
             let is = if pause { "paused" } else { "resumed" };
             cx.report.log("pgleap", format!("Patroni of cluster {} is {is}", self.patroni.scope));
         }
-        // Members that are stopped already do not answer.
-        cycles(&cx.config, &self.patroni.entry, rest, TAKEN_UP).await?;
-        let status: Status = rest.get("/patroni").await.with_context(doing)?;
+        // Members that are already stopped are unreachable.
+        cycles(&cx.config, &self.patroni.entry, rest, APPLY_TIMEOUT).await?;
+        let status: Status = rest.get("/patroni").await.with_context(context)?;
         if status.pause == pause {
             return Ok(());
         }
-        Err(StepError::unspecified(format!(
-            "Patroni of node {} does not say that it is {}; somebody else may have changed it back (patronictl {}), then retry",
-            self.node.name,
-            if pause { "paused" } else { "resumed" },
-            if pause { "pause" } else { "resume" }
-        )))
+        let message = format!("Patroni of node {} does not report that it is {verb}d", self.node.name);
+        let error = if pause {
+            StepError::new(Code::PatroniDoesNotRelease, message)
+        } else {
+            StepError::unspecified(message)
+        };
+        Err(error
+            .with_detail("The change may have been reverted outside pgleap.")
+            .with_hint(format!("Run \"patronictl {verb}\", then retry.")))
     }
 
     /// Whether Patroni is paused.
-    ///
-    /// # Errors
-    /// When Patroni does not answer.
     pub async fn is_paused(&self) -> Result<bool> {
         let status: Status =
-            self.daemon.rest().get("/patroni").await.with_context(|| "asking Patroni who it is")?;
+            self.daemon.rest().get("/patroni").await.with_context(|| "could not get Patroni's status")?;
         Ok(status.pause)
     }
 
-    /// Waits until a Patroni that was just started answers and knows its configuration.
-    ///
-    /// # Errors
-    /// When that does not happen in time.
+    /// Waits until a Patroni that was just started responds and has loaded its configuration.
     pub async fn answers(&self) -> Result<()> {
-        let wait = Wait::of(TAKEN_UP);
+        let wait = Wait::of(APPLY_TIMEOUT);
         loop {
             let last = match self.daemon.rest().get::<Value>("/config").await {
                 Ok(_) => return Ok(()),
                 Err(error) => error,
             };
             if !wait.again().await {
-                return Err(last).with_context(|| {
-                    format!("waiting for Patroni of node {}, whose log says why", self.node.name)
-                });
+                return Err(last)
+                    .with_context(|| format!("timed out waiting for Patroni of node {}", self.node.name))
+                    .map_err(|error| error.with_hint("Check Patroni's log."));
             }
         }
     }
 
-    /// The command by which an operator removes the cluster's keys from the store.
+    /// The command that removes the cluster's keys from the DCS.
     pub fn removal(&self) -> String {
         self.daemon.removal()
     }
@@ -220,16 +187,16 @@ impl<'n> Seed<'n> {
 }
 
 fn no_entry(node: &Node, patroni: &SeedPatroni) -> Complaint {
-    Complaint {
-        what: format!(
-            "agent.toml of host {} does not say how the Patroni of a seed is started there",
+    complaint(
+        format!(
+            "agent.toml on host {} does not define how to start the Patroni of a seed",
             node.host
         ),
-        cure: format!(
-            "add [patroni.seed] to the [[patroni]] of cluster {} and restart the agent",
+        format!(
+            "Add [patroni.seed] to the [[patroni]] section of cluster {}, and restart the agent.",
             patroni.entry
         ),
-    }
+    )
 }
 
 /// The template, and everything that is wrong with it. Fails if the template cannot be read.
@@ -239,30 +206,33 @@ fn read(
     patroni: &SeedPatroni,
 ) -> std::result::Result<(Template, Vec<Complaint>), Complaint> {
     let (Some(template), Some(directory)) = (&own.template, &own.config) else {
-        return Err(Complaint {
-            what: format!("agent.toml of host {} names no template for a seed", node.host),
-            cure: "add template and config to its [patroni.seed] and restart the agent".to_owned(),
-        });
+        return Err(complaint(
+            format!("agent.toml on host {} names no template for a seed", node.host),
+            "Add template and config to [patroni.seed], and restart the agent.",
+        ));
     };
     let path = template.display().to_string();
-    let text = std::fs::read_to_string(template).map_err(|error| Complaint {
-        what: format!("{path} (template of [patroni.seed] in agent.toml): {error}"),
-        cure: "write the template there, readable for the agent's user".to_owned(),
-    })?;
+    let text = std::fs::read_to_string(template).map_err(|error| complaint(
+        format!("could not read file \"{path}\" (template of [patroni.seed] in agent.toml): {error}"),
+        "Put the template there, readable by the agent's user.",
+    ))?;
     let parsed = Template::parse(&text, &path)
-        .map_err(|what| Complaint { what, cure: "correct the file".to_owned() })?;
-    let mut complaints = parsed.judge(&path, node, patroni);
-    if let Some(strange) = strange(directory) {
-        complaints.push(Complaint {
-            what: format!("{} (config of [patroni.seed] in agent.toml) holds {strange}", directory.display()),
-            cure: "name a directory that is empty or not there: Patroni would read that, too".to_owned(),
-        });
+        .map_err(|what| complaint(what, "Correct the file."))?;
+    let mut complaints = parsed.validate(&path, node, patroni);
+    if let Some(foreign_file) = foreign_file(directory) {
+        complaints.push(complaint(
+            format!(
+                "directory \"{}\" (config of [patroni.seed] in agent.toml) contains {foreign_file}",
+                directory.display()
+            ),
+            "Use a directory that is empty or does not exist: Patroni reads every file in it.",
+        ));
     }
     Ok((parsed, complaints))
 }
 
 /// The name of a file in the directory that pgleap has not written there.
-fn strange(directory: &Path) -> Option<String> {
+fn foreign_file(directory: &Path) -> Option<String> {
     let entries = match std::fs::read_dir(directory) {
         Ok(entries) => entries,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return None,
@@ -288,13 +258,12 @@ pub async fn seed_facts(config: &AgentConfig, node: &Node, patroni: &SeedPatroni
             facts.namespace = template.namespace();
             facts.complaints = complaints;
         }
-        Err(complaint) => facts.complaints.push(complaint),
+        Err(problem) => facts.complaints.push(problem),
     }
     let rest = match super::open(config, &patroni.entry, &patroni.rest) {
         Ok(rest) => rest,
         Err(error) => {
-            let cure = "correct [[patroni]] in agent.toml".to_owned();
-            facts.complaints.push(Complaint { what: error.message, cure });
+            facts.complaints.push(complaint_from(error, "Correct [[patroni]] in agent.toml."));
             return facts;
         }
     };
@@ -309,8 +278,8 @@ pub async fn seed_facts(config: &AgentConfig, node: &Node, patroni: &SeedPatroni
         }
         Err(RestError::Away { .. }) => {}
         Err(other) => {
-            let cure = "see who answers there, and stop it or correct rest in the fleet file".to_owned();
-            facts.complaints.push(Complaint { what: other.to_string(), cure });
+            let hint = "Stop the process that listens there, or correct rest in the fleet file.";
+            facts.complaints.push(complaint_from(StepError::from_error(&other), hint));
         }
     }
     facts
@@ -350,7 +319,7 @@ mod tests {
     const TEMPLATE_TEXT: &str = "etcd3: {host: a}\npostgresql: {authentication: {replication: {username: r, password: 's'}}}\nwatchdog: {mode: off}\n";
 
     #[test]
-    fn the_template_is_kept_byte_for_byte_and_everything_goes_again() {
+    fn template_is_copied_verbatim_and_everything_is_removed() {
         let root = tempfile::tempdir().unwrap();
         let config = config(root.path());
         let node = Node { name: "n1".into(), data_dir: "/r/d".into(), ..Node::default() };
@@ -361,7 +330,8 @@ mod tests {
             leader: true,
         };
         let seed = Seed::of(&config, &node, &patroni).unwrap();
-        assert!(seed.check_template().unwrap_err().message.contains("t.yml"), "there is no template");
+        let error = seed.check_template().unwrap_err();
+        assert!(error.is(Code::PatroniTemplateUnusable) && error.message.contains("t.yml"), "{error}");
         std::fs::write(root.path().join("t.yml"), TEMPLATE_TEXT).unwrap();
         seed.write(&Conninfo::default(), "slot", &HashMap::new()).unwrap();
         let directory = root.path().join("seed");
@@ -380,6 +350,6 @@ mod tests {
         std::fs::write(directory.join("20-other.yml"), "scope: x").unwrap();
         assert!(seed.check_template().unwrap_err().message.contains("20-other.yml"));
         let other = SeedPatroni { entry: "other".into(), ..patroni.clone() };
-        assert!(Seed::of(&config, &node, &other).err().unwrap().message.contains("[patroni.seed]"));
+        assert!(Seed::of(&config, &node, &other).err().unwrap().hint.contains("[patroni.seed]"));
     }
 }

@@ -1,5 +1,5 @@
 //! Waits until a member of a standby cluster streams: the leader from the old cluster, a replica from the
-//! leader. Patroni makes the node by its own method, which may take any time. This module distinguishes a
+//! leader. Patroni creates the node by its own method, which may take any time. This module distinguishes a
 //! slow node from one that is stuck.
 
 use std::collections::BTreeSet;
@@ -17,15 +17,15 @@ use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::{sql, standby};
 use crate::wait::Wait;
 
-/// Patroni counts as ended if its REST API does not answer for this long.
-const AWAY: Duration = Duration::from_secs(30);
-/// Longest time without any progress, except while Patroni makes the node.
-const SILENCE: Duration = Duration::from_secs(180);
-/// How often Patroni may begin to make the node before it counts as stuck. Patroni repeats a method that
-/// fails forever.
-const TRIES: u32 = 3;
-/// The member's state while Patroni makes the node.
-const MAKING: &str = "creating replica";
+/// Patroni is considered to have exited if its REST API is unreachable for this long.
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Longest time without any progress, except while Patroni creates the node.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(180);
+/// How often Patroni may start to create the node before it counts as stuck. Patroni retries a failing method
+/// indefinitely.
+const MAX_CREATE_ATTEMPTS: u32 = 3;
+/// The member's state while Patroni creates the node.
+const STATE_CREATING: &str = "creating replica";
 
 /// What the member has to be.
 pub struct Streams<'s> {
@@ -52,7 +52,7 @@ impl Role for Streams<'_> {
         let sql = "SELECT coalesce(slot_name, ''), coalesce(sender_port, 0) FROM pg_catalog.pg_stat_wal_receiver \
                    WHERE status = 'streaming' AND pg_is_in_recovery()";
         let rows = session.query(sql, &[]).await;
-        let rows = rows.with_context(|| format!("looking at the stream of node {}", self.node.name))?;
+        let rows = rows.with_context(|| format!("could not check the WAL receiver of node {}", self.node.name))?;
         let Some(row) = rows.first() else { return Ok(false) };
         let slot = self.slot.is_empty() || row.get::<_, &str>(0) == self.slot;
         // Compares only the port, because a name and an address cannot be compared.
@@ -63,53 +63,47 @@ impl Role for Streams<'_> {
 
 impl Streams<'_> {
     /// Whether the member is what it has to be.
-    ///
-    /// # Errors
-    /// When Patroni or the server does not answer.
     pub async fn is_there(&self, seed: &Seed<'_>) -> Result<bool> {
         match seed.look().await? {
-            Some(seen) => self.is_played(&seen).await,
+            Some(view) => self.is_played(&view).await,
             None => Ok(false),
         }
     }
 
     /// Waits until the member is what it has to be.
-    ///
-    /// # Errors
-    /// When Patroni has ended, makes the node again and again, or when there is no more progress.
     pub async fn wait(&self, cx: &Context, seed: &Seed<'_>) -> Result<()> {
-        let (mut away, mut silence) = (Wait::of(AWAY), Wait::of(SILENCE));
-        let (mut last, mut moved, mut tries) = (String::new(), Movement::default(), 0);
+        let (mut unreachable, mut stalled) = (Wait::of(UNREACHABLE_TIMEOUT), Wait::of(PROGRESS_TIMEOUT));
+        let (mut last, mut moved, mut attempts) = (String::new(), Progress::default(), 0);
         let mut known = BTreeSet::new();
         loop {
-            let looked = seed.look().await;
-            if looked.is_ok() {
-                away.restart();
-            } else if away.is_over() {
-                return Err(self.stuck(seed, "it does not answer any more, so that it has probably ended"));
+            let polled = seed.look().await;
+            if polled.is_ok() {
+                unreachable.restart();
+            } else if unreachable.is_over() {
+                return Err(self.stuck(seed, "Patroni is unreachable and has probably exited"));
             }
-            let (state, making) = match looked {
-                Ok(Some(seen)) if self.is_played(&seen).await.unwrap_or(false) => return Ok(()),
+            let (state, creating) = match polled {
+                Ok(Some(view)) if self.is_played(&view).await.unwrap_or(false) => return Ok(()),
                 Ok(Some(Seen { member, config })) => {
-                    let config = if config { "" } else { ", without a configuration in its store" };
-                    (format!("{} is {}{config}", member.role, member.state), member.state == MAKING)
+                    let config = if config { "" } else { ", with no configuration in the DCS" };
+                    (format!("{} is {}{config}", member.role, member.state), member.state == STATE_CREATING)
                 }
-                Ok(None) => ("it is no member of its cluster".to_owned(), false),
-                Err(error) => (error.message, false),
+                Ok(None) => ("not a member of its cluster".to_owned(), false),
+                Err(error) => (error.to_string(), false),
             };
             if state != last {
                 cx.report.log("pgleap", format!("Patroni of node {}: {state}", self.node.name));
-                tries += u32::from(making);
+                attempts += u32::from(creating);
                 last.clone_from(&state);
             }
-            if tries > TRIES {
-                return Err(self.stuck(seed, "its method of making the node fails again and again"));
+            if attempts > MAX_CREATE_ATTEMPTS {
+                return Err(self.stuck(seed, "its replica creation method keeps failing"));
             }
             // Uses the bitwise operator, because every part has to be evaluated.
-            if making | known.insert(state) | moved.look(self.node).await {
-                silence.restart();
+            if creating | known.insert(state) | moved.look(self.node).await {
+                stalled.restart();
             }
-            if !silence.again().await {
+            if !stalled.again().await {
                 return Err(self.stuck(seed, &last));
             }
         }
@@ -119,24 +113,25 @@ impl Streams<'_> {
         let Node { name, host, .. } = self.node;
         StepError::new(
             Code::PatroniSeedFailed,
-            format!(
-                "Patroni of node {name} on host {host} was started, and the node does not stream: {why}; its log says why, repair that and \
-             retry. \"waiting for standby_leader to bootstrap\" there: it was killed while it made the first node; remove its keys ({}), \
-             then retry",
-                seed.removal()
-            ),
-        )
+            format!("Patroni on host {host} was started, but node {name} is not streaming: {why}"),
+            )
+            .with_hint(format!(
+            "Check Patroni's log, fix the cause, and retry. If the log says \"waiting for standby_leader to \
+             bootstrap\", Patroni was killed while creating the first node: remove its keys with \"{}\", then \
+             retry.",
+            seed.removal()
+            ))
     }
 }
 
 /// Signs of progress in a starting server. Until the server accepts connections, only its files show any.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Movement {
+struct Progress {
     files: [Option<SystemTime>; 2],
     replayed: Lsn,
 }
 
-impl Movement {
+impl Progress {
     /// Whether there was progress since the last call.
     async fn look(&mut self, node: &Node) -> bool {
         let data_dir = Path::new(&node.data_dir);
@@ -146,7 +141,7 @@ impl Movement {
             Ok(session) => standby::receiver(&session).await.unwrap_or_default().replayed,
             Err(_) => self.replayed,
         };
-        let now = Movement { files, replayed };
+        let now = Progress { files, replayed };
         let moved = *self != now;
         *self = now;
         moved

@@ -1,4 +1,4 @@
-//! PURE: checks the operator's template for the Patroni that makes a new node, and computes pgleap's own
+//! Validates the operator's template for the Patroni that creates a new node, and computes pgleap's own
 //! part.
 //!
 //! Patroni reads a directory file by file in the order of their names, and each file overrides the earlier
@@ -12,9 +12,10 @@ use pgleap_proto::agent::Complaint;
 use pgleap_proto::node::{Conninfo, Node, SeedPatroni};
 use serde_json::{Value, json};
 
-use super::judge::{Judge, port};
+use super::validator::{Validator, port};
 
-/// The keys that Patroni knows at the top of a file, apart from its stores. It silently ignores all others.
+/// The keys that Patroni knows at the top of a file, apart from its DCS sections. It silently ignores all
+/// others.
 const KEYS: [&str; 14] = [
     "scope",
     "namespace",
@@ -60,11 +61,11 @@ impl Template {
         if document.is_object() {
             Ok(Template { document })
         } else {
-            Err(format!("{path} is not a configuration of Patroni: it holds no keys"))
+            Err(format!("file \"{path}\" is not a Patroni configuration: it contains no keys"))
         }
     }
 
-    /// Root of the keys in the store; empty if the template does not name it.
+    /// Root of the keys in the DCS; empty if the template does not name it.
     pub(super) fn namespace(&self) -> String {
         self.text("/namespace")
     }
@@ -86,26 +87,26 @@ impl Template {
     }
 
     /// Everything that is wrong with the template for this node.
-    pub(super) fn judge(&self, path: &str, node: &Node, patroni: &SeedPatroni) -> Vec<Complaint> {
-        let mut judge = Judge::new(path);
+    pub(super) fn validate(&self, path: &str, node: &Node, patroni: &SeedPatroni) -> Vec<Complaint> {
+        let mut validator = Validator::new(path);
         let keys: Vec<&String> = self.document.as_object().into_iter().flat_map(|keys| keys.keys()).collect();
         for key in keys.iter().filter(|key| !KEYS.contains(&key.as_str()) && !STORES.contains(&key.as_str()))
         {
-            judge.say(format!("{key} is no key of Patroni's"), "correct or remove it");
+            validator.report(format!("unrecognized key {key}"), "Correct or remove it.");
         }
         if !keys.iter().any(|key| STORES.contains(&key.as_str())) {
-            judge.say(
-                "it names no store".to_owned(),
-                "write etcd3, consul, … as in the members of the old cluster",
+            validator.report(
+                "no DCS is configured".to_owned(),
+                "Configure etcd3, consul or another DCS, as on the members of the old cluster.",
             );
         }
         // The planner adds six digits to the scope of the fleet file, so that each operation has its own.
         let base = patroni.scope.rsplit_once('-').filter(|(_, end)| is_unique(end)).map(|(base, _)| base);
         let scope = self.text("/scope");
         if !scope.is_empty() && ![Some(patroni.scope.as_str()), base].contains(&Some(scope.as_str())) {
-            judge.say(
-                format!("scope is {scope}, and seed_scope in the fleet file is another one"),
-                "remove scope: pgleap writes it",
+            validator.report(
+                format!("scope is {scope}, which does not match seed_scope in the fleet file"),
+                "Remove scope: pgleap sets it.",
             );
         }
         let same = [
@@ -114,88 +115,88 @@ impl Template {
             ("postgresql/bin_dir", &node.bin_dir),
         ];
         for (key, wanted) in same {
-            let there = self.text(&format!("/{key}"));
-            if !there.is_empty() && there.trim_end_matches('/') != wanted.trim_end_matches('/') {
+            let value = self.text(&format!("/{key}"));
+            if !value.is_empty() && value.trim_end_matches('/') != wanted.trim_end_matches('/') {
                 let key = key.replace('/', ".");
-                judge.say(
-                    format!("{key} is {there}, which is not what the fleet file says ({wanted})"),
-                    format!("remove {key}: pgleap writes it"),
+                validator.report(
+                    format!("{key} is {value}, which does not match the fleet file ({wanted})"),
+                    format!("Remove {key}: pgleap sets it."),
                 );
             }
         }
         for key in ["listen", "connect_address"] {
-            let there = self.text(&format!("/postgresql/{key}"));
-            if port(&there).is_some_and(|port| port != node.port) {
-                judge.say(
-                    format!("the port of postgresql.{key} is not {}, as in the fleet file", node.port),
-                    "leave the port out: pgleap writes it",
+            let value = self.text(&format!("/postgresql/{key}"));
+            if port(&value).is_some_and(|port| port != node.port) {
+                validator.report(
+                    format!("the port of postgresql.{key} does not match the fleet file ({})", node.port),
+                    "Omit the port: pgleap sets it.",
                 );
             }
         }
-        self.rest(patroni, &mut judge);
-        self.sessions(node, &mut judge);
+        self.rest(patroni, &mut validator);
+        self.sessions(node, &mut validator);
         for key in PLANNED {
             if !self.at(&format!("/bootstrap/dcs/standby_cluster/{key}")).is_null() {
-                judge.say(
-                    format!("bootstrap.dcs.standby_cluster.{key} is there"),
-                    "remove it: pgleap writes it; create_replica_methods and restore_command may stay",
+                validator.report(
+                    format!("bootstrap.dcs.standby_cluster.{key} is set"),
+                    "Remove it: pgleap sets it. create_replica_methods and restore_command are allowed.",
                 );
             }
         }
-        for (key, why, cure) in REFUSED {
+        for (key, why, hint) in REFUSED {
             if !is_no(self.at(&format!("/{}", key.replace('.', "/")))) {
-                judge.say(format!("{key} {why}"), cure);
+                validator.report(format!("{key} {why}"), hint);
             }
         }
         if self.text("/tags/failover_priority") == "0" {
-            judge.say("tags.failover_priority: 0 keeps the member from leading".to_owned(), "remove it");
+            validator.report("tags.failover_priority: 0 prevents the member from becoming leader".to_owned(), "Remove it.");
         }
-        judge.found()
+        validator.finish()
     }
 
-    fn rest(&self, patroni: &SeedPatroni, judge: &mut Judge<'_>) {
+    fn rest(&self, patroni: &SeedPatroni, validator: &mut Validator<'_>) {
         // The rules of the fleet file have checked this address.
         let Ok(wanted) = patroni.rest.parse::<Address>() else { return };
-        let there = self.text("/restapi/connect_address");
-        if port(&there).is_some_and(|port| port != u32::from(wanted.port)) {
-            judge.say(
-                format!("restapi.connect_address is {there}, and rest in the fleet file is {wanted}"),
-                "remove restapi.connect_address: pgleap writes it",
+        let value = self.text("/restapi/connect_address");
+        if port(&value).is_some_and(|port| port != u32::from(wanted.port)) {
+            validator.report(
+                format!("restapi.connect_address is {value}, but rest in the fleet file is {wanted}"),
+                "Remove restapi.connect_address: pgleap sets it.",
             );
         }
         if wanted.tls == self.at("/restapi/certfile").is_null() {
-            judge.say(
-                format!("rest in the fleet file is {wanted}, and restapi.certfile says otherwise"),
-                "write restapi.certfile exactly when rest begins with https",
+            validator.report(
+                format!("rest in the fleet file is {wanted}, which conflicts with restapi.certfile"),
+                "Set restapi.certfile if and only if rest starts with https.",
             );
         }
     }
 
-    fn sessions(&self, node: &Node, judge: &mut Judge<'_>) {
+    fn sessions(&self, node: &Node, validator: &mut Validator<'_>) {
         let superuser = self.text("/postgresql/authentication/superuser/username");
         if !superuser.is_empty() && superuser != node.superuser {
-            judge.say(
+            validator.report(
                 format!(
-                    "postgresql.authentication.superuser.username is {superuser}, and pgleap connects as {}",
+                    "postgresql.authentication.superuser.username is {superuser}, but pgleap connects as {}",
                     node.superuser
                 ),
-                "remove it: pgleap writes it",
+                "Remove it: pgleap sets it.",
             );
         }
         if self.text("/postgresql/authentication/replication/username").is_empty() {
-            judge.say(
+            validator.report(
                 "postgresql.authentication.replication.username is missing".to_owned(),
-                "write the login by which the new nodes may stream from the old cluster",
+                "Set it to the role with which the new nodes may stream from the old cluster.",
             );
         }
         let sockets = self.text("/postgresql/parameters/unix_socket_directories");
         if !sockets.is_empty() && !lists(&sockets, &node.socket_dir) {
-            judge.say(
+            validator.report(
                 format!(
-                    "postgresql.parameters.unix_socket_directories is {sockets}, without the node's socket_dir {}",
+                    "postgresql.parameters.unix_socket_directories is {sockets}, which lacks the node's socket_dir {}",
                     node.socket_dir
                 ),
-                "remove it: pgleap writes it",
+                "Remove it: pgleap sets it.",
             );
         }
     }
@@ -249,31 +250,29 @@ impl Template {
     }
 }
 
-/// Keys that must be missing or false: the reason, and what to do.
+const HBA_HINT: &str = "Remove it: the file is copied with the data, and the new cluster's is derived from it.";
+
+/// Keys that must be missing or false, each with the reason and a hint.
 const REFUSED: [(&str, &str, &str); 7] = [
-    (
-        "postgresql.pg_hba",
-        "makes Patroni write the client authentication file",
-        "remove it: the file comes with the copy, and the new cluster's is made from it",
-    ),
-    (
-        "bootstrap.dcs.postgresql.pg_hba",
-        "makes Patroni write the client authentication file",
-        "remove it: the file comes with the copy, and the new cluster's is made from it",
-    ),
+    ("postgresql.pg_hba", "makes Patroni overwrite pg_hba.conf", HBA_HINT),
+    ("bootstrap.dcs.postgresql.pg_hba", "makes Patroni overwrite pg_hba.conf", HBA_HINT),
     (
         "postgresql.config_dir",
-        "puts the seed's configuration where cancel could not remove it",
-        "remove it: the configuration of a seed lies in its data directory",
+        "puts the seed's configuration where \"pgleap cancel\" cannot remove it",
+        "Remove it: the configuration of a seed is located in its data directory.",
     ),
-    ("bootstrap.dcs.pause", "would keep Patroni from making anything", "remove it: pgleap pauses it in time"),
-    ("tags.nofailover", "keeps the member from leading", "remove it"),
+    (
+        "bootstrap.dcs.pause",
+        "would prevent Patroni from creating the node",
+        "Remove it: pgleap pauses Patroni when necessary.",
+    ),
+    ("tags.nofailover", "prevents the member from becoming leader", "Remove it."),
     (
         "bootstrap.dcs.synchronous_mode",
-        "makes no sense in a standby cluster",
-        "remove it: the new cluster's own configuration may have it",
+        "does not apply to a standby cluster",
+        "Remove it. It can be set in the new cluster's own configuration.",
     ),
-    ("postgresql.parameters.port", "is not how Patroni is told the port", "remove it: pgleap writes it"),
+    ("postgresql.parameters.port", "is not how the port is set in Patroni", "Remove it: pgleap sets it."),
 ];
 
 fn plain(value: &Value) -> String {

@@ -1,6 +1,6 @@
 //! A correct template, what pgleap adds to it, and every way to break it.
 
-use super::super::judge::testing::{each_edit_is_told, node};
+use super::super::validator::testing::{assert_each_edit_is_reported, node};
 use super::*;
 
 const PATH: &str = "/t.yml";
@@ -30,8 +30,8 @@ fn patroni() -> SeedPatroni {
     }
 }
 
-fn judged(text: &str) -> Vec<Complaint> {
-    Template::parse(text, PATH).unwrap().judge(PATH, &node(15), &patroni())
+fn validated(text: &str) -> Vec<Complaint> {
+    Template::parse(text, PATH).unwrap().validate(PATH, &node(15), &patroni())
 }
 
 fn part(text: &str) -> Value {
@@ -47,8 +47,8 @@ fn part(text: &str) -> Value {
 }
 
 #[test]
-fn pgleap_says_what_the_plan_decides_and_leaves_the_rest() {
-    assert_eq!(judged(TEMPLATE), Vec::new());
+fn generated_part_has_only_the_planned_settings() {
+    assert_eq!(validated(TEMPLATE), Vec::new());
     assert_eq!(
         part(TEMPLATE),
         json!({
@@ -75,7 +75,7 @@ fn pgleap_says_what_the_plan_decides_and_leaves_the_rest() {
     let agrees = TEMPLATE
         .replace("namespace:", "scope: ledger-seed\nname: n1\nrestapi: {listen: '[::]:8008', connect_address: 'db3:8008'}\nnamespace:")
         .replace("listen: 10.0.0.3\n", "listen: '*:5433'\n  data_dir: /srv/15/ledger/\n  parameters: {unix_socket_directories: '/tmp, /run/ledger/'}\n");
-    assert_eq!(judged(&agrees), Vec::new());
+    assert_eq!(validated(&agrees), Vec::new());
     let part = part(&agrees);
     assert_eq!(part["restapi"], json!({"connect_address": "10.0.0.3:8008", "listen": "[::]:8008"}));
     assert_eq!(
@@ -85,80 +85,80 @@ fn pgleap_says_what_the_plan_decides_and_leaves_the_rest() {
 }
 
 #[test]
-fn each_fault_is_named_with_its_cure() {
+fn each_problem_is_reported_with_its_hint() {
     let wrong = [
-        ("namespace: /seeds/", "namspace: /seeds/", "namspace is no key of Patroni's", "correct or remove"),
-        ("etcd3: {hosts: '10.0.0.9:2379'}\n", "", "names no store", "etcd3"),
-        ("etcd3:", "scope: ledger\netcd3:", "scope is ledger, and seed_scope", "remove scope"),
-        ("etcd3:", "name: n2\netcd3:", "name is n2", "remove name"),
+        ("namespace: /seeds/", "namspace: /seeds/", "key namspace", "Correct or remove"),
+        ("etcd3: {hosts: '10.0.0.9:2379'}\n", "", "DCS", "etcd3"),
+        ("etcd3:", "scope: ledger\netcd3:", "scope is ledger,", "Remove scope"),
+        ("etcd3:", "name: n2\netcd3:", "name is n2", "Remove name"),
         (
             "  listen: 10.0.0.3\n",
             "  data_dir: /srv/18/ledger\n",
             "postgresql.data_dir is /srv/18",
-            "remove postgresql.data_dir",
+            "Remove postgresql.data_dir",
         ),
-        ("  listen: 10.0.0.3\n", "  bin_dir: /usr/bin\n", "postgresql.bin_dir is /usr/bin", "remove"),
+        ("  listen: 10.0.0.3\n", "  bin_dir: /usr/bin\n", "postgresql.bin_dir is /usr/bin", "Remove"),
         (
             "  listen: 10.0.0.3\n",
             "  listen: '*:5432'\n",
             "the port of postgresql.listen",
-            "leave the port out",
+            "Omit the port",
         ),
         (
             "  listen: 10.0.0.3\n",
             "  connect_address: 'a:1'\n",
             "the port of postgresql.connect_address",
-            "leave",
+            "Omit",
         ),
-        ("  listen: 10.0.0.3\n", "  pg_hba: [local all all peer]\n", "postgresql.pg_hba", "remove"),
-        ("  listen: 10.0.0.3\n", "  config_dir: /etc/x\n", "postgresql.config_dir", "remove"),
+        ("  listen: 10.0.0.3\n", "  pg_hba: [local all all peer]\n", "postgresql.pg_hba", "Remove"),
+        ("  listen: 10.0.0.3\n", "  config_dir: /etc/x\n", "postgresql.config_dir", "Remove"),
         (
             "  listen: 10.0.0.3\n",
             "  parameters: {unix_socket_directories: /tmp}\n",
-            "without the node's socket_dir",
-            "remove",
+            "socket_dir /run/ledger",
+            "Remove",
         ),
-        ("    ttl: 30\n", "    pause: true\n", "bootstrap.dcs.pause", "remove"),
-        ("    ttl: 30\n", "    synchronous_mode: quorum\n", "bootstrap.dcs.synchronous_mode", "remove"),
+        ("    ttl: 30\n", "    pause: true\n", "bootstrap.dcs.pause", "Remove"),
+        ("    ttl: 30\n", "    synchronous_mode: quorum\n", "bootstrap.dcs.synchronous_mode", "Remove"),
         (
             "    postgresql:\n",
             "    postgresql:\n      pg_hba: [local all all peer]\n",
             "bootstrap.dcs.postgresql.pg_hba",
-            "remove",
+            "Remove",
         ),
         (
             "    standby_cluster:\n",
             "    standby_cluster:\n      host: x\n",
-            "standby_cluster.host is there",
-            "remove",
+            "standby_cluster.host",
+            "Remove",
         ),
         (
             "    standby_cluster:\n",
             "    standby_cluster:\n      primary_slot_name: x\n",
-            "primary_slot_name is there",
-            "remove",
+            "primary_slot_name",
+            "Remove",
         ),
-        ("etcd3:", "tags: {nofailover: true}\netcd3:", "tags.nofailover", "remove"),
-        ("etcd3:", "tags: {failover_priority: 0}\netcd3:", "failover_priority: 0", "remove"),
+        ("etcd3:", "tags: {nofailover: true}\netcd3:", "tags.nofailover", "Remove"),
+        ("etcd3:", "tags: {failover_priority: 0}\netcd3:", "failover_priority: 0", "Remove"),
         (
             "etcd3:",
             "restapi: {connect_address: 'a:8009'}\netcd3:",
             "restapi.connect_address is a:8009",
-            "remove",
+            "Remove",
         ),
-        ("etcd3:", "restapi: {certfile: /c}\netcd3:", "restapi.certfile says otherwise", "exactly when"),
-        ("username: repl", "user: repl", "replication.username is missing", "write the login"),
+        ("etcd3:", "restapi: {certfile: /c}\netcd3:", "restapi.certfile", "https"),
+        ("username: repl", "user: repl", "replication.username is missing", "role"),
         (
             "    replication:",
             "    superuser: {username: root}\n    replication:",
             "superuser.username is root",
-            "remove",
+            "Remove",
         ),
     ];
-    each_edit_is_told(PATH, TEMPLATE, judged, &wrong);
+    assert_each_edit_is_reported(PATH, TEMPLATE, validated, &wrong);
     // A value that means false is fine.
     assert_eq!(
-        judged(
+        validated(
             &TEMPLATE
                 .replace("etcd3:", "tags: {nofailover: no}\netcd3:")
                 .replace("    ttl: 30", "    pause: off\n    synchronous_mode: false")

@@ -1,25 +1,24 @@
-//! PURE: shared code to judge a member's file and a template. It collects complaints about one file in their
-//! order. For tests it has a node, and a way to break a correct file in one place after the other.
+//! Shared code to validate a member's file and a template. It collects the problems of one file in order.
 
 use pgleap_proto::agent::Complaint;
 
 /// Collects everything that is wrong with a file.
-pub(super) struct Judge<'f> {
+pub(super) struct Validator<'f> {
     path: &'f str,
-    found: Vec<Complaint>,
+    complaints: Vec<Complaint>,
 }
 
-impl<'f> Judge<'f> {
+impl<'f> Validator<'f> {
     pub(super) fn new(path: &'f str) -> Self {
-        Judge { path, found: Vec::new() }
+        Validator { path, complaints: Vec::new() }
     }
 
-    pub(super) fn say(&mut self, what: String, cure: impl Into<String>) {
-        self.found.push(Complaint { what: format!("{}: {what}", self.path), cure: cure.into() });
+    pub(super) fn report(&mut self, problem: String, hint: impl Into<String>) {
+        self.complaints.push(super::complaint(format!("{}: {problem}", self.path), hint));
     }
 
-    pub(super) fn found(self) -> Vec<Complaint> {
-        self.found
+    pub(super) fn finish(self) -> Vec<Complaint> {
+        self.complaints
     }
 }
 
@@ -50,20 +49,20 @@ pub(super) mod testing {
     }
 
     /// Checks that each edit of a correct file (old text, new text) causes exactly one complaint, with the
-    /// given words in it and in its cure.
+    /// given words in its message and in its hint.
     #[track_caller]
-    pub(crate) fn each_edit_is_told(
+    pub(crate) fn assert_each_edit_is_reported(
         path: &str,
-        sound: &str,
-        judged: impl Fn(&str) -> Vec<Complaint>,
+        valid: &str,
+        validated: impl Fn(&str) -> Vec<Complaint>,
         edits: &[(&str, &str, &str, &str)],
     ) {
-        for (old, new, what, cure) in edits {
-            assert!(sound.contains(old), "{old}");
-            let found = judged(&sound.replacen(old, new, 1));
-            let [one] = found.as_slice() else { panic!("{new}: {found:#?}") };
+        for (old, new, what, hint) in edits {
+            assert!(valid.contains(old), "{old}");
+            let complaints = validated(&valid.replacen(old, new, 1));
+            let [one] = complaints.as_slice() else { panic!("{new}: {complaints:#?}") };
             assert!(one.what.starts_with(&format!("{path}: ")) && one.what.contains(what), "{new}: {one:?}");
-            assert!(one.cure.contains(cure), "{new}: {one:?}");
+            assert!(one.cure.contains(hint), "{new}: {one:?}");
         }
     }
 }
