@@ -1,9 +1,9 @@
-//! Watches how a leader that follows applies the other side's changes: whether its workers run, since when
-//! they fail, and what the server says about a failure.
+//! Monitors the apply workers on the subscriber's primary: whether they run, since when they have been
+//! failing, and what the server logged about a failure.
 //!
-//! `pg_stat_subscription_stats` (15 and later) counts failures. An origin that moves proves that a worker
-//! applies changes: the other side sends a heartbeat every second. Only the server's log says why a worker
-//! fails. This module only reads.
+//! `pg_stat_subscription_stats` (15 and later) counts failures. An origin that advances proves that a worker
+//! applies changes, since the publisher sends a heartbeat every second. Only the server's log says why a
+//! worker fails. This module is read-only.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -18,12 +18,12 @@ use crate::pg::sql::{self, Session};
 use crate::pg::{log_files, server_log};
 use crate::reporting::redact::redacted;
 
-/// A worker that has run this long without a failure counts as healthy, even if nothing arrives: the other
-/// side's heartbeat may be missing.
-const WELL_US: i64 = 3_000_000;
+/// A worker that has run this long without a failure counts as healthy, even if nothing arrives: the
+/// publisher's heartbeat may be missing.
+const HEALTHY_AFTER_US: i64 = 3_000_000;
 /// The same limit after a failure. A worker may apply a change for this long before it fails at that change
 /// again.
-const WELL_AFTER_FAILURE_US: i64 = 60_000_000;
+const RECOVERED_AFTER_US: i64 = 60_000_000;
 
 const SUBSCRIPTIONS: &str = "SELECT s.oid, d.datname::text AS database, s.subenabled AS enabled, \
     coalesce(s.subslotname::text, '') AS slot, o.remote_lsn::text AS remote, \
@@ -31,14 +31,14 @@ const SUBSCRIPTIONS: &str = "SELECT s.oid, d.datname::text AS database, s.subena
     FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
     LEFT JOIN pg_replication_origin_status o ON o.external_id = 'pg_' || s.oid \
     WHERE s.subname::text = $1 ORDER BY 2";
-const COUNTED: &str = "SELECT to_regclass('pg_catalog.pg_stat_subscription_stats') IS NOT NULL AS counted";
+const HAS_STATS: &str = "SELECT to_regclass('pg_catalog.pg_stat_subscription_stats') IS NOT NULL AS counted";
 /// The columns differ between majors, so the row is read as JSON.
 const COUNTS: &str = "SELECT subid, to_jsonb(t)::text AS counts FROM pg_stat_subscription_stats t";
 /// Conflicts after which the worker goes on without the change. Conflicts that stop the worker show as
-/// failures. `…_origin_differs` means nothing here, because both sides have written in turn.
-const SILENT: [&str; 3] = ["update_missing", "delete_missing", "update_deleted"];
-/// Words in messages of workers that could not begin to apply. Such messages name no origin.
-const UPSTREAM: [&str; 5] = [
+/// failures. `…_origin_differs` means nothing here, because both clusters have accepted writes in turn.
+const SKIPPING_CONFLICTS: [&str; 3] = ["update_missing", "delete_missing", "update_deleted"];
+/// Words in messages of workers that could not start to apply. Such messages name no origin.
+const STARTUP_FAILURE_WORDS: [&str; 5] = [
     "the publisher",
     "WAL stream",
     "WAL streaming",
@@ -48,7 +48,7 @@ const UPSTREAM: [&str; 5] = [
 
 /// One observation of a subscription.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Seen {
+struct WorkerObservation {
     running: bool,
     /// The position up to which the worker has applied.
     origin: Lsn,
@@ -56,10 +56,10 @@ struct Seen {
     errors: u64,
 }
 
-/// Follows a subscription from one observation to the next. PURE.
+/// Follows a subscription from one observation to the next.
 #[derive(Debug, Clone, Default)]
 struct Track {
-    last: Option<Seen>,
+    last: Option<WorkerObservation>,
     /// Since when the worker runs, as far as the observations show.
     running_us: Option<i64>,
     failing_us: Option<i64>,
@@ -68,22 +68,22 @@ struct Track {
 
 impl Track {
     /// Adds an observation. Returns `true` if it shows a new failure.
-    fn look(&mut self, now_us: i64, seen: Seen) -> bool {
-        let before = self.last.replace(seen).unwrap_or(seen);
-        self.running_us = seen.running.then(|| self.running_us.unwrap_or(now_us));
-        let well = if self.failures > 0 { WELL_AFTER_FAILURE_US } else { WELL_US };
-        let steady = self.running_us.is_some_and(|since| now_us - since >= well);
-        if seen.origin != before.origin || steady {
+    fn observe(&mut self, now_us: i64, observation: WorkerObservation) -> bool {
+        let before = self.last.replace(observation).unwrap_or(observation);
+        self.running_us = observation.running.then(|| self.running_us.unwrap_or(now_us));
+        let healthy = if self.failures > 0 { RECOVERED_AFTER_US } else { HEALTHY_AFTER_US };
+        let steady = self.running_us.is_some_and(|since| now_us - since >= healthy);
+        if observation.origin != before.origin || steady {
             (self.failing_us, self.failures) = (None, 0);
         }
-        // The count is lower than before if somebody has reset it.
-        let new = seen.errors.saturating_sub(before.errors);
-        let missing = !seen.running && self.failing_us.is_none();
+        // The count is lower than before if the statistics were reset.
+        let new = observation.errors.saturating_sub(before.errors);
+        let missing = !observation.running && self.failing_us.is_none();
         self.failures += new;
         if new > 0 || missing {
             self.failing_us.get_or_insert(now_us);
             if new > 0 {
-                self.running_us = seen.running.then_some(now_us);
+                self.running_us = observation.running.then_some(now_us);
             }
         }
         new > 0 || missing
@@ -92,44 +92,41 @@ impl Track {
 
 /// One database's subscription.
 #[derive(Debug, Default)]
-struct Followed {
+struct Subscription {
     track: Track,
     /// The latest failure, in the server's words.
     error: Option<Entry>,
     conflicts: BTreeMap<String, (u64, BTreeSet<String>)>,
 }
 
-/// Follows all subscriptions by which a node's side follows the other, from one observation to the next.
+/// Tracks all subscriptions of a node from one observation to the next.
 #[derive(Debug, Default)]
 pub struct ApplyWatch {
     counted: Option<bool>,
     /// By the subscription's oid, so that a subscription that was created again starts afresh.
-    followed: BTreeMap<u32, Followed>,
+    subscription: BTreeMap<u32, Subscription>,
 }
 
 impl ApplyWatch {
-    /// Observes the subscriptions once. Leaves out subscriptions that are stopped because their side takes
-    /// the writes.
-    ///
-    /// # Errors
-    /// When the server does not answer.
-    pub async fn look(
+    /// Observes the subscriptions once. Omits subscriptions that are stopped because their cluster accepts
+    /// writes.
+    pub async fn observe(
         &mut self,
         session: &Session,
         name: &str,
         data_dir: &Path,
         now_us: i64,
     ) -> Result<Vec<ApplyState>> {
-        let doing = || format!("looking at the workers of subscription {name}");
-        let rows = session.fetch(SUBSCRIPTIONS, &[&name]).await.with_context(doing)?;
+        let context = || format!("could not check the workers of subscription {name}");
+        let rows = session.fetch(SUBSCRIPTIONS, &[&name]).await.with_context(context)?;
         let counted = match self.counted {
             Some(counted) => counted,
-            None => session.fetch_one(COUNTED, &[]).await.with_context(doing)?.get("counted"),
+            None => session.fetch_one(HAS_STATS, &[]).await.with_context(context)?.get("counted"),
         };
         self.counted = Some(counted);
         let mut counts = BTreeMap::new();
         if counted && !rows.is_empty() {
-            for row in session.fetch(COUNTS, &[]).await.with_context(doing)? {
+            for row in session.fetch(COUNTS, &[]).await.with_context(context)? {
                 let value: Value = serde_json::from_str(row.get("counts")).unwrap_or_default();
                 counts.insert(row.get::<_, u32>("subid"), value);
             }
@@ -145,56 +142,57 @@ impl ApplyWatch {
             }
             known.insert(oid);
             let counts = counts.get(&oid);
-            let seen = Seen {
+            let observation = WorkerObservation {
                 running: row.get("running"),
                 origin: sql::lsn(row, "remote")?,
                 errors: count(counts, "apply_error_count"),
             };
-            let followed = self.followed.entry(oid).or_default();
+            let subscription = self.subscription.entry(oid).or_default();
             if !enabled {
-                followed.track = Track::default();
+                subscription.track = Track::default();
             }
-            let failed = enabled && followed.track.look(now_us, seen);
-            let failing = followed.track.failing_us;
-            let well = enabled && failing.is_none();
+            let failed = enabled && subscription.track.observe(now_us, observation);
+            let failing = subscription.track.failing_us;
+            let healthy = enabled && failing.is_none();
             // Each failure may have its own reason. The server may also write its log a moment after it has
             // counted the failure.
-            if failed || !well && followed.error.is_none() {
+            if failed || !healthy && subscription.error.is_none() {
                 let found = log.newest_failure(oid, &slot).await;
-                followed.error = found.or(followed.error.take());
-            } else if well {
-                followed.error = None;
+                subscription.error = found.or(subscription.error.take());
+            } else if healthy {
+                subscription.error = None;
             }
-            followed.count_conflicts(oid, counts, &mut log).await;
+            subscription.count_conflicts(oid, counts, &mut log).await;
             states.push(ApplyState {
                 database: row.get("database"),
                 subscription: name.to_owned(),
                 disabled: !enabled,
-                running: seen.running,
+                running: observation.running,
                 failing_ms: failing
                     .map_or(0, |since| u64::try_from((now_us - since) / 1000).unwrap_or(0).max(1)),
-                failures: followed.track.failures,
-                error: followed.error.iter().flat_map(Entry::lines).map(redacted).collect(),
-                table: followed.error.as_ref().and_then(Entry::table).unwrap_or_default().to_owned(),
+                failures: subscription.track.failures,
+                error: subscription.error.iter().flat_map(Entry::lines).map(redacted).collect(),
+                table: subscription.error.as_ref().and_then(Entry::table).unwrap_or_default().to_owned(),
+                sqlstate: subscription.error.as_ref().map(|entry| entry.sqlstate.clone()).unwrap_or_default(),
                 log: log.place.clone(),
                 behind_ms: None,
-                conflicts: followed.conflicts(),
+                conflicts: subscription.conflicts(),
             });
         }
-        self.followed.retain(|oid, _| known.contains(oid));
+        self.subscription.retain(|oid, _| known.contains(oid));
         Ok(states)
     }
 }
 
-impl Followed {
+impl Subscription {
     async fn count_conflicts(&mut self, oid: u32, counts: Option<&Value>, log: &mut Log) {
-        for kind in SILENT {
+        for kind in SKIPPING_CONFLICTS {
             let now = count(counts, &format!("confl_{kind}"));
             let known = self.conflicts.get(kind).map_or(0, |(count, _)| *count);
             if now == known {
                 continue;
             }
-            // A lower count means that somebody has reset it, and so has accepted the earlier conflicts.
+            // A lower count means that an administrator has reset it, which acknowledges earlier conflicts.
             let (count, tables) = self.conflicts.entry(kind.to_owned()).or_default();
             if now < known {
                 tables.clear();
@@ -225,7 +223,7 @@ fn count(counts: Option<&Value>, key: &str) -> u64 {
 /// The end of a server's log, read when it is needed.
 struct Log {
     files: Vec<(PathBuf, log_files::Format)>,
-    /// Where the log is, for people.
+    /// The location of the log, for display.
     place: String,
     entries: Option<Vec<Entry>>,
 }
@@ -256,11 +254,11 @@ impl Log {
     }
 
     /// The newest failure of a subscription's worker. Messages about applying name the worker's origin;
-    /// others name its slot or the other side.
+    /// others name its slot or the other cluster.
     async fn newest_failure(&mut self, oid: u32, slot: &str) -> Option<Entry> {
         let origin = format!("pg_{oid}");
         let about = |entry: &&Entry| {
-            let upstream = || UPSTREAM.iter().any(|words| entry.mentions(words));
+            let upstream = || STARTUP_FAILURE_WORDS.iter().any(|words| entry.mentions(words));
             entry.mentions_word(&origin) || entry.mentions_word(slot) || upstream()
         };
         let entries = self.entries().await.iter().rev();
@@ -281,45 +279,45 @@ mod tests {
 
     const SECOND: i64 = 1_000_000;
 
-    fn seen(running: bool, origin: u64, errors: u64) -> Seen {
-        Seen { running, origin: Lsn(origin), errors }
+    fn observation(running: bool, origin: u64, errors: u64) -> WorkerObservation {
+        WorkerObservation { running, origin: Lsn(origin), errors }
     }
 
     #[test]
     fn a_worker_fails_until_it_applies_something() {
         let mut track = Track::default();
-        assert!(!track.look(0, seen(true, 5, 3)), "failures of earlier times are over");
-        assert!(track.look(SECOND, seen(false, 5, 4)));
-        assert!(!track.look(2 * SECOND, seen(false, 5, 4)));
-        assert!(track.look(6 * SECOND, seen(false, 5, 5)), "each failure may have another reason");
+        assert!(!track.observe(0, observation(true, 5, 3)), "earlier failures do not count");
+        assert!(track.observe(SECOND, observation(false, 5, 4)));
+        assert!(!track.observe(2 * SECOND, observation(false, 5, 4)));
+        assert!(track.observe(6 * SECOND, observation(false, 5, 5)), "each failure may have another reason");
         // The worker tries again, which proves nothing yet.
-        assert!(!track.look(11 * SECOND, seen(true, 5, 5)));
-        assert!(!track.look(20 * SECOND, seen(true, 5, 5)));
+        assert!(!track.observe(11 * SECOND, observation(true, 5, 5)));
+        assert!(!track.observe(20 * SECOND, observation(true, 5, 5)));
         assert_eq!((track.failing_us, track.failures), (Some(SECOND), 2));
-        assert!(!track.look(21 * SECOND, seen(true, 6, 5)));
+        assert!(!track.observe(21 * SECOND, observation(true, 6, 5)));
         assert_eq!((track.failing_us, track.failures), (None, 0));
     }
 
     #[test]
-    fn a_failure_behind_something_applied_counts() {
+    fn a_failure_after_an_applied_change_counts() {
         let mut track = Track::default();
-        track.look(0, seen(true, 5, 0));
-        assert!(track.look(SECOND, seen(false, 6, 1)));
+        track.observe(0, observation(true, 5, 0));
+        assert!(track.observe(SECOND, observation(false, 6, 1)));
         assert_eq!((track.failing_us, track.failures), (Some(SECOND), 1));
     }
 
     #[test]
-    fn where_nothing_arrives_a_steady_worker_is_well() {
+    fn a_steady_worker_is_healthy_even_if_nothing_arrives() {
         let mut track = Track::default();
-        assert!(track.look(0, seen(false, 5, 0)), "it has no worker yet");
-        track.look(SECOND, seen(true, 5, 0));
-        assert!(track.failing_us.is_some(), "it may end at once");
-        track.look(SECOND + WELL_US, seen(true, 5, 0));
+        assert!(track.observe(0, observation(false, 5, 0)), "it has no worker yet");
+        track.observe(SECOND, observation(true, 5, 0));
+        assert!(track.failing_us.is_some(), "it may exit immediately");
+        track.observe(SECOND + HEALTHY_AFTER_US, observation(true, 5, 0));
         assert_eq!(track.failing_us, None);
-        track.look(5 * SECOND, seen(true, 5, 1));
-        track.look(5 * SECOND + WELL_US, seen(true, 5, 1));
-        assert!(track.failing_us.is_some(), "it may be at what it fails at each time");
-        track.look(5 * SECOND + WELL_AFTER_FAILURE_US, seen(true, 5, 1));
+        track.observe(5 * SECOND, observation(true, 5, 1));
+        track.observe(5 * SECOND + HEALTHY_AFTER_US, observation(true, 5, 1));
+        assert!(track.failing_us.is_some(), "it may still be applying the change that fails");
+        track.observe(5 * SECOND + RECOVERED_AFTER_US, observation(true, 5, 1));
         assert_eq!(track.failing_us, None);
     }
 }

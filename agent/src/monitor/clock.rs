@@ -1,4 +1,4 @@
-//! One steady clock for the age of everything. It starts with the time of the host's clock and never jumps.
+//! A monotonic clock for all ages. It starts at the time of the host's clock and never jumps.
 
 use std::sync::LazyLock;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};

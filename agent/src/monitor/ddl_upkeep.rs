@@ -11,7 +11,7 @@ use pgleap_proto::node::Node;
 use pgleap_proto::side::Side;
 use pgleap_proto::traffic::Cluster;
 
-use super::keeper::MonitoredNode;
+use super::nodes::MonitoredNode;
 use crate::config::AgentConfig;
 use crate::error::{Result, StepError, WithContext};
 use crate::fence;
@@ -22,14 +22,14 @@ use crate::pg::sql::{self, Session};
 use crate::switchover::rush;
 use crate::wait::Wait;
 
-/// Each round logs in to every database.
-const EVERY: Duration = Duration::from_secs(10);
+/// Interval between two rounds. Each round connects to every database.
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The application's DDL waits behind the migration's lock.
-const LIMITS: &str = "SET lock_timeout = '200ms'; SET synchronous_commit = local";
+const SESSION_SETTINGS: &str = "SET lock_timeout = '200ms'; SET synchronous_commit = local";
 
 /// The open transactions of this database that are older than a transaction ID.
-const OLDER: &str = "SELECT FROM (SELECT backend_xid, datname FROM pg_stat_activity UNION ALL SELECT transaction, database FROM pg_prepared_xacts) \
+const OLDER_TRANSACTIONS: &str = "SELECT FROM (SELECT backend_xid, datname FROM pg_stat_activity UNION ALL SELECT transaction, database FROM pg_prepared_xacts) \
     AS open(id, database) WHERE database = current_database() AND age(id) > age($1::text::xid)";
 
 struct Upkeep {
@@ -38,34 +38,34 @@ struct Upkeep {
     side: Side,
     config: Arc<AgentConfig>,
     tls: TlsIdentity,
-    kept: Arc<MonitoredNode>,
+    monitored: Arc<MonitoredNode>,
     /// For each database, the number of statements that had arrived when it was last searched for hazards.
     searched: HashMap<String, i64>,
     /// For each database that is to be migrated, a transaction ID from after its tables were listed.
     listed: HashMap<String, String>,
 }
 
-pub(super) async fn watch(kept: Arc<MonitoredNode>, config: Arc<AgentConfig>, tls: TlsIdentity) {
-    let node = kept.record.node.clone().unwrap_or_default();
-    let cluster = kept.record.cluster.clone().unwrap_or_default();
+pub(super) async fn watch(monitored: Arc<MonitoredNode>, config: Arc<AgentConfig>, tls: TlsIdentity) {
+    let node = monitored.record.node.clone().unwrap_or_default();
+    let cluster = monitored.record.cluster.clone().unwrap_or_default();
     let databases: Vec<String> = cluster.databases.iter().map(|database| database.database.clone()).collect();
     let mut upkeep = Upkeep {
         node,
         cluster,
-        side: kept.side,
+        side: monitored.side,
         config,
         tls,
-        kept,
+        monitored,
         searched: HashMap::new(),
         listed: HashMap::new(),
     };
     loop {
         for database in &databases {
             if let Err(error) = upkeep.run(database).await {
-                tracing::warn!(database, reason = error.message, "upkeep of DDL replication will be retried");
+                tracing::warn!(database, reason = %error, "could not maintain DDL replication; will retry");
             }
         }
-        tokio::time::sleep(EVERY).await;
+        tokio::time::sleep(UPKEEP_INTERVAL).await;
     }
 }
 
@@ -79,7 +79,7 @@ impl Upkeep {
         if sql::in_recovery(&session).await? {
             return Ok(());
         }
-        session.batch_execute(LIMITS).await.with_context(|| "setting timeouts")?;
+        session.batch_execute(SESSION_SETTINGS).await.with_context(|| "could not set timeouts")?;
         let is_publisher = !fence::state_by(&session).await?.keeps_writes_out();
         match ddl::installed(&session, schema).await? {
             Installed::Nothing => return Ok(()),
@@ -90,7 +90,7 @@ impl Upkeep {
             Installed::Previous => {}
         }
         let protected = session.batch_execute(&statements::protect_previous(schema)).await;
-        protected.with_context(|| "revoking privileges on trigger functions")?;
+        protected.with_context(|| "could not revoke privileges on trigger functions")?;
         // The subscriber gets the migration by replication, and then needs an agent that replicates roles.
         if is_publisher && globals::peer_is_current(&self.cluster, self.side, &self.tls).await? {
             self.list_tables(&session, database).await?;
@@ -105,28 +105,28 @@ impl Upkeep {
             "SELECT count(*) FROM {}.ddl WHERE tag NOT IN ('REASSIGN OWNED', 'TRUNCATE')",
             sql::ident(&self.cluster.tag)
         );
-        let count = session.query_one(&count, &[]).await.with_context(|| "counting statements")?.get(0);
+        let count = session.query_one(&count, &[]).await.with_context(|| "could not count DDL statements")?.get(0);
         if count > 0 && self.searched.get(database) != Some(&count) {
-            self.kept.found_hazards(database, hazards::find(session, self.node.major).await?);
+            self.monitored.found_hazards(database, hazards::find(session, self.node.major).await?);
             self.searched.insert(database.to_owned(), count);
         }
         Ok(())
     }
 
-    /// Lists the publication's tables, and waits for the transactions that were open then. The migration would lose
-    /// their changes (`list_all_tables` in `publication.sql`).
+    /// Lists the publication's tables, and waits for the transactions that were open then. The migration
+    /// would lose their changes (`list_all_tables` in `publication.sql`).
     async fn list_tables(&mut self, session: &Session, database: &str) -> Result<()> {
-        let doing = || "listing the publication's tables for the migration";
+        let context = || "could not list the publication's tables for the migration";
         if !self.listed.contains_key(database) {
             let list = statements::list_previous([&self.cluster.tag, &self.cluster.reverse_tag]);
-            session.batch_execute(&list).await.with_context(doing)?;
+            session.batch_execute(&list).await.with_context(context)?;
             let next = session.query_one("SELECT xid(pg_current_xact_id())::text", &[]).await;
-            self.listed.insert(database.to_owned(), next.with_context(doing)?.get(0));
+            self.listed.insert(database.to_owned(), next.with_context(context)?.get(0));
         }
-        let (horizon, wait) = (self.listed.get(database), Wait::of(EVERY));
-        while session.execute(OLDER, &[&horizon]).await.with_context(doing)? > 0 {
+        let (horizon, wait) = (self.listed.get(database), Wait::of(UPKEEP_INTERVAL));
+        while session.execute(OLDER_TRANSACTIONS, &[&horizon]).await.with_context(context)? > 0 {
             if !wait.again().await {
-                return Err(StepError::unspecified("the migration waits for a long transaction"));
+                return Err(StepError::unspecified("the migration is waiting for a long-running transaction"));
             }
         }
         Ok(())
@@ -141,8 +141,8 @@ impl Upkeep {
             globals::legacy::share(session, tag, self.side.name()).await?;
         }
         let migrated = session.batch_execute(&statements::migrate(tag, [tag, reverse_tag])).await;
-        migrated.with_context(|| "migrating the functions of release d7a66c2")?;
-        tracing::info!(database, "the functions that replicate DDL were migrated");
+        migrated.with_context(|| "could not migrate the functions of release d7a66c2")?;
+        tracing::info!(database, "migrated the DDL replication functions");
         Ok(())
     }
 }

@@ -1,4 +1,5 @@
-//! On the primary that subscribes: replicates roles and settings between switchovers, and reports what is missing.
+//! On the primary that subscribes: replicates roles and settings between switchovers, and reports what is
+//! missing.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -7,7 +8,7 @@ use std::time::Duration;
 use pgleap_common::tls::TlsIdentity;
 use tokio::time::Instant;
 
-use super::keeper::MonitoredNode;
+use super::nodes::MonitoredNode;
 use crate::config::AgentConfig;
 use crate::error::{Result, required};
 use crate::globals::{self, Mode, Problem, Report, Subscriber, legacy};
@@ -15,17 +16,18 @@ use crate::pg::sql;
 use crate::switchover::rush;
 
 /// Time between two pulls.
-const EVERY: Duration = Duration::from_secs(1);
-/// With thousands of roles a pull takes long. The next one waits this many times as long, up to [`RETRY`].
-const REST: u32 = 20;
+const PULL_INTERVAL: Duration = Duration::from_secs(1);
+/// With thousands of roles a pull takes long. The next one waits this many times as long, up to
+/// [`MERGE_RETRY_INTERVAL`].
+const BACKOFF_FACTOR: u32 = 20;
 /// Time between two merges while the publisher's state does not change. They try failed changes again.
-const RETRY: Duration = Duration::from_secs(10);
-/// Time between two looks for the rows of [`legacy::AlterSystem`], each of which needs a login.
-const LEGACY_EVERY: Duration = Duration::from_secs(3);
+const MERGE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// Interval between two polls for the rows of [`legacy::AlterSystem`], each of which needs a login.
+const LEGACY_POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// A failure is reported after this time, so that a restart of the other agent causes no alarm.
-const GRACE: Duration = Duration::from_secs(15);
+const FAILURE_GRACE_PERIOD: Duration = Duration::from_secs(15);
 /// The most problems that a node reports.
-const MOST: usize = 50;
+const MAX_PROBLEMS: usize = 50;
 
 struct Watch {
     node: Arc<MonitoredNode>,
@@ -43,32 +45,32 @@ pub(super) async fn watch(node: Arc<MonitoredNode>, config: Arc<AgentConfig>, tl
     let mut watch = Watch { node: node.clone(), config, tls, last: None, legacy_done: HashSet::new() };
     let (mut succeeded, mut pause) = (Instant::now(), Duration::ZERO);
     loop {
-        tokio::time::sleep(std::mem::replace(&mut pause, EVERY)).await;
-        // A switchover merges by itself.
+        tokio::time::sleep(std::mem::replace(&mut pause, PULL_INTERVAL)).await;
+        // A switchover merges automatically.
         if rush::lasts(&primary) {
             continue;
         }
         let begun = Instant::now();
         let mut problems = match watch.pull(home).await {
             Ok(least) => {
-                (succeeded, pause) = (Instant::now(), (begun.elapsed() * REST).clamp(least, RETRY));
+                (succeeded, pause) = (Instant::now(), (begun.elapsed() * BACKOFF_FACTOR).clamp(least, MERGE_RETRY_INTERVAL));
                 watch.last.as_ref().map(|(_, report, _)| report.problems.clone()).unwrap_or_default()
             }
             Err(error) => {
                 tracing::debug!(
                     node = node.name(),
-                    reason = error.message,
-                    "roles and settings were not merged"
+                    reason = %error,
+                    "could not merge roles and settings"
                 );
-                if succeeded.elapsed() < GRACE || !watch.subscribes(home).await.unwrap_or(false) {
+                if succeeded.elapsed() < FAILURE_GRACE_PERIOD || !watch.subscribes(home).await.unwrap_or(false) {
                     continue;
                 }
-                vec![Problem::unknown(error.message)]
+                vec![Problem::unknown(error.to_string())]
             }
         };
         problems.sort_by_key(|problem| !problem.blocks);
         node.left_globals(
-            problems.into_iter().take(MOST).map(|problem| problem.into_left_ddl(home)).collect(),
+            problems.into_iter().take(MAX_PROBLEMS).map(|problem| problem.into_left_ddl(home)).collect(),
         );
     }
 }
@@ -80,7 +82,7 @@ impl Watch {
         globals::subscribes(&session, required(&record.cluster, "cluster")?, self.node.side).await
     }
 
-    /// Returns the least time until the next call. After an error it connects anew.
+    /// Returns the minimum delay until the next call. After an error it reconnects.
     async fn pull(&mut self, home: &str) -> Result<Duration> {
         let (record, side, last) = (&self.node.record, self.node.side, self.last.take());
         let (primary, cluster) = (required(&record.node, "node")?, required(&record.cluster, "cluster")?);
@@ -96,15 +98,15 @@ impl Watch {
                 } else {
                     rows.after_switchover(&session, &mut self.legacy_done).await?;
                 }
-                return Ok(LEGACY_EVERY);
+                return Ok(LEGACY_POLL_INTERVAL);
             }
-            _ => return Ok(EVERY),
+            _ => return Ok(PULL_INTERVAL),
         }
         let subscriber = match last {
             Some((subscriber, report, at)) => {
-                if at.elapsed() < RETRY && !report.waiting && !subscriber.has_changed(&report.digest).await? {
+                if at.elapsed() < MERGE_RETRY_INTERVAL && !report.waiting && !subscriber.has_changed(&report.digest).await? {
                     self.last = Some((subscriber, report, at));
-                    return Ok(EVERY);
+                    return Ok(PULL_INTERVAL);
                 }
                 subscriber
             }
@@ -112,6 +114,6 @@ impl Watch {
         };
         let report = subscriber.replicate(&session).await?;
         self.last = Some((subscriber, report, Instant::now()));
-        Ok(EVERY)
+        Ok(PULL_INTERVAL)
     }
 }

@@ -1,10 +1,10 @@
-//! Fences a standby that somebody promoted without pgleap's knowledge, so that it does not bypass the fence.
-//! Client authentication files are not replicated, so the standby has only one of its leader's two locks, the
-//! one in the databases. Its own agent fences it while the other side is known to take writes.
+//! Fences a standby that was promoted outside pgleap, so that it does not bypass the fence. Client
+//! authentication files are not replicated, so the standby has only one of its primary's two locks, the one
+//! in the databases. Its own agent fences it while the other cluster is known to accept writes.
 //!
-//! The agent does not ask the coordinator, which may be cut off at that very moment. It lifts only fences
-//! that it has set itself, once their node is a standby again. The coordinator alone fences and opens
-//! leaders; this module leaves them alone.
+//! The agent does not ask the coordinator, which may be unreachable at that moment. It lifts only fences
+//! that it has set itself, once their node is a standby again. Only the coordinator fences and opens
+//! the planned primaries.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -15,8 +15,8 @@ use pgleap_proto::side::Side;
 use pgleap_proto::step::KeepTraffic;
 
 use super::clock::now_us;
-use super::keeper::MonitoredNode;
-use super::leaders::STALE_US;
+use super::nodes::MonitoredNode;
+use super::primaries::STALE_US;
 use super::sampler::Sample;
 use crate::config::AgentConfig;
 use crate::error::Result;
@@ -26,79 +26,76 @@ use crate::pg::{sql, subscription_owner};
 use crate::state::records::{self, Guarded};
 
 /// Time between two checks of the newest sample.
-const JUDGE: Duration = Duration::from_millis(250);
-/// How long clients may take to leave.
-const EVICT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Timeout for terminating the clients' sessions.
+const TERMINATE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What to do with a node that is a standby according to its record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Act {
+enum Action {
     Fence,
     Lift,
 }
 
-/// PURE. An unknown fact changes nothing, because a needless fence stops a cluster, too.
-fn wanted(side: Side, sample: &Sample, now_us: i64) -> Option<Act> {
+/// An unknown fact changes nothing, because a needless fence also stops a cluster.
+fn wanted(side: Side, sample: &Sample, now_us: i64) -> Option<Action> {
     let server = sample.server.as_ref().ok().filter(|_| now_us - sample.at_us <= STALE_US)?;
     match (server.in_recovery, sample.fenced?) {
-        (false, false) if sample.writer == Some(side.other()) => Some(Act::Fence),
-        (true, true) => Some(Act::Lift),
+        (false, false) if sample.writer == Some(side.other()) => Some(Action::Fence),
+        (true, true) => Some(Action::Lift),
         _ => None,
     }
 }
 
 /// Guards one node until its record is removed.
-pub(super) async fn guard(kept: Arc<MonitoredNode>, operation: String, config: Arc<AgentConfig>) {
-    let mut told = String::new();
+pub(super) async fn guard(monitored: Arc<MonitoredNode>, operation: String, config: Arc<AgentConfig>) {
+    let mut last_logged = String::new();
     loop {
-        if let Some(act) = kept.sample().and_then(|sample| wanted(kept.side, &sample, now_us())) {
-            let done = perform(act, &kept, &operation, &config).await;
-            let problem = done.map_or_else(|error| error.message, |()| String::new());
-            if problem != told && !problem.is_empty() {
+        if let Some(action) = monitored.sample().and_then(|sample| wanted(monitored.side, &sample, now_us())) {
+            let done = perform(action, &monitored, &operation, &config).await;
+            let problem = done.map_or_else(|error| error.to_string(), |()| String::new());
+            if problem != last_logged && !problem.is_empty() {
                 tracing::error!(
-                    node = kept.name(),
+                    node = monitored.name(),
                     reason = problem,
-                    "a promoted standby cannot be fenced or opened"
+                    "could not fence or open a promoted standby"
                 );
             }
-            told = problem;
+            last_logged = problem;
         }
-        tokio::time::sleep(JUDGE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn perform(act: Act, kept: &MonitoredNode, operation: &str, config: &AgentConfig) -> Result<()> {
-    let node = kept.record.node.clone().unwrap_or_default();
+async fn perform(action: Action, monitored: &MonitoredNode, operation: &str, config: &AgentConfig) -> Result<()> {
+    let node = monitored.record.node.clone().unwrap_or_default();
     let _held = hold(&node).await;
-    // The undo of the record opens the node under the same lock. After the undo nobody may fence the node.
+    // The undo of the record opens the node under the same lock. After that the node must not be fenced.
     if records::load::<KeepTraffic>(&config.state_dir, operation, &node.name)?.is_none() {
         return Ok(());
     }
-    match act {
-        Act::Fence => {
+    match action {
+        Action::Fence => {
             tracing::warn!(
                 node = node.name,
                 operation,
-                "it was a standby and takes writes of its own now, while the other side takes the writes: fenced"
+                "fencing a promoted standby, because the other cluster accepts writes"
             );
             // Written first: a fence without a record would stay forever.
             records::save(&config.state_dir, operation, &node.name, &Guarded {})?;
-            // If the node has a subscription that an older agent made, the node goes on following.
-            if let Some(cluster) = &kept.record.cluster {
-                let name = if kept.side == Side::Old { &cluster.reverse_tag } else { &cluster.tag };
+            // A subscription that an older agent created must keep applying behind the fence.
+            if let Some(cluster) = &monitored.record.cluster {
+                let name = if monitored.side == Side::Old { &cluster.reverse_tag } else { &cluster.tag };
                 subscription_owner::bring_over(&node, &sql::connect_any(&node).await?, name).await?;
             }
-            fence::prepare(config, &node, operation, &[]).await?.ensure(EVICT).await.map(drop)
+            fence::prepare(config, &node, operation, &[]).await?.ensure(TERMINATE_TIMEOUT).await.map(drop)
         }
-        Act::Lift => open(&config.state_dir, &node, operation).await.map(drop),
+        Action::Lift => open(&config.state_dir, &node, operation).await.map(drop),
     }
 }
 
 /// Opens a node if the guard has fenced it and the fence still belongs to this operation. Returns notes for
 /// the operator.
-///
-/// # Errors
-/// When the node's file cannot be found or read, or the server refuses it.
 pub(crate) async fn open(state_dir: &Path, node: &Node, operation: &str) -> Result<Vec<String>> {
     if records::load::<Guarded>(state_dir, operation, &node.name)?.is_none() {
         return Ok(Vec::new());
@@ -133,23 +130,23 @@ mod tests {
     }
 
     #[test]
-    fn a_promoted_standby_is_fenced_only_while_the_other_side_is_known_to_write() {
+    fn a_promoted_standby_is_fenced_only_while_the_other_cluster_is_known_to_accept_writes() {
         let (open, promoted) = (Some(false), false);
         let wants = |sample: Sample| wanted(Side::Old, &sample, 1);
-        assert_eq!(wants(sample(promoted, open, Some(Side::New))), Some(Act::Fence));
+        assert_eq!(wants(sample(promoted, open, Some(Side::New))), Some(Action::Fence));
         assert_eq!(
             wants(sample(promoted, open, Some(Side::Old))),
             None,
-            "the failover of the side that writes"
+            "a failover of the cluster that accepts writes"
         );
         assert_eq!(wants(sample(promoted, open, None)), None, "unknown");
         assert_eq!(wants(sample(promoted, None, Some(Side::New))), None, "unknown");
         assert_eq!(wants(sample(promoted, Some(true), Some(Side::New))), None, "done");
         assert_eq!(wants(sample(true, open, Some(Side::New))), None, "a standby");
-        assert_eq!(wants(sample(true, Some(true), Some(Side::New))), Some(Act::Lift));
+        assert_eq!(wants(sample(true, Some(true), Some(Side::New))), Some(Action::Lift));
         let old = sample(promoted, open, Some(Side::New));
         assert_eq!(wanted(Side::Old, &old, STALE_US + 1), None, "too long ago");
-        let silent = Sample { server: Err("away".into()), ..old };
-        assert_eq!(wants(silent), None);
+        let unreachable = Sample { server: Err("away".into()), ..old };
+        assert_eq!(wants(unreachable), None);
     }
 }

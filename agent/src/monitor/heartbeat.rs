@@ -1,7 +1,7 @@
-//! The heartbeat: every second, the leader that takes writes updates its own marker row in every database.
+//! The heartbeat: every second, the primary that accepts writes updates its own marker row in every database.
 //!
-//! It never writes while the leader is fenced. It writes only under the lock of
-//! [`crate::switchover::may_write`], and every task that fences the leader takes the same lock.
+//! It never writes while the primary is fenced. It writes only under the lock of
+//! [`crate::switchover::may_write`], and every task that fences the primary takes the same lock.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -18,29 +18,29 @@ use crate::globals::{self, legacy};
 use crate::pg::sql::{self, Session};
 
 /// The longest time for which one heartbeat may delay a fence.
-const LIMIT: Duration = Duration::from_secs(1);
+const STATEMENT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// After a look for changes of roles comes a rest of so many times its duration. With thousands of roles one
-/// look takes long, and the server has other work.
-const REST: u32 = 50;
+/// After checking for changes of roles, wait this many times as long as the check took. With thousands of
+/// roles a check is slow, and the server has other work.
+const BACKOFF_FACTOR: u32 = 50;
 
-/// The state in which the agent found a leader.
+/// The state in which the agent found a primary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Found {
-    /// The leader takes writes, and its marker rows were written as far as possible.
+pub(super) enum PrimaryState {
+    /// The primary accepts writes, and its marker rows were written as far as possible.
     Writing,
-    /// The leader is fenced, so it follows.
+    /// The primary is fenced, so it is the subscriber.
     Fenced,
     /// The node is in recovery.
     Standby,
 }
 
-/// The sessions for the heartbeat of one leader.
+/// The sessions for the heartbeat of one primary.
 #[derive(Default)]
 pub struct HeartbeatWriter {
     sessions: HashMap<String, Arc<Session>>,
-    /// Until then no changes of roles are looked for.
-    rests_until: Option<Instant>,
+    /// Changes of roles are not checked before this time.
+    next_share: Option<Instant>,
 }
 
 impl HeartbeatWriter {
@@ -49,37 +49,35 @@ impl HeartbeatWriter {
         self.sessions.iter().map(|(database, session)| (database.clone(), Arc::downgrade(session))).collect()
     }
 
-    /// Writes one heartbeat in every database at the same time, if the leader takes writes.
-    ///
-    /// # Errors
-    /// When it is unknown whether the leader takes writes. Nothing was written then.
+    /// Writes one heartbeat in every database concurrently, if the primary accepts writes. After an error
+    /// nothing was written.
     pub(super) async fn beat_if_writing(
         &mut self,
         node: &Node,
         tag: &str,
         side: Side,
         databases: &[String],
-    ) -> Result<Found> {
+    ) -> Result<PrimaryState> {
         // Connects before it takes the lock, because connecting takes longer than a fence should wait.
         self.open(node, databases).await;
         let any = databases.iter().find_map(|database| self.sessions.get(database));
         let any = any.ok_or_else(|| {
-            StepError::unspecified(format!("no database of node {} can be reached", node.name))
+            StepError::unspecified(format!("could not connect to any database of node {}", node.name))
         })?;
         if sql::in_recovery(any).await? {
-            return Ok(Found::Standby);
+            return Ok(PrimaryState::Standby);
         }
-        let Some(_may) = crate::switchover::may_write(node, any).await? else { return Ok(Found::Fenced) };
+        let Some(_may) = crate::switchover::may_write(node, any).await? else { return Ok(PrimaryState::Fenced) };
         self.share(tag, side, databases).await;
         for result in self.write(node, tag, side, databases).await {
             if let Err(error) = result {
-                tracing::warn!(node = node.name, reason = error.message, "a marker row is not kept up");
+                tracing::warn!(node = node.name, reason = %error, "could not write a heartbeat");
             }
         }
-        Ok(Found::Writing)
+        Ok(PrimaryState::Writing)
     }
 
-    /// Writes this side's marker row in every database at the same time, whatever state the leader is in.
+    /// Writes this cluster's marker row in every database concurrently, whatever state the primary is in.
     pub async fn write_heartbeat(
         &mut self,
         node: &Node,
@@ -93,16 +91,16 @@ impl HeartbeatWriter {
 
     /// Records what has changed in roles and the like, if the operation still has the table `shared`.
     async fn share(&mut self, tag: &str, side: Side, databases: &[String]) {
-        if self.rests_until.is_some_and(|until| Instant::now() < until) {
+        if self.next_share.is_some_and(|until| Instant::now() < until) {
             return;
         }
         let home = globals::home(databases.iter().map(String::as_str));
         let Some(session) = home.and_then(|home| self.sessions.get(home)) else { return };
         let begun = Instant::now();
-        let shared = tokio::time::timeout(2 * LIMIT, legacy::share(session, tag, side.name())).await;
-        self.rests_until = Some(Instant::now() + begun.elapsed() * REST);
+        let shared = tokio::time::timeout(2 * STATEMENT_TIMEOUT, legacy::share(session, tag, side.name())).await;
+        self.next_share = Some(Instant::now() + begun.elapsed() * BACKOFF_FACTOR);
         if let Ok(Err(error)) = shared {
-            tracing::warn!(reason = error.message, "changes of roles do not reach the other side");
+            tracing::warn!(reason = %error, "could not replicate changes of roles");
         }
     }
 
@@ -116,7 +114,7 @@ impl HeartbeatWriter {
         for (database, session) in opened {
             match session {
                 Ok(session) => drop(self.sessions.insert(database.clone(), Arc::new(session))),
-                Err(error) => tracing::debug!(reason = error.message, "no session for a heartbeat"),
+                Err(error) => tracing::debug!(reason = %error, "could not open a heartbeat session"),
             }
         }
     }
@@ -125,18 +123,18 @@ impl HeartbeatWriter {
         let update = statements::beat(tag, side.name());
         let (sessions, update) = (&self.sessions, update.as_str());
         let beats = databases.iter().map(|database| async move {
-            let doing = || format!("writing the marker of database \"{database}\" of node {}", node.name);
+            let context = || format!("could not write the marker of database \"{database}\" on node {}", node.name);
             let Some(session) = sessions.get(database) else {
-                return Err(StepError::unspecified(format!("{}: no session can be had", doing())));
+                return Err(StepError::unspecified(format!("{}: no connection", context())));
             };
-            tokio::time::timeout(2 * LIMIT, session.batch_execute(update))
+            tokio::time::timeout(2 * STATEMENT_TIMEOUT, session.batch_execute(update))
                 .await
-                .with_context(doing)?
-                .with_context(doing)
+                .with_context(context)?
+                .with_context(context)
         });
         let done = join_all(beats).await;
         if done.iter().any(Result::is_err) {
-            // A session may still wait for an answer that never comes.
+            // A session may still be waiting for a response that never arrives.
             self.sessions.clear();
         }
         // An open session with template1 would make CREATE DATABASE fail.
@@ -147,14 +145,14 @@ impl HeartbeatWriter {
 
 async fn prepared(node: &Node, database: &str) -> Result<Session> {
     let session = sql::connect(node, database).await?;
-    let limit = LIMIT.as_millis();
+    let limit = STATEMENT_TIMEOUT.as_millis();
     session
         .batch_execute(&format!(
             "SET synchronous_commit = local; SET statement_timeout = {limit}; SET lock_timeout = {limit}"
         ))
         .await
         .with_context(|| {
-            format!("preparing the heartbeat in database \"{database}\" of node {}", node.name)
+            format!("could not prepare the heartbeat in database \"{database}\" on node {}", node.name)
         })?;
     Ok(session)
 }

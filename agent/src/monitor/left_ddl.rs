@@ -1,5 +1,5 @@
-//! On the leader of the side that follows: lists DDL of the other side that did not run here, and runs what
-//! would have held up replication for long, such as a large index.
+//! On the subscriber's primary: lists the publisher's DDL that was not replayed, and runs the statements that
+//! would have blocked replication for a long time, such as a large index build.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use pgleap_proto::node::Node;
 use pgleap_proto::side::Side;
 use pgleap_proto::traffic::LeftDdl;
 
-use super::keeper::MonitoredNode;
+use super::nodes::MonitoredNode;
 use super::resync::is_task;
 use crate::error::{Result, WithContext, required};
 use crate::globals::user_mappings;
@@ -18,66 +18,67 @@ use crate::reporting::redact::redacted;
 use crate::switchover::left_ddl::IS_LEFT;
 use crate::upgrade::altered_settings;
 
-/// Time between two looks.
-const EVERY: Duration = Duration::from_secs(3);
+/// Interval between two polls.
+const POLL_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The most statements that one database reports.
-const MOST: i64 = 50;
+const MAX_STATEMENTS: i64 = 50;
 
-/// Looks again and again, and runs one statement at a time.
-pub(super) async fn watch(kept: Arc<MonitoredNode>, tls: TlsIdentity) {
-    let node = kept.record.node.clone().unwrap_or_default();
-    let cluster = kept.record.cluster.clone().unwrap_or_default();
+/// Polls for pending statements, and runs one at a time.
+pub(super) async fn watch(monitored: Arc<MonitoredNode>, tls: TlsIdentity) {
+    let node = monitored.record.node.clone().unwrap_or_default();
+    let cluster = monitored.record.cluster.clone().unwrap_or_default();
     let mut running = tokio::task::JoinSet::new();
     loop {
-        match read(&kept).await {
+        match read(&monitored).await {
             Ok(found) => {
                 let next = found.iter().find(|left| left.reason.is_empty() && !is_task(left)).cloned();
                 while running.try_join_next().is_some() {}
                 if let Some(next) = next.filter(|_| running.is_empty()) {
-                    let (kept, tls, node, schema) =
-                        (kept.clone(), tls.clone(), node.clone(), cluster.tag.clone());
-                    running.spawn(async move { run(&kept, &tls, &node, &schema, &next).await });
+                    let (monitored, tls, node, schema) =
+                        (monitored.clone(), tls.clone(), node.clone(), cluster.tag.clone());
+                    running.spawn(async move { run(&monitored, &tls, &node, &schema, &next).await });
                 }
             }
-            Err(error) => tracing::debug!(reason = error.message, "DDL that did not run here is unknown"),
+            Err(error) => tracing::debug!(reason = %error, "could not list DDL that was not replayed"),
         }
-        tokio::time::sleep(EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Reads and remembers the statements that are left. Empty on a publisher, and for operations of older releases.
-pub(super) async fn read(kept: &MonitoredNode) -> Result<Vec<LeftDdl>> {
-    let (node, cluster) = (required(&kept.record.node, "node")?, required(&kept.record.cluster, "cluster")?);
+/// Reads and remembers the statements that are left. Empty on a publisher, and for operations of older
+/// releases.
+pub(super) async fn read(monitored: &MonitoredNode) -> Result<Vec<LeftDdl>> {
+    let (node, cluster) = (required(&monitored.record.node, "node")?, required(&monitored.record.cluster, "cluster")?);
     let schema = &cluster.tag;
-    let subscription = if kept.side == Side::Old { &cluster.reverse_tag } else { schema };
+    let subscription = if monitored.side == Side::Old { &cluster.reverse_tag } else { schema };
     let mut left = Vec::new();
     for database in cluster.databases.iter().map(|database| &database.database) {
-        let session = kept.session(node, database).await?;
-        let doing = || format!("listing DDL that did not run in database \"{database}\"");
+        let session = monitored.session(node, database).await?;
+        let context = || format!("could not list DDL that was not replayed in database \"{database}\"");
         let table = format!("{}.ddl", ident(schema));
         let follows = "SELECT to_regclass($1) IS NOT NULL AND NOT pg_is_in_recovery() AND EXISTS (SELECT FROM pg_subscription s \
             JOIN pg_database d ON d.oid = s.subdbid WHERE s.subname::text = $2 AND s.subenabled AND d.datname = current_database())";
-        if !session.fetch_one(follows, &[&table, &subscription]).await.with_context(doing)?.get::<_, bool>(0)
+        if !session.fetch_one(follows, &[&table, &subscription]).await.with_context(context)?.get::<_, bool>(0)
         {
             continue;
         }
         let sql = format!(
             "SELECT id::text, tag, coalesce(settings ->> 'table', facts ->> 'object', ''), outcome FROM {table} \
-             WHERE {IS_LEFT} ORDER BY outcome <> 'pending', at LIMIT {MOST}"
+             WHERE {IS_LEFT} ORDER BY outcome <> 'pending', at LIMIT {MAX_STATEMENTS}"
         );
         let rows = match session.query(&sql, &[]).await {
             Ok(rows) => rows,
             // A long table may need more time than the heartbeat's session has.
-            Err(_) => sql::connect(node, database).await?.query(&sql, &[]).await.with_context(doing)?,
+            Err(_) => sql::connect(node, database).await?.query(&sql, &[]).await.with_context(context)?,
         };
         left.extend(rows.iter().map(|row| {
             let outcome: &str = row.get(3);
-            let told = outcome.strip_prefix(altered_settings::TOLD);
+            let notice = outcome.strip_prefix(altered_settings::TOLD);
             let reason = if matches!(outcome, "later" | "pending") {
                 String::new()
             } else {
-                redacted(told.unwrap_or(outcome))
+                redacted(notice.unwrap_or(outcome))
             };
             LeftDdl {
                 database: database.clone(),
@@ -86,69 +87,69 @@ pub(super) async fn read(kept: &MonitoredNode) -> Result<Vec<LeftDdl>> {
                 object: row.get(2),
                 reason,
                 schema: schema.to_owned(),
-                only_told: told.is_some(),
+                only_told: notice.is_some(),
             }
         }));
     }
-    kept.left(left.clone());
+    monitored.left(left.clone());
     Ok(left)
 }
 
-async fn run(kept: &MonitoredNode, tls: &TlsIdentity, node: &Node, schema: &str, left: &LeftDdl) {
-    let outcome = match try_run(kept, tls, node, schema, left).await {
+async fn run(monitored: &MonitoredNode, tls: &TlsIdentity, node: &Node, schema: &str, left: &LeftDdl) {
+    let outcome = match try_run(monitored, tls, node, schema, left).await {
         Ok(()) => "done".to_owned(),
-        Err(error) => format!("failed: {}", error.message),
+        Err(error) => format!("failed: {error}"),
     };
     tracing::info!(
         node = node.name,
         tag = left.tag,
         object = left.object,
         outcome,
-        "DDL ran beside replication"
+        "ran deferred DDL in the background"
     );
-    let noted = async {
+    let recorded = async {
         let session = sql::connect(node, &left.database).await?;
         let sql = format!("UPDATE {}.ddl SET outcome = $1 WHERE id::text = $2", ident(schema));
-        session.execute(&sql, &[&outcome, &left.id]).await.with_context(|| "noting what ran")
+        session.execute(&sql, &[&outcome, &left.id]).await.with_context(|| "could not update table \"ddl\"")
     };
-    if let Err(error) = noted.await {
-        tracing::warn!(reason = error.message, "what ran beside replication will run again");
+    if let Err(error) = recorded.await {
+        tracing::warn!(reason = %error, "could not record the outcome of deferred DDL; it will run again");
     }
 }
 
 async fn try_run(
-    kept: &MonitoredNode,
+    monitored: &MonitoredNode,
     tls: &TlsIdentity,
     node: &Node,
     schema: &str,
     left: &LeftDdl,
 ) -> Result<()> {
     if matches!(left.tag.as_str(), "CREATE USER MAPPING" | "ALTER USER MAPPING") {
-        let cluster = required(&kept.record.cluster, "cluster")?;
-        return user_mappings::copy_options(cluster, kept.side, tls, node, &left.database).await;
+        let cluster = required(&monitored.record.cluster, "cluster")?;
+        return user_mappings::copy_options(cluster, monitored.side, tls, node, &left.database).await;
     }
     let session = sql::connect(node, &left.database).await?;
-    let doing = || format!("running {} beside replication", left.tag);
+    let context = || format!("could not run {} in the background", left.tag);
     // What a user typed must not run as superuser.
     let sql = format!("SELECT facts ->> 'later' FROM {}.ddl WHERE id::text = $1", ident(schema));
-    let statement: String = session.query_one(&sql, &[&left.id]).await.with_context(doing)?.get(0);
+    let statement: String = session.query_one(&sql, &[&left.id]).await.with_context(context)?.get(0);
     if left.tag == "CREATE INDEX" {
         drop_unfinished(&session, &left.object).await?;
     }
-    session.batch_execute(&concurrently(&statement)).await.with_context(doing)
+    session.batch_execute(&concurrently(&statement)).await.with_context(context)
 }
 
 /// Drops the index that an interrupted run has left.
 async fn drop_unfinished(session: &Session, index: &str) -> Result<()> {
-    let doing = || format!("dropping the unfinished index {index}");
+    let context = || format!("could not drop invalid index {index}");
     let sql = "SELECT EXISTS (SELECT FROM pg_index WHERE indexrelid = to_regclass($1) AND NOT indisvalid)";
-    if session.query_one(sql, &[&index]).await.with_context(doing)?.get(0) {
-        session.batch_execute(&format!("DROP INDEX CONCURRENTLY {index}")).await.with_context(doing)?;
+    if session.query_one(sql, &[&index]).await.with_context(context)?.get(0) {
+        session.batch_execute(&format!("DROP INDEX CONCURRENTLY {index}")).await.with_context(context)?;
     }
     Ok(())
 }
 
-/// PURE: the statement as the server prints it for an index, so that it locks out no writes.
+/// Rewrites an index definition, as the server prints it, so that it does not block writes.
 fn concurrently(statement: &str) -> String {
     for begin in ["CREATE INDEX ", "CREATE UNIQUE INDEX "] {
         if let Some(rest) = statement.strip_prefix(begin) {

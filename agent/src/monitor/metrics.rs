@@ -6,8 +6,8 @@ use pgleap_common::metrics::Page;
 use pgleap_common::tls::TlsIdentity;
 
 use super::clock::now_us;
-use super::keeper::{MonitoredNode, NodeMonitors};
-use super::leaders::STALE_US;
+use super::nodes::{MonitoredNode, NodeMonitors};
+use super::primaries::STALE_US;
 use crate::wal_guard::WalGuards;
 
 pub(super) fn page(tls: &TlsIdentity, nodes: &NodeMonitors, wal: &WalGuards) -> Page {

@@ -1,19 +1,19 @@
-//! The agent's work between switchovers. It watches the nodes of its host, writes heartbeats, moves idle
-//! slots, fences a promoted standby, and keeps the share of reads.
+//! The agent's work between switchovers. It monitors the nodes of its host, writes heartbeats, advances idle
+//! slots, fences a promoted standby, and maintains the share of reads.
 //!
 //! ```text
-//! step keep_traffic ──▶ traffic/OP/NODE.json ──▶ keeper ─┬▶ leaders: which side takes writes
-//!                                                        ├▶ apply: whether the workers of a leader that follows apply, or why not
-//!                                                        ├▶ sampler ▶ lag (PURE) ▶ sample ▶ judge (PURE) ▶ http, agent_check, Observe
-//!                                                        ├▶ heartbeat, or idle slots, of a leader
-//!                                                        ├▶ globals: replicates roles and settings to a primary that subscribes
-//!                                                        ├▶ guard: fences a standby that was promoted
-//!                                                        └▶ stale_slots: drops slots that a former leader keeps
-//! step stage_balancer, RouteReads ──▶ balancers/OP/NAME.json ──▶ keeper ▶ balancer ▶ weights (PURE) ▶ HAProxy
+//! step keep_traffic ──▶ traffic/OP/NODE.json ──▶ nodes ─┬▶ primaries: which cluster accepts writes
+//!                                                       ├▶ apply: state of the subscriber's apply workers
+//!                                                       ├▶ sampler ▶ lag ▶ health ▶ http, agent_check, Observe
+//!                                                       ├▶ heartbeat, or idle slots, of a primary
+//!                                                       ├▶ globals: replicates roles and settings
+//!                                                       ├▶ guard: fences a standby that was promoted
+//!                                                       └▶ stale_slots: drops the slots of a former primary
+//! step stage_balancer, RouteReads ──▶ balancers/OP/NAME.json ──▶ nodes ▶ balancer ▶ weights ▶ HAProxy
 //! ```
 //!
-//! The agent never decides who takes writes. The coordinator sets and lifts the leaders' fences, and these
-//! show the writer.
+//! The agent never decides who accepts writes. The coordinator sets and lifts the fences of the primaries,
+//! and these show the writer.
 
 mod apply;
 mod clock;
@@ -21,10 +21,10 @@ mod ddl_upkeep;
 mod globals;
 pub(crate) mod guard;
 pub mod heartbeat;
-mod judge;
-mod keeper;
+mod health;
+mod nodes;
 mod lag;
-mod leaders;
+mod primaries;
 mod left_ddl;
 mod metrics;
 pub mod reads;
@@ -51,15 +51,15 @@ use crate::state::fencing_tokens::FencingToken;
 use crate::validate::record;
 
 use crate::wal_guard::WalGuards;
-use keeper::NodeMonitors;
-use leaders::{Leaders, STALE_US};
+use nodes::NodeMonitors;
+use primaries::{Primaries, STALE_US};
 use sampler::{Sample, Sampler};
 
 /// The agent's work between switchovers.
 #[derive(Debug)]
 pub struct Monitor {
     config: Arc<AgentConfig>,
-    keeper: Arc<NodeMonitors>,
+    monitors: Arc<NodeMonitors>,
     wal: Arc<WalGuards>,
     _ended: DropGuard,
 }
@@ -76,24 +76,21 @@ pub struct NoPort {
 impl Monitor {
     /// Continues the work that the state directory describes, and opens the health endpoints. All of it ends
     /// when this value is dropped.
-    ///
-    /// # Errors
-    /// When the agent cannot listen on a port of the endpoints.
     pub fn new(config: Arc<AgentConfig>, tls: TlsIdentity) -> std::result::Result<Arc<Monitor>, NoPort> {
         let ended = CancellationToken::new();
-        let keeper = NodeMonitors::new(config.clone(), tls.clone());
+        let monitors = NodeMonitors::new(config.clone(), tls.clone());
         let wal = WalGuards::new(config.clone());
         if let Some(address) = config.health_listen {
-            let (nodes, wal) = (keeper.clone(), wal.clone());
+            let (nodes, wal) = (monitors.clone(), wal.clone());
             let metrics = move || metrics::page(&tls, &nodes, &wal);
-            tokio::spawn(reads::http::serve(listen(address)?, keeper.clone(), metrics, ended.clone()));
+            tokio::spawn(reads::http::serve(listen(address)?, monitors.clone(), metrics, ended.clone()));
         }
         if let Some(address) = config.agent_check_listen {
-            tokio::spawn(reads::agent_check::serve(listen(address)?, keeper.clone(), ended.clone()));
+            tokio::spawn(reads::agent_check::serve(listen(address)?, monitors.clone(), ended.clone()));
         }
-        tokio::spawn(keeper.clone().run(ended.clone()));
+        tokio::spawn(monitors.clone().run(ended.clone()));
         tokio::spawn(wal.clone().run(ended.clone()));
-        Ok(Arc::new(Monitor { config, keeper, wal, _ended: ended.drop_guard() }))
+        Ok(Arc::new(Monitor { config, monitors, wal, _ended: ended.drop_guard() }))
     }
 
     pub(crate) async fn route(
@@ -107,41 +104,41 @@ impl Monitor {
 
     pub(crate) async fn observe(&self, request: ObserveRequest) -> Result<ObserveReply> {
         let node = crate::error::required(&request.node, "node")?;
-        let kept = self.keeper.node(&request.operation, &node.name);
+        let monitored = self.monitors.node(&request.operation, &node.name);
         // A request that names the cluster asks for more, and always gets a new sample.
-        let newest = kept.as_ref().filter(|_| request.cluster.is_none()).and_then(|kept| kept.sample());
-        let why = match (&kept, &newest) {
-            (None, _) => "its traffic is not kept by this agent",
+        let newest = monitored.as_ref().filter(|_| request.cluster.is_none()).and_then(|monitored| monitored.sample());
+        let why = match (&monitored, &newest) {
+            (None, _) => "it is not monitored by this agent",
             (Some(_), None) => "its lag is not known yet",
-            (Some(_), Some(_)) => "its lag was not looked at for a while",
+            (Some(_), Some(_)) => "its latest lag sample is stale",
         };
         let fresh = newest.filter(|sample| clock::now_us() - sample.at_us <= STALE_US);
         let sample = match fresh {
             Some(sample) => sample,
             None => {
-                // A new sample shows at once what the server is. Only the keeper knows both sides and so the
-                // lag.
+                // A new sample shows the server's state immediately. Only the monitor knows both clusters,
+                // and therefore the lag.
                 let side = request.cluster.as_ref().map_or(Ok(Side::Old), |_| side(request.side))?;
                 let record = KeepTraffic {
                     node: Some(node.clone()),
                     cluster: request.cluster.clone(),
                     ..Default::default()
                 };
-                let look = Sampler::new(record, side).look(&Leaders::nobody()).await;
+                let current = Sampler::new(record, side).sample(&Primaries::unknown()).await;
                 Sample {
-                    lag: look.server.as_ref().map_or_else(|e| Err(e.clone()), |_| Err(why.into())),
-                    ..look
+                    lag: current.server.as_ref().map_or_else(|e| Err(e.clone()), |_| Err(why.into())),
+                    ..current
                 }
             }
         };
         let mut reply = observed(sample);
-        // A leader that takes writes has no such rows, whatever was known before.
-        if let Some(kept) = kept.filter(|_| reply.fenced) {
-            reply.strays = kept.strays(&reply.confirmed);
+        // A primary that accepts writes has no such rows, whatever was known before.
+        if let Some(monitored) = monitored.filter(|_| reply.fenced) {
+            reply.strays = monitored.strays(&reply.confirmed);
             if request.read_ddl {
-                left_ddl::read(&kept).await?;
+                left_ddl::read(&monitored).await?;
             }
-            reply.ddl = kept.left_ddl();
+            reply.ddl = monitored.left_ddl();
         }
         reply.comparisons = record::latest(&self.config.state_dir, &request.operation);
         reply.wal = self.wal.seen(&request.operation, &node.name);
@@ -167,8 +164,8 @@ fn observed(sample: Sample) -> ObserveReply {
     };
     let now = clock::now_us();
     reply.apply = sample.apply;
-    // If the writer is unknown, so is its clock. The other side's marker row would count then, which is as
-    // old as the end of that side's writes.
+    // If the writer is unknown, so is its clock. The other cluster's marker row would count then, which
+    // dates from that cluster's last write.
     let known = reply.lag_bytes >= 0;
     for state in &mut reply.apply {
         let mut marks = sample.marks.iter().filter(|_| known);
@@ -211,14 +208,10 @@ fn listen(address: SocketAddr) -> std::result::Result<TcpListener, NoPort> {
     TcpListener::from_std(listener).map_err(no_port)
 }
 
-/// Reads a side from a request.
-///
-/// # Errors
-/// When the request names no side.
+/// Reads the cluster that a request names.
 pub fn side(value: i32) -> Result<Side> {
     Side::of_message(value).ok_or_else(|| {
-        StepError::new(Code::IncompatibleRequest,
-            "the request names no side: coordinator and agent are of different versions; install the same on both",
-        )
+        StepError::new(Code::IncompatibleRequest, "the request names neither the old nor the new cluster")
+            .with_hint("Install the same pgleap version on the coordinators and the agent.")
     })
 }

@@ -1,4 +1,4 @@
-//! On the subscriber's primary: carries out the resynchronizations and comparisons that no command is waiting for.
+//! On the subscriber's primary: runs the resynchronizations and comparisons that no command is waiting for.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use pgleap_proto::side::Side;
 use pgleap_proto::step::{DatabaseSlot, Validate};
 use pgleap_proto::traffic::{Cluster, LeftDdl};
 
-use super::keeper::MonitoredNode;
+use super::nodes::MonitoredNode;
 use crate::config::AgentConfig;
 use crate::error::Result;
 use crate::reporting::report::Reporter;
@@ -17,23 +17,23 @@ use crate::resync::Resync;
 use crate::switchover::rush;
 use crate::validate::request::{Compare, in_background};
 
-const EVERY: Duration = Duration::from_secs(1);
-const AFTER_ERROR: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// Whether this is a task of [`Resync`].
 pub(super) fn is_task(left: &LeftDdl) -> bool {
     [RESYNC, COMPARE].contains(&left.tag.as_str())
 }
 
-pub(super) async fn watch(kept: Arc<MonitoredNode>, config: Arc<AgentConfig>, tls: TlsIdentity) {
-    let node = kept.record.node.clone().unwrap_or_default();
-    let cluster = kept.record.cluster.clone().unwrap_or_default();
+pub(super) async fn watch(monitored: Arc<MonitoredNode>, config: Arc<AgentConfig>, tls: TlsIdentity) {
+    let node = monitored.record.node.clone().unwrap_or_default();
+    let cluster = monitored.record.cluster.clone().unwrap_or_default();
     let (operation, report) = (cluster.operation.as_str(), Reporter::default());
     // Waits until some databases have tasks.
     let due = async || loop {
-        tokio::time::sleep(EVERY).await;
-        let mut params = Validate { node: Some(node.clone()), ..replication(&cluster, kept.side) };
-        let left = kept.left_ddl();
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let mut params = Validate { node: Some(node.clone()), ..replication(&cluster, monitored.side) };
+        let left = monitored.left_ddl();
         let has_task = |one: &LeftDdl, slot: &DatabaseSlot| {
             is_task(one) && one.reason.is_empty() && one.database == slot.database
         };
@@ -45,8 +45,8 @@ pub(super) async fn watch(kept: Arc<MonitoredNode>, config: Arc<AgentConfig>, tl
     let compare = || Compare { config: &config, tls: &tls, operation, report: &report };
     let log = async |outcome: Result<()>| {
         if let Err(error) = outcome {
-            tracing::warn!(reason = error.message, "a resynchronization or its comparison is not finished");
-            tokio::time::sleep(AFTER_ERROR).await;
+            tracing::warn!(reason = %error, "could not complete a resynchronization or its comparison");
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     };
     let copies = async {

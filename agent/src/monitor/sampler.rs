@@ -1,4 +1,4 @@
-//! Takes a sample of one node: the node's state, and what it holds of every database. This module only reads.
+//! Takes a sample of one node: its state, and how far each database is replicated. This module is read-only.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -11,8 +11,8 @@ use pgleap_proto::traffic::{ApplyState, SideDatabase, SlotAt, SlotState};
 
 use super::apply::ApplyWatch;
 use super::clock::now_us;
-use super::lag::{self, Held, Lag, Own};
-use super::leaders::Leaders;
+use super::lag::{self, DatabaseProgress, Lag, NodeProgress};
+use super::primaries::Primaries;
 use crate::error::{Result, WithContext};
 use crate::fence::Scheduler;
 use crate::pg::sql::{self, Session};
@@ -23,26 +23,26 @@ use crate::switchover::left_ddl::IS_INCOMPLETE;
 pub struct Sample {
     /// The time on this agent's clock.
     pub at_us: i64,
-    /// What the server said, or why it said nothing.
+    /// The server's state, or why it is unknown.
     pub server: Result<Server, String>,
-    /// Whether pgleap's fence keeps clients out. `None` if that is unknown.
+    /// Whether pgleap's fence rejects clients. `None` if that is unknown.
     pub fenced: Option<bool>,
     /// Whether the node is a primary whose databases pgleap's second lock has made read-only.
     pub read_only: bool,
     /// A scheduler that launches jobs inside the server.
     pub scheduler: Option<Scheduler>,
-    /// The side that takes writes; `None` if it is unknown.
+    /// The cluster that accepts writes; `None` if it is unknown.
     pub writer: Option<Side>,
-    /// How far the node is behind that side, or why that is unknown.
+    /// How far the node is behind that cluster, or why that is unknown.
     pub lag: Result<Lag, String>,
     /// For each database with known marker rows: the node has everything older than this time on this agent's
     /// clock.
     pub marks: Vec<(String, i64)>,
-    /// How a leader applies the other side's changes. Empty for other nodes.
+    /// How a primary applies the other cluster's changes. Empty for other nodes.
     pub apply: Vec<ApplyState>,
 }
 
-/// What a server says about itself.
+/// The state that a server reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Server {
     /// Whether the server is a standby.
@@ -55,9 +55,9 @@ pub struct Server {
     pub lsn: Lsn,
     /// Databases in which a subscription of pgleap is enabled.
     pub following: Vec<String>,
-    /// How far the server's subscriptions have applied the other side's changes.
+    /// How far the server's subscriptions have applied the other cluster's changes.
     pub origins: Vec<SlotAt>,
-    /// What the other side has confirmed to the server's slots.
+    /// What the other cluster has confirmed to the server's slots.
     pub confirmed: Vec<SlotAt>,
     /// The same slots, and whether they are usable.
     pub slots: Vec<SlotState>,
@@ -87,30 +87,30 @@ const SLOTS: &str = "SELECT database::text AS database, slot_name::text AS slot,
     FROM pg_replication_slots s WHERE slot_name::text = ANY ($1) AND slot_type = 'logical' ORDER BY 1";
 
 const DELAYED: &str = "SELECT CASE WHEN NOT pg_is_in_recovery() THEN NULL \
-    WHEN pg_is_wal_replay_paused() THEN 'does not replay WAL: it is paused, and SELECT pg_wal_replay_resume() there ends that' \
+    WHEN pg_is_wal_replay_paused() THEN 'has WAL replay paused; run SELECT pg_wal_replay_resume() on it to resume' \
     WHEN current_setting('recovery_min_apply_delay') <> '0' \
-    THEN 'replays WAL ' || current_setting('recovery_min_apply_delay') || ' late: recovery_min_apply_delay says so' END";
+    THEN 'delays WAL replay by ' || current_setting('recovery_min_apply_delay') || ' because of recovery_min_apply_delay' END";
 
 /// Sessions with one node, kept from one sample to the next.
 pub struct Sampler {
-    kept: KeepTraffic,
+    record: KeepTraffic,
     side: Side,
     sessions: HashMap<String, Session>,
 }
 
 impl Sampler {
     /// Starts without open sessions.
-    pub fn new(kept: KeepTraffic, side: Side) -> Sampler {
-        Sampler { kept, side, sessions: HashMap::new() }
+    pub fn new(record: KeepTraffic, side: Side) -> Sampler {
+        Sampler { record, side, sessions: HashMap::new() }
     }
 
     fn node(&self) -> Node {
-        self.kept.node.clone().unwrap_or_default()
+        self.record.node.clone().unwrap_or_default()
     }
 
-    /// Takes a sample. A server that does not answer is part of the result.
-    pub async fn look(&mut self, leaders: &Leaders) -> Sample {
-        let seen = self.server(leaders).await;
+    /// Takes a sample. A server that does not respond is part of the result.
+    pub async fn sample(&mut self, primaries: &Primaries) -> Sample {
+        let observed = self.server(primaries).await;
         let at_us = now_us();
         let state = match self.sessions.values().next() {
             Some(session) => crate::fence::state_by(session).await.ok(),
@@ -119,14 +119,14 @@ impl Sampler {
         let fenced = state.as_ref().map(|state| state.operation().is_some());
         let closed = state.as_ref().is_some_and(|state| state.keeps_writes_out());
         let scheduler = state.and_then(|state| state.scheduler);
-        let writer = leaders.writer(at_us);
+        let writer = primaries.writer(at_us);
         let side = writer.as_ref().ok().map(|writer| writer.side);
-        match seen {
+        match observed {
             Ok((server, databases)) => {
                 let held = databases.iter().flatten();
                 let marks = held.filter_map(|held| Some((held.database.clone(), held.mark_us?))).collect();
                 let read_only = closed && !server.in_recovery;
-                let databases = databases.map(|databases| Own {
+                let databases = databases.map(|databases| NodeProgress {
                     side: self.side,
                     in_recovery: server.in_recovery,
                     lsn: server.lsn,
@@ -138,8 +138,8 @@ impl Sampler {
             }
             Err(error) => {
                 self.sessions.clear();
-                let lag = Err(error.message.clone());
-                let (server, marks, apply) = (Err(error.message), Vec::new(), Vec::new());
+                let lag = Err(error.to_string());
+                let (server, marks, apply) = (Err(error.to_string()), Vec::new(), Vec::new());
                 Sample {
                     at_us,
                     server,
@@ -155,26 +155,23 @@ impl Sampler {
         }
     }
 
-    /// How the node applies the other side's changes, in every database.
-    ///
-    /// # Errors
-    /// When the server does not answer.
+    /// How the node applies the other cluster's changes, in every database.
     pub async fn apply(&mut self, watch: &mut ApplyWatch) -> Result<Vec<ApplyState>> {
-        let (node, cluster) = (self.node(), self.kept.cluster.clone().unwrap_or_default());
+        let (node, cluster) = (self.node(), self.record.cluster.clone().unwrap_or_default());
         let name = if self.side == Side::Old { &cluster.reverse_tag } else { &cluster.tag };
-        let session = any(&mut self.sessions, &node, &self.kept).await?;
-        watch.look(session, name, Path::new(&node.data_dir), now_us()).await
+        let session = any(&mut self.sessions, &node, &self.record).await?;
+        watch.observe(session, name, Path::new(&node.data_dir), now_us()).await
     }
 
     /// The state of the server, and what it holds. The second part may be unknown even if the first is known.
-    async fn server(&mut self, leaders: &Leaders) -> Result<(Server, Result<Vec<Held>, String>)> {
+    async fn server(&mut self, primaries: &Primaries) -> Result<(Server, Result<Vec<DatabaseProgress>, String>)> {
         let node = self.node();
-        let session = any(&mut self.sessions, &node, &self.kept).await?;
-        let doing = || format!("looking at node {}", node.name);
-        let row = session.fetch_one(SERVER, &[]).await.with_context(doing)?;
-        let cluster = self.kept.cluster.clone().unwrap_or_default();
+        let session = any(&mut self.sessions, &node, &self.record).await?;
+        let context = || format!("could not read the state of node {}", node.name);
+        let row = session.fetch_one(SERVER, &[]).await.with_context(context)?;
+        let cluster = self.record.cluster.clone().unwrap_or_default();
         let names = [cluster.tag.clone(), cluster.reverse_tag.clone()];
-        let rows = session.fetch(SUBSCRIPTIONS, &[&names.as_slice()]).await.with_context(doing)?;
+        let rows = session.fetch(SUBSCRIPTIONS, &[&names.as_slice()]).await.with_context(context)?;
         let own_name = &names[usize::from(self.side == Side::Old)];
         let (mut following, mut origins, mut receiving) = (Vec::new(), HashMap::new(), Vec::new());
         for row in &rows {
@@ -202,7 +199,7 @@ impl Sampler {
         });
         let reached = reached.collect();
         let own: Vec<&String> = slots.iter().map(|(_, slot, _)| slot).collect();
-        let rows = session.fetch(SLOTS, &[&own]).await.with_context(doing)?;
+        let rows = session.fetch(SLOTS, &[&own]).await.with_context(context)?;
         let (mut confirmed, mut states) = (Vec::new(), Vec::new());
         for row in &rows {
             let (database, slot): (String, String) = (row.get("database"), row.get("slot"));
@@ -233,9 +230,9 @@ impl Sampler {
         };
         let mut databases = Vec::new();
         for database in cluster.databases.iter().map(|database| &database.database) {
-            match self.mark(&node, database, &cluster.tag, leaders).await {
+            match self.mark(&node, database, &cluster.tag, primaries).await {
                 Ok(Err(incomplete)) => return Ok((server, Err(incomplete))),
-                Ok(Ok(mark_us)) => databases.push(Held {
+                Ok(Ok(mark_us)) => databases.push(DatabaseProgress {
                     database: database.clone(),
                     mark_us,
                     origin: origins.get(database).copied().filter(|lsn| lsn.is_valid()),
@@ -243,17 +240,17 @@ impl Sampler {
                 Err(error) => {
                     self.sessions.remove(database);
                     let delayed = if server.in_recovery { self.delayed(&node).await } else { None };
-                    return Ok((server, Err(delayed.unwrap_or(error.message))));
+                    return Ok((server, Err(delayed.unwrap_or(error.to_string()))));
                 }
             }
         }
         Ok((server, Ok(databases)))
     }
 
-    /// Why a replica is behind on purpose. It may miss what the operation has made, and errors about that
-    /// would mislead.
+    /// Why a standby is behind on purpose. It may lack the objects that the operation created, and errors
+    /// about them would be misleading.
     async fn delayed(&mut self, node: &Node) -> Option<String> {
-        let session = any(&mut self.sessions, node, &self.kept).await.ok()?;
+        let session = any(&mut self.sessions, node, &self.record).await.ok()?;
         let row = session.fetch_one(DELAYED, &[]).await.ok()?;
         let why: Option<String> = row.get(0);
         Some(format!("node {} {}", node.name, why?))
@@ -266,7 +263,7 @@ impl Sampler {
         node: &Node,
         database: &str,
         tag: &str,
-        leaders: &Leaders,
+        primaries: &Primaries,
     ) -> Result<Result<Option<i64>, String>> {
         let session = session(&mut self.sessions, node, database).await?;
         let schema = sql::ident(tag);
@@ -274,19 +271,19 @@ impl Sampler {
             "SELECT side, (extract(epoch FROM at) * 1000000)::bigint, to_regclass($1) IS NOT NULL FROM {schema}.marker \
              WHERE isfinite(at)"
         );
-        let doing = || format!("reading the marker of database \"{database}\" of node {}", node.name);
-        let rows = session.query(&statement, &[&format!("{schema}.state")]).await.with_context(doing)?;
+        let context = || format!("could not read the marker of database \"{database}\" on node {}", node.name);
+        let rows = session.query(&statement, &[&format!("{schema}.state")]).await.with_context(context)?;
         let mut incomplete = None;
         if rows.first().is_some_and(|row| row.get(2)) {
             let statement = format!(
                 "SELECT settings ->> 'table' FROM {schema}.ddl WHERE outcome <> 'done' AND {IS_INCOMPLETE} LIMIT 1"
             );
-            incomplete = session.query_opt(&statement, &[]).await.with_context(doing)?;
+            incomplete = session.query_opt(&statement, &[]).await.with_context(context)?;
         }
         let times = rows.iter().filter_map(|row| {
             let side =
                 [Side::Old, Side::New].into_iter().find(|side| side.name() == row.get::<_, &str>(0))?;
-            leaders.local_us(side, row.get(1))
+            primaries.local_us(side, row.get(1))
         });
         let youngest = times.max();
         if database == "template1" {
@@ -296,7 +293,7 @@ impl Sampler {
         Ok(match incomplete {
             None => Ok(youngest),
             Some(row) => Err(format!(
-                "table {} of database \"{database}\" is being resynchronized on node {}",
+                "table {} in database \"{database}\" is being resynchronized on node {}",
                 row.get::<_, &str>(0),
                 node.name
             )),
@@ -315,7 +312,7 @@ async fn session<'s>(
     }
     match sessions.get(database) {
         Some(session) => Ok(session),
-        None => unreachable!("it was put there above"),
+        None => unreachable!("the session was just inserted"),
     }
 }
 
@@ -323,9 +320,9 @@ async fn session<'s>(
 async fn any<'s>(
     sessions: &'s mut HashMap<String, Session>,
     node: &Node,
-    kept: &KeepTraffic,
+    record: &KeepTraffic,
 ) -> Result<&'s Session> {
-    let databases = kept.cluster.iter().flat_map(|cluster| &cluster.databases);
+    let databases = record.cluster.iter().flat_map(|cluster| &cluster.databases);
     let first = databases.map(|database| database.database.as_str()).find(|name| *name != "template1");
     session(sessions, node, first.unwrap_or("postgres")).await
 }

@@ -1,10 +1,9 @@
-//! Drops slots that a former leader made itself, if that node comes back as a standby. On a standby such
-//! slots keep WAL forever, PostgreSQL's own slot synchronization fails because of their names, and a
-//! subscription could even go on reading from them. So the agent drops them as soon as the plan names another
-//! leader.
+//! Drops the slots that a former primary created, if that node returns as a standby. On a standby such slots
+//! retain WAL permanently, PostgreSQL's slot synchronization fails because of their names, and a subscription
+//! could even keep reading from them. So the agent drops them as soon as the plan names another primary.
 //!
-//! It drops only slots of its own operation. It never drops slots on the node that the plan names as leader,
-//! nor copies that PostgreSQL keeps by itself.
+//! It drops only slots of its own operation. It never drops slots on the node that the plan names as primary,
+//! nor the copies that PostgreSQL synchronizes.
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,66 +11,63 @@ use std::time::Duration;
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::Cluster;
 
-use super::keeper::MonitoredNode;
+use super::nodes::MonitoredNode;
 use crate::error::Result;
 use crate::pg::slots::{self, Slot};
 use crate::pg::sql;
 
 /// Time between two checks of the newest sample.
-const JUDGE: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Whether a slot is stale, on a node that the plan does not name as leader. PURE.
+/// Whether a slot is stale, on a node that the plan does not name as primary.
 ///
-/// On a standby, the node's own slots are stale; the others are copies of the present leader's slots. On a
-/// node that leads in spite of the plan, every slot is stale once the operation is undone (`ended`). Before
+/// On a standby, the node's own slots are stale; the others are copies of the present primary's slots. On a
+/// primary that the plan does not name, every slot is stale once the operation is undone (`ended`). Before
 /// that, the operation may still use them.
 fn is_stale(slot: &Slot, in_recovery: bool, ended: bool) -> bool {
     let ours = slot.logical && slot.plugin == "pgoutput";
-    // PostgreSQL has no copies before version 17. The former leader may become the leader again, and then
-    // goes on with its slots.
+    // PostgreSQL has no copies before version 17. The former primary may become the primary again, and then
+    // continues with its slots.
     ours && if in_recovery { slot.failover && !slot.synced } else { ended }
 }
 
 /// Drops stale slots on one node for as long as the agent watches the node.
-pub(super) async fn keep_away(kept: std::sync::Arc<MonitoredNode>) {
-    let node = kept.record.node.clone().unwrap_or_default();
-    let cluster = kept.record.cluster.clone().unwrap_or_default();
-    let mut told = String::new();
+pub(super) async fn watch(monitored: std::sync::Arc<MonitoredNode>) {
+    let node = monitored.record.node.clone().unwrap_or_default();
+    let cluster = monitored.record.cluster.clone().unwrap_or_default();
+    let mut last_logged = String::new();
     loop {
         // The sample shows whether there is anything to drop.
-        let seen = kept.sample().and_then(|sample| sample.server.ok()).is_some_and(|server| {
+        let has_stale = monitored.sample().and_then(|sample| sample.server.ok()).is_some_and(|server| {
             server.in_recovery && server.slots.iter().any(|slot| slot.failover && !slot.synced)
         });
-        if seen {
+        if has_stale {
             let problem = match drop_stale(&node, &cluster, false).await {
                 Ok(dropped) => {
                     tracing::warn!(
                         node = node.name,
                         ?dropped,
-                        "slots of the time when it was the leader dropped"
+                        "dropped the replication slots of a former primary"
                     );
                     String::new()
                 }
-                Err(error) => error.message,
+                Err(error) => error.to_string(),
             };
-            if problem != told && !problem.is_empty() {
+            if problem != last_logged && !problem.is_empty() {
                 tracing::error!(
                     node = node.name,
                     reason = problem,
-                    "slots of a former leader cannot be dropped"
+                    "could not drop the replication slots of a former primary"
                 );
             }
-            told = problem;
+            last_logged = problem;
         }
-        tokio::time::sleep(JUDGE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Drops the stale forward slots on a node that the plan does not name as leader, and returns their names.
-/// `ended` means that nobody will use any of the slots again.
-///
-/// # Errors
-/// When a slot cannot be dropped, or the server does not answer.
+/// Drops the stale forward slots on a node that the plan does not name as primary, and returns their names.
+/// `ended` means that none of the slots will be used again.
 pub(crate) async fn drop_stale(node: &Node, cluster: &Cluster, ended: bool) -> Result<Vec<String>> {
     let session = sql::connect_any(node).await?;
     let in_recovery = sql::in_recovery(&session).await?;
@@ -99,7 +95,7 @@ mod tests {
     use pgleap_proto::Lsn;
 
     #[test]
-    fn only_what_a_standby_made_itself_is_left_over_while_the_operation_lasts() {
+    fn only_a_standbys_own_slots_are_stale_during_the_operation() {
         let slot = |failover, synced| Slot {
             name: "pgleap_abc_5".into(),
             logical: true,
@@ -118,9 +114,9 @@ mod tests {
             !is_stale(&slot(true, true), true, false) && !is_stale(&slot(true, true), true, true),
             "a copy"
         );
-        assert!(!is_stale(&slot(false, false), true, false), "before 17 it may lead again");
-        assert!(!is_stale(&slot(true, false), false, false), "it leads");
-        assert!(is_stale(&slot(true, true), false, true), "it led, and everything is taken back");
+        assert!(!is_stale(&slot(false, false), true, false), "before 17 it may become primary again");
+        assert!(!is_stale(&slot(true, false), false, false), "it is a primary");
+        assert!(is_stale(&slot(true, true), false, true), "it is a primary, and the operation is undone");
         assert!(!is_stale(&Slot { plugin: "wal2json".into(), ..slot(true, false) }, true, true), "another's");
     }
 }

@@ -1,4 +1,4 @@
-//! The leader's own work on real PostgreSQL: a heartbeat while it takes writes, and none behind a fence.
+//! The primary's own work on real PostgreSQL: a heartbeat while it accepts writes, and none behind a fence.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -88,9 +88,10 @@ async fn leader_writes_heartbeat_until_it_is_fenced() {
     .await;
     eventually("it is no primary any more", async || (agent.get("/primary") == 503, ())).await;
     assert_eq!(agent.figures("o1")["fenced"], true);
-    // Fenced, and following nobody: the source in the middle of a switchover. What its slot holds is not applied anywhere.
+    // Fenced, and following nobody: the source in the middle of a switchover. What its slot holds is not
+    // applied anywhere.
     let refused = pgleap_agent::switchover::advance_idle(&cluster, &node, wire::Side::Old).await.unwrap_err();
-    assert!(refused.message.contains("does not follow"), "{refused}");
+    assert!(refused.is(pgleap_proto::Code::ReverseSlotsInvalid) && refused.detail.contains("is disabled"), "{refused}");
     assert_eq!(old.sql("postgres", "SELECT confirmed_flush_lsn FROM pg_replication_slots"), before);
     old.sql("postgres", "SET transaction_read_only = off; ALTER SUBSCRIPTION t_r ENABLE");
     eventually("its idle slot moves on once it follows", async || {

@@ -199,16 +199,16 @@ async fn replica_lag_includes_logical_and_physical_replication() {
     replica.sql("postgres", "SELECT pg_wal_replay_resume()");
     eventually("it replays", is("/replica?age=3s", 200)).await;
 
-    // Ages are told by the clock of the writer's host.
+    // Ages are measured by the clock of the writer's host.
     fakes[0].say(|reply| reply.now_us = 3_600_000_000);
     eventually("the marker seems an hour old by the writer's clock", is("/replica?age=1min", 503)).await;
     fakes[0].say(|reply| reply.now_us = 0);
     eventually("it is not", is("/replica?age=3s", 200)).await;
 
-    // Who takes writes is unknown; then the new side does.
+    // Who accepts writes is unknown; then the new cluster does.
     fakes[1].say(|reply| reply.fenced = false);
     eventually("two writers are none", is("/replica?age=1h&lag=1TB", 503)).await;
-    assert!(agent.http("GET", "/replica").1.contains("both leaders"));
+    assert!(agent.http("GET", "/replica").1.contains("both primaries"));
     leads_new.store(true, Ordering::SeqCst);
     fakes[0].say(|reply| reply.fenced = true);
     subscription(&new, "DISABLE");
@@ -234,7 +234,7 @@ async fn replica_lag_includes_logical_and_physical_replication() {
     assert_eq!(reply.system_identifier.to_string(), agent.figures("n2")["system_identifier"]);
     assert_eq!(reply.following, [DATABASES[1]]);
 
-    // Two nodes: which one has to be said.
+    // With two nodes, the request must name one.
     agent.step(keep(&old, wire::Side::Old, true)).await.unwrap();
     eventually("the second one is kept too", async || (agent.get("/o1/health") == 200, ())).await;
     assert_eq!((agent.get("/replica"), agent.get("/n2/replica")), (404, 200));

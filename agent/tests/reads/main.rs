@@ -24,6 +24,7 @@ use std::time::{Duration, Instant};
 use fake::caller::Greeted;
 use fake::certificates::Authority;
 use pgleap_agent::context::Context;
+use pgleap_agent::error::StepError;
 use pgleap_agent::host::jobs::Jobs;
 use pgleap_agent::reporting::report::Reporter;
 use pgleap_agent::server::{Server, prepare};
@@ -108,17 +109,16 @@ impl Agent {
     }
 
     /// Probe, act unless done, verify; then it has to be done, and to be done again when it is run again.
-    async fn step(&self, kind: action::Kind) -> Result<(), String> {
+    async fn step(&self, kind: action::Kind) -> Result<(), StepError> {
         let cx = self.context();
         let step = step::of(Action { kind: Some(kind) }).unwrap();
-        let told = |error: pgleap_agent::error::StepError| error.message;
-        if step.probe(&cx).await.map_err(told)? == Probe::Ready {
-            step.act(&cx).await.map_err(told)?;
-            step.verify(&cx).await.map_err(told)?;
+        if step.probe(&cx).await? == Probe::Ready {
+            step.act(&cx).await?;
+            step.verify(&cx).await?;
         }
         assert!(matches!(step.probe(&cx).await.unwrap(), Probe::Done(_)));
-        step.act(&cx).await.map_err(told)?;
-        step.verify(&cx).await.map(drop).map_err(told)
+        step.act(&cx).await?;
+        step.verify(&cx).await.map(drop)
     }
 
     async fn undo(&self, kind: action::Kind) {
@@ -162,7 +162,7 @@ fn talk(port: u16, text: &str) -> String {
     String::from_utf8_lossy(&answer).into_owned()
 }
 
-/// Waits until it holds; what is seen last is said when it never does.
+/// Waits until the condition holds, and panics with the last observation if it never does.
 async fn eventually<S: std::fmt::Debug>(what: &str, mut look: impl AsyncFnMut() -> (bool, S)) {
     let begun = Instant::now();
     let mut last = String::new();

@@ -1,4 +1,4 @@
-//! Agents of the leaders' hosts that say what the test tells them to.
+//! Fake agents of the primaries' hosts, whose replies the test controls.
 
 use std::sync::{Arc, Mutex};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -17,7 +17,7 @@ use pgleap_proto::traffic::Leader;
 use tokio::task::JoinHandle;
 use tonic::{Request, Response, Status, Streaming};
 
-/// An agent that answers nothing but who takes writes.
+/// An agent that answers nothing but who accepts writes.
 pub struct FakeLeader {
     pub leader: Leader,
     reply: Arc<Mutex<LeadershipReply>>,

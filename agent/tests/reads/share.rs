@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use pgleap_proto::step::{StageBalancer, action::Kind};
 use pgleap_proto::traffic::{Balancer, RouteReadsReply};
+use pgleap_proto::{Code, Diagnostic};
+use tonic::Status;
 
 use crate::fake::certificates::Authority;
 use crate::haproxy::{Haproxy, Named};
@@ -18,11 +20,15 @@ fn stage(balancer: &Balancer) -> Kind {
     })
 }
 
+fn code(status: &Status) -> Option<Code> {
+    Diagnostic::from_status(status)?.code()
+}
+
 fn total(reply: &RouteReadsReply, server: &str) -> u64 {
     reply.servers.iter().find(|state| state.server == server).unwrap().sessions_total
 }
 
-/// Asks for the share until it is the one in force.
+/// Requests the share until it is active.
 async fn in_effect(agent: &Agent, balancer: &Balancer, percent: u32) {
     eventually("the share is in force", async || {
         let reply = agent.route(balancer, percent).await.unwrap();
@@ -33,7 +39,7 @@ async fn in_effect(agent: &Agent, balancer: &Balancer, percent: u32) {
 
 const CHECK: &str = "check inter 50ms fall 1 rise 1";
 
-/// o1 and n1 with a check, and one that is nobody's business.
+/// o1 and n1 with a check, and an unrelated server.
 fn backend(old: u16, new: u16, other: u16) -> Vec<String> {
     vec![
         format!("server o1 127.0.0.1:{old} weight 7 {CHECK}"),
@@ -50,7 +56,7 @@ async fn haproxy_reads_move_by_percent_and_return_when_new_side_fails() {
     let balancer = haproxy.balancer(&["o1"], &["n1"]);
 
     let refused = agent.route(&balancer, 10).await.unwrap_err();
-    assert!(refused.message().contains("not staged"), "{refused}");
+    assert_eq!(code(&refused), Some(Code::BalancerRecordMissing), "{refused}");
     agent.step(stage(&balancer)).await.unwrap();
     assert_eq!((haproxy.weight("o1"), haproxy.weight("n1"), haproxy.weight("other")), (1, 0, 0));
     assert_eq!(haproxy.connect(30, "n1"), 0);
@@ -69,18 +75,18 @@ async fn haproxy_reads_move_by_percent_and_return_when_new_side_fails() {
     assert_eq!(agent.route(&balancer, 100).await.unwrap().effective_percent, 100);
     assert_eq!(haproxy.connect(30, "o1"), 0);
 
-    // Somebody sets weights, then HAProxy forgets them all: the share comes back by itself.
+    // Weights are set manually, then a reload resets them: the share is restored automatically.
     agent.route(&balancer, 50).await.unwrap();
     haproxy.ask("set server reads/n1 weight 200").unwrap();
     let even = || async { (haproxy.weight("o1") == 1 && haproxy.weight("n1") == 1, haproxy.weight("n1")) };
-    eventually("a weight that somebody set is corrected", async || even().await).await;
+    eventually("a manually set weight is corrected", async || even().await).await;
     haproxy.reload().await;
     eventually("a reload keeps the share", async || even().await).await;
 
-    // A server that nobody has listed gets a weight: it keeps it, and is named.
+    // An unlisted server gets a weight: it keeps it, and is named.
     haproxy.ask("set server reads/other weight 3").unwrap();
     let reason = agent.route(&balancer, 50).await.unwrap().reason;
-    assert!(reason.contains("does not list keep their own weight: other"), "{reason}");
+    assert!(reason.contains(": other"), "{reason}");
     assert_eq!(haproxy.weight("other"), 3);
     haproxy.ask("set server reads/other weight 0").unwrap();
 
@@ -89,16 +95,16 @@ async fn haproxy_reads_move_by_percent_and_return_when_new_side_fails() {
     drop(n1);
     let lost = async || {
         let reply = agent.route(&balancer, 50).await.unwrap();
-        (reply.effective_percent == 0 && reply.reason.contains("no server of the new side"), reply)
+        (reply.effective_percent == 0 && reply.reason.contains("no server of the new"), reply)
     };
-    eventually("the way back is taken", lost).await;
+    eventually("all reads return to the old cluster", lost).await;
     assert_eq!(haproxy.connect(30, "o1"), 30);
     assert_eq!(haproxy.weight("n1"), 0, "it gets nothing at the moment it is back");
     let n1 = Named::start("n1", port);
     let mut hesitated = false;
     let back = async || {
         let reply = agent.route(&balancer, 50).await.unwrap();
-        hesitated |= reply.reason.contains("for a moment only");
+        hesitated |= reply.reason.contains("only just");
         (reply.effective_percent == 50, reply)
     };
     eventually("the new side is used again", back).await;
@@ -113,7 +119,7 @@ async fn haproxy_reads_move_by_percent_and_return_when_new_side_fails() {
 
     agent.undo(stage(&balancer)).await;
     assert_eq!((haproxy.weight("o1"), haproxy.weight("n1"), haproxy.weight("other")), (7, 5, 0));
-    assert!(agent.route(&balancer, 50).await.unwrap_err().message().contains("not staged"));
+    assert_eq!(code(&agent.route(&balancer, 50).await.unwrap_err()), Some(Code::BalancerRecordMissing));
     drop((o1, n1));
 }
 
@@ -139,7 +145,7 @@ async fn haproxy_with_balance_source_moves_all_reads_or_none() {
     agent.undo(stage(&balancer)).await;
     assert_eq!((haproxy.weight("o1"), haproxy.weight("n1")), (7, 5));
 
-    // Whoever prepares new servers gives them no weight at first. Nobody may be turned away by that.
+    // New servers are often configured with weight 0. That must not reject any client.
     let mut lines = backend(o1.port, n1.port, other.port);
     lines[1] = lines[1].replace("weight 5", "weight 0");
     let haproxy = Haproxy::balancing("source", "admin", &lines).await;
@@ -147,7 +153,7 @@ async fn haproxy_with_balance_source_moves_all_reads_or_none() {
     agent.step(stage(&balancer)).await.unwrap();
     eventually("the reads stay, with the reason", async || {
         let reply = agent.route(&balancer, 100).await.unwrap();
-        (reply.effective_percent == 0 && reply.reason.contains("weight 0 in HAProxy's configuration"), reply)
+        (reply.effective_percent == 0 && reply.reason.contains("weight 0"), reply)
     })
     .await;
     assert_eq!(haproxy.connect(10, "o1"), 10);
@@ -181,38 +187,38 @@ async fn open_read_sessions_stay_on_their_server_and_are_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unusable_haproxy_configuration_is_refused_with_cure() {
+async fn unusable_haproxy_configuration_is_refused_with_hint() {
     let server = Named::start("o1", 0);
     let agent = Agent::start(&Arc::new(Authority::new())).await;
     let lines = backend(server.port, server.port, server.port);
     let haproxy = Haproxy::start("operator", &lines).await;
     let refused = agent.step(stage(&haproxy.balancer(&["o1"], &["n1"]))).await.unwrap_err();
-    assert!(refused.contains("level admin"), "{refused}");
+    assert!(refused.is(Code::BalancerUnusable) && refused.hint.contains("level admin"), "{refused}");
     drop(haproxy);
 
     let haproxy = Haproxy::start("admin", &lines).await;
     let refused = |balancer: Balancer| agent.step(stage(&balancer));
     let error = refused(haproxy.balancer(&["o1"], &["n9"])).await.unwrap_err();
-    assert!(error.contains("has no server n9"), "{error}");
+    assert!(error.is(Code::BalancerUnusable) && error.message.ends_with(" n9"), "{error}");
     let error = refused(haproxy.balancer(&["o1"], &["o1"])).await.unwrap_err();
-    assert!(error.contains("both sides"), "{error}");
+    assert!(error.is(Code::BalancerUnusable) && error.message.contains("server o1"), "{error}");
     let error = refused(haproxy.balancer(&["o1"], &[])).await.unwrap_err();
-    assert!(error.contains("servers on both sides"), "{error}");
+    assert!(error.is(Code::BalancerUnusable) && error.message.contains("needs servers"), "{error}");
     let other = Balancer { backend: "writes".into(), ..haproxy.balancer(&["o1"], &["n1"]) };
     let error = refused(other).await.unwrap_err();
-    assert!(error.contains("does it have that backend"), "{error}");
+    assert!(error.is(Code::BalancerUnusable) && error.message.contains("state writes"), "{error}");
     assert_eq!(haproxy.weight("o1"), 7, "nothing was changed");
 
     let balancer = haproxy.balancer(&["o1"], &["n1"]);
     refused(balancer.clone()).await.unwrap();
     let changed = Balancer { new_servers: vec!["other".into()], ..balancer.clone() };
-    assert!(agent.route(&changed, 5).await.unwrap_err().message().contains("staged with another"));
+    assert_eq!(code(&agent.route(&changed, 5).await.unwrap_err()), Some(Code::BalancerInUse));
     assert!(agent.route(&balancer, 101).await.unwrap_err().message().contains("0 to 100"));
 
-    // Without HAProxy there is nothing to give back, and no reason to be stuck.
+    // Without HAProxy there is nothing to restore, and the undo succeeds.
     drop(haproxy);
     let error = agent.route(&balancer, 5).await.unwrap_err();
-    assert!(error.message().contains("is HAProxy running"), "{error}");
+    assert!(code(&error) == Some(Code::BalancerUnusable) && error.message().contains("stats socket"), "{error}");
     agent.undo(stage(&balancer)).await;
 }
 
@@ -228,6 +234,6 @@ async fn haproxy_always_has_a_server_while_reads_move() {
     }
     agent.undo(stage(&balancer)).await;
     assert_eq!((haproxy.weight("o1"), haproxy.weight("n1")), (7, 5));
-    // It says so of the very moment at which it would turn a connection away.
+    // HAProxy logs this for any moment at which it would reject a connection.
     assert!(!haproxy.log().contains("has no server available"), "{}", haproxy.log());
 }

@@ -4,12 +4,12 @@ use super::*;
 
 const NOW: i64 = 1_000_000_000;
 
-fn held(database: &str, age_ms: i64, origin: Option<u64>) -> Held {
-    Held { database: database.into(), mark_us: Some(NOW - age_ms * 1000), origin: origin.map(Lsn) }
+fn held(database: &str, age_ms: i64, origin: Option<u64>) -> DatabaseProgress {
+    DatabaseProgress { database: database.into(), mark_us: Some(NOW - age_ms * 1000), origin: origin.map(Lsn) }
 }
 
-fn own(side: Side, in_recovery: bool, lsn: u64, databases: Vec<Held>) -> Own {
-    Own { side, in_recovery, lsn: Lsn(lsn), databases }
+fn own(side: Side, in_recovery: bool, lsn: u64, databases: Vec<DatabaseProgress>) -> NodeProgress {
+    NodeProgress { side, in_recovery, lsn: Lsn(lsn), databases }
 }
 
 fn writer(side: Side, lsn: u64) -> Writer {
@@ -17,7 +17,7 @@ fn writer(side: Side, lsn: u64) -> Writer {
 }
 
 #[test]
-fn the_leader_that_takes_writes_is_never_behind() {
+fn the_primary_that_accepts_writes_is_never_behind() {
     let leader = own(Side::Old, false, 1, vec![]);
     assert_eq!(hybrid(NOW, &leader, &writer(Side::Old, 500)), Ok(Lag { bytes: 0, ms: 0 }));
 }
@@ -32,7 +32,7 @@ fn a_physical_replica_of_the_writer_is_measured_by_replay_and_marker() {
 }
 
 #[test]
-fn the_worst_database_of_a_following_node_counts_and_not_its_own_lsn() {
+fn a_subscriber_is_measured_by_its_worst_database() {
     for in_recovery in [false, true] {
         let node =
             own(Side::New, in_recovery, 9_999, vec![held("a", 10, Some(490)), held("b", 4_000, Some(200))]);
@@ -55,8 +55,8 @@ fn an_idle_database_is_as_old_as_its_marker() {
 }
 
 #[test]
-fn what_is_unknown_is_no_number() {
-    let unmarked = Held { mark_us: None, ..held("b", 0, Some(500)) };
+fn unknown_lag_is_an_error() {
+    let unmarked = DatabaseProgress { mark_us: None, ..held("b", 0, Some(500)) };
     for side in [Side::Old, Side::New] {
         let node = own(side, true, 500, vec![held("a", 0, Some(500)), unmarked.clone()]);
         let why = hybrid(NOW, &node, &writer(Side::Old, 500)).unwrap_err();
@@ -66,22 +66,22 @@ fn what_is_unknown_is_no_number() {
 }
 
 #[test]
-fn a_trail_forgets_another_history_and_what_is_long_ago() {
+fn a_trail_drops_positions_that_are_old_or_from_another_history() {
     let mut trail = Trail::default();
     trail.push(0, Lsn(10));
-    trail.push(MEMORY_US, Lsn(20));
-    assert_eq!((trail.at(0), trail.at(MEMORY_US - 1)), (Some(Lsn(10)), Some(Lsn(10))));
-    trail.push(MEMORY_US + 1, Lsn(30));
+    trail.push(TRAIL_RETENTION_US, Lsn(20));
+    assert_eq!((trail.at(0), trail.at(TRAIL_RETENTION_US - 1)), (Some(Lsn(10)), Some(Lsn(10))));
+    trail.push(TRAIL_RETENTION_US + 1, Lsn(30));
     assert_eq!(trail.at(5), None);
-    trail.push(MEMORY_US + 2, Lsn(15));
-    assert_eq!(trail.at(MEMORY_US + 1), None, "the server was another one");
+    trail.push(TRAIL_RETENTION_US + 2, Lsn(15));
+    assert_eq!(trail.at(TRAIL_RETENTION_US + 1), None, "the server was another one");
     assert_eq!(trail.at(i64::MAX), Some(Lsn(15)));
 }
 
 proptest! {
     /// One more database, an older marker or an origin further back never makes a node look better.
     #[test]
-    fn less_never_looks_like_more(
+    fn lag_is_monotonic(
         ages in proptest::collection::vec((0i64..10_000, proptest::option::of(0u64..1_000)), 1..5),
         older in 0i64..5_000, back in 0u64..500, side: bool, positions in proptest::collection::vec(0u64..100, 0..20),
     ) {
@@ -92,7 +92,7 @@ proptest! {
             writer.trail.push(NOW - 10_000_000 + n as i64 * 500_000, Lsn(lsn));
         }
         let side = if side { Side::New } else { Side::Old };
-        let databases: Vec<Held> = ages.iter().map(|(age, origin)| held("d", *age, *origin)).collect();
+        let databases: Vec<DatabaseProgress> = ages.iter().map(|(age, origin)| held("d", *age, *origin)).collect();
         let mut worse = databases.clone();
         worse[0].mark_us = worse[0].mark_us.map(|at| at - older * 1000);
         worse[0].origin = worse[0].origin.map(|origin| Lsn(origin.0.saturating_sub(back)));

@@ -1,4 +1,4 @@
-//! Answers HAProxy's `agent-check`: one line for each connection, from the same judgement as `/replica`.
+//! Serves HAProxy's `agent-check`: one line for each connection, from the same check as `/replica`.
 //!
 //! | node | line |
 //! | --- | --- |
@@ -6,7 +6,7 @@
 //! | runs, but is behind or of unknown lag | `up 0%`: its sessions go on, and it gets no new ones |
 //! | does not run, or may not run | `down` |
 //!
-//! The answer never contains HAProxy's word `drain`. Only `ready` would revoke it, and `ready` would also
+//! The response never contains HAProxy's word `drain`. Only `ready` would revoke it, and `ready` would also
 //! revoke an operator's order. If a host has several watched nodes, HAProxy needs `agent-send "NODE
 //! "`. These weights are percentages of the configured weight. So a server whose weight pgleap's balancer
 //! sets should have HTTP checks instead: otherwise each of the two would undo the other.
@@ -21,17 +21,17 @@ use tokio_util::sync::CancellationToken;
 use pgleap_common::connection_limit::ConnectionLimit;
 use pgleap_proto::bounds::{MAX_AGENT_CHECKS, MAX_AGENT_CHECKS_OF_ONE};
 
-use super::super::judge::{Question, Verdict};
-use super::super::keeper::NodeMonitors;
-use super::http::ask;
+use super::super::health::{HealthCheck, Verdict};
+use super::super::nodes::NodeMonitors;
+use super::http::check_node;
 
 /// Time limit of the whole exchange.
-const LIFE: Duration = Duration::from_secs(2);
-/// The most bytes to read of a name.
-const LONGEST: u64 = 256;
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The most bytes to read of a node's name.
+const MAX_NAME_BYTES: u64 = 256;
 
 /// Answers until it is cancelled.
-pub async fn serve(listener: TcpListener, keeper: Arc<NodeMonitors>, ended: CancellationToken) {
+pub async fn serve(listener: TcpListener, monitors: Arc<NodeMonitors>, ended: CancellationToken) {
     let limit = ConnectionLimit::new(MAX_AGENT_CHECKS, MAX_AGENT_CHECKS_OF_ONE);
     loop {
         let accepted = tokio::select! {
@@ -43,41 +43,41 @@ pub async fn serve(listener: TcpListener, keeper: Arc<NodeMonitors>, ended: Canc
             continue;
         };
         let Some(permit) = limit.try_acquire(peer.ip()) else { continue };
-        let keeper = keeper.clone();
+        let monitors = monitors.clone();
         tokio::spawn(async move {
             let _permit = permit;
-            let _ = tokio::time::timeout(LIFE, answer(stream, &keeper)).await;
+            let _ = tokio::time::timeout(EXCHANGE_TIMEOUT, respond(stream, &monitors)).await;
         });
     }
 }
 
-async fn answer(mut stream: TcpStream, keeper: &NodeMonitors) -> std::io::Result<()> {
-    let nodes = keeper.nodes();
-    let kept = match nodes.as_slice() {
+async fn respond(mut stream: TcpStream, monitors: &NodeMonitors) -> std::io::Result<()> {
+    let nodes = monitors.nodes();
+    let monitored = match nodes.as_slice() {
         [] => None,
         [only] => Some(only),
         several => {
-            // HAProxy may send no name. The answer then is `down`, because no node has an empty name.
+            // HAProxy may send no name. The response then is `down`, because no node has an empty name.
             let name =
-                tokio::time::timeout(LIFE / 2, line(&mut stream)).await.unwrap_or(Ok(String::new()))?;
-            several.iter().find(|kept| kept.name() == name.trim())
+                tokio::time::timeout(EXCHANGE_TIMEOUT / 2, line(&mut stream)).await.unwrap_or(Ok(String::new()))?;
+            several.iter().find(|monitored| monitored.name() == name.trim())
         }
     };
-    let said = kept.map_or("down\n", |kept| word(&ask(kept, Question::Replica, kept.bounds())));
-    stream.write_all(said.as_bytes()).await?;
+    let response = monitored.map_or("down\n", |monitored| word(&check_node(monitored, HealthCheck::Replica, monitored.bounds())));
+    stream.write_all(response.as_bytes()).await?;
     stream.shutdown().await
 }
 
 /// The first line that HAProxy sends.
 async fn line(stream: &mut TcpStream) -> std::io::Result<String> {
     let mut read = Vec::new();
-    let mut limited = stream.take(LONGEST);
+    let mut limited = stream.take(MAX_NAME_BYTES);
     while !read.contains(&b'\n') && limited.read_buf(&mut read).await? > 0 {}
     Ok(String::from_utf8_lossy(&read).lines().next().unwrap_or_default().to_owned())
 }
 
 fn word(verdict: &Verdict) -> &'static str {
-    match (verdict.fine, verdict.alive) {
+    match (verdict.passed, verdict.alive) {
         (true, _) => "up 100%\n",
         (false, true) => "up 0%\n",
         (false, false) => "down\n",

@@ -1,6 +1,6 @@
-//! Keeps the share of reads in HAProxy. It checks HAProxy's servers regularly and corrects their weights, so
-//! a reload of HAProxy or a restart of the agent has no lasting effect. It changes only the servers that its
-//! record lists.
+//! Maintains the share of reads in HAProxy. It checks HAProxy's servers regularly and corrects their weights,
+//! so a reload of HAProxy or a restart of the agent has no lasting effect. It changes only the servers that
+//! its record lists.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
@@ -17,11 +17,11 @@ use crate::error::{Code, Result, StepError};
 use crate::state::records::{self, KeptBalancer};
 
 /// Time between two checks of the weights.
-pub const TICK: Duration = Duration::from_millis(250);
+pub const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Every task that changes a balancer's record or weights holds this lock: the keeper, the calls and the
+/// Every task that changes a balancer's record or weights holds this lock: the monitor, the calls and the
 /// steps. The map has the guard of each balancer, by operation and name.
-static KEPT: LazyLock<Mutex<HashMap<(String, String), Guard>>> = LazyLock::new(Mutex::default);
+static GUARDS: LazyLock<Mutex<HashMap<(String, String), Guard>>> = LazyLock::new(Mutex::default);
 
 /// A listed server, as HAProxy reports it.
 struct Listed {
@@ -41,14 +41,22 @@ async fn servers(balancer: &Balancer) -> Result<(Vec<Listed>, Vec<String>)> {
     let new = balancer.new_servers.iter().map(|name| (Side::New, name));
     let listed = old.chain(new).map(|(side, name)| {
         let status = found.iter().find(|status| status.name == *name).cloned().ok_or_else(|| {
-            StepError::new(Code::BalancerUnusable, format!(
-                "backend {} of HAProxy on {} has no server {name}, which balancer {} lists among the {} ones; give HAProxy a \
-                 server of that name; if the fleet file is wrong, cancel, correct and apply it, start again",
-                balancer.backend,
-                balancer.socket,
+            StepError::new(
+                Code::BalancerUnusable,
+                format!(
+                    "backend {} of HAProxy on \"{}\" has no server {name}",
+                    balancer.backend, balancer.socket
+                ),
+            )
+            .with_detail(format!(
+                "Balancer {} lists it as a server of the {} cluster.",
                 balancer.name,
                 side.name()
             ))
+            .with_hint(
+                "Add a server with that name to HAProxy. If the fleet file is wrong, cancel the operation, \
+                 correct and apply the file, and start again.",
+            )
         })?;
         Ok(Listed { side, status })
     });
@@ -59,7 +67,7 @@ async fn servers(balancer: &Balancer) -> Result<(Vec<Listed>, Vec<String>)> {
 }
 
 /// Corrects the weights that differ. Raises weights before it lowers others: if no server has a weight, even
-/// for a moment, HAProxy turns connections away. `false`: HAProxy takes only all of a weight or nothing.
+/// for a moment, HAProxy rejects connections. `false`: HAProxy accepts only the full weight or 0.
 async fn set_weights(balancer: &Balancer, mut wanted: Vec<(&mut ServerStatus, u32)>) -> Result<bool> {
     wanted.retain(|(status, weight)| status.weight != *weight);
     wanted.sort_by_key(|(status, weight)| *weight < status.weight);
@@ -73,12 +81,12 @@ async fn set_weights(balancer: &Balancer, mut wanted: Vec<(&mut ServerStatus, u3
 }
 
 /// Checks and corrects the weights once.
-async fn tick(kept: &KeptBalancer, guard: &mut Guard, in_turn: bool) -> Result<RouteReadsReply> {
-    let balancer = &kept.balancer;
+async fn tick(record: &KeptBalancer, guard: &mut Guard, in_turn: bool) -> Result<RouteReadsReply> {
+    let balancer = &record.balancer;
     let (mut listed, unlisted) = servers(balancer).await?;
     let servers: Vec<Server> =
         listed.iter().map(|one| Server { side: one.side, up: one.status.up }).collect();
-    let (mut percent, mut reason) = guard.look(&servers, kept.percent, in_turn);
+    let (mut percent, mut reason) = guard.evaluate(&servers, record.percent, in_turn);
     let runtime = Runtime(&balancer.socket);
     if guard.all_or_nothing.is_some() && guard.all_or_nothing != runtime.pid().await? {
         guard.all_or_nothing = None;
@@ -104,7 +112,7 @@ async fn tick(kept: &KeptBalancer, guard: &mut Guard, in_turn: bool) -> Result<R
     let staying: Vec<String> =
         staying.map(|one| format!("{} on {}", one.status.sessions, one.status.name)).collect();
     for (what, names) in [
-        ("sessions that began before stay until their clients end them", staying),
+        ("existing sessions remain until their clients close them", staying),
         ("servers that the fleet file does not list keep their own weight", unlisted),
     ] {
         if !names.is_empty() {
@@ -125,96 +133,85 @@ fn state(listed: Listed) -> ServerState {
     ServerState { server: name, side: side.into(), weight, up, check, sessions, sessions_total }
 }
 
-/// Checks whether the agent could keep a balancer, and changes nothing. Returns the servers that get reads and are
-/// not listed.
-///
-/// # Errors
-/// When HAProxy does not answer, lacks a listed server, or does not let the agent set weights.
+/// Checks whether the agent could manage a balancer, and changes nothing. Returns the servers that get reads
+/// and are not listed.
 pub async fn look(balancer: &Balancer) -> Result<Vec<String>> {
-    sensible(balancer)?;
+    validate(balancer)?;
     Runtime(&balancer.socket).require_admin().await?;
     Ok(servers(balancer).await?.1)
 }
 
-/// Records the present weights of a balancer's servers, and starts to keep the balancer at 0 percent. If the
-/// balancer is kept already, its share stays.
-///
-/// # Errors
-/// When HAProxy does not answer, lacks a listed server, or does not let the agent set weights.
+/// Records the current weights of a balancer's servers, and starts to manage the balancer at 0 percent. If
+/// it is already managed, its share is unchanged.
 pub async fn stage(state_dir: &Path, operation: &str, balancer: &Balancer) -> Result<()> {
-    let mut guards = KEPT.lock().await;
+    let mut guards = GUARDS.lock().await;
     let known: Option<KeptBalancer> = records::load(state_dir, operation, &balancer.name)?;
-    let kept = match known.filter(|kept| !kept.ending) {
-        Some(kept) if kept.balancer == *balancer => kept,
+    let record = match known.filter(|record| !record.ending) {
+        Some(record) if record.balancer == *balancer => record,
         Some(_) => return Err(other_definition(balancer)),
         None => {
-            sensible(balancer)?;
+            validate(balancer)?;
             Runtime(&balancer.socket).require_admin().await?;
             let found: BTreeMap<String, u32> =
                 listed(balancer).await?.into_iter().map(|one| (one.status.name, one.status.weight)).collect();
-            let kept = KeptBalancer { balancer: balancer.clone(), percent: 0, found, ending: false };
-            records::save(state_dir, operation, &balancer.name, &kept)?;
-            kept
+            let record = KeptBalancer { balancer: balancer.clone(), percent: 0, found, ending: false };
+            records::save(state_dir, operation, &balancer.name, &record)?;
+            record
         }
     };
     let guard = guards.entry((operation.to_owned(), balancer.name.clone())).or_default();
-    tick(&kept, guard, false).await.map(drop)
+    tick(&record, guard, false).await.map(drop)
 }
 
-/// Whether the agent keeps this balancer, and HAProxy answers and has every listed server.
-///
-/// # Errors
-/// When the agent keeps the balancer, but HAProxy does not answer or lacks a server.
+/// Whether the agent manages this balancer. Fails if HAProxy is unreachable or lacks a listed server.
 pub async fn is_staged(state_dir: &Path, operation: &str, balancer: &Balancer) -> Result<bool> {
-    let kept: Option<KeptBalancer> = records::load(state_dir, operation, &balancer.name)?;
-    if !kept.is_some_and(|kept| kept.balancer == *balancer && !kept.ending) {
+    let record: Option<KeptBalancer> = records::load(state_dir, operation, &balancer.name)?;
+    if !record.is_some_and(|record| record.balancer == *balancer && !record.ending) {
         return Ok(false);
     }
     listed(balancer).await.map(|_| true)
 }
 
-/// Restores the recorded weight of every server and stops keeping the balancer. Can be repeated. Returns
+/// Restores the recorded weight of every server and stops managing the balancer. Idempotent. Returns
 /// notes about servers that do not exist any more.
-///
-/// # Errors
-/// When HAProxy runs and refuses.
 pub async fn unstage(
     state_dir: &Path,
     operation: &str,
     name: &str,
     weights_stay: bool,
 ) -> Result<Vec<String>> {
-    let mut guards = KEPT.lock().await;
-    let Some(mut kept): Option<KeptBalancer> = records::load(state_dir, operation, name)? else {
+    let mut guards = GUARDS.lock().await;
+    let Some(mut record): Option<KeptBalancer> = records::load(state_dir, operation, name)? else {
         return Ok(Vec::new());
     };
-    // From here on the keeper changes no weights, even if this call is cut off halfway.
-    kept.ending = true;
-    records::save(state_dir, operation, name, &kept)?;
+    // From here on the monitor changes no weights, even if this call is interrupted.
+    record.ending = true;
+    records::save(state_dir, operation, name, &record)?;
     let mut notes = Vec::new();
-    let runtime = Runtime(&kept.balancer.socket);
+    let runtime = Runtime(&record.balancer.socket);
     if weights_stay {
         notes.push(format!(
-            "the weights of backend {} stay as they are; they are in HAProxy's memory only: put them into its configuration",
-            kept.balancer.backend
+            "the weights of backend {} are left as they are; they exist only in HAProxy's memory, so put them \
+             into its configuration",
+            record.balancer.backend
         ));
     } else if runtime.is_gone().await {
         notes.push(format!(
-            "HAProxy does not run on {}: its next start takes the weights from its configuration",
-            kept.balancer.socket
+            "HAProxy is not running on \"{}\"; when it starts, it uses the weights from its configuration",
+            record.balancer.socket
         ));
     } else {
-        let mut present = runtime.servers(&kept.balancer.backend).await?;
-        for server in kept.found.keys().filter(|name| present.iter().all(|status| status.name != **name)) {
-            notes.push(format!("backend {} has no server {server} any more", kept.balancer.backend));
+        let mut present = runtime.servers(&record.balancer.backend).await?;
+        for server in record.found.keys().filter(|name| present.iter().all(|status| status.name != **name)) {
+            notes.push(format!("server {server} was removed from backend {}", record.balancer.backend));
         }
         let found = present
             .iter_mut()
-            .filter_map(|status| kept.found.get(&status.name).map(|weight| (status, *weight)));
-        if !set_weights(&kept.balancer, found.collect()).await? {
+            .filter_map(|status| record.found.get(&status.name).map(|weight| (status, *weight)));
+        if !set_weights(&record.balancer, found.collect()).await? {
             notes.push(format!(
-                "backend {} takes no other weights than those of HAProxy's configuration: reload HAProxy",
-                kept.balancer.backend
+                "backend {} accepts only the weights in HAProxy's configuration; reload HAProxy",
+                record.balancer.backend
             ));
         }
     }
@@ -223,11 +220,8 @@ pub async fn unstage(
     Ok(notes)
 }
 
-/// Records the share and sets it at once.
-///
-/// # Errors
-/// When the balancer is not staged, or HAProxy does not answer. In the latter case the share is recorded, and
-/// the keeper sets it as soon as HAProxy answers.
+/// Records the share and applies it immediately. If HAProxy is unreachable, the share is still recorded, and
+/// the monitor applies it as soon as HAProxy responds.
 pub async fn route(
     state_dir: &Path,
     operation: &str,
@@ -235,83 +229,81 @@ pub async fn route(
     percent: u32,
 ) -> Result<RouteReadsReply> {
     if percent > 100 {
-        return Err(StepError::unspecified(format!("{percent} percent of reads: ask for 0 to 100")));
+        return Err(StepError::unspecified(format!("invalid share of reads: {percent} percent"))
+            .with_hint("Use a value from 0 to 100."));
     }
-    let mut guards = KEPT.lock().await;
+    let mut guards = GUARDS.lock().await;
     let known: Option<KeptBalancer> = records::load(state_dir, operation, &balancer.name)?;
-    let Some(mut kept) = known.filter(|kept| !kept.ending) else {
-        return Err(StepError::unspecified(format!(
-            "balancer {} is not staged for operation {operation} on this host: its step stage_balancer has to be done first",
-            balancer.name
-        )));
+    let Some(mut record) = known.filter(|record| !record.ending) else {
+        return Err(StepError::new(
+            Code::BalancerRecordMissing,
+            format!("balancer {} is not staged for operation {operation} on this host", balancer.name),
+        )
+        .with_hint("Wait until its step stage_balancer has completed."));
     };
-    if kept.balancer != *balancer {
+    if record.balancer != *balancer {
         return Err(other_definition(balancer));
     }
-    if kept.percent != percent {
-        kept.percent = percent;
-        records::save(state_dir, operation, &balancer.name, &kept)?;
+    if record.percent != percent {
+        record.percent = percent;
+        records::save(state_dir, operation, &balancer.name, &record)?;
     }
     let guard = guards.entry((operation.to_owned(), balancer.name.clone())).or_default();
-    tick(&kept, guard, false).await
+    tick(&record, guard, false).await
 }
 
-/// Keeps one balancer until its record is removed. The keeper may end the task earlier.
-pub(in crate::monitor) async fn keep(state_dir: &Path, operation: &str, name: &str) {
-    let mut told = String::new();
+/// Maintains one balancer until its record is removed or the task is cancelled.
+pub(in crate::monitor) async fn maintain(state_dir: &Path, operation: &str, name: &str) {
+    let mut last_logged = String::new();
     loop {
         {
-            let mut guards = KEPT.lock().await;
+            let mut guards = GUARDS.lock().await;
             let now = match records::load::<KeptBalancer>(state_dir, operation, name) {
                 Ok(None) => return,
-                Ok(Some(kept)) if kept.ending => Ok(String::new()),
-                Ok(Some(kept)) => {
+                Ok(Some(record)) if record.ending => Ok(String::new()),
+                Ok(Some(record)) => {
                     let guard = guards.entry((operation.to_owned(), name.to_owned())).or_default();
-                    tick(&kept, guard, true).await.map(|reply| {
-                        if reply.effective_percent == kept.percent { String::new() } else { reply.reason }
+                    tick(&record, guard, true).await.map(|reply| {
+                        if reply.effective_percent == record.percent { String::new() } else { reply.reason }
                     })
                 }
                 Err(error) => Err(error),
             };
             // Logs a change only once, and not four times a second.
-            let now = now.unwrap_or_else(|error| error.message);
-            if now != told {
+            let now = now.unwrap_or_else(|error| error.to_string());
+            if now != last_logged {
                 if now.is_empty() {
-                    tracing::info!(balancer = name, "reads are shared as asked");
+                    tracing::info!(balancer = name, "reads are distributed as requested");
                 } else {
-                    tracing::warn!(balancer = name, reason = now, "reads are not shared as asked");
+                    tracing::warn!(balancer = name, reason = now, "reads are not distributed as requested");
                 }
-                told = now;
+                last_logged = now;
             }
         }
-        tokio::time::sleep(TICK).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
 fn other_definition(balancer: &Balancer) -> StepError {
     StepError::new(
         Code::BalancerInUse,
-        format!(
-            "balancer {} was staged with another socket, backend or list of servers than it is asked for now; cancel or finish the \
-         operation that staged it",
-            balancer.name
-        ),
-    )
+        format!("balancer {} was staged with a different socket, backend or server list", balancer.name),
+        )
+        .with_hint("Cancel or finish the operation that staged it.")
 }
 
 /// Refuses a definition by which no reads could be shared.
-fn sensible(balancer: &Balancer) -> Result<()> {
+fn validate(balancer: &Balancer) -> Result<()> {
     let Balancer { name, socket, old_servers, new_servers, .. } = balancer;
     let problem = if !Path::new(socket).is_absolute() {
-        format!("its socket \"{socket}\" is no absolute path")
+        format!("socket \"{socket}\" is not an absolute path")
     } else if old_servers.is_empty() || new_servers.is_empty() {
-        "it needs servers on both sides".to_owned()
+        "it needs servers for both clusters".to_owned()
     } else if let Some(twice) = old_servers.iter().find(|server| new_servers.contains(server)) {
-        format!("server {twice} is listed on both sides")
+        format!("server {twice} is listed for both clusters")
     } else {
         return Ok(());
     };
-    Err(StepError::unspecified(format!(
-        "balancer {name}: {problem}; cancel, correct the fleet file and apply it, start again"
-    )))
+    Err(StepError::new(Code::BalancerUnusable, format!("invalid balancer {name}: {problem}"))
+        .with_hint("Cancel the operation, correct the fleet file and apply it, and start again."))
 }

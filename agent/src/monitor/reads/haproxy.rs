@@ -7,12 +7,12 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
-use crate::error::{Code, Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithCode, WithContext};
 
-/// Longest wait for an answer. The socket is local.
-const TIMEOUT: Duration = Duration::from_secs(2);
-/// Longest answer, in bytes.
-const LONGEST: u64 = 16 * 1024 * 1024;
+/// Timeout of a command. The socket is local.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
+/// Longest response, in bytes.
+const MAX_RESPONSE_BYTES: u64 = 16 * 1024 * 1024;
 
 /// Bits of `srv_admin_state` that keep reads away, whoever set them: maintenance (0x01, 0x02, 0x04, 0x20) and
 /// drain (0x08, 0x10) (HAProxy's server-t.h, `SRV_ADMF_*`). 0x40 only says that the server's DNS name was
@@ -46,27 +46,31 @@ pub struct ServerStatus {
 pub struct Runtime<'a>(pub &'a str);
 
 impl Runtime<'_> {
-    /// Sends one command and returns the whole answer.
-    ///
-    /// # Errors
-    /// When nobody answers on the socket.
-    pub async fn ask(&self, command: &str) -> Result<String> {
+    /// Sends one command and returns the whole response.
+    pub async fn run(&self, command: &str) -> Result<String> {
         let path = self.0;
         let exchange = async {
             let mut stream = UnixStream::connect(path).await?;
             stream.write_all(format!("{command}\n").as_bytes()).await?;
-            let mut answer = Vec::new();
-            stream.take(LONGEST).read_to_end(&mut answer).await?;
-            Ok::<_, std::io::Error>(answer)
+            let mut response = Vec::new();
+            stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut response).await?;
+            Ok::<_, std::io::Error>(response)
         };
-        let cure = "is HAProxy running, and does `stats socket` in its configuration name this path and let the agent's user in?";
-        let doing = || format!("asking HAProxy on its runtime socket {path} ({cure})");
-        let answer =
-            tokio::time::timeout(TIMEOUT, exchange).await.with_context(doing)?.with_context(doing)?;
-        Ok(String::from_utf8_lossy(&answer).into_owned())
+        let response = tokio::time::timeout(COMMAND_TIMEOUT, exchange)
+            .await
+            .unwrap_or_else(|elapsed| Err(elapsed.into()))
+            .with_context(|| format!("could not query HAProxy on runtime socket \"{path}\""))
+            .with_code(Code::BalancerUnusable)
+            .map_err(|error| {
+                error.with_hint(
+                    "Check that HAProxy is running, and that \"stats socket\" in its configuration names this \
+                     path and is accessible to the agent's user.",
+                )
+            })?;
+        Ok(String::from_utf8_lossy(&response).into_owned())
     }
 
-    /// Whether nobody listens on the socket.
+    /// Whether nothing listens on the socket.
     pub async fn is_gone(&self) -> bool {
         use std::io::ErrorKind::{ConnectionRefused, NotFound};
         UnixStream::connect(self.0)
@@ -75,101 +79,91 @@ impl Runtime<'_> {
     }
 
     /// Refuses a socket on which the agent cannot set weights.
-    ///
-    /// # Errors
-    /// When the socket's level is not admin.
     pub async fn require_admin(&self) -> Result<()> {
-        let level = self.ask("show cli level").await?;
+        let level = self.run("show cli level").await?;
         if level.trim() == "admin" {
             return Ok(());
         }
         Err(StepError::new(
             Code::BalancerUnusable,
             format!(
-                "HAProxy's runtime socket {} has level \"{}\", which may not set weights: give the `stats socket` line `level admin` and \
-             reload HAProxy",
+                "HAProxy's runtime socket \"{}\" has level \"{}\", which cannot set weights",
                 self.0,
                 level.trim()
             ),
-        ))
+        )
+        .with_hint("Add \"level admin\" to the \"stats socket\" line, and reload HAProxy."))
     }
 
     /// The servers of a backend, in the backend's order.
-    ///
-    /// # Errors
-    /// When HAProxy does not answer, or does not know the backend.
     pub async fn servers(&self, backend: &str) -> Result<Vec<ServerStatus>> {
-        plain("backend", backend)?;
-        let states = self.ask(&format!("show servers state {backend}")).await?;
+        validate_name("backend", backend)?;
+        let states = self.run(&format!("show servers state {backend}")).await?;
         let states = table(states.lines().skip_while(|line| !line.starts_with('#')), ' ')
-            .ok_or_else(|| self.odd("show servers state", backend, &states))?;
+            .ok_or_else(|| self.unexpected_response("show servers state", backend, &states))?;
         // Type 4 selects servers only. By its name, HAProxy would find a frontend of the same name first.
         let id = states.iter().find_map(|row| row.get("be_id")).map_or(backend, String::as_str);
-        let figures = self.ask(&format!("show stat {id} 4 -1")).await?;
-        let figures = table(figures.lines(), ',').ok_or_else(|| self.odd("show stat", backend, &figures))?;
+        let figures = self.run(&format!("show stat {id} 4 -1")).await?;
+        let figures = table(figures.lines(), ',').ok_or_else(|| self.unexpected_response("show stat", backend, &figures))?;
         let status = |row: &Row| status(row, &figures);
         states.iter().map(status).collect::<Option<Vec<_>>>().ok_or_else(|| {
-            StepError::new(Code::BalancerTooOld, format!(
-                "HAProxy on {} lacks columns that this agent reads (srv_name, srv_op_state, srv_admin_state, srv_uweight, srv_iweight; status, scur, \
-                 stot): its version is not known to work",
-                self.0
-            ))
+            StepError::new(Code::BalancerTooOld, format!("HAProxy on \"{}\" lacks required columns", self.0))
+                .with_detail(
+                    "The agent reads srv_name, srv_op_state, srv_admin_state, srv_uweight, srv_iweight, status, \
+                     scur and stot. This version of HAProxy is not known to work.",
+                )
         })
     }
 
-    /// The process that answers. A reload starts a new one.
-    ///
-    /// # Errors
-    /// When HAProxy does not answer.
+    /// The ID of the process that serves the socket. A reload starts a new one.
     pub async fn pid(&self) -> Result<Option<u32>> {
-        let info = self.ask("show info").await?;
+        let info = self.run("show info").await?;
         Ok(info.lines().find_map(|line| line.strip_prefix("Pid:")?.trim().parse().ok()))
     }
 
-    /// Sets a server's weight. `false`: the backend's algorithm (`balance source`, `static-rr` and others without
+    /// Sets a server's weight. `false`: the backend's algorithm (`balance source`, `static-rr` and others
+    /// without
     /// `hash-type consistent`) takes only 0 and the configured weight.
-    ///
-    /// # Errors
-    /// With HAProxy's words when it refuses for another reason.
     pub async fn set_weight(&self, backend: &str, server: &str, weight: u32) -> Result<bool> {
-        plain("backend", backend)?;
-        plain("server", server)?;
-        let said = self.ask(&format!("set server {backend}/{server} weight {weight}")).await?;
-        let said = said.trim();
-        if said.is_empty() {
+        validate_name("backend", backend)?;
+        validate_name("server", server)?;
+        let response = self.run(&format!("set server {backend}/{server} weight {weight}")).await?;
+        let response = response.trim();
+        if response.is_empty() {
             return Ok(true);
         }
-        if said.contains("static LB algorithm") {
+        // The runtime API has no error codes.
+        if response.contains("static LB algorithm") {
             return Ok(false);
         }
         Err(StepError::new(
             Code::BalancerUnusable,
-            format!("HAProxy on {} refuses to give {backend}/{server} the weight {weight}: {said}", self.0),
+            format!("HAProxy on \"{}\" refused to set the weight of {backend}/{server} to {weight}: {response}", self.0),
         ))
     }
 
-    fn odd(&self, command: &str, backend: &str, answer: &str) -> StepError {
+    fn unexpected_response(&self, command: &str, backend: &str, response: &str) -> StepError {
         StepError::new(
             Code::BalancerUnusable,
             format!(
-                "HAProxy on {} does not answer `{command} {backend}` with a table: \"{}\"; does it have that backend?",
+                "unexpected response from HAProxy on \"{}\" to \"{command} {backend}\": \"{}\"",
                 self.0,
-                answer.trim()
+                response.trim()
             ),
         )
+        .with_hint("Check that HAProxy has this backend.")
     }
 }
 
 /// Checks that a name cannot end a command or begin another one. HAProxy allows no other names (cfgparse.c,
 /// `invalid_char`).
-fn plain(what: &str, name: &str) -> Result<()> {
+fn validate_name(what: &str, name: &str) -> Result<()> {
     let known = |c: char| c.is_ascii_alphanumeric() || "-_.:".contains(c);
     if !name.is_empty() && name.chars().all(known) {
         return Ok(());
     }
-    Err(StepError::unspecified(format!(
-        "\"{name}\" cannot be the name of a {what} of HAProxy; cancel, correct the fleet file and apply it, start again"
-    )))
+    Err(StepError::new(Code::BalancerUnusable, format!("invalid HAProxy {what} name \"{name}\""))
+        .with_hint("Cancel the operation, correct the fleet file and apply it, and start again."))
 }
 
 type Row = HashMap<String, String>;
@@ -230,7 +224,7 @@ mod tests {
             }
         );
         assert_eq!((read[1].up, read[1].check.as_str()), (false, "DOWN 1/2"));
-        assert!(!read[2].up, "drained by somebody");
+        assert!(!read[2].up, "drained by an administrator");
         let renamed = STATES.replace("127.0.0.1 2 0 90", "127.0.0.1 2 64 90");
         let renamed = table(renamed.lines().skip(1), ' ').unwrap();
         assert!(status(&renamed[0], &figures).unwrap().up, "only its DNS name was changed");
@@ -242,16 +236,16 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_no_command() {
+    fn names_cannot_inject_commands() {
         for name in ["", "a b", "a;shutdown", "a\nb", "a/b"] {
-            assert!(plain("server", name).is_err(), "{name:?}");
+            assert!(validate_name("server", name).is_err(), "{name:?}");
         }
-        plain("server", "pg-1.a_b:5432").unwrap();
+        validate_name("server", "pg-1.a_b:5432").unwrap();
     }
 
     proptest! {
         #[test]
-        fn any_answer_is_a_table_or_none(
+        fn any_response_is_a_table_or_none(
             lines in prop::collection::vec("(# |srv_name|srv_uweight|svname|status|scur|[0-9]{1,20}| |,|\\PC){0,12}", 0..6),
         ) {
             let text = lines.join("\n");

@@ -2,7 +2,8 @@
 //! No request changes or queues anything.
 //!
 //! The paths are `/primary`, `/replica?lag=16MB&age=5s`, `/read-only`, `/health`, `/lag`, and `/`, which
-//! equals `/primary`. If the agent watches several nodes, the path is `/NODE/…`. `/metrics` is for Prometheus.
+//! equals `/primary`. If the agent watches several nodes, the path is `/NODE/…`. `/metrics` is for
+//! Prometheus.
 
 use std::sync::Arc;
 
@@ -20,14 +21,14 @@ use pgleap_common::metrics::Page;
 use pgleap_proto::bounds::{MAX_HEALTH_CONNECTIONS, MAX_HEALTH_CONNECTIONS_OF_ONE};
 
 use super::super::clock::now_us;
-use super::super::judge::{Question, Verdict, judge};
-use super::super::keeper::{MonitoredNode, NodeMonitors};
+use super::super::health::{HealthCheck, Verdict, evaluate};
+use super::super::nodes::{MonitoredNode, NodeMonitors};
 use super::bounds::Bounds;
 
 /// Answers until it is cancelled.
 pub async fn serve(
     listener: TcpListener,
-    keeper: Arc<NodeMonitors>,
+    monitors: Arc<NodeMonitors>,
     metrics: impl Fn() -> Page + Clone + Send + Sync + 'static,
     ended: CancellationToken,
 ) {
@@ -36,38 +37,38 @@ pub async fn serve(
         // A node may have that name, and its health check comes first.
         let scrape = request.method() == Method::GET
             && request.uri().path() == "/metrics"
-            && find(&keeper.nodes(), "/metrics").is_err();
-        std::future::ready(if scrape { metrics().response() } else { respond(&keeper, &request) })
+            && find(&monitors.nodes(), "/metrics").is_err();
+        std::future::ready(if scrape { metrics().response() } else { respond(&monitors, &request) })
     };
     http_server::serve(listener, None, "health endpoints", limit, ended, respond).await;
 }
 
-fn respond<B>(keeper: &NodeMonitors, request: &Request<B>) -> Response<Full<Bytes>> {
+fn respond<B>(monitors: &NodeMonitors, request: &Request<B>) -> Response<Full<Bytes>> {
     if ![Method::GET, Method::HEAD, Method::OPTIONS].contains(request.method()) {
-        return answer(StatusCode::METHOD_NOT_ALLOWED, &json!({"reason": "GET, HEAD or OPTIONS"}));
+        return json_response(StatusCode::METHOD_NOT_ALLOWED, &json!({"reason": "use GET, HEAD or OPTIONS"}));
     }
-    let nodes = keeper.nodes();
+    let nodes = monitors.nodes();
     let (status, body) = match find(&nodes, request.uri().path()) {
-        Ok((kept, question)) => match kept.bounds().with_query(request.uri().query().unwrap_or_default()) {
+        Ok((monitored, check)) => match monitored.bounds().with_query(request.uri().query().unwrap_or_default()) {
             Ok(bounds) => {
-                let verdict = ask(kept, question, bounds);
-                let fine = if verdict.fine { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-                (fine, verdict.body)
+                let verdict = check_node(monitored, check, bounds);
+                let passed = if verdict.passed { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+                (passed, verdict.body)
             }
             Err(reason) => (StatusCode::BAD_REQUEST, json!({"reason": reason})),
         },
         Err((status, reason)) => (status, json!({"reason": reason})),
     };
-    answer(status, &body)
+    json_response(status, &body)
 }
 
-/// Judges a watched node now.
-pub(super) fn ask(kept: &MonitoredNode, question: Question, bounds: Bounds) -> Verdict {
-    let sample = kept.sample();
-    judge(question, kept.seen(sample.as_ref()), bounds, now_us())
+/// Evaluates a health check for a monitored node.
+pub(super) fn check_node(monitored: &MonitoredNode, check: HealthCheck, bounds: Bounds) -> Verdict {
+    let sample = monitored.sample();
+    evaluate(check, monitored.view(sample.as_ref()), bounds, now_us())
 }
 
-fn answer(status: StatusCode, body: &Value) -> Response<Full<Bytes>> {
+fn json_response(status: StatusCode, body: &Value) -> Response<Full<Bytes>> {
     let mut response = Response::new(Full::new(Bytes::from(format!("{body}\n"))));
     *response.status_mut() = status;
     let headers = response.headers_mut();
@@ -76,35 +77,35 @@ fn answer(status: StatusCode, body: &Value) -> Response<Full<Bytes>> {
     response
 }
 
-/// The node and the question that a path stands for.
+/// The node and the check that a path stands for.
 fn find<'k>(
     nodes: &'k [Arc<MonitoredNode>],
     path: &str,
-) -> Result<(&'k MonitoredNode, Question), (StatusCode, String)> {
+) -> Result<(&'k MonitoredNode, HealthCheck), (StatusCode, String)> {
     let path = path.trim_start_matches('/');
     let unknown =
-        || (StatusCode::NOT_FOUND, "/primary, /replica, /read-only, /health and /lag are known".to_owned());
-    let (node, question) = match path.split_once('/') {
-        Some((node, question)) => (Some(node), question),
+        || (StatusCode::NOT_FOUND, "unknown path: use /primary, /replica, /read-only, /health or /lag".to_owned());
+    let (node, check) = match path.split_once('/') {
+        Some((node, check)) => (Some(node), check),
         // A path with only a node asks the same as "/".
-        None if Question::of(path).is_none() && nodes.iter().any(|kept| kept.name() == path) => {
+        None if HealthCheck::of(path).is_none() && nodes.iter().any(|monitored| monitored.name() == path) => {
             (Some(path), "")
         }
         None => (None, path),
     };
-    let question = Question::of(question).ok_or_else(unknown)?;
+    let check = HealthCheck::of(check).ok_or_else(unknown)?;
     match (node, nodes) {
-        (Some(node), _) => match nodes.iter().find(|kept| kept.name() == node) {
-            Some(kept) => Ok((kept, question)),
-            None => Err((StatusCode::NOT_FOUND, format!("this agent keeps no node \"{node}\""))),
+        (Some(node), _) => match nodes.iter().find(|monitored| monitored.name() == node) {
+            Some(monitored) => Ok((monitored, check)),
+            None => Err((StatusCode::NOT_FOUND, format!("this agent does not monitor node \"{node}\""))),
         },
-        (None, [kept]) => Ok((kept, question)),
-        (None, []) => Err((StatusCode::SERVICE_UNAVAILABLE, "this agent keeps no node".to_owned())),
+        (None, [monitored]) => Ok((monitored, check)),
+        (None, []) => Err((StatusCode::SERVICE_UNAVAILABLE, "this agent monitors no node".to_owned())),
         (None, several) => {
-            let names = several.iter().map(|kept| kept.name()).collect::<Vec<_>>().join(", ");
+            let names = several.iter().map(|monitored| monitored.name()).collect::<Vec<_>>().join(", ");
             Err((
                 StatusCode::NOT_FOUND,
-                format!("several nodes are kept, say which: /NODE/replica with one of {names}"),
+                format!("this agent monitors several nodes: use /NODE/replica with one of {names}"),
             ))
         }
     }

@@ -16,9 +16,9 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::apply::ApplyWatch;
 use super::guard::guard;
-use super::heartbeat::{Found, HeartbeatWriter};
-use super::judge::Seen;
-use super::leaders::Leaders;
+use super::heartbeat::{PrimaryState, HeartbeatWriter};
+use super::health::NodeView;
+use super::primaries::Primaries;
 use super::reads::balancer;
 use super::reads::bounds::Bounds;
 use super::sampler::{Sample, Sampler};
@@ -32,25 +32,26 @@ use crate::pg::sql;
 use crate::pg::subscriptions::{self, Launcher};
 use crate::state::records::{self, KeptBalancer};
 
-/// Time between two scans of the records. Each node is sampled equally often.
-const SCAN: Duration = Duration::from_millis(500);
-const SAMPLE: Duration = Duration::from_millis(500);
-/// Longest time for one sample of a node. If it takes longer, the previous sample grows old.
-const LOOK: Duration = Duration::from_secs(2);
-/// `BEAT`: time between two heartbeats of the leader that takes writes. `WAKE`: time until another leader is
-/// checked again.
-const BEAT: Duration = Duration::from_secs(1);
-const WAKE: Duration = Duration::from_millis(250);
-/// Time between two moves of the idle slots of a leader that follows. Moving them lets the server remove WAL,
-/// and saves a switchover from waiting for it.
-const IDLE: Duration = Duration::from_secs(5);
+/// Interval between two scans of the records.
+const SCAN_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval between two samples of a node.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
+/// Timeout of one sample. If it expires, the previous sample becomes stale.
+const SAMPLE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval between two heartbeats of the primary that accepts writes.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which any other primary is checked.
+const STATE_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Interval at which the subscriber's primary advances its idle slots. That lets the server remove WAL, and
+/// saves a switchover from waiting for it.
+const SLOT_ADVANCE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A node that the agent watches.
 #[derive(Debug)]
 pub struct MonitoredNode {
     /// The record of the node.
     pub record: KeepTraffic,
-    /// The side that the node belongs to.
+    /// The cluster that the node belongs to.
     pub side: Side,
     sample: Mutex<Option<Sample>>,
     strays: Mutex<Vec<StrayRows>>,
@@ -72,25 +73,25 @@ impl MonitoredNode {
         self.sample.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// A session for quick questions, which saves a login: the heartbeat's, if it has one with this database.
+    /// A session for short queries. It reuses the heartbeat's session with this database, if there is one.
     pub(super) async fn session(&self, node: &Node, database: &str) -> Result<Arc<sql::Session>> {
-        let kept = self
+        let monitored = self
             .sessions
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .get(database)
             .and_then(Weak::upgrade);
-        match kept.filter(|session| !session.is_closed()) {
+        match monitored.filter(|session| !session.is_closed()) {
             Some(session) => Ok(session),
             None => sql::connect(node, database).await.map(Arc::new),
         }
     }
 
-    /// Remembers rows that somebody wrote on this leader while it followed.
-    fn found(&self, strays: Vec<StrayRows>) {
+    /// Records local writes on the subscriber.
+    fn set_local_writes(&self, strays: Vec<StrayRows>) {
         let mut known = self.strays.lock().unwrap_or_else(PoisonError::into_inner);
         if *known != strays && !strays.is_empty() {
-            tracing::error!(node = self.name(), ?strays, "rows were written on the side that follows");
+            tracing::error!(node = self.name(), rows = ?strays, "detected local writes on the subscriber");
         }
         *known = strays;
     }
@@ -103,7 +104,7 @@ impl MonitoredNode {
         known.into_iter().filter(there).collect()
     }
 
-    /// Remembers DDL of the other side that did not run on this leader.
+    /// Remembers DDL of the other cluster that did not run on this primary.
     pub(super) fn left(&self, ddl: Vec<LeftDdl>) {
         *self.ddl.lock().unwrap_or_else(PoisonError::into_inner) = ddl;
     }
@@ -140,9 +141,9 @@ impl MonitoredNode {
         Bounds { bytes: bounded(self.record.max_lag_bytes), ms: bounded(self.record.max_lag_ms) }
     }
 
-    /// The node in the form that `judge` takes.
-    pub fn seen<'a>(&'a self, sample: Option<&'a Sample>) -> Seen<'a> {
-        Seen { node: self.name(), side: self.side, sample }
+    /// The node as the health checks see it.
+    pub fn view<'a>(&'a self, sample: Option<&'a Sample>) -> NodeView<'a> {
+        NodeView { node: self.name(), side: self.side, sample }
     }
 }
 
@@ -155,27 +156,27 @@ pub struct NodeMonitors {
     config: Arc<AgentConfig>,
     tls: TlsIdentity,
     nodes: Mutex<BTreeMap<Key, (Arc<MonitoredNode>, DropGuard)>>,
-    /// What is known of the leaders of each operation. The cluster goes with it, because another node may
+    /// What is known of the primaries of each operation. The cluster goes with it, because another node may
     /// lead after a failover. The entry ends with the last node that uses it.
-    leaders: Mutex<HashMap<String, (Cluster, Weak<Leaders>)>>,
+    primaries: Mutex<HashMap<String, (Cluster, Weak<Primaries>)>>,
 }
 
 impl NodeMonitors {
     /// Starts empty; [`NodeMonitors::run`] finds the nodes.
     pub fn new(config: Arc<AgentConfig>, tls: TlsIdentity) -> Arc<NodeMonitors> {
-        Arc::new(NodeMonitors { config, tls, nodes: Mutex::default(), leaders: Mutex::default() })
+        Arc::new(NodeMonitors { config, tls, nodes: Mutex::default(), primaries: Mutex::default() })
     }
 
     /// The nodes that the agent watches now.
     pub fn nodes(&self) -> Vec<Arc<MonitoredNode>> {
         let nodes = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
-        nodes.values().map(|(kept, _)| kept.clone()).collect()
+        nodes.values().map(|(monitored, _)| monitored.clone()).collect()
     }
 
     /// One of these nodes.
     pub fn node(&self, operation: &str, name: &str) -> Option<Arc<MonitoredNode>> {
         let nodes = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
-        nodes.get(&(operation.to_owned(), name.to_owned())).map(|(kept, _)| kept.clone())
+        nodes.get(&(operation.to_owned(), name.to_owned())).map(|(monitored, _)| monitored.clone())
     }
 
     /// Follows the records until it is cancelled.
@@ -191,12 +192,12 @@ impl NodeMonitors {
                 let ended = ended.clone();
                 balancers.entry(key).or_insert_with(|| {
                     tokio::spawn(async move {
-                        let keeping = balancer::keep(&config.state_dir, &operation, &name);
+                        let keeping = balancer::maintain(&config.state_dir, &operation, &name);
                         let _ = ended.run_until_cancelled(keeping).await;
                     })
                 });
             }
-            let _ = ended.run_until_cancelled(tokio::time::sleep(SCAN)).await;
+            let _ = ended.run_until_cancelled(tokio::time::sleep(SCAN_INTERVAL)).await;
         }
         self.nodes.lock().unwrap_or_else(PoisonError::into_inner).clear();
     }
@@ -211,19 +212,19 @@ impl NodeMonitors {
             {
                 Ok(Some(found)) => drop(wanted.insert((operation, name), found)),
                 Ok(None) => {}
-                Err(error) => problem = error.message,
+                Err(error) => problem = error.to_string(),
             }
         }
         if problem != *unreadable && !problem.is_empty() {
-            tracing::error!(reason = problem, "a record of what to keep cannot be used");
+            tracing::error!(reason = problem, "could not load the record of a monitored node");
         }
         *unreadable = problem;
         let mut nodes = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
-        nodes.retain(|key, (kept, _)| wanted.get(key).is_some_and(|(_, record)| *record == kept.record));
+        nodes.retain(|key, (monitored, _)| wanted.get(key).is_some_and(|(_, record)| *record == monitored.record));
         for (key, (side, record)) in wanted {
             let operation = key.0.clone();
             nodes.entry(key).or_insert_with(|| {
-                let kept = Arc::new(MonitoredNode {
+                let monitored = Arc::new(MonitoredNode {
                     record,
                     side,
                     sample: Mutex::default(),
@@ -234,87 +235,87 @@ impl NodeMonitors {
                     sessions: Mutex::default(),
                 });
                 let token = ended.child_token();
-                self.begin(&operation, &kept, &token);
-                (kept, token.drop_guard())
+                self.begin(&operation, &monitored, &token);
+                (monitored, token.drop_guard())
             });
         }
     }
 
-    /// What is known of an operation's leaders. All nodes of the operation on this host share it.
-    fn leaders(&self, operation: &str, kept: &MonitoredNode) -> Arc<Leaders> {
-        let mut all = self.leaders.lock().unwrap_or_else(PoisonError::into_inner);
-        all.retain(|_, (_, leaders)| leaders.strong_count() > 0);
-        let cluster = kept.record.cluster.clone().unwrap_or_default();
+    /// What is known of an operation's primaries. All nodes of the operation on this host share it.
+    fn primaries(&self, operation: &str, monitored: &MonitoredNode) -> Arc<Primaries> {
+        let mut all = self.primaries.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|_, (_, primaries)| primaries.strong_count() > 0);
+        let cluster = monitored.record.cluster.clone().unwrap_or_default();
         let same = all.get(operation).filter(|(of, _)| *of == cluster);
-        if let Some(leaders) = same.and_then(|(_, leaders)| leaders.upgrade()) {
-            return leaders;
+        if let Some(primaries) = same.and_then(|(_, primaries)| primaries.upgrade()) {
+            return primaries;
         }
-        let leaders = Arc::new(Leaders::ask(&cluster, &self.config, &self.tls));
-        all.insert(operation.to_owned(), (cluster, Arc::downgrade(&leaders)));
-        leaders
+        let primaries = Arc::new(Primaries::poll(&cluster, &self.config, &self.tls));
+        all.insert(operation.to_owned(), (cluster, Arc::downgrade(&primaries)));
+        primaries
     }
 
-    fn begin(&self, operation: &str, kept: &Arc<MonitoredNode>, token: &CancellationToken) {
-        let leaders = self.leaders(operation, kept);
-        let (task, ended) = (kept.clone(), token.clone());
-        tokio::spawn(async move { ended.run_until_cancelled(watch(task, leaders)).await });
-        if kept.record.leader {
-            let (task, ended) = (kept.clone(), token.clone());
-            tokio::spawn(async move { ended.run_until_cancelled(lead_or_follow(task)).await });
-            let (task, ended) = (left_ddl::watch(kept.clone(), self.tls.clone()), token.clone());
+    fn begin(&self, operation: &str, monitored: &Arc<MonitoredNode>, token: &CancellationToken) {
+        let primaries = self.primaries(operation, monitored);
+        let (task, ended) = (monitored.clone(), token.clone());
+        tokio::spawn(async move { ended.run_until_cancelled(watch(task, primaries)).await });
+        if monitored.record.leader {
+            let (task, ended) = (monitored.clone(), token.clone());
+            tokio::spawn(async move { ended.run_until_cancelled(maintain_primary(task)).await });
+            let (task, ended) = (left_ddl::watch(monitored.clone(), self.tls.clone()), token.clone());
             tokio::spawn(async move { ended.run_until_cancelled(task).await });
             let (task, ended) =
-                (globals::watch(kept.clone(), self.config.clone(), self.tls.clone()), token.clone());
+                (globals::watch(monitored.clone(), self.config.clone(), self.tls.clone()), token.clone());
             tokio::spawn(async move { ended.run_until_cancelled(task).await });
             let (task, ended) =
-                (ddl_upkeep::watch(kept.clone(), self.config.clone(), self.tls.clone()), token.clone());
+                (ddl_upkeep::watch(monitored.clone(), self.config.clone(), self.tls.clone()), token.clone());
             tokio::spawn(async move { ended.run_until_cancelled(task).await });
             let (task, ended) =
-                (resync::watch(kept.clone(), self.config.clone(), self.tls.clone()), token.clone());
+                (resync::watch(monitored.clone(), self.config.clone(), self.tls.clone()), token.clone());
             tokio::spawn(async move { ended.run_until_cancelled(task).await });
         } else {
-            let guarding = guard(kept.clone(), operation.to_owned(), self.config.clone());
+            let guarding = guard(monitored.clone(), operation.to_owned(), self.config.clone());
             let ended = token.clone();
             tokio::spawn(async move { ended.run_until_cancelled(guarding).await });
         }
-        if kept.side == Side::Old && !kept.record.leader {
-            let (task, ended) = (kept.clone(), token.clone());
-            tokio::spawn(async move { ended.run_until_cancelled(stale_slots::keep_away(task)).await });
+        if monitored.side == Side::Old && !monitored.record.leader {
+            let (task, ended) = (monitored.clone(), token.clone());
+            tokio::spawn(async move { ended.run_until_cancelled(stale_slots::watch(task)).await });
         }
     }
 }
 
 /// Takes samples of the node, one after the other.
-async fn watch(kept: Arc<MonitoredNode>, leaders: Arc<Leaders>) {
-    let mut sampler = Sampler::new(kept.record.clone(), kept.side);
+async fn watch(monitored: Arc<MonitoredNode>, primaries: Arc<Primaries>) {
+    let mut sampler = Sampler::new(monitored.record.clone(), monitored.side);
     let mut workers = ApplyWatch::default();
-    let mut ticks = interval(SAMPLE);
+    let mut ticks = interval(SAMPLE_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        let look = tokio::time::timeout(LOOK, sampler.look(&leaders)).await;
-        match look {
+        let sampled = tokio::time::timeout(SAMPLE_TIMEOUT, sampler.sample(&primaries)).await;
+        match sampled {
             Ok(mut sample) => {
                 if sample.server.as_ref().is_ok_and(|server| !server.in_recovery) {
-                    match tokio::time::timeout(LOOK, sampler.apply(&mut workers)).await {
+                    match tokio::time::timeout(SAMPLE_TIMEOUT, sampler.apply(&mut workers)).await {
                         Ok(Ok(states)) => sample.apply = states,
                         Ok(Err(error)) => {
-                            tracing::debug!(reason = error.message, "apply workers are unknown")
+                            tracing::debug!(reason = %error, "could not check the apply workers")
                         }
-                        Err(_) => sampler = Sampler::new(kept.record.clone(), kept.side),
+                        Err(_) => sampler = Sampler::new(monitored.record.clone(), monitored.side),
                     }
                 }
-                *kept.sample.lock().unwrap_or_else(PoisonError::into_inner) = Some(sample);
+                *monitored.sample.lock().unwrap_or_else(PoisonError::into_inner) = Some(sample);
             }
-            // A session may still wait for an answer that never comes.
-            Err(_) => sampler = Sampler::new(kept.record.clone(), kept.side),
+            // A session may still be waiting for a response that never arrives.
+            Err(_) => sampler = Sampler::new(monitored.record.clone(), monitored.side),
         }
     }
 }
 
 /// Reminds the launcher of a subscription without a worker. If a worker ends while the launcher waits for
 /// another one to attach, the launcher forgets to restart it.
-async fn see_to_workers(node: &Node, name: &str, launcher: &mut Launcher) -> Result<()> {
+async fn wake_launcher(node: &Node, name: &str, launcher: &mut Launcher) -> Result<()> {
     let session = sql::connect_any(node).await?;
     if subscriptions::without_worker(&session, name).await?.is_none() {
         launcher.is_done();
@@ -329,54 +330,54 @@ async fn see_to_workers(node: &Node, name: &str, launcher: &mut Launcher) -> Res
     Ok(())
 }
 
-async fn forget_conflicts(node: &Node, name: &str) -> Result<()> {
+async fn reset_conflicts(node: &Node, name: &str) -> Result<()> {
     subscriptions::reset_counts(&sql::connect_any(node).await?, name).await
 }
 
-/// The leader's own work: it writes heartbeats while it takes writes, and moves its idle slots while it
-/// follows.
-async fn lead_or_follow(kept: Arc<MonitoredNode>) {
-    let node = kept.record.node.clone().unwrap_or_default();
-    let cluster = kept.record.cluster.clone().unwrap_or_default();
+/// The primary's own work: it writes heartbeats while it accepts writes, and advances its idle slots while it
+/// is the subscriber.
+async fn maintain_primary(monitored: Arc<MonitoredNode>) {
+    let node = monitored.record.node.clone().unwrap_or_default();
+    let cluster = monitored.record.cluster.clone().unwrap_or_default();
     let databases: Vec<String> = cluster.databases.iter().map(|database| database.database.clone()).collect();
     let mut heart = HeartbeatWriter::default();
     let (mut advanced, mut launcher) = (None::<Instant>, Launcher::asked());
-    let name = if kept.side == Side::Old { &cluster.reverse_tag } else { &cluster.tag };
-    let (mut told, mut writing) = (String::new(), false);
+    let name = if monitored.side == Side::Old { &cluster.reverse_tag } else { &cluster.tag };
+    let (mut last_logged, mut writing) = (String::new(), false);
     loop {
         let mut problem = String::new();
-        let mut pause = WAKE;
-        let found = heart.beat_if_writing(&node, &cluster.tag, kept.side, &databases).await;
-        *kept.sessions.lock().unwrap_or_else(PoisonError::into_inner) = heart.sessions();
-        let wrote = std::mem::replace(&mut writing, matches!(found, Ok(Found::Writing)));
+        let mut pause = STATE_POLL_INTERVAL;
+        let found = heart.beat_if_writing(&node, &cluster.tag, monitored.side, &databases).await;
+        *monitored.sessions.lock().unwrap_or_else(PoisonError::into_inner) = heart.sessions();
+        let wrote = std::mem::replace(&mut writing, matches!(found, Ok(PrimaryState::Writing)));
         match found {
-            Ok(Found::Writing) => {
-                pause = BEAT;
-                // The operator moved the writes here although this side's subscriptions had met conflicts.
-                // The conflicts are accepted thereby.
-                if !wrote && let Err(error) = forget_conflicts(&node, name).await {
-                    (problem, writing) = (error.message, false);
+            Ok(PrimaryState::Writing) => {
+                pause = HEARTBEAT_INTERVAL;
+                // The operator switched over although this cluster's subscriptions had conflicts, which
+                // acknowledges them.
+                if !wrote && let Err(error) = reset_conflicts(&node, name).await {
+                    (problem, writing) = (error.to_string(), false);
                 }
             }
-            Ok(Found::Fenced)
-                if advanced.is_none_or(|at| at.elapsed() >= IDLE)
+            Ok(PrimaryState::Fenced)
+                if advanced.is_none_or(|at| at.elapsed() >= SLOT_ADVANCE_INTERVAL)
                     && !crate::switchover::rush::lasts(&node) =>
             {
-                let moved = crate::switchover::advance_idle(&cluster, &node, kept.side.into()).await;
-                let moved = moved.map(|idle| kept.found(idle.strays));
-                let asked = see_to_workers(&node, name, &mut launcher).await;
+                let moved = crate::switchover::advance_idle(&cluster, &node, monitored.side.into()).await;
+                let moved = moved.map(|idle| monitored.set_local_writes(idle.strays));
+                let woken = wake_launcher(&node, name, &mut launcher).await;
                 advanced = Some(Instant::now());
-                problem = moved.err().or(asked.err()).map_or_else(String::new, |error| error.message);
+                problem = moved.err().or(woken.err()).map_or_else(String::new, |error| error.to_string());
             }
             // Between two moves of the slots the last problem remains.
-            Ok(Found::Fenced) => problem.clone_from(&told),
-            Ok(Found::Standby) => {}
-            Err(error) => (problem, pause) = (error.message, BEAT),
+            Ok(PrimaryState::Fenced) => problem.clone_from(&last_logged),
+            Ok(PrimaryState::Standby) => {}
+            Err(error) => (problem, pause) = (error.to_string(), HEARTBEAT_INTERVAL),
         }
-        if problem != told && !problem.is_empty() {
-            tracing::warn!(node = node.name, reason = problem, "the leader's own work stands still");
+        if problem != last_logged && !problem.is_empty() {
+            tracing::warn!(node = node.name, reason = problem, "could not write heartbeats or advance idle slots");
         }
-        told = problem;
+        last_logged = problem;
         tokio::time::sleep(pause).await;
     }
 }
