@@ -21,14 +21,14 @@ pub struct AgentConfig {
     pub tls_dir: PathBuf,
     /// Directories below which steps may create, change, read and remove files. Everything else is refused.
     pub roots: Vec<PathBuf>,
-    /// Directories below which PostgreSQL's programs have to be. Without any, the programs may be wherever
-    /// the fleet file says.
+    /// Directories below which PostgreSQL's binaries have to be. Without any, the binaries may be wherever the
+    /// fleet file specifies.
     #[serde(default)]
     pub programs: Vec<PathBuf>,
     /// Address of the health endpoints of the nodes, over plain HTTP. Without it there are none.
     #[serde(default)]
     pub health_listen: Option<SocketAddr>,
-    /// Address on which the agent answers HAProxy's `agent-check`. Without it the agent does not answer.
+    /// Address on which the agent serves HAProxy's `agent-check`, if any.
     #[serde(default)]
     pub agent_check_listen: Option<SocketAddr>,
     /// `[[patroni]]`: how to reach a protected REST API of a Patroni, and how to start a Patroni that takes
@@ -86,7 +86,7 @@ pub struct PatroniConfig {
     /// Command that stops Patroni. It has to succeed if Patroni does not run.
     #[serde(default)]
     pub stop: Vec<String>,
-    /// The Patroni that makes a new node as a member of a standby cluster.
+    /// The Patroni that creates a new node as a member of a standby cluster.
     #[serde(default)]
     pub seed: Option<SeedConfig>,
 }
@@ -120,13 +120,13 @@ impl SeedConfig {
                 Some(program) => {
                     return wrong(format!("{key} must begin with an absolute path, not {program}"));
                 }
-                None => return wrong(format!("{key} is empty; give the program that does it")),
+                None => return wrong(format!("{key} is empty. Specify the command to run.")),
             }
         }
         let (template, config) = match (&self.template, &self.config) {
             (None, None) => return Ok(()),
             (Some(template), Some(config)) => (template, config),
-            _ => return wrong("template and config belong together; give both or none".to_owned()),
+            _ => return wrong("template and config must be specified together".to_owned()),
         };
         for (key, path) in [("template", template), ("config", config)] {
             let climbs = path.components().any(|part| part == Component::ParentDir);
@@ -136,7 +136,7 @@ impl SeedConfig {
         }
         if template.starts_with(config) {
             return wrong(format!(
-                "template lies in {}, which pgleap makes and removes; keep it elsewhere",
+                "template is located in \"{}\", which pgleap creates and removes. Move it elsewhere.",
                 config.display()
             ));
         }
@@ -148,20 +148,16 @@ impl PatroniConfig {
     fn validate(&self) -> Result<(), String> {
         let scope = self.scope.as_deref().unwrap_or("(any)");
         if self.cert.is_some() != self.key.is_some() {
-            return Err(format!("patroni {scope}: cert and key belong together; give both or none"));
+            return Err(format!("patroni {scope}: cert and key must be specified together"));
         }
         if self.user.is_some() != self.password_file.is_some() {
-            return Err(format!(
-                "patroni {scope}: user and password_file belong together; give both or none"
-            ));
+            return Err(format!("patroni {scope}: user and password_file must be specified together"));
         }
         if [self.config.is_some(), !self.start.is_empty(), !self.stop.is_empty()]
             .iter()
             .any(|one| *one != self.config.is_some())
         {
-            return Err(format!(
-                "patroni {scope}: config, start and stop belong together; give all of them or none"
-            ));
+            return Err(format!("patroni {scope}: config, start and stop must be specified together"));
         }
         let programs = [("start", &self.start), ("stop", &self.stop)];
         let programs = programs.iter().filter_map(|(key, command)| Some((*key, Path::new(command.first()?))));
@@ -181,14 +177,14 @@ impl HookConfig {
         let HookConfig { name, exec, url } = self;
         let wrong = |what: &str| Err(format!("hook \"{name}\": {what}"));
         match (exec.first(), url) {
-            _ if name.is_empty() => wrong("name is empty; give it the one that the fleet file uses"),
+            _ if name.is_empty() => wrong("name is empty. Use the name from the fleet file."),
             (Some(program), None) if Path::new(program).is_absolute() => Ok(()),
             (Some(_), None) => wrong("exec must begin with the absolute path of a program"),
             (None, Some(url)) if url.starts_with("http://") => Ok(()),
             (None, Some(_)) => {
-                wrong("url must begin with http://; it is meant for this host or a private network")
+                wrong("url must begin with http://. Hooks are meant for this host or a private network.")
             }
-            _ => wrong("give it either exec or url"),
+            _ => wrong("specify either exec or url"),
         }
     }
 }
@@ -198,7 +194,8 @@ impl HookConfig {
 pub enum ConfigError {
     /// The file could not be read.
     #[error(
-        "{path}: {source}; name the file with --config (`pgleap-agent run --help` shows what belongs into it)"
+        "could not read file \"{path}\": {source}. Specify the file with --config; \"pgleap-agent run --help\" \
+                 describes its contents."
     )]
     Read {
         /// The file.
@@ -207,20 +204,17 @@ pub enum ConfigError {
         source: std::io::Error,
     },
     /// The content is wrong. The message has line and column.
-    #[error("{path}: {message}")]
+    #[error("invalid configuration file \"{path}\": {message}")]
     Invalid {
         /// The file.
         path: PathBuf,
-        /// What is wrong, where, and the cure.
+        /// The problem, its location, and how to fix it.
         message: String,
     },
 }
 
 impl AgentConfig {
     /// Reads and validates the file.
-    ///
-    /// # Errors
-    /// Names the file, the place and the cure.
     pub fn load(path: &Path) -> Result<AgentConfig, ConfigError> {
         let text = std::fs::read_to_string(path)
             .map_err(|source| ConfigError::Read { path: path.to_owned(), source })?;
@@ -235,7 +229,7 @@ impl AgentConfig {
         let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_');
         if self.host.is_empty() || !self.host.chars().all(plain) {
             return Err(format!(
-                "host = \"{}\" is not a host name: letters, digits and - . _ only, as in the fleet file",
+                "host = \"{}\" is not a host name. Use only letters, digits and - . _ as in the fleet file.",
                 self.host
             ));
         }
@@ -251,14 +245,14 @@ impl AgentConfig {
             }
         }
         if self.roots.is_empty() {
-            return Err("roots is empty: list the directories below which the data directories lie, or the agent may \
-                        touch nothing"
+            return Err("roots is empty, so the agent could not access any directory. List the directories that \
+                        contain the data directories."
                 .to_owned());
         }
         if self.roots.iter().any(|root| root == Path::new("/")) {
             return Err(
-                "roots: \"/\" would let steps remove anything; name the directories that hold PostgreSQL's \
-                        data instead"
+                "roots: \"/\" would allow steps to remove anything. List the directories that contain \
+                 PostgreSQL's data instead."
                     .to_owned(),
             );
         }
@@ -266,37 +260,32 @@ impl AgentConfig {
             one.validate()?;
             if self.patroni.iter().skip(at + 1).any(|other| other.scope == one.scope) {
                 let scope = one.scope.as_deref().unwrap_or("(any)");
-                return Err(format!("patroni {scope} is there twice; give each scope one [[patroni]]"));
+                return Err(format!("patroni {scope} is specified twice. Use one [[patroni]] for each scope."));
             }
         }
         for (at, hook) in self.hook.iter().enumerate() {
             hook.validate()?;
             if self.hook.iter().skip(at + 1).any(|other| other.name == hook.name) {
-                return Err(format!("hook \"{}\" is there twice; names must be unique", hook.name));
+                return Err(format!("hook \"{}\" is specified twice. Hook names must be unique.", hook.name));
             }
         }
         Ok(())
     }
 
     /// Refuses a path outside the roots.
-    ///
-    /// # Errors
-    /// Names the path, the roots and the cure.
     pub fn confine<'p>(&self, path: &'p str) -> StepResult<&'p Path> {
         let candidate = Path::new(path);
         if self.allows(candidate) {
             return Ok(candidate);
         }
-        Err(StepError::new(
-            Code::DirectoryNotPermitted,
-            format!(
-                "{path} on host {} lies outside the directories this agent may touch ({}); \
-             add its parent to `roots` in agent.toml and restart the agent, then try again; if the path is wrong, cancel, \
-             correct the fleet file and apply it, start again",
-                self.host,
-                self.roots.iter().map(|r| r.display().to_string()).collect::<Vec<_>>().join(", "),
-            ),
-        ))
+        let roots: Vec<_> = self.roots.iter().map(|root| root.display().to_string()).collect();
+        let message = format!("\"{path}\" on host {} is outside the directories that this agent may access", self.host);
+        Err(StepError::new(Code::DirectoryNotPermitted, message)
+            .with_detail(format!("The allowed directories are {}.", roots.join(", ")))
+            .with_hint(
+                "Add its parent directory to \"roots\" in agent.toml, restart the agent, then retry. If the path \
+                 is wrong, cancel the operation, correct and apply the fleet file, and start again.",
+            ))
     }
 
     /// Whether a step may touch this path: it is below a root and contains no `..`.
@@ -328,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn error_names_the_invalid_setting() {
         load(GOOD).unwrap();
         let wrong = [
             (("\"db1\"", "\"\""), "host"),
@@ -340,7 +329,7 @@ mod tests {
             (("[\"/srv/pg\"]", "[\"srv\"]"), "roots"),
             (("host", "hots"), "hots"),
             (("7420", "x"), "listen"),
-            (("[\"/srv/pg\"]", "[\"/srv/pg\"]\n[[patroni]]\nstart = [\"/bin/true\"]"), "belong together"),
+            (("[\"/srv/pg\"]", "[\"/srv/pg\"]\n[[patroni]]\nstart = [\"/bin/true\"]"), "config, start and stop"),
             (
                 (
                     "[\"/srv/pg\"]",
@@ -364,14 +353,14 @@ mod tests {
                     "[\"/srv/pg\"]",
                     "[\"/srv/pg\"]\n[[patroni]]\n[patroni.seed]\nstart = [\"/a\"]\nstop = [\"/b\"]\nconfig = \"/c\"",
                 ),
-                "template and config belong together",
+                "template and config",
             ),
             (
                 (
                     "[\"/srv/pg\"]",
                     "[\"/srv/pg\"]\n[[patroni]]\n[patroni.seed]\nstart = [\"/a\"]\nstop = [\"/b\"]\nconfig = \"/c\"\ntemplate = \"/c/t.yml\"",
                 ),
-                "template lies in /c",
+                "located in \"/c\"",
             ),
             (("[\"/srv/pg\"]", "[\"/srv/pg\"]\n[[hook]]\nname = \"a\""), "either exec or url"),
             (("[\"/srv/pg\"]", "[\"/srv/pg\"]\n[[hook]]\nname = \"a\"\nexec = [\"sh\"]"), "absolute path"),
@@ -396,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_lies_below_a_root_is_allowed() {
+    fn only_paths_below_a_root_are_allowed() {
         let config = load(GOOD).unwrap();
         for path in ["/srv/pg/15/main", "/srv/pg/x"] {
             assert!(config.allows(Path::new(path)), "{path}");

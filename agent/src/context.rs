@@ -25,9 +25,9 @@ pub struct Context {
     pub step: String,
     /// The fencing token with which this run was started.
     pub token: FencingToken,
-    /// Whether an undo belongs to the end of an operation. What the step has made may stay then.
+    /// Whether an undo is part of finishing an operation. What the step has created may stay then.
     pub finishing: bool,
-    /// When to give up the slots that the step makes. `None`: never.
+    /// When to drop the slots that the step creates. `None`: never.
     pub guard: Option<WalGuard>,
     /// The agent's own configuration.
     pub config: Arc<AgentConfig>,
@@ -41,9 +41,6 @@ pub struct Context {
 
 impl Context {
     /// Refuses a path outside the agent's roots.
-    ///
-    /// # Errors
-    /// Names the path, the roots and the cure.
     pub fn confine<'p>(&self, path: &'p str) -> Result<&'p Path> {
         self.config.confine(path)
     }

@@ -2,6 +2,7 @@
 
 use std::error::Error;
 use std::fmt::Display;
+use std::io::{self, ErrorKind};
 use std::ops::Deref;
 
 use pgleap_proto::agent::Failed;
@@ -79,6 +80,13 @@ impl StepError {
         self
     }
 
+    /// Sets the SQLSTATE, for an error that the agent found before PostgreSQL could report it.
+    #[must_use]
+    pub fn with_sqlstate(mut self, state: &SqlState) -> StepError {
+        state.code().clone_into(&mut self.diagnostic.sqlstate);
+        self
+    }
+
     /// Whether PostgreSQL reported this SQLSTATE.
     pub fn has_sqlstate(&self, state: &SqlState) -> bool {
         self.sqlstate == state.code()
@@ -99,11 +107,23 @@ impl StepError {
         if let Some(diagnostic) = error.downcast_ref::<Diagnostic>() {
             return diagnostic.clone().into();
         }
+        if let Some(error) = error.downcast_ref::<pgleap_common::patroni::RestError>() {
+            return error.diagnostic().into();
+        }
+        if let Some(error) = error.downcast_ref::<crate::pg::hba::Refused>() {
+            return error.diagnostic().into();
+        }
         let postgres = error.downcast_ref::<tokio_postgres::Error>();
         let Some(report) = postgres.and_then(tokio_postgres::Error::as_db_error) else {
+            let denied = error.downcast_ref::<io::Error>().is_some_and(|error| {
+                matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem)
+            });
             let error = StepError::unspecified(pgleap_common::error_chain(error));
-            let closed = postgres.is_some_and(tokio_postgres::Error::is_closed);
-            return if closed { error.with_code(Code::StatementInterrupted) } else { error };
+            return match postgres {
+                Some(postgres) if postgres.is_closed() => error.with_code(Code::StatementInterrupted),
+                None if denied => error.with_code(Code::DirectoryNotPermitted),
+                _ => error,
+            };
         };
         // The label makes the redaction treat every parenthesis as row contents, whatever the server's language.
         let detail = redacted(format!("DETAIL: {}", report.detail().unwrap_or_default()));

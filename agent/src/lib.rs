@@ -1,6 +1,6 @@
 //! The pgleap daemon on each database host. It acts on one host and never decides.
 //!
-//! A request arrives at [`server`]. [`state::journal`] checks its fencing token and writes it to the disk. Then
+//! A request arrives at [`server`]. [`state::journal`] checks its fencing token and writes it to disk. Then
 //! [`run`] takes its [`step`] through probe, act and verify (or undo). Steps reach PostgreSQL through [`pg`],
 //! and start long programs through [`host::jobs`], which outlive the daemon.
 

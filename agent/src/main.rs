@@ -12,6 +12,7 @@ use clap::{Parser, Subcommand, ValueEnum};
 use pgleap_agent::config::AgentConfig;
 use pgleap_agent::server::{self, Server};
 use pgleap_common::service;
+use pgleap_proto::Code;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
 
@@ -146,10 +147,12 @@ enum LogFormat {
 
 fn main() -> ExitCode {
     match Arguments::parse().command {
-        Command::Run { config, log_format, log } => ended(run(&config, log_format, &log), CANNOT_START),
-        Command::Check { config } => ended(check(&config), CANNOT_START),
+        Command::Run { config, log_format, log } => {
+            exit_code(run(&config, log_format, &log), Code::InvalidAgentConfiguration)
+        }
+        Command::Check { config } => exit_code(check(&config), Code::InvalidAgentConfiguration),
         Command::ForgetGroup { config, abandon_steps } => {
-            ended(forget_group(&config, abandon_steps), REFUSED)
+            exit_code(forget_group(&config, abandon_steps), Code::CommandFailed)
         }
         // Both run without a runtime, because they must stay single-threaded.
         Command::ExecJob { directory, parent: None } => pgleap_agent::host::jobs::supervise(directory),
@@ -161,15 +164,11 @@ fn main() -> ExitCode {
     }
 }
 
-/// Codes of the runbook.
-const CANNOT_START: &str = "PGL-6203";
-const REFUSED: &str = "PGL-8016";
-
-fn ended(result: anyhow::Result<()>, code: &str) -> ExitCode {
+fn exit_code(result: anyhow::Result<()>, code: Code) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            let _ = writeln!(io::stderr(), "pgleap-agent: {}  [{code}]", format_error(&error));
+            let _ = writeln!(io::stderr(), "pgleap-agent: {}  [{code}]", pgleap_common::error_chain(&*error));
             ExitCode::FAILURE
         }
     }
@@ -188,22 +187,13 @@ fn forget_group(config: &std::path::Path, abandon_steps: bool) -> anyhow::Result
     let forgotten = pgleap_agent::state::group::forget(&AgentConfig::load(config)?, abandon_steps)?;
     match forgotten {
         Some(group) => writeln!(io::stdout(), "{group}")?,
-        None => writeln!(io::stderr(), "no group of coordinators has given orders to this agent yet")?,
+        None => writeln!(io::stderr(), "this agent is not bound to any coordinator group")?,
     }
     Ok(())
 }
 
-/// The error and its causes. Leaves out a cause that the message contains already.
-fn format_error(error: &anyhow::Error) -> String {
-    let causes = error.chain().skip(1).map(ToString::to_string);
-    causes.fold(
-        error.to_string(),
-        |said, cause| if said.contains(&cause) { said } else { format!("{said}: {cause}") },
-    )
-}
-
 fn run(config: &std::path::Path, format: LogFormat, filter: &str) -> anyhow::Result<()> {
-    let filter = EnvFilter::try_new(filter).with_context(|| format!("--log {filter}"))?;
+    let filter = EnvFilter::try_new(filter).with_context(|| format!("invalid --log filter \"{filter}\""))?;
     match format {
         LogFormat::Text => service::log(filter),
         LogFormat::Json => {
@@ -214,18 +204,18 @@ fn run(config: &std::path::Path, format: LogFormat, filter: &str) -> anyhow::Res
     let ready = server::prepare(AgentConfig::load(config)?)?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let served = runtime.block_on(async {
-        // Comes before the agent takes its port: a signal from then on ends the agent cleanly.
-        let ended = signalled()?;
+        // Comes before the agent binds its port: a signal from then on shuts the agent down cleanly.
+        let shutdown = signalled()?;
         let server = Server::bind(ready, Arc::new(pgleap_agent::step::of))?;
         tracing::info!(address = %server.address(), version = env!("CARGO_PKG_VERSION"), "serving");
         service::ready(&format!("serving {}", server.address()));
         let runner = server.runner();
-        let ended = async {
-            ended.await;
+        let shutdown = async {
+            shutdown.await;
             service::stopping();
         };
         tokio::select! {
-            served = server.serve(ended) => anyhow::Ok(served?),
+            served = server.serve(shutdown) => anyhow::Ok(served?),
             never = service::keep_alive(|| {
                 let runner = runner.clone();
                 async move { runner.answers().await }

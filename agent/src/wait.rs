@@ -6,34 +6,34 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// Time between two checks of a condition.
-const TICK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The same while clients wait.
-const QUICK: Duration = Duration::from_millis(1);
+/// The interval while clients wait.
+const QUICK_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The same at the beginning of such a wait, which mostly is over within it.
-const AT_FIRST: (Duration, Duration) = (Duration::from_micros(200), Duration::from_millis(10));
+/// The interval at the start of such a wait, which is usually all that it needs, and how long it applies.
+const INITIAL_POLL_INTERVAL: (Duration, Duration) = (Duration::from_micros(200), Duration::from_millis(10));
 
 /// A wait with a time limit. The loop around it checks the condition itself.
 #[derive(Debug, Clone, Copy)]
 pub struct Wait {
     since: Instant,
     limit: Duration,
-    tick: Duration,
+    interval: Duration,
 }
 
 impl Wait {
     /// A wait of at most this long, beginning now.
     pub fn of(limit: Duration) -> Wait {
-        Wait { since: Instant::now(), limit, tick: TICK }
+        Wait { since: Instant::now(), limit, interval: POLL_INTERVAL }
     }
 
     /// A wait that checks its condition all the time, because clients wait, too.
     pub fn quick(limit: Duration) -> Wait {
-        Wait { tick: QUICK, ..Wait::of(limit) }
+        Wait { interval: QUICK_POLL_INTERVAL, ..Wait::of(limit) }
     }
 
-    /// Sleeps for a moment. Returns `false` if the time was over before.
+    /// Sleeps until the next check. Returns `false` if the time limit had already expired.
     pub async fn again(&self) -> bool {
         if self.is_over() {
             return false;
@@ -44,12 +44,12 @@ impl Wait {
 
     /// Sleeps until the next check.
     pub async fn rest(&self) {
-        let (tick, span) = AT_FIRST;
-        if self.tick == QUICK && self.elapsed() < span {
+        let (interval, span) = INITIAL_POLL_INTERVAL;
+        if self.interval == QUICK_POLL_INTERVAL && self.elapsed() < span {
             #[expect(clippy::disallowed_methods, reason = "the runtime's shortest sleep takes up to 2 ms")]
-            let _ = tokio::task::spawn_blocking(move || std::thread::sleep(tick)).await;
+            let _ = tokio::task::spawn_blocking(move || std::thread::sleep(interval)).await;
         } else {
-            sleep(self.tick).await;
+            sleep(self.interval).await;
         }
     }
 
@@ -58,7 +58,7 @@ impl Wait {
         Wait { since: Instant::now(), limit: self.left(), ..*self }
     }
 
-    /// Whether the time is over.
+    /// Whether the time limit has expired.
     pub fn is_over(&self) -> bool {
         self.since.elapsed() >= self.limit
     }

@@ -1,4 +1,4 @@
-//! The runner with a step that does what the test tells it to.
+//! The runner, with a fake step that the test controls.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "helpers of tests may fail them")]
 
 mod fake;
@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fake::{Behaviour, Fake, World, request};
+use pgleap_agent::error::{Code, Diagnostic};
 use pgleap_agent::run::{RunError, Runner, Watch};
 use pgleap_agent::state::journal::{Journal, JournalError, State};
 use pgleap_proto::agent::{Finished, Verb, finished::Outcome};
@@ -41,9 +42,9 @@ fn already(outcome: &Outcome) -> bool {
     done.already
 }
 
-fn failure(outcome: Outcome) -> String {
+fn failure(outcome: Outcome) -> Diagnostic {
     let Outcome::Failed(failed) = outcome else { panic!("not failed: {outcome:?}") };
-    failed.message
+    failed.diagnostic()
 }
 
 #[tokio::test]
@@ -54,7 +55,7 @@ async fn step_and_undo_are_idempotent() {
     assert!(!already(&run(&runner, 1, Verb::Do).await));
     assert!(!already(&run(&runner, 1, Verb::Do).await), "the same start gets the outcome of before");
     assert_eq!(world.calls(), ["probe", "act", "verify"]);
-    assert!(already(&run(&runner, 2, Verb::Do).await), "a newer start looks, and finds it done");
+    assert!(already(&run(&runner, 2, Verb::Do).await), "a newer attempt probes, and finds it done");
     run(&runner, 3, Verb::Undo).await;
     run(&runner, 4, Verb::Undo).await;
     assert!(!already(&run(&runner, 5, Verb::Do).await));
@@ -108,7 +109,8 @@ async fn blocked_step_reports_reason_and_can_run_later() {
     let world = World::new(Behaviour::Blocked);
     let runner = runner(directory.path(), &world);
     let Outcome::Blocked(blocked) = run(&runner, 1, Verb::Do).await else { panic!("not blocked") };
-    assert_eq!(blocked.reason, "not now");
+    assert_eq!(blocked.diagnostic, Some(fake::blocked().diagnostic));
+    assert_eq!(blocked.reason, fake::blocked().to_string());
     world.behave(Behaviour::Plain);
     assert!(!already(&run(&runner, 1, Verb::Do).await));
 }
@@ -119,10 +121,11 @@ async fn panic_fails_the_step_but_not_the_agent() {
     let world = World::new(Behaviour::Panic);
     let journal = Arc::new(Journal::open(directory.path()).unwrap());
     let runner = runner_on(directory.path(), &world, journal.clone());
-    let message = failure(run(&runner, 1, Verb::Do).await);
-    assert!(message.contains("the fake panics") && message.contains("step s"), "{message}");
+    let error = failure(run(&runner, 1, Verb::Do).await);
+    assert!(error.is(Code::StepInterrupted), "{error}");
+    assert!(error.message.contains("the fake panics") && error.message.contains("step s"), "{error}");
     assert_eq!(journal.step("c-000001", "s").unwrap().unwrap().state, State::Failed);
-    assert!(failure(run(&runner, 1, Verb::Do).await).contains("the fake panics"), "journaled");
+    assert_eq!(failure(run(&runner, 1, Verb::Do).await), error, "journaled");
     world.behave(Behaviour::Plain);
     assert!(!already(&run(&runner, 2, Verb::Do).await));
 }
@@ -133,10 +136,9 @@ async fn failed_step_reports_its_last_log_lines() {
     let world = World::new(Behaviour::Fail);
     let runner = runner(directory.path(), &world);
     let Outcome::Failed(failed) = run(&runner, 1, Verb::Do).await else { panic!("not failed") };
-    assert_eq!(
-        (failed.message.as_str(), failed.evidence),
-        ("the fake fails", vec!["fake: acting".to_owned()])
-    );
+    assert_eq!(failed.diagnostic, Some(fake::failure().diagnostic));
+    assert_eq!(failed.message, fake::failure().to_string());
+    assert_eq!(failed.evidence, ["fake: acting"]);
 }
 
 #[tokio::test]
@@ -148,8 +150,8 @@ async fn second_caller_joins_step_and_lost_caller_does_not_stop_it() {
     until("the step acts", || world.calls().contains(&"act")).await;
     let same = runner.run(request("s", 1, 1, Verb::Do)).await.unwrap();
     let newer = runner.run(request("s", 2, 2, Verb::Do)).await.unwrap();
-    assert!(!newer.recent.is_empty(), "a late watcher sees what was said before");
-    // The newer fence counts from now on.
+    assert!(!newer.recent.is_empty(), "a late watcher gets the earlier events");
+    // The newer fencing token counts from now on.
     assert!(runner.run(request("s", 1, 2, Verb::Do)).await.is_err());
     world.release();
     assert!(!already(&outcome(same).await));
@@ -166,15 +168,15 @@ async fn undo_interrupts_running_step_and_blocks_its_next_start() {
     let doing = runner.run(request("s", 1, 1, Verb::Do)).await.unwrap();
     until("the step acts", || world.calls().contains(&"act")).await;
     let undoing = runner.run(request("s", 1, 2, Verb::Undo)).await.unwrap();
-    assert!(failure(outcome(doing).await).contains("cut off"));
+    assert!(failure(outcome(doing).await).is(Code::StepInterrupted));
     until("the undo is held", || world.calls().contains(&"undo")).await;
     let error = runner.run(request("s", 1, 3, Verb::Do)).await.unwrap_err();
-    assert!(matches!(&error, RunError::Busy(m) if m.contains("still being undone")), "{error}");
+    assert!(matches!(&error, RunError::Busy(step) if step == "s"), "{error}");
     world.release();
     assert!(matches!(outcome(undoing).await, Outcome::Done(_)));
-    assert_eq!(world.calls(), ["probe", "act", "undo"], "the act did not come to its end");
+    assert_eq!(world.calls(), ["probe", "act", "undo"], "the act did not finish");
     assert_eq!(journal.step("c-000001", "s").unwrap().unwrap().state, State::Undone);
-    assert!(!already(&run(&runner, 3, Verb::Do).await), "the refused fence was not used up");
+    assert!(!already(&run(&runner, 3, Verb::Do).await), "the rejected token was not used up");
 }
 
 #[tokio::test]

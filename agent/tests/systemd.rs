@@ -1,4 +1,4 @@
-//! What the agent tells a service manager, which here is a socket of the test.
+//! The agent's notifications to a service manager, which here is a socket of the test.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests may fail them")]
 
@@ -14,7 +14,7 @@ use nix::unistd::Pid;
 use pgleap_common::tls::Role;
 
 /// Longest wait for any one message, on a busy machine.
-const LIMIT: Duration = Duration::from_secs(60);
+const MESSAGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn agent_notifies_systemd_of_ready_watchdog_and_stopping() {
@@ -27,7 +27,7 @@ fn agent_notifies_systemd_of_ready_watchdog_and_stopping() {
     );
     std::fs::write(at.join("agent.toml"), config).unwrap();
     let manager = UnixDatagram::bind(at.join("notify")).unwrap();
-    manager.set_read_timeout(Some(LIMIT)).unwrap();
+    manager.set_read_timeout(Some(MESSAGE_TIMEOUT)).unwrap();
     let mut agent = Command::new(env!("CARGO_BIN_EXE_pgleap-agent"))
         .args(["run", "--config", at.join("agent.toml").to_str().unwrap()])
         .env("NOTIFY_SOCKET", at.join("notify"))

@@ -1,4 +1,4 @@
-//! Whom a node lets in while it is open to clients: by the rules that it has, or that this host holds ready for it.
+//! Which logins a node accepts while it is not fenced, by the rules that it has or that this host has ready for it.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -18,10 +18,10 @@ use crate::pg::sql::{self, Session};
 const SSL: &str = "ssl";
 const CERTIFICATE: &str = "ssl_cert_file";
 
-/// What one place says about a node. Places that come earlier override later ones.
+/// One source of a node's configuration. Earlier sources override later ones.
 #[derive(Default)]
 struct Layer {
-    /// Where its rules stand, and their expanded text.
+    /// The location of its rules, and their expanded text.
     rules: Option<(String, String)>,
     settings: BTreeMap<String, String>,
 }
@@ -88,14 +88,14 @@ async fn layers(
 async fn of_server(node: &Node, session: &Session) -> Result<Layer> {
     let row =
         session.query_one("SELECT current_setting($1), current_setting($2)", &[&SSL, &CERTIFICATE]).await;
-    let row = row.with_context(|| "reading the settings of TLS")?;
+    let row = row.with_context(|| "could not read the TLS settings")?;
     let settings = [(SSL.to_owned(), row.get(0)), (CERTIFICATE.to_owned(), row.get(1))].into();
     Ok(Layer { rules: Some(of_file(node, &fence::hba_file_of(session).await?)?), settings })
 }
 
 async fn of_config_file(node: &Node) -> Result<Layer> {
     // PostgreSQL reads no settings without a data directory, and the node's own may not exist yet.
-    let empty = tempfile::tempdir().with_context(|| "making a temporary directory")?;
+    let empty = tempfile::tempdir().with_context(|| "could not create a temporary directory")?;
     let node = &Node { data_dir: empty.path().display().to_string(), ..node.clone() };
     let mut layer = Layer::default();
     for name in [SSL, CERTIFICATE] {
@@ -145,6 +145,6 @@ const ROLE: &str = "WITH RECURSIVE up(oid) AS (SELECT oid FROM pg_roles WHERE ro
 
 async fn role(session: &Session, arrival: &Arrival) -> Result<Option<LoginRole>> {
     let rows = session.fetch(ROLE, &[&arrival.user, &arrival.database]).await;
-    let rows = rows.with_context(|| format!("looking at role {}", arrival.user))?;
+    let rows = rows.with_context(|| format!("could not read role \"{}\"", arrival.user))?;
     Ok(rows.first().map(|row| LoginRole { groups: row.get(0), encryption: row.get(1) }))
 }

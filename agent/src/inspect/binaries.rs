@@ -1,4 +1,4 @@
-//! Facts about the programs of one bin directory: which exist, their version, and their extensions and
+//! Facts about the binaries of one bin directory: which exist, their version, and their extensions and
 //! libraries.
 
 use std::path::Path;

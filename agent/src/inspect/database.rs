@@ -17,14 +17,14 @@ use crate::pg::hazards::{
 use crate::pg::sql::{self, Session};
 
 /// Number of names to list for each kind of problem. The last entry counts the rest.
-const LISTED: usize = 10_000;
+const MAX_LISTED: usize = 10_000;
 
 /// All databases, with the facts from the shared catalogs.
 pub(super) async fn list(session: &Session) -> Result<Vec<DatabaseFacts>> {
     let version: i32 = session
         .query_one("SELECT current_setting('server_version_num')::int", &[])
         .await
-        .with_context(|| "reading the server's version")?
+        .with_context(|| "could not read the server version")?
         .get(0);
     let actual_version =
         if version >= 150_000 { "pg_database_collation_actual_version(d.oid)" } else { "NULL::text" };
@@ -35,7 +35,7 @@ pub(super) async fn list(session: &Session) -> Result<Vec<DatabaseFacts>> {
                 coalesce(pg_database_size(d.oid), 0), {actual_version}, replace(d.datname::text, chr(92), repeat(chr(92), 2))::bytea \
          FROM pg_catalog.pg_database d ORDER BY d.datname"
     );
-    let rows = session.query(&statement, &[]).await.with_context(|| "listing databases")?;
+    let rows = session.query(&statement, &[]).await.with_context(|| "could not list databases")?;
     Ok(rows.iter().map(from_row).collect())
 }
 
@@ -48,7 +48,7 @@ fn from_row(row: &Row) -> DatabaseFacts {
     let provider = text("datlocprovider");
     let icu = [text("datlocale"), text("daticulocale")].into_iter().find(|l| !l.is_empty());
     DatabaseFacts {
-        // As bytes: a name is stored in the encoding of the database from which somebody gave it.
+        // As bytes: a name is stored in the encoding of the database from which it was created.
         name: String::from_utf8_lossy(row.get(4)).into_owned(),
         oid: oid.and_then(|o| o.parse().ok()).unwrap_or_default(),
         allow_connections: flag("datallowconn"),
@@ -72,15 +72,15 @@ pub(super) async fn fill(node: &Node, facts: &mut DatabaseFacts) -> Result<()> {
     let counts = session
         .query_one(COUNTS, &[])
         .await
-        .with_context(|| format!("counting the relations of database \"{}\"", facts.name))?;
+        .with_context(|| format!("could not count the relations of database \"{}\"", facts.name))?;
     let count = |column: usize| counts.get::<_, i64>(column).unsigned_abs();
     facts.tables = count(0);
     facts.sequences = count(1);
     facts.materialized_views = count(2);
     facts.large_objects = count(3);
     facts.extensions = extensions(&session).await?;
-    (facts.no_replica_identity, facts.cures) = with_cures(&session, NO_REPLICA_IDENTITY).await?;
-    let unlogged = session.query(UNLOGGED, &[]).await.with_context(|| "listing unlogged tables")?;
+    (facts.no_replica_identity, facts.cures) = with_fixes(&session, NO_REPLICA_IDENTITY).await?;
+    let unlogged = session.query(UNLOGGED, &[]).await.with_context(|| "could not list unlogged tables")?;
     facts.unlogged_tables = unlogged.iter().map(|row| row.get(0)).collect();
     facts.unlogged_tables_are_empty = unlogged.iter().all(|row| row.get(1));
     facts.unlogged_references = names(&session, UNLOGGED_REFERENCES).await?;
@@ -100,15 +100,15 @@ pub(super) async fn fill(node: &Node, facts: &mut DatabaseFacts) -> Result<()> {
 }
 
 async fn collations(session: &Session) -> Result<Vec<CollationVersion>> {
-    let found = collations::read_used(session).await?.into_iter();
-    let told = found.map(|collation| CollationVersion {
+    let used = collations::read_used(session).await?.into_iter();
+    let versions = used.map(|collation| CollationVersion {
         schema: collation.schema,
         name: collation.name,
         provider: collation.provider,
         recorded: collation.recorded,
         actual: collation.actual,
     });
-    Ok(told.collect())
+    Ok(versions.collect())
 }
 
 const COUNTS: &str = "\
@@ -195,32 +195,32 @@ WHERE a.attoptions IS NOT NULL AND a.attnum > 0 AND NOT a.attisdropped AND c.rel
   AND n.nspname NOT IN ('pg_catalog', 'information_schema')
   AND split_part(o, '=', 1) NOT IN ('n_distinct', 'n_distinct_inherited') ORDER BY 1";
 
-/// The first [`LISTED`] names of a query, and how many more there are.
+/// The first [`MAX_LISTED`] names of a query, and how many more there are.
 pub(super) async fn names(session: &Session, statement: &str) -> Result<Vec<String>> {
     let rows =
-        session.query(statement, &[]).await.with_context(|| format!("reading facts with: {statement}"))?;
-    let mut names: Vec<String> = rows.iter().take(LISTED).map(|row| row.get(0)).collect();
-    if rows.len() > LISTED {
-        names.push(format!("and {} more", rows.len() - LISTED));
+        session.query(statement, &[]).await.with_context(|| format!("could not run query {statement}"))?;
+    let mut names: Vec<String> = rows.iter().take(MAX_LISTED).map(|row| row.get(0)).collect();
+    if rows.len() > MAX_LISTED {
+        names.push(format!("and {} more", rows.len() - MAX_LISTED));
     }
     Ok(names)
 }
 
-/// As [`names`], for a query whose second column is the statement that cures the first, or NULL, and whose third column says whether it
-/// writes the table anew.
-async fn with_cures(session: &Session, statement: &str) -> Result<(Vec<String>, Vec<CureFacts>)> {
+/// As [`names`], for a query whose second column is the statement that fixes the first, or NULL, and whose third
+/// column is whether that statement rewrites the table.
+async fn with_fixes(session: &Session, statement: &str) -> Result<(Vec<String>, Vec<CureFacts>)> {
     let rows =
-        session.query(statement, &[]).await.with_context(|| "looking for tables without an identity")?;
-    let mut names: Vec<String> = rows.iter().take(LISTED).map(|row| row.get(0)).collect();
-    let cures = rows.iter().take(LISTED).filter_map(|row| {
+        session.query(statement, &[]).await.with_context(|| "could not list the tables without a replica identity")?;
+    let mut names: Vec<String> = rows.iter().take(MAX_LISTED).map(|row| row.get(0)).collect();
+    let fixes = rows.iter().take(MAX_LISTED).filter_map(|row| {
         let statement: Option<String> = row.get(1);
         Some(CureFacts { entry: row.get(0), statement: statement?, rewrites: row.get(2) })
     });
-    let cures = cures.collect();
-    if rows.len() > LISTED {
-        names.push(format!("and {} more", rows.len() - LISTED));
+    let fixes = fixes.collect();
+    if rows.len() > MAX_LISTED {
+        names.push(format!("and {} more", rows.len() - MAX_LISTED));
     }
-    Ok((names, cures))
+    Ok((names, fixes))
 }
 
 async fn extensions(session: &Session) -> Result<Vec<ExtensionFacts>> {
@@ -237,7 +237,7 @@ async fn extensions(session: &Session) -> Result<Vec<ExtensionFacts>> {
             &[],
         )
         .await
-        .with_context(|| "listing extensions")?;
+        .with_context(|| "could not list extensions")?;
     let extension = |row: &Row| ExtensionFacts {
         name: row.get(0),
         version: row.get(1),

@@ -14,16 +14,16 @@ use crate::pg::marker::first_entry;
 pub(super) fn facts(config: &AgentConfig, path: &str) -> DirectoryFacts {
     let directory = Path::new(path);
     let exists = directory.is_dir();
-    let standing = nearest_existing(directory);
-    let room = statvfs(&standing).ok();
+    let existing = nearest_existing(directory);
+    let space = statvfs(&existing).ok();
     DirectoryFacts {
         path: path.to_owned(),
         exists,
         empty: exists && first_entry(directory).is_ok_and(|first| first.is_none()),
-        writable: standing.is_dir() && eaccess(&standing, AccessFlags::W_OK | AccessFlags::X_OK).is_ok(),
-        device: std::fs::metadata(&standing).map(|m| m.dev()).unwrap_or(0),
-        free_bytes: room.as_ref().map_or(0, |r| r.blocks_available().saturating_mul(r.fragment_size())),
-        free_inodes: room.as_ref().map_or(0, |r| r.files_available()),
+        writable: existing.is_dir() && eaccess(&existing, AccessFlags::W_OK | AccessFlags::X_OK).is_ok(),
+        device: std::fs::metadata(&existing).map(|m| m.dev()).unwrap_or(0),
+        free_bytes: space.as_ref().map_or(0, |r| r.blocks_available().saturating_mul(r.fragment_size())),
+        free_inodes: space.as_ref().map_or(0, |r| r.files_available()),
         allowed: config.allows(directory),
         hanging: String::new(),
     }
@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_absent_directory_is_judged_by_its_parent() {
+    fn absent_directory_is_described_by_its_parent() {
         let root = tempfile::tempdir().unwrap();
         let config = AgentConfig {
             host: "h".into(),

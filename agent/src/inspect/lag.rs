@@ -1,21 +1,18 @@
-//! Replication figures of one node, for the status screen. This module only reads.
+//! Replication positions of one node, for the status screen. This module only reads.
 
 use pgleap_proto::agent::{LagReply, LagRequest, OriginPosition, SlotPosition};
 use pgleap_proto::node::Node;
 
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Result, WithContext, required};
 use crate::pg::sql;
 
 /// The object prefix: the name of every slot and subscription that pgleap creates begins with it.
 const PREFIX: &str = "pgleap_";
 
 /// The positions of the node's WAL, of pgleap's logical slots, and of its subscriptions' origins. A node that
-/// does not answer is reported as not running.
-///
-/// # Errors
-/// When the request names no node, or a running server refuses the queries.
+/// is unreachable is reported as not running.
 pub async fn lag(request: &LagRequest) -> Result<LagReply> {
-    let node = request.node.as_ref().ok_or_else(|| StepError::unspecified("the request names no node"))?;
+    let node = required(&request.node, "node")?;
     let Ok(session) = sql::connect(node, "postgres").await else { return Ok(LagReply::default()) };
     let row = session
         .query_one(
@@ -25,7 +22,7 @@ pub async fn lag(request: &LagRequest) -> Result<LagReply> {
             &[],
         )
         .await
-        .with_context(|| format!("reading the WAL position of node {}", node.name))?;
+        .with_context(|| format!("could not read the WAL position of node {}", node.name))?;
     Ok(LagReply {
         running: true,
         in_recovery: row.get("in_recovery"),
@@ -45,7 +42,7 @@ async fn slots(session: &sql::Session) -> Result<Vec<SlotPosition>> {
             &[&PREFIX],
         )
         .await
-        .with_context(|| "reading logical slots")?;
+        .with_context(|| "could not list logical replication slots")?;
     let slot = |row: &tokio_postgres::Row| {
         Ok(SlotPosition {
             slot: row.get(0),
@@ -70,7 +67,7 @@ async fn origins(session: &sql::Session, node: &Node) -> Result<Vec<OriginPositi
             &[&PREFIX],
         )
         .await
-        .with_context(|| format!("reading the origins of node {}", node.name))?;
+        .with_context(|| format!("could not read the replication origins of node {}", node.name))?;
     let origin = |row: &tokio_postgres::Row| {
         Ok(OriginPosition {
             subscription: row.get(0),

@@ -1,5 +1,5 @@
-//! Facts about this host and the nodes on it, for `check` and for the planner. This module only reads, and
-//! judges nothing: the coordinator's checks do that.
+//! Facts about this host and the nodes on it, for `check` and for the planner. This module only reads; the
+//! coordinator's checks evaluate the facts.
 
 mod admission;
 mod binaries;
@@ -29,18 +29,18 @@ use pgleap_proto::traffic::pooler::Kind;
 use pgleap_proto::traffic::{Balancer, Pooler, Side};
 
 use crate::config::AgentConfig;
-use crate::error::{Result, WithContext};
+use crate::error::{Code, Diagnostic, Result, WithCode, WithContext};
 use crate::fence;
 use crate::host::mounts;
 use crate::monitor::reads::balancer;
 use crate::pg::{control, hba, sql};
 use crate::pooler::{self, Ends, SessionPools};
 
-/// Stands for the operation in names of files, as long as there is none.
-const LOOK: &str = "check";
+/// Replaces the operation's name in file names while there is no operation.
+const NO_OPERATION: &str = "check";
 
-/// Longest time for one pooler, which may ask a slow name server. The host's other facts wait for it.
-const LOOK_LIMIT: Duration = Duration::from_secs(20);
+/// Time limit for one pooler, which may query a slow name server. The host's other facts wait for it.
+const POOLER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Reads everything that the request names, for all nodes at the same time. A fact that cannot be read stays
 /// empty, or its field says why. A missing fact never hides the others.
@@ -51,7 +51,7 @@ pub async fn inspect(config: &Arc<AgentConfig>, request: &InspectRequest) -> Ins
     if let Some(query) = &request.admission {
         let admission = admission::facts(config, query).await;
         let admission =
-            admission.inspect_err(|error| tracing::warn!(%error, "whom a node lets in is not known"));
+            admission.inspect_err(|error| tracing::warn!(%error, "could not evaluate the client authentication rules"));
         return InspectReply { admission: admission.ok(), ..InspectReply::default() };
     }
     if let Some(query) = &request.logins {
@@ -83,25 +83,24 @@ async fn pooler_facts(config: &Arc<AgentConfig>, pooler: &Pooler, request: &Insp
         Err(error) => (Vec::new(), error.to_string()),
     };
     let sessions = SessionPools::of(request.refuse_session_pools, false);
-    let (until, mut moves) = (tokio::time::Instant::now() + LOOK_LIMIT, Vec::new());
+    let (until, mut moves) = (tokio::time::Instant::now() + POOLER_TIMEOUT, Vec::new());
     for from in request.pooler_sources.iter().filter(|_| request.pooler_target.is_some()) {
         let target = request.pooler_target.clone().unwrap_or_default();
         let ends = Ends::toward(Side::New, pooler, from, &target);
-        let looked = async { pooler::of(config, LOOK, pooler)?.look(&ends, sessions).await };
-        let (refused, notes) = match tokio::time::timeout_at(until, looked).await {
+        let checked = async { pooler::of(config, NO_OPERATION, pooler)?.look(&ends, sessions).await };
+        let (refused, notes) = match tokio::time::timeout_at(until, checked).await {
             Ok(Ok(notes)) => (String::new(), notes),
-            Ok(Err(error)) => (error.message, Vec::new()),
+            Ok(Err(error)) => (error.to_string(), Vec::new()),
             Err(_) => {
-                let late =
-                    format!("pooler {} was not looked at within {} s", pooler.name, LOOK_LIMIT.as_secs());
-                (late, Vec::new())
+                let seconds = POOLER_TIMEOUT.as_secs();
+                (format!("could not inspect pooler {} within {seconds} s", pooler.name), Vec::new())
             }
         };
         moves.push(MoveFacts { source: from.name.clone(), refused, notes });
     }
     let mut facts =
         PoolerFacts { name: pooler.name.clone(), server_pids, unknown, moves, ..PoolerFacts::default() };
-    // A hook finds its own way there.
+    // pgleap does not know the address that a hook connects to.
     if let Some((from, target)) = request.pooler_sources.first().zip(request.pooler_target.as_ref())
         && !matches!(pooler.kind, Some(Kind::Hook(_)))
     {
@@ -112,16 +111,16 @@ async fn pooler_facts(config: &Arc<AgentConfig>, pooler: &Pooler, request: &Insp
     facts
 }
 
-/// `None` for a pooler that cannot be looked at: [`pooler_facts`] and a switchover say why.
+/// `None` for a pooler that cannot be inspected: [`pooler_facts`] and a switchover report why.
 async fn pooler_logins(
     config: &Arc<AgentConfig>,
     pooler: &Pooler,
     query: &LoginsQuery,
 ) -> Option<PoolerLogins> {
     let ends = Ends::toward(query.to(), pooler, query.old_leader.as_ref()?, query.new_leader.as_ref()?);
-    let operation = if query.operation.is_empty() { LOOK } else { &query.operation };
+    let operation = if query.operation.is_empty() { NO_OPERATION } else { &query.operation };
     let mut driver = pooler::of(config, operation, pooler).ok()?;
-    let logins = tokio::time::timeout(LOOK_LIMIT, driver.logins(&ends)).await.ok()?.ok()?;
+    let logins = tokio::time::timeout(POOLER_TIMEOUT, driver.logins(&ends)).await.ok()?.ok()?;
     let server_pids = pooler::server_pids(config, pooler).await.unwrap_or_default();
     Some(PoolerLogins { name: pooler.name.clone(), server_pids, ..logins })
 }
@@ -129,7 +128,7 @@ async fn pooler_logins(
 async fn balancer_facts(balancer: &Balancer) -> BalancerFacts {
     let (unlisted, refused) = match balancer::look(balancer).await {
         Ok(unlisted) => (unlisted, String::new()),
-        Err(error) => (Vec::new(), error.message),
+        Err(error) => (Vec::new(), error.to_string()),
     };
     BalancerFacts { name: balancer.name.clone(), refused, unlisted }
 }
@@ -144,6 +143,7 @@ async fn node_facts(config: &AgentConfig, query: &NodeQuery) -> NodeFacts {
         return NodeFacts {
             name: node.name.clone(),
             data_dir: Some(data_dir),
+            connect_diagnostic: Some(Diagnostic::unspecified(&hanging)),
             connect_error: hanging,
             ..Default::default()
         };
@@ -163,18 +163,25 @@ async fn node_facts(config: &AgentConfig, query: &NodeQuery) -> NodeFacts {
         Ok(session) => {
             facts.running = true;
             if !query.fence_logins.is_empty() {
+                // If this query fails, reading the server's facts fails too and reports the cause.
+                facts.missing_logins =
+                    server::missing_roles(&session, &query.fence_logins).await.unwrap_or_default();
                 match try_fence(config, node, &query.fence_logins).await {
                     Ok(included) => facts.included_files = included,
-                    Err(error) => facts.fence_refused = error.message,
+                    Err(error) => facts.fence_refused = error.to_string(),
                 }
             }
             match server::facts(node, &session, !query.without_contents).await {
                 Ok(server) => facts.server = Some(server),
-                Err(error) => facts.connect_error = error.to_string(),
+                Err(error) => {
+                    facts.connect_error = error.to_string();
+                    facts.connect_diagnostic = Some(error.diagnostic);
+                }
             }
         }
         Err(error) => {
             facts.connect_error = error.to_string();
+            facts.connect_diagnostic = Some(error.diagnostic);
             facts.port_conflict = port_conflict(node);
         }
     }
@@ -197,16 +204,17 @@ async fn node_facts(config: &AgentConfig, query: &NodeQuery) -> NodeFacts {
 
 /// Prepares a fence as a switchover does. Returns what the rules include by absolute paths.
 async fn try_fence(config: &AgentConfig, node: &Node, logins: &[String]) -> Result<Vec<String>> {
-    fence::prepare(config, node, LOOK, logins).await?;
+    fence::prepare(config, node, NO_OPERATION, logins).await?;
     let file = fence::hba_file(node).await?;
     let directory = hba::beside(file.path());
     eaccess(directory, AccessFlags::W_OK)
-        .with_context(|| format!("the agent's user may not replace files in {}", directory.display()))?;
+        .with_context(|| format!("the agent's user cannot replace files in \"{}\"", directory.display()))
+        .with_code(Code::DirectoryNotPermitted)?;
     let included = hba::expanded(&file.original()?, directory, node.major)?.absolute;
     Ok(included.iter().map(|path| path.to_string_lossy().into_owned()).collect())
 }
 
-/// Where pgleap will write the configuration, if nobody has put one there.
+/// The directory in which pgleap will write the configuration, unless the file exists.
 fn config_dir(config: &AgentConfig, node: &Node) -> Option<DirectoryFacts> {
     let file = Path::new(&node.config_file);
     let directory = file.parent().filter(|_| !node.config_file.is_empty() && !file.exists())?;
@@ -217,7 +225,7 @@ fn config_dir(config: &AgentConfig, node: &Node) -> Option<DirectoryFacts> {
 
 /// What uses the port of a node that does not run. Tries to bind the port, as PostgreSQL would.
 fn port_conflict(node: &Node) -> String {
-    let Ok(port) = u16::try_from(node.port) else { return format!("{} is no port", node.port) };
+    let Ok(port) = u16::try_from(node.port) else { return format!("invalid port number {}", node.port) };
     match std::net::TcpListener::bind(("0.0.0.0", port)) {
         Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => format!("TCP port {port} is in use"),
         _ => String::new(),

@@ -1,4 +1,4 @@
-//! Finds out whether a server that pgleap has made is down. Steps on other hosts see only that nothing arrives.
+//! Detects that a server that pgleap has created is down. Steps on other hosts see only that no data arrives.
 
 use std::path::{Path, PathBuf};
 
@@ -7,14 +7,15 @@ use pgleap_proto::agent::Outage;
 use pgleap_proto::node::Node;
 
 use crate::config::AgentConfig;
+use crate::error::{Code, StepError};
 use crate::host::mounts;
 use crate::pg::ctl::{self, ServerState};
 use crate::pg::marker;
 use crate::pg::server_log::{ServerLog, complaint};
 use crate::reporting::redact::redacted;
 
-/// With fewer free bytes a server cannot make another file of WAL.
-const SEGMENT: u64 = 16 << 20;
+/// With fewer free bytes a server cannot create another WAL segment.
+const WAL_SEGMENT_BYTES: u64 = 16 << 20;
 
 pub(super) async fn find(config: &AgentConfig, node: &Node) -> Option<Outage> {
     let data_dir = Path::new(&node.data_dir);
@@ -24,22 +25,24 @@ pub(super) async fn find(config: &AgentConfig, node: &Node) -> Option<Outage> {
     marker::read(data_dir).ok()??;
     let stopped = ctl::state(node).await.ok()? == ServerState::Stopped;
     let evidence: Vec<String> = ServerLog::whole(node).evidence(20).into_iter().map(redacted).collect();
-    // A log on the full disk itself says nothing.
+    // A log that is itself on the full disk does not contain the error.
     let least =
-        if evidence.iter().any(|line| line.contains("No space left on device")) { SEGMENT } else { 1 };
+        if evidence.iter().any(|line| line.contains("No space left on device")) { WAL_SEGMENT_BYTES } else { 1 };
     let is_full = |place: &PathBuf| {
         statvfs(place).is_ok_and(|disk| disk.blocks_available().saturating_mul(disk.fragment_size()) < least)
     };
     let full = [data_dir.to_owned(), data_dir.join("pg_wal")].into_iter().find(is_full);
-    let (what, cure) = match (stopped, full) {
+    let (condition, hint) = match (stopped, full) {
         (false, None) => return None,
-        (true, None) => ("has ended".to_owned(), "remove the cause, then retry, which starts it again"),
-        (_, Some(place)) => (
-            format!("has a full disk at {}: No space left on device", place.display()),
-            "make room there, then retry",
+        (true, None) => ("has exited".to_owned(), "Fix the cause, then retry, which starts the server again."),
+        (_, Some(path)) => (
+            format!("has a full disk at \"{}\": No space left on device", path.display()),
+            "Free disk space there, then retry.",
         ),
     };
-    let said = complaint(&evidence).map(|said| format!(" (its log: {said})")).unwrap_or_default();
-    let message = format!("PostgreSQL of node {} on host {} {what}{said}; {cure}", node.name, node.host);
-    Some(Outage { stopped, message, evidence })
+    let message = format!("PostgreSQL of node {} on host {} {condition}", node.name, node.host);
+    let detail = complaint(&evidence).map(|line| format!("The server log reports: {line}."));
+    let error =
+        StepError::new(Code::ServerOutage, message).with_detail(detail.unwrap_or_default()).with_hint(hint);
+    Some(Outage { stopped, message: error.to_string(), evidence, diagnostic: Some(error.diagnostic) })
 }

@@ -10,19 +10,23 @@ use crate::error::{Result, WithContext};
 use crate::fence;
 use crate::patroni::{rest, source};
 
-/// Asks Patroni. If it does not answer, the reason is part of the facts.
+/// Queries Patroni's REST API. An error is part of the facts.
 pub async fn facts(config: &AgentConfig, node: &Node, patroni: &Patroni) -> PatroniFacts {
-    match ask(config, node, patroni).await {
+    match query(config, node, patroni).await {
         Ok(facts) => facts,
-        Err(error) => PatroniFacts { error: error.message, ..PatroniFacts::default() },
+        Err(error) => PatroniFacts {
+            error: error.to_string(),
+            diagnostic: Some(error.diagnostic),
+            ..PatroniFacts::default()
+        },
     }
 }
 
-async fn ask(config: &AgentConfig, node: &Node, patroni: &Patroni) -> Result<PatroniFacts> {
+async fn query(config: &AgentConfig, node: &Node, patroni: &Patroni) -> Result<PatroniFacts> {
     let rest = rest(config, patroni)?;
-    let status: Status = rest.get("/patroni").await.with_context(|| "asking Patroni who it is")?;
-    let cluster: Cluster = rest.get("/cluster").await.with_context(|| "asking Patroni for its members")?;
-    let dynamic: Value = rest.get("/config").await.with_context(|| "asking Patroni for its configuration")?;
+    let status: Status = rest.get("/patroni").await.with_context(|| "could not read Patroni's status")?;
+    let cluster: Cluster = rest.get("/cluster").await.with_context(|| "could not list Patroni's members")?;
+    let dynamic: Value = rest.get("/config").await.with_context(|| "could not read Patroni's configuration")?;
     let member = |member: &pgleap_common::patroni::Member| PatroniMember {
         name: member.name.clone(),
         role: member.role.clone(),
@@ -34,6 +38,7 @@ async fn ask(config: &AgentConfig, node: &Node, patroni: &Patroni) -> Result<Pat
     let file = fence::hba_file(node).await?.original()?;
     Ok(PatroniFacts {
         error: String::new(),
+        diagnostic: None,
         version: status.patroni.version,
         scope: status.patroni.scope,
         member: status.patroni.name,

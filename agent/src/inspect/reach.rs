@@ -4,22 +4,33 @@
 use pgleap_proto::agent::ReachFacts;
 use pgleap_proto::node::{Conninfo, Node};
 
+use crate::error::{Code, StepError};
 use crate::pg;
+
+/// libpq has no error codes for failed connections. Programs run in the C locale, so its messages are in English.
+const UNREACHABLE_MESSAGES: [&str; 6] =
+    ["timeout", "timed out", "no route", "unreachable", "could not translate", "not known"];
 
 pub(super) async fn facts(node: &Node, target: &Conninfo) -> ReachFacts {
     let sql = format!("{} connect_timeout=10", pg::conninfo(target, Some("postgres"), "pgleap"));
     let replication = format!("{} replication=true connect_timeout=10", pg::conninfo(target, None, "pgleap"));
     let (sql, replication) =
-        tokio::join!(ask(node, &sql, "SELECT 1"), ask(node, &replication, "IDENTIFY_SYSTEM"));
-    ReachFacts { target: Some(target.clone()), sql_error: sql, replication_error: replication }
-}
-
-/// The error of the statement; empty if it works.
-async fn ask(node: &Node, conninfo: &str, statement: &str) -> String {
-    let psql =
-        pg::program(node, "psql").args(["-X", "-A", "-t", "-q", "-w", "-d", conninfo, "-c", statement]);
-    match psql.run().await {
-        Ok(_) => String::new(),
-        Err(error) => error.message,
+        tokio::join!(try_statement(node, &sql, "SELECT 1"), try_statement(node, &replication, "IDENTIFY_SYSTEM"));
+    let text = |error: &Option<StepError>| error.as_ref().map(ToString::to_string).unwrap_or_default();
+    let replication_error = text(&replication);
+    let lowercase = replication_error.to_lowercase();
+    ReachFacts {
+        target: Some(target.clone()),
+        sql_error: text(&sql),
+        replication_error,
+        sql_diagnostic: sql.map(|error| error.diagnostic),
+        replication_diagnostic: replication.map(|error| error.diagnostic),
+        unreachable: Some(UNREACHABLE_MESSAGES.iter().any(|message| lowercase.contains(message))),
     }
-}
+    }
+
+    /// Runs the statement, and returns its error.
+    async fn try_statement(node: &Node, conninfo: &str, statement: &str) -> Option<StepError> {
+    let psql = pg::program(node, "psql").args(["-X", "-A", "-t", "-q", "-w", "-d", conninfo, "-c", statement]);
+    psql.run().await.err().map(|error| error.with_code(Code::UpstreamConnectionFailed))
+    }

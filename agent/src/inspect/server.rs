@@ -15,13 +15,13 @@ use crate::reporting::redact::without_secrets;
 use crate::reporting::values::statement;
 
 /// Number of databases to read at the same time.
-const PARALLEL: usize = 4;
+const PARALLEL_DATABASES: usize = 4;
 
 /// Settings whose value may contain a secret. They are left out, because facts leave the host and are
 /// printed.
-const SECRET: [&str; 2] = ["primary_conninfo", "ssl_passphrase_command"];
+const SECRET_SETTINGS: [&str; 2] = ["primary_conninfo", "ssl_passphrase_command"];
 
-/// `contents`: look into the databases, too. Those of a standby would only repeat its leader's.
+/// `contents`: inspect the databases, too. Those of a standby would only repeat its primary's.
 pub(super) async fn facts(node: &Node, session: &Session, contents: bool) -> Result<ServerFacts> {
     let mut facts = basics(session).await?;
     facts.settings =
@@ -30,7 +30,7 @@ pub(super) async fn facts(node: &Node, session: &Session, contents: bool) -> Res
             .iter()
             // Commands that archive and restore may contain a secret.
             .map(|row| (row.get::<_, String>(0), without_secrets(row.get::<_, String>(1))))
-            .filter(|(name, _)| !SECRET.contains(&name.as_str()))
+            .filter(|(name, _)| !SECRET_SETTINGS.contains(&name.as_str()))
             .collect();
     facts.pending_restart =
         query(session, "SELECT name FROM pg_catalog.pg_settings WHERE pending_restart ORDER BY 1")
@@ -47,7 +47,7 @@ pub(super) async fn facts(node: &Node, session: &Session, contents: bool) -> Res
         |row: &Row| PatroniSession { user: row.get(0), client_addr: row.get(1), let_in: row.get(2) };
     facts.patroni_sessions = query(session, PATRONI).await?.iter().map(patroni).collect();
     // Patronis of other members also have sessions here, and do not count.
-    facts.patroni_sessions.retain(|found| crate::host::addresses::is_of_own_host(&found.client_addr));
+    facts.patroni_sessions.retain(|item| crate::host::addresses::is_of_own_host(&item.client_addr));
     facts.sessions = query(session, SESSIONS).await?.iter().map(client).collect();
     if let Some(row) = query(session, UPSTREAM).await?.first() {
         facts.upstream_host = row.get(0);
@@ -55,28 +55,36 @@ pub(super) async fn facts(node: &Node, session: &Session, contents: bool) -> Res
     }
     facts.databases = database::list(session).await?;
     if contents && !facts.in_recovery {
-        let looks = facts.databases.into_iter().map(|found| look_into(node, found));
-        facts.databases = futures::stream::iter(looks).buffered(PARALLEL).collect().await;
+        let inspections = facts.databases.into_iter().map(|item| with_contents(node, item));
+        facts.databases = futures::stream::iter(inspections).buffered(PARALLEL_DATABASES).collect().await;
     }
     facts.size_bytes = facts.databases.iter().map(|d| d.size_bytes).sum();
     Ok(facts)
 }
 
-async fn look_into(node: &Node, mut found: DatabaseFacts) -> DatabaseFacts {
-    if found.allow_connections
-        && let Err(error) = database::fill(node, &mut found).await
+async fn with_contents(node: &Node, mut item: DatabaseFacts) -> DatabaseFacts {
+    if item.allow_connections
+        && let Err(error) = database::fill(node, &mut item).await
     {
-        found.connect_error = error.to_string();
+        item.connect_error = error.to_string();
+        item.connect_diagnostic = Some(error.diagnostic);
     }
-    found
+    item
+}
+
+/// Those of the names that are not roles of the server.
+pub(super) async fn missing_roles(session: &Session, names: &[String]) -> Result<Vec<String>> {
+    let sql = "SELECT unnest($1::text[]) EXCEPT SELECT rolname::text FROM pg_catalog.pg_roles ORDER BY 1";
+    let rows = session.query(sql, &[&names]).await.with_context(|| "could not list roles")?;
+    Ok(rows.iter().map(|row| row.get(0)).collect())
 }
 
 async fn query(session: &Session, statement: &str) -> Result<Vec<Row>> {
-    session.query(statement, &[]).await.with_context(|| format!("reading facts with: {statement}"))
+    session.query(statement, &[]).await.with_context(|| format!("could not run query {statement}"))
 }
 
 async fn basics(session: &Session) -> Result<ServerFacts> {
-    let row = session.query_one(BASICS, &[]).await.with_context(|| "reading the server's identity")?;
+    let row = session.query_one(BASICS, &[]).await.with_context(|| "could not read the server's identity")?;
     Ok(ServerFacts {
         version_num: row.get::<_, i32>("version").unsigned_abs(),
         in_recovery: row.get("in_recovery"),
@@ -104,8 +112,8 @@ SELECT current_setting('server_version_num')::int AS version, pg_is_in_recovery(
        (SELECT count(*) FROM pg_replication_origin)::int AS origins,
        coalesce(current_setting('primary_conninfo', true), '') ~ '(^|\\s)dbname\\s*=' AS names_database,
        (SELECT CASE WHEN r.oid = 10 AND r.rolsuper THEN ''
-                    WHEN r.oid <> 10 THEN r.rolname || ' is not the role that initdb made (oid 10)'
-                    ELSE r.rolname || ' is no superuser' END
+                    WHEN r.oid <> 10 THEN r.rolname || ' is not the role that initdb created (OID 10)'
+                    ELSE r.rolname || ' is not a superuser' END
         FROM pg_roles r WHERE r.rolname = current_user) AS install_user";
 
 /// Sessions with the names that Patroni itself uses (its postgresql/connection.py). Leaves out "Patroni ctl",
@@ -115,8 +123,8 @@ SELECT DISTINCT rolname::text, coalesce(host(client_addr), ''), rolsuper
 FROM pg_catalog.pg_stat_activity JOIN pg_catalog.pg_roles ON pg_roles.oid = usesysid
 WHERE application_name IN ('Patroni heartbeat', 'Patroni restapi', 'Patroni') ORDER BY 1, 2";
 
-/// Sessions of clients. Leaves out superusers on the unix socket: both sides let them in, so nobody has to
-/// move them.
+/// Sessions of clients. Leaves out superusers on the unix socket: both clusters accept them, so they need not be
+/// redirected.
 const SESSIONS: &str = "\
 SELECT pid, usename::text, coalesce(client_addr::text, ''), coalesce(application_name, ''), coalesce(datname::text, ''),
        greatest(extract(epoch FROM clock_timestamp() - backend_start) * 1000, 0)::bigint

@@ -1,8 +1,8 @@
-//! The statements of `pg_stat_statements` that cost most, with the plan that this server makes for each. They are
-//! planned and not run.
+//! The most expensive statements of `pg_stat_statements`, with this server's plan for each. They are planned and
+//! not run.
 //!
 //! Planning calls functions of users. So it happens as the role that ran the statement, in a function from which
-//! nobody gets the superuser's rights back, and in a transaction that is rolled back.
+//! superuser privileges cannot be regained, and in a transaction that is rolled back.
 
 use std::collections::HashMap;
 use std::time::Instant;
@@ -40,26 +40,27 @@ SELECT coalesce((SELECT substr(setting, length('search_path=') + 1) FROM pg_db_r
                 (SELECT reset_val FROM pg_settings WHERE name = 'search_path'))
 FROM pg_database d, pg_roles r WHERE d.datname = current_database() AND r.rolname::text = $1";
 
-/// Answers with the plans of the request's statements, or of the `top` most expensive ones if there are none.
-///
-/// # Errors
-/// When the server does not answer, has no `pg_stat_statements`, or refuses the request's SQL.
+/// Returns the plans of the request's statements, or of the `top` most expensive ones if there are none.
 pub async fn read(request: &StatementsRequest) -> Result<StatementsReply> {
     let node = crate::error::required(&request.node, "node")?;
     let seconds = if request.sql.is_empty() { 0.0 } else { run(node, request).await? };
-    let found = statistics(node).await?;
-    let statements = match (&found, request.statements.is_empty()) {
-        (Some(found), true) => top(found, request.top).await?,
+    let extension = statistics(node).await?;
+    let statements = match (&extension, request.statements.is_empty()) {
+        (Some(extension), true) => top(extension, request.top).await?,
         (None, true) => {
             return Err(StepError::unspecified(format!(
-                "node {} has the extension pg_stat_statements in no database, so nobody knows which statements cost most: add it to \
-                 shared_preload_libraries, CREATE EXTENSION pg_stat_statements, and let the applications work for a while",
+                "extension pg_stat_statements is not installed in any database of node {}",
                 node.name
-            )));
+            ))
+            .with_detail("It is needed to find the most expensive statements.")
+            .with_hint(
+                "Add it to shared_preload_libraries, run CREATE EXTENSION pg_stat_statements, and let the \
+                 applications run for a while.",
+            ));
         }
-        (found, false) => {
-            let times = match found {
-                Some(found) => times(found).await?,
+        (extension, false) => {
+            let times = match extension {
+                Some(extension) => times(extension).await?,
                 None => HashMap::new(),
             };
             let known = |statement: &Statement| {
@@ -81,8 +82,8 @@ pub async fn read(request: &StatementsRequest) -> Result<StatementsReply> {
             match plan(session, &statement, number).await {
                 Ok(plan) => one.plan = plan,
                 Err(error) => {
-                    let said = error.as_db_error().map(|said| said.message().to_owned());
-                    one.problem = said.unwrap_or_else(|| error.to_string());
+                    let message = error.as_db_error().map(|report| report.message().to_owned());
+                    one.problem = message.unwrap_or_else(|| error.to_string());
                 }
             }
         }
@@ -94,21 +95,21 @@ pub async fn read(request: &StatementsRequest) -> Result<StatementsReply> {
 /// Runs the request's SQL in one transaction that may not write. Returns how long it took.
 async fn run(node: &Node, request: &StatementsRequest) -> Result<f64> {
     let session = sql::connect(node, &request.database).await?;
-    let doing =
-        || format!("running the given SQL in database \"{}\" of node {}", request.database, node.name);
+    let context =
+        || format!("could not run the given SQL in database \"{}\" of node {}", request.database, node.name);
     let role = if request.role.is_empty() { &node.superuser } else { &request.role };
     // The text may end this transaction and begin others.
     session
         .batch_execute("SET default_transaction_read_only = on; BEGIN READ ONLY")
         .await
-        .with_context(doing)?;
-    work_as(&session, role).await.with_context(doing)?;
+        .with_context(context)?;
+    work_as(&session, role).await.with_context(context)?;
     let authorization = format!("SET LOCAL SESSION AUTHORIZATION {}", ident(role));
-    session.batch_execute(&authorization).await.with_context(doing)?;
-    let began = Instant::now();
-    session.batch_execute(&request.sql).await.with_context(doing)?;
-    let seconds = began.elapsed().as_secs_f64();
-    session.batch_execute("ROLLBACK").await.with_context(doing)?;
+    session.batch_execute(&authorization).await.with_context(context)?;
+    let started = Instant::now();
+    session.batch_execute(&request.sql).await.with_context(context)?;
+    let seconds = started.elapsed().as_secs_f64();
+    session.batch_execute("ROLLBACK").await.with_context(context)?;
     Ok(seconds)
 }
 
@@ -123,12 +124,12 @@ async fn statistics(node: &Node) -> Result<Option<Statistics>> {
     let any = sql::connect_any(node).await?;
     let databases =
         "SELECT datname::text FROM pg_database WHERE datallowconn ORDER BY datname <> 'postgres', datname";
-    let databases = any.query(databases, &[]).await.with_context(|| "listing databases")?;
+    let databases = any.query(databases, &[]).await.with_context(|| "could not list databases")?;
     for database in databases.iter().map(|row| row.get::<_, String>(0)) {
         let session = sql::connect(node, &database).await?;
         let place = "SELECT n.nspname::text FROM pg_extension e JOIN pg_namespace n ON n.oid = e.extnamespace \
                      WHERE e.extname = 'pg_stat_statements'";
-        let place = session.query_opt(place, &[]).await.with_context(|| "looking for pg_stat_statements")?;
+        let place = session.query_opt(place, &[]).await.with_context(|| "could not look up pg_stat_statements")?;
         if let Some(row) = place {
             return Ok(Some(Statistics { schema: row.get(0), session }));
         }
@@ -146,7 +147,7 @@ async fn query(statistics: &Statistics, end: &str) -> Result<Vec<PlannedStatemen
         literal(PLANNED)
     );
     let rows = statistics.session.query(&sql, &[]).await;
-    let rows = rows.with_context(|| "reading pg_stat_statements")?;
+    let rows = rows.with_context(|| "could not read pg_stat_statements")?;
     let one = |row: &Row| PlannedStatement {
         statement: Some(Statement { database: row.get(0), role: row.get(1), text: row.get(2) }),
         calls: row.get(3),
@@ -157,7 +158,7 @@ async fn query(statistics: &Statistics, end: &str) -> Result<Vec<PlannedStatemen
 }
 
 async fn top(statistics: &Statistics, most: u32) -> Result<Vec<PlannedStatement>> {
-    // Those about the catalogs alone are of tools.
+    // Statements about the catalogs come from tools.
     let end = format!("AND s.query !~* 'pg_catalog|pg_stat' ORDER BY s.total_exec_time DESC LIMIT {most}");
     query(statistics, &end).await
 }
@@ -179,7 +180,7 @@ async fn plan(
     statement: &Statement,
     number: usize,
 ) -> std::result::Result<String, tokio_postgres::Error> {
-    let make = format!(
+    let create = format!(
         "BEGIN; SET LOCAL lock_timeout = '1s'; SET LOCAL statement_timeout = '10s'; SET LOCAL plan_cache_mode = force_generic_plan; \
          CREATE FUNCTION pg_temp.pgleap_plan(name text, statement text, given text) RETURNS text LANGUAGE plpgsql SECURITY DEFINER \
          AS {}; ALTER FUNCTION pg_temp.pgleap_plan(text, text, text) OWNER TO {}",
@@ -189,7 +190,7 @@ async fn plan(
     // A prepared statement outlives its transaction.
     let name = format!("pgleap_statement_{number}");
     let planned = async {
-        session.batch_execute(&make).await?;
+        session.batch_execute(&create).await?;
         work_as(session, &statement.role).await?;
         let call =
             "SELECT pg_temp.pgleap_plan($1::pg_catalog.text, $2::pg_catalog.text, $3::pg_catalog.text)";

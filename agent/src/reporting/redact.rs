@@ -1,4 +1,4 @@
-//! Removes secrets and the content of rows from texts that leave the host or go into a log. PURE.
+//! Removes secrets and the content of rows from texts that leave the host or go into a log.
 //!
 //! The output of programs and the logs of servers may contain a connection string, a statement that sets a
 //! password, a URL with a user in it, or a customer's row ([`crate::reporting::values`]). Errors and log lines of steps
@@ -21,7 +21,7 @@ const HASHES: [Hash; 2] = [
 /// The beginning of a hash, and the test for the characters after it.
 type Hash = (&'static str, fn(char) -> bool);
 /// Length of an md5 hash.
-const MD5: usize = 32;
+const MD5_LENGTH: usize = 32;
 
 /// The text without secrets and without the content of rows.
 pub fn redacted(text: impl Into<String>) -> String {
@@ -42,11 +42,11 @@ pub fn without_secrets(text: impl Into<String>) -> String {
     for (at, _) in text.match_indices("://") {
         secrets.extend(in_url(&text, at + 3));
     }
-    for (begin, goes_on) in HASHES {
+    for (begin, continues) in HASHES {
         for (at, _) in text.match_indices(begin) {
             let from = at + begin.len();
-            let length = run(&text, from, goes_on);
-            if begin != "md5" || length == MD5 {
+            let length = run(&text, from, continues);
+            if begin != "md5" || length == MD5_LENGTH {
                 secrets.push(from..from + length);
             }
         }
@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secrets_are_masked_and_what_is_none_stays() {
+    fn only_secrets_are_masked() {
         let cases = [
             ("host=db1 password=canary user=x", "host=db1 password=*** user=x"),
             ("password = 'can\\'ary' user=x", "password = *** user=x"),

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use pgleap_proto::agent::{LogLine, Progress, StepEvent, step_event};
 use tokio::sync::broadcast;
 
+use crate::error::StepError;
 use crate::reporting::redact::redacted;
 
 /// Lines to keep for watchers that join late, and for the evidence of a failure.
@@ -31,9 +32,19 @@ impl Default for Reporter {
 }
 
 impl Reporter {
-    /// Reports how far the step is. A `total` of 0 means unknown.
+    /// Reports the step's progress. A `total` of 0 means unknown.
     pub fn progress(&self, done: u64, total: u64, unit: &str, message: impl Into<String>) {
-        let progress = Progress { done, total, unit: unit.to_owned(), message: message.into() };
+        let (unit, message) = (unit.to_owned(), message.into());
+        self.publish(Progress { done, total, unit, message, diagnostic: None });
+    }
+
+    /// Reports the step's progress together with the condition that delays it.
+    pub fn delayed(&self, done: u64, total: u64, unit: &str, cause: StepError) {
+        let (unit, message) = (unit.to_owned(), cause.to_string());
+        self.publish(Progress { done, total, unit, message, diagnostic: Some(cause.diagnostic) });
+    }
+
+    fn publish(&self, progress: Progress) {
         // Sends while it holds the lock. So a new watcher gets the event either among the recent ones or as
         // the next one.
         let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
@@ -72,7 +83,7 @@ impl Reporter {
     }
 
     fn send(&self, kind: step_event::Kind) {
-        // Fails if nobody watches, which does not matter to the step.
+        // Fails only if there is no receiver, which does not matter to the step.
         let _ = self.sender.send(StepEvent { kind: Some(kind), generation: 0 });
     }
 }
@@ -82,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_late_watcher_gets_the_newest_lines_once_and_then_what_comes() {
+    fn late_watcher_gets_recent_events_once_and_then_new_ones() {
         let report = Reporter::default();
         for n in 0..RECENT + 5 {
             report.log("tool", format!("line {n}"));
@@ -100,5 +111,19 @@ mod tests {
             matches!(receiver.try_recv().unwrap().kind, Some(step_event::Kind::Log(l)) if l.line == "new")
         );
         assert_eq!(report.last_lines(1), ["tool: new"]);
+    }
+
+    #[test]
+    fn delay_carries_its_diagnostic_until_the_next_progress() {
+        let report = Reporter::default();
+        let latest = || match report.watch().0.remove(0).kind {
+            Some(step_event::Kind::Progress(progress)) => progress,
+            other => panic!("{other:?}"),
+        };
+        let cause = StepError::new(crate::error::Code::SlotWaitsForTransactions, "a").with_hint("B.");
+        report.delayed(1, 2, "slots", cause.clone());
+        assert_eq!((latest().message, latest().diagnostic), (cause.to_string(), Some(cause.diagnostic)));
+        report.progress(2, 2, "slots", "");
+        assert_eq!(latest().diagnostic, None);
     }
 }

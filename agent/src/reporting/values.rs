@@ -1,5 +1,5 @@
 //! Removes the content of rows from texts that leave the host: keys and rows in the messages of servers, and
-//! literals in statements. PURE.
+//! literals in statements.
 //!
 //! Names of tables, columns and constraints remain, and so do counts. The removed text can still be read on
 //! the host: in the server's log, and in [`crate::reporting::evidence`].
@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_are_taken_out_and_places_stay() {
+    fn values_are_masked_and_names_stay() {
         let cases = [
             ("DETAIL:  Key (email)=(ann@x.org) already exists.", "DETAIL:  Key (email)=(…) already exists."),
             (

@@ -1,13 +1,13 @@
 //! Takes steps through probe, act and verify, or undoes them. Each (operation, step) has one run at a time.
 //!
-//! A run belongs to the agent and not to the stream that asked for it. It goes on when the stream is dropped,
-//! and a caller that asks for the same step again joins it. Runs of *different* steps go on side by side,
-//! even on one data directory: the coordinator orders the steps, and the agent does not check that order.
+//! A run belongs to the agent and not to the stream that requested it. It continues when the stream is dropped,
+//! and a caller that requests the same step again joins it. Runs of *different* steps are concurrent, even on
+//! one data directory: the coordinator orders the steps, and the agent does not check that order.
 //!
 //! An undo of a step cancels the step's run at its next await. It cannot cancel work in `spawn_blocking`, so
 //! such work must be short or read-only. Long work belongs into jobs, which the undo stops.
 
-mod conduct;
+mod execute;
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -16,7 +16,7 @@ use std::sync::Arc;
 use pgleap_common::failpoint;
 use pgleap_common::service;
 use pgleap_common::tls::TlsIdentity;
-use pgleap_proto::agent::{Failed, FencingToken, Finished, StepEvent, StepRequest, finished};
+use pgleap_proto::agent::{FencingToken, Finished, StepEvent, StepRequest, finished};
 use pgleap_proto::step::{Action, Rehearse, action};
 use pgleap_proto::traffic::WalGuard;
 use tokio::sync::{Mutex, broadcast, oneshot, watch};
@@ -25,6 +25,7 @@ use tracing::Instrument as _;
 
 use crate::config::AgentConfig;
 use crate::context::{Context, REHEARSAL};
+use crate::error::{Code, Diagnostic, StepError};
 use crate::host::jobs::Jobs;
 use crate::host::program::in_flight::InFlight;
 use crate::reporting::report::Reporter;
@@ -37,39 +38,57 @@ pub type StepTable = Arc<dyn Fn(Action) -> Option<Box<dyn Step>> + Send + Sync>;
 /// Why a run was not started.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
-    /// The request itself is wrong.
+    /// The request is invalid.
     #[error("{0}")]
-    Invalid(String),
-    /// The opposite run (do or undo) of this step is still under way.
-    #[error("{0}")]
+    Invalid(Diagnostic),
+    /// The step with this id is still being undone.
+    #[error("{}", self.diagnostic())]
     Busy(String),
-    /// The journal refused the run or cannot be written.
+    /// The journal rejected the run or cannot be written.
     #[error(transparent)]
     Journal(#[from] JournalError),
-    /// The agent is ending.
-    #[error("the agent of this host is shutting down; ask again when it is back")]
+    /// The agent is shutting down.
+    #[error("{}", self.diagnostic())]
     ShuttingDown,
     /// A test made the run fail here.
     #[error(transparent)]
-    Asked(#[from] failpoint::Asked),
-}
+    Failpoint(#[from] failpoint::Asked),
+    }
 
-/// What a caller gets who watches a run.
+    impl RunError {
+    /// The error as the coordinator receives it.
+    pub fn diagnostic(&self) -> Diagnostic {
+        match self {
+            RunError::Invalid(diagnostic) => diagnostic.clone(),
+            RunError::Busy(step) => Diagnostic::unspecified(format!("step {step} is still being undone"))
+                .with_hint("Wait until the undo has finished, then start the step again."),
+            RunError::Journal(error) => error.diagnostic(),
+            RunError::ShuttingDown => Diagnostic::unspecified("the agent of this host is shutting down")
+                .with_hint("Repeat the request when the agent is running again."),
+            RunError::Failpoint(error) => Diagnostic::unspecified(error.to_string()),
+        }
+    }
+
+    fn invalid(message: String) -> RunError {
+        RunError::Invalid(Diagnostic::unspecified(message))
+    }
+    }
+
+/// The events and the outcome of a run.
 #[derive(Debug)]
 pub struct Watch {
     /// The newest events so far.
     pub recent: Vec<StepEvent>,
-    /// The events to come.
+    /// Future events.
     pub events: broadcast::Receiver<StepEvent>,
-    /// The outcome, once it is on the disk. If the agent shuts down, the sender goes away without an outcome.
+    /// The outcome, once it is on disk. If the agent shuts down, the sender is dropped without an outcome.
     pub finished: watch::Receiver<Option<Finished>>,
 }
 
 type Key = (String, String);
 
-/// What a run is for.
 #[derive(Clone, Copy)]
-struct Asked {
+struct RunOptions {
     undo: bool,
     finishing: bool,
     guard: Option<WalGuard>,
@@ -93,7 +112,7 @@ struct Registry {
     closed: bool,
 }
 
-/// One run under way.
+/// A run in progress.
 struct Run {
     undo: bool,
     report: Reporter,
@@ -102,10 +121,10 @@ struct Run {
     id: u64,
     /// Cancels the step at its next await.
     step: AbortHandle,
-    /// Resolves when the step's future is dropped, always with an error, since nobody sends a value.
+    /// Resolves when the step's future is dropped, always with an error, since no value is ever sent.
     ended: oneshot::Receiver<()>,
-    /// The conductor ends after the outcome is on the disk and the run has left the registry.
-    conductor: AbortHandle,
+    /// The task that records the outcome on disk and then removes the run from the registry.
+    monitor: AbortHandle,
     in_flight: InFlight,
 }
 
@@ -133,24 +152,24 @@ impl Runner {
         Arc::new(Runner { config, tls, journal, steps, supervisor, runs: Mutex::default() })
     }
 
-    /// Runs a step, or joins its present run. If exactly this start has ended already, returns its outcome.
-    ///
-    /// # Errors
-    /// When the request is wrong, its fencing token is old, the opposite run is under way, or the journal is
-    /// unusable. The step did nothing then.
+    /// Runs a step, or joins its current run. If exactly this attempt has already finished, returns its outcome.
+    /// After an error the step has done nothing.
     pub async fn run(self: &Arc<Self>, request: StepRequest) -> Result<Watch, RunError> {
         let StepRequest { operation, step, token, verb, action, finishing, guard } = request;
         check_name("operation", &operation)?;
         check_name("step", &step)?;
         if operation == REHEARSAL {
-            return Err(RunError::Invalid(format!("no operation is called {REHEARSAL}")));
+            return Err(RunError::invalid(format!("operation name \"{REHEARSAL}\" is reserved")));
         }
-        let invalid = |what: &str| RunError::Invalid(format!("the request for step {step} {what}"));
-        let token = token.ok_or_else(|| invalid("has no fence"))?;
-        let undo = is_undo(verb).ok_or_else(|| invalid("says neither do nor undo"))?;
-        let found = action.and_then(|action| (self.steps)(action)).ok_or_else(|| {
-            invalid(
-                "asks for an action this agent does not know; the coordinator is newer: update pgleap-agent",
+        let invalid = |what: &str| RunError::invalid(format!("the request for step {step} {what}"));
+        let token = token.ok_or_else(|| invalid("has no fencing token"))?;
+        let undo = is_undo(verb).ok_or_else(|| invalid("specifies neither do nor undo"))?;
+        let implementation = action.and_then(|action| (self.steps)(action)).ok_or_else(|| {
+            let message = format!("this agent does not support the action of step {step}");
+            RunError::Invalid(
+                Diagnostic::new(Code::IncompatibleRequest, message)
+                    .with_detail("The coordinator is newer than the agent.")
+                    .with_hint("Update pgleap-agent."),
             )
         })?;
 
@@ -160,14 +179,12 @@ impl Runner {
         }
         let key = (operation.clone(), step.clone());
         let start = Start { operation: &operation, step: &step, token, undo };
-        // Refuses an old fencing token before any other answer. Every refusal comes before the journal
-        // records the token.
+        // Rejects a stale fencing token before any other reply. Every rejection precedes the recording of the
+        // token.
         self.journal.check(start)?;
         let running = registry.runs.get(&key);
         if running.is_some_and(|run| run.undo && !undo) {
-            return Err(RunError::Busy(format!(
-                "step {step} is still being undone; wait until that has finished, then start it again"
-            )));
+            return Err(RunError::Busy(step));
         }
         failpoint::reach_of(failpoint::step_failpoint(undo, 0), &step).await?;
         if let Accepted::Ended(outcome) = self.accept(&operation, &step, token, undo).await? {
@@ -177,20 +194,17 @@ impl Runner {
         if let Some(run) = registry.runs.get(&key).filter(|run| run.undo == undo) {
             return Ok(run.watch());
         }
-        let verb = Asked { undo, finishing, guard };
-        Ok(self.start(&mut registry, key, token, verb, found))
+        let options = RunOptions { undo, finishing, guard };
+        Ok(self.start(&mut registry, key, token, options, implementation))
     }
 
     /// Restores the schema into a scratch cluster before an operation exists. The journal does not record
     /// this, since it changes nothing. A second call for the same node joins the first.
-    ///
-    /// # Errors
-    /// When the agent has no such step.
     pub async fn rehearse(self: &Arc<Self>, rehearse: Rehearse) -> Result<Watch, RunError> {
         let node = rehearse.node.as_ref().map(|node| node.name.clone()).unwrap_or_default();
         check_name("node", &node)?;
         let action = Action { kind: Some(action::Kind::Rehearse(rehearse)) };
-        let unknown = || RunError::Invalid("this agent cannot rehearse".to_owned());
+        let unknown = || RunError::invalid("this agent does not support rehearsals".to_owned());
         let step = (self.steps)(action).ok_or_else(unknown)?;
         let mut registry = self.runs.lock().await;
         if registry.closed {
@@ -200,8 +214,8 @@ impl Runner {
         if let Some(run) = registry.runs.get(&key) {
             return Ok(run.watch());
         }
-        let verb = Asked { undo: false, finishing: false, guard: None };
-        Ok(self.start(&mut registry, key, FencingToken::default(), verb, step))
+        let options = RunOptions { undo: false, finishing: false, guard: None };
+        Ok(self.start(&mut registry, key, FencingToken::default(), options, step))
     }
 
     /// Resolves once a new task has run and has locked the registry of runs. The service manager takes this
@@ -210,14 +224,14 @@ impl Runner {
         tokio::spawn(async move { drop(self.runs.lock().await) }).await.is_ok()
     }
 
-    /// Refuses new runs and ends the present ones. Jobs go on, and the next start joins them. Short programs
-    /// may finish. The journal records no end of these runs, so the coordinator asks again.
+    /// Rejects new runs and interrupts the current ones. Jobs keep running, and the next attempt joins them. Short
+    /// programs may finish. The journal records no outcome of these runs, so the coordinator repeats them.
     pub async fn shut_down(&self) {
         let mut registry = self.runs.lock().await;
         registry.closed = true;
         let runs: Vec<Run> = registry.runs.drain().map(|(_, run)| run).collect();
         drop(registry);
-        futures::future::join_all(runs.into_iter().map(conduct::abandon)).await;
+        futures::future::join_all(runs.into_iter().map(execute::abandon)).await;
     }
 
     async fn accept(
@@ -232,7 +246,7 @@ impl Runner {
         let accept = move || journal.accept(Start { operation: &operation, step: &step, token, undo });
         let accepted = tokio::task::spawn_blocking(accept).await;
         let accepted =
-            accepted.map_err(|e| RunError::Invalid(format!("the journal was interrupted: {e}")))??;
+            accepted.map_err(|e| RunError::invalid(format!("the journal write was interrupted: {e}")))??;
         failpoint::reach_of(failpoint::step_failpoint(undo, 1), name).await?;
         Ok(accepted)
     }
@@ -249,14 +263,13 @@ impl Runner {
         Context { operation, step, token, finishing, guard: None, config, tls, report, jobs }
     }
 
-    /// Starts a run. Cuts off an earlier run of the same step first; the caller has checked that this is
-    /// allowed.
+    /// Starts a run. Cancels an earlier run of the same step first; the caller has checked that this is allowed.
     fn start(
         self: &Arc<Self>,
         registry: &mut Registry,
         key: Key,
         token: FencingToken,
-        Asked { undo, finishing, guard }: Asked,
+        RunOptions { undo, finishing, guard }: RunOptions,
         step: Box<dyn Step>,
     ) -> Watch {
         registry.last_id += 1;
@@ -267,30 +280,30 @@ impl Runner {
         let (guard, ended) = oneshot::channel::<()>();
         let report = cx.report.clone();
         let earlier = registry.runs.remove(&key);
-        let performed = in_flight.clone().scope(conduct::perform(earlier, step, cx.clone(), undo));
+        let performed = in_flight.clone().scope(execute::perform(earlier, step, cx.clone(), undo));
         let (operation, step) = (key.0.as_str(), key.1.as_str());
         let span =
             tracing::info_span!("run", operation, step, cluster = service::cluster_of(operation), undo);
         let task = async move {
             let _guard = guard;
-            tracing::info!("begins");
+            tracing::info!("started");
             performed.await
         };
         let task = tokio::spawn(task.instrument(span.clone()));
         let abort = task.abort_handle();
-        let conductor =
-            tokio::spawn(conduct::conduct(self.clone(), cx, (id, undo), task, sender).instrument(span))
+        let monitor =
+            tokio::spawn(execute::monitor(self.clone(), cx, (id, undo), task, sender).instrument(span))
                 .abort_handle();
-        let run = Run { undo, report, finished, id, step: abort, ended, conductor, in_flight };
+        let run = Run { undo, report, finished, id, step: abort, ended, monitor, in_flight };
         let watch = run.watch();
         registry.runs.insert(key, run);
         watch
     }
 
-    /// Writes an outcome to the disk and removes the run from the registry. Returns `None` if the run was cut
-    /// off meanwhile.
+    /// Writes an outcome to disk and removes the run from the registry. Returns `None` if the run was cancelled
+    /// meanwhile.
     async fn finish(&self, cx: &Context, id: u64, outcome: Finished) -> Option<Finished> {
-        // Holds the lock, so that nobody can join a run whose outcome is written already.
+        // Holds the lock, so that no caller can join a run whose outcome is already written.
         let mut registry = self.runs.lock().await;
         let key = (cx.operation.clone(), cx.step.clone());
         registry.runs.get(&key).filter(|run| run.id == id)?;
@@ -302,7 +315,7 @@ impl Runner {
             && let Err(error) = cx.jobs.remove_all()
         {
             // A leftover record is no reason to fail a step that is done.
-            cx.report.log("pgleap", format!("job records stay behind: {error}"));
+            cx.report.log("pgleap", format!("could not remove job records: {error}"));
         }
         registry.runs.remove(&key);
         Some(outcome)
@@ -314,15 +327,13 @@ impl Runner {
         let finish = move || journal.finish(&operation, &step, &written);
         let error = match tokio::task::spawn_blocking(finish).await {
             Ok(Ok(())) => return outcome,
-            Ok(Err(error)) => error.to_string(),
-            Err(error) => error.to_string(),
+            Ok(Err(error)) => StepError::from(error.diagnostic()),
+            Err(error) => StepError::from_error(&error),
         };
         // The work is done, and the next probe will notice that. But the agent must not report it as done
         // without a record.
-        failed(
-            format!("step {} has ended, but its outcome could not be recorded: {error}", cx.step),
-            Vec::new(),
-        )
+        let context = format!("step {} has finished, but its outcome could not be recorded", cx.step);
+        failed(error.with_code(Code::OutcomeNotRecorded).context(context))
     }
 }
 
@@ -334,7 +345,7 @@ impl Run {
 }
 
 impl Watch {
-    /// A run that has ended earlier: it has only its outcome.
+    /// A run that finished earlier: it has only its outcome.
     fn ended(outcome: Finished) -> Watch {
         let (recent, events) = Reporter::default().watch();
         let (_, finished) = watch::channel(Some(outcome));
@@ -342,8 +353,8 @@ impl Watch {
     }
 }
 
-fn failed(message: String, evidence: Vec<String>) -> Finished {
-    Finished { outcome: Some(finished::Outcome::Failed(Failed { message, evidence })) }
+fn failed(error: StepError) -> Finished {
+    Finished { outcome: Some(finished::Outcome::Failed(error.into())) }
 }
 
 /// Refuses names that are not one plain path component, because names become directories.
@@ -352,7 +363,7 @@ fn check_name(what: &str, name: &str) -> Result<(), RunError> {
     if !name.is_empty() && name.len() <= 200 && !name.starts_with('.') && name.chars().all(plain) {
         return Ok(());
     }
-    Err(RunError::Invalid(format!(
-        "\"{name}\" cannot be the name of a {what}: letters, digits and _ - . : @ only, not beginning with a dot"
+    Err(RunError::Invalid(Diagnostic::unspecified(format!("invalid {what} name \"{name}\"")).with_detail(
+        "A name has at most 200 letters, digits and the characters _ - . : @, and does not start with a dot.",
     )))
 }

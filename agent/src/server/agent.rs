@@ -15,7 +15,7 @@ use pgleap_proto::traffic::Pooler;
 use tonic::{Request, Response, Status};
 
 use super::callers::Callers;
-use super::{Answers, Host, comparison, events, facts};
+use super::{ReplyStream, Host, comparison, events, facts, journal_failure, task_failure};
 use crate::definitions;
 use crate::host::jobs;
 use crate::inspect::statements;
@@ -36,22 +36,22 @@ pub(super) struct AgentService {
 
 #[tonic::async_trait]
 impl Agent for AgentService {
-    type RunStepStream = Answers<StepEvent>;
-    type RehearseStream = Answers<StepEvent>;
-    type DefinitionsStream = Answers<DefinitionsReply>;
-    type CompareStream = Answers<StepEvent>;
+    type RunStepStream = ReplyStream<StepEvent>;
+    type RehearseStream = ReplyStream<StepEvent>;
+    type DefinitionsStream = ReplyStream<DefinitionsReply>;
+    type CompareStream = ReplyStream<StepEvent>;
 
     async fn hello(&self, request: Request<HelloRequest>) -> Result<Response<HelloReply>, Status> {
-        self.callers.reads(&request, "greet an agent")?;
+        self.callers.reads(&request, "connect to an agent")?;
         let journal = &self.host.journal;
         let HelloRequest { known, offers } = request.into_inner();
         if offers != journal.expects_offers() {
-            tracing::info!(offers, "whether coordinators say which agent may read what");
-            journal.expect_offers(offers).map_err(|error| Status::internal(error.to_string()))?;
+            tracing::info!(offers, "changed whether other agents need an offer to read");
+            journal.expect_offers(offers).map_err(journal_failure)?;
         }
         let identity = journal.identity();
         let remembers = known.is_some_and(|known| journal.remembers(&known));
-        let operations = journal.operations().map_err(|error| Status::internal(error.to_string()))?;
+        let operations = journal.operations().map_err(journal_failure)?;
         Ok(Response::new(HelloReply {
             host: self.host.config.host.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -70,20 +70,20 @@ impl Agent for AgentService {
         let who = self.callers.acts(&request, "run a step").await?;
         let request = request.into_inner();
         let (operation, step, token) = (&request.operation, &request.step, request.token);
-        tracing::info!(%who, operation, step, verb = request.verb, ?token, "step asked for");
+        tracing::info!(%who, operation, step, verb = request.verb, ?token, "step requested");
         let watch = self.runner.run(request).await.map_err(status)?;
         Ok(Response::new(events::stream(watch, Some(self.host.journal.clone()))))
     }
 
     async fn rehearse(&self, request: Request<Rehearse>) -> Result<Response<Self::RehearseStream>, Status> {
         let who = self.callers.reads(&request, "rehearse an upgrade")?;
-        tracing::info!(%who, "rehearsal asked for");
+        tracing::info!(%who, "rehearsal requested");
         let watch = self.runner.rehearse(request.into_inner()).await.map_err(status)?;
         Ok(Response::new(events::stream(watch, None)))
     }
 
     async fn lag(&self, request: Request<LagRequest>) -> Result<Response<LagReply>, Status> {
-        self.callers.reads(&request, "read replication figures")?;
+        self.callers.reads(&request, "read replication lag")?;
         facts::lag(request.into_inner()).await.map(Response::new)
     }
 
@@ -95,14 +95,14 @@ impl Agent for AgentService {
     }
 
     async fn forget(&self, request: Request<ForgetRequest>) -> Result<Response<ForgetReply>, Status> {
-        self.callers.acts(&request, "have operations forgotten").await?;
+        self.callers.acts(&request, "remove the records of operations").await?;
         let host = self.host.clone();
         let forgotten = tokio::task::spawn_blocking(move || {
             let forgotten = host.journal.forget(&request.get_ref().operations)?;
             for operation in &forgotten {
                 let state_dir = &host.config.state_dir;
                 jobs::forget(state_dir, operation);
-                let left = [
+                let removals = [
                     readers::forget(state_dir, operation),
                     crate::globals::forget(state_dir, operation),
                     evidence::forget(state_dir, operation),
@@ -110,25 +110,24 @@ impl Agent for AgentService {
                     definitions::forget(state_dir, operation),
                     validate::record::forget(state_dir, operation),
                 ];
-                for left in left {
-                    if let Err(error) = left {
-                        tracing::warn!(operation, %error, "records of an operation are left");
+                for removal in removals {
+                    if let Err(error) = removal {
+                        tracing::warn!(operation, %error, "could not remove the records of an operation");
                     }
                 }
             }
             Ok::<_, JournalError>(forgotten)
         });
-        let forgotten = forgotten.await.map_err(|error| Status::internal(error.to_string()))?;
-        let forgotten = forgotten.map_err(|error| Status::internal(error.to_string()))?;
+        let forgotten = forgotten.await.map_err(task_failure)?.map_err(journal_failure)?;
         if !forgotten.is_empty() {
-            tracing::info!(?forgotten, "operations that are over are forgotten");
+            tracing::info!(?forgotten, "removed the records of finished operations");
         }
         Ok(Response::new(ForgetReply {}))
     }
 
     async fn evidence(&self, request: Request<EvidenceRequest>) -> Result<Response<EvidenceReply>, Status> {
         let who = self.callers.reads(&request, "read evidence")?;
-        tracing::info!(%who, operation = request.get_ref().operation, "evidence is shown to an operator");
+        tracing::info!(%who, operation = request.get_ref().operation, "evidence requested by an operator");
         let shown = evidence::read(&self.host.config.state_dir, request.get_ref());
         shown.map(Response::new).map_err(|error| error.into_status(tonic::Code::Internal))
     }
@@ -139,7 +138,7 @@ impl Agent for AgentService {
     ) -> Result<Response<StatementsReply>, Status> {
         let who = self.callers.reads(&request, "plan statements")?;
         let request = request.into_inner();
-        tracing::info!(%who, with_sql = !request.sql.is_empty(), "plans of statements are asked for");
+        tracing::info!(%who, with_sql = !request.sql.is_empty(), "query plans requested");
         let reply = statements::read(&request).await;
         reply.map(Response::new).map_err(|error| error.into_status(tonic::Code::FailedPrecondition))
     }
@@ -148,7 +147,7 @@ impl Agent for AgentService {
         &self,
         request: Request<DefinitionsRequest>,
     ) -> Result<Response<Self::DefinitionsStream>, Status> {
-        self.callers.reads(&request, "read definitions")?;
+        self.callers.reads(&request, "read the schema")?;
         let replies =
             definitions::answer(&self.host.config.state_dir, &self.definitions, request.into_inner()).await;
         let replies = replies.map_err(|error| error.into_status(tonic::Code::FailedPrecondition))?;
@@ -164,7 +163,7 @@ impl Agent for AgentService {
             _ => self.callers.reads(&request, "compare rows")?,
         };
         let request = request.into_inner();
-        tracing::info!(%who, operation = request.operation, "comparison asked for");
+        tracing::info!(%who, operation = request.operation, "comparison requested");
         let watch = comparison::run(&self.host, &self.tls, request);
         Ok(Response::new(events::stream(watch, None)))
     }
@@ -179,16 +178,16 @@ impl Agent for AgentService {
 }
 
 /// Converts the reason why a step was not started to a gRPC code. `aborted`: the coordinator is out of date.
-/// `failed_precondition`: it has to wait. `unavailable`: it may ask again. `invalid_argument` and `internal`:
-/// asking again does not help.
+/// `failed_precondition`: it has to wait. `unavailable`: it may retry. `invalid_argument` and `internal`: a retry
+/// does not help.
 fn status(error: RunError) -> Status {
-    let message = error.to_string();
-    tracing::warn!(message, "step refused");
-    match error {
-        RunError::Invalid(_) => Status::invalid_argument(message),
-        RunError::Busy(_) => Status::failed_precondition(message),
-        RunError::Journal(JournalError::Refused(_)) => Status::aborted(message),
-        RunError::Journal(_) => Status::internal(message),
-        RunError::ShuttingDown | RunError::Asked(_) => Status::unavailable(message),
-    }
+    tracing::warn!(%error, "step refused");
+    let code = match error {
+        RunError::Invalid(_) => tonic::Code::InvalidArgument,
+        RunError::Busy(_) => tonic::Code::FailedPrecondition,
+        RunError::Journal(JournalError::Refused(_)) => tonic::Code::Aborted,
+        RunError::Journal(_) => tonic::Code::Internal,
+        RunError::ShuttingDown | RunError::Failpoint(_) => tonic::Code::Unavailable,
+    };
+    error.diagnostic().into_status(code)
 }

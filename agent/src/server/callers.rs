@@ -1,6 +1,5 @@
-//! Decides whose calls the agent accepts: those of coordinators in the one group that this agent obeys. Calls
-//! that change something must also name this very agent. This check comes before all others, including fences
-//! and fencing tokens.
+//! Authorizes calls. The agent accepts only coordinators of the one group to which it is bound, and calls that
+//! change something must also name this very agent. This check precedes all others, including fencing tokens.
 
 use std::sync::Arc;
 
@@ -8,6 +7,8 @@ use pgleap_common::tls::{Peer, Role};
 use pgleap_proto::caller::{Caller, Meant, NOT_MEANT};
 use tonic::{Request, Status};
 
+use super::{journal_failure, task_failure};
+use crate::error::{Code, Diagnostic};
 use crate::state::journal::{Journal, OtherGroup};
 
 /// Checks the calls of coordinators.
@@ -22,7 +23,7 @@ impl Callers {
         Callers { journal, host: host.to_owned() }
     }
 
-    /// Accepts a call that only reads. Until a group has given orders, every coordinator may read.
+    /// Accepts a call that only reads. Until the agent is bound to a group, every coordinator may read.
     pub(super) fn reads<T>(&self, request: &Request<T>, action: &str) -> Result<Peer, Status> {
         let peer = Peer::of(request)?.require(&[Role::Coordinator], action)?;
         let caller = Caller::of(request);
@@ -37,43 +38,48 @@ impl Callers {
         let peer = self.reads(request, action)?;
         let Caller { group, meant } = Caller::of(request);
         let (Some(meant), false) = (meant, group.is_empty()) else {
-            return Err(Status::invalid_argument(format!(
-                "the call of {peer} says neither which group of coordinators asks nor which agent is meant: coordinator and \
-                 agent are of different versions; install the same on both"
-            )));
+            let message = format!("the request of {peer} does not identify its coordinator group and this agent");
+            return Err(Diagnostic::new(Code::IncompatibleRequest, message)
+                .with_detail("The coordinator and the agent have different versions.")
+                .with_hint("Install the same pgleap version on both.")
+                .into_status(tonic::Code::InvalidArgument));
         };
         let identity = self.journal.identity();
         if meant != Meant::from(&identity) {
-            tracing::warn!(%peer, action, ?meant, ?identity, "a call that means another agent is refused");
-            return Err(Status::new(
-                NOT_MEANT,
-                format!(
-                    "the call means start {} of the agent of host {} on journal {}, and this is start {} on journal {}: it was \
-                     restarted, restored or replaced meanwhile; it has to be greeted first",
-                    meant.incarnation, self.host, meant.journal, identity.incarnation, identity.journal
-                ),
-            ));
+            tracing::warn!(%peer, action, ?meant, ?identity, "rejected a request for another agent incarnation");
+            let message = format!("the agent of host {} was restarted, restored or replaced", self.host);
+            return Err(Diagnostic::new(Code::AgentRestarted, message)
+                .with_detail(format!(
+                    "The request is for incarnation {} of journal {}, but this is incarnation {} of journal {}. \
+                     The coordinator must repeat the handshake first.",
+                    meant.incarnation, meant.journal, identity.incarnation, identity.journal
+                ))
+                .into_status(NOT_MEANT));
         }
         if self.journal.group().is_some() {
             return Ok(peer);
         }
-        let (journal, asked) = (self.journal.clone(), group.clone());
-        let bound = tokio::task::spawn_blocking(move || journal.obey(&asked)).await;
-        let bound = bound.map_err(|error| Status::internal(error.to_string()))?;
-        match bound.map_err(|error| Status::internal(error.to_string()))? {
+        let (journal, requested) = (self.journal.clone(), group.clone());
+        let bound = tokio::task::spawn_blocking(move || journal.bind_group(&requested)).await;
+        match bound.map_err(task_failure)?.map_err(journal_failure)? {
             Ok(()) => Ok(peer),
-            Err(OtherGroup(known)) => Err(self.other_group(&peer, &group, &known)),
+            Err(OtherGroup(bound)) => Err(self.other_group(&peer, &group, &bound)),
         }
     }
 
-    fn other_group(&self, peer: &Peer, asks: &str, obeyed: &str) -> Status {
-        tracing::warn!(%peer, asks, obeyed, "a coordinator of another group is refused");
-        let asks = if asks.is_empty() { "an unnamed group" } else { asks };
-        Status::permission_denied(format!(
-            "the agent of host {} obeys the coordinators' group {obeyed}, and {peer} belongs to {asks}: one host is never driven \
-             by two groups; take the host out of that fleet file, or, when group {obeyed} is gone for good, stop the agent, run \
-             `pgleap-agent forget-group` on its host and start it again",
+    fn other_group(&self, peer: &Peer, caller_group: &str, bound_group: &str) -> Status {
+        tracing::warn!(%peer, caller_group, bound_group, "rejected a coordinator of another group");
+        let caller_group = if caller_group.is_empty() { "an unnamed group" } else { caller_group };
+        let message = format!(
+            "the agent of host {} is bound to coordinator group {bound_group}, but {peer} belongs to {caller_group}",
             self.host
-        ))
+        );
+        Diagnostic::new(Code::OtherGroup, message)
+            .with_detail("A host cannot be controlled by two groups.")
+            .with_hint(format!(
+                "Remove the host from that fleet file. If group {bound_group} is permanently gone, stop the \
+                 agent, run \"pgleap-agent forget-group\" on its host, and start it again."
+            ))
+            .into_status(tonic::Code::PermissionDenied)
     }
 }

@@ -1,15 +1,15 @@
-//! Runs a comparison for a person. It ends when the caller disconnects, and no journal records it.
+//! Runs a comparison that a user has requested. It stops when the caller disconnects, and is not journaled.
 
 use std::sync::Arc;
 
 use pgleap_common::tls::TlsIdentity;
 use pgleap_proto::agent::compare_request::What;
-use pgleap_proto::agent::{CompareRequest, Done, Failed, Finished, finished};
+use pgleap_proto::agent::{CompareRequest, Done, Finished, finished};
 use pgleap_proto::step::{Output, ValidatedOutput, output};
 use tokio::sync::watch;
 
 use super::Host;
-use crate::error::{Result, StepError};
+use crate::error::{Code, Result, StepError};
 use crate::reporting::redact::redacted;
 use crate::reporting::report::Reporter;
 use crate::resync::Resync;
@@ -17,7 +17,7 @@ use crate::run::Watch;
 use crate::validate::indexes;
 use crate::validate::request::{Compare, until_switchover};
 
-/// Starts the comparison, and returns its events and its outcome to come.
+/// Starts the comparison, and returns its events and its future outcome.
 pub(super) fn run(host: &Arc<Host>, tls: &TlsIdentity, request: CompareRequest) -> Watch {
     let report = Reporter::default();
     let (recent, events) = report.watch();
@@ -25,7 +25,7 @@ pub(super) fn run(host: &Arc<Host>, tls: &TlsIdentity, request: CompareRequest) 
     let (host, tls) = (host.clone(), tls.clone());
     tokio::spawn(async move {
         let compared = tokio::select! {
-            // The caller has disconnected. The servers end the statements that are under way.
+            // The caller has disconnected. The servers terminate the statements that are in progress.
             () = sender.closed() => return,
             compared = compare(&host, &tls, &report, &request) => compared,
         };
@@ -33,9 +33,7 @@ pub(super) fn run(host: &Arc<Host>, tls: &TlsIdentity, request: CompareRequest) 
             Ok(kind) => {
                 finished::Outcome::Done(Done { output: Some(Output { kind: Some(kind) }), already: false })
             }
-            Err(StepError { message, evidence, .. }) => {
-                finished::Outcome::Failed(Failed { message, evidence })
-            }
+            Err(error) => finished::Outcome::Failed(error.into()),
         };
         sender.send_replace(Some(Finished { outcome: Some(outcome) }));
     });
@@ -56,9 +54,8 @@ async fn compare(
             Some(What::Indexes(params)) => {
                 indexes::check(params, report).await.map(output::Kind::CheckedIndexes)
             }
-            None => {
-                Err(StepError::unspecified("this agent is older than the coordinator: update pgleap-agent"))
-            }
+            None => Err(StepError::new(Code::IncompatibleRequest, "this agent is older than the coordinator")
+                .with_hint("Update pgleap-agent.")),
         }
     };
     until_switchover(operation, work).await

@@ -9,17 +9,17 @@ use tokio::sync::{broadcast, mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::Answers;
-use crate::run::Watch;
+use super::ReplyStream;
+use crate::run::{RunError, Watch};
 use crate::state::journal::Journal;
 
-/// Number of events that wait for a slow caller. If there are more, the oldest ones are left out.
-const WAITING: usize = 64;
+/// Number of events that are buffered for a slow caller. If there are more, the oldest ones are dropped.
+const BUFFERED_EVENTS: usize = 64;
 
-/// The run's events. If there is a journal, the outcome also says how far the journal has come. Dropping the
+/// The run's events. If there is a journal, the outcome also has the journal's generation. Dropping the
 /// stream does not affect the run.
-pub(super) fn stream(watch: Watch, journal: Option<Arc<Journal>>) -> Answers<StepEvent> {
-    let (sender, receiver) = mpsc::channel(WAITING);
+pub(super) fn stream(watch: Watch, journal: Option<Arc<Journal>>) -> ReplyStream<StepEvent> {
+    let (sender, receiver) = mpsc::channel(BUFFERED_EVENTS);
     let Watch { recent, events, finished } = watch;
     tokio::spawn(async move {
         let sent = forward(&sender, recent, events, finished.clone()).await;
@@ -44,21 +44,21 @@ async fn forward(
     }
     loop {
         tokio::select! {
-            // Checks events first, so that everything said before the outcome is sent before it.
+            // Checks events first, so that every event that precedes the outcome is sent before it.
             biased;
             event = events.recv() => match event {
                 Ok(event) => sender.send(Ok(event)).await.ok()?,
                 Err(RecvError::Lagged(_)) => {}
                 Err(RecvError::Closed) => return Some(()),
             },
-            () = known(&mut finished) => return Some(()),
+            () = until_finished(&mut finished) => return Some(()),
             () = sender.closed() => return None,
         }
     }
 }
 
 /// Resolves when there is an outcome, or when there will never be one.
-async fn known(finished: &mut watch::Receiver<Option<Finished>>) {
+async fn until_finished(finished: &mut watch::Receiver<Option<Finished>>) {
     let _ = finished.wait_for(Option::is_some).await;
 }
 
@@ -67,9 +67,8 @@ async fn last(mut finished: watch::Receiver<Option<Finished>>) -> Result<StepEve
         Ok(outcome) => outcome.clone(),
         Err(_) => None,
     };
-    let gone =
-        || Status::unavailable("the agent shuts down before the step has ended; ask again when it is back");
-    let outcome = outcome.ok_or_else(gone)?;
+    let shutting_down = || RunError::ShuttingDown.diagnostic().into_status(tonic::Code::Unavailable);
+    let outcome = outcome.ok_or_else(shutting_down)?;
     Ok(StepEvent { kind: Some(step_event::Kind::Finished(outcome)), generation: 0 })
 }
 
@@ -90,7 +89,7 @@ mod tests {
         Watch { recent, events, finished: finished.subscribe() }
     }
 
-    async fn kinds(stream: Answers<StepEvent>) -> Vec<String> {
+    async fn kinds(stream: ReplyStream<StepEvent>) -> Vec<String> {
         let name = |event: Result<StepEvent, Status>| match event.map(|e| e.kind) {
             Ok(Some(step_event::Kind::Log(line))) => line.line,
             Ok(Some(step_event::Kind::Finished(_))) => "finished".to_owned(),
@@ -101,7 +100,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_outcome_comes_last_and_once() {
+    async fn outcome_is_sent_last_and_once() {
         let report = Reporter::default();
         let finished = watch::Sender::new(None);
         report.log("t", "before");
@@ -116,7 +115,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_run_that_ended_long_ago_has_only_its_outcome() {
+    async fn finished_run_sends_only_its_outcome() {
         let finished = watch::Sender::new(Some(outcome(true)));
         let watch = watch_of(&Reporter::default(), &finished);
         drop(finished);
@@ -124,12 +123,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_abandoned_run_ends_in_an_error_that_invites_to_ask_again() {
+    async fn abandoned_run_ends_with_retryable_error() {
         let report = Reporter::default();
         let finished = watch::Sender::new(None);
         let stream = stream(watch_of(&report, &finished), None);
-        report.log("t", "said");
+        report.log("t", "line");
         drop(finished);
-        assert_eq!(kinds(stream).await, ["said", "Unavailable"]);
+        assert_eq!(kinds(stream).await, ["line", "Unavailable"]);
     }
 }

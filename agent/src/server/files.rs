@@ -1,10 +1,12 @@
 //! Passes `Rsync` and `Manifest` on to the serving side of [`crate::relink`].
 
+use futures::TryStreamExt as _;
 use pgleap_common::tls::Peer;
 use pgleap_proto::agent::{ManifestEntry, ManifestRequest, RsyncFrame};
 use tonic::{Status, Streaming};
 
-use super::{Answers, Host};
+use super::{ReplyStream, Host};
+use crate::error::Diagnostic;
 use crate::relink;
 
 /// Input and output of an rsync sender. It only reads, and only files that were offered to this peer.
@@ -12,8 +14,8 @@ pub(super) async fn rsync(
     host: &Host,
     peer: &Peer,
     input: Streaming<RsyncFrame>,
-) -> Result<Answers<RsyncFrame>, Status> {
-    relink::serve_rsync(&host.config, peer, input).await
+) -> Result<ReplyStream<RsyncFrame>, Status> {
+    with_diagnostics(relink::serve_rsync(&host.config, peer, input).await)
 }
 
 /// Lists every file that was offered to this peer.
@@ -21,6 +23,15 @@ pub(super) async fn manifest(
     host: &Host,
     peer: &Peer,
     request: ManifestRequest,
-) -> Result<Answers<ManifestEntry>, Status> {
-    relink::serve_manifest(&host.config, peer, request).await
+) -> Result<ReplyStream<ManifestEntry>, Status> {
+    with_diagnostics(relink::serve_manifest(&host.config, peer, request).await)
+}
+
+/// Gives every status of a call a diagnostic, so that the caller can tell it from a transport error.
+fn with_diagnostics<T: 'static>(reply: Result<ReplyStream<T>, Status>) -> Result<ReplyStream<T>, Status> {
+    let complete = |status: Status| match Diagnostic::from_status(&status) {
+        Some(_) => status,
+        None => Diagnostic::unspecified(status.message()).into_status(status.code()),
+    };
+    Ok(Box::pin(reply.map_err(complete)?.map_err(complete)))
 }

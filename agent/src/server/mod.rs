@@ -1,4 +1,4 @@
-//! The agent's gRPC server. It decides who may ask what, and does nothing else. It accepts only mutual TLS.
+//! The agent's gRPC server. It authorizes and dispatches calls, and accepts only mutual TLS.
 //!
 //! | service | for | methods are in |
 //! | --- | --- | --- |
@@ -40,28 +40,37 @@ use tonic::transport::server::Router;
 use tower::layer::util::{Identity, Stack};
 
 use crate::config::AgentConfig;
+use crate::error::Diagnostic;
 use crate::host::program;
 use crate::monitor::{Monitor, NoPort};
 use crate::pooler::Poolers;
 use crate::run::{Runner, StepTable};
 use crate::state::fencing_tokens::FencingTokens;
-use crate::state::journal::Journal;
+use crate::state::journal::{Journal, JournalError};
 use crate::switchover::{Memory, SwitchoverService};
 
 use crate::peer_client::{CONNECTION_WINDOW, STREAM_WINDOW};
 use refusals::RefusalLog;
 pub use startup::{Ready, StartError, prepare, problems};
 
-/// The server asks a silent connection for a sign of life this often.
-const KEEPALIVE: Duration = Duration::from_secs(10);
-/// The server closes a connection after this time without a sign of life. The next call of a coordinator that
-/// was cut off then meets no obstacle.
+/// Time between two pings on an idle connection.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+/// The server closes a connection after this time without a response to a ping, so that a dead connection does
+/// not obstruct the coordinator's next call.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long open streams may take to end when the agent ends.
-const FAREWELL: Duration = Duration::from_secs(5);
+/// How long open streams may take to close when the agent shuts down.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The stream that a method returns.
-type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type ReplyStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+
+fn journal_failure(error: JournalError) -> Status {
+    error.diagnostic().into_status(tonic::Code::Internal)
+}
+
+fn task_failure(error: tokio::task::JoinError) -> Status {
+    Diagnostic::unspecified(error.to_string()).into_status(tonic::Code::Internal)
+}
 
 /// What every method may use.
 #[derive(Debug)]
@@ -70,7 +79,7 @@ struct Host {
     journal: Arc<Journal>,
 }
 
-/// A server that has its port, but does not answer yet.
+/// A server that has bound its port, but does not serve yet.
 pub struct Server {
     router: Router<Stack<RefusalLog, Identity>>,
     listener: TcpListener,
@@ -80,20 +89,14 @@ pub struct Server {
 }
 
 impl Server {
-    /// Takes the port and sets up the services. `steps` is the table of steps.
-    ///
-    /// # Errors
-    /// When the agent cannot listen on the port.
+    /// Binds the port and sets up the services. `steps` is the table of steps.
     pub fn bind(ready: Ready, steps: StepTable) -> Result<Server, StartError> {
         let Ready { config, identity, journal } = ready;
         let runner = Runner::new(config.clone(), identity.clone(), journal.clone(), steps);
         Server::with_runner(config, &identity, journal, runner)
     }
 
-    /// As [`Server::bind`], with a runner that the caller has made.
-    ///
-    /// # Errors
-    /// As [`Server::bind`].
+    /// As [`Server::bind`], with the caller's runner.
     pub fn with_runner(
         config: Arc<AgentConfig>,
         identity: &TlsIdentity,
@@ -107,7 +110,7 @@ impl Server {
         listener.set_nonblocking(true).map_err(no_port)?;
         let listener = TcpListener::from_std(listener).map_err(no_port)?;
         let address = listener.local_addr().map_err(no_port)?;
-        // Comes after the port is taken: an agent that cannot serve does not count as a new start.
+        // Comes after the port is bound: an agent that cannot serve does not count as a new incarnation.
         journal.begin()?;
         let callers = callers::Callers::new(journal.clone(), &config.host);
         crate::fence::resume(&config);
@@ -138,7 +141,7 @@ impl Server {
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
         let router = bounds::server()
             .layer(RefusalLog::default())
-            .http2_keepalive_interval(Some(KEEPALIVE))
+            .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
             .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
@@ -158,11 +161,8 @@ impl Server {
         self.runner.clone()
     }
 
-    /// Answers until `shutdown` resolves. Then the streams end, and short programs may finish. Jobs go on,
-    /// and the next start joins them.
-    ///
-    /// # Errors
-    /// When the server cannot accept connections any more.
+    /// Serves until `shutdown` resolves. Then the streams close, and short programs may finish. Jobs keep
+    /// running, and the next agent joins them.
     pub async fn serve(self, shutdown: impl Future<Output = ()>) -> Result<(), StartError> {
         let stop = CancellationToken::new();
         self.identity.watch();
@@ -173,10 +173,10 @@ impl Server {
             ended = &mut serving => return ended.map_err(StartError::Serve),
             () = shutdown => {}
         }
-        tracing::info!("shutting down: jobs under way go on and are joined by the next start");
+        tracing::info!("shutting down; running jobs continue, and the agent joins them when it starts again");
         stop.cancel();
         // This ends the streams of running steps, so it has to run while the server waits for the streams.
-        let ((), _) = tokio::join!(self.runner.shut_down(), tokio::time::timeout(FAREWELL, serving));
+        let ((), _) = tokio::join!(self.runner.shut_down(), tokio::time::timeout(SHUTDOWN_TIMEOUT, serving));
         Ok(())
     }
 }

@@ -12,7 +12,7 @@ use pgleap_proto::agent::{
 };
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{Answers, Host, files, rows};
+use super::{ReplyStream, Host, files, rows};
 
 pub(super) struct PeerService {
     pub(super) host: Arc<Host>,
@@ -25,8 +25,8 @@ fn agent<T>(request: &Request<T>, action: &str) -> Result<Peer, Status> {
 
 #[tonic::async_trait]
 impl PeerMethods for PeerService {
-    type RsyncStream = Answers<RsyncFrame>;
-    type ManifestStream = Answers<ManifestEntry>;
+    type RsyncStream = ReplyStream<RsyncFrame>;
+    type ManifestStream = ReplyStream<ManifestEntry>;
 
     async fn rsync(
         &self,
@@ -93,7 +93,7 @@ impl PeerMethods for PeerService {
         &self,
         request: Request<LeadershipRequest>,
     ) -> Result<Response<LeadershipReply>, Status> {
-        let peer = agent(&request, "ask who takes writes")?;
+        let peer = agent(&request, "read a node's role")?;
         rows::leadership(&self.host, &peer, request.into_inner()).await.map(Response::new)
     }
 }

@@ -1,5 +1,5 @@
-//! Logs callers that were refused for who they are, whatever method they called. A warning has name and
-//! address, and appears at most once a minute for each caller and method. This module refuses nobody itself.
+//! Logs calls that were rejected because of the caller's identity. A warning has the caller's name and address,
+//! and appears at most once a minute for each caller and method. This module rejects no calls itself.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -16,35 +16,35 @@ use tonic::{Code, Status};
 use tower::Layer;
 
 /// Time between two warnings about the same caller and method.
-const TELL: Duration = Duration::from_secs(60);
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// Number of callers and methods to remember. If there are more, the log forgets all of them and warns again.
-const TOLD_APART: usize = 256;
+const MAX_TRACKED_CALLERS: usize = 256;
 
 /// Adds the warnings to a server's methods.
 #[derive(Debug, Clone, Default)]
-pub(super) struct RefusalLog(Arc<Mutex<HashMap<Refused, Told>>>);
+pub(super) struct RefusalLog(Arc<Mutex<HashMap<CallKey, LastWarning>>>);
 
 /// Caller and method.
-type Refused = (String, String);
+type CallKey = (String, String);
 /// The time of the last warning, and the number of refusals since then.
-type Told = (Instant, u64);
+type LastWarning = (Instant, u64);
 
 impl RefusalLog {
     fn log(&self, who: &str, method: &str, status: &Status) {
-        let mut told = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut warnings = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let key = (who.to_owned(), method.to_owned());
-        let refused = match told.get_mut(&key) {
-            Some((at, count)) if at.elapsed() < TELL => {
+        let refused = match warnings.get_mut(&key) {
+            Some((at, count)) if at.elapsed() < WARNING_INTERVAL => {
                 *count += 1;
                 return;
             }
             known => 1 + known.map_or(0, |(_, count)| *count),
         };
-        if told.len() >= TOLD_APART {
-            told.clear();
+        if warnings.len() >= MAX_TRACKED_CALLERS {
+            warnings.clear();
         }
-        told.insert(key, (Instant::now(), 0));
-        tracing::warn!(who, method, refused, why = status.message(), "a caller was refused");
+        warnings.insert(key, (Instant::now(), 0));
+        tracing::warn!(who, method, refused, why = status.message(), "rejected a caller");
     }
 }
 
@@ -66,14 +66,14 @@ pub(super) struct Watched<S> {
 /// Name and address of a caller.
 fn who<B>(request: &http::Request<B>) -> String {
     let Some(info) = request.extensions().get::<TlsConnectInfo<TcpConnectInfo>>() else {
-        return "somebody".to_owned();
+        return "an unknown caller".to_owned();
     };
     let certificates = info.peer_certs();
     let certificate = certificates.as_ref().and_then(|list| list.first());
     let name = match certificate.map(|der| Peer::from_der(der)) {
         Some(Ok(peer)) => peer.to_string(),
         Some(Err(_)) => "a certificate without a role".to_owned(),
-        None => "nobody".to_owned(),
+        None => "a caller without a certificate".to_owned(),
     };
     let address = info.get_ref().remote_addr().map(|address| address.ip().to_string());
     format!("{name} at {}", address.unwrap_or_default())
@@ -94,16 +94,16 @@ where
 
     fn call(&mut self, request: http::Request<B>) -> Self::Future {
         let (who, method, log) = (who(&request), request.uri().path().to_owned(), self.log.clone());
-        let answering = self.inner.call(request);
+        let call = self.inner.call(request);
         Box::pin(async move {
-            let answer = answering.await?;
-            // If a call was refused before it began to stream, the status is in the headers.
-            if let Some(status) = Status::from_header_map(answer.headers())
+            let response = call.await?;
+            // If a call was rejected before it started to stream, the status is in the headers.
+            if let Some(status) = Status::from_header_map(response.headers())
                 && matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated)
             {
                 log.log(&who, &method, &status);
             }
-            Ok(answer)
+            Ok(response)
         })
     }
 }

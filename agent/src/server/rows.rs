@@ -1,5 +1,5 @@
-//! Passes the calls of other agents on to the modules that read PostgreSQL. The
-//! calling host may read only nodes and databases that were offered to it.
+//! Passes the calls of other agents on to the modules that read PostgreSQL. The calling host may read only
+//! nodes and databases that were offered to it.
 
 use pgleap_common::tls::Peer;
 use pgleap_proto::agent::{
@@ -11,7 +11,7 @@ use pgleap_proto::node::Node;
 use tonic::Status;
 
 use super::Host;
-use crate::error::StepError;
+use crate::error::{Diagnostic, StepError};
 use crate::globals::{publisher, user_mappings};
 use crate::state::readers::{self, Offered};
 use crate::validate::sessions::lease;
@@ -23,14 +23,16 @@ fn offered(host: &Host, peer: &Peer, node: Option<&Node>) -> Result<Option<Offer
         return Ok(None);
     }
     let name = node.map_or("", |node| node.name.as_str());
-    let found = readers::find(&host.config.state_dir, &peer.name, name);
-    let found = found.map_err(|error| error.into_status(tonic::Code::Internal))?;
-    found.map(Some).ok_or_else(|| {
-        Status::permission_denied(format!(
-            "node {name} of host {} is not offered to {peer}: coordinators offer what an operation needs, for as long as it lasts",
-            host.config.host
-        ))
-    })
+    let offered = readers::find(&host.config.state_dir, &peer.name, name);
+    let offered = offered.map_err(|error| error.into_status(tonic::Code::Internal))?;
+    offered.map(Some).ok_or_else(|| not_offered(&format!("node {name} of host {}", host.config.host), peer))
+}
+
+/// Released agents recognize this error by the words "is not offered", and do not retry.
+fn not_offered(object: &str, peer: &Peer) -> Status {
+    Diagnostic::unspecified(format!("{object} is not offered to {peer}"))
+        .with_detail("Coordinators offer only what an operation needs, and only while it is in progress.")
+        .into_status(tonic::Code::PermissionDenied)
 }
 
 /// As [`offered`], for the content of one database. Returns the offered node.
@@ -44,10 +46,7 @@ fn offered_database(
     if offered.databases.iter().any(|known| known == database) {
         return Ok(Some(offered.node));
     }
-    Err(Status::permission_denied(format!(
-        "database \"{database}\" of node {} is not offered to {peer}",
-        offered.node.name
-    )))
+    Err(not_offered(&format!("database \"{database}\" of node {}", offered.node.name), peer))
 }
 
 /// The offered node, for a call that returns secrets. That needs an explicit offer of a database that is
@@ -59,12 +58,8 @@ fn offered_secrets(
     wanted: impl Fn(&String) -> bool,
 ) -> Result<Node, Status> {
     let offered = offered(host, peer, node)?.filter(|offered| offered.databases.iter().any(wanted));
-    offered.map(|offered| offered.node).ok_or_else(|| {
-        Status::permission_denied(format!(
-            "the passwords on host {} are not offered to {peer}",
-            host.config.host
-        ))
-    })
+    let denied = || not_offered(&format!("access to the passwords on host {}", host.config.host), peer);
+    offered.map(|offered| offered.node).ok_or_else(denied)
 }
 
 /// The roles and settings of a node.
@@ -74,7 +69,7 @@ pub(super) async fn globals(
     request: GlobalsRequest,
 ) -> Result<GlobalsReply, Status> {
     let node = offered_secrets(host, peer, request.node.as_ref(), |_| true)?;
-    publisher::globals(&host.config.state_dir, &node, &request).await.map_err(refuse)
+    publisher::globals(&host.config.state_dir, &node, &request).await.map_err(failed)
 }
 
 /// The user mappings of one database.
@@ -84,8 +79,8 @@ pub(super) async fn user_mappings(
     request: UserMappingsRequest,
 ) -> Result<UserMappingsReply, Status> {
     let node = offered_secrets(host, peer, request.node.as_ref(), |database| *database == request.database)?;
-    let session = lease(&node, &request.database).await.map_err(refuse)?;
-    let mappings = user_mappings::list(&session).await.map_err(refuse)?;
+    let session = lease(&node, &request.database).await.map_err(failed)?;
+    let mappings = user_mappings::list(&session).await.map_err(failed)?;
     session.back();
     Ok(UserMappingsReply { mappings })
 }
@@ -93,7 +88,7 @@ pub(super) async fn user_mappings(
 /// The publisher's part of a resynchronization. It needs an explicit offer, because it writes.
 pub(super) async fn resync(host: &Host, peer: &Peer, request: ResyncRequest) -> Result<ResyncReply, Status> {
     let node = offered_secrets(host, peer, request.node.as_ref(), |database| *database == request.database)?;
-    crate::resync::publisher::answer(&node, &request).await.map_err(refuse)
+    crate::resync::publisher::answer(&node, &request).await.map_err(failed)
 }
 
 /// The tables of one database that validation compares.
@@ -103,7 +98,7 @@ pub(super) async fn tables(
     mut request: TablesRequest,
 ) -> Result<TablesReply, Status> {
     request.node = offered_database(host, peer, request.node, &request.database)?;
-    crate::validate::tables::tables(request).await.map_err(refuse)
+    crate::validate::tables::tables(request).await.map_err(failed)
 }
 
 /// The WAL positions of a node on this host and of its logical slots.
@@ -116,7 +111,7 @@ pub(super) async fn slot_positions(
     if let Some(offered) = offered(host, peer, request.node.as_ref())? {
         (request.node, databases) = (Some(offered.node), Some(offered.databases));
     }
-    crate::validate::positions::slot_positions(request, databases.as_deref()).await.map_err(refuse)
+    crate::validate::positions::slot_positions(request, databases.as_deref()).await.map_err(failed)
 }
 
 /// Hashes of a part of one table.
@@ -126,10 +121,10 @@ pub(super) async fn hash_rows(
     mut request: HashRowsRequest,
 ) -> Result<HashRowsReply, Status> {
     request.node = offered_database(host, peer, request.node, &request.database)?;
-    crate::validate::hash::hash_rows(request).await.map_err(refuse)
+    crate::validate::hash::hash_rows(request).await.map_err(failed)
 }
 
-/// Whether a node on this host takes writes.
+/// Whether a node on this host accepts writes.
 pub(super) async fn leadership(
     host: &Host,
     peer: &Peer,
@@ -141,7 +136,7 @@ pub(super) async fn leadership(
     crate::switchover::leadership(request).await.map_err(|error| error.into_status(tonic::Code::Internal))
 }
 
-/// Passes on what PostgreSQL said. The caller decides whether asking again may help.
-fn refuse(error: StepError) -> Status {
+/// Forwards an error. The caller decides whether a retry may help.
+fn failed(error: StepError) -> Status {
     error.into_status(tonic::Code::FailedPrecondition)
 }

@@ -1,4 +1,4 @@
-//! Checks before the agent takes its port that the agent is the right one, and that nobody else can read or
+//! Checks, before the agent binds its port, that it has the right certificate and that no other user can read or
 //! share its state.
 
 use std::fs;
@@ -12,16 +12,16 @@ use pgleap_common::tls::{Peer, Role, TlsError, TlsFiles, TlsIdentity};
 use crate::config::AgentConfig;
 use crate::state::journal::{Journal, JournalError};
 
-/// Why the agent does not start. Each message says what to do.
+/// Why the agent cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// A certificate file cannot be used.
     #[error(transparent)]
     Identity(#[from] TlsError),
-    /// The certificate belongs to somebody else.
+    /// The certificate has another subject.
     #[error(
-        "the certificate in {tls_dir} is that of {found}, but this is the agent of host {host}; issue the right one \
-         with `pgleap pki issue --role agent`, or correct `host` in agent.toml"
+        "the certificate in \"{tls_dir}\" belongs to {found}, but this is the agent of host {host}. Issue the \
+         right one with \"pgleap pki issue --role agent\", or correct \"host\" in agent.toml."
     )]
     OtherHolder {
         /// Directory of the certificate.
@@ -32,17 +32,17 @@ pub enum StartError {
         host: String,
     },
     /// Another user could read or change a file that belongs to the agent alone.
-    #[error("{path} {problem}; {cure}")]
+    #[error("\"{path}\" {problem}. {hint}")]
     NotPrivate {
         /// File or directory.
         path: PathBuf,
         /// What is wrong with it.
         problem: String,
         /// What to do.
-        cure: String,
+        hint: String,
     },
     /// A directory cannot be created or read.
-    #[error("{path}: {source}")]
+    #[error("could not access \"{path}\": {source}")]
     Directory {
         /// The directory.
         path: PathBuf,
@@ -53,7 +53,10 @@ pub enum StartError {
     #[error(transparent)]
     Journal(#[from] JournalError),
     /// The agent cannot listen on the port.
-    #[error("listening on {address}: {source}; is another agent running, or is the address not this host's?")]
+    #[error(
+        "could not listen on {address}: {source}. Check that no other agent is running and that the address \
+         belongs to this host."
+    )]
     Listen {
         /// From `listen` in agent.toml.
         address: SocketAddr,
@@ -61,7 +64,7 @@ pub enum StartError {
         source: std::io::Error,
     },
     /// The agent cannot accept connections any more.
-    #[error("serving: {0:?}")]
+    #[error("could not accept connections: {}", pgleap_common::error_chain(.0))]
     Serve(tonic::transport::Error),
 }
 
@@ -74,9 +77,6 @@ pub struct Ready {
 }
 
 /// Checks certificate, state directory and journal. Creates the last two if they are missing.
-///
-/// # Errors
-/// The first problem found.
 pub fn prepare(config: AgentConfig) -> Result<Ready, StartError> {
     let identity = identity(&config)?;
     let state_dir = &config.state_dir;
@@ -87,7 +87,7 @@ pub fn prepare(config: AgentConfig) -> Result<Ready, StartError> {
     Ok(Ready { config: Arc::new(config), identity, journal })
 }
 
-/// The agent's certificate, if it is the right one and nobody else can read its key.
+/// The agent's certificate, if it is the right one and no other user can read its key.
 fn identity(config: &AgentConfig) -> Result<TlsIdentity, StartError> {
     let files = TlsFiles::in_directory(&config.tls_dir);
     let identity = files.load()?;
@@ -111,30 +111,39 @@ pub fn problems(config: &AgentConfig) -> Vec<String> {
     } else if !is_writable(config.state_dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/")))
     {
         problems.push(format!(
-            "state_dir {} is not there, and this user cannot make it: make it for the agent's user, with mode 0700",
+            "state_dir \"{}\" does not exist, and this user cannot create it. Create it for the agent's user, \
+                         with mode 0700.",
             config.state_dir.display()
         ));
     }
     for root in &config.roots {
         if !root.exists() {
-            problems.push(format!("{} of roots is not there: make it, or take it out", root.display()));
+            problems.push(format!(
+                "directory \"{}\" in roots does not exist. Create it, or remove it from roots.",
+                root.display()
+            ));
         } else if !is_writable(root) {
             problems.push(format!(
-                "{} of roots is not writable for this user: run as the owner of the data",
+                "directory \"{}\" in roots is not writable for this user. Run the agent as the owner of the data.",
                 root.display()
             ));
         }
     }
     let missing = config.programs.iter().filter(|directory| !directory.is_dir());
     problems.extend(missing.map(|directory| {
-        format!("{} of programs is not there: install PostgreSQL, or correct it", directory.display())
+        format!(
+            "directory \"{}\" in programs does not exist. Install PostgreSQL, or correct the path.",
+            directory.display()
+        )
     }));
     // The agent itself may have the port.
     if let Err(error) = std::net::TcpListener::bind(config.listen)
         && error.kind() != std::io::ErrorKind::AddrInUse
     {
-        problems
-            .push(format!("listen = \"{}\": {error}; it has to be an address of this host", config.listen));
+        problems.push(format!(
+            "could not listen on {}: {error}. Set \"listen\" to an address of this host.",
+            config.listen
+        ));
     }
     problems
 }
@@ -145,17 +154,18 @@ fn is_writable(path: &Path) -> bool {
 
 /// Refuses a path that another user owns, or that group or others may read or change.
 fn private(path: &Path, chmod: &str) -> Result<(), StartError> {
-    let look = |source| StartError::Directory { path: path.to_owned(), source };
-    let metadata = fs::metadata(path).map_err(look)?;
+    let inaccessible = |source| StartError::Directory { path: path.to_owned(), source };
+    let metadata = fs::metadata(path).map_err(inaccessible)?;
     let user = nix::unistd::geteuid();
-    let refuse = |problem, cure| Err(StartError::NotPrivate { path: path.to_owned(), problem, cure });
+    let refuse = |problem, hint| Err(StartError::NotPrivate { path: path.to_owned(), problem, hint });
     if metadata.uid() != user.as_raw() {
-        let problem = format!("belongs to user {}, and the agent runs as user {user}", metadata.uid());
-        return refuse(problem, format!("run the agent as its owner, or `chown {user} {}`", path.display()));
+        let problem = format!("belongs to user {}, but the agent runs as user {user}", metadata.uid());
+        let hint = format!("Run the agent as its owner, or run \"chown {user} {}\".", path.display());
+        return refuse(problem, hint);
     }
     if metadata.mode() & 0o077 != 0 {
-        let problem = format!("has mode {:03o}, so other users can get at it", metadata.mode() & 0o777);
-        return refuse(problem, format!("`{chmod} {}`", path.display()));
+        let problem = format!("has mode {:03o}, so other users can access it", metadata.mode() & 0o777);
+        return refuse(problem, format!("Run \"{chmod} {}\".", path.display()));
     }
     Ok(())
 }

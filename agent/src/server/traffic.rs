@@ -49,23 +49,22 @@ impl TrafficService {
 /// The codes are the same as for steps. `aborted`: the caller is out of date. `internal`: the journal cannot
 /// be used.
 fn refused(error: TokenError) -> Status {
-    let message = error.to_string();
-    match error {
-        TokenError::Missing => Status::invalid_argument(message),
-        TokenError::Journal(JournalError::Refused(_)) => Status::aborted(message),
-        TokenError::Journal(_) => Status::internal(message),
-    }
+    let code = match error {
+        TokenError::Missing => Code::InvalidArgument,
+        TokenError::Journal(JournalError::Refused(_)) => Code::Aborted,
+        TokenError::Journal(_) => Code::Internal,
+    };
+    error.diagnostic().into_status(code)
 }
 
 /// Converts a failure: `deadline_exceeded` if there was not enough time, otherwise `failed_precondition`. The
 /// evidence follows below the message.
 fn failed(error: StepError) -> Status {
-    let StepError { message, evidence, late } = error;
-    let code = if late { Code::DeadlineExceeded } else { Code::FailedPrecondition };
-    Status::new(code, std::iter::once(message).chain(evidence).collect::<Vec<_>>().join("\n"))
+    let code = if error.timed_out { Code::DeadlineExceeded } else { Code::FailedPrecondition };
+    error.into_status(code)
 }
 
-/// Defines the whole trait: each method checks the caller, passes the call on and answers. The macro
+/// Defines the whole trait: each method checks the caller, forwards the call and replies. The macro
 /// surrounds the impl, because `async_trait` has to see the finished methods.
 macro_rules! service {
     ($($name:ident($request:ty) -> $reply:ty: $part:ident.$call:ident, $what:literal;)*) => {
@@ -80,14 +79,14 @@ macro_rules! service {
                 &self,
                 request: Request<ObserveRequest>,
             ) -> Result<Response<ObserveReply>, Status> {
-                // Needs the same check as a change: the agent then goes on measuring the node's lag, and a
-                // coordinator at the gate learns that the agent has changed.
+                // Needs the same check as a change: the agent then keeps measuring the node's lag, and a
+                // coordinator that waits for the switchover learns that the agent has changed.
                 self.callers.acts(&request, "observe a node").await?;
                 self.reads.observe(request.into_inner()).await.map(Response::new).map_err(failed)
             }
 
             async fn carry(&self, request: Request<CarryRequest>) -> Result<Response<CarryReply>, Status> {
-                self.callers.acts(&request, "carry rows over").await?;
+                self.callers.acts(&request, "copy local writes").await?;
                 self.sides.carry(request.into_inner()).await.map(Response::new).map_err(failed)
             }
         }
@@ -95,20 +94,20 @@ macro_rules! service {
 }
 
 service! {
-    arm_pooler(ArmPoolerRequest) -> ArmPoolerReply: poolers.arm, "arm a pooler";
+    arm_pooler(ArmPoolerRequest) -> ArmPoolerReply: poolers.arm, "prepare a pooler";
     close_idle(CloseIdleRequest) -> CloseIdleReply: poolers.close_idle, "close idle server connections";
-    in_use(InUseRequest) -> InUseReply: poolers.in_use, "see what is in use";
+    in_use(InUseRequest) -> InUseReply: poolers.in_use, "list connections in use";
     pause(PauseRequest) -> PauseReply: poolers.pause, "pause a pooler";
     resume(ResumeRequest) -> ResumeReply: poolers.resume, "resume a pooler";
-    arm_source(ArmSourceRequest) -> ArmSourceReply: sides.arm_source, "arm a leader";
-    arm_target(ArmTargetRequest) -> ArmTargetReply: sides.arm_target, "arm a leader";
-    warm_up(WarmUpRequest) -> WarmUpReply: sides.warm_up, "warm a leader up";
-    fence(FenceRequest) -> FenceReply: sides.fence, "fence a leader";
-    settle(SettleRequest) -> SettleReply: sides.settle, "settle a leader";
-    seal(SealRequest) -> SealReply: sides.seal, "seal a fence";
-    lead(LeadRequest) -> LeadReply: sides.lead, "open a leader";
-    follow(FollowRequest) -> FollowReply: sides.follow, "let a leader follow";
-    abort(AbortRequest) -> AbortReply: sides.abort, "take a switchover back";
-    blockers(BlockersRequest) -> BlockersReply: sides.blockers, "see who holds up a pause";
+    arm_source(ArmSourceRequest) -> ArmSourceReply: sides.arm_source, "prepare a primary";
+    arm_target(ArmTargetRequest) -> ArmTargetReply: sides.arm_target, "prepare a primary";
+    warm_up(WarmUpRequest) -> WarmUpReply: sides.warm_up, "warm up a primary";
+    fence(FenceRequest) -> FenceReply: sides.fence, "fence a primary";
+    settle(SettleRequest) -> SettleReply: sides.settle, "wait for a subscriber to catch up";
+    seal(SealRequest) -> SealReply: sides.seal, "confirm a fence";
+    lead(LeadRequest) -> LeadReply: sides.lead, "open a primary to clients";
+    follow(FollowRequest) -> FollowReply: sides.follow, "reverse replication";
+    abort(AbortRequest) -> AbortReply: sides.abort, "abort a switchover attempt";
+    blockers(BlockersRequest) -> BlockersReply: sides.blockers, "list sessions that block a pause";
     route_reads(RouteReadsRequest) -> RouteReadsReply: reads.route, "route reads";
 }

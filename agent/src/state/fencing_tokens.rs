@@ -1,13 +1,12 @@
-//! Keeps calls of switchovers in order: refuses a call whose fencing token is older than the newest one seen,
-//! whatever crashed in between. The journal has an operation's newest fencing token before anything acts
-//! under it.
+//! Orders the calls of switchovers: rejects a call whose fencing token is older than the newest one seen, whatever
+//! crashed in between. The journal has an operation's newest fencing token before anything acts under it.
 
 use std::sync::Arc;
 
 use pgleap_proto::agent;
 pub use pgleap_proto::traffic::FencingToken;
 
-use crate::error::{Result, StepError};
+use crate::error::{Code, Diagnostic, Result, StepError};
 use crate::state::journal::{Journal, JournalError, Start};
 
 /// Name under which the journal keeps the fencing tokens, beside the operation's steps.
@@ -23,13 +22,23 @@ pub struct FencingTokens {
 #[derive(Debug, thiserror::Error)]
 pub enum TokenError {
     /// The call has no fencing token, or one without an operation.
-    #[error(
-        "the request has no fencing token: coordinator and agent are of different versions; install the same on both"
-    )]
+    #[error("{}", self.diagnostic())]
     Missing,
     /// The journal refuses the token, or cannot be used.
     #[error(transparent)]
     Journal(#[from] JournalError),
+}
+
+impl TokenError {
+    /// The error as the coordinator receives it.
+    pub fn diagnostic(&self) -> Diagnostic {
+        match self {
+            TokenError::Missing => Diagnostic::new(Code::IncompatibleRequest, "the request has no fencing token")
+                .with_detail("The coordinator and the agent have different versions.")
+                .with_hint("Install the same pgleap version on both."),
+            TokenError::Journal(error) => error.diagnostic(),
+        }
+    }
 }
 
 impl FencingTokens {
@@ -38,11 +47,8 @@ impl FencingTokens {
         Arc::new(FencingTokens { journal })
     }
 
-    /// Accepts a fencing token that is not older than the newest one seen. Writes a newer one to the disk
-    /// first.
-    ///
-    /// # Errors
-    /// When the token is missing or older, or the journal cannot be used. Nothing may act then.
+    /// Accepts a fencing token that is not older than the newest one seen. Writes a newer one to disk first.
+    /// After an error the caller must not act.
     pub async fn admit(&self, token: Option<&FencingToken>) -> Result<FencingToken, TokenError> {
         let FencingToken { operation, term, attempt } = token.cloned().ok_or(TokenError::Missing)?;
         if operation.is_empty() {
@@ -56,12 +62,12 @@ impl FencingTokens {
             let known = journal.step(&wanted.operation, STEP)?;
             let same =
                 known.is_some_and(|record| (record.term, record.attempt) == (wanted.term, wanted.attempt));
-            // Many calls have the same token, some of them while clients wait. It is on the disk already.
+            // Many calls have the same token, some of them while clients wait. It is on disk already.
             if same { journal.check(start).map(drop) } else { journal.accept(start).map(drop) }
         };
         let done = tokio::task::spawn_blocking(admit).await;
         done.map_err(|error| JournalError::Storage {
-            path: "the journal".into(),
+            path: crate::state::journal::FILE_NAME.into(),
             message: error.to_string(),
         })??;
         Ok(admitted)
@@ -70,6 +76,6 @@ impl FencingTokens {
 
 impl From<TokenError> for StepError {
     fn from(error: TokenError) -> StepError {
-        StepError::unspecified(error.to_string())
+        error.diagnostic().into()
     }
 }

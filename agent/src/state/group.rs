@@ -19,22 +19,22 @@ pub enum ForgetError {
     #[error(transparent)]
     Journal(#[from] JournalError),
     /// No agent has ever run here.
-    #[error("{0} is not there: no agent has run with this state_dir yet, so there is nothing to forget")]
-    Nothing(PathBuf),
+    #[error("\"{0}\" does not exist: no agent has run with this state_dir yet, so there is no group to forget")]
+    NoJournal(PathBuf),
     /// A program of a step still runs.
-    #[error("{0} still runs for the group to be forgotten; wait for its end, or end it, then try again")]
-    Runs(String),
+    #[error("cannot forget the group while {0} is running. Wait for it to finish or terminate it, then retry.")]
+    JobRunning(String),
     /// Steps were accepted and have not ended.
     #[error(
-        "steps of the group were cut off and would be taken up again by it: {0}; look at what they have done on this host, \
-         then run this with --abandon-steps"
+        "cannot forget the group because it would resume interrupted steps: {0}. Check what these steps have changed \
+         on this host, then run the command again with --abandon-steps."
     )]
-    CutOff(String),
+    Interrupted(String),
     /// The state of the jobs is unknown.
     #[error(transparent)]
     Jobs(#[from] StepError),
     /// A directory cannot be read.
-    #[error("{path}: {source}")]
+    #[error("could not read directory \"{path}\": {source}")]
     Directory {
         /// The directory.
         path: PathBuf,
@@ -43,37 +43,35 @@ pub enum ForgetError {
     },
 }
 
-/// Forgets the group and returns it, if there was one.
-///
-/// # Errors
-/// While the agent or a program of a step runs, or when steps were cut off and `abandon_steps` is not set.
+/// Forgets the group and returns it, if there was one. Fails while the agent or a program of a step is running,
+/// and if steps were interrupted, unless `abandon_steps` is set.
 pub fn forget(config: &AgentConfig, abandon_steps: bool) -> Result<Option<String>, ForgetError> {
     let state_dir = &config.state_dir;
     if !state_dir.join(crate::state::journal::FILE_NAME).exists() {
-        return Err(ForgetError::Nothing(state_dir.join(crate::state::journal::FILE_NAME)));
+        return Err(ForgetError::NoJournal(state_dir.join(crate::state::journal::FILE_NAME)));
     }
     let journal = Journal::open(state_dir)?;
     if let Some(job) = running(&state_dir.join("jobs"))? {
-        return Err(ForgetError::Runs(job));
+        return Err(ForgetError::JobRunning(job));
     }
     // Leaves out the records of fencing tokens, which never end.
-    let cut_off = journal.unfinished()?.into_iter().filter(|(_, step)| step != fencing_tokens::STEP);
-    let cut_off: Vec<String> =
-        cut_off.map(|(operation, step)| format!("{step} of operation {operation}")).collect();
-    if !cut_off.is_empty() && !abandon_steps {
-        return Err(ForgetError::CutOff(cut_off.join(", ")));
+    let interrupted = journal.unfinished()?.into_iter().filter(|(_, step)| step != fencing_tokens::STEP);
+    let interrupted: Vec<String> =
+        interrupted.map(|(operation, step)| format!("{step} of operation {operation}")).collect();
+    if !interrupted.is_empty() && !abandon_steps {
+        return Err(ForgetError::Interrupted(interrupted.join(", ")));
     }
     Ok(journal.forget_group()?)
 }
 
-/// A running job of any step, in words.
+/// Describes a running job of any step.
 fn running(jobs: &Path) -> Result<Option<String>, ForgetError> {
     for operation in directories(jobs)? {
         for step in directories(&operation)? {
             let jobs = Jobs::new(step.clone(), Reporter::default());
             for name in jobs.names()? {
                 if jobs.status(&name)? == JobStatus::Running {
-                    return Ok(Some(format!("job {}", step.join(name).display())));
+                    return Ok(Some(format!("job \"{}\"", step.join(name).display())));
                 }
             }
         }

@@ -1,8 +1,8 @@
 //! Records which nodes of this host the agents of other hosts may read, and how much of them.
 //!
-//! Coordinators offer what an operation needs, before any agent asks for it. The offers are files
-//! (`readers/OPERATION/HOST.json`), so they outlive the agent. The facts about a node (its programs, its
-//! directory, its socket) come from the offer and not from the agent that asks.
+//! Coordinators offer what an operation needs, before any agent requests it. The offers are files
+//! (`readers/OPERATION/HOST.json`), so they outlive the agent. The facts about a node (its binaries, its
+//! directory, its socket) come from the offer and not from the requesting agent.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -32,7 +32,7 @@ impl Record for Reader {
 pub struct Offered {
     /// The facts about the node.
     pub node: Node,
-    /// Databases whose tables, rows and slots may be read. Without any, only questions about the server
+    /// Databases whose tables, rows and slots may be read. Without any, only requests about the server
     /// itself are allowed.
     pub databases: Vec<String>,
 }
@@ -42,9 +42,6 @@ static CHANGES: Mutex<()> = Mutex::new(());
 
 /// Adds offers to those of an operation. A new offer replaces an earlier one of the same node to the same
 /// reader.
-///
-/// # Errors
-/// When an offer lacks something, or cannot be written.
 pub fn offer(state_dir: &Path, operation: &str, offers: &[NodeOffer]) -> Result<()> {
     let _changing = CHANGES.lock().unwrap_or_else(PoisonError::into_inner);
     let mut readers: BTreeMap<&str, Reader> = BTreeMap::new();
@@ -67,9 +64,6 @@ pub fn offer(state_dir: &Path, operation: &str, offers: &[NodeOffer]) -> Result<
 }
 
 /// Withdraws all offers of this node for this operation.
-///
-/// # Errors
-/// When a record cannot be read or written.
 pub fn withdraw(state_dir: &Path, operation: &str, node: &str) -> Result<()> {
     let _changing = CHANGES.lock().unwrap_or_else(PoisonError::into_inner);
     for (_, name) in records::list::<Reader>(state_dir).into_iter().filter(|(of, _)| of == operation) {
@@ -86,19 +80,13 @@ pub fn withdraw(state_dir: &Path, operation: &str, node: &str) -> Result<()> {
     Ok(())
 }
 
-/// Withdraws all offers for an operation that is over.
-///
-/// # Errors
-/// When a record cannot be removed.
+/// Withdraws all offers for a finished operation.
 pub fn forget(state_dir: &Path, operation: &str) -> Result<()> {
     let _changing = CHANGES.lock().unwrap_or_else(PoisonError::into_inner);
     records::forget::<Reader>(state_dir, operation)
 }
 
 /// What any operation has offered of a node to this reader; `None` if there is no offer.
-///
-/// # Errors
-/// When a record cannot be read.
 pub fn find(state_dir: &Path, reader: &str, node: &str) -> Result<Option<Offered>> {
     for (operation, _) in records::list::<Reader>(state_dir).into_iter().filter(|(_, name)| name == reader) {
         let known: Option<Reader> = records::load(state_dir, &operation, reader)?;
@@ -122,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn an_offer_is_for_one_reader_and_one_node_until_it_is_withdrawn() {
+    fn offer_covers_one_reader_and_one_node_until_withdrawn() {
         let directory = tempfile::tempdir().unwrap();
         let at = directory.path();
         let databases = |reader: &str, node: &str| {

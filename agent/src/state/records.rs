@@ -1,4 +1,4 @@
-//! Records of the agent's lasting work, as files in its state directory: `traffic/OPERATION/NODE.json` and
+//! Records of the agent's ongoing work, as files in its state directory: `traffic/OPERATION/NODE.json` and
 //! `balancers/OPERATION/NAME.json`. Steps and calls write them, and the agent's own tasks read them
 //! regularly. So the agent continues this work after a restart.
 
@@ -33,7 +33,7 @@ impl Record for Guarded {
     const DIRECTORY: &'static str = "guarded";
 }
 
-/// A balancer whose weights the agent keeps.
+/// A balancer whose weights the agent maintains.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct KeptBalancer {
@@ -43,7 +43,7 @@ pub struct KeptBalancer {
     pub percent: u32,
     /// Original weight of each server, which undo restores.
     pub found: BTreeMap<String, u32>,
-    /// Whether undo has begun. The agent does not keep the weights any more then.
+    /// Whether the undo has started. From then on the agent does not maintain the weights.
     pub ending: bool,
 }
 
@@ -52,47 +52,35 @@ impl Record for KeptBalancer {
 }
 
 /// The file of a record.
-///
-/// # Errors
-/// When one of the names cannot be a file name.
 pub fn path<R: Record>(state_dir: &Path, operation: &str, name: &str) -> Result<PathBuf> {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     for part in [operation, name] {
         if part.is_empty() || part.starts_with('.') || !part.chars().all(plain) {
-            return Err(StepError::unspecified(format!(
-                "\"{part}\" cannot name a record of this agent: letters, digits and - _ . only, as in the fleet file"
-            )));
+            return Err(StepError::unspecified(format!("invalid record name \"{part}\""))
+                .with_detail("A name consists of letters, digits and the characters - _ . as in the fleet file."));
         }
     }
     Ok(state_dir.join(R::DIRECTORY).join(operation).join(format!("{name}.json")))
 }
 
 /// Reads a record; `None` if there is none.
-///
-/// # Errors
-/// When the file exists and cannot be read.
 pub fn load<R: Record>(state_dir: &Path, operation: &str, name: &str) -> Result<Option<R>> {
     let path = path::<R>(state_dir, operation, name)?;
+    let context = || format!("could not read file \"{}\"", path.display());
     match std::fs::read(&path) {
-        Ok(bytes) => serde_json::from_slice(&bytes).map(Some).with_context(|| path.display().to_string()),
+        Ok(bytes) => serde_json::from_slice(&bytes).map(Some).with_context(context),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error).with_context(|| path.display().to_string()),
+        Err(error) => Err(error).with_context(context),
     }
 }
 
-/// Writes a record completely or not at all. It is on the disk when this function returns, and only the agent
+/// Writes a record completely or not at all. It is on disk when this function returns, and only the agent
 /// can read it.
-///
-/// # Errors
-/// When the file cannot be written.
 pub fn save<R: Record>(state_dir: &Path, operation: &str, name: &str, record: &R) -> Result<()> {
     write::<R>(state_dir, operation, name, serde_json::to_vec_pretty(record))
 }
 
 /// As [`save`], for large records: without line breaks and indents.
-///
-/// # Errors
-/// When the file cannot be written.
 pub fn save_compact<R: Record>(state_dir: &Path, operation: &str, name: &str, record: &R) -> Result<()> {
     write::<R>(state_dir, operation, name, serde_json::to_vec(record))
 }
@@ -109,29 +97,23 @@ fn write<R: Record>(
         crate::host::durable::private_directory(&directory)?;
         crate::host::durable::write(&path, &json?)
     };
-    write().with_context(|| format!("writing {}", path.display()))
+    write().with_context(|| format!("could not write file \"{}\"", path.display()))
 }
 
 /// Removes all records of this kind that an operation has.
-///
-/// # Errors
-/// When a file cannot be removed.
 pub fn forget<R: Record>(state_dir: &Path, operation: &str) -> Result<()> {
     let mut known = list::<R>(state_dir).into_iter().filter(|(of, _)| of == operation);
     known.try_for_each(|(_, name)| remove::<R>(state_dir, operation, &name))
 }
 
 /// Removes a record, and its directory if that is empty then. Succeeds if there is no such record.
-///
-/// # Errors
-/// When the file cannot be removed.
 pub fn remove<R: Record>(state_dir: &Path, operation: &str, name: &str) -> Result<()> {
     let path = path::<R>(state_dir, operation, name)?;
     match crate::host::durable::remove(&path) {
         // Fails while the directory contains other records, which is intended.
         Ok(()) => drop(path.parent().map(std::fs::remove_dir)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(error) => return Err(error).with_context(|| path.display().to_string()),
+        Err(error) => return Err(error).with_context(|| format!("could not remove file \"{}\"", path.display())),
     }
     Ok(())
 }
@@ -162,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_lasts_until_it_is_removed() {
+    fn record_persists_until_removed() {
         let directory = tempfile::tempdir().unwrap();
         let at = directory.path();
         let record = KeepTraffic { max_lag_bytes: 7, ..Default::default() };
@@ -181,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn no_name_leads_elsewhere() {
+    fn name_cannot_escape_the_directory() {
         for name in ["", "..", "a/b", ".hidden", "a b"] {
             assert!(path::<KeepTraffic>(Path::new("/s"), "o", name).is_err(), "{name}");
             assert!(path::<KeepTraffic>(Path::new("/s"), name, "n").is_err(), "{name}");

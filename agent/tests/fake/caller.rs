@@ -1,4 +1,4 @@
-//! What a coordinator says with its calls, once it has greeted the agent.
+//! The metadata that a coordinator sends with its calls after `Hello`.
 
 use pgleap_proto::agent::agent_client::AgentClient;
 use pgleap_proto::agent::{AgentIdentity, HelloRequest};
@@ -9,10 +9,10 @@ use tonic::transport::Channel;
 /// The group that tests play.
 pub const GROUP: &str = "group of the test";
 
-/// A connection that says who asks, and means whom it greeted.
+/// A connection whose calls name the test's group and the agent's identity.
 pub type Greeted = InterceptedService<Channel, Caller>;
 
-/// Who answers.
+/// The agent's identity.
 pub async fn identity(channel: Channel) -> AgentIdentity {
     let caller = Caller { group: GROUP.into(), meant: None };
     let mut client = AgentClient::with_interceptor(channel, caller);

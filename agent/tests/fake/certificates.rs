@@ -1,4 +1,4 @@
-//! A certificate authority of the test's own, with certificates as `pgleap pki issue` makes them.
+//! A certificate authority for tests, with certificates as `pgleap pki issue` creates them.
 
 use std::fs::{self, OpenOptions};
 use std::io::Write;

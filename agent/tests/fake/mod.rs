@@ -1,4 +1,4 @@
-//! A step without PostgreSQL, whose world is a flag and which does what the test tells it to.
+//! A step without PostgreSQL, whose state is a flag and whose behavior the test controls.
 #![allow(dead_code, reason = "each test program uses a part of it")]
 #![allow(clippy::unwrap_used, clippy::panic, reason = "helpers of tests may fail them")]
 
@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex};
 use async_trait::async_trait;
 use pgleap_agent::config::AgentConfig;
 use pgleap_agent::context::Context;
-use pgleap_agent::error::{Result, StepError};
+use pgleap_agent::error::{Code, Result, StepError};
 use pgleap_agent::host::jobs::JobStatus;
 use pgleap_agent::host::program::Program;
 use pgleap_agent::run::StepTable;
@@ -38,7 +38,7 @@ pub enum Behaviour {
     Job,
 }
 
-/// What the step acts on, and what it was asked.
+/// What the step acts on, and the calls that it has received.
 #[derive(Debug)]
 pub struct World {
     done: AtomicBool,
@@ -94,7 +94,17 @@ impl Fake {
     }
 }
 
-/// Says that it has begun, then waits until it is released by a file.
+/// The reason of [`Behaviour::Blocked`].
+pub fn blocked() -> StepError {
+    StepError::new(Code::StandbyNotRunning, "the fake is blocked").with_hint("Wait.")
+}
+
+/// The error of [`Behaviour::Fail`].
+pub fn failure() -> StepError {
+    StepError::new(Code::CloneDiskFull, "the fake fails").with_detail("It has to.").with_hint("Retry.")
+}
+
+/// Records that it has started, then waits until it is released by a file.
 fn waiting(cx: &Context, name: &str) -> Program {
     let base = cx.config.state_dir.join(name).display().to_string();
     Program::new("/bin/sh").args([
@@ -110,7 +120,7 @@ impl Step for Fake {
     async fn probe(&self, _: &Context) -> Result<Probe> {
         self.0.called("probe");
         Ok(match (self.0.behaviour(), self.0.done.load(Ordering::SeqCst)) {
-            (Behaviour::Blocked, _) => Probe::Blocked("not now".into()),
+            (Behaviour::Blocked, _) => Probe::Blocked(blocked()),
             (_, true) => Probe::Done(Output::default()),
             (_, false) => Probe::Ready,
         })
@@ -121,7 +131,7 @@ impl Step for Fake {
         self.0.called("act");
         self.0.held().await;
         match self.0.behaviour() {
-            Behaviour::Fail => return Err(StepError::unspecified("the fake fails")),
+            Behaviour::Fail => return Err(failure()),
             Behaviour::Panic => panic!("the fake panics"),
             Behaviour::Program => waiting(cx, "program").run().await.map(drop)?,
             Behaviour::Job => cx.jobs.run("job", &waiting(cx, "job")).await?,
@@ -181,7 +191,7 @@ pub fn config(state_dir: &Path, host: &str) -> AgentConfig {
     }
 }
 
-/// For runners whose steps connect to nobody.
+/// For runners whose steps open no connections.
 pub fn no_tls(directory: &Path) -> TlsIdentity {
     certificates::Authority::new().issue(&directory.join("no-tls"), Role::Agent, "nobody")
 }

@@ -1,4 +1,4 @@
-//! What may lie where: no secret in what pgleap makes, and nothing that others can read.
+//! Checks that pgleap's files contain no secrets, and that other users cannot read them.
 #![allow(dead_code, reason = "each test program uses a part of it")]
 
 use std::os::unix::fs::PermissionsExt;
@@ -31,7 +31,7 @@ pub fn assert_private(directory: &Path) {
     assert!(all.len() > 1, "nothing in {}", directory.display());
     for path in all {
         let meta = std::fs::symlink_metadata(&path).unwrap();
-        // Who may use a socket or a link is decided by the directory it lies in.
+        // Access to a socket or a link is controlled by the directory that contains it.
         if meta.is_dir() || meta.is_file() {
             let mode = meta.permissions().mode() & 0o777;
             assert_eq!(mode & 0o077, 0, "{} has mode {mode:o}", path.display());

@@ -1,4 +1,4 @@
-//! Real PostgreSQL servers for the agent's own tests: made in a temporary directory, stopped and removed at the end.
+//! Real PostgreSQL servers for the agent's tests, created in a temporary directory and removed afterwards.
 #![allow(dead_code, reason = "each test program uses a part of it")]
 #![allow(clippy::unwrap_used, clippy::panic, reason = "helpers of tests may fail them")]
 
@@ -11,8 +11,8 @@ use pgleap_proto::node::Node;
 
 use crate::support::{as_ordinary_user, free_port};
 
-/// Directory of the programs of a major: `PGLEAP_PGnn_BIN` comes first, then what the set-up wrote into target/pg.env, then Debian's
-/// directory. A machine without it fails the test: what was left out in silence has proven nothing.
+/// The binary directory of a major version: `PGLEAP_PGnn_BIN`, else what the setup wrote into target/pg.env, else
+/// Debian's directory. Without it the test fails, since a silently skipped test proves nothing.
 pub fn binaries(major: u32) -> PathBuf {
     let name = format!("PGLEAP_PG{major}_BIN");
     let dir =
@@ -45,7 +45,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Makes and starts one with these lines of configuration.
+    /// Creates and starts a server with these lines of configuration.
     pub fn start(name: &str, major: u32, bin: &Path, configuration: &str) -> Cluster {
         let dir = tempfile::Builder::new().prefix("pgl").tempdir_in("/var/tmp").unwrap();
         std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o777)).unwrap();
@@ -92,7 +92,7 @@ impl Cluster {
         cluster
     }
 
-    /// Makes and starts a physical replica of this server, which streams from its socket.
+    /// Creates and starts a physical standby of this server, which streams from its socket.
     pub fn replica(&self, name: &str) -> Cluster {
         let dir = tempfile::Builder::new().prefix("pgl").tempdir_in("/var/tmp").unwrap();
         std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o777)).unwrap();
@@ -116,7 +116,7 @@ impl Cluster {
         replica
     }
 
-    /// Starts it again as a standby of nobody, as which it may be found after a failover of its cluster.
+    /// Restarts the server as a standby without an upstream, as it may be after a failover of its cluster.
     #[allow(dead_code, reason = "not every test program has failovers")]
     pub fn become_standby(&self) {
         self.run("pg_ctl", &["-D", &self.node.data_dir, "-m", "fast", "-w", "-s", "stop"]);
@@ -145,7 +145,7 @@ impl Cluster {
 
     /// Runs statements; returns what they print, unaligned.
     pub fn sql(&self, database: &str, statements: &str) -> String {
-        // The new major's psql needs not be there; the old one's speaks to both.
+        // The new version's psql may be missing; the old one works with both.
         self.run("psql", &["-X", "-q", "-A", "-t", "-v", "ON_ERROR_STOP=1", "-d", database, "-c", statements])
     }
 

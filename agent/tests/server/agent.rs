@@ -1,4 +1,4 @@
-//! A running agent with fake steps, and those who call it.
+//! A running agent with fake steps, and its clients.
 
 use super::*;
 
@@ -35,7 +35,7 @@ impl Agent {
         Agent { directory, authority, address, world, stop: Some(stop), served }
     }
 
-    /// Ends it as SIGTERM does; what a restart needs.
+    /// Shuts the agent down as SIGTERM does, and returns what a restart needs.
     pub(crate) async fn stop(mut self) -> (TempDir, Authority, Arc<World>) {
         drop(self.stop.take());
         self.served.await.unwrap().unwrap();
@@ -65,13 +65,13 @@ impl Agent {
         self.channel(&identity).await.unwrap()
     }
 
-    /// As a coordinator that has just greeted it.
+    /// Runs a step as a coordinator that has just called `Hello`.
     pub(crate) async fn run(&self, request: StepRequest) -> Result<Streaming<StepEvent>, Status> {
         let greeted = caller::greet(self.connected().await).await;
         AgentClient::new(greeted).run_step(request).await.map(|reply| reply.into_inner())
     }
 
-    /// As any coordinator that says this.
+    /// Runs a step with this caller metadata.
     pub(crate) async fn run_as(
         &self,
         caller: Caller,

@@ -1,10 +1,13 @@
-//! The server over real mutual TLS: who gets in, and what a caller of a step sees.
+//! The server over real mutual TLS: which callers it accepts, and what the caller of a step receives.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "helpers of tests may fail them")]
 
 mod agent;
+mod diagnostics;
 #[path = "../fake/mod.rs"]
 mod fake;
+#[path = "../postgres/mod.rs"]
+mod postgres;
 mod starting;
 #[path = "../support/mod.rs"]
 mod support;
@@ -25,7 +28,8 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use pgleap_agent::peer_client;
 use pgleap_agent::server::{Server, StartError, prepare};
-use pgleap_agent::state::group;
+use pgleap_agent::state::group::{self, ForgetError};
+use pgleap_agent::state::journal::JournalError;
 use pgleap_common::tls::{self, Role, TlsIdentity};
 use pgleap_proto::agent::agent_client::AgentClient;
 use pgleap_proto::agent::{
@@ -33,6 +37,7 @@ use pgleap_proto::agent::{
     finished::Outcome, step_event,
 };
 use pgleap_proto::caller::{Caller, Meant, NOT_MEANT};
+use pgleap_proto::{Code as ErrorCode, Diagnostic};
 use support::until;
 use tempfile::TempDir;
 use tokio::sync::oneshot;
@@ -40,7 +45,11 @@ use tokio::task::JoinHandle;
 use tonic::transport::{Channel, ClientTlsConfig, Endpoint};
 use tonic::{Code, Status, Streaming};
 
-/// The events up to the end of the stream, in words.
+fn has_code(status: &Status, code: ErrorCode) -> bool {
+    Diagnostic::from_status(status).is_some_and(|diagnostic| diagnostic.is(code))
+}
+
+/// The events up to the end of the stream, as text.
 async fn words(mut stream: Streaming<StepEvent>) -> Vec<String> {
     let mut words = Vec::new();
     loop {
@@ -83,8 +92,8 @@ async fn agent_restored_from_backup_is_detected_and_runs_no_step() {
     let events: Vec<StepEvent> = stream.map(Result::unwrap).collect().await;
     let written = events.last().unwrap().generation;
     let after = agent.greeted_by(GROUP, known.clone()).await.unwrap();
-    assert!(after.remembers, "it went on writing");
-    assert_eq!(after.identity.as_ref().unwrap().generation, written, "told with the outcome");
+    assert!(after.remembers, "it continued writing");
+    assert_eq!(after.identity.as_ref().unwrap().generation, written, "sent with the outcome");
     let known = after.identity;
 
     let (directory, authority, world) = agent.stop().await;
@@ -94,7 +103,7 @@ async fn agent_restored_from_backup_is_detected_and_runs_no_step() {
     assert!(restarted.remembers, "a restart");
     let status = agent.run_as(meaning(known.as_ref()), request("s", 1, 2, Verb::Do)).await.unwrap_err();
     assert_eq!(status.code(), NOT_MEANT, "{status}");
-    assert!(status.message().contains("restarted, restored or replaced"), "{status}");
+    assert!(has_code(&status, ErrorCode::AgentRestarted), "{status}");
     drop(agent.run(request("s", 1, 2, Verb::Do)).await.unwrap());
     let newest = agent.greeted_by(GROUP, None).await.unwrap().identity;
 
@@ -121,32 +130,33 @@ fn meaning(identity: Option<&AgentIdentity>) -> Caller {
 #[tokio::test]
 async fn agent_obeys_only_the_first_coordinator_group() {
     let agent = Agent::start(Behaviour::Plain).await;
-    // Before that everybody may look, and looking binds nothing.
+    // Until the agent is bound, every group may read, and reading does not bind it.
     let identity = agent.greeted_by("second", None).await.unwrap().identity;
     let first = Caller { group: "first".into(), ..meaning(identity.as_ref()) };
     let second = Caller { group: "second".into(), ..meaning(identity.as_ref()) };
-    let nobody = Caller { group: String::new(), ..first.clone() };
+    let unnamed = Caller { group: String::new(), ..first.clone() };
     let code = async |caller: &Caller, attempt| {
-        let asked = agent.run_as(caller.clone(), request("s", 1, attempt, Verb::Do)).await;
-        asked.map(drop).map_err(|status| status.code())
+        let reply = agent.run_as(caller.clone(), request("s", 1, attempt, Verb::Do)).await;
+        reply.map(drop).map_err(|status| status.code())
     };
-    assert_eq!(code(&nobody, 1).await, Err(Code::InvalidArgument));
+    assert_eq!(code(&unnamed, 1).await, Err(Code::InvalidArgument));
     assert_eq!(code(&Caller { meant: None, ..first.clone() }, 1).await, Err(Code::InvalidArgument));
     assert_eq!(code(&first, 1).await, Ok(()));
     assert_eq!(code(&second, 2).await, Err(Code::PermissionDenied));
-    assert_eq!(code(&nobody, 3).await, Err(Code::PermissionDenied));
+    assert_eq!(code(&unnamed, 3).await, Err(Code::PermissionDenied));
     let refused = agent.greeted_by("second", None).await.unwrap_err();
     assert_eq!(refused.code(), Code::PermissionDenied);
-    for told in ["group first", "belongs to second", "coordinator c1", "pgleap-agent forget-group"] {
-        assert!(refused.message().contains(told), "{refused}");
+    assert!(has_code(&refused, ErrorCode::OtherGroup), "{refused}");
+    for name in ["group first", "second", "coordinator c1", "pgleap-agent forget-group"] {
+        assert!(refused.message().contains(name), "{refused}");
     }
 
     let (directory, authority, world) = agent.stop().await;
     let config = fake::config(directory.path(), "db1");
     let agent = Agent::start_on(directory, authority, world).await;
     assert!(agent.greeted_by("second", None).await.is_err(), "it outlives a restart");
-    let error = group::forget(&config, true).unwrap_err().to_string();
-    assert!(error.contains("another pgleap-agent runs"), "{error}");
+    let error = group::forget(&config, true).unwrap_err();
+    assert!(matches!(error, ForgetError::Journal(JournalError::InUse(_))), "{error}");
     let (directory, authority, world) = agent.stop().await;
     assert_eq!(group::forget(&config, false).unwrap().as_deref(), Some("first"));
     assert_eq!(group::forget(&config, false).unwrap(), None);
@@ -169,8 +179,8 @@ async fn forget_group_is_refused_while_steps_are_open() {
     assert_eq!(group::forget(&config, true).unwrap().as_deref(), Some(GROUP));
 
     let elsewhere = self::directory();
-    let error = group::forget(&fake::config(elsewhere.path(), "db1"), true).unwrap_err().to_string();
-    assert!(error.contains("no agent has run"), "{error}");
+    let error = group::forget(&fake::config(elsewhere.path(), "db1"), true).unwrap_err();
+    assert!(matches!(error, ForgetError::NoJournal(_)), "{error}");
 }
 
 #[tokio::test]
@@ -179,7 +189,7 @@ async fn agent_refuses_every_role_but_coordinator() {
     for role in [Role::Agent, Role::Operator, Role::Viewer] {
         let status = agent.hello(role).await.unwrap_err();
         assert_eq!(status.code(), Code::PermissionDenied, "{role}");
-        assert!(status.message().contains("coordinator is needed"), "{status}");
+        assert!(has_code(&status, ErrorCode::PermissionDenied) && status.message().contains("coordinator"), "{status}");
         let mut client = agent.client(role).await;
         let status = client.run_step(request("s", 1, 1, Verb::Do)).await.unwrap_err();
         assert_eq!(status.code(), Code::PermissionDenied, "{role}");
@@ -243,7 +253,7 @@ async fn unreachable_peer_agent_gives_clear_error() {
     let address = listener.local_addr().unwrap().to_string();
     drop(listener);
     let error = peer_client::connect(&address, "db1", &identity).await.unwrap_err();
-    assert!(error.message.contains("refused") && error.message.contains("running"), "{error}");
+    assert!(error.is(ErrorCode::PeerAgentUnreachable) && error.message.contains("refused"), "{error}");
     let error = peer_client::connect("not an address", "db1", &identity).await.unwrap_err();
     assert!(error.message.contains("not an address"), "{error}");
 }
@@ -273,7 +283,11 @@ async fn lost_connection_does_not_stop_step_and_next_call_joins() {
 async fn refused_step_requests_return_distinct_grpc_codes() {
     let agent = Agent::start(Behaviour::Hold).await;
     let _running = agent.run(request("s", 2, 2, Verb::Do)).await.unwrap();
-    let code = async |request| agent.run(request).await.map(drop).unwrap_err().code();
+    let code = async |request| {
+        let status = agent.run(request).await.map(drop).unwrap_err();
+        assert_eq!(Diagnostic::from_status(&status).unwrap().to_string(), status.message());
+        status.code()
+    };
     assert_eq!(code(request("s", 1, 3, Verb::Do)).await, Code::Aborted);
     assert_eq!(code(request("s", 2, 1, Verb::Do)).await, Code::Aborted);
     assert_eq!(code(request("../s", 2, 3, Verb::Do)).await, Code::InvalidArgument);

@@ -1,4 +1,4 @@
-//! What keeps the daemon from starting, and how it ends.
+//! What prevents the daemon from starting, and how it exits.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! What the agent's test programs share: waiting for what nothing notifies of, and the ordinary user whom PostgreSQL takes.
+//! What the agent's test programs share: polling, and the unprivileged user that runs PostgreSQL.
 #![allow(dead_code, reason = "each test program uses a part of it")]
 #![allow(clippy::unwrap_used, clippy::panic, reason = "helpers of tests may fail them")]
 
@@ -14,8 +14,8 @@ use std::time::Duration;
 /// Who runs servers when the tests run as root, which PostgreSQL refuses. `make setup` creates the user.
 pub const USER: &str = "pgleap-test";
 
-/// Between two looks at a condition, where a look costs next to nothing.
-const PAUSE: Duration = Duration::from_millis(5);
+/// Time between two checks of a cheap condition.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A port for a server of this test. No other test uses it, also before the server listens and while it is stopped.
 pub fn free_port() -> u16 {
@@ -26,29 +26,29 @@ pub fn free_port() -> u16 {
     number
 }
 
-/// Looks at a condition until it holds; false when it does not within the limit.
+/// Polls a condition until it holds. Returns false if it does not within the limit.
 pub async fn holds_within(
     limit: Duration,
     pause: Duration,
     mut condition: impl AsyncFnMut() -> bool,
 ) -> bool {
-    let looking = async {
+    let polling = async {
         while !condition().await {
             tokio::time::sleep(pause).await;
         }
     };
-    tokio::time::timeout(limit, looking).await.is_ok()
+    tokio::time::timeout(limit, polling).await.is_ok()
 }
 
 /// Waits for something that the test sees by itself, such as a file; 30 seconds at most.
 pub async fn until(what: &str, mut condition: impl FnMut() -> bool) {
-    let happened = holds_within(Duration::from_secs(30), PAUSE, async || condition()).await;
+    let happened = holds_within(Duration::from_secs(30), POLL_INTERVAL, async || condition()).await;
     assert!(happened, "never happened: {what}");
 }
 
-/// Waits for something that a server or an agent has to be asked for; a minute at most.
+/// Waits for a condition that needs a query to a server or an agent; a minute at most.
 pub async fn eventually(what: &str, condition: impl AsyncFnMut() -> bool) {
-    let happened = holds_within(Duration::from_secs(60), PAUSE, condition).await;
+    let happened = holds_within(Duration::from_secs(60), POLL_INTERVAL, condition).await;
     assert!(happened, "never happened: {what}");
 }
 

@@ -1,11 +1,10 @@
-//! Identifies this agent: its journal, its present start, and how far the journal has come. Also records
-//! which coordinators it obeys.
+//! Identifies this agent by its journal, its current incarnation and the journal's generation. Also records the
+//! coordinator group to which it is bound.
 //!
-//! Every write makes the journal one generation older. Every start is recorded with the generation at which
-//! it began. So the whole past is a line of (start, generation) points. If a coordinator has seen such a
-//! point, the agent can tell whether it is on this line. The line of a journal that was restored from an
-//! older image lacks the later points, however often the agent has restarted since. The same is true for a
-//! copy that has been written to.
+//! Every write increments the generation. Every start of the agent is recorded with its first generation. So the
+//! history is a line of (incarnation, generation) points, and the agent can tell whether a point that a
+//! coordinator has seen is on this line. The line of a journal that was restored from an older image lacks the
+//! later points, however often the agent has restarted since. The same is true for a copy that has been written to.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -19,61 +18,58 @@ use super::{FORMAT, Journal, JournalError, META, OPERATIONS, storage};
 /// Generation at which a start of the agent began -> its incarnation.
 const STARTS: TableDefinition<'_, u64, &str> = TableDefinition::new("starts");
 /// Number of starts to remember. The oldest ones are forgotten first.
-const STARTS_KEPT: usize = 1000;
+const MAX_STARTS: usize = 1000;
 
 const JOURNAL: &str = "journal_id";
 const GENERATION: &str = "generation";
 const GROUP: &str = "group";
-/// Whether the coordinators say which agent may read what: "yes" or "no".
+/// Whether the coordinators specify which agent may read what: "yes" or "no".
 const OFFERS: &str = "offers";
 
-/// A copy in memory. It always equals what is on the disk.
+/// A copy in memory. It always equals what is on disk.
 #[derive(Debug, Default)]
-pub(super) struct Kept {
+pub(super) struct Cache {
     journal: String,
-    past: Past,
+    history: History,
     group: Option<String>,
     offers: bool,
 }
 
-/// The starts, oldest first, and how far the last one has come. PURE.
+/// The incarnations, oldest first, and the current generation.
 #[derive(Debug, Default, Clone)]
-struct Past {
+struct History {
     /// Generation at which each start began, and its incarnation.
     starts: Vec<(u64, String)>,
     generation: u64,
 }
 
-impl Past {
+impl History {
     /// Whether the point is on this line.
-    fn holds(&self, incarnation: &str, generation: u64) -> bool {
+    fn contains(&self, incarnation: &str, generation: u64) -> bool {
         let Some(at) = self.starts.iter().rposition(|(_, known)| known == incarnation) else { return false };
         let (began, _) = self.starts[at];
         let ended = self.starts.get(at + 1).map_or(self.generation, |(next, _)| next - 1);
         (began..=ended).contains(&generation)
     }
 
-    fn present(&self) -> &str {
+    fn current(&self) -> &str {
         self.starts.last().map_or("", |(_, incarnation)| incarnation)
     }
 }
 
-/// The agent obeys this other group.
+/// The agent is bound to this other group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OtherGroup(pub String);
 
 impl Journal {
-    /// Records a new start of the agent. It is on the disk before the agent answers anything.
-    ///
-    /// # Errors
-    /// When the journal cannot be written.
+    /// Records a new incarnation of the agent. It is on disk before the agent serves any request.
     pub fn begin(&self) -> Result<(), JournalError> {
         let incarnation = uuid::Uuid::new_v4().to_string();
         let begun = self.advance(|transaction, generation| {
             let mut starts = transaction.open_table(STARTS)?;
             starts.insert(generation, incarnation.as_str())?;
             let mut surplus = Vec::new();
-            for start in starts.iter()?.rev().skip(STARTS_KEPT) {
+            for start in starts.iter()?.rev().skip(MAX_STARTS) {
                 surplus.push(start?.0.value());
             }
             for generation in surplus {
@@ -81,40 +77,36 @@ impl Journal {
             }
             Ok(())
         })?;
-        let mut kept = self.kept();
-        let surplus = (kept.past.starts.len() + 1).saturating_sub(STARTS_KEPT);
-        kept.past.starts.drain(..surplus);
-        kept.past.starts.push((begun, incarnation));
+        let mut cache = self.cache();
+        let surplus = (cache.history.starts.len() + 1).saturating_sub(MAX_STARTS);
+        cache.history.starts.drain(..surplus);
+        cache.history.starts.push((begun, incarnation));
         Ok(())
     }
 
     /// The identity of this agent now. Has no incarnation before [`Journal::begin`].
     pub fn identity(&self) -> AgentIdentity {
-        let kept = self.kept();
+        let cache = self.cache();
         AgentIdentity {
-            journal: kept.journal.clone(),
-            incarnation: kept.past.present().to_owned(),
-            generation: kept.past.generation,
+            journal: cache.journal.clone(),
+            incarnation: cache.history.current().to_owned(),
+            generation: cache.history.generation,
         }
     }
 
     /// Whether the journal still has everything that this agent had written by the given point.
     pub fn remembers(&self, known: &AgentIdentity) -> bool {
-        let kept = self.kept();
-        kept.journal == known.journal && kept.past.holds(&known.incarnation, known.generation)
+        let cache = self.cache();
+        cache.journal == known.journal && cache.history.contains(&known.incarnation, known.generation)
     }
 
-    /// The group of coordinators that the agent obeys; `None` until a group has given orders.
+    /// The coordinator group to which the agent is bound; `None` until a group has requested a change.
     pub fn group(&self) -> Option<String> {
-        self.kept().group.clone()
+        self.cache().group.clone()
     }
 
-    /// Binds the agent to this group. From now on it takes no orders from another one. Changes nothing if the
-    /// agent is bound already.
-    ///
-    /// # Errors
-    /// When the agent obeys another group, or the journal cannot be written.
-    pub fn obey(&self, group: &str) -> Result<Result<(), OtherGroup>, JournalError> {
+    /// Binds the agent to this group, so that it rejects all others. Changes nothing if it is already bound.
+    pub fn bind_group(&self, group: &str) -> Result<Result<(), OtherGroup>, JournalError> {
         // Holds the lock during the write, so that only one of two groups can be the first.
         let _one = self.binding.lock().unwrap_or_else(PoisonError::into_inner);
         match self.group() {
@@ -126,15 +118,12 @@ impl Journal {
             transaction.open_table(META)?.insert(GROUP, group)?;
             Ok(())
         })?;
-        self.kept().group = Some(group.to_owned());
+        self.cache().group = Some(group.to_owned());
         Ok(Ok(()))
     }
 
-    /// Forgets the group, so that the agent obeys the next one that gives orders. Returns the forgotten
-    /// group.
-    ///
-    /// # Errors
-    /// When the journal cannot be written.
+    /// Releases the agent from its group, so that the next group that requests a change binds it. Returns the
+    /// previous group.
     pub fn forget_group(&self) -> Result<Option<String>, JournalError> {
         let known = self.group();
         if known.is_some() {
@@ -144,27 +133,24 @@ impl Journal {
                 transaction.open_table(OPERATIONS)?.retain(|_, _| false)?;
                 Ok(())
             })?;
-            self.kept().group = None;
+            self.cache().group = None;
         }
         Ok(known)
     }
 
     /// Whether other agents may read only what was offered to them.
     pub fn expects_offers(&self) -> bool {
-        self.kept().offers
+        self.cache().offers
     }
 
     /// Sets whether other agents may read only what was offered to them. While older coordinators lead, they
     /// may read everything.
-    ///
-    /// # Errors
-    /// When the journal cannot be written.
     pub fn expect_offers(&self, offers: bool) -> Result<(), JournalError> {
         self.advance(|transaction, _| {
             transaction.open_table(META)?.insert(OFFERS, if offers { "yes" } else { "no" })?;
             Ok(())
         })?;
-        self.kept().offers = offers;
+        self.cache().offers = offers;
         Ok(())
     }
 
@@ -183,13 +169,13 @@ impl Journal {
             Ok(generation)
         };
         let generation = advance().map_err(|e| storage(&self.path, &e))?;
-        let mut kept = self.kept();
-        kept.past.generation = kept.past.generation.max(generation);
+        let mut cache = self.cache();
+        cache.history.generation = cache.history.generation.max(generation);
         Ok(generation)
     }
 
-    fn kept(&self) -> MutexGuard<'_, Kept> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    fn cache(&self) -> MutexGuard<'_, Cache> {
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -197,11 +183,11 @@ fn read_generation(transaction: &WriteTransaction) -> Result<u64, redb::Error> {
     let meta = transaction.open_table(META)?;
     let text = meta.get(GENERATION)?.map(|value| value.value().to_owned());
     let Some(text) = text else { return Ok(0) };
-    text.parse().map_err(|_| redb::Error::Corrupted(format!("its generation is \"{text}\", not a number")))
+    text.parse().map_err(|_| redb::Error::Corrupted(format!("invalid generation \"{text}\"")))
 }
 
 /// Reads the journal's id and format, and creates them on first use. Opens all tables of this file.
-pub(super) fn open(database: &Database) -> Result<(Mutex<Kept>, String), redb::Error> {
+pub(super) fn open(database: &Database) -> Result<(Mutex<Cache>, String), redb::Error> {
     let transaction = database.begin_write()?;
     let mut known = Vec::new();
     {
@@ -222,8 +208,8 @@ pub(super) fn open(database: &Database) -> Result<(Mutex<Kept>, String), redb::E
 
     let transaction = database.begin_read()?;
     let offers = transaction.open_table(META)?.get_owned(OFFERS)?.map(|offers| offers.value() == "yes");
-    // If the journal has orders from before there were offers, its coordinators may be as old. They say in
-    // their next greeting whether they make offers.
+    // If the journal has operations from before there were offers, its coordinators may be as old. Their next
+    // `Hello` states whether they make offers.
     let offers = offers.unwrap_or(transaction.open_table(OPERATIONS)?.is_empty()?);
     let group = transaction.open_table(META)?.get_owned(GROUP)?.map(|group| group.value().to_owned());
     let mut starts = Vec::new();
@@ -231,22 +217,22 @@ pub(super) fn open(database: &Database) -> Result<(Mutex<Kept>, String), redb::E
         let (began, incarnation) = start?;
         starts.push((began.value(), incarnation.value().to_owned()));
     }
-    let past = Past { starts, generation };
-    Ok((Mutex::new(Kept { journal, past, group, offers }), format))
+    let history = History { starts, generation };
+    Ok((Mutex::new(Cache { journal, history, group, offers }), format))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn past(starts: &[(u64, &str)], generation: u64) -> Past {
+    fn history(starts: &[(u64, &str)], generation: u64) -> History {
         let starts = starts.iter().map(|(began, name)| (*began, (*name).to_owned())).collect();
-        Past { starts, generation }
+        History { starts, generation }
     }
 
     #[test]
-    fn a_point_is_on_the_line_or_not() {
-        let past = past(&[(1, "a"), (5, "b"), (6, "c")], 9);
+    fn history_contains_only_its_own_points() {
+        let history = history(&[(1, "a"), (5, "b"), (6, "c")], 9);
         for (incarnation, generation, on) in [
             ("a", 1, true),
             ("a", 4, true),
@@ -259,29 +245,29 @@ mod tests {
             ("d", 5, false),
             ("", 0, false),
         ] {
-            assert_eq!(past.holds(incarnation, generation), on, "{incarnation} {generation}");
+            assert_eq!(history.contains(incarnation, generation), on, "{incarnation} {generation}");
         }
-        assert!(!Past::default().holds("", 0));
+        assert!(!History::default().contains("", 0));
     }
 
     /// Tries every history of events (a write, a restart, an image taken, the image restored). After each
     /// event it checks every point ever seen: the agent remembers a point exactly if it was never rolled
     /// back.
     #[test]
-    fn what_was_rolled_back_is_not_remembered_and_everything_else_is() {
-        let event = |past: &mut Past, starts: &mut u32, restart: bool| {
-            past.generation += 1;
+    fn agent_remembers_exactly_the_points_that_were_not_rolled_back() {
+        let event = |history: &mut History, starts: &mut u32, restart: bool| {
+            history.generation += 1;
             if restart {
                 *starts += 1;
-                past.starts.push((past.generation, starts.to_string()));
+                history.starts.push((history.generation, starts.to_string()));
             }
         };
         for code in 0..4u32.pow(7) {
-            let (mut now, mut starts) = (Past::default(), 0);
+            let (mut now, mut starts) = (History::default(), 0);
             event(&mut now, &mut starts, true);
             let mut image = now.clone();
             // The points in order. The test compares the line with this truth.
-            let mut lived = vec![(now.present().to_owned(), now.generation)];
+            let mut lived = vec![(now.current().to_owned(), now.generation)];
             let mut seen = lived.clone();
             let mut lived_then = lived.clone();
             for turn in 0..7 {
@@ -298,13 +284,13 @@ mod tests {
                         event(&mut now, &mut starts, true);
                     }
                 }
-                let point = (now.present().to_owned(), now.generation);
+                let point = (now.current().to_owned(), now.generation);
                 lived.push(point.clone());
                 seen.push(point);
                 for (incarnation, generation) in &seen {
                     let truth = lived.contains(&(incarnation.clone(), *generation));
                     assert_eq!(
-                        now.holds(incarnation, *generation),
+                        now.contains(incarnation, *generation),
                         truth,
                         "{code}: {incarnation} {generation}"
                     );

@@ -1,11 +1,11 @@
 //! The crash-safe record of fencing tokens and outcomes: `<state_dir>/journal.redb`.
 //!
 //! It answers one question: may this start act? The newest term of each operation and the newest attempt of
-//! each step are on the disk *before* anything acts. So a coordinator that has lost its leadership cannot
-//! start anything after its successor has, whatever crashed in between. The journal never says how far a step
-//! came: steps check the actual state.
+//! each step are on disk *before* anything acts. So a coordinator that has lost its leadership cannot
+//! start anything after its successor has, whatever crashed in between. The journal never records a step's
+//! progress: steps check the actual state.
 //!
-//! It also identifies the agent, so that an agent that has lost a part of its memory differs from one that
+//! It also identifies the agent, so that an agent that has lost a part of its records differs from one that
 //! was restarted (`identity.rs`).
 
 mod identity;
@@ -20,7 +20,9 @@ use pgleap_proto::agent::Finished;
 use redb::backends::FileBackend;
 use redb::{Database, DatabaseError, ReadableDatabase, ReadableTable, TableDefinition};
 
-use identity::Kept;
+use identity::Cache;
+
+use crate::error::{Code, Diagnostic};
 
 pub use identity::OtherGroup;
 pub use record::{Accepted, Refused, Start, State, StepRecord, is_undo};
@@ -43,15 +45,10 @@ const FORMAT: &str = "2";
 #[derive(Debug, thiserror::Error)]
 pub enum JournalError {
     /// Another process has the journal open.
-    #[error(
-        "{0} is in use: another pgleap-agent runs on the same state_dir; stop it, or give each agent a state_dir of \
-         its own"
-    )]
+    #[error("{}", self.diagnostic())]
     InUse(PathBuf),
     /// Another version of pgleap wrote the journal, and this one does not know its format.
-    #[error(
-        "{path} has format {format}, this pgleap-agent knows format {FORMAT}; start the version that wrote it"
-    )]
+    #[error("{}", self.diagnostic())]
     Format {
         /// The file.
         path: PathBuf,
@@ -59,7 +56,7 @@ pub enum JournalError {
         format: String,
     },
     /// Reading or writing failed.
-    #[error("{path}: {message}; check the disk of state_dir (space, permissions), then restart pgleap-agent")]
+    #[error("{}", self.diagnostic())]
     Storage {
         /// The file.
         path: PathBuf,
@@ -71,21 +68,43 @@ pub enum JournalError {
     Refused(#[from] Refused),
 }
 
+impl JournalError {
+    /// The error as a user sees it.
+    pub fn diagnostic(&self) -> Diagnostic {
+        match self {
+            JournalError::InUse(path) => {
+                let message = format!("journal \"{}\" is in use by another pgleap-agent", path.display());
+                Diagnostic::new(Code::InvalidAgentConfiguration, message)
+                    .with_hint("Stop the other agent, or give each agent its own state_dir.")
+            }
+            JournalError::Format { path, format } => {
+                let message = format!("journal \"{}\" has unsupported format {format}", path.display());
+                Diagnostic::new(Code::AgentTooOld, message)
+                    .with_detail(format!("This pgleap-agent supports format {FORMAT}."))
+                    .with_hint("Start the version that wrote the journal.")
+            }
+            JournalError::Storage { path, message } => {
+                let message = format!("could not access journal \"{}\": {message}", path.display());
+                Diagnostic::new(Code::JournalFailure, message)
+                    .with_hint("Check the disk space and permissions of state_dir, then restart pgleap-agent.")
+            }
+            JournalError::Refused(refused) => Diagnostic::unspecified(refused.to_string()),
+        }
+    }
+}
+
 /// The open journal. All calls block as long as the disk takes.
 #[derive(Debug)]
 pub struct Journal {
     path: PathBuf,
     database: Database,
-    kept: Mutex<Kept>,
-    /// Makes sure that only one group can give the first orders.
+    cache: Mutex<Cache>,
+    /// Ensures that only one group can bind the agent.
     binding: Mutex<()>,
 }
 
 impl Journal {
     /// Opens `journal.redb` in the state directory, or creates it.
-    ///
-    /// # Errors
-    /// When another agent has it open, or it cannot be read or created.
     pub fn open(state_dir: &Path) -> Result<Journal, JournalError> {
         let path = state_dir.join(FILE_NAME);
         let storage = |e: &dyn std::error::Error| storage(&path, e);
@@ -98,30 +117,23 @@ impl Journal {
             DatabaseError::DatabaseAlreadyOpen => JournalError::InUse(path.clone()),
             e => storage(&e),
         })?;
-        let (kept, format) = open_tables(&database).map_err(|e| storage(&e))?;
+        let (cache, format) = open_tables(&database).map_err(|e| storage(&e))?;
         // redb syncs the file, but not its name. If the journal disappeared after a power failure, the agent
         // would forget its fencing tokens.
         File::open(state_dir).and_then(|directory| directory.sync_all()).map_err(|e| storage(&e))?;
         if format != FORMAT {
             return Err(JournalError::Format { path, format });
         }
-        Ok(Journal { path, database, kept, binding: Mutex::default() })
+        Ok(Journal { path, database, cache, binding: Mutex::default() })
     }
 
     /// Whether the journal would accept this start. Changes nothing.
-    ///
-    /// # Errors
-    /// As [`Journal::accept`].
     pub fn check(&self, start: Start<'_>) -> Result<Accepted, JournalError> {
         let (term, record) = self.read(start).map_err(|e| storage(&self.path, &e))?;
         Ok(record::decide(start, term, self.decode(record)?)?.1)
     }
 
-    /// Writes the start's fencing token to the disk, or refuses it.
-    ///
-    /// # Errors
-    /// When the token is older than the newest accepted one, or the journal cannot be written. Nothing may
-    /// act then.
+    /// Writes the start's fencing token to disk, or rejects a stale one. After an error the caller must not act.
     pub fn accept(&self, start: Start<'_>) -> Result<Accepted, JournalError> {
         let (term, bytes) = self.read(start).map_err(|e| storage(&self.path, &e))?;
         let (record, accepted) = record::decide(start, term, self.decode(bytes)?)?;
@@ -131,10 +143,7 @@ impl Journal {
         Ok(accepted)
     }
 
-    /// Writes the outcome of the newest accepted start to the disk.
-    ///
-    /// # Errors
-    /// When the journal cannot be written.
+    /// Writes the outcome of the newest accepted start to disk.
     pub fn finish(&self, operation: &str, step: &str, outcome: &Finished) -> Result<(), JournalError> {
         // A run exists only after its start was accepted, so there is an entry.
         let Some(mut record) = self.step(operation, step)? else { return Ok(()) };
@@ -144,9 +153,6 @@ impl Journal {
     }
 
     /// The entry of a step.
-    ///
-    /// # Errors
-    /// When the entry cannot be read.
     pub fn step(&self, operation: &str, step: &str) -> Result<Option<StepRecord>, JournalError> {
         let start = Start { operation, step, token: Default::default(), undo: false };
         let (_, bytes) = self.read(start).map_err(|e| storage(&self.path, &e))?;
@@ -154,9 +160,6 @@ impl Journal {
     }
 
     /// (operation, step) of accepted starts that have no outcome yet.
-    ///
-    /// # Errors
-    /// When the entries cannot be read.
     pub fn unfinished(&self) -> Result<Vec<(String, String)>, JournalError> {
         let mut all = Vec::new();
         let mut read = || -> Result<(), redb::Error> {
@@ -180,9 +183,6 @@ impl Journal {
     }
 
     /// Operations whose steps are known.
-    ///
-    /// # Errors
-    /// When the entries cannot be read.
     pub fn operations(&self) -> Result<Vec<String>, JournalError> {
         let read = || -> Result<Vec<String>, redb::Error> {
             let known = self.database.begin_read()?.open_table(OPERATIONS)?;
@@ -194,11 +194,8 @@ impl Journal {
         read().map_err(|e| storage(&self.path, &e))
     }
 
-    /// Forgets the steps of operations that are over, but not the newest term that has acted for them. Keeps
-    /// an operation with a step under way. Returns the forgotten operations.
-    ///
-    /// # Errors
-    /// When the journal cannot be written.
+    /// Removes the steps of finished operations, but not the newest term that has acted for them. Keeps an
+    /// operation with a step in progress. Returns the removed operations.
     pub fn forget(&self, operations: &[String]) -> Result<Vec<String>, JournalError> {
         let busy = self.unfinished()?;
         let mut known = self.operations()?;
@@ -225,8 +222,8 @@ impl Journal {
     }
 
     /// The highest term that has acted here for any operation, and the step's entry. All terms belong to the
-    /// one group that this agent obeys, and a leader gives every order under its own term. So a coordinator
-    /// with an older term is not the leader any more.
+    /// one group to which this agent is bound, and a leader sends every request under its own term. So a
+    /// coordinator with an older term has lost its leadership.
     fn read(&self, start: Start<'_>) -> Result<(u64, Option<Vec<u8>>), redb::Error> {
         let transaction = self.database.begin_read()?;
         let mut newest = 0;
@@ -251,7 +248,7 @@ impl Journal {
 }
 
 /// Reads what [`identity::open`] reads, and creates the other tables.
-fn open_tables(database: &Database) -> Result<(Mutex<Kept>, String), redb::Error> {
+fn open_tables(database: &Database) -> Result<(Mutex<Cache>, String), redb::Error> {
     let transaction = database.begin_write()?;
     transaction.open_table(OPERATIONS)?;
     transaction.open_table(STEPS)?;

@@ -1,4 +1,4 @@
-//! The journal's entry for one step, and the rules by which fencing tokens and verbs change it. PURE.
+//! The journal's entry for one step, and the rules by which fencing tokens and verbs change it.
 
 use pgleap_proto::agent::{FencingToken, Finished, Verb, finished};
 use serde::{Deserialize, Serialize};
@@ -7,13 +7,13 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum State {
-    /// The start was accepted, and its outcome is unknown. After a crash, it was cut off at some point.
+    /// The start was accepted, and its outcome is unknown. After a crash, it was interrupted at some point.
     Running,
     /// The work is done.
     Done,
     /// The act, or the undo, failed.
     Failed,
-    /// The probe said "not now", and nothing was changed.
+    /// The probe found the step blocked, and nothing was changed.
     Blocked,
     /// The work is undone.
     Undone,
@@ -26,7 +26,7 @@ pub struct StepRecord {
     pub term: u64,
     /// Attempt of the newest accepted fencing token.
     pub attempt: u64,
-    /// What that start asked for: `true` for undo.
+    /// Whether that start is an undo.
     pub undo: bool,
     /// How far that start has come.
     pub state: State,
@@ -37,7 +37,7 @@ pub struct StepRecord {
 /// What to do with an accepted start.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Accepted {
-    /// Run the step, or join its present run.
+    /// Run the step, or join its current run.
     Run,
     /// This very start has already ended, with this outcome.
     Ended(Box<Finished>),
@@ -48,8 +48,8 @@ pub enum Accepted {
 pub enum Refused {
     /// A later leader has already acted on this host.
     #[error(
-        "step {step} of {operation} was asked for by a coordinator of term {term}, but term {newest} has acted on \
-             this host already: this coordinator is no longer the leader"
+        "step {step} of operation {operation} was requested in term {term}, but term {newest} has already acted on \
+         this host, so this coordinator is no longer the leader"
     )]
     OldTerm {
         /// Operation.
@@ -63,7 +63,7 @@ pub enum Refused {
     },
     /// A later start of the same step was accepted.
     #[error(
-        "start {attempt} of step {step} of {operation} is older than start {newest}, which was accepted already"
+        "attempt {attempt} of step {step} of operation {operation} is older than the accepted attempt {newest}"
     )]
     OldAttempt {
         /// Operation.
@@ -77,8 +77,8 @@ pub enum Refused {
     },
     /// One start cannot be both do and undo.
     #[error(
-        "start {attempt} of step {step} of {operation} was accepted with another verb; an undo needs a start of \
-             its own"
+        "attempt {attempt} of step {step} of operation {operation} was already accepted for the opposite direction; \
+         an undo needs its own attempt"
     )]
     OtherVerb {
         /// Operation.
@@ -125,7 +125,7 @@ pub(super) fn decide(
     }
     let same = (term, attempt) == (record.term, record.attempt);
     match (same, record.state, &record.outcome) {
-        // "Not now" changed nothing, and the answer may be another one now. So this start runs again.
+        // A blocked step changed nothing, and may be ready by now. So this start runs again.
         (true, State::Done | State::Failed | State::Undone, Some(outcome)) => {
             let ended = Accepted::Ended(Box::new(outcome.clone()));
             Ok((record, ended))

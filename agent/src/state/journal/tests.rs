@@ -1,10 +1,10 @@
-//! The journal's guarantees: accepted fencing tokens never go back, even after a reopen, and outcomes are
-//! kept.
+//! The journal's guarantees: accepted fencing tokens never decrease, even after a reopen, and outcomes persist.
 
 use pgleap_proto::agent::{Blocked, Done, Failed, FencingToken, finished};
 use proptest::prelude::*;
 
 use super::*;
+use crate::error::{Code, Diagnostic};
 
 fn start(step: &str, term: u64, attempt: u64, undo: bool) -> Start<'_> {
     Start { operation: "c-000001", step, token: FencingToken { term, attempt }, undo }
@@ -15,7 +15,7 @@ fn done() -> Finished {
 }
 
 #[test]
-fn the_first_open_makes_a_private_file_with_an_id_that_stays() {
+fn first_open_creates_private_file_with_stable_id() {
     use std::os::unix::fs::PermissionsExt;
     let directory = tempfile::tempdir().unwrap();
     let journal = Journal::open(directory.path()).unwrap();
@@ -26,26 +26,26 @@ fn the_first_open_makes_a_private_file_with_an_id_that_stays() {
 
     let second = Journal::open(directory.path()).unwrap_err();
     assert!(matches!(second, JournalError::InUse(_)), "{second}");
-    assert!(second.to_string().contains("another pgleap-agent"), "{second}");
+    assert!(second.diagnostic().is(Code::InvalidAgentConfiguration), "{second}");
     drop(journal);
     assert_eq!(Journal::open(directory.path()).unwrap().identity().journal, id);
 }
 
 #[test]
-fn a_file_that_is_no_journal_is_refused() {
+fn file_that_is_not_a_journal_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("journal.redb"), "not a database, but long enough to look at")
         .unwrap();
-    let error = Journal::open(directory.path()).unwrap_err().to_string();
-    assert!(error.contains("journal.redb"), "{error}");
+    let error = Journal::open(directory.path()).unwrap_err().diagnostic();
+    assert!(error.is(Code::JournalFailure) && error.message.contains("journal.redb"), "{error}");
 }
 
 #[test]
-fn the_same_start_gets_its_outcome_and_a_newer_one_runs_again() {
+fn same_attempt_gets_its_outcome_and_newer_attempt_runs_again() {
     let directory = tempfile::tempdir().unwrap();
     let journal = Journal::open(directory.path()).unwrap();
     assert_eq!(journal.accept(start("s", 1, 1, false)).unwrap(), Accepted::Run);
-    // The first run was cut off before it had an outcome, so the same start runs again.
+    // The first run was interrupted before it had an outcome, so the same attempt runs again.
     assert_eq!(journal.accept(start("s", 1, 1, false)).unwrap(), Accepted::Run);
     journal.finish("c-000001", "s", &done()).unwrap();
     assert_eq!(journal.step("c-000001", "s").unwrap().unwrap().state, State::Done);
@@ -53,7 +53,7 @@ fn the_same_start_gets_its_outcome_and_a_newer_one_runs_again() {
     assert_eq!(journal.accept(start("s", 1, 2, false)).unwrap(), Accepted::Run);
     assert_eq!(journal.step("c-000001", "s").unwrap().unwrap().outcome, None);
     journal.finish("c-000001", "s", &done()).unwrap();
-    assert_eq!(journal.accept(start("s", 2, 2, false)).unwrap(), Accepted::Run, "a newer leader asks anew");
+    assert_eq!(journal.accept(start("s", 2, 2, false)).unwrap(), Accepted::Run, "a newer term runs again");
 
     assert_eq!(journal.accept(start("s", 2, 3, true)).unwrap(), Accepted::Run);
     journal.finish("c-000001", "s", &done()).unwrap();
@@ -61,12 +61,14 @@ fn the_same_start_gets_its_outcome_and_a_newer_one_runs_again() {
 }
 
 #[test]
-fn a_failure_is_remembered_and_not_now_is_asked_again() {
+fn failure_is_stored_with_its_diagnostic_and_blocked_step_runs_again() {
     let directory = tempfile::tempdir().unwrap();
     let journal = Journal::open(directory.path()).unwrap();
-    let failed = Failed { message: "disk full".into(), evidence: vec!["df".into()] };
+    let diagnostic = Diagnostic::new(Code::CloneDiskFull, "disk full").with_detail("A.").with_hint("B.");
+    let failed = Failed::new(Diagnostic { sqlstate: "53100".into(), ..diagnostic }, vec!["df".into()]);
     let failed = Finished { outcome: Some(finished::Outcome::Failed(failed)) };
-    let blocked = Finished { outcome: Some(finished::Outcome::Blocked(Blocked { reason: "busy".into() })) };
+    let blocked = Blocked::new(Diagnostic::unspecified("busy"));
+    let blocked = Finished { outcome: Some(finished::Outcome::Blocked(blocked)) };
     journal.accept(start("s", 1, 1, false)).unwrap();
     journal.finish("c-000001", "s", &failed).unwrap();
     assert_eq!(journal.accept(start("s", 1, 1, false)).unwrap(), Accepted::Ended(Box::new(failed)));
@@ -76,7 +78,17 @@ fn a_failure_is_remembered_and_not_now_is_asked_again() {
 }
 
 #[test]
-fn one_start_is_not_both_do_and_undo() {
+fn failure_recorded_by_earlier_release_keeps_its_text() {
+    let stored = r#"{"term":1,"attempt":1,"undo":false,"state":"failed",
+        "outcome":{"outcome":{"Failed":{"message":"disk full","evidence":[]}}}}"#;
+    let record: StepRecord = serde_json::from_str(stored).unwrap();
+    let Some(finished::Outcome::Failed(failed)) = record.outcome.unwrap().outcome else { panic!("not failed") };
+    assert!(failed.diagnostic().is_legacy());
+    assert_eq!(failed.diagnostic().message, "disk full");
+}
+
+#[test]
+fn attempt_cannot_be_both_do_and_undo() {
     let directory = tempfile::tempdir().unwrap();
     let journal = Journal::open(directory.path()).unwrap();
     journal.accept(start("s", 1, 1, false)).unwrap();
@@ -90,14 +102,14 @@ fn terms_belong_to_the_host_and_attempts_to_the_step() {
     let journal = Journal::open(directory.path()).unwrap();
     journal.accept(start("a", 3, 9, false)).unwrap();
     let error = journal.accept(start("b", 2, 10, false)).unwrap_err();
-    assert!(error.to_string().contains("no longer the leader"), "{error}");
+    assert!(matches!(error, JournalError::Refused(Refused::OldTerm { term: 2, newest: 3, .. })), "{error}");
     journal.accept(start("b", 3, 4, false)).unwrap();
     // A coordinator that does not know its successor cannot start a step of another operation, either.
     let other = Start { operation: "d-000002", ..start("b", 2, 1, false) };
     let error = journal.accept(other).unwrap_err();
-    assert!(error.to_string().contains("no longer the leader"), "{error}");
+    assert!(matches!(error, JournalError::Refused(Refused::OldTerm { term: 2, newest: 3, .. })), "{error}");
     // Another group counts from the beginning.
-    assert!(journal.obey("group").unwrap().is_ok());
+    assert!(journal.bind_group("group").unwrap().is_ok());
     journal.forget_group().unwrap();
     journal.accept(other).unwrap();
 }
@@ -108,34 +120,34 @@ proptest! {
     /// Starts arrive in any order, and the agent restarts at any time. An accepted start never has an older
     /// term than an earlier one of the operation, nor an older attempt than an earlier one of the step.
     #[test]
-    fn accepted_fences_never_go_back(
-        asked in prop::collection::vec((0usize..3, 0u64..5, 0u64..6, any::<bool>(), any::<bool>(), any::<bool>()), 1..40)
+    fn accepted_tokens_never_decrease(
+        requests in prop::collection::vec((0usize..3, 0u64..5, 0u64..6, any::<bool>(), any::<bool>(), any::<bool>()), 1..40)
     ) {
         let directory = tempfile::tempdir().unwrap();
         let mut journal = Some(Journal::open(directory.path()).unwrap());
         let (mut term, mut attempts) = (0, [0u64; 3]);
-        for (index, asked_term, attempt, undo, finish, reopen) in asked {
+        for (index, request_term, attempt, undo, finish, reopen) in requests {
             if reopen {
                 drop(journal.take());
                 journal = Some(Journal::open(directory.path()).unwrap());
             }
             let journal = journal.as_ref().unwrap();
             let step = ["a", "b", "c"][index];
-            let start = start(step, asked_term, attempt, undo);
-            let foretold = journal.check(start);
+            let start = start(step, request_term, attempt, undo);
+            let predicted = journal.check(start);
             match journal.accept(start) {
                 Ok(accepted) => {
-                    prop_assert_eq!(foretold.unwrap(), accepted);
-                    prop_assert!(asked_term >= term && attempt >= attempts[index]);
-                    term = asked_term;
+                    prop_assert_eq!(predicted.unwrap(), accepted);
+                    prop_assert!(request_term >= term && attempt >= attempts[index]);
+                    term = request_term;
                     attempts[index] = attempt;
                     if finish {
                         journal.finish("c-000001", step, &done()).unwrap();
                     }
                 }
                 Err(JournalError::Refused(refused)) => {
-                    prop_assert!(foretold.is_err());
-                    let old = asked_term < term || attempt < attempts[index];
+                    prop_assert!(predicted.is_err());
+                    let old = request_term < term || attempt < attempts[index];
                     prop_assert!(old || matches!(refused, Refused::OtherVerb { .. }), "{}", refused);
                 }
                 Err(other) => prop_assert!(false, "{}", other),
@@ -144,10 +156,10 @@ proptest! {
     }
 }
 
-/// If an agent was updated in the middle of an operation, its coordinators make no offers until they say
-/// otherwise.
+/// If an agent was updated in the middle of an operation, it expects no offers until its coordinators announce
+/// them.
 #[test]
-fn only_a_journal_with_older_orders_expects_no_offers_at_first() {
+fn only_journal_with_earlier_operations_initially_expects_no_offers() {
     let directory = tempfile::tempdir().unwrap();
     let journal = Journal::open(directory.path()).unwrap();
     assert!(journal.expects_offers());
@@ -161,7 +173,7 @@ fn only_a_journal_with_older_orders_expects_no_offers_at_first() {
 }
 
 #[test]
-fn what_is_over_is_forgotten_and_its_term_is_not() {
+fn finished_operation_is_removed_but_its_term_remains() {
     let directory = tempfile::tempdir().unwrap();
     let journal = Journal::open(directory.path()).unwrap();
     let of = |operation, step, term| Start { operation, ..start(step, term, 1, false) };
@@ -171,7 +183,7 @@ fn what_is_over_is_forgotten_and_its_term_is_not() {
     journal.finish("a-1", "s", &done()).unwrap();
     journal.finish("a-2", "s", &done()).unwrap();
     let over = ["a-1", "a-2", "a-3", "a-9"].map(str::to_owned);
-    assert_eq!(journal.forget(&over).unwrap(), ["a-1", "a-2"], "a-3 has a step under way");
+    assert_eq!(journal.forget(&over).unwrap(), ["a-1", "a-2"], "a-3 has a step in progress");
     assert_eq!(journal.operations().unwrap(), ["a-3"]);
     assert_eq!(journal.step("a-2", "s").unwrap(), None);
     journal.finish("a-3", "s", &done()).unwrap();
