@@ -1,4 +1,4 @@
-//! Jobs with real processes: they outlive whoever started them, run once, and end wholly when stopped.
+//! Jobs with real processes: they outlive their starter, run once, and terminate completely when stopped.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests may fail them")]
 
@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use pgleap_agent::error::Code;
 use pgleap_agent::host::jobs::{JobStatus, Jobs};
 use pgleap_agent::host::program::Program;
 use pgleap_agent::reporting::report::Reporter;
@@ -47,7 +48,7 @@ fn pid_in(path: PathBuf) -> Option<Pid> {
 }
 
 fn alive(pid: Pid) -> bool {
-    // A zombie is dead: its parent only has not asked yet.
+    // A zombie is dead; its parent has just not reaped it yet.
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit(')').next().is_some_and(|rest| !rest.trim().is_empty() && !rest.trim().starts_with('Z'))
 }
@@ -59,30 +60,31 @@ async fn job_reports_output_and_exit_status() {
     let jobs = Jobs::new(directory.path().join("jobs"), report.clone()).with_supervisor(AGENT);
     assert_eq!(jobs.status("tool").unwrap(), JobStatus::None);
 
-    let mut seen = Vec::new();
+    let mut observed = Vec::new();
     let program = script(r#"printf '1%%\r2%%\rdone\n'; echo "lang $LC_ALL" >&2"#);
-    jobs.run_observed("tool", &program, &mut |line| seen.push(line.to_owned())).await.unwrap();
-    assert_eq!(seen, ["1%", "2%", "done", "lang C"]);
+    jobs.run_observed("tool", &program, &mut |line| observed.push(line.to_owned())).await.unwrap();
+    assert_eq!(observed, ["1%", "2%", "done", "lang C"]);
     assert!(report.last_lines(10).contains(&"sh: lang C".to_owned()), "{:?}", report.last_lines(10));
     assert_eq!(jobs.status("tool").unwrap(), JobStatus::Exited(0));
 
     let error = jobs.run("tool", &script("echo first; echo broken; exit 7")).await.unwrap_err();
-    assert_eq!(error.message, "/bin/sh failed (exit code 7): broken");
+    assert!(error.is(Code::ProgramFailed), "{error}");
+    assert!(error.message.starts_with("/bin/sh ") && error.message.ends_with("7): broken"), "{error}");
     assert_eq!(error.evidence, ["first", "broken"]);
     assert_eq!(jobs.status("tool").unwrap(), JobStatus::Exited(7));
 
     let error = jobs.run("tool", &script("echo 'tool: error: no room'; seq 100; exit 1")).await.unwrap_err();
-    assert_eq!(error.message, "/bin/sh failed (exit code 1): tool: error: no room");
+    assert!(error.message.ends_with("1): tool: error: no room"), "{error}");
 
-    // An exit code that shells would write for a signal is none.
+    // An exit code that shells use for a signal is still an exit code.
     for code in [137, 255] {
         let error = jobs.run("tool", &script(&format!("exit {code}"))).await.unwrap_err();
-        assert_eq!(error.message, format!("/bin/sh failed (exit code {code}): it printed nothing"));
+        assert!(error.is(Code::ProgramFailed) && error.message.contains(&code.to_string()), "{error}");
         assert_eq!(jobs.status("tool").unwrap(), JobStatus::Exited(code));
     }
 
     let error = jobs.run("tool", &script("kill -TERM $$")).await.unwrap_err();
-    assert_eq!(error.message, "/bin/sh failed (signal 15): it printed nothing");
+    assert!(error.is(Code::ProgramKilled) && error.message.contains("15"), "{error}");
     assert_eq!(jobs.status("tool").unwrap(), JobStatus::Killed(15));
 
     jobs.remove_all().unwrap();
@@ -95,9 +97,9 @@ async fn job_error_names_program_that_cannot_run() {
     let directory = tempfile::tempdir().unwrap();
     let jobs = jobs(directory.path());
     let error = jobs.run("tool", &Program::new("/nonexistent/pg_upgrade")).await.unwrap_err();
-    assert!(error.message.contains("/nonexistent/pg_upgrade"), "{error}");
+    assert!(error.is(Code::ProgramMissing) && error.message.contains("/nonexistent/pg_upgrade"), "{error}");
     let error = jobs.run("tool", &Program::new("/etc/passwd")).await.unwrap_err();
-    assert!(error.message.contains("not an executable file"), "{error}");
+    assert!(error.is(Code::ProgramMissing) && error.message.contains("/etc/passwd"), "{error}");
     assert_eq!(jobs.status("tool").unwrap(), JobStatus::None);
 
     // Executable by its mode, but its interpreter is missing: known only after the start.
@@ -106,7 +108,8 @@ async fn job_error_names_program_that_cannot_run() {
     let mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
     fs::set_permissions(&nonsense, mode).unwrap();
     let error = jobs.run("tool", &Program::new(&nonsense)).await.unwrap_err();
-    assert!(error.message.contains("exit code 127") && error.message.contains("starting"), "{error}");
+    assert!(error.is(Code::ProgramFailed), "{error}");
+    assert!(error.message.contains("127") && error.message.contains("could not start"), "{error}");
 }
 
 #[tokio::test]
@@ -114,7 +117,7 @@ async fn job_with_broken_supervisor_fails_without_hanging() {
     let directory = tempfile::tempdir().unwrap();
     let jobs = Jobs::new(directory.path().join("jobs"), Reporter::default()).with_supervisor("/bin/false");
     let error = jobs.run("tool", &script("true")).await.unwrap_err();
-    assert!(error.message.contains("could not be started by its supervisor"), "{error}");
+    assert!(error.is(Code::StepInterrupted) && error.message.contains("could not be started"), "{error}");
     assert_eq!(jobs.status("tool").unwrap(), JobStatus::None);
 }
 
@@ -231,7 +234,7 @@ async fn killed_supervisor_ends_program_and_next_run_replaces_job() {
     let supervisor = pid_in(path.join("jobs/tool/lock")).unwrap();
     kill(supervisor, Signal::SIGKILL).unwrap();
     let error = run.await.unwrap().unwrap_err();
-    assert!(error.message.contains("ended without a status"), "{error}");
+    assert!(error.is(Code::StepInterrupted) && error.message.contains("without a status"), "{error}");
     assert_eq!(jobs.status("tool").unwrap(), JobStatus::Lost);
     let program = pid_in(path.join("pid")).unwrap();
     until("the program is dead", || !alive(program)).await;
@@ -261,7 +264,7 @@ async fn job_counts_as_running_while_any_process_of_it_lives() {
         ["stray", "pid", "jobs/tool/lock"].iter().all(|f| pid_in(path.join(f)).is_some())
     })
     .await;
-    // As if the agent had died, too: nobody follows the job.
+    // As if the agent had died, too: no process monitors the job.
     run.abort();
     assert!(run.await.unwrap_err().is_cancelled());
     let stray = pid_in(path.join("stray")).unwrap();
@@ -297,14 +300,14 @@ async fn caller_ends_processes_left_by_killed_supervisor() {
     .await;
     kill(pid_in(path.join("jobs/tool/lock")).unwrap(), Signal::SIGKILL).unwrap();
     let error = run.await.unwrap().unwrap_err();
-    assert!(error.message.contains("supervisor was killed"), "{error}");
+    assert!(error.is(Code::StepInterrupted) && error.message.contains("without a status"), "{error}");
     assert!(!alive(pid_in(path.join("stray")).unwrap()) && !alive(pid_in(path.join("pid")).unwrap()));
-    let told = report.last_lines(9);
-    assert!(told.iter().any(|line| line.contains("what it left is ended")), "{told:?}");
+    let lines = report.last_lines(9);
+    assert!(lines.iter().any(|line| line.contains("remaining processes")), "{lines:?}");
     assert_eq!(jobs.status("tool").unwrap(), JobStatus::Lost);
 }
 
-/// After a restart of the host there is a record and no process; the process id in it may be anybody's.
+/// After a restart of the host there is a record and no process; its process ID may have been reused.
 #[tokio::test]
 async fn stale_job_record_after_host_reboot_signals_no_other_process() {
     let directory = tempfile::tempdir().unwrap();
@@ -340,7 +343,7 @@ async fn stopped_job_reports_sigterm() {
     until("the job runs", || pid_in(path.join("pid")).is_some()).await;
     jobs.stop_all().await.unwrap();
     assert_eq!(jobs.status("tool").unwrap(), JobStatus::Killed(Signal::SIGTERM as i32));
-    assert!(run.await.unwrap().unwrap_err().message.contains("signal 15"));
+    assert!(run.await.unwrap().unwrap_err().is(Code::ProgramKilled));
     jobs.stop("tool").await.unwrap();
 }
 
@@ -356,8 +359,8 @@ fn supervisor_refuses_to_run_same_job_twice() {
     assert!(supervise().status.success());
     let second = supervise();
     assert!(!second.status.success());
-    let said = String::from_utf8_lossy(&second.stderr);
-    assert!(said.contains("never made twice"), "{said}");
+    let stderr = String::from_utf8_lossy(&second.stderr);
+    assert!(stderr.contains("already been run"), "{stderr}");
     assert_eq!(runs(path), 1);
     assert!(fs::read_to_string(path.join("status.json")).unwrap().contains("\"code\":0"));
 }

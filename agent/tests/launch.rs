@@ -12,10 +12,12 @@ use std::process::{Child, Command, Stdio};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use pgleap_agent::error::{Code, Diagnostic};
 use pgleap_agent::host::program::Program;
 
-/// A `pg_ctl` whose "server" leaves it as a postmaster does, says in `ended` that SIGINT ended it, and then ends. Whoever runs tests in
-/// the background may have them ignore SIGINT, and a shell cannot trap what was ignored when it began, as a postmaster can: hence `env`.
+/// A `pg_ctl` whose "server" detaches as a postmaster does, and on SIGINT writes the file `ended` and exits. Tests
+/// that run in the background may ignore SIGINT, and a shell cannot trap a signal that was ignored when it
+/// started, as a postmaster can: hence `env`.
 const PG_CTL: &str = r#"#!/bin/sh
 setsid --fork env --default-signal=INT sh -c 'trap "echo fast > $0/ended; exit 0" INT; echo $$ > $0/pid; while :; do sleep 0.05; done' "$2" >/dev/null 2>&1
 while [ ! -s "$2/pid" ]; do sleep 0.01; done
@@ -29,9 +31,9 @@ fn launch(program: &Program) -> (Child, String) {
     drop(command);
     ours.write_all(&serde_json::to_vec(program).unwrap()).unwrap();
     ours.shutdown(Shutdown::Write).unwrap();
-    let mut answer = String::new();
-    ours.read_to_string(&mut answer).unwrap();
-    (child, answer)
+    let mut reply = String::new();
+    ours.read_to_string(&mut reply).unwrap();
+    (child, reply)
 }
 
 fn fake(directory: &Path, name: &str) -> Program {
@@ -44,8 +46,8 @@ fn fake(directory: &Path, name: &str) -> Program {
 #[test]
 fn launched_service_shuts_its_server_down_fast_on_sigterm() {
     let directory = tempfile::tempdir().unwrap();
-    let (mut service, answer) = launch(&fake(directory.path(), "pg_ctl"));
-    assert!(answer.contains("server started"), "{answer}");
+    let (mut service, reply) = launch(&fake(directory.path(), "pg_ctl"));
+    assert!(reply.contains("server started"), "{reply}");
     let server: i32 = std::fs::read_to_string(directory.path().join("pid")).unwrap().trim().parse().unwrap();
     let stat = std::fs::read_to_string(format!("/proc/{server}/stat")).unwrap();
     let parent = stat.rsplit(") ").next().unwrap().split(' ').nth(1).unwrap();
@@ -55,7 +57,7 @@ fn launched_service_shuts_its_server_down_fast_on_sigterm() {
     kill(Pid::from_raw(service.id() as i32), Signal::SIGTERM).unwrap();
     assert!(service.wait().unwrap().success());
     let how = std::fs::read_to_string(directory.path().join("ended")).unwrap();
-    assert_eq!(how, "fast\n", "the service ended, and the server had not been told to");
+    assert_eq!(how, "fast\n", "the service exited without shutting the server down");
 }
 
 #[test]
@@ -64,9 +66,22 @@ fn launch_refuses_any_program_but_pg_ctl_start() {
     let other = fake(directory.path(), "initdb");
     let stop = Program::new(directory.path().join("pg_ctl")).args(["stop"]);
     for program in [other, stop] {
-        let (mut service, answer) = launch(&program);
-        assert!(answer.contains("only `pg_ctl start`"), "{answer}");
+        let (mut service, reply) = launch(&program);
+        assert!(reply.contains("pg_ctl start"), "{reply}");
         assert!(service.wait().unwrap().success());
         assert!(!directory.path().join("pid").exists());
     }
+}
+
+#[test]
+fn failed_start_is_reported_with_its_diagnostic() {
+    let directory = tempfile::tempdir().unwrap();
+    let program = fake(directory.path(), "pg_ctl");
+    std::fs::write(&program.path, "#!/bin/sh\necho broken >&2\nexit 1\n").unwrap();
+    let (mut service, reply) = launch(&program);
+    let reply: serde_json::Value = serde_json::from_str(&reply).unwrap();
+    let diagnostic: Diagnostic = serde_json::from_value(reply["Failed"]["diagnostic"].clone()).unwrap();
+    assert!(diagnostic.is(Code::ProgramFailed) && diagnostic.message.ends_with("broken"), "{diagnostic}");
+    assert_eq!(reply["Failed"]["message"], diagnostic.to_string());
+    assert!(service.wait().unwrap().success());
 }

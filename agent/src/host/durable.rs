@@ -11,9 +11,6 @@ use std::path::{Path, PathBuf};
 ///
 /// The order is that of PostgreSQL's own `durable_rename` (fd.c): write and fsync a temporary file, rename
 /// it, fsync the directory.
-///
-/// # Errors
-/// Whatever the file system says. A temporary file may remain then, and the next call overwrites it.
 pub fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut temporary = path.as_os_str().to_owned();
     temporary.push(".tmp");
@@ -29,9 +26,6 @@ pub fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
 
 /// As [`write`], for a file that is not pgleap's alone: it keeps its owner and its mode. If there is no such
 /// file, creates it as [`write`] does.
-///
-/// # Errors
-/// Whatever the file system says, above all when this user may not give files to that owner.
 pub fn rewrite(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let model = match fs::metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return write(path, bytes),
@@ -46,15 +40,12 @@ pub fn rewrite(path: &Path, bytes: &[u8]) -> io::Result<()> {
 }
 
 /// Creates a directory and its missing parents. Only the owner may enter them, whatever the umask is, and
-/// they are on the disk when this function returns. Does nothing if the directory exists.
-///
-/// # Errors
-/// Whatever the file system says.
+/// they are on disk when this function returns. Does nothing if the directory exists.
 pub fn private_directory(path: &Path) -> io::Result<()> {
     let missing: Vec<&Path> = path.ancestors().take_while(|one| !one.exists()).collect();
     DirBuilder::new().recursive(true).mode(0o700).create(path)?;
-    for made in missing.into_iter().filter(|one| !one.as_os_str().is_empty()) {
-        match sync_parent(made) {
+    for created in missing.into_iter().filter(|one| !one.as_os_str().is_empty()) {
+        match sync_parent(created) {
             // If this user may enter a directory but not list it, it cannot sync it either.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
             synced => synced?,
@@ -64,10 +55,7 @@ pub fn private_directory(path: &Path) -> io::Result<()> {
 }
 
 /// Writes a complete file that will take `model`'s place by [`replace`], with the same mode and owner. It is
-/// on the disk when this function returns.
-///
-/// # Errors
-/// Whatever the file system says, above all when this user may not give files to that owner.
+/// on disk when this function returns.
 pub fn stage(path: &Path, bytes: &[u8], model: &Metadata) -> io::Result<()> {
     let mode = model.mode() & 0o7777;
     let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(path)?;
@@ -83,17 +71,11 @@ pub fn stage(path: &Path, bytes: &[u8], model: &Metadata) -> io::Result<()> {
 
 /// Puts a staged file in the place of another one. The change is complete at once, but survives a crash only
 /// after [`sync_parent`].
-///
-/// # Errors
-/// Whatever the file system says.
 pub fn replace(staged: &Path, path: &Path) -> io::Result<()> {
     fs::rename(staged, path)
 }
 
 /// Removes a file so that a crash does not bring it back. Succeeds if there is none.
-///
-/// # Errors
-/// Whatever the file system says.
 pub fn remove(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Ok(()) => sync_parent(path),
@@ -103,9 +85,6 @@ pub fn remove(path: &Path) -> io::Result<()> {
 }
 
 /// Syncs the directory that contains `path`, so that its names survive a crash.
-///
-/// # Errors
-/// Whatever the file system says.
 pub fn sync_parent(path: &Path) -> io::Result<()> {
     match path.parent() {
         Some(parent) if parent.as_os_str().is_empty() => File::open(".")?.sync_all(),
@@ -119,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_is_written_anew_keeps_owner_and_mode() {
+    fn rewritten_file_keeps_owner_and_mode() {
         let root = tempfile::tempdir().unwrap();
         let path = root.path().join("postgresql.auto.conf");
         rewrite(&path, b"new").unwrap();
@@ -136,12 +115,12 @@ mod tests {
     }
 
     #[test]
-    fn every_directory_that_is_missing_is_made_private() {
+    fn missing_directories_are_created_private() {
         let root = tempfile::tempdir().unwrap();
         private_directory(&root.path().join("a/b/c")).unwrap();
         private_directory(&root.path().join("a/b/c")).unwrap();
-        for made in ["a", "a/b", "a/b/c"] {
-            assert_eq!(fs::metadata(root.path().join(made)).unwrap().mode() & 0o777, 0o700, "{made}");
+        for created in ["a", "a/b", "a/b/c"] {
+            assert_eq!(fs::metadata(root.path().join(created)).unwrap().mode() & 0o777, 0o700, "{created}");
         }
     }
 }

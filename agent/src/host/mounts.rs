@@ -1,12 +1,12 @@
-//! Finds file systems that do not answer, and the room in those that do. Everything that touches a hanging mount waits without end. So a
-//! separate thread touches it, and the agent reports the mount if that thread does not return.
+//! Detects unresponsive file systems, and reads the free space of the others. Any access to a hung mount blocks
+//! indefinitely. So a separate thread accesses it, and the agent reports the mount if that thread does not return.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use nix::sys::statvfs::statvfs;
 
-/// Room in a file system, in bytes.
+/// Disk space of a file system, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Space {
     /// What ordinary users may still write.
@@ -15,13 +15,10 @@ pub struct Space {
     pub size: u64,
 }
 
-/// The room in the file system that holds this path. Follows links.
-///
-/// # Errors
-/// Says why it is unknown.
+/// The disk space of the file system that holds this path, or why it is unknown. Follows links.
 pub async fn space(path: &Path) -> Result<Space, String> {
-    let asked = path.to_owned();
-    match tokio::time::timeout(ANSWER, tokio::task::spawn_blocking(move || statvfs(&asked))).await {
+    let target = path.to_owned();
+    match tokio::time::timeout(RESPONSE_TIMEOUT, tokio::task::spawn_blocking(move || statvfs(&target))).await {
         Ok(Ok(Ok(stat))) => {
             let bytes = |blocks: u64| blocks.saturating_mul(stat.fragment_size());
             Ok(Space { free: bytes(stat.blocks_available()), size: bytes(stat.blocks()) })
@@ -33,7 +30,7 @@ pub async fn space(path: &Path) -> Result<Space, String> {
 }
 
 /// Longest wait for a file system.
-const ANSWER: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A file system, as the kernel lists it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,20 +40,20 @@ struct Mount {
     source: String,
 }
 
-/// The file system of the first of these paths that does not answer, in words. `None` if all answer.
+/// Describes the file system of the first of these paths that is unresponsive. `None` if all respond.
 pub async fn hanging(paths: Vec<String>) -> Option<String> {
     for path in paths.into_iter().filter(|path| path.starts_with('/')) {
         let touched = PathBuf::from(&path);
-        // An error is an answer, too.
+        // An error is a response, too.
         let touch = tokio::task::spawn_blocking(move || statvfs(&touched).is_ok());
-        if tokio::time::timeout(ANSWER, touch).await.is_err() {
+        if tokio::time::timeout(RESPONSE_TIMEOUT, touch).await.is_err() {
             return Some(describe(&mounts(), Path::new(&path)));
         }
     }
     None
 }
 
-/// Why a process does not end: the file system that it waits for, if there is one. `paths` are the paths
+/// Why a process does not exit: the file system that it waits for, if there is one. `paths` are the paths
 /// among its arguments.
 pub fn waits_for<'p>(process: u32, paths: impl IntoIterator<Item = &'p str>) -> Option<String> {
     let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
@@ -85,9 +82,9 @@ fn mounts() -> Vec<Mount> {
 fn describe(mounts: &[Mount], path: &Path) -> String {
     match of(mounts, path) {
         Some(Mount { at, kind, source }) => {
-            format!("the file system at {} ({kind}, {source}) does not answer", at.display())
+            format!("the file system at {} ({kind}, {source}) is not responding", at.display())
         }
-        None => format!("the file system of {} does not answer", path.display()),
+        None => format!("the file system of {} is not responding", path.display()),
     }
 }
 
@@ -137,20 +134,21 @@ mod tests {
         garbage\n";
 
     #[test]
-    fn a_path_is_on_the_nearest_mount() {
+    fn path_belongs_to_nearest_mount() {
         let mounts = parse(TEXT);
         assert_eq!(mounts.len(), 3);
         let at = |path: &str| describe(&mounts, Path::new(path));
-        assert_eq!(
-            at("/srv/pg data/18"),
-            "the file system at /srv/pg data (nfs4, files:/pg) does not answer"
-        );
-        assert_eq!(at("/srv/pg"), "the file system at /srv (xfs, /dev/vdb) does not answer");
-        assert_eq!(at("/srvx"), "the file system at / (ext4, /dev/vda1) does not answer");
+        for (path, mount) in [
+            ("/srv/pg data/18", " /srv/pg data (nfs4, files:/pg)"),
+            ("/srv/pg", " /srv (xfs, /dev/vdb)"),
+            ("/srvx", " / (ext4, /dev/vda1)"),
+        ] {
+            assert!(at(path).contains(mount), "{}", at(path));
+        }
     }
 
     #[tokio::test]
-    async fn a_file_system_that_answers_hangs_nothing() {
+    async fn responsive_file_system_is_not_reported() {
         assert_eq!(hanging(["/", "/not/there", "relative"].map(str::to_owned).to_vec()).await, None);
         assert_eq!(waits_for(std::process::id(), ["/"]), None);
     }

@@ -21,9 +21,6 @@ pub(crate) struct Child {
 }
 
 /// Ids of all living children of a process.
-///
-/// # Errors
-/// When /proc cannot be read.
 pub(crate) fn pids(parent: i32) -> Result<Vec<i32>> {
     Ok(children(parent)?.into_iter().map(|child| child.pid).collect())
 }
@@ -41,8 +38,8 @@ pub(crate) fn child(parent: i32, pid: i32) -> Option<Child> {
         .map(|stat| Child { pid, started: stat.started })
 }
 
-/// The processes that a fence need not read again while clients wait: those that are no children of a parent, on a large host
-/// thousands, and the children that may stay.
+/// The processes that a fence need not read again while clients wait: those that are not children of a parent (on
+/// a large host, thousands), and the children that may stay.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Bystanders {
     parent: i32,
@@ -65,10 +62,10 @@ impl Bystanders {
 
 /// The children, and the bystanders that were not known.
 fn scan(parent: i32, skipped: &Bystanders, staying: &[Child]) -> Result<(Vec<Child>, Bystanders)> {
-    let doing = || format!("listing the processes that {parent} has started");
+    let context = || format!("could not list the children of process {parent}");
     let (mut children, mut known) = (Vec::new(), HashSet::new());
-    for entry in std::fs::read_dir("/proc").with_context(doing)? {
-        let entry = entry.with_context(doing)?;
+    for entry in std::fs::read_dir("/proc").with_context(context)? {
+        let entry = entry.with_context(context)?;
         let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse::<i32>().ok()) else {
             continue;
         };
@@ -125,7 +122,7 @@ impl Child {
         String::from_utf8_lossy(&bytes).trim_matches(['\0', ' ']).replace('\0', " ")
     }
 
-    /// Makes a process of PostgreSQL look up from its wait, and nothing else (procsignal.c, `procsignal_sigusr1_handler`).
+    /// Wakes a PostgreSQL process from its wait, and nothing else (procsignal.c, `procsignal_sigusr1_handler`).
     /// Returns whether the signal was sent.
     pub(crate) fn wake(&self) -> bool {
         kill(Pid::from_raw(self.pid), Signal::SIGUSR1).is_ok()
@@ -145,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn finds_its_own_children_and_sees_their_end() {
+    fn finds_own_children_and_notices_their_exit() {
         let mut sleeper = std::process::Command::new("sleep").arg("60").spawn().unwrap();
         let pid = i32::try_from(sleeper.id()).unwrap();
         let own = i32::try_from(std::process::id()).unwrap();
@@ -165,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_child_is_found_even_with_the_id_of_a_bystander() {
+    fn later_child_is_found_even_with_the_pid_of_a_bystander() {
         let own = i32::try_from(std::process::id()).unwrap();
         let mut bystanders = Bystanders::of(own, &[]).unwrap();
         let (_, inode) = *bystanders.known.iter().find(|(pid, _)| *pid == own).unwrap();
@@ -193,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_with_parentheses_does_not_confuse() {
+    fn name_with_parentheses_is_parsed() {
         let line = b"4 (a) 1 (b) S 77 1 1 0 -1 4194560 1 1 0 0 0 0 0 0 20 0 1 0 12345 1 1\n";
         let stat = parse_stat(line).unwrap();
         assert_eq!((stat.parent, stat.started, stat.lives), (77, 12345, true));

@@ -1,8 +1,8 @@
-//! Runs a statement on a user's table for many rows, as the table's owner. The owner cannot get the
-//! superuser's rights back meanwhile.
+//! Runs a statement on a user's table for many rows, as the table's owner. The owner cannot regain superuser
+//! privileges meanwhile.
 //!
 //! `SET ROLE` alone is not enough, because a function of the owner (of a trigger, a check, a type) can reset
-//! it. Within a SECURITY DEFINER function nobody can (guc.c, `GUC_NOT_WHILE_SEC_REST`). The owner could alter
+//! it. Within a SECURITY DEFINER function it cannot (guc.c, `GUC_NOT_WHILE_SEC_REST`). The owner could alter
 //! such a function. So each function is called only once, and is dropped afterwards.
 //!
 //! The owner's code must not leave anything in the session that the superuser runs later: see [`BODY`] and
@@ -35,22 +35,17 @@ const CLEAN_UP: &str = "CLOSE ALL; DISCARD TEMP; SET search_path = ''; SET clien
 
 /// Runs the statement for each row. Returns the values of its only column, which is text. Closes all cursors
 /// of the session and drops its temporary objects.
-///
-/// # Errors
-/// With the server's words.
 pub async fn run(
     session: &Session,
     (owner, name): (&str, &str),
     statement: &str,
     rows: impl Iterator<Item = Vec<Option<&str>>>,
 ) -> Result<Vec<String>> {
-    try_run(session, (owner, name), statement, rows).await.with_context(|| format!("acting as {owner}"))
+    let values = try_run(session, (owner, name), statement, rows).await;
+    values.with_context(|| format!("could not run a statement as role \"{owner}\""))
 }
 
 /// As [`run`], for callers that tell the server's errors apart.
-///
-/// # Errors
-/// The server's.
 pub async fn try_run(
     session: &Session,
     (owner, name): (&str, &str),
@@ -62,17 +57,17 @@ pub async fn try_run(
         return Ok(Vec::new());
     }
     let function = format!("pg_temp.{}", ident(name));
-    let make = format!(
+    let create = format!(
         "CREATE FUNCTION {function}(statement text, given text[]) RETURNS SETOF text LANGUAGE plpgsql SECURITY DEFINER \
          SET search_path = '' AS {}; ALTER FUNCTION {function}(text, text[]) OWNER TO {}",
         literal(&BODY.replace("XIDS", XIDS)),
         ident(owner)
     );
-    session.batch_execute(&make).await?;
+    session.batch_execute(&create).await?;
     session.forget_prepared();
-    let told = session.query(&format!("SELECT * FROM {function}($1, $2)"), &[&statement, &rows]).await?;
+    let results = session.query(&format!("SELECT * FROM {function}($1, $2)"), &[&statement, &rows]).await?;
     session.batch_execute(CLEAN_UP).await?;
-    Ok(told.iter().map(|row| row.get(0)).collect())
+    Ok(results.iter().map(|row| row.get(0)).collect())
 }
 
 /// A one-dimensional array, as the server reads it.

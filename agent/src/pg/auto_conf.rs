@@ -7,21 +7,18 @@ use std::path::Path;
 
 use crate::error::{Result, WithContext};
 
-/// Sets settings, or removes them (`None`). Keeps everything else and the order. The file is on the disk when
+/// Sets settings, or removes them (`None`). Keeps everything else and the order. The file is on disk when
 /// this function returns.
-///
-/// # Errors
-/// When the file cannot be read or replaced.
 pub fn edit(data_dir: &Path, changes: &[(&str, Option<&str>)]) -> Result<()> {
     let path = data_dir.join("postgresql.auto.conf");
     let old = match std::fs::read_to_string(&path) {
         Ok(text) => text,
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => String::new(),
-        Err(e) => return Err(e).with_context(|| path.display().to_string()),
+        Err(e) => return Err(e).with_context(|| format!("could not read file \"{}\"", path.display())),
     };
     let new = edited(&old, changes);
     crate::host::durable::rewrite(&path, new.as_bytes())
-        .with_context(|| format!("replacing {}", path.display()))
+        .with_context(|| format!("could not write file \"{}\"", path.display()))
 }
 
 fn edited(old: &str, changes: &[(&str, Option<&str>)]) -> String {

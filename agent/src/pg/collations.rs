@@ -29,17 +29,11 @@ pub struct Collation {
 }
 
 /// The collations that a database can use: those of its encoding, and those of any encoding.
-///
-/// # Errors
-/// When the server does not answer.
 pub async fn read(session: &Session) -> Result<Vec<Collation>> {
     find(session, "true").await
 }
 
-/// Those of them to which something refers. Asking a library for the versions of all takes much longer.
-///
-/// # Errors
-/// When the server does not answer.
+/// Those of them to which something refers. Querying the versions of all takes much longer.
 pub async fn read_used(session: &Session) -> Result<Vec<Collation>> {
     find(session, USED).await
 }
@@ -49,9 +43,9 @@ const USED: &str =
     "(c.oid = 100 OR c.oid IN (SELECT refobjid FROM pg_depend WHERE refclassid = 'pg_collation'::regclass))";
 
 async fn find(session: &Session, condition: &str) -> Result<Vec<Collation>> {
-    let doing = || "reading the versions of collations";
+    let context = || "could not read the collation versions";
     let version = session.query_one("SELECT current_setting('server_version_num')::int", &[]).await;
-    let version: i32 = version.with_context(doing)?.get(0);
+    let version: i32 = version.with_context(context)?.get(0);
     // Databases record a version since 15. Before, libc is their only provider. 13 does not return the
     // version of the default collation, so the query takes that of another collation with the same locale.
     let (provider, recorded, actual) = if version >= 150_000 {
@@ -74,7 +68,7 @@ async fn find(session: &Session, condition: &str) -> Result<Vec<Collation>> {
          JOIN pg_database d ON d.datname = current_database() AND c.collencoding IN (-1, d.encoding) \
          WHERE {condition} ORDER BY 2, 3"
     );
-    let rows = session.query(&sql, &[]).await.with_context(doing)?;
+    let rows = session.query(&sql, &[]).await.with_context(context)?;
     let all = rows.iter().map(|row| Collation {
         oid: row.get(0),
         schema: row.get(1),
@@ -104,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_known_and_other_version_has_passed() {
+    fn only_known_and_different_versions_are_reported() {
         let collation = |recorded: &str| Collation {
             oid: DEFAULT,
             schema: "pg_catalog".into(),
@@ -119,7 +113,7 @@ mod tests {
         assert_eq!(collation("2.36").passed(&[]).as_deref(), Some("2.36"));
         // pg_upgrade records the new version, but the files were sorted by the old one.
         assert_eq!(collation("2.41").passed(&["2.36", "2.36"]).as_deref(), Some("2.36"));
-        // Somebody upgraded the old host while its databases existed.
+        // The old host was upgraded while its databases existed.
         assert_eq!(collation("2.31").passed(&["2.31", "2.36"]).as_deref(), Some("2.31 and 2.36"));
         assert_eq!(collation("2.31").passed(&["2.31", "2.41"]).as_deref(), Some("2.31"));
     }

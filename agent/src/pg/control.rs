@@ -1,4 +1,4 @@
-//! Reads what `pg_controldata` says about a data directory.
+//! Reads the output of `pg_controldata` for a data directory.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -10,16 +10,13 @@ use super::program;
 use crate::error::{Code, Result, StepError};
 
 /// Reads the control file of a data directory with the node's own `pg_controldata`. The server may run.
-///
-/// # Errors
-/// When the program fails (no such directory, another major's directory) or prints something unknown.
 pub async fn read(node: &Node, data_dir: &Path) -> Result<ControlData> {
     let data_dir = data_dir.to_string_lossy();
     let printed = program(node, "pg_controldata").arg("-D").arg(data_dir.as_ref()).run().await?;
     parse(&printed.stdout).map_err(|missing| {
         StepError::new(
             Code::BinariesMismatch,
-            format!("pg_controldata of {data_dir} printed no usable \"{missing}\""),
+            format!("pg_controldata printed no valid \"{missing}\" for directory \"{data_dir}\""),
         )
         .with_evidence(printed.stdout.lines())
     })
@@ -65,7 +62,7 @@ Data page checksum version:           1
 ";
 
     #[test]
-    fn reads_what_decides() {
+    fn parses_control_data() {
         let control = parse(PRINTED).unwrap();
         assert_eq!(control.system_identifier, 7_439_082_316_409_839_321);
         assert_eq!(control.state, "shut down in recovery");
@@ -74,7 +71,7 @@ Data page checksum version:           1
     }
 
     #[test]
-    fn names_what_is_missing() {
+    fn names_missing_field() {
         assert_eq!(parse("Database cluster state: in production\n"), Err("Database system identifier"));
     }
 }

@@ -43,7 +43,7 @@ pub trait ProcessManager: Send + Sync {
     /// nothing if the server runs.
     async fn start(&self, settings: &[(&str, &str)]) -> Result<()>;
     /// As `start`, but succeeds even if the server does not accept connections soon: a standby that lacks WAL
-    /// never would, and only its log says why. Fails if the server ends.
+    /// never would, and only its log shows why. Fails if the server exits.
     async fn launch(&self, settings: &[(&str, &str)]) -> Result<()>;
     /// As `launch`, for a server that pgleap only stopped: it gets no settings, and the log file that it had.
     async fn launch_as_found(&self, log: PathBuf) -> Result<()>;
@@ -60,32 +60,25 @@ pub fn manager(node: &Node) -> Box<dyn ProcessManager> {
 }
 
 /// Whether a server runs in the node's data directory.
-///
-/// # Errors
-/// When the pid file cannot be read or understood.
 pub async fn state(node: &Node) -> Result<ServerState> {
     // Reads the pid file, whose first line is the postmaster's pid. `pg_ctl status` exits with 3 for "not
     // running" and 4 for "no such directory", which looks like a failing program.
     let file = Path::new(&node.data_dir).join("postmaster.pid");
-    let wait = Wait::of(HALF_WRITTEN);
+    let wait = Wait::of(PID_FILE_TIMEOUT);
     let pid: i32 = loop {
         let text = match tokio::fs::read_to_string(&file).await {
             Ok(text) => text,
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(ServerState::Stopped),
-            Err(e) => return Err(e).with_context(|| file.display().to_string()),
+            Err(e) => return Err(e).with_context(|| format!("could not read file \"{}\"", file.display())),
         };
         // A postmaster first creates the file and then writes it (miscinit.c, CreateLockFile).
         match text.split_once('\n').and_then(|(line, _)| line.trim().parse().ok()) {
             Some(pid) => break pid,
             None if wait.again().await => {}
             None => {
-                return Err(StepError::new(
-                    Code::WrongServerConfiguration,
-                    format!(
-                        "{} does not begin with a process id; if no PostgreSQL runs in that directory, remove the file",
-                        file.display()
-                    ),
-                ));
+                let message = format!("file \"{}\" does not start with a process ID", file.display());
+                return Err(StepError::new(Code::WrongServerConfiguration, message)
+                    .with_hint("If no PostgreSQL server is running in that directory, remove the file."));
             }
         }
     };
@@ -101,15 +94,15 @@ pub async fn state(node: &Node) -> Result<ServerState> {
 
 /// Longest wait for a start or a stop, in seconds. Crash recovery and shutdown checkpoints of large clusters
 /// take minutes. `pg_ctl -t` is the only limit, and the operator sees the wait.
-const WAIT_SECONDS: &str = "3600";
+const START_STOP_TIMEOUT_SECONDS: &str = "3600";
 /// The same time as a duration.
-const WAIT: Duration = Duration::from_secs(3600);
+const START_STOP_TIMEOUT: Duration = Duration::from_secs(3600);
 /// How much longer than its own limit `pg_ctl` may run.
-const SPARE: Duration = Duration::from_secs(60);
+const PG_CTL_MARGIN: Duration = Duration::from_secs(60);
 /// How long the pid file of a starting server may be incomplete.
-const HALF_WRITTEN: Duration = Duration::from_secs(5);
+const PID_FILE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long `launch` waits for connections, in seconds.
-const LAUNCH_SECONDS: &str = "10";
+const LAUNCH_TIMEOUT_SECONDS: &str = "10";
 
 /// `pg_ctl` of the node's own binaries.
 struct PgCtl {
@@ -118,11 +111,11 @@ struct PgCtl {
 
 impl PgCtl {
     fn ctl(&self, verb: &str) -> crate::host::program::Program {
-        program(&self.node, "pg_ctl").args([verb, "-D", &self.node.data_dir]).within(WAIT + SPARE)
+        program(&self.node, "pg_ctl").args([verb, "-D", &self.node.data_dir]).within(START_STOP_TIMEOUT + PG_CTL_MARGIN)
     }
 
     async fn start_within(&self, seconds: &str, settings: &[(&str, &str)], log: LogTarget) -> Result<()> {
-        log.prepare().with_context(|| log.file.display().to_string())?;
+        log.prepare().with_context(|| format!("could not create log file \"{}\"", log.file.display()))?;
         let mut options = String::new();
         if !self.node.config_file.is_empty() {
             options.push_str(&format!("-c config_file={} ", shell_quoted(&self.node.config_file)));
@@ -135,21 +128,24 @@ impl PgCtl {
         }
         // Comes last, and only raises settings for which the caller has no higher value.
         for (name, value) in primary_limits::missing(&self.node).await? {
-            let said =
-                settings.iter().find(|(said, _)| *said == name).and_then(|(_, said)| said.parse().ok());
-            if said.is_none_or(|said: u64| said < value) {
+            let requested = settings.iter().find(|(key, _)| *key == name).and_then(|(_, text)| text.parse().ok());
+            if requested.is_none_or(|requested: u64| requested < value) {
                 options.push_str(&format!("-c {name}={value} "));
             }
         }
         let file = log.file.to_string_lossy().into_owned();
         let start = self.ctl("start").args(["-w", "-s", "-t", seconds, "-l", &file, "-o", &options]);
-        let said = ServerLog::of_start(&self.node, log.file.clone());
+        let server_log = ServerLog::of_start(&self.node, log.file.clone());
         start.launch().await.map_err(|error| {
-            let lines = said.lines();
-            let why = complaint(&lines).map(|why| format!(": {why}")).unwrap_or_default();
+            if error.is(Code::SystemdStartFailed) {
+                return error;
+            }
+            let lines = server_log.lines();
+            let cause = complaint(&lines).map(|cause| format!(": {cause}")).unwrap_or_default();
+            let Node { name, data_dir, .. } = &self.node;
             StepError::new(
                 Code::ServerStartFailed,
-                format!("PostgreSQL of node {} did not start in {}{why}", self.node.name, self.node.data_dir),
+                format!("could not start PostgreSQL of node {name} in \"{data_dir}\"{cause}"),
             )
             .with_evidence(error.evidence)
             .with_evidence(lines.into_iter().rev().take(40).collect::<Vec<_>>().into_iter().rev())
@@ -163,8 +159,8 @@ impl PgCtl {
         if self.state().await? != ServerState::Stopped {
             return Ok(());
         }
-        match self.start_within(LAUNCH_SECONDS, settings, log).await {
-            // pg_ctl gave up waiting, but the server that it started still runs.
+        match self.start_within(LAUNCH_TIMEOUT_SECONDS, settings, log).await {
+            // pg_ctl timed out, but the server that it started is still running.
             Err(_) if self.state().await? != ServerState::Stopped => Ok(()),
             other => other,
         }
@@ -181,7 +177,7 @@ impl ProcessManager for PgCtl {
         let started = match self.state().await? {
             ServerState::Running { .. } => Ok(()),
             ServerState::Stopped => {
-                self.start_within(WAIT_SECONDS, settings, log_target::of(&self.node)).await
+                self.start_within(START_STOP_TIMEOUT_SECONDS, settings, log_target::of(&self.node)).await
             }
         };
         if started.is_err() && self.state().await? == ServerState::Stopped {
@@ -209,7 +205,7 @@ impl ProcessManager for PgCtl {
             StopMode::Fast => "fast",
             StopMode::Immediate => "immediate",
         };
-        self.ctl("stop").args(["-w", "-s", "-t", WAIT_SECONDS, "-m", mode]).run().await?;
+        self.ctl("stop").args(["-w", "-s", "-t", START_STOP_TIMEOUT_SECONDS, "-m", mode]).run().await?;
         Ok(())
     }
 
@@ -225,18 +221,19 @@ struct UnderPatroni {
 }
 
 impl UnderPatroni {
-    fn refuse(&self, what: &str, cure: &str, order: &str) -> StepError {
-        let Node { name, host, patroni, .. } = &self.ctl.node;
+    fn refuse(&self, code: Code, action: &str) -> StepError {
+        let Node { name, patroni, .. } = &self.ctl.node;
         let scope = patroni.as_ref().map(|patroni| patroni.scope.as_str()).unwrap_or_default();
-        StepError::unspecified(format!(
-            "node {name} is run by Patroni (cluster {scope}), which would undo it if pgleap {what} its server; {cure} on host {host}, then \
-             retry{order}"
-        ))
+        StepError::new(code, format!("cannot {action} the server of node {name} because it is managed by Patroni"))
+            .with_detail(format!("Patroni of cluster {scope} would revert the change."))
     }
 
     async fn started(&self) -> Result<()> {
         if self.state().await? == ServerState::Stopped {
-            return Err(self.refuse("started", "start Patroni (systemctl start patroni)", ""));
+            return Err(self.refuse(Code::ManagedByPatroni, "start").with_hint(format!(
+                "Start Patroni on host {} (\"systemctl start patroni\"), then retry.",
+                self.ctl.node.host
+            )));
         }
         Ok(())
     }
@@ -264,9 +261,11 @@ impl ProcessManager for UnderPatroni {
         if self.state().await? == ServerState::Stopped {
             return Ok(());
         }
-        let cure = "stop Patroni (systemctl stop patroni), which stops PostgreSQL,";
-        let order = "; on the replicas first and on the leader last, or Patroni promotes a replica";
-        Err(self.refuse("stopped", cure, order))
+        Err(self.refuse(Code::NotDecommissioned, "stop").with_hint(format!(
+            "Stop Patroni on host {} (\"systemctl stop patroni\"), which stops PostgreSQL, then retry. Stop the \
+             standbys first and the primary last, or Patroni promotes a standby.",
+            self.ctl.node.host
+        )))
     }
 
     async fn reload(&self) -> Result<()> {

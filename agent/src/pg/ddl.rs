@@ -8,7 +8,7 @@ use crate::error::{Result, WithContext};
 /// Which functions a database has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Installed {
-    /// The release that began the operation did not replicate DDL.
+    /// The release that started the operation did not replicate DDL.
     Nothing,
     /// Those of release d7a66c2.
     Previous,
@@ -16,16 +16,13 @@ pub enum Installed {
     Current,
 }
 
-/// Looks into the operation's schema.
-///
-/// # Errors
-/// When the server does not answer.
+/// Inspects the operation's schema.
 pub async fn installed(session: &Session, schema: &str) -> Result<Installed> {
     let [ddl, state] = ["ddl", "state"].map(|table| format!("{}.{table}", ident(schema)));
     let row = session
         .fetch_one("SELECT to_regclass($1) IS NOT NULL, to_regclass($2) IS NOT NULL", &[&ddl, &state])
         .await;
-    let row = row.with_context(|| format!("looking for {ddl}"))?;
+    let row = row.with_context(|| format!("could not look up table {ddl}"))?;
     Ok(match (row.get(0), row.get(1)) {
         (false, _) => Installed::Nothing,
         (true, false) => Installed::Previous,
@@ -34,13 +31,10 @@ pub async fn installed(session: &Session, schema: &str) -> Result<Installed> {
 }
 
 /// See [`ddl::maintain`].
-///
-/// # Errors
-/// When the server refuses.
 pub async fn maintain(session: &Session, schema: &str, is_publisher: bool) -> Result<Option<String>> {
     if installed(session, schema).await? != Installed::Current {
         return Ok(None);
     }
     let row = session.query_one(&ddl::maintain(schema, is_publisher), &[]).await;
-    Ok(row.with_context(|| "publishing new tables and changed owners")?.get(0))
+    Ok(row.with_context(|| "could not publish new tables and changed owners")?.get(0))
 }

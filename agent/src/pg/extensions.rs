@@ -1,6 +1,6 @@
 //! What extensions consist of.
 
-/// Joins `m` to an extension `e`: whether it has rows, C functions, and rights that somebody has granted or revoked.
+/// Joins `m` to an extension `e`: whether it has rows, C functions, and privileges that were granted or revoked.
 macro_rules! content_of_extensions {
     () => {
         "CROSS JOIN LATERAL (

@@ -5,7 +5,7 @@ use super::sql::Session;
 use crate::error::{Result, WithContext};
 
 /// The most objects of one kind that a database reports.
-const MOST: usize = 10;
+const MAX_REPORTED: usize = 10;
 
 /// One such object.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -17,9 +17,6 @@ pub struct Hazard {
 }
 
 /// The hazards in one database of a subscriber with this major version.
-///
-/// # Errors
-/// When the server does not answer.
 pub async fn find(session: &Session, major: u32) -> Result<Vec<Hazard>> {
     let kinds = [
         (true, NO_REPLICA_IDENTITY, "an UPDATE or DELETE will stop replication", "add a primary key"),
@@ -48,16 +45,16 @@ pub async fn find(session: &Session, major: u32) -> Result<Vec<Hazard>> {
             "if it writes to tables, ALTER TABLE … ENABLE TRIGGER, then validate these tables",
         ),
     ];
-    let mut found = Vec::new();
+    let mut hazards = Vec::new();
     for (_, query, effect, fix) in kinds.into_iter().filter(|(applies, ..)| *applies) {
-        let rows = session.query(query, &[]).await.with_context(|| "looking for hazards to replication")?;
+        let rows = session.query(query, &[]).await.with_context(|| "could not check for replication hazards")?;
         let objects = rows.iter().map(|row| row.get::<_, &str>(0));
-        let objects = objects.filter(|object| !object.starts_with("pgleap_")).take(MOST);
-        found.extend(
+        let objects = objects.filter(|object| !object.starts_with("pgleap_")).take(MAX_REPORTED);
+        hazards.extend(
             objects.map(|object| Hazard { message: format!("{effect}: {object}"), fix: fix.to_owned() }),
         );
     }
-    Ok(found)
+    Ok(hazards)
 }
 
 /// Tables for which UPDATE and DELETE would fail on the publisher, or could not be applied, once they are
@@ -69,9 +66,9 @@ pub async fn find(session: &Session, major: u32) -> Result<Vec<Hazard>> {
 /// columns stops it, too: no subscription can follow such a table, whatever the publisher's identity is
 /// (relation.c, `logicalrep_rel_mark_updatable`).
 ///
-/// The second column is the statement that cures the table: its own key or an index that can be the identity, an index
-/// beside a deferrable key, the whole row, or else a new key. None, if only a person can choose a key. The third column: it writes
-/// the table anew.
+/// The second column is the statement that fixes the table, using its own key or an index that can be the identity,
+/// an index beside a deferrable key, the whole row, or else a new key. It is NULL if only a person can choose a key.
+/// The third column is whether the statement rewrites the table.
 pub const NO_REPLICA_IDENTITY: &str = "\
 WITH RECURSIVE tables AS (
   SELECT c.oid, n.nspname, c.relname, c.relreplident, coalesce(bool_or(i.indisprimary AND i.indimmediate), false) AS is_primary,

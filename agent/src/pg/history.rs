@@ -1,4 +1,4 @@
-//! Reads timeline history files, which say where a promoted server left its parent timeline, and why. They
+//! Reads timeline history files, which record where a promoted server left its parent timeline, and why. They
 //! prove where recovery stopped.
 //!
 //! `writeTimeLineHistory` (`access/transam/timeline.c`) writes one line for each ancestor: parent timeline,
@@ -19,7 +19,7 @@ pub struct Fork {
     pub parent: u32,
     /// End of the last record that the server took from it.
     pub switch: Lsn,
-    /// In PostgreSQL's words.
+    /// The reason that PostgreSQL recorded.
     pub reason: String,
 }
 
@@ -27,10 +27,7 @@ impl Fork {
     /// Whether recovery stopped exactly at `target`: it replayed every record that starts before the target,
     /// and none after it.
     ///
-    /// `target` has to be the end of a record, as a slot's LSN is.
-    ///
-    /// # Errors
-    /// What the history says instead.
+    /// `target` has to be the end of a record, as a slot's LSN is. The error describes what happened instead.
     pub fn check_stopped_at(&self, target: Lsn) -> std::result::Result<(), String> {
         let first_left_out =
             self.reason.strip_prefix("before LSN ").and_then(|x| x.trim().parse::<Lsn>().ok());
@@ -49,23 +46,17 @@ impl Fork {
 }
 
 /// How timeline `timeline` of a data directory began.
-///
-/// # Errors
-/// When the server is on its first timeline, or the file cannot be read.
 pub fn read(data_dir: &Path, timeline: u32) -> Result<Fork> {
     let fork = all(data_dir, timeline)?.pop();
     fork.ok_or_else(|| {
-        StepError::unspecified(format!("{} names no parent timeline", path(data_dir, timeline).display()))
+        StepError::unspecified(format!("file \"{}\" names no parent timeline", path(data_dir, timeline).display()))
     })
 }
 
 /// Every ancestor of timeline `timeline` of a data directory, the oldest first.
-///
-/// # Errors
-/// As [`read`].
 pub fn all(data_dir: &Path, timeline: u32) -> Result<Vec<Fork>> {
     let path = path(data_dir, timeline);
-    let text = std::fs::read_to_string(&path).with_context(|| path.display().to_string())?;
+    let text = std::fs::read_to_string(&path).with_context(|| format!("could not read file \"{}\"", path.display()))?;
     Ok(parse(&text))
 }
 
@@ -95,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_line_is_the_newest_fork() {
+    fn last_line_is_newest_fork() {
         let text = "1\t0/5000000\tno recovery target specified\n\n2\t0/34980048\tbefore LSN 0/34980048\n";
         assert_eq!(
             fork(text),

@@ -1,5 +1,5 @@
-//! Has a copied server listen on its own host. Patroni and careful people write the host's address into
-//! `listen_addresses`, and on another host a server that finds none of its addresses does not start.
+//! Makes a copied server listen on its own host. Patroni and many administrators put the host's address into
+//! `listen_addresses`, and on another host a server that can bind none of its addresses does not start.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -12,10 +12,7 @@ use crate::host::addresses::own_addresses;
 
 const SETTING: &str = "listen_addresses";
 
-/// Corrects the setting of a stopped copy. Returns a sentence if that was necessary.
-///
-/// # Errors
-/// When the configuration cannot be read or written.
+/// Corrects the setting of a stopped copy. Returns a log message if that was necessary.
 pub async fn correct(node: &Node) -> Result<Option<String>> {
     // Without it a server listens on localhost only.
     if node.config_file.is_empty() && !paths::mentions(Path::new(&node.data_dir), SETTING)? {
@@ -24,8 +21,9 @@ pub async fn correct(node: &Node) -> Result<Option<String>> {
     let configured = settings::configured(node, SETTING).await?;
     let resolved = resolve(&node.address).await;
     let Some(new) = corrected(&configured, &resolved, &own_addresses()) else { return Ok(None) };
-    auto_conf::edit(Path::new(&node.data_dir), &[(SETTING, Some(&new))]).with_context(|| SETTING)?;
-    Ok(Some(format!("setting {SETTING} = {configured} became {new}: it named another host")))
+    auto_conf::edit(Path::new(&node.data_dir), &[(SETTING, Some(&new))])
+        .with_context(|| format!("could not set {SETTING}"))?;
+    Ok(Some(format!("changed {SETTING} from {configured} to {new} because it named another host")))
 }
 
 /// All addresses of a name.
@@ -34,8 +32,8 @@ async fn resolve(name: &str) -> Vec<IpAddr> {
     found.map(|addresses| addresses.map(|address| address.ip()).collect()).unwrap_or_default()
 }
 
-/// PURE: the list with the node's own addresses in place of other hosts'. None: it can stay. Where the node's name leads
-/// elsewhere, as behind a proxy, or only to loopback, as in many an `/etc/hosts`, it becomes all addresses.
+/// The list with the node's own addresses in place of other hosts'. `None`: it can stay. If the node's name
+/// resolves elsewhere, as behind a proxy, or only to loopback, as in many `/etc/hosts` files, it becomes `*`.
 fn corrected(configured: &str, node: &[IpAddr], own: &[IpAddr]) -> Option<String> {
     let entries: Vec<&str> = configured.split(',').map(str::trim).filter(|entry| !entry.is_empty()).collect();
     // Names resolve here as they should, or are rare.
@@ -81,21 +79,21 @@ mod tests {
     }
 
     #[test]
-    fn an_address_of_another_host_becomes_the_nodes_own() {
+    fn address_of_other_host_is_replaced() {
         assert_eq!(on_db3("10.0.0.1").as_deref(), Some("10.0.0.3"));
         assert_eq!(on_db3("localhost, 10.0.0.1,fd00::1").as_deref(), Some("localhost,10.0.0.3"));
         assert_eq!(named("10.0.0.1", &["fd00::3", "10.0.0.3"]).as_deref(), Some("fd00::3,10.0.0.3"));
     }
 
     #[test]
-    fn a_name_that_other_hosts_cannot_mean_becomes_all_addresses() {
+    fn name_without_own_public_address_becomes_all_addresses() {
         for node in [&["127.0.0.1"][..], &["127.0.1.1"], &["192.0.2.9"], &[]] {
             assert_eq!(named("10.0.0.1", node).as_deref(), Some("*"), "{node:?}");
         }
     }
 
     #[test]
-    fn what_every_host_has_stays() {
+    fn addresses_of_every_host_stay() {
         for configured in ["*", "0.0.0.0", "::", "localhost", "127.0.0.1", "", "10.0.0.3", "db.example.com"] {
             assert_eq!(on_db3(configured), None, "{configured}");
         }

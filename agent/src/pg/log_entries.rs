@@ -1,4 +1,4 @@
-//! Parses messages of a server's log, in its three formats. PURE.
+//! Parses messages of a server's log, in its three formats.
 //!
 //! The text format has a prefix that every operator configures differently (`log_line_prefix`), so nothing is
 //! read from it. A message begins at its severity. DETAIL, HINT and CONTEXT follow in separate lines (elog.c,
@@ -13,6 +13,8 @@ use super::log_files::Format;
 pub struct Entry {
     /// "ERROR", "DETAIL", "CONTEXT" …, each with its text. The severity comes first.
     pub parts: Vec<(String, String)>,
+    /// Empty unless the log has it: in `csvlog`, in `jsonlog`, or with `log_error_verbosity = verbose`.
+    pub sqlstate: String,
 }
 
 /// Labels that begin a message: PostgreSQL's own, and ERROR in the most used translations. Every other label
@@ -34,9 +36,10 @@ const SEVERITIES: [&str; 12] = [
 /// Severities that do not mean a failure.
 const HARMLESS: [&str; 3] = ["LOG", "NOTICE", "INFO"];
 /// Parts of a message besides its severity and text, with their columns in csvlog.
-const TOLD: [(&str, usize); 3] = [("DETAIL", 14), ("HINT", 15), ("CONTEXT", 18)];
+const EXTRA_PARTS: [(&str, usize); 3] = [("DETAIL", 14), ("HINT", 15), ("CONTEXT", 18)];
 /// Columns of csvlog (elog.c, `write_csvlog`).
 const CSV_SEVERITY: usize = 11;
+const CSV_SQLSTATE: usize = 12;
 const CSV_MESSAGE: usize = 13;
 
 impl Entry {
@@ -77,8 +80,8 @@ impl Entry {
 
     /// One line for each part. Leaves out statements, because they contain what users wrote.
     pub fn lines(&self) -> Vec<String> {
-        let told = self.parts.iter().filter(|(label, _)| !matches!(label.as_str(), "STATEMENT" | "QUERY"));
-        told.map(|(label, text)| format!("{label}: {text}")).collect()
+        let parts = self.parts.iter().filter(|(label, _)| !matches!(label.as_str(), "STATEMENT" | "QUERY"));
+        parts.map(|(label, text)| format!("{label}: {text}")).collect()
     }
 }
 
@@ -108,10 +111,20 @@ fn parse_text(text: &str) -> Vec<Entry> {
             Some(entry) if !SEVERITIES.contains(&label) && !label.starts_with("DEBUG") => {
                 entry.parts.push(part);
             }
-            _ => entries.push(Entry { parts: vec![part] }),
+            _ => entries.push(Entry { parts: vec![part], sqlstate: leading_sqlstate(rest).to_owned() }),
         }
     }
     entries
+}
+
+/// The code in `42703: column …`, as a verbose text log has it.
+fn leading_sqlstate(message: &str) -> &str {
+    let is_code = |code: &&str| {
+        code.len() == 5
+            && code.bytes().all(|byte| byte.is_ascii_digit() || byte.is_ascii_uppercase())
+            && code.bytes().any(|byte| byte.is_ascii_digit())
+    };
+    message.split_once(": ").map(|(code, _)| code).filter(is_code).unwrap_or_default()
 }
 
 /// The first word in capitals before a colon and two blanks, and the text after them.
@@ -162,17 +175,18 @@ fn parse_csv(text: &str) -> Vec<Entry> {
 fn of_csv(fields: &[String]) -> Option<Entry> {
     let field = |at: usize| fields.get(at).map(|text| text.replace('\n', " "));
     let first = (field(CSV_SEVERITY)?, field(CSV_MESSAGE)?);
-    let told = TOLD.iter().filter_map(|(label, at)| Some(((*label).to_owned(), field(*at)?)));
-    let told = told.filter(|(_, text)| !text.is_empty());
-    Some(Entry { parts: std::iter::once(first).chain(told).collect() })
+    let parts = EXTRA_PARTS.iter().filter_map(|(label, at)| Some(((*label).to_owned(), field(*at)?)));
+    let parts = parts.filter(|(_, text)| !text.is_empty());
+    Some(Entry { parts: std::iter::once(first).chain(parts).collect(), sqlstate: field(CSV_SQLSTATE)? })
 }
 
 fn parse_json(line: &str) -> Option<Entry> {
     let value: Value = serde_json::from_str(line).ok()?;
     let text = |key: &str| value.get(key).and_then(Value::as_str).map(|text| text.replace('\n', " "));
     let first = (text("error_severity")?, text("message")?);
-    let told = TOLD.iter().filter_map(|(label, _)| Some(((*label).to_owned(), text(&label.to_lowercase())?)));
-    Some(Entry { parts: std::iter::once(first).chain(told).collect() })
+    let parts = EXTRA_PARTS.iter().filter_map(|(label, _)| Some(((*label).to_owned(), text(&label.to_lowercase())?)));
+    let sqlstate = text("state_code").unwrap_or_default();
+    Some(Entry { parts: std::iter::once(first).chain(parts).collect(), sqlstate })
 }
 
 #[cfg(test)]

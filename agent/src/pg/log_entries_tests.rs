@@ -1,4 +1,4 @@
-//! Reads messages from logs that somebody else has configured.
+//! Parses logs with various configurations.
 
 use super::*;
 
@@ -13,7 +13,7 @@ fn failure(entries: &[Entry]) -> &Entry {
 }
 
 #[test]
-fn a_message_of_an_apply_worker_is_found_whatever_the_prefix_is() {
+fn apply_worker_message_is_found_with_any_prefix() {
     for prefix in ["2026-12-18 16:09:41.123 UTC [812] ", "", "Dec 18: [812]: [3-1] user=,db=,app= ", "<812>"]
     {
         let text = format!(
@@ -35,7 +35,7 @@ fn a_message_of_an_apply_worker_is_found_whatever_the_prefix_is() {
 }
 
 #[test]
-fn a_translated_log_gives_the_whole_message() {
+fn translated_log_gives_whole_message() {
     let text =
         "[1] LOG:  so weit\n[1] FEHLER:  Spalte fehlt\n[1] ZUSAMMENHANG:  Origin »pg_24601«\n\tund mehr\n";
     let entries = parse(text, Format::Text);
@@ -46,7 +46,7 @@ fn a_translated_log_gives_the_whole_message() {
 }
 
 #[test]
-fn csv_and_json_tell_the_same() {
+fn csv_and_json_give_the_same_entry() {
     let row = |severity: &str, message: &str, context: &str| {
         format!(
             "2026-12-18 16:09:41.123 UTC,,,812,,6.32c,1,,2026-12-18 16:09:41 UTC,4/9,0,{severity},42703,\"{message}\",,,,,\"{context}\",,,,\"\",\"worker\",,0\n"
@@ -63,15 +63,23 @@ fn csv_and_json_tell_the_same() {
     assert_eq!(entries[0].parts, [("LOG".to_owned(), "all \"well\", so far".to_owned())]);
     let expected = ["ERROR: relation \"shop.coupon\" lacks it".to_owned(), format!("CONTEXT: {CONTEXT}")];
     assert_eq!(failure(&entries).lines(), expected);
+    assert_eq!(failure(&entries).sqlstate, "42703");
 
-    let line = serde_json::json!({"error_severity": "ERROR", "message": "relation \"shop.coupon\" lacks it", "context": CONTEXT});
+    let line = serde_json::json!({"error_severity": "ERROR", "state_code": "42703", "message": "relation \"shop.coupon\" lacks it", "context": CONTEXT});
     let entries = parse(&format!("cut\"}}\n{line}\n"), Format::Json);
     assert_eq!(failure(&entries).lines(), expected);
-}
+    assert_eq!(failure(&entries).sqlstate, "42703");
+    }
+
+    #[test]
+    fn only_verbose_text_log_has_sqlstate() {
+    let entries = parse("[1] FEHLER:  42P01: fehlt\n[1] ERROR:  FATAL: x\n[1] ERROR:  x\n", Format::Text);
+    assert_eq!(entries.iter().map(|entry| &*entry.sqlstate).collect::<Vec<_>>(), ["42P01", "", ""]);
+    }
 
 #[test]
-fn names_are_told_apart() {
-    let entry = |text: &str| Entry { parts: vec![("ERROR".into(), text.into())] };
+fn names_are_matched_whole() {
+    let entry = |text: &str| Entry { parts: vec![("ERROR".into(), text.into())], ..Entry::default() };
     assert!(!entry("origin \"pg_246011\"").mentions_word("pg_24601"));
     assert!(entry("origin pg_24601").mentions_word("pg_24601"));
     assert_eq!(entry("relation \"shop.we\"ird\", column x").table(), Some("shop.we\"ird"));

@@ -13,10 +13,8 @@ pub enum Format {
     Json,
 }
 
-/// The files to which the server of a data directory logs now.
-///
-/// # Errors
-/// Where the log goes instead, in words.
+/// The files to which the server of a data directory currently logs. The error describes where the log goes
+/// instead.
 pub fn current(data_dir: &Path) -> Result<Vec<(PathBuf, Format)>, String> {
     // The logging collector keeps this file (syslogger.c): "stderr log/postgresql.log", relative to the data
     // directory.
@@ -35,7 +33,7 @@ pub fn current(data_dir: &Path) -> Result<Vec<(PathBuf, Format)>, String> {
         return Ok(files);
     }
     // Without a collector the server writes to the output with which it was started.
-    let unknown = |_| "where its server logs to could not be found".to_owned();
+    let unknown = |_| "the server log could not be found".to_owned();
     let postmaster = std::fs::read_to_string(data_dir.join("postmaster.pid")).map_err(unknown)?;
     let pid = postmaster.lines().next().unwrap_or_default().trim();
     let output = std::fs::read_link(format!("/proc/{pid}/fd/2")).map_err(unknown)?;
@@ -43,7 +41,7 @@ pub fn current(data_dir: &Path) -> Result<Vec<(PathBuf, Format)>, String> {
         return Ok(vec![(output, Format::Text)]);
     }
     Err(format!(
-        "the log of its server goes to no file ({}): see the journal of its service",
+        "the server log is not written to a file ({}); see the journal of its service",
         output.display()
     ))
 }
@@ -53,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_collectors_files_are_found_with_their_formats() {
+    fn collector_files_are_found_with_their_formats() {
         let data = tempfile::tempdir().unwrap();
         assert!(current(data.path()).unwrap_err().contains("could not be found"));
         std::fs::write(

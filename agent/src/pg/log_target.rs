@@ -3,7 +3,7 @@
 //!
 //! A server with a logging collector logs as configured. Any other server writes to the file with which it is
 //! started. If the packages of Debian or Ubuntu rotate such files, pgleap uses a file in their directory.
-//! Elsewhere nobody would rotate the file, so pgleap turns the collector on, with one file for each day of
+//! Elsewhere the file would not be rotated, so pgleap turns the collector on, with one file for each day of
 //! the week.
 
 use std::fs::{OpenOptions, Permissions};
@@ -17,9 +17,8 @@ use pgleap_proto::node::Node;
 use super::settings;
 
 /// The log directory of the packages of Debian and Ubuntu, and of the PostgreSQL project's packages for them.
-const ROTATED: &str = "/var/log/postgresql";
-/// Name of a file in the data directory. It has what the server says before its collector runs, since its
-/// last start.
+const ROTATED_LOG_DIRECTORY: &str = "/var/log/postgresql";
+/// Name of a file in the data directory. It has the server's output from its last start until its collector runs.
 pub const START_LOG: &str = "pgleap.log";
 
 /// The settings of the PostgreSQL project's packages for Red Hat.
@@ -42,10 +41,10 @@ pub struct LogTarget {
 
 /// The log target of a node's server.
 pub fn of(node: &Node) -> LogTarget {
-    within(Path::new(ROTATED), node)
+    within(Path::new(ROTATED_LOG_DIRECTORY), node)
 }
 
-/// The file to which a running server writes what it says, as its starter chose it; `None` if that is no file
+/// The file to which a running server's standard error is redirected; `None` if that is not a file
 /// (a journal, or the pipe of its log collector).
 pub fn written_by(pid: i32) -> Option<PathBuf> {
     std::fs::read_link(format!("/proc/{pid}/fd/2")).ok().filter(|file| file.is_file())
@@ -66,11 +65,7 @@ impl LogTarget {
         LogTarget { file, rotated: true }
     }
 
-    /// Creates the file, so that everyone who can read the other logs can read it. If nobody rotates the
-    /// file, empties it.
-    ///
-    /// # Errors
-    /// When the file cannot be written.
+    /// Creates the file, so that everyone who can read the other logs can read it. Empties it if it is not rotated.
     pub fn prepare(&self) -> io::Result<()> {
         let mut options = OpenOptions::new();
         if !self.rotated {
@@ -83,14 +78,14 @@ impl LogTarget {
         Ok(())
     }
 
-    /// Further settings that the server needs, unless `said` contains them. None if the configuration cannot
-    /// be read; the start then says why.
+    /// Further settings that the server needs, unless `given` contains them. None if the configuration cannot
+    /// be read; the start then reports why.
     pub async fn settings(
         &self,
         node: &Node,
-        said: &[(&str, &str)],
+        given: &[(&str, &str)],
     ) -> &'static [(&'static str, &'static str)] {
-        if self.rotated || said.iter().any(|(name, _)| *name == "logging_collector") {
+        if self.rotated || given.iter().any(|(name, _)| *name == "logging_collector") {
             return &[];
         }
         let configured = async |name| settings::configured(node, name).await.unwrap_or_default();
@@ -106,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_hosts_own_directory_is_taken_where_there_is_one() {
+    fn host_log_directory_is_used_if_it_exists() {
         let root = tempfile::tempdir().unwrap();
         let at = |name: &str| root.path().join(name);
         std::fs::create_dir_all(at("data")).unwrap();

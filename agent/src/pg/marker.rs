@@ -1,8 +1,8 @@
-//! The mark of a directory that pgleap made. It names the operation and the step. Without a mark, an undo
+//! The ownership file of a directory that pgleap created. It names the operation and the step. Without it, an undo
 //! removes nothing.
 //!
-//! A base backup copies the mark of its upstream, and a relink that of the leader. So a step that asks "did
-//! *my* step make this?" compares the step as well as the operation.
+//! A base backup copies the file of its upstream, and a relink that of the primary. So to find out whether it
+//! created a directory, a step compares the step as well as the operation.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -12,17 +12,14 @@ use serde::{Deserialize, Serialize};
 use crate::context::Context;
 use crate::error::{Result, WithContext};
 
-/// Name of the mark within the directory.
+/// Name of the ownership file within the directory.
 pub const FILE: &str = "pgleap.created";
 
-/// What is left of a mark if the agent dies while it writes it.
+/// What is left if the agent dies while it writes the file.
 const UNFINISHED: &str = "pgleap.created.tmp";
 
-/// The name of an entry of the directory; `None` if it is empty or absent. An unfinished mark does not count:
-/// pgleap was about to make the directory its own, and can begin again.
-///
-/// # Errors
-/// When the directory cannot be read.
+/// The name of an entry of the directory; `None` if it is empty or absent. An unfinished ownership file does not
+/// count: pgleap was about to claim the directory, and can start again.
 pub fn first_entry(directory: &Path) -> std::io::Result<Option<String>> {
     let entries = match std::fs::read_dir(directory) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -37,7 +34,7 @@ pub fn first_entry(directory: &Path) -> std::io::Result<Option<String>> {
     Ok(None)
 }
 
-/// The operation and the step that made a directory.
+/// The operation and the step that created a directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Marker {
     /// The operation.
@@ -47,54 +44,41 @@ pub struct Marker {
 }
 
 impl Marker {
-    /// The mark of the running step.
+    /// The marker of the running step.
     pub fn of(cx: &Context) -> Marker {
         Marker { operation: cx.operation.clone(), step: cx.step.clone() }
     }
 }
 
-/// The mark in a directory; `None` if there is no such file or directory.
-///
-/// # Errors
-/// When the file cannot be read or is not a mark, since a wrong guess could remove data.
+/// The marker in a directory; `None` if there is no such file or directory. An unreadable file is an error,
+/// since a wrong guess could remove data.
 pub fn read(directory: &Path) -> Result<Option<Marker>> {
     read_file(&directory.join(FILE))
 }
 
-/// Reads any JSON file that contains a mark; `None` if there is no such file.
-///
-/// # Errors
-/// When the file cannot be read or understood.
+/// Reads any JSON file that contains a marker; `None` if there is no such file.
 pub fn read_file<T: serde::de::DeserializeOwned>(path: &Path) -> Result<Option<T>> {
+    let context = || format!("could not read file \"{}\"", path.display());
     match std::fs::read(path) {
-        Ok(bytes) => serde_json::from_slice(&bytes).map(Some).with_context(|| path.display().to_string()),
+        Ok(bytes) => serde_json::from_slice(&bytes).map(Some).with_context(context),
         Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(None),
-        Err(e) => Err(e).with_context(|| path.display().to_string()),
+        Err(e) => Err(e).with_context(context),
     }
 }
 
-/// Marks a directory, and replaces a mark that was copied from elsewhere. The mark is on the disk when this
-/// function returns.
-///
-/// # Errors
-/// When the file cannot be written.
+/// Writes the ownership file durably, and replaces one that was copied from elsewhere.
 pub fn write(directory: &Path, marker: &Marker) -> Result<()> {
     write_file(&directory.join(FILE), marker)
 }
 
-/// Writes any JSON file that contains a mark. It is on the disk when this function returns.
-///
-/// # Errors
-/// When the file cannot be written.
+/// Writes any JSON file that contains a marker. It is on disk when this function returns.
 pub fn write_file<T: Serialize>(path: &Path, content: &T) -> Result<()> {
-    let bytes = serde_json::to_vec_pretty(content).with_context(|| path.display().to_string())?;
-    crate::host::durable::write(path, &bytes).with_context(|| format!("writing {}", path.display()))
+    let context = || format!("could not write file \"{}\"", path.display());
+    let bytes = serde_json::to_vec_pretty(content).with_context(context)?;
+    crate::host::durable::write(path, &bytes).with_context(context)
 }
 
-/// Whether any step of this operation made the directory.
-///
-/// # Errors
-/// As [`read`].
+/// Whether any step of this operation created the directory.
 pub fn made_by_operation(cx: &Context, directory: &Path) -> Result<bool> {
     Ok(read(directory)?.is_some_and(|marker| marker.operation == cx.operation))
 }
@@ -104,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unfinished_mark_leaves_a_directory_empty() {
+    fn directory_with_only_an_unfinished_marker_is_empty() {
         let directory = tempfile::tempdir().unwrap();
         let at = directory.path();
         assert_eq!(first_entry(&at.join("absent")).unwrap(), None);
@@ -117,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_is_found_again_and_its_absence_is_no_error() {
+    fn marker_is_read_back_and_may_be_absent() {
         let directory = tempfile::tempdir().unwrap();
         assert_eq!(read(directory.path()).unwrap(), None);
         assert_eq!(read(&directory.path().join("absent")).unwrap(), None);

@@ -74,12 +74,9 @@ pub fn moved(name: &str, value: &str, from: &Path, to: &Path) -> Option<String> 
     })
 }
 
-/// Corrects the settings of a stopped copy in its `postgresql.auto.conf`. Returns a sentence for each change.
+/// Corrects the settings of a stopped copy in its `postgresql.auto.conf`. Returns a log message for each change.
 ///
 /// A configuration outside the data directory (`config_file`) belongs to the operator, and stays as it is.
-///
-/// # Errors
-/// When the copy's configuration cannot be read or written.
 pub async fn correct(node: &Node, from: &Path) -> Result<Vec<String>> {
     let data_dir = Path::new(&node.data_dir);
     if !node.config_file.is_empty() || from == data_dir || !mentions(data_dir, &from.to_string_lossy())? {
@@ -89,7 +86,7 @@ pub async fn correct(node: &Node, from: &Path) -> Result<Vec<String>> {
     for name in NAMES {
         let value = match settings::configured(node, name).await {
             Ok(value) => value,
-            // Some majors lack some of these settings.
+            // Some major versions lack some of these settings. `postgres -C` reports no SQLSTATE.
             Err(error) if error.evidence.iter().any(|line| line.contains("unrecognized")) => continue,
             Err(error) => return Err(error),
         };
@@ -99,21 +96,21 @@ pub async fn correct(node: &Node, from: &Path) -> Result<Vec<String>> {
     if !new.is_empty() {
         auto_conf::edit(data_dir, &new)?;
     }
-    let told = changes.into_iter().map(|(name, old, new)| {
-        format!("setting {name} = {old} became {new}: the directory was copied from {}", from.display())
+    let messages = changes.into_iter().map(|(name, old, new)| {
+        format!("changed {name} from {old} to {new} because the directory was copied from {}", from.display())
     });
-    Ok(told.collect())
+    Ok(messages.collect())
 }
 
-/// Whether the configuration in a data directory could have this text. This saves time, since asking a server
-/// binary for each setting takes a while.
+/// Whether the configuration in a data directory could contain this text. This saves time, since running the
+/// server binary for each setting is slow.
 pub(super) fn mentions(data_dir: &Path, wanted: &str) -> Result<bool> {
     for name in ["postgresql.conf", "postgresql.auto.conf"] {
         let path = data_dir.join(name);
         let text = match std::fs::read(&path) {
             Ok(text) => text,
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => continue,
-            Err(e) => return Err(e).with_context(|| path.display().to_string()),
+            Err(e) => return Err(e).with_context(|| format!("could not read file \"{}\"", path.display())),
         };
         let text = String::from_utf8_lossy(&text);
         if text.contains(wanted) || text.lines().any(|line| line.trim_start().starts_with("include")) {
@@ -142,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn all_others_stay() {
+    fn other_paths_stay() {
         for (name, value) in [
             ("ssl_cert_file", "certs/s.crt"),
             ("ssl_cert_file", "/etc/s.crt"),
@@ -157,16 +154,16 @@ mod tests {
     }
 
     #[test]
-    fn a_configuration_without_the_other_directory_needs_no_closer_look() {
+    fn configuration_that_cannot_name_the_old_directory_is_skipped() {
         let copy = tempfile::tempdir().unwrap();
         let write = |text: &str| std::fs::write(copy.path().join("postgresql.conf"), text).unwrap();
-        let looked_at = || mentions(copy.path(), "/d/15").unwrap();
-        assert!(!looked_at());
+        let is_mentioned = || mentions(copy.path(), "/d/15").unwrap();
+        assert!(!is_mentioned());
         write("ssl_cert_file = 's.crt'\n#include 'x'\n");
-        assert!(!looked_at());
+        assert!(!is_mentioned());
         write("ssl_cert_file = '/d/15/s.crt'\n");
-        assert!(looked_at());
+        assert!(is_mentioned());
         write(" include_dir 'conf.d'\n");
-        assert!(looked_at());
+        assert!(is_mentioned());
     }
 }

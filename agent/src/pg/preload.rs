@@ -1,5 +1,4 @@
-//! Checks whether the new binaries can load the libraries of `shared_preload_libraries`, by asking the
-//! binaries.
+//! Checks whether the new binaries can load the libraries of `shared_preload_libraries`, by running them.
 
 use std::path::Path;
 
@@ -30,9 +29,6 @@ pub fn split(list: &str) -> Vec<String> {
 /// them as a start would (`PostmasterMain`, runtime-computed GUCs) and fails as a start would, but starts no
 /// server. It uses the other settings of the directory's configuration files, since some libraries need
 /// theirs.
-///
-/// # Errors
-/// Names the library, the server's words and where to get it.
 pub async fn check(node: &Node, data_dir: &Path, list: &str) -> Result<()> {
     if split(list).is_empty() {
         return Ok(());
@@ -45,14 +41,11 @@ pub async fn check(node: &Node, data_dir: &Path, list: &str) -> Result<()> {
         }
     }
     // Each library loads alone, so they do not work together, or not in this order.
-    Err(StepError::new(
-        Code::SettingRejected,
-        format!(
-            "shared_preload_libraries = {list} of node {} does not load with PostgreSQL {} of {}: {}",
-            node.name, node.major, node.bin_dir, whole.message
-        ),
-    )
-    .with_evidence(whole.evidence))
+    let context = format!(
+        "could not load shared_preload_libraries = {list} of node {} with PostgreSQL {} in \"{}\"",
+        node.name, node.major, node.bin_dir
+    );
+    Err(whole.with_code(Code::SettingRejected).context(context))
 }
 
 async fn load(node: &Node, data_dir: &Path, list: &str) -> Result<()> {
@@ -62,14 +55,15 @@ async fn load(node: &Node, data_dir: &Path, list: &str) -> Result<()> {
 }
 
 fn missing(node: &Node, library: &str, error: &StepError) -> StepError {
-    StepError::new(Code::SettingRejected, format!(
-        "the library \"{library}\" of shared_preload_libraries cannot be loaded by PostgreSQL {major} of {bin} on host \
-         {host}: install the package that carries it for PostgreSQL {major} (on Debian usually postgresql-{major}-{name}) \
-         on every new node, or remove it from shared_preload_libraries of the old cluster and drop its extension",
-        major = node.major,
-        bin = node.bin_dir,
-        host = node.host,
-        name = library.trim_start_matches("$libdir/").trim_end_matches(".so").replace('_', "-"),
+    let Node { major, bin_dir, host, .. } = node;
+    let package = library.trim_start_matches("$libdir/").trim_end_matches(".so").replace('_', "-");
+    let message = format!(
+        "could not load library \"{library}\" of shared_preload_libraries with PostgreSQL {major} in \"{bin_dir}\" \
+         on host {host}"
+    );
+    StepError::new(Code::SettingRejected, message).with_hint(format!(
+        "Install its package for PostgreSQL {major} (on Debian usually postgresql-{major}-{package}) on every new \
+         node, or remove it from shared_preload_libraries of the old cluster and drop its extension."
     ))
     .with_evidence(error.evidence.iter().cloned())
 }

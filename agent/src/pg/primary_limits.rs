@@ -23,10 +23,7 @@ const LIMITS: [(&str, &str); 5] = [
 ];
 
 /// The settings of a stopped standby that are too low, with the primary's values. Empty for any other server.
-/// Also empty if the configuration cannot be read; the start then says why.
-///
-/// # Errors
-/// When `pg_controldata` fails.
+/// Also empty if the configuration cannot be read; the start then reports why.
 pub async fn missing(node: &Node) -> Result<Vec<(&'static str, u64)>> {
     if !Path::new(&node.data_dir).join("standby.signal").exists() {
         return Ok(Vec::new());
@@ -35,11 +32,8 @@ pub async fn missing(node: &Node) -> Result<Vec<(&'static str, u64)>> {
     Ok(lower(node, primary(&printed)).await)
 }
 
-/// As [`missing`], but compares with the present values of the upstream. If a primary was restarted with
-/// higher values, it says so in WAL that the standby does not have yet.
-///
-/// # Errors
-/// When the upstream does not answer.
+/// As [`missing`], but compares with the current values of the upstream. If a primary was restarted with
+/// higher values, it records that in WAL that the standby does not have yet.
 pub async fn missing_for(node: &Node, upstream: &Conninfo) -> Result<Vec<(&'static str, u64)>> {
     let names = LIMITS.map(|(name, _)| name);
     let values = upstream::settings(node, upstream, &names).await?;
@@ -71,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_primarys_values_are_in_the_control_file() {
+    fn parses_primary_values_from_control_data() {
         let printed = "wal_level setting:                    logical\nmax_connections setting:              300\n\
                        max_worker_processes setting:         24\nmax_wal_senders setting:              20\n\
                        max_prepared_xacts setting:           0\nmax_locks_per_xact setting:           64\n";

@@ -16,9 +16,6 @@ use crate::wait::Wait;
 pub type Subscribed = BTreeMap<(String, String), String>;
 
 /// Tables of a publication, as the publisher lists them.
-///
-/// # Errors
-/// When the publisher does not answer.
 pub async fn published(
     node: &Node,
     publisher: &Conninfo,
@@ -34,103 +31,90 @@ pub async fn published(
 }
 
 /// Tables of a subscription in the session's database.
-///
-/// # Errors
-/// When the server does not answer.
 pub async fn subscribed(session: &Session, subscription: &str) -> Result<Subscribed> {
     let sql = "SELECT n.nspname::text, c.relname::text, r.srsubstate::text FROM pg_subscription_rel r \
                JOIN pg_subscription s ON s.oid = r.srsubid JOIN pg_class c ON c.oid = r.srrelid \
                JOIN pg_namespace n ON n.oid = c.relnamespace JOIN pg_database d ON d.oid = s.subdbid \
                WHERE s.subname::text = $1 AND d.datname = current_database() AND c.relkind <> 'S'";
     let rows = session.query(sql, &[&subscription]).await;
-    let rows = rows.with_context(|| format!("reading the tables of subscription {subscription}"))?;
+    let rows = rows.with_context(|| format!("could not read the tables of subscription \"{subscription}\""))?;
     Ok(rows.iter().map(|row| ((row.get(0), row.get(1)), row.get(2))).collect())
 }
 
 /// The [`differences`] between the tables of the session's database and those of its subscription. Both lists are of
-/// the same moment, since the subscription's worker may be making a table.
-///
-/// # Errors
-/// When the server does not answer.
+/// the same moment, since the subscription's worker may be creating a table.
 pub async fn own_differences(session: &Session, subscription: &str) -> Result<BTreeSet<String>> {
-    let doing = || "listing tables";
-    session.batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ").await.with_context(doing)?;
-    let rows = session.query(statements::PUBLISHABLE, &[]).await.with_context(doing)?;
+    let context = || "could not list tables";
+    session.batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ").await.with_context(context)?;
+    let rows = session.query(statements::PUBLISHABLE, &[]).await.with_context(context)?;
     let own: Vec<(String, String)> = rows.iter().map(|row| (row.get(1), row.get(2))).collect();
     let subscribed = subscribed(session, subscription).await?;
-    session.batch_execute("COMMIT").await.with_context(doing)?;
+    session.batch_execute("COMMIT").await.with_context(context)?;
     Ok(differences(&own, &subscribed))
 }
 
-/// PURE: whether this is a working table of pg_repack. Its rows stay on the side on which it runs.
+/// Whether this is a working table of pg_repack. Its rows stay in the cluster in which it runs.
 pub fn is_of_pg_repack(schema: &str, table: &str) -> bool {
     let number = table.strip_prefix("log_").or_else(|| table.strip_prefix("table_"));
     schema == "repack" && number.is_some_and(|n| !n.is_empty() && n.bytes().all(|byte| byte.is_ascii_digit()))
 }
 
-/// PURE: what differs between both lists, and the tables that are not ready. Each text names a table.
+/// What differs between both lists, and the tables that are not ready. Each text names a table.
 pub fn differences(published: &[(String, String)], subscribed: &Subscribed) -> BTreeSet<String> {
     let published: BTreeSet<&(String, String)> =
         published.iter().filter(|(schema, table)| !is_of_pg_repack(schema, table)).collect();
-    let say = |(schema, table): &(String, String), what: &str| format!("{schema}.{table}: {what}");
+    let describe = |(schema, table): &(String, String), what: &str| format!("{schema}.{table}: {what}");
     let missing = published.iter().filter(|table| !subscribed.contains_key(**table));
     let missing =
-        missing.map(|table| say(table, "published but not subscribed, so its changes are skipped silently"));
+        missing.map(|table| describe(table, "published but not subscribed, so its changes are skipped silently"));
     let extra = subscribed.keys().filter(|table| !published.contains(table));
-    let extra = extra.map(|table| say(table, "subscribed but not published"));
+    let extra = extra.map(|table| describe(table, "subscribed but not published"));
     let unready = subscribed.iter().filter(|(_, state)| *state != "r");
     let unready =
-        unready.map(|(table, state)| say(table, &format!("not ready: its rows are being copied ({state})")));
+        unready.map(|(table, state)| describe(table, &format!("not ready: its rows are being copied ({state})")));
     missing.chain(extra).chain(unready).collect()
 }
 
-/// The differences that remain. DDL arrives a moment after it ran on the other side, so a difference counts
-/// only if it is there each time.
+/// The differences that persist. DDL arrives a moment after it ran on the publisher, so a difference counts only
+/// if every check finds it.
 pub struct Lasting {
     wait: Wait,
     left: Option<BTreeSet<String>>,
 }
 
 impl Lasting {
-    /// Looks for this long.
+    /// Checks for this long.
     pub fn over(limit: Duration) -> Lasting {
         Lasting { wait: Wait::of(limit), left: None }
     }
 
-    /// Adds a look. Returns `false` if it was the last one: nothing is left, or the time is over.
+    /// Adds the result of a check. Returns `false` if it was the last one: nothing is left, or the time is up.
     pub async fn again(&mut self, found: BTreeSet<String>) -> bool {
         let left = match self.left.take() {
             None => found,
             Some(left) => left.intersection(&found).cloned().collect(),
         };
-        let go_on = !left.is_empty() && self.wait.again().await;
+        let again = !left.is_empty() && self.wait.again().await;
         self.left = Some(left);
-        go_on
+        again
     }
 
-    /// Refuses what was there each time.
-    ///
-    /// # Errors
-    /// As [`check_same`].
+    /// Fails if any difference was found by every check.
     pub fn check(self, database: &str) -> Result<()> {
         check_same(database, &self.left.unwrap_or_default())
     }
 }
 
 /// Refuses any difference.
-///
-/// # Errors
-/// Names the tables, what the difference means, and the cure.
 pub fn check_same(database: &str, found: &BTreeSet<String>) -> Result<()> {
     if found.is_empty() {
         return Ok(());
     }
     let sample = found.iter().take(3).cloned().collect::<Vec<_>>().join("; ");
-    Err(StepError::new(Code::TableSetsDiffer, format!(
-        "in database \"{database}\" the subscription does not cover exactly the tables of its publication: {sample}; \
-         make these tables the same on both sides, or wait until their rows are copied, then try again"
-    ))
-    .with_evidence(found.iter().cloned()))
+    let message = format!("the subscription and its publication have different tables in database \"{database}\": {sample}");
+    Err(StepError::new(Code::TableSetsDiffer, message)
+        .with_hint("Make these tables the same in both clusters, or wait until their rows are copied, then retry.")
+        .with_evidence(found.iter().cloned()))
 }
 
 #[cfg(test)]
@@ -150,6 +134,7 @@ mod tests {
         let found = differences(&[table("a"), table("b")], &ready(&["a", "c"]));
         let error = check_same("d", &found).unwrap_err();
         assert_eq!(error.evidence.len(), 2);
+        assert!(error.is(Code::TableSetsDiffer), "{error}");
         assert!(error.message.contains("public.b: published but not subscribed"), "{}", error.message);
         let copying: Subscribed = [(table("a"), "d".to_owned())].into();
         assert_eq!(differences(&[table("a")], &copying).len(), 1);
@@ -158,14 +143,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_a_difference_that_stays_is_refused() {
+    async fn only_persistent_difference_is_refused() {
         let found =
             |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<BTreeSet<String>>();
         let mut changing = Lasting::over(Duration::ZERO);
         let mut lasting = Lasting::over(Duration::ZERO);
-        for look in [["a", "b", "old"], ["a", "b", "new"]] {
-            assert!(!lasting.again(found(&look)).await, "the time is over");
-            assert!(!changing.again(found(look.get(2..).unwrap_or_default())).await);
+        for tables in [["a", "b", "old"], ["a", "b", "new"]] {
+            assert!(!lasting.again(found(&tables)).await, "the time is over");
+            assert!(!changing.again(found(tables.get(2..).unwrap_or_default())).await);
         }
         assert!(changing.check("d").is_ok(), "old arrived, and new is new");
         assert_eq!(lasting.check("d").unwrap_err().evidence.len(), 2);

@@ -9,7 +9,7 @@ use pgleap_proto::node::Node;
 use super::{log_files, log_target};
 
 /// The most bytes to read of each file. Only the newest are read.
-const MOST: u64 = 256 * 1024;
+const MAX_TAIL_BYTES: u64 = 256 * 1024;
 
 /// Remembers where the server's log files end now.
 #[derive(Debug)]
@@ -52,8 +52,8 @@ impl ServerLog {
     /// kind.
     pub fn evidence(&self, count: usize) -> Vec<String> {
         let lines = self.lines();
-        let telling: Vec<String> = lines.iter().filter(|line| is_telling(line)).cloned().collect();
-        let chosen = if telling.is_empty() { lines } else { telling };
+        let relevant: Vec<String> = lines.iter().filter(|line| is_relevant(line)).cloned().collect();
+        let chosen = if relevant.is_empty() { lines } else { relevant };
         let skip = chosen.len().saturating_sub(count);
         chosen.into_iter().skip(skip).collect()
     }
@@ -66,16 +66,16 @@ impl ServerLog {
     }
 }
 
-/// The sentence among lines of a log that most likely says why a server has ended. Sessions that are turned away
-/// because of that have their last words after it.
+/// The log message that most likely explains why a server has exited. The messages of sessions that were rejected
+/// or terminated as a consequence come after it, and are skipped.
 pub fn complaint(lines: &[String]) -> Option<&str> {
-    const ECHOES: [&str; 3] = ["the database system is", "terminating", "connection to client lost"];
-    let causes = lines.iter().rev().filter(|line| !ECHOES.iter().any(|echo| line.contains(echo)));
+    const CONSEQUENCES: [&str; 3] = ["the database system is", "terminating", "connection to client lost"];
+    let causes = lines.iter().rev().filter(|line| !CONSEQUENCES.iter().any(|text| line.contains(text)));
     let last = |severity: &str| causes.clone().find_map(|line| line.get(line.find(severity)?..));
     last("PANIC:").or_else(|| last("FATAL:"))
 }
 
-fn is_telling(line: &str) -> bool {
+fn is_relevant(line: &str) -> bool {
     let severities = ["FATAL:", "PANIC:", "ERROR:", "DETAIL:", "HINT:", "WARNING:"];
     severities.iter().any(|severity| line.contains(severity))
         || line.contains("recovery")
@@ -93,9 +93,9 @@ pub(crate) fn tail(file: &Path, from: u64) -> String {
         // If the file was truncated or replaced since, reads it from the beginning.
         let from = if from > end { 0 } else { from };
         let mut opened = std::fs::File::open(file)?;
-        opened.seek(SeekFrom::Start(from.max(end.saturating_sub(MOST))))?;
+        opened.seek(SeekFrom::Start(from.max(end.saturating_sub(MAX_TAIL_BYTES))))?;
         let mut bytes = Vec::new();
-        opened.take(MOST).read_to_end(&mut bytes)?;
+        opened.take(MAX_TAIL_BYTES).read_to_end(&mut bytes)?;
         Ok(bytes)
     };
     String::from_utf8_lossy(&read().unwrap_or_default()).into_owned()
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_new_counts() {
+    fn only_new_lines_are_read() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("log");
         std::fs::write(&file, "old\n").unwrap();
@@ -119,13 +119,13 @@ mod tests {
     }
 
     #[test]
-    fn telling_lines_come_first() {
-        assert!(is_telling("2026 [1] FATAL:  could not receive data from WAL stream"));
-        assert!(!is_telling("2026 [1] LOG:  checkpoint starting: time"));
+    fn errors_are_relevant_and_checkpoints_are_not() {
+        assert!(is_relevant("2026 [1] FATAL:  could not receive data from WAL stream"));
+        assert!(!is_relevant("2026 [1] LOG:  checkpoint starting: time"));
     }
 
     #[test]
-    fn the_cause_is_told_and_not_what_followed() {
+    fn cause_is_reported_instead_of_its_consequences() {
         let lines = ["[1] FATAL:  could not write", "[2] FATAL:  the database system is shutting down"]
             .map(String::from);
         assert_eq!(complaint(&lines), Some("FATAL:  could not write"));

@@ -1,4 +1,4 @@
-//! PURE: quotes the name and the value of a setting for `ALTER SYSTEM`, `ALTER ROLE` and `ALTER DATABASE`.
+//! Quotes the name and the value of a setting for `ALTER SYSTEM`, `ALTER ROLE` and `ALTER DATABASE`.
 
 use super::sql::{ident, literal};
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use pgleap_common::units::count;
 use pgleap_proto::Lsn;
 use tokio_postgres::Row;
 
@@ -9,8 +10,8 @@ use super::sql::{self, Session};
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::wait::Wait;
 
-/// How long a slot may stay in use after its walsender was told to end.
-const RELEASE: Duration = Duration::from_secs(30);
+/// How long a slot may stay in use after its walsender was terminated.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// One row of `pg_replication_slots`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,7 +28,7 @@ pub struct Slot {
     pub temporary: bool,
     /// Process that uses the slot.
     pub active_pid: Option<i32>,
-    /// The server keeps WAL from this position on.
+    /// The server retains WAL from this position on.
     pub restart: Lsn,
     /// For a logical slot: the position up to which the subscriber has confirmed.
     pub confirmed: Lsn,
@@ -73,66 +74,51 @@ fn slot(row: &Row) -> Result<Slot> {
 }
 
 /// The slot of that name.
-///
-/// # Errors
-/// When the server does not answer.
 pub async fn find(session: &Session, name: &str) -> Result<Option<Slot>> {
     let rows = session.fetch(concat!(columns!(), " WHERE slot_name::text = $1"), &[&name]).await;
-    rows.with_context(|| format!("looking for replication slot {name}"))?.first().map(slot).transpose()
+    rows.with_context(|| format!("could not read replication slot \"{name}\""))?.first().map(slot).transpose()
 }
 
 /// The slots of these names, as far as they exist.
-///
-/// # Errors
-/// When the server does not answer.
 pub async fn find_all(session: &Session, names: &[&str]) -> Result<Vec<Slot>> {
     let rows = session.fetch(concat!(columns!(), " WHERE slot_name::text = ANY ($1)"), &[&names]).await;
-    rows.with_context(|| "looking for replication slots")?.iter().map(slot).collect()
+    rows.with_context(|| "could not read replication slots")?.iter().map(slot).collect()
 }
 
 /// All logical slots.
-///
-/// # Errors
-/// When the server does not answer.
 pub async fn logical(session: &Session) -> Result<Vec<Slot>> {
     let rows = session.query(concat!(columns!(), " WHERE slot_type = 'logical' ORDER BY 1"), &[]).await;
-    rows.with_context(|| "listing logical replication slots")?.iter().map(slot).collect()
+    rows.with_context(|| "could not list logical replication slots")?.iter().map(slot).collect()
 }
 
 /// Refuses if fewer than `needed` slots are free.
-///
-/// # Errors
-/// Says how many slots are free and which setting to raise.
 pub async fn check_free(session: &Session, needed: usize) -> Result<()> {
     let sql =
         "SELECT current_setting('max_replication_slots')::int, (SELECT count(*) FROM pg_replication_slots)";
-    let row = session.query_one(sql, &[]).await.with_context(|| "counting replication slots")?;
-    let (most, used): (i32, i64) = (row.get(0), row.get(1));
-    let free = i64::from(most) - used;
+    let row = session.query_one(sql, &[]).await.with_context(|| "could not count replication slots")?;
+    let (maximum, used): (i32, i64) = (row.get(0), row.get(1));
+    let free = i64::from(maximum) - used;
     if free >= needed as i64 {
         return Ok(());
     }
-    Err(StepError::new(
-        Code::TooFewSlots,
-        format!(
-            "{needed} replication slots are needed, but only {free} of max_replication_slots = {most} are free; \
-         raise max_replication_slots (needs a restart), or drop slots that nobody needs (never those of an operation that is not over)"
-        ),
-    ))
+    let needed = count(needed, "replication slot is", "replication slots are");
+    Err(StepError::new(Code::TooFewSlots, format!("{needed} needed, but only {} free", count(free, "is", "are")))
+        .with_detail(format!("max_replication_slots is {maximum}."))
+        .with_hint(
+            "Increase max_replication_slots, which requires a restart, or drop unused slots. Never drop the slots \
+             of an operation that is in progress.",
+        ))
 }
 
-/// Drops a slot, and ends the process that still uses it. Succeeds if there is no such slot.
-///
-/// # Errors
-/// When the slot stays in use, or cannot be dropped.
+/// Drops a slot, and terminates the process that still uses it. Succeeds if there is no such slot.
 pub async fn drop(session: &Session, name: &str) -> Result<()> {
-    let wait = Wait::of(RELEASE);
+    let wait = Wait::of(RELEASE_TIMEOUT);
     loop {
-        let Some(found) = find(session, name).await? else { return Ok(()) };
-        match found.active_pid {
+        let Some(current) = find(session, name).await? else { return Ok(()) };
+        match current.active_pid {
             Some(pid) => {
-                let ended = session.execute("SELECT pg_terminate_backend($1)", &[&pid]).await;
-                ended.with_context(|| format!("ending process {pid}, which uses replication slot {name}"))?;
+                let terminated = session.execute("SELECT pg_terminate_backend($1)", &[&pid]).await;
+                terminated.with_context(|| format!("could not terminate process {pid}, which uses replication slot \"{name}\""))?;
             }
             None => {
                 match session.execute("SELECT pg_drop_replication_slot($1)", &[&name]).await {
@@ -140,19 +126,16 @@ pub async fn drop(session: &Session, name: &str) -> Result<()> {
                     // Another session has dropped the slot or uses it since the last check, so this checks
                     // again.
                     Err(e) if !wait.is_over() && is_race(&e) => {}
-                    Err(e) => return Err(e).with_context(|| format!("dropping replication slot {name}")),
+                    Err(e) => return Err(e).with_context(|| format!("could not drop replication slot \"{name}\"")),
                 }
             }
         }
         if !wait.again().await {
-            return Err(StepError::new(
-                Code::SlotNotDropped,
-                format!(
-                    "replication slot {name} stays in use (process {:?}) although that process was told to end; \
-                 end what uses it, then retry",
-                    found.active_pid
-                ),
-            ));
+            let detail = current.active_pid.map(|pid| format!("Process {pid} still uses it after being terminated."));
+            let message = format!("could not drop replication slot \"{name}\" because it is still in use");
+            return Err(StepError::new(Code::SlotNotDropped, message)
+                .with_detail(detail.unwrap_or_default())
+                .with_hint("Stop whatever uses the slot, then retry."));
         }
     }
 }

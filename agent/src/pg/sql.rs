@@ -14,7 +14,7 @@ use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, NoTls, Row, Statement};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithCode, WithContext};
 use crate::wait::Wait;
 
 /// Longest wait for a connection. The socket is local, so this limit matters only for a hung server.
@@ -22,13 +22,13 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a starting server may take until it accepts a connection. After that, the server's last refusal
 /// becomes the error.
-const STARTING: Duration = Duration::from_secs(60);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long a dropped connection may take to close properly. After that it is cut off, for example if it
-/// still waits for an answer.
-const GOODBYE: Duration = Duration::from_secs(5);
+/// How long a dropped connection may take to close properly. After that it is aborted, for example if it
+/// still waits for a result.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Ends these processes. Prepare the statement first: see [`Session::fetch`].
+/// Terminates these processes. Prepare the statement first: see [`Session::fetch`].
 pub const TERMINATE: &str = "SELECT pg_terminate_backend(pid) FROM unnest($1::int[]) AS t(pid)";
 
 /// All settings that change how values are printed and read (all majors from 13).
@@ -46,9 +46,6 @@ pub struct Session {
 
 impl Session {
     /// Prepares a statement, once in this session.
-    ///
-    /// # Errors
-    /// With the server's words.
     pub async fn ready(&self, sql: &'static str) -> std::result::Result<Statement, tokio_postgres::Error> {
         let known = self.prepared.lock().unwrap_or_else(PoisonError::into_inner).get(sql).cloned();
         if let Some(statement) = known {
@@ -67,9 +64,6 @@ impl Session {
     /// As `query`, but prepares the statement only once in this session. Use it for statements that run
     /// often, or while clients wait. Use it for catalogs only, since a plan may be outdated after a change of
     /// a user's table.
-    ///
-    /// # Errors
-    /// With the server's words.
     pub async fn fetch(
         &self,
         sql: &'static str,
@@ -79,9 +73,6 @@ impl Session {
     }
 
     /// As [`Session::fetch`], for exactly one row.
-    ///
-    /// # Errors
-    /// With the server's words, or when the result is not one row.
     pub async fn fetch_one(
         &self,
         sql: &'static str,
@@ -98,7 +89,7 @@ impl Deref for Session {
     }
 }
 
-/// After this statement, the session reads only ordinary tables of users. Otherwise somebody could replace a
+/// After this statement, the session reads only ordinary tables of users. Otherwise a user could replace a
 /// table by a view after the check and before the read, and the superuser would call the view's functions (as
 /// with pg_dump, CVE-2024-7348). Minor versions from before August 2024 do not have this setting.
 pub const NO_VIEWS: &str = "SELECT set_config(name, 'view, foreign-table', false) FROM pg_catalog.pg_settings \
@@ -106,17 +97,14 @@ pub const NO_VIEWS: &str = "SELECT set_config(name, 'view, foreign-table', false
 
 /// Connects to one database of the node. Empties `search_path`, so that nothing in a user's schema can
 /// replace a catalog function. Names in statements must be qualified or come from `pg_catalog`.
-///
-/// # Errors
-/// Names node, database, socket and the server's own words.
 pub async fn connect(node: &Node, database: &str) -> Result<Session> {
-    let doing = || {
+    let context = || {
         format!(
-            "connecting to database \"{database}\" of node {} (port {}, socket directory {})",
+            "could not connect to database \"{database}\" of node {} (port {}, socket directory \"{}\")",
             node.name, node.port, node.socket_dir
         )
     };
-    let port = u16::try_from(node.port).with_context(doing)?;
+    let port = u16::try_from(node.port).with_context(context).with_code(Code::ConnectionFailed)?;
     let mut config = tokio_postgres::Config::new();
     config
         .host_path(&node.socket_dir)
@@ -125,13 +113,17 @@ pub async fn connect(node: &Node, database: &str) -> Result<Session> {
         .dbname(database)
         .application_name("pgleap")
         .connect_timeout(CONNECT_TIMEOUT);
-    let connected = config.connect(NoTls).await;
-    let absent = connected.as_ref().err().is_some_and(is_absent);
-    let mut connected = connected.with_context(doing);
-    if absent && let Err(error) = &mut connected {
-        error.message.push_str("; its server does not run: start it, then retry");
-    }
-    let (client, connection) = connected?;
+    let (client, connection) = config.connect(NoTls).await.map_err(|cause| {
+        let error = StepError::from_error(&cause).context(context());
+        if is_absent(&cause) {
+            error
+                .with_code(Code::ServerDown)
+                .with_detail("The server is not running.")
+                .with_hint("Start the server, then retry.")
+        } else {
+            error.with_code(Code::ConnectionFailed)
+        }
+    })?;
     let later = later_timeouts(connection.parameter("server_version").unwrap_or_default());
     let closed = CancellationToken::new();
     tokio::spawn(drive(connection, closed.clone()));
@@ -139,7 +131,7 @@ pub async fn connect(node: &Node, database: &str) -> Result<Session> {
     client
         .batch_execute(
             // Overrides defaults of the role or the database.
-            // pgleap's own DDL does not travel to the other side. Statements about the catalogs look costly to
+            // pgleap's own DDL is not replicated. Statements about the catalogs look costly to
             // the planner, and compiling them takes longer than running them.
             &format!("SET search_path = ''; SET pgleap.local = 'on'; SET jit = off; SET statement_timeout = 0; SET lock_timeout = 0; \
              SET idle_in_transaction_session_timeout = 0; SET client_min_messages = warning; \
@@ -147,12 +139,13 @@ pub async fn connect(node: &Node, database: &str) -> Result<Session> {
              {later}"),
         )
         .await
-        .with_context(doing)?;
+        .with_context(context)
+        .with_code(Code::ConnectionFailed)?;
     Ok(Session { client, _closed, prepared: Mutex::default() })
 }
 
-/// PURE: switches off the timeouts that not every major has. To look for them in `pg_settings` would take a good part
-/// of the time of a login.
+/// Disables the timeouts that not every major version has. Looking them up in `pg_settings` would take a good
+/// part of the time of a login.
 fn later_timeouts(server_version: &str) -> &'static str {
     let major = server_version
         .split(|c: char| !c.is_ascii_digit())
@@ -165,7 +158,7 @@ fn later_timeouts(server_version: &str) -> &'static str {
     }
 }
 
-/// Whether nobody listens on the socket, or there is no socket.
+/// Whether the socket is missing or has no listener.
 fn is_absent(error: &tokio_postgres::Error) -> bool {
     let cause = std::error::Error::source(error).and_then(|cause| cause.downcast_ref::<io::Error>());
     cause.is_some_and(|cause| matches!(cause.kind(), ErrorKind::ConnectionRefused | ErrorKind::NotFound))
@@ -179,17 +172,14 @@ async fn drive<C: Future<Output = std::result::Result<(), tokio_postgres::Error>
     tokio::pin!(connection);
     let ended = tokio::select! {
         ended = &mut connection => ended,
-        () = closed.cancelled() => tokio::time::timeout(GOODBYE, connection).await.unwrap_or(Ok(())),
+        () = closed.cancelled() => tokio::time::timeout(CLOSE_TIMEOUT, connection).await.unwrap_or(Ok(())),
     };
     if let Err(error) = ended {
-        tracing::debug!(%error, "connection ended");
+        tracing::debug!(%error, "connection closed");
     }
 }
 
 /// Connects to a database that nearly every server has: `postgres`, or else `template1`.
-///
-/// # Errors
-/// As [`connect`], for `postgres`.
 pub async fn connect_any(node: &Node) -> Result<Session> {
     match connect(node, "postgres").await {
         Ok(session) => Ok(session),
@@ -198,12 +188,9 @@ pub async fn connect_any(node: &Node) -> Result<Session> {
 }
 
 /// As [`connect_any`], for a server whose postmaster runs but may not accept connections yet. An agent that
-/// was killed while it started a server leaves it in this state.
-///
-/// # Errors
-/// The last refusal, after a minute.
+/// was killed while it started a server leaves it in this state. Retries for a minute.
 pub async fn connect_running(node: &Node) -> Result<Session> {
-    let wait = Wait::of(STARTING);
+    let wait = Wait::of(STARTUP_TIMEOUT);
     loop {
         match connect_any(node).await {
             Err(_) if wait.again().await => {}
@@ -213,33 +200,25 @@ pub async fn connect_running(node: &Node) -> Result<Session> {
 }
 
 /// Whether the server is in recovery: a standby, or not promoted yet.
-///
-/// # Errors
-/// When the server does not answer.
 pub async fn in_recovery(session: &Session) -> Result<bool> {
     let row = session.query_one("SELECT pg_is_in_recovery()", &[]).await;
-    Ok(row.with_context(|| "asking whether the server is in recovery")?.get(0))
+    Ok(row.with_context(|| "could not check whether the server is in recovery")?.get(0))
 }
 
 /// Returns those of the databases that exist and accept connections, in the given order.
-///
-/// # Errors
-/// When the server does not answer.
 pub async fn existing(node: &Node, databases: &[String]) -> Result<Vec<String>> {
     let session = connect_any(node).await?;
     let sql = "SELECT datname::text FROM pg_database WHERE datallowconn AND datname::text = ANY ($1)";
-    let rows = session.query(sql, &[&databases]).await.with_context(|| "listing databases")?;
-    let found: std::collections::HashSet<String> = rows.iter().map(|row| row.get(0)).collect();
-    Ok(databases.iter().filter(|name| found.contains(*name)).cloned().collect())
+    let rows = session.query(sql, &[&databases]).await.with_context(|| "could not list databases")?;
+    let existing: std::collections::HashSet<String> = rows.iter().map(|row| row.get(0)).collect();
+    Ok(databases.iter().filter(|name| existing.contains(*name)).cloned().collect())
 }
 
 /// Reads a `pg_lsn` column, which the query must select as text (`lsn::text`). NULL becomes [`Lsn::INVALID`].
-///
-/// # Errors
-/// When the column is not an LSN.
 pub fn lsn(row: &Row, column: &str) -> Result<Lsn> {
-    let text: Option<&str> = row.try_get(column).with_context(|| format!("column {column}"))?;
+    let context = || format!("could not read column \"{column}\"");
+    let text: Option<&str> = row.try_get(column).with_context(context)?;
     text.map_or(Ok(Lsn::INVALID), |t| {
-        t.parse().map_err(|e| StepError::unspecified(format!("column {column}: {e}")))
+        t.parse().map_err(|error| StepError::unspecified(format!("{}: {error}", context())))
     })
 }

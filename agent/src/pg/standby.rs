@@ -18,15 +18,17 @@ use crate::wait::Wait;
 
 /// How long a standby may neither stream nor replay before the step fails. This is longer than
 /// wal_retrieve_retry_interval (5 s), and longer than a primary takes to accept connections after a restart.
-const SILENCE: Duration = Duration::from_secs(60);
-/// How long the log has to repeat a permanent error before the step believes it.
-const DOOMED: Duration = Duration::from_secs(10);
-/// The standby counts as streaming after this many checks in a row. A receiver that does not get its WAL says
+const NO_STREAM_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the log has to repeat a permanent error before the step fails.
+const PERMANENT_ERROR_TIMEOUT: Duration = Duration::from_secs(10);
+/// The standby counts as streaming after this many checks in a row. A receiver that does not get its WAL reports
 /// "streaming" for a moment at each of its attempts.
-const STEADY: u32 = 20;
+const STREAMING_CHECKS: u32 = 20;
 /// How long replay may stand still while WAL arrives. A query on the standby may hold it back for
 /// max_standby_streaming_delay, or recovery_min_apply_delay may be set.
-const STANDSTILL: Duration = Duration::from_secs(900);
+const REPLAY_STALL_TIMEOUT: Duration = Duration::from_secs(900);
+
+const SEE_LOG: &str = "Fix the cause that the standby's log reports, then retry.";
 
 /// The connection string of a standby. It contains the node's name, so that the upstream shows which standby
 /// it is.
@@ -35,9 +37,6 @@ pub fn primary_conninfo(node: &Node, upstream: &Conninfo) -> String {
 }
 
 /// Writes the settings that belong to one node, so that a stopped copy does not behave like its original.
-///
-/// # Errors
-/// When the file cannot be written.
 pub fn write_identity(node: &Node) -> Result<()> {
     let port = node.port.to_string();
     let changes: [(&str, Option<&str>); 12] = [
@@ -58,33 +57,27 @@ pub fn write_identity(node: &Node) -> Result<()> {
     auto_conf::edit(Path::new(&node.data_dir), &changes)
 }
 
-/// Points a stopped node at its upstream and turns it into a standby. The files are on the disk when this
+/// Points a stopped node at its upstream and turns it into a standby. The files are on disk when this
 /// function returns.
-///
-/// # Errors
-/// When the files cannot be written.
 pub fn write_upstream(node: &Node, upstream: &Conninfo, slot: &str) -> Result<()> {
     let data_dir = Path::new(&node.data_dir);
     let conninfo = primary_conninfo(node, upstream);
     let changes = [("primary_conninfo", Some(conninfo.as_str())), ("primary_slot_name", Some(slot))];
     auto_conf::edit(data_dir, &changes)?;
     let signal = data_dir.join("standby.signal");
-    crate::host::durable::write(&signal, b"").with_context(|| format!("writing {}", signal.display()))?;
+    crate::host::durable::write(&signal, b"").with_context(|| format!("could not write file \"{}\"", signal.display()))?;
     remove_recovery_signal(node)
 }
 
 /// Removes `recovery.signal`. Tools that restore a backup leave this file, and Patroni puts `standby.signal`
 /// beside it. PostgreSQL then follows `standby.signal` and removes only that file at the promotion. At the
 /// next start it would try to recover from an archive.
-///
-/// # Errors
-/// When the file cannot be removed.
 pub fn remove_recovery_signal(node: &Node) -> Result<()> {
     let signal = Path::new(&node.data_dir).join("recovery.signal");
     if !signal.exists() {
         return Ok(());
     }
-    crate::host::durable::remove(&signal).with_context(|| format!("removing {}", signal.display()))
+    crate::host::durable::remove(&signal).with_context(|| format!("could not remove file \"{}\"", signal.display()))
 }
 
 /// Command-line settings of a standby that pgleap starts. The standby uses no archive, follows its upstream's
@@ -130,15 +123,12 @@ impl Receiver {
 }
 
 /// Reads the receiver's state.
-///
-/// # Errors
-/// When the server does not answer.
 pub async fn receiver(session: &Session) -> Result<Receiver> {
     // Reads the replay position in a subquery, so that there is a row even without a receiver.
     let sql = "SELECT coalesce(r.status, ''), coalesce(r.received_tli, 0), coalesce(r.sender_host, ''), \
                coalesce(r.sender_port, 0), l.lsn::text AS replayed \
                FROM (SELECT pg_last_wal_replay_lsn() AS lsn) l LEFT JOIN pg_stat_wal_receiver r ON true";
-    let row = session.query_one(sql, &[]).await.with_context(|| "reading pg_stat_wal_receiver")?;
+    let row = session.query_one(sql, &[]).await.with_context(|| "could not read pg_stat_wal_receiver")?;
     Ok(Receiver {
         status: row.get(0),
         timeline: row.get::<_, i32>(1).unsigned_abs(),
@@ -171,11 +161,8 @@ impl Goal {
     }
 }
 
-/// Waits until a running standby streams and has reached the goal. Reports progress in bytes.
-///
-/// # Errors
-/// When the standby ends, does not stream, or stands still. The evidence has the lines of its log that say
-/// why.
+/// Waits until a running standby streams and has reached the goal. Reports progress in bytes. Fails if the
+/// standby exits, does not stream, or stalls, with the relevant lines of its log as evidence.
 pub async fn wait_for(
     cx: &Context,
     node: &Node,
@@ -189,16 +176,12 @@ pub async fn wait_for(
     loop {
         if manager.state().await? == ServerState::Stopped {
             let evidence = log.evidence(20);
-            return Err(StepError::new(
-                Code::StandbyNotStreaming,
-                format!(
-                    "the standby {} ended while it was to catch up with {}; {}, repair that and retry",
-                    node.name,
-                    upstream::place(upstream),
-                    complaint(&evidence).unwrap_or("its log says why")
-                ),
-            )
-            .with_evidence(evidence));
+            let message = format!("standby {} exited while catching up with {}", node.name, upstream::place(upstream));
+            let detail = complaint(&evidence).map(|line| format!("The server log reports: {line}."));
+            return Err(StepError::new(Code::StandbyNotStreaming, message)
+                .with_detail(detail.unwrap_or_default())
+                .with_hint(SEE_LOG)
+                .with_evidence(evidence));
         }
         if session.as_ref().is_none_or(|session| session.is_closed()) {
             session = sql::connect_any(node).await.ok();
@@ -210,7 +193,7 @@ pub async fn wait_for(
         if goal.reached(&now) {
             return Ok(now);
         }
-        watch.look(cx, &now, log)?;
+        watch.observe(cx, &now, log)?;
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
@@ -222,117 +205,124 @@ struct Watch<'a> {
     goal: Goal,
     from: Option<Lsn>,
     last: Lsn,
-    silent: Wait,
-    standing: Wait,
-    doomed: Option<Wait>,
+    no_stream: Wait,
+    stalled: Wait,
+    permanent_error: Option<Wait>,
     /// Number of checks in a row that found the standby streaming.
     streak: u32,
 }
 
 impl<'a> Watch<'a> {
     fn new(node: &'a Node, upstream: &'a Conninfo, goal: Goal) -> Watch<'a> {
-        let (silent, standing) = (Wait::of(SILENCE), Wait::of(STANDSTILL));
+        let (no_stream, stalled) = (Wait::of(NO_STREAM_TIMEOUT), Wait::of(REPLAY_STALL_TIMEOUT));
         Watch {
             node,
             upstream,
             goal,
             from: None,
             last: Lsn::INVALID,
-            silent,
-            standing,
-            doomed: None,
+            no_stream,
+            stalled,
+            permanent_error: None,
             streak: 0,
         }
     }
 
-    fn look(&mut self, cx: &Context, now: &Receiver, log: &ServerLog) -> Result<()> {
+    fn observe(&mut self, cx: &Context, now: &Receiver, log: &ServerLog) -> Result<()> {
         if now.replayed > self.last {
             self.last = now.replayed;
-            self.silent.restart();
-            self.standing.restart();
+            self.no_stream.restart();
+            self.stalled.restart();
         }
         self.streak = if now.is_streaming() { self.streak + 1 } else { 0 };
-        if self.streak >= STEADY {
-            self.silent.restart();
-            self.doomed = None;
+        if self.streak >= STREAMING_CHECKS {
+            self.no_stream.restart();
+            self.permanent_error = None;
         }
         let from = *self.from.get_or_insert(now.replayed);
         let from = if from.is_valid() { from } else { now.replayed };
         self.from = Some(from);
         let message = if now.is_streaming() { "replaying" } else { "waiting for the WAL stream" };
         cx.report.progress(now.replayed.since(from), self.goal.lsn.since(from), "bytes", message);
-        let doomed = if now.is_streaming() { None } else { log.lines().iter().find_map(|l| doom(l)) };
-        if let Some(cure) = doomed
-            && self.doomed.get_or_insert_with(|| Wait::of(DOOMED)).is_over()
+        let permanent_error = if now.is_streaming() { None } else { log.lines().iter().find_map(|l| permanent_error_hint(l)) };
+        if let Some(hint) = permanent_error
+            && self.permanent_error.get_or_insert_with(|| Wait::of(PERMANENT_ERROR_TIMEOUT)).is_over()
         {
-            return Err(self.stuck(now, cure).with_evidence(log.evidence(20)));
+            return Err(self.stuck(now, hint).with_evidence(log.evidence(20)));
         }
-        if self.silent.is_over() {
-            let cure = "its log says why, repair that and retry";
-            return Err(self.stuck(now, cure).with_evidence(log.evidence(20)));
+        if self.no_stream.is_over() {
+            return Err(self.stuck(now, SEE_LOG).with_evidence(log.evidence(20)));
         }
-        if self.standing.is_over() {
-            let cure = "a query on it may hold replay back (pg_stat_activity), or its replay is paused: end that, then retry";
-            return Err(self.stuck(now, cure).with_evidence(log.evidence(20)));
+        if self.stalled.is_over() {
+            let hint = "Check whether a query on the standby blocks replay (see pg_stat_activity) or replay is paused. \
+                        Terminate the query or resume replay, then retry.";
+            return Err(self.stuck(now, hint).with_evidence(log.evidence(20)));
         }
         Ok(())
     }
 
-    fn stuck(&self, now: &Receiver, cure: &str) -> StepError {
+    fn stuck(&self, now: &Receiver, hint: &str) -> StepError {
         let timeline = match self.goal.timeline {
             0 => String::new(),
             wanted => format!(" on timeline {wanted} (it is on {})", now.timeline),
         };
-        let how = if now.is_streaming() { "does not reach" } else { "does not stream and so cannot reach" };
-        StepError::unspecified(format!(
-            "the standby {} {how} {}{timeline} of {}; it replayed up to {}: {cure}",
+        let problem = if now.is_streaming() { "has not reached" } else { "is not streaming and cannot reach" };
+        let message = format!(
+            "standby {} {problem} {}{timeline} of {}",
             self.node.name,
             self.goal.lsn,
             upstream::place(self.upstream),
-            now.replayed,
-        ))
+        );
+        StepError::new(Code::StandbyNotStreaming, message)
+            .with_detail(format!("It has replayed up to {}.", now.replayed))
+            .with_hint(hint)
     }
 }
 
-/// The cure for a permanent error in the log.
-fn doom(line: &str) -> Option<&'static str> {
+/// The hint for a permanent error in the log. Without one, the step fails later with the log as evidence.
+fn permanent_error_hint(line: &str) -> Option<&'static str> {
     let known = [
-        ("No space left on device", "it says \"No space left on device\": make room, then retry"),
+        ("No space left on device", "Its log reports \"No space left on device\". Free disk space, then retry."),
         (
             "has already been removed",
-            "WAL it needs is gone upstream: it has to be made anew: cancel, then start again",
+            "The upstream server has removed WAL that the standby needs. To recreate the standby, cancel the \
+             operation and start it again.",
         ),
         (
             "forked off current database system timeline",
-            "it replayed past the fork: it has to be made anew: cancel, then start again",
+            "The standby has replayed past the timeline switch. To recreate it, cancel the operation and start it \
+             again.",
         ),
         (
             "is not a child of this server",
-            "it left the upstream's history: it has to be made anew: cancel, then start again",
+            "The standby has diverged from the upstream server's timeline history. To recreate it, cancel the \
+             operation and start it again.",
         ),
         (
             "database system identifier differs",
-            "upstream is another cluster: cancel, correct the fleet file and apply it, start again",
+            "The upstream server belongs to another cluster. Cancel the operation, correct and apply the fleet \
+             file, and start again.",
         ),
         (
             "\" does not exist",
-            "the slot or the user is absent upstream: make the user there, then retry; when it is the slot, cancel, then start again",
+            "If the user is missing on the upstream server, create it there, then retry. If the slot is missing, \
+             cancel the operation and start it again.",
         ),
         (
             "authentication failed",
-            "upstream refuses the user: correct user, password file or pg_hba.conf, then retry",
+            "The upstream server rejects the user. Correct the user, the password file or pg_hba.conf, then retry.",
         ),
         (
             "no pg_hba.conf entry",
-            "upstream's pg_hba.conf lets no replication in from this host: add it, then retry",
+            "Allow replication connections from this host in pg_hba.conf of the upstream server, then retry.",
         ),
         (
             "number of requested standby connections exceeds",
-            "upstream needs a higher max_wal_senders: raise it there, then retry",
+            "Increase max_wal_senders on the upstream server, then retry.",
         ),
     ];
     let severe = line.contains("FATAL:") || line.contains("ERROR:") || line.contains("new timeline");
-    known.iter().find(|(text, _)| severe && line.contains(text)).map(|(_, cure)| *cure)
+    known.iter().find(|(text, _)| severe && line.contains(text)).map(|(_, hint)| *hint)
 }
 
 #[cfg(test)]
@@ -340,7 +330,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_goal_needs_stream_position_and_timeline() {
+    fn goal_needs_streaming_position_and_timeline() {
         let goal = Goal { lsn: Lsn(100), timeline: 2 };
         let there =
             Receiver { status: "streaming".into(), timeline: 2, replayed: Lsn(100), ..Default::default() };
@@ -352,11 +342,11 @@ mod tests {
     }
 
     #[test]
-    fn knows_what_does_not_pass_by_itself() {
+    fn recognizes_permanent_errors() {
         let gone = "FATAL:  could not receive data from WAL stream: ERROR:  requested WAL segment 000000010000000000000003 has already been removed";
-        assert!(doom(gone).unwrap().contains("made anew"));
-        assert!(doom("LOG:  new timeline 2 forked off current database system timeline 1 before current recovery point 0/5000").is_some());
-        assert_eq!(doom("FATAL:  could not connect to the primary server: Connection refused"), None);
-        assert_eq!(doom("LOG:  started streaming WAL from primary at 0/3000000 on timeline 1"), None);
+        assert!(permanent_error_hint(gone).unwrap().contains("removed WAL"));
+        assert!(permanent_error_hint("LOG:  new timeline 2 forked off current database system timeline 1 before current recovery point 0/5000").is_some());
+        assert_eq!(permanent_error_hint("FATAL:  could not connect to the primary server: Connection refused"), None);
+        assert_eq!(permanent_error_hint("LOG:  started streaming WAL from primary at 0/3000000 on timeline 1"), None);
     }
 }

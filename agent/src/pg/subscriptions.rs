@@ -1,4 +1,4 @@
-//! pgleap's subscriptions on the new leader: one in each database, all with the same name.
+//! pgleap's subscriptions on a subscriber: one in each database, all with the same name.
 
 use std::time::Duration;
 
@@ -36,9 +36,6 @@ impl Subscription {
 }
 
 /// The subscription of that name in the session's database.
-///
-/// # Errors
-/// When the server does not answer.
 pub async fn find(session: &Session, name: &str) -> Result<Option<Subscription>> {
     // The progress is NULL if the origin does not exist. pg_replication_origin_progress would fail then.
     let sql = "SELECT s.oid, s.subenabled, coalesce(s.subslotname::text, ''), array_to_string(s.subpublications, ','), \
@@ -49,7 +46,7 @@ pub async fn find(session: &Session, name: &str) -> Result<Option<Subscription>>
                LEFT JOIN pg_stat_subscription w ON w.subid = s.oid AND w.relid IS NULL AND w.pid IS NOT NULL \
                WHERE s.subname::text = $1 AND d.datname = current_database() LIMIT 1";
     let rows = session.fetch(sql, &[&name]).await;
-    let rows = rows.with_context(|| format!("looking for subscription {name}"))?;
+    let rows = rows.with_context(|| format!("could not read subscription \"{name}\""))?;
     let Some(row) = rows.first() else { return Ok(None) };
     Ok(Some(Subscription {
         oid: row.get(0),
@@ -64,23 +61,17 @@ pub async fn find(session: &Session, name: &str) -> Result<Option<Subscription>>
 
 /// The connection string of the subscription of that name in the session's database; `None` if there is no
 /// such subscription.
-///
-/// # Errors
-/// When the server does not answer.
 pub async fn conninfo(session: &Session, name: &str) -> Result<Option<String>> {
     let sql = "SELECT s.subconninfo FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
                WHERE s.subname::text = $1 AND d.datname = current_database()";
     let row = session.query_opt(sql, &[&name]).await;
     Ok(row
-        .with_context(|| format!("reading how subscription {name} reaches its publisher"))?
+        .with_context(|| format!("could not read the connection string of subscription \"{name}\""))?
         .map(|row| row.get(0)))
 }
 
 /// How often the subscription's worker has failed, including lost connections (`pg_stat_subscription_stats`).
 /// 0 before 15, which does not count failures.
-///
-/// # Errors
-/// When the server does not answer.
 pub async fn failures(session: &Session, major: u32, name: &str) -> Result<i64> {
     if major < 15 {
         return Ok(0);
@@ -89,47 +80,43 @@ pub async fn failures(session: &Session, major: u32, name: &str) -> Result<i64> 
                JOIN pg_subscription s ON s.oid = t.subid JOIN pg_database d ON d.oid = s.subdbid \
                WHERE s.subname::text = $1 AND d.datname = current_database()";
     let row = session.query_one(sql, &[&name]).await;
-    Ok(row.with_context(|| format!("reading how often subscription {name} has failed"))?.get(0))
+    Ok(row.with_context(|| format!("could not read the error count of subscription \"{name}\""))?.get(0))
 }
 
 /// Resets PostgreSQL's statistics of the subscriptions of that name, in every database. Does nothing
 /// before 15.
-///
-/// # Errors
-/// When the server refuses.
 pub async fn reset_counts(session: &Session, name: &str) -> Result<()> {
-    let doing = || format!("resetting the statistics of subscription {name}");
+    let context = || format!("could not reset the statistics of subscription \"{name}\"");
     let counts = "SELECT to_regproc('pg_catalog.pg_stat_reset_subscription_stats') IS NOT NULL";
-    if session.query_one(counts, &[]).await.with_context(doing)?.get(0) {
+    if session.query_one(counts, &[]).await.with_context(context)?.get(0) {
         let sql =
             "SELECT pg_stat_reset_subscription_stats(oid) FROM pg_subscription WHERE subname::text = $1";
-        session.query(sql, &[&name]).await.with_context(doing)?;
+        session.query(sql, &[&name]).await.with_context(context)?;
     }
     Ok(())
 }
 
-/// An enabled subscription may be without a worker for this long before the agent asks the launcher again.
+/// An enabled subscription may be without a worker for this long before the agent wakes the launcher again.
 /// The launcher needs some milliseconds, or `wal_retrieve_retry_interval` (5 s) after a failure.
-const REMINDER: Duration = Duration::from_secs(1);
-/// Longest time between two such requests. If no worker stays because the publisher is away, asking does not
-/// help.
-const LONGEST_REMINDER: Duration = Duration::from_secs(60);
+const WAKEUP_DELAY: Duration = Duration::from_secs(1);
+/// Longest time between two wakeups. If workers keep exiting because the publisher is down, a wakeup does not help.
+const MAX_WAKEUP_DELAY: Duration = Duration::from_secs(60);
 
-/// Asks the launcher of apply workers again if it has forgotten a subscription. That happens if it is waiting
+/// Wakes the launcher of apply workers again if it has missed a subscription. That happens if it is waiting
 /// for another worker to attach, because both events use the same latch. From 16 on the launcher then checks
 /// again only after three minutes (launcher.c, `WaitForReplicationWorkerAttach`,
 /// `DEFAULT_NAPTIME_PER_CYCLE`). Seen on 16.2, where only one of three subscriptions that were enabled
-/// together had a worker. Newer minor versions do not forget.
+/// together had a worker. Newer minor versions are not affected.
 #[derive(Debug)]
 pub struct Launcher {
-    patience: Duration,
+    delay: Duration,
     wait: Wait,
 }
 
 impl Launcher {
-    /// The launcher was asked just now.
+    /// The launcher has just been woken.
     pub fn asked() -> Launcher {
-        Launcher { patience: REMINDER, wait: Wait::of(REMINDER) }
+        Launcher { delay: WAKEUP_DELAY, wait: Wait::of(WAKEUP_DELAY) }
     }
 
     /// Every subscription had its worker in this check.
@@ -142,52 +129,42 @@ impl Launcher {
         self.wait.is_over()
     }
 
-    /// Reports that an enabled subscription had no worker in this check. Asks the launcher if that lasts for
-    /// a while, and waits longer each time. The caller makes sure that nobody disables the subscription
-    /// meanwhile.
-    ///
-    /// # Errors
-    /// When the server refuses.
+    /// Reports that an enabled subscription had no worker in this check. Wakes the launcher if that lasts for a
+    /// while, and waits longer each time. The caller ensures that the subscription is not disabled meanwhile.
     pub async fn remind(&mut self, session: &Session, name: &str) -> Result<()> {
         if !self.is_due() {
             return Ok(());
         }
-        self.patience = (self.patience + REMINDER).min(LONGEST_REMINDER);
-        self.wait = Wait::of(self.patience);
+        self.delay = (self.delay + WAKEUP_DELAY).min(MAX_WAKEUP_DELAY);
+        self.wait = Wait::of(self.delay);
         // Changes nothing: its commit only wakes the launcher (`ApplyLauncherWakeupAtCommit`). So it need not
         // wait for a standby.
         let again = format!(
             "BEGIN; SET LOCAL statement_timeout = '10s'; SET LOCAL synchronous_commit = local; ALTER SUBSCRIPTION {} ENABLE; COMMIT",
             ident(name)
         );
-        let asked = session.batch_execute(&again).await;
-        if asked.is_err() {
+        let woken = session.batch_execute(&again).await;
+        if woken.is_err() {
             // Leaves the caller's session usable.
             let _ = session.batch_execute("ROLLBACK").await;
         }
-        asked.with_context(|| format!("asking for the worker of subscription {name} again"))
+        woken.with_context(|| format!("could not request a worker for subscription \"{name}\""))
     }
 }
 
 /// A database in which the subscription of this name is enabled and has no worker. The session may be in any
 /// database.
-///
-/// # Errors
-/// When the server does not answer.
 pub async fn without_worker(session: &Session, name: &str) -> Result<Option<String>> {
     let sql = "SELECT d.datname::text FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
                WHERE s.subname::text = $1 AND s.subenabled AND NOT EXISTS (SELECT FROM pg_stat_subscription w \
                WHERE w.subid = s.oid AND w.relid IS NULL AND w.pid IS NOT NULL) ORDER BY 1 LIMIT 1";
     let rows = session.fetch(sql, &[&name]).await;
-    let rows = rows.with_context(|| format!("looking for the workers of subscription {name}"))?;
+    let rows = rows.with_context(|| format!("could not read the workers of subscription \"{name}\""))?;
     Ok(rows.first().map(|row| row.get(0)))
 }
 
 /// Drops a subscription, and leaves its slot on the publisher alone. Succeeds if there is no such
 /// subscription.
-///
-/// # Errors
-/// When the subscription cannot be dropped.
 pub async fn drop_without_slot(session: &Session, name: &str) -> Result<()> {
     if find(session, name).await?.is_none() {
         return Ok(());
@@ -198,7 +175,7 @@ pub async fn drop_without_slot(session: &Session, name: &str) -> Result<()> {
          ALTER SUBSCRIPTION {sub} DISABLE; ALTER SUBSCRIPTION {sub} SET (slot_name = NONE); \
          DROP SUBSCRIPTION {sub}; COMMIT"
     );
-    session.batch_execute(&statements).await.with_context(|| format!("dropping subscription {name}"))
+    session.batch_execute(&statements).await.with_context(|| format!("could not drop subscription \"{name}\""))
 }
 
 /// Removes positions of origins that have no name.
@@ -207,28 +184,25 @@ pub async fn drop_without_slot(session: &Session, name: &str) -> Result<()> {
 /// that is free again. The next origin with that id would inherit the position and silently skip rows
 /// (origin.c). PostgreSQL removes a position when an origin with its id is dropped (`replorigin_drop`), and
 /// assigns the lowest free id first (`replorigin_create`).
-///
-/// # Errors
-/// When the server refuses.
 pub async fn forget_nameless_origins(session: &Session) -> Result<u32> {
-    let doing = || "removing positions of replication origins without a name";
+    let context = || "could not remove the positions of unnamed replication origins";
     let mut forgotten = 0;
     loop {
         let nameless = "SELECT max(local_id) FROM pg_replication_origin_status WHERE external_id IS NULL AND local_id <> 0";
-        let row = session.query_one(nameless, &[]).await.with_context(doing)?;
+        let row = session.query_one(nameless, &[]).await.with_context(context)?;
         let Some(id) = row.get::<_, Option<u32>>(0) else { return Ok(forgotten) };
         let mut names = Vec::new();
         loop {
             let name = format!("pgleap_nameless_{}", names.len());
             let create = session.query_one("SELECT pg_replication_origin_create($1)", &[&name]).await;
-            let created: u32 = create.with_context(doing)?.get(0);
+            let created: u32 = create.with_context(context)?.get(0);
             names.push(name);
             if created >= id {
                 break;
             }
         }
         for name in &names {
-            session.execute("SELECT pg_replication_origin_drop($1)", &[name]).await.with_context(doing)?;
+            session.execute("SELECT pg_replication_origin_drop($1)", &[name]).await.with_context(context)?;
         }
         forgotten += 1;
     }

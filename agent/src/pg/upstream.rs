@@ -1,4 +1,4 @@
-//! Asks a server on another host by the node's own `psql`. So libpq's password file, TLS and authentication
+//! Queries a server on another host with the node's own `psql`. So libpq's password file, TLS and authentication
 //! are exactly those that replication will use. It only reads.
 
 use pgleap_proto::Lsn;
@@ -9,7 +9,7 @@ use super::{conninfo, program};
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::host::program::Program;
 
-/// What a server says about itself over the replication protocol.
+/// What a server reports about itself over the replication protocol.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
     /// The same for a primary and all its physical standbys.
@@ -23,11 +23,8 @@ pub struct Identity {
     pub version_num: u32,
 }
 
-/// Asks with `IDENTIFY_SYSTEM` on a physical replication connection. This needs exactly the right that a
+/// Runs `IDENTIFY_SYSTEM` on a physical replication connection. This needs exactly the privilege that a
 /// standby's WAL receiver needs, and no database.
-///
-/// # Errors
-/// Names the server and gives libpq's words.
 pub async fn identify(node: &Node, upstream: &Conninfo) -> Result<Identity> {
     let target = format!("{} replication='true' connect_timeout='10'", conninfo(upstream, None, "pgleap"));
     let psql = program(node, "psql").args(["-XAtqw", "-F", "|", "-d", &target]);
@@ -36,16 +33,13 @@ pub async fn identify(node: &Node, upstream: &Conninfo) -> Result<Identity> {
     parse_identity(&printed.stdout).ok_or_else(|| {
         StepError::new(
             Code::NotPostgres,
-            format!("{} answered IDENTIFY_SYSTEM with something unknown", place(upstream)),
+            format!("unexpected response to IDENTIFY_SYSTEM from {}", place(upstream)),
         )
         .with_evidence(printed.stdout.lines())
     })
 }
 
 /// The server's values of these settings, in the order of the names. Uses the same kind of connection.
-///
-/// # Errors
-/// As [`identify`].
 pub async fn settings(node: &Node, upstream: &Conninfo, names: &[&str]) -> Result<Vec<String>> {
     let target = format!("{} replication='true' connect_timeout='10'", conninfo(upstream, None, "pgleap"));
     let show = names.iter().flat_map(|name| ["-c".to_owned(), format!("SHOW {name}")]);
@@ -66,9 +60,6 @@ fn parse_identity(text: &str) -> Option<Identity> {
 }
 
 /// Runs one query that returns a single JSON value in one row, in one database of another server.
-///
-/// # Errors
-/// Names the server and the database and gives libpq's or the server's words.
 pub async fn query<T: DeserializeOwned>(
     node: &Node,
     upstream: &Conninfo,
@@ -80,14 +71,11 @@ pub async fn query<T: DeserializeOwned>(
         .await
         .map_err(|e| unreachable(node, upstream, &format!("in database \"{database}\""), e))?;
     serde_json::from_str(printed.stdout.trim())
-        .with_context(|| format!("reading the answer of {} in database \"{database}\"", place(upstream)))
+        .with_context(|| format!("could not parse the result from {} in database \"{database}\"", place(upstream)))
 }
 
 /// The first rows of a table, within about `bytes`, as text. Unlike a query, `COPY` of a table involves neither the
 /// planner nor casts, so it runs no function of the table's owner. Row-level security would, and is an error.
-///
-/// # Errors
-/// As [`query`].
 pub async fn first_rows(
     (node, upstream, database): (&Node, &Conninfo, &str),
     table_and_columns: &str,
@@ -128,34 +116,32 @@ fn psql(node: &Node, upstream: &Conninfo, database: &str, sql: &str) -> Program 
         .args(["-XAtqw", "-v", "ON_ERROR_STOP=1", "-d", &target, "-c", sql])
 }
 
-/// Refuses a publisher that is not the leader any more. Its slots would send nothing to a worker that waits
-/// for them (`CheckLogicalDecodingRequirements`).
-///
-/// # Errors
-/// As said, and when the publisher does not answer.
+/// Rejects a publisher that has become a standby. Its slots would send nothing to a worker that waits for them
+/// (`CheckLogicalDecodingRequirements`).
 pub async fn check_leads(node: &Node, upstream: &Conninfo, database: &str) -> Result<()> {
     let standby: bool = query(node, upstream, database, "SELECT to_json(pg_is_in_recovery())").await?;
     if !standby {
         return Ok(());
     }
-    Err(StepError::unspecified(format!(
-        "{} is a standby now: the old cluster has failed over; retry, which goes on if its new leader has the slots (failover slots, from 17 \
-         on) or the former one leads again; else cancel, then start again",
-        place(upstream)
-    )))
+    Err(StepError::new(Code::PublisherIsStandby, format!("{} has become a standby", place(upstream)))
+        .with_detail("The old cluster has failed over.")
+        .with_hint(
+            "Retry. This succeeds if the new primary has the slots (failover slots, PostgreSQL 17 or later), or if \
+             the former primary has been promoted again. Otherwise cancel the operation and start it again.",
+        ))
 }
 
 fn unreachable(node: &Node, upstream: &Conninfo, how: &str, error: StepError) -> StepError {
-    let said = error.evidence.iter().find(|line| !line.trim().is_empty());
-    let said = said.map_or(error.message.as_str(), String::as_str);
-    let said = said.trim_start_matches("psql: error: ");
-    let cure = if said.contains("Connection refused") {
-        "its server does not run (start it, then retry), or listens elsewhere (check address and port)"
+    let cause = error.evidence.iter().find(|line| !line.trim().is_empty()).unwrap_or(&error.message);
+    let cause = cause.trim_start_matches("psql: error: ");
+    // libpq has no error codes for failed connections. Programs run in the C locale.
+    let hint = if cause.contains("Connection refused") {
+        "If the server is not running, start it, then retry. Otherwise check its address and port."
     } else {
-        "check address, pg_hba.conf, user and password file"
+        "Check the address, pg_hba.conf, the user and the password file."
     };
-    StepError::unspecified(format!("node {} cannot ask {} {how}: {said}; {cure}", node.name, place(upstream)))
-        .with_evidence(error.evidence)
+    let message = format!("node {} could not query {} {how}: {cause}", node.name, place(upstream));
+    StepError::new(Code::UpstreamConnectionFailed, message).with_hint(hint).with_evidence(error.evidence)
 }
 
 /// The address and user of a server, in words.
@@ -174,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_what_identify_system_prints() {
+    fn parses_identify_system_output() {
         let identity = parse_identity("7710836073827912541|1|0/3000000|\n150018\n").unwrap();
         assert_eq!(identity.system_identifier, 7_710_836_073_827_912_541);
         assert_eq!((identity.timeline, identity.lsn, identity.version_num), (1, Lsn(0x300_0000), 150_018));

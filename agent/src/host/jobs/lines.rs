@@ -1,7 +1,7 @@
-//! Cuts a program's output into lines while it arrives. PURE.
+//! Splits a program's output into lines while it arrives.
 
 /// Longest line in bytes. A longer one is cut into pieces of this size.
-const LONGEST: usize = 16 * 1024;
+const MAX_LINE_BYTES: usize = 16 * 1024;
 
 /// A line that a program printed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,7 +27,7 @@ impl Lines {
                 b'\n' | b'\r' => lines.extend(self.take(byte == b'\r')),
                 _ => {
                     self.pending.push(byte);
-                    if self.pending.len() >= LONGEST {
+                    if self.pending.len() >= MAX_LINE_BYTES {
                         lines.extend(self.take(false));
                     }
                 }
@@ -68,15 +68,15 @@ mod tests {
     }
 
     #[test]
-    fn an_endless_line_is_cut() {
+    fn overlong_line_is_split() {
         let mut lines = Lines::default();
-        assert_eq!(lines.push(&vec![b'x'; LONGEST * 2 + 1]).len(), 2);
+        assert_eq!(lines.push(&vec![b'x'; MAX_LINE_BYTES * 2 + 1]).len(), 2);
         assert_eq!(lines.finish().map(|l| l.text.len()), Some(1));
     }
 
     proptest! {
         #[test]
-        fn where_the_reads_fall_does_not_matter(text in "[ab \r\n☃]{0,60}", cut in 0usize..60) {
+        fn read_boundaries_do_not_matter(text in "[ab \r\n☃]{0,60}", cut in 0usize..60) {
             let bytes = text.as_bytes();
             let cut = cut.min(bytes.len());
             let mut whole = Lines::default();

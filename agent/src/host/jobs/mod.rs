@@ -37,14 +37,14 @@ use crate::reporting::report::Reporter;
 pub use supervisor::{become_program, supervise};
 
 /// Lines of a failed program to keep as evidence.
-const EVIDENCE: usize = 40;
+const EVIDENCE_LINES: usize = 40;
 /// Time between two checks of output and status. An agent gets no notification about a job that an earlier
 /// agent has started.
-const TICK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Time between two checks whether a job has lost its supervisor.
-const LOOK: Duration = Duration::from_secs(2);
-/// How long processes of an earlier run may take to end after its status was written.
-const LEFTOVER: Duration = Duration::from_secs(10);
+const ORPHAN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// How long processes of an earlier run may take to exit after its status was written.
+const LEFTOVER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The jobs of one step.
 #[derive(Debug, Clone)]
@@ -62,22 +62,21 @@ pub enum JobStatus {
     None,
     /// The job's supervisor holds the lock.
     Running,
-    /// The job ended with this exit code.
+    /// The job exited with this code.
     Exited(i32),
-    /// This signal ended the job.
+    /// This signal terminated the job.
     Killed(i32),
     /// The job neither runs nor has left a status, because the host or the supervisor died. Only the actual
     /// state shows how far the job came.
     Lost,
 }
 
-/// Removes the records of an operation that is over. Keeps those of a step whose job still runs, and logs
-/// that.
+/// Removes the records of a finished operation. Keeps those of a step whose job is still running, and logs that.
 pub fn forget(state_dir: &Path, operation: &str) {
     let directory = state_dir.join("jobs").join(operation);
     for step in fs::read_dir(&directory).into_iter().flatten().flatten() {
         if let Err(error) = Jobs::new(step.path(), Reporter::default()).remove_all() {
-            tracing::warn!(operation, %error, "records of a job are left");
+            tracing::warn!(operation, %error, "could not remove the records of a job");
         }
     }
     // Fails while the directory contains something.
@@ -100,14 +99,11 @@ impl Jobs {
     }
 
     /// This program's own file, for programs that have to start it themselves (rsync and its remote shell).
-    ///
-    /// # Errors
-    /// When the kernel does not name it.
     pub fn executable(&self) -> Result<PathBuf> {
         if self.supervisor != Path::new("/proc/self/exe") {
             return Ok(self.supervisor.clone());
         }
-        let path = std::env::current_exe().with_context(|| "looking for this program's own file")?;
+        let path = std::env::current_exe().with_context(|| "could not locate the agent's executable")?;
         // An upgrade of pgleap has replaced the file of the running program (proc(5), /proc/pid/exe).
         let replaced = path.to_str().and_then(|text| text.strip_suffix(" (deleted)"));
         Ok(replaced.map(PathBuf::from).unwrap_or(path))
@@ -116,28 +112,22 @@ impl Jobs {
     fn record(&self, name: &str) -> Result<Record> {
         let plain = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'-' | b'.');
         if name.is_empty() || name.starts_with('.') || !name.bytes().all(plain) {
-            return Err(StepError::unspecified(format!("\"{name}\" cannot be the name of a job")));
+            return Err(StepError::unspecified(format!("invalid job name \"{name}\"")));
         }
         Ok(Record::new(self.directory.join(name)))
     }
 
     /// What is known of the job of that name.
-    ///
-    /// # Errors
-    /// When its record cannot be read.
     pub fn status(&self, name: &str) -> Result<JobStatus> {
         let record = self.record(name)?;
-        status(&record).with_context(|| format!("reading the record of job {}", record.directory().display()))
+        status(&record).with_context(|| stop::unreadable(&record))
     }
 
     /// Runs the program under this name to its end, or joins it if it runs already. Logs each line that the
     /// program prints, with the program's name as source. Replaces an earlier record of the name.
     ///
-    /// Dropping the future does not end the job: a later call joins it, and [`Jobs::stop`] ends it.
-    ///
-    /// # Errors
-    /// When the program cannot be started, is lost, or ends with anything but 0. Its last lines are the
-    /// evidence.
+    /// Dropping the future does not terminate the job: a later call joins it, and [`Jobs::stop`] terminates it.
+    /// If the program fails, its last lines are the error's evidence.
     pub async fn run(&self, name: &str, program: &Program) -> Result<()> {
         self.run_observed(name, program, &mut |_| {}).await
     }
@@ -145,9 +135,6 @@ impl Jobs {
     /// As [`Jobs::run`], and passes each line to `observe` (for progress). If a program rewrites its progress
     /// in place (lines that end with a carriage return), `observe` gets every line, but only the newest is
     /// logged.
-    ///
-    /// # Errors
-    /// As [`Jobs::run`].
     pub async fn run_observed(
         &self,
         name: &str,
@@ -157,8 +144,8 @@ impl Jobs {
         let record = self.record(name)?;
         let child = self.start_or_join(name, &record, program).await?;
         let step = self.directory.file_name().unwrap_or_default().to_string_lossy();
-        failpoint::reach_of(failpoint::JOB_STARTED, &step).await.with_context(|| "following a job")?;
-        // Details, hints and the output of other workers follow the line that says why.
+        failpoint::reach_of(failpoint::JOB_STARTED, &step).await.with_context(|| "could not monitor a job")?;
+        // Details, hints and the output of other workers follow the line with the cause.
         let mut first_error = None;
         let mut observe = |line: &str| {
             if first_error.is_none()
@@ -169,45 +156,35 @@ impl Jobs {
             observe(line);
         };
         let (ended, last) = self.follow(name, &record, program, child, &mut observe).await?;
-        let how = match ended {
+        let (code, status) = match ended {
             Ended::Code(0) => return Ok(()),
-            Ended::Code(code) => format!("exit code {code}"),
-            Ended::Signal(signal) => format!("signal {signal}"),
+            Ended::Code(code) => (Code::ProgramFailed, format!("exit code {code}")),
+            Ended::Signal(signal) => (Code::ProgramKilled, format!("signal {signal}")),
         };
-        let said =
-            first_error.or_else(|| last.back().cloned()).unwrap_or_else(|| "it printed nothing".to_owned());
-        Err(StepError::unspecified(format!("{} failed ({how}): {}", program.path.display(), said.trim()))
+        let cause = first_error.or_else(|| last.back().cloned()).unwrap_or_else(|| "no output".to_owned());
+        Err(StepError::new(code, format!("{} failed ({status}): {}", program.path.display(), cause.trim()))
             .with_evidence(last))
     }
 
-    /// Ends the job if it runs, and waits until it has ended. Sends SIGTERM to its process group, and SIGKILL
-    /// after ten seconds.
-    ///
-    /// # Errors
-    /// When the job cannot be ended.
+    /// Terminates the job if it is running, and waits until it has exited. Sends SIGTERM to its process group,
+    /// and SIGKILL after ten seconds.
     pub async fn stop(&self, name: &str) -> Result<()> {
         stop::stop(&self.record(name)?).await
     }
 
     /// Names of all jobs of this step that have a record.
-    ///
-    /// # Errors
-    /// When the directory cannot be read.
     pub fn names(&self) -> Result<Vec<String>> {
-        let doing = || format!("reading the jobs in {}", self.directory.display());
+        let context = || format!("could not list the jobs in \"{}\"", self.directory.display());
         let entries = match fs::read_dir(&self.directory) {
             Ok(entries) => entries,
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            Err(e) => return Err(e).with_context(doing),
+            Err(e) => return Err(e).with_context(context),
         };
         let names = entries.map(|entry| entry.map(|e| e.file_name().to_string_lossy().into_owned()));
-        names.collect::<io::Result<_>>().with_context(doing)
+        names.collect::<io::Result<_>>().with_context(context)
     }
 
-    /// Ends every job of the step, whatever its name.
-    ///
-    /// # Errors
-    /// When a job cannot be ended.
+    /// Terminates every job of the step, whatever its name.
     pub async fn stop_all(&self) -> Result<()> {
         for name in self.names()? {
             self.stop(&name).await?;
@@ -216,21 +193,18 @@ impl Jobs {
     }
 
     /// Removes the records of all jobs of the step. Refuses while one of them runs.
-    ///
-    /// # Errors
-    /// When a job runs, or a file cannot be removed.
     pub fn remove_all(&self) -> Result<()> {
         for name in self.names()? {
             if self.status(&name)? == JobStatus::Running {
                 return Err(StepError::unspecified(format!(
-                    "job {name} in {} still runs",
+                    "job {name} in \"{}\" is still running",
                     self.directory.display()
                 )));
             }
         }
         match fs::remove_dir_all(&self.directory) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => {
-                Err(e).with_context(|| format!("removing {}", self.directory.display()))
+                Err(e).with_context(|| format!("could not remove directory \"{}\"", self.directory.display()))
             }
             _ => Ok(()),
         }
@@ -238,41 +212,36 @@ impl Jobs {
 
     /// Returns the supervisor if this call has started it; `None` if the job runs already.
     async fn start_or_join(&self, name: &str, record: &Record, program: &Program) -> Result<Option<Child>> {
-        let doing = || format!("preparing job {}", record.directory().display());
-        let begun = Instant::now();
+        let context = || format!("could not prepare job \"{}\"", record.directory().display());
+        let started = Instant::now();
         loop {
-            record.create().with_context(doing)?;
-            if let Some(lock) = record.try_lock().with_context(doing)? {
+            record.create().with_context(context)?;
+            if let Some(lock) = record.try_lock().with_context(context)? {
                 return self.start(name, record, program, lock).map(Some);
             }
-            // The job has ended, but its lock is held: either the supervisor is about to end, or a process
-            // that the job has started still lives.
-            if record.ended().with_context(doing)?.is_none() {
+            // The job has finished, but its lock is held: either the supervisor is about to exit, or a process
+            // that the job has started is still running.
+            if record.ended().with_context(context)?.is_none() {
                 self.join(name, record, program);
                 return Ok(None);
             }
-            if begun.elapsed() > LEFTOVER {
-                return Err(StepError::new(
-                    Code::ProcessesNotTerminated,
-                    format!(
-                        "processes of an earlier run of {} still live and hold {}; \
-                     find them with `fuser {}` and end them, then retry",
-                        program.path.display(),
-                        record.lock_path().display(),
-                        record.lock_path().display(),
-                    ),
-                ));
+            if started.elapsed() > LEFTOVER_TIMEOUT {
+                let (path, lock) = (program.path.display(), record.lock_path());
+                let message = format!("processes of an earlier run of {path} are still running");
+                return Err(StepError::new(Code::ProcessesNotTerminated, message)
+                    .with_detail(format!("They hold the lock \"{}\".", lock.display()))
+                    .with_hint(format!("Find them with \"fuser {}\", terminate them, then retry.", lock.display())));
             }
-            sleep(TICK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
     fn join(&self, name: &str, record: &Record, program: &Program) {
-        let asked = (program.path.clone(), program.args.clone(), program.env.clone());
-        self.report.log("pgleap", format!("{} runs already as job {name}: joined", program.name()));
-        if record.program().is_ok_and(|running| (running.path, running.args, running.env) != asked) {
+        let requested = (program.path.clone(), program.args.clone(), program.env.clone());
+        self.report.log("pgleap", format!("joined {}, which is already running as job {name}", program.name()));
+        if record.program().is_ok_and(|running| (running.path, running.args, running.env) != requested) {
             self.report
-                .log("pgleap", format!("job {name} was started with other arguments than asked for now"));
+                .log("pgleap", format!("job {name} was started with other arguments than those requested"));
         }
     }
 
@@ -281,19 +250,19 @@ impl Jobs {
     fn start(&self, name: &str, record: &Record, program: &Program, lock: File) -> Result<Child> {
         program.check()?;
         runnable(&program.path)?;
-        let doing = || format!("starting job {name} ({})", program.path.display());
-        record.prepare(program).with_context(doing)?;
-        let log = record.supervisor_log().with_context(doing)?;
+        let context = || format!("could not start job {name} ({})", program.path.display());
+        record.prepare(program).with_context(context)?;
+        let log = record.supervisor_log().with_context(context)?;
         let mut command = std::process::Command::new(&self.supervisor);
         command.arg0("pgleap-agent").arg("exec-job").arg(record.directory());
         // The supervisor gets the lock as its standard input. The agent's own copy closes when `command` and
         // `lock` are dropped.
         command.stdin(Stdio::from(lock)).stdout(Stdio::null()).stderr(Stdio::from(log));
-        // tokio reaps the child even if nobody waits for it any more, and does not kill it on drop.
-        tokio::process::Command::from(command).spawn().with_context(doing)
+        // tokio reaps the child even if no task waits for it any more, and does not kill it on drop.
+        tokio::process::Command::from(command).spawn().with_context(context)
     }
 
-    /// Reports the program's output until the program has ended. Returns how it ended, and its last lines.
+    /// Reports the program's output until the program has exited. Returns its status and its last lines.
     async fn follow(
         &self,
         name: &str,
@@ -302,16 +271,16 @@ impl Jobs {
         mut child: Option<Child>,
         observe: &mut (dyn for<'l> FnMut(&'l str) + Send),
     ) -> Result<(Ended, VecDeque<String>)> {
-        let doing = || format!("following job {}", record.directory().display());
+        let context = || format!("could not monitor job \"{}\"", record.directory().display());
         let source = program.name();
         let mut output = Output::default();
         let mut last = VecDeque::new();
-        let mut look = Instant::now() + LOOK;
+        let mut next_orphan_check = Instant::now() + ORPHAN_CHECK_INTERVAL;
         loop {
             // Reads the status before the output, so that it reads everything that the program printed before
             // its end.
-            let status = status(record).with_context(doing)?;
-            let mut lines = output.read(&record.output_path()).with_context(doing)?;
+            let status = status(record).with_context(context)?;
+            let mut lines = output.read(&record.output_path()).with_context(context)?;
             let all_read = lines.is_none();
             if all_read && status != JobStatus::Running {
                 lines = output.lines.finish().map(|line| vec![line]);
@@ -320,7 +289,7 @@ impl Jobs {
                 observe(&text);
                 if logged {
                     self.report.log(&source, text.as_str());
-                    if last.len() == EVIDENCE {
+                    if last.len() == EVIDENCE_LINES {
                         last.pop_front();
                     }
                     last.push_back(text);
@@ -336,22 +305,22 @@ impl Jobs {
                         .with_evidence(last));
                 }
                 _ if !all_read => tokio::task::yield_now().await,
-                _ if Instant::now() >= look => {
-                    look = Instant::now() + LOOK;
+                _ if Instant::now() >= next_orphan_check => {
+                    next_orphan_check = Instant::now() + ORPHAN_CHECK_INTERVAL;
                     if stop::is_orphaned(record).await? {
-                        // Without a supervisor nobody will record how the job ended, and the remaining
-                        // processes would go on unnoticed.
-                        let said = format!("the supervisor of job {name} was killed; what it left is ended");
-                        self.report.log("pgleap", said);
+                        // Without a supervisor the job's status will not be recorded, and the remaining
+                        // processes would continue unnoticed.
+                        let message = format!("the supervisor of job {name} was killed; terminating its remaining processes");
+                        self.report.log("pgleap", message);
                         stop::stop(record).await?;
                     }
                 }
                 _ => match &mut child {
                     Some(supervisor) => {
-                        let ended = tokio::time::timeout(TICK, supervisor.wait()).await.is_ok();
+                        let ended = tokio::time::timeout(POLL_INTERVAL, supervisor.wait()).await.is_ok();
                         child = child.filter(|_| !ended);
                     }
-                    None => sleep(TICK).await,
+                    None => sleep(POLL_INTERVAL).await,
                 },
             }
         }
@@ -368,15 +337,16 @@ impl From<Ended> for JobStatus {
 }
 
 fn lost(name: &str, record: &Record, program: &Program, status: &JobStatus) -> StepError {
-    let what = match status {
-        JobStatus::None => "could not be started by its supervisor",
-        _ => "ended without a status: its supervisor was killed, or the host was restarted",
+    let path = program.path.display();
+    let error = if *status == JobStatus::None {
+        StepError::new(Code::StepInterrupted, format!("{path} (job {name}) could not be started by its supervisor"))
+    } else {
+        StepError::new(Code::StepInterrupted, format!("{path} (job {name}) exited without a status"))
+            .with_detail("Its supervisor was killed, or the host was restarted.")
     };
-    StepError::unspecified(format!(
-        "{} (job {name}) {what}; its record is {}; retrying the step looks at what it has done",
-        program.path.display(),
-        record.directory().display(),
-    ))
+    error
+        .with_detail(format!("Its record is in \"{}\".", record.directory().display()))
+        .with_hint("Retry the step, which first checks what the job has done.")
 }
 
 fn status(record: &Record) -> io::Result<JobStatus> {
@@ -394,21 +364,18 @@ fn status(record: &Record) -> io::Result<JobStatus> {
     })
 }
 
-/// The cure for a missing program. An operation keeps the cluster's description with which it began.
-const INSTALL: &str =
-    "install it and retry; if bin_dir is wrong, cancel, correct the fleet file and apply it, start again";
-
-/// Refuses a program that cannot be run, before anything is written.
+/// Rejects a program that cannot be run, before anything is written.
 fn runnable(path: &Path) -> Result<()> {
-    let metadata =
-        fs::metadata(path).with_context(|| format!("{} cannot be run; {INSTALL}", path.display()))?;
-    if !metadata.is_file() || metadata.permissions().mode() & 0o111 == 0 {
-        return Err(StepError::new(
-            Code::ProgramMissing,
-            format!("{} is not an executable file; {INSTALL}", path.display()),
-        ));
-    }
-    Ok(())
+    let cause = match fs::metadata(path) {
+        Ok(metadata) if metadata.is_file() && metadata.permissions().mode() & 0o111 != 0 => return Ok(()),
+        Ok(_) => "not an executable file".to_owned(),
+        Err(error) => error.to_string(),
+    };
+    // An operation keeps the cluster's definition with which it started, so a wrong bin_dir needs a new one.
+    Err(StepError::new(Code::ProgramMissing, format!("cannot run \"{}\": {cause}", path.display())).with_hint(
+        "Install it, then retry. If bin_dir is wrong, cancel the operation, correct and apply the fleet file, and \
+         start again.",
+    ))
 }
 
 #[cfg(test)]

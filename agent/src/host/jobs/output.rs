@@ -7,7 +7,7 @@ use std::path::Path;
 use super::lines::{Line, Lines};
 
 /// The most bytes to read at once.
-const CHUNK: usize = 64 * 1024;
+const CHUNK_BYTES: usize = 64 * 1024;
 
 /// Reads a job's output while it grows.
 #[derive(Default)]
@@ -27,8 +27,8 @@ impl Output {
                 Err(e) => return Err(e),
             },
         };
-        let mut chunk = Vec::with_capacity(CHUNK);
-        file.take(CHUNK as u64).read_to_end(&mut chunk)?;
+        let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+        file.take(CHUNK_BYTES as u64).read_to_end(&mut chunk)?;
         Ok((!chunk.is_empty()).then(|| self.lines.push(&chunk)))
     }
 }
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_rewritten_progress_the_newest_is_logged() {
+    fn only_newest_overwritten_progress_line_is_logged() {
         let line = |text: &str, transient| Line { text: text.into(), transient };
         let got = worth_logging(vec![line("a", false), line("1%", true), line("2%", true), line("b", false)]);
         let logged: Vec<_> = got.iter().filter(|(_, l)| *l).map(|(t, _)| t.as_str()).collect();

@@ -10,8 +10,8 @@
 //! | `status.json` | supervisor | how the program ended |
 //!
 //! The lock is an "open file description" lock (fcntl(2), `F_OFD_SETLK`). The agent takes it and passes the
-//! same open file to the supervisor as its standard input. The supervisor passes it to the program. So nobody
-//! else can start the job from the agent's decision until the last process has ended, whichever process is
+//! same open file to the supervisor as its standard input. The supervisor passes it to the program. So no other
+//! process can start the job from the agent's decision until the last process has exited, whichever process is
 //! killed in between. The lock can also be tested without taking it.
 
 use std::fs::{self, File, OpenOptions};
@@ -28,13 +28,13 @@ use serde::{Deserialize, Serialize};
 use crate::host::durable;
 use crate::host::program::Program;
 
-/// How a program ended, as `status.json` says.
+/// How a program exited, as recorded in `status.json`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Ended {
-    /// The program ended by itself, with this exit code; 127 if it could not be started.
+    /// The program exited with this code; 127 if it could not be started.
     Code(i32),
-    /// This signal ended the program. Not written as 128 + signal, as shells do, because programs have their
+    /// This signal terminated the program. Not written as 128 + signal, as shells do, because programs have their
     /// own exit codes above 128.
     Signal(i32),
 }
@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_lock_goes_with_the_open_file_and_can_be_seen_without_taking_it() {
+    fn lock_belongs_to_open_file_and_can_be_tested_without_taking_it() {
         let directory = tempfile::tempdir().unwrap();
         let record = Record::new(directory.path().join("a/b"));
         record.create().unwrap();
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prepared_run_is_claimed_once() {
+    fn prepared_run_is_claimed_once() {
         let directory = tempfile::tempdir().unwrap();
         let record = Record::new(directory.path().to_owned());
         record.prepare(&Program::new("/bin/true")).unwrap();

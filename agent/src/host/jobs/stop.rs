@@ -1,4 +1,4 @@
-//! Ends every process of a job. The kernel shows which processes these are: those that have the job's lock
+//! Terminates every process of a job. The kernel shows which processes these are: those that have the job's lock
 //! file open.
 
 use std::collections::BTreeSet;
@@ -15,70 +15,71 @@ use super::record::Record;
 use crate::error::{Code, Result, StepError, WithContext};
 
 /// Time from SIGTERM to SIGKILL.
-const GRACE: Duration = Duration::from_secs(10);
+const SIGTERM_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time from SIGKILL of the program until the supervisor is killed, too. By then it only has to write a
 /// status.
-const LAST: Duration = Duration::from_secs(5);
-const TICK: Duration = Duration::from_millis(50);
+const SIGKILL_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Sends SIGTERM to the process groups of the job, and SIGKILL after ten seconds. Returns when no process
 /// holds the lock.
 pub(super) async fn stop(record: &Record) -> Result<()> {
-    let locked = || record.is_locked().with_context(|| format!("job {}", record.directory().display()));
-    let begun = Instant::now();
-    let mut asked = BTreeSet::new();
+    let locked = || record.is_locked().with_context(|| unreadable(record));
+    let started = Instant::now();
+    let mut signalled = BTreeSet::new();
     while locked()? {
-        let waited = begun.elapsed();
+        let waited = started.elapsed();
         let supervisor = supervisor(record);
         let all = holders(record).await?;
         let program = all.iter().copied().filter(|pid| Some(*pid) != supervisor);
-        if waited < GRACE {
-            // Waits until the supervisor is known. Otherwise this would take it for the program, and end it.
+        if waited < SIGTERM_TIMEOUT {
+            // Waits until the supervisor is known. Otherwise this would mistake it for the program.
             for pid in program.filter(|_| supervisor.is_some()) {
                 let group = getpgid(Some(pid)).unwrap_or(pid);
-                if asked.insert(group) {
+                if signalled.insert(group) {
                     signal_group(group, Signal::SIGTERM)?;
                 }
             }
-        } else if waited < GRACE + LAST {
+        } else if waited < SIGTERM_TIMEOUT + SIGKILL_TIMEOUT {
             for pid in program {
                 signal_one(pid, Signal::SIGKILL)?;
             }
-        } else if waited < GRACE + LAST * 2 {
+        } else if waited < SIGTERM_TIMEOUT + SIGKILL_TIMEOUT * 2 {
             for pid in &all {
                 signal_one(*pid, Signal::SIGKILL)?;
             }
         } else {
             let pids = all.iter().map(Pid::to_string).collect::<Vec<_>>().join(", ");
-            return Err(StepError::new(
-                Code::ProcessesNotTerminated,
-                format!(
-                    "the processes of job {} do not end, not even by SIGKILL (process ids: {pids}); \
-                 they probably hang in a disk that does not answer: look at them with ps, then retry",
-                    record.directory().display()
-                ),
-            ));
+            let message = format!("could not terminate the processes of job \"{}\"", record.directory().display());
+            return Err(StepError::new(Code::ProcessesNotTerminated, message)
+                .with_detail(format!(
+                    "These processes survived SIGKILL: {pids}. They are probably waiting for an unresponsive disk."
+                ))
+                .with_hint("Inspect them with ps, then retry."));
         }
-        sleep(TICK).await;
+        sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
 
-/// Whether processes of the job live without a supervisor that would record how it ended. That happens if
-/// somebody killed the supervisor. Its program dies with it, but not the processes that the program has
-/// started.
+pub(super) fn unreadable(record: &Record) -> String {
+    format!("could not read the record of job \"{}\"", record.directory().display())
+}
+
+/// Whether processes of the job are running without a supervisor that would record its exit status. That happens
+/// if the supervisor was killed. Its program dies with it, but not the processes that the program has started.
 pub(super) async fn is_orphaned(record: &Record) -> Result<bool> {
     // If the present supervisor has claimed the run, the lock file names it, and not one of an earlier run.
     let Some(supervisor) = supervisor(record).filter(|_| record.claimed()) else { return Ok(false) };
     let all = holders(record).await?;
-    let ended = record.ended().with_context(|| format!("job {}", record.directory().display()))?;
+    let ended = record.ended().with_context(|| unreadable(record))?;
     // Needs two signs that the supervisor is dead: its open files may be hidden, and another process may have
     // its number by now.
-    Ok(!all.is_empty() && !all.contains(&supervisor) && !lives(supervisor) && ended.is_none())
+    Ok(!all.is_empty() && !all.contains(&supervisor) && !is_alive(supervisor) && ended.is_none())
 }
 
 /// Whether a process lives. A zombie is dead, and only its parent has not read its status yet.
-fn lives(pid: Pid) -> bool {
+fn is_alive(pid: Pid) -> bool {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit(')').next().is_some_and(|rest| !rest.trim().is_empty() && !rest.trim_start().starts_with('Z'))
 }
@@ -88,21 +89,21 @@ fn supervisor(record: &Record) -> Option<Pid> {
 }
 
 fn signal_group(group: Pid, signal: Signal) -> Result<()> {
-    gone_is_fine(killpg(group, signal)).with_context(|| format!("sending {signal} to process group {group}"))
+    ignore_missing_process(killpg(group, signal)).with_context(|| format!("could not send {signal} to process group {group}"))
 }
 
 fn signal_one(pid: Pid, signal: Signal) -> Result<()> {
-    gone_is_fine(kill(pid, signal)).with_context(|| format!("sending {signal} to process {pid}"))
+    ignore_missing_process(kill(pid, signal)).with_context(|| format!("could not send {signal} to process {pid}"))
 }
 
-fn gone_is_fine(result: nix::Result<()>) -> nix::Result<()> {
+fn ignore_missing_process(result: nix::Result<()>) -> nix::Result<()> {
     if result == Err(Errno::ESRCH) { Ok(()) } else { result }
 }
 
 /// Every other process that has the lock file open.
 async fn holders(record: &Record) -> Result<Vec<Pid>> {
     let path = record.lock_path();
-    let found = tokio::task::spawn_blocking(move || -> std::io::Result<Vec<Pid>> {
+    let scan = tokio::task::spawn_blocking(move || -> std::io::Result<Vec<Pid>> {
         let lock = fs::metadata(&path)?;
         let own = std::process::id().to_string();
         let mut holders = Vec::new();
@@ -122,8 +123,6 @@ async fn holders(record: &Record) -> Result<Vec<Pid>> {
         }
         Ok(holders)
     });
-    found
-        .await
-        .with_context(|| "looking for the processes of a job")?
-        .with_context(|| "looking for the processes of a job")
+    let context = || "could not list the processes of a job";
+    scan.await.with_context(context)?.with_context(context)
 }

@@ -41,17 +41,16 @@ fn try_supervise(record: &Record) -> io::Result<()> {
     // A stop must not signal this process, because it has to write the status. So the lock file names it.
     (&held).write_all(std::process::id().to_string().as_bytes())?;
     let output = record.claim().map_err(|e| match e.kind() {
-        io::ErrorKind::AlreadyExists => io::Error::other("this run was made already; it is never made twice"),
+        io::ErrorKind::AlreadyExists => io::Error::other("this job has already been run"),
         _ => e,
     })?;
     let ended = run_program(record, &output, &held)?;
     record.end(ended)
 }
 
-/// The lock, which the agent passes as standard input. Takes it here if somebody started this program by
-/// hand.
+/// The lock, which the agent passes as standard input. Takes it here if this program was started manually.
 fn lock_from_stdin(record: &Record) -> io::Result<File> {
-    let taken = || io::Error::other("another supervisor has the lock of this job");
+    let taken = || io::Error::other("another supervisor holds the lock of this job");
     let stdin = File::from(io::stdin().as_fd().try_clone_to_owned()?);
     let handed_over = record.is_lock_file(&stdin)?;
     let file = if handed_over { stdin } else { record.try_lock()?.ok_or_else(taken)? };
@@ -79,7 +78,7 @@ fn run_program(record: &Record, output: &File, held: &File) -> io::Result<Ended>
     Ok(match status {
         Ok(status) => ended(status),
         Err(error) => {
-            writeln!(&*output, "pgleap-agent: starting the program: {error}")?;
+            writeln!(&*output, "pgleap-agent: could not start the program: {error}")?;
             Ended::Code(NOT_STARTED)
         }
     })
@@ -94,14 +93,14 @@ pub fn become_program(directory: PathBuf, parent: i32) -> ExitCode {
         nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?;
         // The supervisor may have died before the kernel knew about this request.
         if nix::unistd::getppid() != Pid::from_raw(parent) {
-            return Ok(io::Error::other("its supervisor has died"));
+            return Ok(io::Error::other("its supervisor has exited"));
         }
         let program = Record::new(directory).program()?;
         let error = program.command().exec();
         Ok(io::Error::new(error.kind(), format!("{}: {error}", program.path.display())))
     };
     let error = become_it().unwrap_or_else(|e| e);
-    let _ = writeln!(io::stderr(), "pgleap-agent: starting the program: {error}");
+    let _ = writeln!(io::stderr(), "pgleap-agent: could not start the program: {error}");
     ExitCode::from(NOT_STARTED as u8)
 }
 

@@ -1,4 +1,4 @@
-//! Lets the short programs of a cancelled step end by themselves.
+//! Lets the short programs of a cancelled step finish.
 //!
 //! Cancelling a step drops its future at an await. Killing the program that the step waits for at that moment
 //! would be dangerous. For example, a killed `pg_ctl start` has already forked a postmaster that has not
@@ -17,7 +17,7 @@ tokio::task_local! {
     static CURRENT: InFlight;
 }
 
-/// The short programs that one run of a step has started and that have not ended. Cheap to clone.
+/// The short programs that one run of a step has started and that are still running. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct InFlight {
     programs: TaskTracker,
@@ -31,7 +31,7 @@ impl InFlight {
         CURRENT.scope(self, future).await
     }
 
-    /// Waits until all programs have ended. Kills those that are left after `grace`.
+    /// Waits until all programs have exited. Kills those that are left after `grace`.
     pub async fn drain(&self, grace: Duration) {
         self.programs.close();
         if tokio::time::timeout(grace, self.programs.wait()).await.is_err() {
@@ -42,7 +42,7 @@ impl InFlight {
 }
 
 /// Runs a future so that it outlives the cancellation of the step that awaits it.
-pub(super) async fn keep<F>(future: F) -> Result<F::Output, JoinError>
+pub(super) async fn uncancellable<F>(future: F) -> Result<F::Output, JoinError>
 where
     F: Future + Send + 'static,
     F::Output: Send + 'static,
@@ -57,7 +57,7 @@ where
     });
     match task.await {
         Ok(Some(output)) => Ok(output),
-        // Only a cancelled step's programs are killed, so nobody waits for this result any more.
+        // Only a cancelled step's programs are killed, so no caller waits for this result any more.
         Ok(None) => std::future::pending().await,
         Err(error) => Err(error),
     }

@@ -3,8 +3,8 @@
 //!
 //! Every process that a service starts is in the service's control group and under its restrictions. So under
 //! systemd the agent passes `pg_ctl start` to a socket of systemd (`pgleap-postgres.socket`), which creates a
-//! separate service for each request. That service runs [`serve`], which starts the server, answers, and
-//! stays until the server has ended. Without the socket (in a terminal, under another service manager) the
+//! separate service for each request. That service runs [`serve`], which starts the server, replies, and
+//! runs until the server has exited. Without the socket (in a terminal, under another service manager) the
 //! agent starts the program directly.
 //!
 //! This module only ever starts `pg_ctl start`. It does not decide whether to start it: the step has decided
@@ -26,62 +26,72 @@ use tokio::net::UnixStream;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::{Printed, Program, in_flight};
-use crate::error::{Code, Result, StepError, WithContext};
+use crate::error::{Code, Diagnostic, Result, StepError, WithContext};
 use crate::host::processes;
 
 /// Environment variable with the socket's path. The agent's unit sets it.
 pub const SOCKET: &str = "PGLEAP_LAUNCH_SOCKET";
-/// Longest request, in bytes: a command line.
-const LONGEST: u64 = 1024 * 1024;
+/// Size limit of a request, which is a command line.
+const MAX_REQUEST_BYTES: u64 = 1024 * 1024;
 
-/// The service's answer.
+/// The service's reply. The service may be of another version than the agent.
 #[derive(Debug, Serialize, Deserialize)]
-enum Answer {
+enum Reply {
     Started { stdout: String, stderr: String },
-    Failed { message: String, evidence: Vec<String> },
+    Failed {
+        /// The text of `diagnostic`.
+        message: String,
+        evidence: Vec<String>,
+        #[serde(default)]
+        diagnostic: Option<Diagnostic>,
+    },
+}
+
+impl Reply {
+    fn failed(error: StepError) -> Reply {
+        Reply::Failed { message: error.to_string(), evidence: error.evidence, diagnostic: Some(error.diagnostic) }
+    }
 }
 
 impl Program {
     /// Runs `pg_ctl start` in a separate service if systemd offers that, and otherwise directly. Waits until
-    /// `pg_ctl` has ended; the server that it has started goes on.
-    ///
-    /// # Errors
-    /// As [`Program::run`], and when the socket is set and does not answer.
+    /// `pg_ctl` has exited; the server that it has started keeps running.
     pub async fn launch(&self) -> Result<Printed> {
         let Some(socket) = std::env::var_os(SOCKET) else { return self.run().await };
-        let doing = || format!("starting {}", self.path.display());
-        in_flight::keep(ask(socket, self.clone())).await.with_context(doing)?
+        let context = || format!("could not start \"{}\"", self.path.display());
+        in_flight::uncancellable(request_launch(socket, self.clone())).await.with_context(context)?
     }
 }
 
-async fn ask(socket: OsString, program: Program) -> Result<Printed> {
-    let asked = async {
+async fn request_launch(socket: OsString, program: Program) -> Result<Printed> {
+    let exchange = async {
         let mut stream = UnixStream::connect(&socket).await?;
         stream.write_all(&serde_json::to_vec(&program)?).await?;
         stream.shutdown().await?;
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).await?;
-        if answer.is_empty() {
-            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "it went away without an answer"));
+        let mut reply = Vec::new();
+        stream.read_to_end(&mut reply).await?;
+        if reply.is_empty() {
+            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the service exited without a reply"));
         }
-        io::Result::Ok(serde_json::from_slice::<Answer>(&answer)?)
+        io::Result::Ok(serde_json::from_slice::<Reply>(&reply)?)
     };
-    let answer = asked.await.map_err(|error| {
-        StepError::new(Code::SystemdStartFailed, format!(
-            "{} is to be started through {} (so that its server does not end with the agent): {error}; look at \
-             `systemctl status pgleap-postgres.socket 'pgleap-postgres@*'`",
-            program.path.display(),
-            Path::new(&socket).display()
-        ))
+    let reply = exchange.await.map_err(|error| {
+        let (path, socket) = (program.path.display(), Path::new(&socket).display());
+        StepError::new(Code::SystemdStartFailed, format!("could not start \"{path}\" through \"{socket}\": {error}"))
+            .with_detail("The server is started through this socket so that it does not stop with the agent.")
+            .with_hint("Check \"systemctl status pgleap-postgres.socket 'pgleap-postgres@*'\".")
     })?;
-    match answer {
-        Answer::Started { stdout, stderr } => Ok(Printed { stdout, stderr }),
-        Answer::Failed { message, evidence } => Err(StepError::unspecified(message).with_evidence(evidence)),
+    match reply {
+        Reply::Started { stdout, stderr } => Ok(Printed { stdout, stderr }),
+        Reply::Failed { message, evidence, diagnostic } => {
+            let diagnostic = diagnostic.unwrap_or_else(|| Diagnostic::unspecified(message));
+            Err(StepError::from(diagnostic).with_evidence(evidence))
+        }
     }
 }
 
-/// `pgleap-agent launch`: handles one request on standard input, which is the socket's connection. Ends when
-/// the server that it has started ends. On SIGTERM it has the server shut down fast, and waits for that.
+/// `pgleap-agent launch`: handles one request on standard input, which is the socket's connection. Exits when
+/// the server that it has started exits. On SIGTERM it requests a fast shutdown and waits for it.
 pub fn serve() -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     match runtime.and_then(|runtime| runtime.block_on(try_serve())) {
@@ -94,43 +104,43 @@ pub fn serve() -> ExitCode {
 }
 
 async fn try_serve() -> io::Result<()> {
-    // Makes the server this process's child when pg_ctl ends, so that this process notices the server's end.
+    // Makes the server this process's child when pg_ctl exits, so that this process notices the server's exit.
     nix::sys::prctl::set_child_subreaper(true)?;
-    let (mut told, mut ended) = (signal(SignalKind::terminate())?, signal(SignalKind::child())?);
+    let (mut sigterm, mut sigchld) = (signal(SignalKind::terminate())?, signal(SignalKind::child())?);
     let connection = std::os::unix::net::UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     connection.set_nonblocking(true)?;
     let mut connection = UnixStream::from_std(connection)?;
     let mut request = Vec::new();
-    (&mut connection).take(LONGEST).read_to_end(&mut request).await?;
+    (&mut connection).take(MAX_REQUEST_BYTES).read_to_end(&mut request).await?;
     let program: Program = serde_json::from_slice(&request)?;
-    let answer = {
+    let reply = {
         let starting = start(&program);
         tokio::pin!(starting);
         loop {
             tokio::select! {
-                answer = &mut starting => break answer,
-                _ = told.recv() => interrupt()?,
+                reply = &mut starting => break reply,
+                _ = sigterm.recv() => interrupt()?,
             }
         }
     };
-    // The agent that asked may be gone, but the server runs in any case.
-    let _ = connection.write_all(&serde_json::to_vec(&answer)?).await;
+    // The agent that sent the request may be gone, but the server runs in any case.
+    let _ = connection.write_all(&serde_json::to_vec(&reply)?).await;
     let _ = connection.shutdown().await;
     drop(connection);
     while children_live()? {
         tokio::select! {
-            _ = ended.recv() => {}
-            _ = told.recv() => interrupt()?,
+            _ = sigchld.recv() => {}
+            _ = sigterm.recv() => interrupt()?,
         }
     }
     Ok(())
 }
 
-async fn start(program: &Program) -> Answer {
+async fn start(program: &Program) -> Reply {
     let is_start = program.name() == "pg_ctl" && program.args.first().is_some_and(|verb| verb == "start");
     if !is_start {
-        let message = format!("only `pg_ctl start` is started here, not {}", program.path.display());
-        return Answer::Failed { message, evidence: Vec::new() };
+        let message = format!("cannot launch \"{}\": only \"pg_ctl start\" is allowed", program.path.display());
+        return Reply::failed(StepError::unspecified(message));
     }
     let mut program = program.clone();
     // The unit protects the postmaster from the kernel's OOM killer. With these variables its children are
@@ -141,12 +151,12 @@ async fn start(program: &Program) -> Answer {
         }
     }
     match program.run().await {
-        Ok(Printed { stdout, stderr }) => Answer::Started { stdout, stderr },
-        Err(StepError { message, evidence, .. }) => Answer::Failed { message, evidence },
+        Ok(Printed { stdout, stderr }) => Reply::Started { stdout, stderr },
+        Err(error) => Reply::failed(error),
     }
 }
 
-/// Reaps children that have ended. Returns whether any child is left.
+/// Reaps children that have exited. Returns whether any child is left.
 fn children_live() -> io::Result<bool> {
     loop {
         match waitpid(Pid::from_raw(-1), Some(WaitPidFlag::WNOHANG)) {
@@ -158,9 +168,9 @@ fn children_live() -> io::Result<bool> {
     }
 }
 
-/// Has the server shut down fast (postmaster.c: SIGINT), even if pg_ctl still waits for it.
+/// Requests a fast shutdown (postmaster.c: SIGINT), even if pg_ctl still waits for the server.
 fn interrupt() -> io::Result<()> {
-    let of = |parent: i32| processes::pids(parent).map_err(|error| io::Error::other(error.message));
+    let of = |parent: i32| processes::pids(parent).map_err(io::Error::other);
     for child in of(std::process::id() as i32)? {
         let name = std::fs::read_to_string(format!("/proc/{child}/comm")).unwrap_or_default();
         let servers = if name.trim() == "pg_ctl" { of(child)? } else { vec![child] };

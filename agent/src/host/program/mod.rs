@@ -5,6 +5,7 @@ pub mod launch;
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Component, Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::sync::OnceLock;
@@ -13,21 +14,20 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
 use crate::host::mounts;
 
 /// Time limit of a short program that sets no other one.
-const LIMIT: Duration = Duration::from_secs(300);
-/// The most bytes to read of each output. Definitions of a hundred thousand tables fit.
-const MOST: u64 = 256 << 20;
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
+/// The most bytes to read of each output. The schema of a hundred thousand tables fits.
+const MAX_OUTPUT_BYTES: u64 = 256 << 20;
 /// The most lines of output to keep as evidence.
-const EVIDENCE: usize = 200;
+const EVIDENCE_LINES: usize = 200;
 
-/// Directories from agent.toml that contain PostgreSQL's programs. Empty if agent.toml names none.
+/// Directories from agent.toml that contain PostgreSQL's binaries. Empty if agent.toml names none.
 static PROGRAMS: OnceLock<Vec<PathBuf>> = OnceLock::new();
 
-/// From now on, only PostgreSQL's programs below these directories may start. If the list is empty, all of
-/// them may.
+/// Allows only PostgreSQL binaries below these directories to start. An empty list allows all.
 pub fn only_below(directories: &[PathBuf]) {
     // If this is called twice, as in tests, the first call counts.
     let _ = PROGRAMS.set(directories.to_vec());
@@ -44,7 +44,7 @@ pub struct Program {
     pub env: BTreeMap<String, String>,
     /// Working directory. Without it, the agent's own.
     pub dir: Option<PathBuf>,
-    /// Whether an order named the program's directory. This host then checks the directory.
+    /// Whether a request named the program's directory. This host then checks the directory.
     #[serde(default)]
     pub ordered: bool,
     /// Time limit, if it differs from the usual one.
@@ -97,9 +97,6 @@ impl Program {
 
     /// Refuses a program that any user could have put there, or that is outside the directories of
     /// agent.toml.
-    ///
-    /// # Errors
-    /// Names the directory and the cure.
     pub fn check(&self) -> Result<()> {
         if !self.ordered {
             return Ok(());
@@ -107,20 +104,25 @@ impl Program {
         let known = PROGRAMS.get().map(Vec::as_slice).unwrap_or_default();
         let climbs = self.path.components().any(|part| part == Component::ParentDir);
         if !known.is_empty() && (climbs || !known.iter().any(|directory| self.path.starts_with(directory))) {
+            let allowed: Vec<_> = known.iter().map(|directory| directory.display().to_string()).collect();
             return Err(StepError::unspecified(format!(
-                "{} is not below the directories from which this agent starts programs ({}); add its directory to `programs` in agent.toml \
-                 and restart the agent, then try again; if the path is wrong, correct the fleet file",
-                self.path.display(),
-                known.iter().map(|directory| directory.display().to_string()).collect::<Vec<_>>().join(", ")
-            )));
+                "cannot run \"{}\": it is outside the directories from which this agent starts binaries",
+                self.path.display()
+            ))
+            .with_detail(format!("The allowed directories are {}.", allowed.join(", ")))
+            .with_hint(
+                "Add its directory to \"programs\" in agent.toml, restart the agent, then retry. If the path is \
+                 wrong, correct the fleet file.",
+            ));
         }
-        match self.path.ancestors().find(|place| is_open(place)) {
+        match self.path.ancestors().find(|path| is_world_writable(path)) {
             None => Ok(()),
-            Some(place) => Err(StepError::unspecified(format!(
-                "{} is not started, because any user may change {}; take that right away (chmod o-w), then try again",
+            Some(path) => Err(StepError::unspecified(format!(
+                "cannot run \"{}\": \"{}\" is writable by all users",
                 self.path.display(),
-                place.display()
-            ))),
+                path.display()
+            ))
+            .with_hint("Remove that permission with \"chmod o-w\", then retry.")),
         }
     }
 
@@ -147,63 +149,58 @@ impl Program {
         command
     }
 
-    /// Runs a short program to its end. Long ones are jobs (see [`crate::host::jobs`]). If the step is cancelled
-    /// meanwhile, the program gets time to end by itself (see [`in_flight`]).
-    ///
-    /// # Errors
-    /// When the program cannot be started, prints too much, takes too long, or ends with anything but 0. Its
-    /// output is the evidence.
+    /// Runs a short program to completion. Long ones are jobs (see [`crate::host::jobs`]). If the step is
+    /// cancelled meanwhile, the program gets time to finish (see [`in_flight`]). If the program fails, its output
+    /// is the error's evidence.
     pub async fn run(&self) -> Result<Printed> {
         self.check()?;
-        let starting = || format!("starting {}", self.path.display());
+        let starting = || format!("could not start \"{}\"", self.path.display());
         let (status, stdout, stderr) =
-            in_flight::keep(self.clone().perform()).await.with_context(starting)??;
+            in_flight::uncancellable(self.clone().perform()).await.with_context(starting)??;
         let [stdout, stderr] = [stdout, stderr].map(|output| String::from_utf8_lossy(&output).into_owned());
         if status.success() {
             return Ok(Printed { stdout, stderr });
         }
-        let said = stderr.lines().chain(stdout.lines()).find(|line| !line.trim().is_empty()).unwrap_or("");
+        let cause = stderr.lines().chain(stdout.lines()).find(|line| !line.trim().is_empty()).unwrap_or("");
         let lines: Vec<&str> = stderr.lines().chain(stdout.lines()).collect();
-        let last = lines.get(lines.len().saturating_sub(EVIDENCE)..).unwrap_or_default();
-        Err(StepError::unspecified(format!("{} failed ({status}): {}", self.path.display(), said.trim()))
+        let last = lines.get(lines.len().saturating_sub(EVIDENCE_LINES)..).unwrap_or_default();
+        let code = if status.signal().is_some() { Code::ProgramKilled } else { Code::ProgramFailed };
+        Err(StepError::new(code, format!("{} failed ({status}): {}", self.path.display(), cause.trim()))
             .with_evidence(last.iter().copied()))
     }
 
     /// Reads the start of the output of a program that changes nothing, and terminates it if it prints more.
-    ///
-    /// # Errors
-    /// When the program cannot be started, or fails before it has printed that much.
     pub async fn first_bytes(&self, bytes: u64) -> Result<Vec<u8>> {
         self.check()?;
-        let doing = || format!("running {}", self.path.display());
+        let context = || format!("could not run \"{}\"", self.path.display());
         let mut command = tokio::process::Command::from(self.command());
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
-        let mut child = command.spawn().with_context(doing)?;
+        let mut child = command.spawn().with_context(context)?;
         let output = async {
-            let stdout = read(child.stdout.as_mut(), bytes).await.with_context(doing)?;
+            let stdout = read(child.stdout.as_mut(), bytes).await.with_context(context)?;
             if stdout.len() as u64 > bytes {
                 return Ok(stdout);
             }
-            let ended = child.wait_with_output().await.with_context(doing)?;
+            let ended = child.wait_with_output().await.with_context(context)?;
             let error = String::from_utf8_lossy(&ended.stderr);
-            let failed =
-                || StepError::unspecified(format!("{} failed: {}", self.path.display(), error.trim()));
+            let message = format!("{} failed: {}", self.path.display(), error.trim());
+            let failed = || StepError::new(Code::ProgramFailed, message);
             ended.status.success().then_some(stdout).ok_or_else(failed)
         };
-        tokio::time::timeout(self.limit.unwrap_or(LIMIT), output).await.with_context(doing)?
+        tokio::time::timeout(self.limit.unwrap_or(DEFAULT_TIMEOUT), output).await.with_context(context)?
     }
 
     async fn perform(self) -> Result<(ExitStatus, Vec<u8>, Vec<u8>)> {
         let path = self.path.display();
-        let doing = || format!("starting {path}");
+        let context = || format!("could not start \"{path}\"");
         let mut command = tokio::process::Command::from(self.command());
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
-        let mut child = command.spawn().with_context(doing)?;
+        let mut child = command.spawn().with_context(context)?;
         let (process, stdout, stderr) = (child.id(), child.stdout.take(), child.stderr.take());
-        let limit = self.limit.unwrap_or(LIMIT);
+        let limit = self.limit.unwrap_or(DEFAULT_TIMEOUT);
         let ended = async {
-            let (stdout, stderr) = tokio::try_join!(read(stdout, MOST), read(stderr, MOST))?;
-            if stdout.len().max(stderr.len()) as u64 > MOST {
+            let (stdout, stderr) = tokio::try_join!(read(stdout, MAX_OUTPUT_BYTES), read(stderr, MAX_OUTPUT_BYTES))?;
+            if stdout.len().max(stderr.len()) as u64 > MAX_OUTPUT_BYTES {
                 return Ok(None);
             }
             child.wait().await.map(|status| Some((status, stdout, stderr)))
@@ -211,15 +208,15 @@ impl Program {
         // Dropping the future kills the program. A program that hangs in a file system receives the signal
         // later, and the agent does not wait for it.
         match tokio::time::timeout(limit, ended).await {
-            Ok(ended) => ended.with_context(doing)?.ok_or_else(|| {
-                StepError::unspecified(format!("{path} prints more than {} MiB and was ended", MOST >> 20))
+            Ok(ended) => ended.with_context(context)?.ok_or_else(|| {
+                StepError::unspecified(format!("{path} was terminated because it printed more than {} MB", MAX_OUTPUT_BYTES >> 20))
             }),
             Err(_) => {
                 let paths = self.args.iter().map(String::as_str).chain(self.path.to_str());
                 let why = process.and_then(|process| mounts::waits_for(process, paths));
                 let why = why.map(|why| format!(": {why}")).unwrap_or_default();
                 Err(StepError::unspecified(format!(
-                    "{path} did not end within {} s and was ended{why}",
+                    "{path} was terminated because it did not finish within {} s{why}",
                     limit.as_secs()
                 )))
             }
@@ -237,11 +234,11 @@ pub(crate) async fn read(output: Option<impl AsyncRead + Unpin>, most: u64) -> s
 }
 
 /// Whether any user may replace the files in this directory.
-fn is_open(place: &Path) -> bool {
+fn is_world_writable(path: &Path) -> bool {
     const STICKY: u32 = 0o1000;
     // Follows links, since a link's own permissions mean nothing. The caller checks the target's parents,
     // too.
-    std::fs::metadata(place)
+    std::fs::metadata(path)
         .is_ok_and(|metadata| metadata.mode() & 0o002 != 0 && metadata.mode() & STICKY == 0)
 }
 
@@ -254,17 +251,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_program_that_does_not_end_is_ended() {
+    async fn program_is_terminated_after_its_time_limit() {
         let error = shell("sleep 60").within(Duration::from_millis(50)).run().await.unwrap_err();
-        assert_eq!(error.message, "/bin/sh did not end within 0 s and was ended");
+        assert!(error.message.starts_with("/bin/sh ") && error.message.contains("within 0 s"), "{error}");
         let printed = shell("echo out; echo err >&2").run().await.unwrap();
         assert_eq!((printed.stdout.as_str(), printed.stderr.as_str()), ("out\n", "err\n"));
         let error = shell("seq 1 1000; exit 3").run().await.unwrap_err();
-        assert_eq!((error.evidence.len(), error.evidence[199].as_str()), (EVIDENCE, "1000"));
+        assert!(error.is(Code::ProgramFailed), "{error}");
+        assert_eq!((error.evidence.len(), error.evidence[199].as_str()), (EVIDENCE_LINES, "1000"));
+        assert!(shell("kill -KILL $$").run().await.unwrap_err().is(Code::ProgramKilled));
     }
 
     #[tokio::test]
-    async fn a_program_that_anybody_may_exchange_is_not_started() {
+    async fn program_in_world_writable_directory_is_not_started() {
         use std::os::unix::fs::PermissionsExt as _;
         let root = tempfile::tempdir().unwrap();
         let directory = root.path().join("bin");
@@ -274,7 +273,7 @@ mod tests {
         program(true).run().await.unwrap();
         std::fs::set_permissions(&directory, std::fs::Permissions::from_mode(0o777)).unwrap();
         let error = program(true).run().await.unwrap_err();
-        assert!(error.message.contains(&format!("any user may change {}", directory.display())), "{error}");
+        assert!(error.message.contains(&format!("\"{}\" is writable", directory.display())), "{error}");
         program(false).run().await.unwrap();
     }
 }

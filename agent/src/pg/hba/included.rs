@@ -8,7 +8,7 @@ use super::{raw, references};
 use crate::error::{Result, StepError, WithContext};
 
 /// How deep PostgreSQL lets files include each other.
-const DEPTH: u32 = 10;
+const MAX_DEPTH: u32 = 10;
 
 /// Rules that need no other file.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -22,40 +22,37 @@ pub struct Expanded {
 }
 
 /// Writes out what `rules` include. `directory` is that of their file.
-///
-/// # Errors
-/// When a file cannot be read, or files include each other without end.
 pub fn expanded(rules: &str, directory: &Path, major: u32) -> Result<Expanded> {
-    let mut reader = Reader { major, found: Expanded::default() };
+    let mut reader = Reader { major, expanded_rules: Expanded::default() };
     if references(rules, major).is_empty() {
         // Messages keep the file's own line numbers.
-        return Ok(Expanded { text: rules.to_owned(), ..reader.found });
+        return Ok(Expanded { text: rules.to_owned(), ..reader.expanded_rules });
     }
     reader.rules(rules, directory, 0)?;
-    Ok(reader.found)
+    Ok(reader.expanded_rules)
 }
 
 struct Reader {
     major: u32,
-    found: Expanded,
+    expanded_rules: Expanded,
 }
 
 impl Reader {
     fn rules(&mut self, text: &str, directory: &Path, depth: u32) -> Result<()> {
         for line in tokens::lines(text, self.major) {
-            let doing = || format!("line {}", line.number);
-            if let Some(files) = self.included(&line.fields, directory).with_context(doing)? {
+            let context = || format!("line {}", line.number);
+            if let Some(files) = self.included(&line.fields, directory).with_context(context)? {
                 for file in files {
-                    let text = read(&file, depth).with_context(doing)?;
+                    let text = read(&file, depth).with_context(context)?;
                     self.rules(&text, beside(&file), depth + 1)?;
                 }
                 continue;
             }
             let mut words = Vec::new();
             for field in line.fields.clone() {
-                words.push(raw(&self.names(field, directory, depth).with_context(doing)?));
+                words.push(raw(&self.names(field, directory, depth).with_context(context)?));
             }
-            self.found.text.push_str(&format!("{} {}\n", words.join(" "), line.rest));
+            self.expanded_rules.text.push_str(&format!("{} {}\n", words.join(" "), line.rest));
         }
         Ok(())
     }
@@ -68,7 +65,7 @@ impl Reader {
             "include" => vec![self.needed(directory, &name.text)],
             "include_if_exists" => {
                 let there = Vec::from_iter(Some(directory.join(&name.text)).filter(|file| file.exists()));
-                self.found.files.extend(there.clone());
+                self.expanded_rules.files.extend(there.clone());
                 there
             }
             "include_dir" => files_in(&self.needed(directory, &name.text))?,
@@ -93,8 +90,8 @@ impl Reader {
 
     fn needed(&mut self, directory: &Path, name: &str) -> PathBuf {
         let path = directory.join(name);
-        self.found.files.push(path.clone());
-        self.found.absolute.extend(Path::new(name).is_absolute().then(|| path.clone()));
+        self.expanded_rules.files.push(path.clone());
+        self.expanded_rules.absolute.extend(Path::new(name).is_absolute().then(|| path.clone()));
         path
     }
 }
@@ -105,22 +102,22 @@ pub fn beside(file: &Path) -> &Path {
 }
 
 fn read(file: &Path, depth: u32) -> Result<String> {
-    if depth >= DEPTH {
+    if depth >= MAX_DEPTH {
         return Err(StepError::unspecified(format!(
-            "{} is included more than {DEPTH} files deep",
+            "could not include file \"{}\": maximum nesting depth of {MAX_DEPTH} exceeded",
             file.display()
         )));
     }
-    let bytes = std::fs::read(file).with_context(|| file.display().to_string())?;
+    let bytes = std::fs::read(file).with_context(|| format!("could not read file \"{}\"", file.display()))?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
 /// What `include_dir` takes, in its order (conffiles.c).
 fn files_in(directory: &Path) -> Result<Vec<PathBuf>> {
-    let doing = || directory.display().to_string();
+    let context = || format!("could not read directory \"{}\"", directory.display());
     let mut files = Vec::new();
-    for entry in std::fs::read_dir(directory).with_context(doing)? {
-        let entry = entry.with_context(doing)?;
+    for entry in std::fs::read_dir(directory).with_context(context)? {
+        let entry = entry.with_context(context)?;
         let name = entry.file_name().to_string_lossy().into_owned();
         if name.ends_with(".conf") && !name.starts_with('.') && !entry.path().is_dir() {
             files.push(entry.path());
@@ -135,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_and_names_of_other_files_stand_in_their_place() {
+    fn included_lines_and_names_are_expanded_in_place() {
         let root = tempfile::tempdir().unwrap();
         let at = |name: &str| root.path().join(name);
         std::fs::create_dir(at("d")).unwrap();
@@ -151,14 +148,15 @@ mod tests {
             std::fs::write(at(name), text).unwrap();
         }
         let rules = format!("include_dir d\ninclude_if_exists absent\ninclude {}\n", at("last").display());
-        let found = expanded(&rules, root.path(), 16).unwrap();
+        let expanded_rules = expanded(&rules, root.path(), 16).unwrap();
         let text = "host all bad all reject\nhost all a,b,c,\"d e\",f,+g,x all md5\nlocal all \"@me\" peer\n";
-        assert_eq!(found.text, text);
-        assert_eq!(found.files, ["d", "d/names", "d/../more", "last"].map(at));
-        assert_eq!(found.absolute, [at("last")]);
+        assert_eq!(expanded_rules.text, text);
+        assert_eq!(expanded_rules.files, ["d", "d/names", "d/../more", "last"].map(at));
+        assert_eq!(expanded_rules.absolute, [at("last")]);
 
-        let refused = |rules| expanded(rules, root.path(), 16).unwrap_err().message;
-        assert!(refused("include loop").contains("more than 10 files deep"));
-        assert!(refused("\ninclude absent").starts_with(&format!("line 2: {}", at("absent").display())));
+        let refused = |rules| expanded(rules, root.path(), 16).unwrap_err().to_string();
+        assert!(refused("include loop").contains("depth of 10"));
+        let missing = refused("\ninclude absent");
+        assert!(missing.starts_with("line 2: ") && missing.contains(at("absent").to_str().unwrap()), "{missing}");
     }
 }

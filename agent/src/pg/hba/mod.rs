@@ -1,7 +1,7 @@
-//! Narrows a client authentication file to the clients that may come in while all others are kept out: the
-//! agent, physical standbys, named roles of subscriptions, and the server's own Patroni. These clients
-//! authenticate in exactly the same way as before: the lines keep their order, and each line matches them as
-//! it did. This module only computes the text; other modules write the files.
+//! Restricts a client authentication file to the clients that a fence accepts: the agent, physical standbys, named
+//! roles of subscriptions, and the server's own Patroni. These clients authenticate in exactly the same way as
+//! before: the lines keep their order, and each line matches them as it did. This module only computes the text;
+//! other modules write the files.
 
 mod first_match;
 mod included;
@@ -13,11 +13,13 @@ use std::collections::BTreeMap;
 
 use tokens::{Line, Token};
 
+use crate::error::{Code, Diagnostic};
+
 pub use first_match::method;
 pub use included::{beside, expanded};
 pub use own_patroni::OwnPatroni;
 
-/// The clients to let in, besides physical standbys.
+/// The clients to accept, besides physical standbys.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Kept {
     /// The role by which the agent connects over the local socket.
@@ -31,33 +33,29 @@ pub struct Kept {
     pub major: u32,
 }
 
-/// Whether a name matches a role, by `(role, name)`, for names that only the server can judge. See
+/// Whether a name matches a role, by `(role, name)`, for names that only the server can evaluate. See
 /// [`questions`].
 pub type Answers = BTreeMap<(String, String), bool>;
 
 /// Why a file cannot be narrowed faithfully.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{}", self.diagnostic())]
 pub enum Refused {
     /// The rules were not [`expanded`].
-    #[error("line {line} takes names or lines from another file ({what})")]
     OtherFile {
         /// The line.
         line: usize,
         /// The words in that line.
         what: String,
     },
-    /// A line that does not belong into such a file.
-    #[error("line {line} ({what}) is not a line that PostgreSQL understands; correct it")]
+    /// A line with invalid syntax.
     Broken {
         /// The line.
         line: usize,
         /// The words in that line.
         what: String,
     },
-    /// Only a running server knows the answer.
-    #[error(
-        "whether role {role} is meant by {name} in line {line} is known only to a running server; name the role itself in a line before it"
-    )]
+    /// Only a running server can evaluate the name.
     Unknown {
         /// The line.
         line: usize,
@@ -67,17 +65,41 @@ pub enum Refused {
         name: String,
     },
     /// The agent itself would be locked out.
-    #[error("no `local` line lets role {0} in, by which the agent connects; add one")]
     NoAgent(String),
-    /// The other side's subscriptions would be locked out.
-    #[error("no `host` line lets role {0} in, by which the subscriptions of the other side connect; add one")]
+    /// The other cluster's subscriptions would be locked out.
     NoLogin(String),
-    /// Patroni would take its server for dead.
-    #[error(
-        "no `host` line lets role {0} in from this host's own addresses, by which its Patroni connects; add one, for example `host all {0} samehost \
-         scram-sha-256`"
-    )]
+    /// Patroni would consider its server dead.
     NoPatroni(String),
+}
+
+impl Refused {
+    /// The error as a user sees it. Its code, if it has none, depends on what the file was restricted for.
+    pub fn diagnostic(&self) -> Diagnostic {
+        match self {
+            Refused::OtherFile { line, what } => {
+                Diagnostic::unspecified(format!("line {line} includes names or lines from another file ({what})"))
+            }
+            Refused::Broken { line, what } => {
+                Diagnostic::unspecified(format!("line {line} ({what}) is not valid")).with_hint("Correct the line.")
+            }
+            Refused::Unknown { line, role, name } => Diagnostic::unspecified(format!(
+                "cannot determine without a running server whether {name} in line {line} matches role \"{role}\""
+            ))
+            .with_hint("Name the role itself in an earlier line."),
+            Refused::NoAgent(role) => Diagnostic::unspecified(format!("no \"local\" line accepts role \"{role}\""))
+                .with_detail("The agent connects as this role.")
+                .with_hint("Add such a line."),
+            Refused::NoLogin(role) => Diagnostic::unspecified(format!("no \"host\" line accepts role \"{role}\""))
+                .with_detail("The subscriptions of the other cluster connect as this role.")
+                .with_hint("Add such a line."),
+            Refused::NoPatroni(role) => Diagnostic::new(
+                Code::PatroniHbaLineMissing,
+                format!("no \"host\" line accepts role \"{role}\" from this host's own addresses"),
+            )
+            .with_detail("Patroni connects as this role.")
+            .with_hint(format!("Add such a line, for example \"host all {role} samehost scram-sha-256\".")),
+        }
+    }
 }
 
 /// Files that this file includes: `@file` in a list of names, and the include directives of 16 and later.
@@ -117,7 +139,7 @@ pub fn carried_over(original: &str, from: u32, to: u32) -> String {
     original.split_inclusive('\n').map(one).collect()
 }
 
-/// Names in the file that only a running server can judge: groups (`+name`) and, from 16 on, regular
+/// Names in the file that only a running server can evaluate: groups (`+name`) and, from 16 on, regular
 /// expressions (`/…`).
 pub fn questions(original: &str, major: u32) -> Vec<String> {
     let mut names: Vec<String> = Vec::new();
@@ -144,9 +166,6 @@ fn is_question(token: &Token, major: u32) -> bool {
 }
 
 /// The lines of the narrowed file.
-///
-/// # Errors
-/// When the file cannot be narrowed faithfully, with the line.
 pub fn narrowed(original: &str, kept: &Kept, answers: &Answers) -> Result<String, Refused> {
     let mut out = String::new();
     let mut agent = Entry::default();
@@ -338,7 +357,7 @@ local   replication     all                                     peer
     }
 
     #[test]
-    fn its_own_patroni_comes_in_from_its_own_host_alone() {
+    fn own_patroni_is_accepted_only_from_own_host() {
         let users = vec!["postgres".to_owned()];
         let addresses = vec!["127.0.0.1".parse().unwrap(), "10.0.0.3".parse().unwrap()];
         let patroni = OwnPatroni { users: users.clone(), over_tcp: users, addresses };
@@ -371,7 +390,7 @@ local   replication     all                                     peer
     }
 
     #[test]
-    fn a_line_that_keeps_a_login_out_goes_on_doing_so() {
+    fn rejecting_line_keeps_rejecting() {
         let original = "local all postgres peer\nhost all repl 10.0.0.9/32 reject\nhost all all all md5\n";
         assert_eq!(
             lines(original, &["repl"], &[]).unwrap()[1..],
@@ -382,7 +401,7 @@ local   replication     all                                     peer
     }
 
     #[test]
-    fn groups_and_regular_expressions_are_answered_by_the_server() {
+    fn groups_and_regular_expressions_are_evaluated_by_the_server() {
         let original = "local all +dba,\"/^post,g\" peer\nhost all \"+x\",+readers samenet md5\n";
         assert_eq!(questions(original, 16), ["+dba", "+readers", "/^post,g"]);
         assert_eq!(questions(original, 15), ["+dba", "+readers"]);
@@ -399,7 +418,7 @@ local   replication     all                                     peer
     }
 
     #[test]
-    fn what_an_earlier_line_decides_is_not_asked() {
+    fn names_after_a_deciding_line_are_not_evaluated() {
         assert!(lines("local all postgres peer\nlocal all +dba md5\n", &[], &[]).is_ok());
         assert!(lines("local app postgres peer\nlocal all +dba md5\n", &[], &[]).is_err());
     }
@@ -432,14 +451,14 @@ local   replication     all                                     peer
     }
 
     #[test]
-    fn files_that_belong_to_it_are_found() {
+    fn finds_referenced_files() {
         let text = "# host @not all\nhost @dbs,app\tall 0/0 md5\nlocal all \"+x\",@\"my users\" peer\nlocal \"@none\" all peer\n\
                     include extra.conf\ninclude_dir \"rules d\"\n";
         assert_eq!(references(text, 16), ["dbs", "my users", "extra.conf", "rules d"]);
     }
 
     #[test]
-    fn a_file_of_13_means_the_same_to_later_ones() {
+    fn file_of_version_13_keeps_its_meaning_in_later_versions() {
         let text = "# up to here \\\r\nlocal all all peer\n# no \\\nhost all all all md5\n\" \\\nlocal a b \"c \\\r\r\n# \\";
         let carried = carried_over(text, 13, 18);
         let meant = |text: &str, major| {
