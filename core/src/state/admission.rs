@@ -1,4 +1,4 @@
-//! PURE: which queued operations may begin now, and what the others wait for. The driver proposes what this
+//! Which queued operations may start now, and what the others wait for. The driver proposes what this
 //! module returns. The state checks it again when it applies the entry, so neither a race nor an old leader
 //! can put two operations on one host or exceed a limit.
 
@@ -6,6 +6,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 
 use jiff::Timestamp;
+use pgleap_proto::{Code, Diagnostic};
+use pgleap_common::units::count;
 
 use super::State;
 use super::operation::{Operation, Status};
@@ -50,9 +52,9 @@ pub enum Wait {
         /// The other operation.
         operation: String,
     },
-    /// This many operations of the fleet are on their way to the gate, and that is the limit.
+    /// This many operations of the fleet are in progress, and that is the limit.
     Limit(u32),
-    /// As many operations with a host in this rack are on their way to the gate as the limit allows.
+    /// As many operations with a host in this rack are in progress as the limit allows.
     Rack {
         /// The rack.
         rack: String,
@@ -61,7 +63,7 @@ pub enum Wait {
     },
 }
 
-/// Which operations may begin, and when to look again although nothing has changed.
+/// Which operations may start, and when to check again although nothing has changed.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Next {
     /// Operations that may all be admitted now, in this order.
@@ -97,7 +99,7 @@ impl<'s> Admission<'s> {
         admission
     }
 
-    /// The number of operations on their way to the gate.
+    /// The number of operations that are not yet ready for switchover.
     pub fn working(&self) -> u32 {
         self.working
     }
@@ -166,7 +168,7 @@ fn queued_hosts(operation: &Operation) -> BTreeSet<&str> {
 }
 
 impl State {
-    /// The limits, racks and windows of the fleet file in force.
+    /// The limits, racks and windows of the active fleet file.
     pub fn policy(&self) -> &Policy {
         self.fleet.as_ref().map_or(&UNBOUNDED, |fleet| &fleet.policy)
     }
@@ -199,47 +201,63 @@ impl State {
     }
 }
 
+impl Wait {
+    /// The wait as users see it.
+    pub fn diagnostic(&self) -> Diagnostic {
+        let in_progress = |most: u32| count(most, "operation is in progress", "operations are in progress");
+        match self {
+            Wait::Held { name, by } => Diagnostic::new(Code::OnHold, format!("held by {by}"))
+                .with_hint(format!("Run \"pgleap proceed {name}\" to resume.")),
+            Wait::Wave { rollout, wave, of, why } => {
+                wave_wait(rollout, why).context(format!("waiting for wave {wave} of {of} of {rollout}"))
+            }
+            Wait::Window(Opening { at: Some(_), shown }) => Diagnostic::new(
+                Code::QueuedForWindow,
+                format!("outside the maintenance window, which opens {shown}"),
+            ),
+            Wait::Window(_) => {
+                Diagnostic::new(Code::QueuedForWindow, "outside the maintenance window, which never opens")
+                    .with_hint("Correct the fleet file.")
+            }
+            Wait::Host { host, operation } => Diagnostic::new(
+                Code::QueuedForHost,
+                format!("host \"{host}\" is in use by operation \"{operation}\" until that ends"),
+            ),
+            Wait::Limit(most) => Diagnostic::new(
+                Code::QueuedForLimit,
+                format!("{}, and limits.operations = {most}", in_progress(*most)),
+            ),
+            Wait::Rack { rack, most } => Diagnostic::new(
+                Code::QueuedForLimit,
+                format!("{} in rack \"{rack}\", and limits.per_rack = {most}", in_progress(*most)),
+            ),
+        }
+    }
+}
+
+fn wave_wait(rollout: &str, why: &WaveWait) -> Diagnostic {
+    let wait = |message: String| Diagnostic::new(Code::QueuedForWave, message);
+    match why {
+        WaveWait::Failed(failed) => {
+            let first = failed.first().map_or("", String::as_str);
+            let others = match failed.len() {
+                0 | 1 => String::new(),
+                all => format!(" and {}", count(all - 1, "other", "others")),
+            };
+            wait(format!("{first}{others} failed")).with_hint(format!(
+                "Fix the cause and run \"pgleap retry {first}\", or run \"pgleap proceed {rollout}\" to \
+                 continue regardless."
+            ))
+        }
+        WaveWait::UnderWay(number) => {
+            wait(format!("{} not yet ready for switchover", count(*number, "operation is", "operations are")))
+        }
+        WaveWait::Soaks(until) => wait(format!("its soak time ends at {until:.0}")),
+    }
+}
+
 impl fmt::Display for Wait {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Wait::Held { name, by } => write!(f, "held by {by}; let it go on with `pgleap proceed {name}`"),
-            Wait::Wave { rollout, wave, of, why } => {
-                write!(f, "wave {wave} of {of} of {rollout} comes first: ")?;
-                match why {
-                    WaveWait::Failed(failed) => {
-                        let first = failed.first().map_or("", String::as_str);
-                        let others = match failed.len() {
-                            0 | 1 => String::new(),
-                            more => format!(" and {} others", more - 1),
-                        };
-                        write!(
-                            f,
-                            "{first}{others} failed; cure it with `pgleap retry {first}`, or go on without with `pgleap proceed {rollout}`"
-                        )
-                    }
-                    WaveWait::UnderWay(1) => write!(f, "1 operation is on its way to the gate"),
-                    WaveWait::UnderWay(count) => write!(f, "{count} operations are on their way to the gate"),
-                    WaveWait::Soaks(until) => write!(f, "it soaks until {until:.0}"),
-                }
-            }
-            Wait::Window(Opening { at: Some(_), shown }) => {
-                write!(f, "outside the maintenance window, which opens {shown}")
-            }
-            Wait::Window(_) => {
-                write!(f, "outside the maintenance window, which never opens; correct the fleet file")
-            }
-            Wait::Host { host, operation } => {
-                write!(f, "host {host} belongs to operation {operation} until that is over")
-            }
-            Wait::Limit(most) => {
-                write!(f, "{most} operations are on their way to the gate, and limits.operations = {most}")
-            }
-            Wait::Rack { rack, most } => {
-                write!(
-                    f,
-                    "{most} operations are on their way to the gate in rack {rack}, and limits.per_rack = {most}"
-                )
-            }
-        }
+        self.diagnostic().fmt(f)
     }
 }

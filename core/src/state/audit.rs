@@ -1,4 +1,4 @@
-//! PURE: the audit log: who asked for what, when, and whether the coordinators accepted it. It is part of the
+//! The audit log: who requested what, when, and whether the coordinators accepted it. It is part of the
 //! replicated state, so every member has it. No action lacks its audit entry, because an accepted command and
 //! its audit entry are one entry of the replicated log.
 //!
@@ -25,17 +25,17 @@ pub const ONE_ENTRY: SignedDuration = SignedDuration::from_secs(60);
 /// Longest text of an entry; longer ones are cut.
 const TEXT_BYTES: usize = 400;
 /// How many of the newest refusals are searched for an entry to add to.
-const LOOK_BACK: usize = 200;
+const MERGE_SEARCH_DEPTH: usize = 200;
 
-/// One request that somebody made.
+/// One request.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Entry {
     /// Index of the entry of the replicated log that caused it.
     pub index: u64,
-    /// When somebody asked, by the leader's clock.
+    /// When it was made, by the leader's clock.
     pub at: Timestamp,
-    /// When somebody asked last, if the entry counts several refusals.
+    /// When it was last made, if the entry counts several refusals.
     pub last: Timestamp,
     /// Role and name of the person who asked: `operator alice`.
     pub by: String,
@@ -46,7 +46,7 @@ pub struct Entry {
     pub request_id: String,
 }
 
-/// What somebody asked for, and the result.
+/// What was requested, and the result.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Note {
@@ -134,7 +134,7 @@ impl Audit {
                 && at.duration_since(entry.at) <= ONE_ENTRY
         };
         if note.refused.is_some()
-            && let Some(entry) = list.iter_mut().rev().take(LOOK_BACK).find(same)
+            && let Some(entry) = list.iter_mut().rev().take(MERGE_SEARCH_DEPTH).find(same)
         {
             let entry = Arc::make_mut(entry);
             entry.note.count = entry.note.count.saturating_add(note.count);
@@ -188,7 +188,7 @@ impl State {
                     (None, [only]) => Note::new("start", &only.cluster, &only.id, "queued"),
                     (rollout, _) => {
                         let id = rollout.as_ref().map(|rollout| rollout.id.as_str()).unwrap_or_default();
-                        let several = format!("{} clusters: {}", clusters.len(), clusters.join(" "));
+                        let several = format!("{}: {}", pgleap_common::units::count(clusters.len(), "cluster", "clusters"), clusters.join(" "));
                         Note::new("start", "", id, several)
                     }
                 })
@@ -258,11 +258,11 @@ mod tests {
     }
 
     fn entries(state: &State) -> Vec<(u64, String, Option<String>, u64)> {
-        let told = |entry: &Arc<Entry>| {
+        let fields = |entry: &Arc<Entry>| {
             let Note { verb, refused, count, .. } = entry.note.clone();
             (entry.index, verb, refused, count)
         };
-        state.audit.entries().map(told).collect()
+        state.audit.entries().map(fields).collect()
     }
 
     fn fleet(generation: u64) -> Command {
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn an_action_and_its_entry_are_one_and_a_repeated_request_is_noted_once() {
+    fn action_is_logged_atomically_and_a_repeated_request_once() {
         let mut state = State::default();
         assert!(apply(&mut state, 1, "r-1", fleet(1)));
         assert!(apply(&mut state, 2, "r-1", fleet(1)));
@@ -283,7 +283,8 @@ mod tests {
         );
         assert_eq!((entries[0].note.detail.as_str(), entries[0].at), ("generation 1", at(1)));
         assert_eq!((entries[1].index, entries[1].note.subject.as_str()), (3, "ledger-1"));
-        assert!(entries[1].note.refused.as_ref().unwrap().contains("there is no operation ledger-1"));
+        let unknown = Rejection::UnknownOperation("ledger-1".into());
+        assert_eq!(entries[1].note.refused, Some(unknown.to_string()));
         let restored = State::restore(&state.snapshot().unwrap()).unwrap();
         assert_eq!(restored, state);
     }

@@ -10,6 +10,7 @@ use pgleap_proto::traffic::{SlotAt, Timing, pooler};
 use serde::{Deserialize, Serialize};
 
 use super::queue::{NewOperation, NewRollout};
+use super::reason::{Reason, as_message, as_reason};
 use crate::fleet::Policy;
 use crate::plan::{Phase, Plan, PlannedStep, Side};
 
@@ -73,7 +74,8 @@ pub enum Command {
         /// The attempt that the agent answers.
         attempt: u64,
         /// What the step waits for.
-        reason: String,
+        #[serde(flatten, with = "as_reason")]
+        reason: Reason,
     },
     /// Undo every step of an operation.
     Cancel {
@@ -85,14 +87,14 @@ pub enum Command {
         /// Operation id.
         operation: String,
     },
-    /// Give up a host that never comes back: no further step is undone there.
+    /// Abandon a host that is permanently lost: no further step is undone there.
     Abandon {
         /// Operation id.
         operation: String,
         /// Name of the host.
         host: String,
     },
-    /// Change the share of reads that goes to the new side.
+    /// Change the share of reads that goes to the new cluster.
     SetReads {
         /// Operation id.
         operation: String,
@@ -100,17 +102,17 @@ pub enum Command {
         percent: u8,
     },
     /// Give the driver a token of its own term. It needs one to keep the balancers' share of reads and to
-    /// repair fences at the gate.
+    /// repair fences outside a switchover.
     #[serde(rename = "take-ticket")]
     TakeToken {
         /// Operation id.
         operation: String,
     },
-    /// Move the writes to the other side.
+    /// Start a switchover or a rollback.
     BeginSwitchover {
         /// Operation id.
         operation: String,
-        /// The side that will take the writes.
+        /// The cluster that will accept writes.
         to: Side,
         /// What the operator accepts to lose or to do by hand.
         accepted: Vec<String>,
@@ -121,36 +123,37 @@ pub enum Command {
         /// Operation id.
         operation: String,
     },
-    /// THE decision: changes the write owner. The state refuses it unless the try is running, with this
-    /// attempt and in this term.
+    /// The decision: changes the write owner. The state rejects it unless the attempt is running, with this
+    /// number and in this term.
     Decide {
         /// Operation id.
         operation: String,
-        /// The attempt of the try.
+        /// The attempt of the fencing token.
         attempt: u64,
-        /// The positions from which the other side will follow.
+        /// The positions from which the other cluster will replicate.
         positions: Vec<SlotAt>,
     },
-    /// The try failed and can never be decided. The coordinator rolls it back.
+    /// The attempt failed and can never be decided. The coordinator aborts it.
     SwitchoverFailed {
         /// Operation id.
         operation: String,
-        /// The attempt of the try.
+        /// The attempt of the fencing token.
         attempt: u64,
         /// What failed, where and why.
-        reason: String,
+        #[serde(flatten, with = "as_reason")]
+        reason: Reason,
         /// Lines that prove it.
         evidence: Vec<String>,
-        /// The reason may pass: try again if tries are left.
+        /// The cause is transient: retry if attempts are left.
         again: bool,
     },
-    /// The try is rolled back.
+    /// The attempt is aborted.
     SwitchoverUndone {
         /// Operation id.
         operation: String,
-        /// The attempt of the token with which it was rolled back.
+        /// The attempt of the token with which it was aborted.
         attempt: u64,
-        /// How long clients waited in this try, in microseconds. None: unknown.
+        /// How long clients waited in this attempt, in microseconds. None: unknown.
         #[serde(default)]
         waited_us: Option<u64>,
     },
@@ -158,20 +161,20 @@ pub enum Command {
     SwitchoverNoted {
         /// Operation id.
         operation: String,
-        /// The attempt of the try.
+        /// The attempt of the fencing token.
         attempt: u64,
         /// Each note with the name of its agent.
         notes: Vec<String>,
     },
-    /// After the decision the target has let clients in. From here on they may have written there.
+    /// After the decision the target accepts connections. From here on clients may have written there.
     SwitchoverLed {
         /// Operation id.
         operation: String,
         /// The attempt of the token with which the target was opened.
         attempt: u64,
     },
-    /// Reverts a decision: gives the writes back to the old write owner. The operator has given up the
-    /// target's host, and the target never let clients in.
+    /// Reverts a decision: makes the source the write owner again. The operator has abandoned the target's
+    /// host, and the target never accepted connections.
     TakeBack {
         /// Operation id.
         operation: String,
@@ -180,7 +183,7 @@ pub enum Command {
         /// What the coordinator found.
         evidence: Vec<String>,
     },
-    /// After the decision clients are served again, but the other side does not follow yet.
+    /// After the decision clients are served again, but reverse replication has not started yet.
     SwitchoverServed {
         /// Operation id.
         operation: String,
@@ -193,37 +196,38 @@ pub enum Command {
         operation: String,
         /// The attempt of the token with which the switchover was completed.
         attempt: u64,
-        /// How long clients waited in this try, in microseconds. None: unknown.
+        /// How long clients waited in this attempt, in microseconds. None: unknown.
         pause_us: Option<u64>,
         /// The parts of that time.
         timings: Vec<Timing>,
     },
-    /// Give up reverse replication and remove what only two sides need.
+    /// Drop reverse replication and remove what is needed only while both clusters exist.
     Finish {
         /// Operation id.
         operation: String,
-        /// Also stop the servers of the side that does not take writes.
+        /// Also stop the servers of the cluster that does not accept writes.
         decommission: bool,
     },
-    /// Something is wrong at the gate, and a person is needed.
+    /// Something went wrong after the operation became ready for switchover, and an operator is needed.
     Disturbed {
         /// Operation id.
         operation: String,
         /// What is wrong, where and why, and what to do.
-        reason: String,
+        #[serde(flatten, with = "as_reason")]
+        reason: Reason,
         /// Lines that prove it.
         evidence: Vec<String>,
         /// True: a cluster failed over and the plan no longer fits. False: `retry` continues once the cause
         /// is fixed.
         failover: bool,
     },
-    /// The old cluster failed over, and the operation continues with its new leader, which has every slot.
+    /// The old cluster failed over, and the operation continues with its new primary, which has every slot.
     Redirected {
         /// Operation id.
         operation: String,
-        /// The same plan with the new leader.
+        /// The same plan with the new primary.
         plan: Arc<Plan>,
-        /// Timeline of the new leader.
+        /// Timeline of the new primary.
         timeline: u32,
         /// What happened, in one sentence.
         reason: String,
@@ -256,7 +260,8 @@ pub enum Command {
         /// Operation id.
         operation: String,
         /// What is wrong, where and why, and what to do.
-        reason: String,
+        #[serde(flatten, with = "as_reason")]
+        reason: Reason,
         /// What the check found.
         evidence: Vec<String>,
     },
@@ -273,12 +278,12 @@ pub enum Command {
         /// Id of the operation or rollout.
         name: String,
     },
-    /// An agent answered a greeting. An agent that does not remember what the log knows of it has lost its
+    /// An agent completed a handshake. An agent that does not remember what the log knows of it has lost its
     /// memory of fencing tokens.
     AgentSeen {
         /// Host name.
         host: String,
-        /// The identity that the greeting asked about. The state refuses the command unless the log still has
+        /// The identity that the handshake asked about. The state rejects the command unless the log still has
         /// the same one.
         known: Option<AgentIdentity>,
         /// The identity in the answer.
@@ -340,7 +345,8 @@ pub enum Outcome {
     /// The step failed.
     Failed {
         /// What failed, where and why, and what to do.
-        message: String,
+        #[serde(flatten, with = "as_message")]
+        message: Reason,
         /// Log lines and control data.
         evidence: Vec<String>,
     },

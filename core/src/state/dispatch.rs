@@ -1,5 +1,4 @@
-//! PURE: passes each command on to the part of the state that it concerns: the whole state, many operations,
-//! or one.
+//! Passes each command to the part of the state that it concerns: the whole state, many operations, or one.
 
 use std::sync::Arc;
 
@@ -12,7 +11,7 @@ use super::{Position, Reply, State};
 impl State {
     pub(super) fn dispatch(&mut self, position: Position, envelope: &Envelope) -> Result<Reply, Rejection> {
         let entry = EntryContext { position, at: envelope.at, by: &envelope.by };
-        self.gate(envelope.at, &envelope.command)?;
+        self.check_window_and_hold(envelope.at, &envelope.command)?;
         match &envelope.command {
             Command::ApplyFleet { toml, generation, keeps, policy } => {
                 self.apply_fleet(entry, (toml, policy), *generation, keeps)

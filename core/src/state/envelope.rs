@@ -2,6 +2,7 @@
 //! to bytes and back.
 
 use jiff::Timestamp;
+use pgleap_proto::{Code, Diagnostic};
 use serde::{Deserialize, Serialize};
 
 use super::command::Command;
@@ -27,34 +28,40 @@ pub struct Envelope {
 
 /// Why an entry of the log cannot be read.
 #[derive(Debug, thiserror::Error)]
+#[error("{}", self.diagnostic())]
 pub enum DecodeError {
     /// A newer program wrote it.
-    #[error(
-        "a log entry has version {found}, and this pgleap understands up to {COMMAND_VERSION}; \
-         start the pgleap version that wrote it"
-    )]
     Newer {
         /// Version of the entry.
         found: u32,
     },
     /// It is not a command.
-    #[error("a log entry is not a command of pgleap: {0}")]
     Malformed(#[from] serde_json::Error),
+}
+
+impl DecodeError {
+    /// The error as users see it.
+    pub fn diagnostic(&self) -> Diagnostic {
+        match self {
+            DecodeError::Newer { found } => {
+                Diagnostic::new(Code::LogTooNew, format!("Raft log entry has unsupported version {found}"))
+                    .with_detail(format!("This pgleap supports versions up to {COMMAND_VERSION}."))
+                    .with_hint("Start the pgleap version that wrote it.")
+            }
+            DecodeError::Malformed(error) => {
+                Diagnostic::new(Code::LogFailure, format!("Raft log entry is not a pgleap command: {error}"))
+            }
+        }
+    }
 }
 
 impl Envelope {
     /// Returns the bytes for a log entry.
-    ///
-    /// # Errors
-    /// Never for values that this program makes; otherwise the serializer's error.
     pub fn encode(&self) -> Result<Vec<u8>, serde_json::Error> {
         serde_json::to_vec(self)
     }
 
     /// Reads a log entry.
-    ///
-    /// # Errors
-    /// When a newer program wrote it, or it is damaged.
     pub fn decode(bytes: &[u8]) -> Result<Envelope, DecodeError> {
         #[derive(Deserialize)]
         struct Versioned {
@@ -74,9 +81,9 @@ mod tests {
     use crate::state::Verb;
 
     #[test]
-    fn a_newer_entry_is_refused_with_the_cure() {
+    fn entry_of_a_newer_version_is_rejected() {
         let error = Envelope::decode(br#"{"version":99,"command":{"kind":"fly"}}"#).unwrap_err();
-        assert!(error.to_string().contains("start the pgleap version that wrote it"), "{error}");
+        assert!(error.diagnostic().is(Code::LogTooNew) && error.to_string().contains("99"), "{error}");
     }
 
     #[test]

@@ -5,9 +5,10 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use jiff::Timestamp;
+use pgleap_proto::Diagnostic;
 use serde::{Deserialize, Serialize};
 
-use crate::codes::{Occasion, code, known_code};
+use crate::codes::{Occasion, shown, specific};
 
 /// Events kept for one operation.
 pub const EVENTS_KEPT: usize = 2000;
@@ -25,9 +26,19 @@ pub struct Event {
     pub step: String,
     /// "started", "done", "failed", ...
     pub kind: String,
-    /// A text for people.
-    pub message: String,
-}
+        /// The whole text.
+        pub message: String,
+        /// The error that the text reports. None: there is none, or an earlier release recorded the event.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub diagnostic: Option<Box<Diagnostic>>,
+    }
+
+    impl Event {
+        /// The error that the event reports, if it was recorded with one.
+        pub fn diagnostic(&self) -> Option<Diagnostic> {
+            self.diagnostic.as_deref().cloned()
+        }
+    }
 
 /// The newest events, oldest first. Every change copies the operation, because readers may still hold the old
 /// one. Sharing the events with `Arc` keeps that copy cheap.
@@ -43,8 +54,9 @@ impl Events {
         self.0.push_back(Arc::new(event));
     }
 
-    /// The code of one of these events. Empty: it tells of no trouble.
+    /// The code of one of these events. Empty: it reports no problem.
     pub fn code(&self, event: &Event) -> String {
+        let diagnostic = || Diagnostic::or_text(event.diagnostic.as_deref(), &event.message);
         let step = || {
             let ends = |one: &Event| {
                 one.index < event.index && matches!(one.kind.as_str(), "cancelling" | "finishing")
@@ -52,7 +64,7 @@ impl Events {
             if self.iter().any(ends) { Occasion::Ending } else { Occasion::Step(&event.step) }
         };
         let occasion = match event.kind.as_str() {
-            "blocked" => return known_code(step(), &event.message),
+            "blocked" => return specific(step(), &diagnostic()).map(String::from).unwrap_or_default(),
             "failed" => step(),
             "try-failed" | "switchover-undone" => Occasion::Try,
             "disturbed" | "not-ready" | "journal-lost" | "agent-forked" | "decision-taken-back" => {
@@ -60,7 +72,7 @@ impl Events {
             }
             _ => return String::new(),
         };
-        code(occasion, &event.message)
+        shown(occasion, &diagnostic())
     }
 
     /// All events, oldest first.

@@ -1,16 +1,18 @@
-//! PURE: decides whether the agent that answers for a host is the one that the log knows, at most restarted.
-//! If it is another one, its operation stops. The driver greets the agents. The agent itself tells whether a
+//! Decides whether the agent that responds for a host is the one that the log knows, at most restarted. If it
+//! is another one, its operation stops. The driver makes the handshakes. The agent itself reports whether a
 //! point lies in its past.
 
 use pgleap_proto::agent::AgentIdentity;
+use pgleap_proto::{Code, Diagnostic};
 
 use super::command::Verb;
 use super::operation::{Operation, Status, StepState, Stop};
+use super::reason::Reason;
 use super::switchover;
 use super::traffic::Side;
-use super::transition::{EntryContext, enter, note};
+use super::transition::{EntryContext, enter, note_error};
 
-/// What the answer to a greeting says about the agent of a host.
+/// What a handshake reveals about the agent of a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
     /// The log knows no agent of this host yet.
@@ -26,7 +28,7 @@ pub enum Verdict {
 
 /// Compares the agent that answered with the known one. `remembers`: the agent says that `known` is a point
 /// of its own past or present.
-pub fn judge(known: Option<&AgentIdentity>, seen: &AgentIdentity, remembers: bool) -> Verdict {
+pub fn evaluate(known: Option<&AgentIdentity>, seen: &AgentIdentity, remembers: bool) -> Verdict {
     match known {
         None => Verdict::First,
         Some(known) if known.journal != seen.journal => Verdict::OtherJournal,
@@ -40,8 +42,8 @@ pub fn judge(known: Option<&AgentIdentity>, seen: &AgentIdentity, remembers: boo
 pub(super) struct IdentityMismatch {
     /// The kind of the event.
     pub(super) kind: &'static str,
-    /// What happened; [`IdentityMismatch::reason`] adds what to do.
-    what: String,
+    /// What happened; [`IdentityMismatch::reason`] adds the hint.
+    what: Diagnostic,
     evidence: Vec<String>,
 }
 
@@ -53,69 +55,75 @@ impl IdentityMismatch {
         seen: &AgentIdentity,
         remembers: bool,
     ) -> Option<IdentityMismatch> {
-        let (kind, what) = match judge(known, seen, remembers) {
+        let (kind, what) = match evaluate(known, seen, remembers) {
             Verdict::First | Verdict::Known => return None,
             Verdict::OtherJournal => (
                 "journal-lost",
-                format!(
-                    "the agent of host {host} has a new journal: its state directory was lost or replaced while the \
-                     operation had begun work there"
+                Diagnostic::new(
+                    Code::JournalReplaced,
+                    format!("the agent on host \"{host}\" has a new journal"),
+                )
+                .with_detail(
+                    "Its state directory was lost or replaced after the operation had started work there.",
                 ),
             ),
             Verdict::Forked => (
                 "agent-forked",
-                format!(
-                    "the agent of host {host} has lost a part of what it had recorded: host or state directory were restored \
-                     from an older image, or a second copy of the host answers at its address"
+                Diagnostic::new(
+                    Code::JournalRolledBack,
+                    format!("the agent on host \"{host}\" has lost part of its journal"),
+                )
+                .with_detail(
+                    "The host or its state directory was restored from an older image, or a second copy of \
+                     the host responds at its address.",
                 ),
             ),
         };
-        let line = |said: &str, agent: &AgentIdentity| {
+        let line = |label: &str, agent: &AgentIdentity| {
             let AgentIdentity { journal, incarnation, generation } = agent;
-            format!("{said}: journal {journal}, start {incarnation}, record {generation}")
+            format!("{label}: journal {journal}, start {incarnation}, record {generation}")
         };
-        let mut evidence: Vec<String> = known.iter().map(|known| line("known until now", known)).collect();
-        evidence.push(line("answers now", seen));
+        let mut evidence: Vec<String> = known.iter().map(|known| line("expected", known)).collect();
+        evidence.push(line("found", seen));
         Some(IdentityMismatch { kind, what, evidence })
     }
 
-    /// The full message, with the next command to type.
-    fn reason(&self, operation: &Operation, cancelling: bool, finishing: bool) -> String {
+    /// The whole error, with the next command to run.
+    fn reason(&self, operation: &Operation, cancelling: bool, finishing: bool) -> Reason {
         let id = &operation.id;
-        let back = if cancelling || finishing || operation.traffic.writer == Side::New {
-            String::new()
-        } else {
-            format!(
-                "; if its PostgreSQL went back in time, too, `pgleap cancel {id}` and start again, because what a slot has \
-                 sent is not sent twice"
-            )
-        };
-        format!(
-            "{}; make sure that exactly one such host runs and look at its servers, then `pgleap retry {id}` goes on with the \
-             agent as it is now{back}",
-            self.what
-        )
+        let error = self.what.clone().with_hint(format!(
+            "Make sure that exactly one such host is running and check its servers, then run \
+             \"pgleap retry {id}\" to continue with the agent as it is."
+        ));
+        if cancelling || finishing || operation.traffic.writer == Side::New {
+            return error.into();
+        }
+        let hint = format!(
+            "If its PostgreSQL data was restored too, run \"pgleap cancel {id}\" and start again, because a \
+             replication slot does not send changes twice."
+        );
+        error.with_hint(hint).into()
     }
 }
 
 /// Stops the operation, whatever it is doing. A running switchover first ends as the write owner in the log
 /// requires, because clients are waiting.
-pub(super) fn doubted(
+pub(super) fn stop_for_mismatch(
     operation: &mut Operation,
     entry: EntryContext<'_>,
     host: &str,
-    doubt: &IdentityMismatch,
+    mismatch: &IdentityMismatch,
 ) {
     let (cancelling, finishing) = match &operation.status {
         Status::Stopped(stop) => (stop.cancelling, stop.finishing),
         status => (*status == Status::Cancelling, *status == Status::Finishing),
     };
-    let reason = doubt.reason(operation, cancelling, finishing);
-    note(operation, entry, "", doubt.kind, &reason);
+    let reason = mismatch.reason(operation, cancelling, finishing);
+    note_error(operation, entry, "", mismatch.kind, &reason, &[]);
     let stop = Stop {
         step: None,
         reason: reason.clone(),
-        evidence: doubt.evidence.clone(),
+        evidence: mismatch.evidence.clone(),
         cancelling,
         finishing,
         failover: false,
@@ -124,12 +132,12 @@ pub(super) fn doubted(
         Status::Stopped(stopped) => {
             // The operation has stopped already, and that cause has to be fixed first. Add this one to the
             // evidence.
-            stopped.evidence.push(reason.clone());
-            stopped.evidence.extend(doubt.evidence.iter().cloned());
+            stopped.evidence.push(reason.to_string());
+            stopped.evidence.extend(mismatch.evidence.iter().cloned());
         }
         Status::Switching => {
             operation.doubted = Some(stop);
-            switchover::doubted(operation, entry, &reason, &doubt.evidence);
+            switchover::identity_mismatch(operation, entry, &reason, &mismatch.evidence);
             return;
         }
         Status::Running | Status::AtGate | Status::Cancelling | Status::Finishing => {

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use pgleap_proto::Code;
 use pgleap_proto::agent::AgentIdentity;
 
 use super::samples::{done, envelope, movable, plan, start_step, step};
@@ -116,11 +117,11 @@ fn an_answer_to_an_older_question_is_refused() {
 
 #[test]
 fn each_kind_of_doubt_is_told_with_evidence_and_the_next_command() {
-    for (seen, told, kind) in [
-        (agent("k", "2", 1), "has a new journal", "journal-lost"),
-        (agent("j", "2", 4), "restored from an older image, or a second copy", "agent-forked"),
+    for (seen, code, kind) in [
+        (agent("k", "2", 1), Code::JournalReplaced, "journal-lost"),
+        (agent("j", "2", 4), Code::JournalRolledBack, "agent-forked"),
         // The whole host, processes and all, went back in time.
-        (agent("j", "1", 2), "restored from an older image, or a second copy", "agent-forked"),
+        (agent("j", "1", 2), Code::JournalRolledBack, "agent-forked"),
     ] {
         let mut world = World::new();
         world.seen("h", agent("j", "1", 1), false).unwrap();
@@ -132,10 +133,11 @@ fn each_kind_of_doubt_is_told_with_evidence_and_the_next_command() {
         let second = world.start("b", Verb::Do);
         world.seen("h", seen.clone(), false).unwrap();
         let stop = world.stop().unwrap().clone();
-        assert!(stop.reason.contains(told) && stop.reason.contains("host h"), "{}", stop.reason);
-        assert!(stop.reason.contains("`pgleap retry c-1`") && stop.reason.contains("`pgleap cancel c-1`"));
-        assert_eq!(stop.evidence[0], "known until now: journal j, start 1, record 3");
-        assert!(stop.evidence[1].starts_with("answers now: journal"), "{:?}", stop.evidence);
+        assert!(stop.reason.is(code) && stop.reason.text().contains("\"h\""), "{}", stop.reason);
+        let hint = stop.reason.diagnostic().hint;
+assert!(hint.contains("pgleap retry c-1") && hint.contains("pgleap cancel c-1"), "{hint}");
+        assert_eq!(stop.evidence[0], "expected: journal j, start 1, record 3");
+        assert!(stop.evidence[1].starts_with("found: journal"), "{:?}", stop.evidence);
         assert_eq!(world.operation().events.iter().last().unwrap().kind, kind);
         let late = world.end("b", second, None).unwrap_err();
         assert!(matches!(late, Rejection::StaleAttempt { .. }), "{late}");
@@ -230,7 +232,7 @@ fn whatever_it_was_doing_it_stops_and_retry_leads_on() {
         }),
         ("stopped", |world| {
             world.rest();
-            let (reason, evidence) = ("the first reason".to_owned(), Vec::new());
+            let (reason, evidence) = (samples::reason("the first reason"), Vec::new());
             world
                 .apply(Command::Disturbed { operation: OP.into(), reason, evidence, failover: true })
                 .unwrap();
@@ -246,12 +248,12 @@ fn whatever_it_was_doing_it_stops_and_retry_leads_on() {
         assert_eq!((stop.cancelling, stop.finishing), (name == "cancelling", name == "finishing"));
         match name {
             "stopped" => {
-                assert_eq!(stop.reason, "the first reason");
+                assert_eq!(stop.reason.text(), "the first reason");
                 assert!(stop.evidence[0].contains("older image"), "{:?}", stop.evidence);
             }
-            _ => assert!(stop.reason.contains("older image"), "{}", stop.reason),
+            _ => assert!(stop.reason.is(Code::JournalRolledBack), "{}", stop.reason),
         }
-        assert_eq!(stop.reason.contains("pgleap cancel"), matches!(name, "running" | "waiting"), "{name}");
+        assert_eq!(stop.reason.text().contains("pgleap cancel"), matches!(name, "running" | "waiting"), "{name}");
         assert!(runnable(world.operation()).is_empty(), "{name}");
         world.retry();
         world.rest();
@@ -290,7 +292,7 @@ fn a_switchover_comes_to_an_end_by_the_register_and_then_it_stops() {
                 let failed = Command::SwitchoverFailed {
                     operation: OP.into(),
                     attempt: number,
-                    reason: "late".into(),
+                    reason: samples::reason("late"),
                     evidence: Vec::new(),
                     again: true,
                 };
@@ -321,7 +323,7 @@ fn a_switchover_comes_to_an_end_by_the_register_and_then_it_stops() {
             }
         }
         let stop = world.stop().unwrap_or_else(|| panic!("{stage:?} goes on"));
-        assert!(stop.reason.contains("older image"), "{}", stop.reason);
+        assert!(stop.reason.is(Code::JournalRolledBack), "{}", stop.reason);
         let writer = if stage == Stage::Decided { Side::New } else { Side::Old };
         assert_eq!(world.operation().traffic.writer, writer);
         assert_eq!(world.operation().doubted, None);

@@ -1,4 +1,4 @@
-//! PURE: the replicated state machine. A command at a position of the log either changes the state or is
+//! The replicated state machine. A command at a position of the log either changes the state or is
 //! refused. Nothing here does I/O, reads a clock or is random, so replaying the same log gives the same state
 //! on every member.
 
@@ -14,6 +14,7 @@ pub mod next;
 pub mod operation;
 mod owners;
 pub mod queue;
+mod reason;
 mod redirected;
 pub mod rejection;
 pub mod requests;
@@ -50,6 +51,7 @@ pub use envelope::{COMMAND_VERSION, Envelope};
 pub use next::{StepToRun, runnable};
 pub use operation::{Operation, Status, StepState};
 pub use queue::{NewOperation, NewRollout};
+pub use reason::Reason;
 pub use rejection::Rejection;
 pub use rollout::{Rollout, Wave};
 pub use scheduling::Scheduling;
@@ -85,7 +87,7 @@ pub struct Position {
 pub struct State {
     /// Index of the last entry applied.
     pub applied: u64,
-    /// The fleet file in force.
+    /// The active fleet file.
     pub fleet: Option<AppliedFleet>,
     /// By operation id.
     pub operations: BTreeMap<String, Arc<Operation>>,
@@ -139,7 +141,7 @@ pub struct AppliedFleet {
 pub enum Reply {
     /// Accepted, with nothing to report.
     Accepted,
-    /// The fleet file is in force.
+    /// The fleet file is active.
     Fleet {
         /// Its generation.
         generation: u64,
@@ -164,10 +166,8 @@ pub enum Reply {
 }
 
 impl State {
-    /// Applies the command at `position`. A refused command changes only `applied` and the audit log.
-    ///
-    /// # Errors
-    /// Why it was refused. The reason is the same on every member.
+    /// Applies the command at `position`. A rejected command changes only `applied` and the audit log, and is
+    /// rejected for the same reason on every member.
     pub fn apply(&mut self, position: Position, envelope: &Envelope) -> Result<Reply, Rejection> {
         self.applied = position.index;
         if let Some(id) = &envelope.request_id
@@ -233,6 +233,7 @@ impl State {
             step: String::new(),
             kind: "operation-started".into(),
             message: format!("{} from {} to {}", plan.cluster, plan.old_major, plan.new_major),
+            diagnostic: None,
         });
         let steps = plan.steps.iter().map(|step| (step.id.clone(), StepRecord::default())).collect();
         let operation = Operation {
@@ -268,7 +269,7 @@ impl State {
             return Err(Rejection::OtherAgentKnown { host: host.to_owned() });
         }
         self.agents.insert(host.to_owned(), seen.clone());
-        let Some(doubt) = IdentityMismatch::of(host, known, seen, remembers) else {
+        let Some(mismatch) = IdentityMismatch::of(host, known, seen, remembers) else {
             return Ok(Reply::Accepted);
         };
         let begun_there = |operation: &Operation| {
@@ -276,7 +277,7 @@ impl State {
             operation.is_active() && operation.touched().any(|(id, _)| here(id))
         };
         for operation in self.operations.values_mut().filter(|operation| begun_there(operation)) {
-            transition::doubt_agent(Arc::make_mut(operation), entry, host, &doubt);
+            transition::identity_mismatch(Arc::make_mut(operation), entry, host, &mismatch);
         }
         Ok(Reply::Accepted)
     }
@@ -298,7 +299,7 @@ impl State {
         let mut over: Vec<(Timestamp, String)> = self
             .operations
             .values()
-            .filter(|operation| !operation.is_active() && !self.is_asked_for(operation))
+            .filter(|operation| !operation.is_active() && !self.is_in_open_rollout(operation))
             .map(|operation| (operation.status_since, operation.id.clone()))
             .collect();
         over.sort();
@@ -309,7 +310,7 @@ impl State {
         self.forget_rollouts();
     }
 
-    /// Generation of the fleet file in force; 0 if there is none.
+    /// Generation of the active fleet file; 0 if there is none.
     pub fn generation(&self) -> u64 {
         self.fleet.as_ref().map_or(0, |fleet| fleet.generation)
     }
@@ -334,11 +335,11 @@ fn plan_is_usable(plan: &Plan) -> Result<(), Rejection> {
     let mut seen = std::collections::BTreeSet::new();
     for step in &plan.steps {
         if let Some(missing) = step.after.iter().find(|id| !seen.contains(id.as_str())) {
-            let what = format!("step {} comes after {missing}, which is not before it", step.id);
+            let what = format!("step \"{}\" depends on \"{missing}\", which does not precede it", step.id);
             return Err(Rejection::BadPlan(what));
         }
         if !seen.insert(step.id.as_str()) {
-            return Err(Rejection::BadPlan(format!("step {} is listed twice", step.id)));
+            return Err(Rejection::BadPlan(format!("step \"{}\" is listed twice", step.id)));
         }
     }
     if !plan.steps.iter().any(|step| step.finish.ends().is_none()) {

@@ -1,4 +1,4 @@
-//! PURE: which steps should be running now. The driver starts them; the state refuses any other start.
+//! Which steps should be running now. The driver starts them; the state rejects any other start.
 
 use super::command::Verb;
 use super::operation::{Operation, Status, StepState};
@@ -21,7 +21,7 @@ pub struct StepToRun {
 /// * While it is cancelled: the last step that was started and is not undone, one at a time. Steps that never
 ///   started are left alone.
 /// * While it is finished: the same, but only for steps that `finish` undoes. Then the steps that stop the
-///   side that goes away.
+///   retired cluster.
 pub fn runnable(operation: &Operation) -> Vec<StepToRun> {
     match operation.status {
         Status::Running => {
@@ -39,14 +39,14 @@ pub fn runnable(operation: &Operation) -> Vec<StepToRun> {
                 None => operation.to_retire().map(|id| step(id, Verb::Do)).collect(),
             }
         }
-        // At the gate only steps run that the operation did not wait for.
+        // Once it is ready for switchover, only steps run that the operation did not wait for.
         Status::AtGate => {
-            let under_way = |step: &PlannedStep| {
+            let in_progress = |step: &PlannedStep| {
                 let state = operation.steps.get(&step.id).map(|record| &record.state);
                 matches!(state, Some(StepState::Started(run)) if run.verb == Verb::Do)
             };
             let late =
-                operation.plan.steps.iter().filter(|step| operation.may_be_late(step) || under_way(step));
+                operation.plan.steps.iter().filter(|step| operation.may_be_late(step) || in_progress(step));
             late.map(|step| StepToRun { id: step.id.clone(), verb: Verb::Do }).collect()
         }
         Status::Queued | Status::Stopped(_) | Status::Switching | Status::Cancelled | Status::Finished => {

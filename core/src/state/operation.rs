@@ -4,12 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use jiff::Timestamp;
+use pgleap_proto::states::OperationState;
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::{Output, output};
 use serde::{Deserialize, Serialize};
 
 use super::command::Verb;
 use super::events::Events;
+use super::reason::{Reason, as_blocked, as_message, as_reason};
 use super::scheduling::Scheduling;
 use super::traffic::{Side, Traffic};
 use crate::plan::{Finish, Phase, Plan, PlannedStep};
@@ -20,7 +22,7 @@ pub struct Operation {
     /// `CLUSTER-xxxxxx`
     pub id: String,
     /// What to do. It changes only if the old cluster fails over and the operation survives that: the plan
-    /// then names the new leader.
+    /// then names the new primary.
     pub plan: Arc<Plan>,
     /// The operation's status.
     pub status: Status,
@@ -36,7 +38,7 @@ pub struct Operation {
     pub status_since: Timestamp,
     /// Events, newest last.
     pub events: Events,
-    /// Which side takes the writes, and how many reads go to the new side.
+    /// Which cluster accepts writes, and how many reads go to the new cluster.
     #[serde(default)]
     pub traffic: Traffic,
     /// Its place among the other operations of the fleet.
@@ -46,7 +48,7 @@ pub struct Operation {
     /// switchover has ended.
     #[serde(default)]
     pub doubted: Option<Stop>,
-    /// Hosts that never come back. No step is undone there.
+    /// Hosts that are permanently lost. No step is undone there.
     #[serde(default)]
     pub abandoned: BTreeSet<String>,
 }
@@ -59,15 +61,15 @@ pub enum Status {
     Queued,
     /// Agents are carrying out steps.
     Running,
-    /// It stopped, and a person is needed.
+    /// It stopped, and an operator is needed.
     Stopped(Stop),
-    /// Every step is done. It waits at the gate, and traffic can move.
+    /// Every step is done: it is ready for switchover, or for rollback.
     AtGate,
-    /// Writes are moving to the other side, or a failed try is being rolled back.
+    /// A switchover is in progress, or a failed attempt is being aborted.
     Switching,
-    /// What only two sides need is being removed.
+    /// What is needed only while both clusters exist is being removed.
     Finishing,
-    /// One side is left: the end.
+    /// One cluster is left: the end.
     Finished,
     /// Steps are being undone.
     Cancelling,
@@ -81,7 +83,8 @@ pub struct Stop {
     /// The step that failed. None: the reason is not a single step.
     pub step: Option<String>,
     /// What went wrong, where and why, and what to do.
-    pub reason: String,
+    #[serde(flatten, with = "as_reason")]
+    pub reason: Reason,
     /// Log lines and control data.
     pub evidence: Vec<String>,
     /// It stopped while it was undoing steps.
@@ -89,8 +92,8 @@ pub struct Stop {
     /// It stopped while it was finishing.
     #[serde(default)]
     pub finishing: bool,
-    /// A leader failed over at the gate. `finish` is possible from here and keeps the side that takes the
-    /// writes, with the data it has.
+    /// A cluster failed over after every step was done. `finish` is possible from here and keeps the cluster
+    /// that accepts writes, with the data it has.
     #[serde(default)]
     pub failover: bool,
 }
@@ -115,8 +118,8 @@ impl StepRecord {
     pub fn remark(&self) -> String {
         match self.output.as_ref().and_then(|output| output.kind.as_ref()) {
             Some(output::Kind::Verified(found)) if !found.equal => format!(
-                "it is NOT equal to the leader and is cloned anew instead: {}",
-                found.differences.first().map_or("nothing says why", String::as_str)
+                "the standby differs from the primary and is cloned again instead: {}",
+                found.differences.first().map_or("no difference was reported", String::as_str)
             ),
             _ => String::new(),
         }
@@ -139,7 +142,8 @@ pub enum StepState {
         /// What failed: doing or undoing.
         verb: Verb,
         /// What went wrong, where and why, and what to do.
-        message: String,
+        #[serde(flatten, with = "as_message")]
+        message: Reason,
     },
     /// It is undone.
     Undone,
@@ -157,7 +161,8 @@ pub struct Run {
     /// When it started.
     pub at: Timestamp,
     /// What the step waits for, as its agent reported. None: it is working.
-    pub blocked: Option<String>,
+    #[serde(flatten, with = "as_blocked")]
+    pub blocked: Option<Reason>,
 }
 
 impl Operation {
@@ -167,7 +172,7 @@ impl Operation {
     }
 
     /// Whether it accepts results of its steps: from its admission to its end, even while it is stopped.
-    pub fn hears_of_steps(&self) -> bool {
+    pub fn accepts_step_results(&self) -> bool {
         self.is_active() && self.status != Status::Queued
     }
 
@@ -181,20 +186,24 @@ impl Operation {
         }
     }
 
-    /// The name of the status: "queued", "running", "stopped", "waiting", "switching", "finishing",
-    /// "finished", "cancelling" or "cancelled".
-    pub fn status_name(&self) -> &'static str {
+    /// The status as the API reports it.
+    pub fn state(&self) -> OperationState {
         match self.status {
-            Status::Queued => "queued",
-            Status::Running => "running",
-            Status::Stopped(_) => "stopped",
-            Status::AtGate => "waiting",
-            Status::Switching => "switching",
-            Status::Finishing => "finishing",
-            Status::Finished => "finished",
-            Status::Cancelling => "cancelling",
-            Status::Cancelled => "cancelled",
+            Status::Queued => OperationState::Queued,
+            Status::Running => OperationState::Running,
+            Status::Stopped(_) => OperationState::Stopped,
+            Status::AtGate => OperationState::Waiting,
+            Status::Switching => OperationState::Switching,
+            Status::Finishing => OperationState::Finishing,
+            Status::Finished => OperationState::Finished,
+            Status::Cancelling => OperationState::Cancelling,
+            Status::Cancelled => OperationState::Cancelled,
         }
+    }
+
+    /// The name of [`Operation::state`].
+    pub fn status_name(&self) -> &'static str {
+        self.state().as_str()
     }
 
     /// Steps that may have changed something and still have to be undone some day, in the plan's order.
@@ -217,14 +226,14 @@ impl Operation {
         })
     }
 
-    /// Whether the operation runs this step at all. It runs steps that stop a side's servers only if the
-    /// operator ordered that, and only for the side that does not take writes.
+    /// Whether the operation runs this step at all. It runs steps that stop a cluster's servers only if the
+    /// operator requested that, and only for the cluster that does not accept writes.
     pub fn wants(&self, step: &PlannedStep) -> bool {
         let ordered = self.traffic.finish.as_ref().is_some_and(|order| order.decommission);
         step.finish.ends().is_none_or(|side| ordered && side == self.traffic.writer.other())
     }
 
-    /// Steps that stop the servers of the side that goes away and are not done, in the plan's order.
+    /// Steps that stop the servers of the retired cluster and are not done, in the plan's order.
     pub fn to_retire(&self) -> impl Iterator<Item = &str> {
         let wanted = |step: &&PlannedStep| {
             step.finish.ends().is_some() && self.wants(step) && !self.is_abandoned(step)
@@ -234,7 +243,7 @@ impl Operation {
         steps.map(|step| step.id.as_str()).filter(move |id| open(id))
     }
 
-    /// Whether every step before the gate is done or need not be waited for.
+    /// Whether every step before the switchover is done or need not be waited for.
     pub fn all_done(&self) -> bool {
         let mut steps = self.plan.steps.iter().filter(|step| step.finish.ends().is_none());
         steps.all(|step| self.is_done(step) || self.may_be_late(step))
@@ -247,37 +256,37 @@ impl Operation {
     /// What the agents reported for steps that were done, by step id. Later steps are bound with it. Steps
     /// undone since are included, because undoing an earlier step may need the same values.
     pub fn outputs(&self) -> BTreeMap<String, Output> {
-        let told = self
+        let reported = self
             .steps
             .iter()
             .filter_map(|(id, record)| Some((id.clone(), record.output.as_deref()?.clone())));
-        told.collect()
+        reported.collect()
     }
 
-    /// Whether the operation could continue now with another leader of the old cluster. For that it must have
-    /// stopped on its way forward, the new side must be promoted, and the slots must be able to survive a
+    /// Whether the operation could continue now with another primary of the old cluster. For that it must have
+    /// stopped on its way forward, the new cluster must be promoted, and the slots must be able to survive a
     /// failover.
     pub fn may_be_redirected(&self) -> bool {
-        let stands = matches!(self.status, Status::Stopped(_)) && self.is_on_its_way();
+        let stopped = matches!(self.status, Status::Stopped(_)) && self.is_on_its_way();
         let promoted = self.plan.steps.iter().all(|step| {
             !matches!(step.action.kind, Some(Kind::RecoverTo(_)))
                 || self.steps.get(&step.id).is_some_and(|record| record.state == StepState::Done)
         });
         let old = self.traffic.writer == Side::Old && self.place.queue.is_none();
-        stands && promoted && old && self.plan.may_survive()
+        stopped && promoted && old && self.plan.may_survive()
     }
 
-    /// Timeline of the old leader: as of the redirection of the plan to it, or else as of the creation of the
+    /// Timeline of the old primary: as of the redirection of the plan to it, or else as of the creation of the
     /// slots. 0: unknown.
     pub fn old_timeline(&self) -> u32 {
         let made = || {
             let steps = self.plan.steps.iter().filter(|step| step.phase == Phase::Convert);
             let outputs = steps.filter_map(|step| self.steps.get(&step.id)?.output.as_ref()?.kind.as_ref());
-            let mut told = outputs.filter_map(|kind| match kind {
+            let mut reported = outputs.filter_map(|kind| match kind {
                 output::Kind::Slots(slots) => Some(slots.timeline),
                 _ => None,
             });
-            told.next().unwrap_or_default()
+            reported.next().unwrap_or_default()
         };
         if self.traffic.timeline > 0 { self.traffic.timeline } else { made() }
     }

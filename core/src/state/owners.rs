@@ -1,5 +1,4 @@
-//! PURE: which cluster or operation needs which data directory and port on the hosts, by the log and the
-//! fleet file.
+//! Which cluster or operation needs which data directory and port, according to the log and the fleet file.
 
 use pgleap_proto::node::Node;
 use pgleap_proto::step::action::Kind;
@@ -44,7 +43,7 @@ fn maker(operation: &Operation) -> Maker {
         operation: operation.id.clone(),
         cluster: operation.plan.cluster.clone(),
         status: match operation.status {
-            Status::AtGate => "waiting at the gate".to_owned(),
+            Status::AtGate => "ready for switchover".to_owned(),
             _ => operation.status_name().to_owned(),
         },
         over: !operation.is_active(),

@@ -1,10 +1,11 @@
-//! PURE: commands that concern many operations: queue, admit, hold, proceed. Also decides what has to wait
+//! Commands that concern many operations: queue, admit, hold, proceed. Also decides what has to wait
 //! for a maintenance window.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use jiff::Timestamp;
+use pgleap_proto::{Code, Diagnostic};
 use serde::{Deserialize, Serialize};
 
 use super::admission::{Admission, Wait};
@@ -12,12 +13,13 @@ use super::command::{Command, Verb};
 use super::events::{Event, Events};
 use super::next::StepToRun;
 use super::operation::{Operation, Status, StepRecord, Stop};
+use super::reason::Reason;
 use super::rejection::Rejection;
 use super::rollout::{Rollout, Wave};
 use super::scheduling::{Hold, Queue, Scheduling};
-use super::switchover;
+use super::switchover::{self, rejected, wrong_state};
 use super::traffic::{Side, Stage, Traffic};
-use super::transition::{self, EntryContext, enter, note};
+use super::transition::{self, EntryContext, enter, note, note_error};
 use super::{Reply, State, plan_is_usable};
 use crate::fleet::{Opening, TrafficSpec};
 use crate::plan::{Phase, Plan};
@@ -79,7 +81,7 @@ impl State {
                 || !placed.iter().all(|id| all.contains(*id))
                 || self.rollouts.contains_key(id)
             {
-                return Err(Rejection::BadPlan("its waves do not fit its operations".into()));
+                return Err(Rejection::BadPlan("its waves do not match its operations".into()));
             }
             let rollout = Rollout {
                 id: id.clone(),
@@ -144,7 +146,7 @@ impl State {
         plan_is_usable(plan)?;
         let operation = self.known(id)?;
         if operation.status != Status::Queued || operation.plan.cluster != plan.cluster {
-            return Err(illegal(
+            return Err(wrong_state(
                 operation,
                 "only a queued operation can be admitted, with a plan of its cluster",
             ));
@@ -160,25 +162,25 @@ impl State {
         operation.plan = plan.clone();
         operation.steps = plan.steps.iter().map(|step| (step.id.clone(), StepRecord::default())).collect();
         enter(operation, entry, Status::Running);
-        note(operation, entry, "", "admitted", "it is its turn, and its hosts are its own from now on");
+        note(operation, entry, "", "admitted", "it has left the queue and reserved its hosts");
         Ok(Reply::Operation { id: id.to_owned() })
     }
 
-    /// Stops a queued operation whose check found a problem when its turn came: a person is needed.
+    /// Stops a queued operation whose check found a problem at admission: an operator is needed.
     pub(super) fn not_ready(
         &mut self,
         entry: EntryContext<'_>,
         id: &str,
-        reason: &str,
+        reason: &Reason,
         evidence: &[String],
     ) -> Result<Reply, Rejection> {
         let operation = self.known(id)?;
         if operation.status != Status::Queued {
-            return Err(illegal(operation, "only a queued operation can turn out not to be ready"));
+            return Err(wrong_state(operation, "only a queued operation can fail its admission check"));
         }
         let operation = self.change(id)?;
-        note(operation, entry, "", "not-ready", reason);
-        let (reason, evidence) = (reason.to_owned(), evidence.to_vec());
+        note_error(operation, entry, "", "not-ready", reason, &[]);
+        let (reason, evidence) = (reason.clone(), evidence.to_vec());
         let stop =
             Stop { step: None, reason, evidence, cancelling: false, finishing: false, failover: false };
         enter(operation, entry, Status::Stopped(stop));
@@ -195,8 +197,9 @@ impl State {
         let hold = Hold { at, by: entry.by.to_owned(), since: entry.at };
         if let Some(rollout) = self.rollouts.get_mut(name) {
             if at.is_some() {
-                let why = "a rollout is held as a whole, without --at: nothing further of it is admitted";
-                return Err(Rejection::Rollout { rollout: name.to_owned(), why: why.into() });
+                let why = Diagnostic::new(Code::CannotHold, "cannot hold a rollout at a phase")
+                    .with_hint("Omit --at to hold the whole rollout: no further operation is admitted.");
+                return Err(rollout_rejected(name, why));
             }
             Arc::make_mut(rollout).hold = Some(hold);
             return Ok(Reply::Rollout { id: name.to_owned() });
@@ -208,11 +211,11 @@ impl State {
         let where_ =
             at.map_or("before the next step".to_owned(), |phase| format!("before the phase {phase}"));
         note(operation, entry, "", "held", &where_);
-        // A running try of a switchover ends by itself, so that clients are never left between two sides.
-        // Only further tries are given up.
+        // A running attempt of a switchover ends automatically, so that clients are never left between the
+        // clusters. Only further attempts are dropped.
         let stage = operation.traffic.switchover.as_ref().map(|switchover| switchover.stage);
         if matches!(stage, Some(Stage::Waiting | Stage::Undoing)) {
-            switchover::give_up(operation, entry)?;
+            switchover::abort(operation, entry)?;
         }
         Ok(Reply::Operation { id: name.to_owned() })
     }
@@ -225,26 +228,29 @@ impl State {
         }
         let operation = self.known(name)?;
         if operation.place.hold.is_none() {
-            return Err(illegal(operation, "it is not held; `pgleap status` tells what it waits for"));
+            let why = Diagnostic::new(Code::NothingOnHold, "it is not on hold")
+                .with_hint("Run \"pgleap status\" to see what it is waiting for.");
+            return Err(rejected(operation, why));
         }
         let operation = self.change(name)?;
         operation.place.hold = None;
-        note(operation, entry, "", "proceeds", "it is not held any more");
+        note(operation, entry, "", "proceeds", "the hold is released");
         Ok(Reply::Operation { id: name.to_owned() })
     }
 
     fn proceed_rollout(&mut self, at: Timestamp, name: &str) -> Result<Reply, Rejection> {
-        let why = |why: &str| Rejection::Rollout { rollout: name.to_owned(), why: why.to_owned() };
-        let rollout = self.rollouts.get(name).ok_or_else(|| why("it is gone"))?;
+        let missing = || rollout_rejected(name, Diagnostic::unspecified("it no longer exists"));
+        let rollout = self.rollouts.get(name).ok_or_else(missing)?;
         let failed = rollout.failed(&self.operations);
         let front = rollout.front(&self.operations, at);
         let held = rollout.hold.is_some();
         let soaks = matches!(front.wait, Some(super::rollout::WaveWait::Soaks(_)));
         if !held && failed.is_empty() && !soaks {
-            return Err(why(match front.wait {
-                Some(_) => "nothing keeps it but operations that are on their way to the gate",
-                None => "nothing keeps it: its last wave has begun",
-            }));
+            let why = Diagnostic::new(Code::NothingOnHold, "it is not on hold").with_detail(match front.wait {
+                Some(_) => "It is waiting only for operations that are not yet ready for switchover.",
+                None => "Its last wave has started.",
+            });
+            return Err(rollout_rejected(name, why));
         }
         if let Some(rollout) = self.rollouts.get_mut(name).map(Arc::make_mut) {
             // Lift only the hold, and accept no failures with it: the person may not know what has failed
@@ -264,8 +270,9 @@ impl State {
         };
         let queued: Vec<String> = self.operations.values().filter(of_it).map(|one| one.id.clone()).collect();
         if queued.is_empty() {
-            let why = "nothing of it is queued any more; cancel its operations one by one".to_owned();
-            return Err(Rejection::Rollout { rollout: name.to_owned(), why });
+            let why = Diagnostic::new(Code::NothingOnHold, "none of its operations is queued")
+                .with_hint("Cancel its operations one by one.");
+            return Err(rollout_rejected(name, why));
         }
         for id in queued {
             let cancel = Command::Cancel { operation: id.clone() };
@@ -274,9 +281,9 @@ impl State {
         Ok(Reply::Rollout { id: name.to_owned() })
     }
 
-    /// Refuses commands that have to wait for a maintenance window or a hold. The way back is always open:
+    /// Rejects commands that have to wait for a maintenance window or a hold. Going back is always allowed:
     /// `reverse`, `cancel` and fewer reads.
-    pub(super) fn gate(&self, at: Timestamp, command: &Command) -> Result<(), Rejection> {
+    pub(super) fn check_window_and_hold(&self, at: Timestamp, command: &Command) -> Result<(), Rejection> {
         match command {
             Command::StepStarted { operation, step, verb } => {
                 let Some(known) = self.operations.get(operation) else { return Ok(()) };
@@ -287,12 +294,12 @@ impl State {
                 }
             }
             Command::BeginSwitchover { operation, to: Side::New, .. } | Command::Finish { operation, .. } => {
-                let at_gate = |known: &&Arc<Operation>| match &known.status {
+                let ready = |known: &&Arc<Operation>| match &known.status {
                     Status::AtGate => true,
                     Status::Stopped(stop) => stop.failover,
                     _ => false,
                 };
-                let Some(known) = self.operations.get(operation).filter(at_gate) else { return Ok(()) };
+                let Some(known) = self.operations.get(operation).filter(ready) else { return Ok(()) };
                 is_not_held(known)?;
                 match self.policy().closed(&known.plan.cluster, at) {
                     Some(opening) => Err(not_now(&known.plan.cluster, Wait::Window(opening))),
@@ -318,7 +325,7 @@ impl State {
         waits.then(|| self.policy().closed(&operation.plan.cluster, at))?
     }
 
-    /// Refuses anything that was made from another fleet file than the one in force.
+    /// Rejects anything that was made from another fleet file than the active one.
     pub(super) fn is_current(&self, generation: u64) -> Result<(), Rejection> {
         let current = self.generation();
         if generation == current { Ok(()) } else { Err(Rejection::FleetChanged { current }) }
@@ -333,7 +340,7 @@ impl State {
     }
 
     /// Whether the operation belongs to a rollout that is not over and still needs to know how it ended.
-    pub(super) fn is_asked_for(&self, operation: &Operation) -> bool {
+    pub(super) fn is_in_open_rollout(&self, operation: &Operation) -> bool {
         let rollout = operation.place.rollout.as_ref().and_then(|rollout| self.rollouts.get(rollout));
         rollout.is_some_and(|rollout| rollout.is_open(&self.operations))
     }
@@ -360,6 +367,7 @@ fn queued(entry: EntryContext<'_>, new: &NewOperation, place: Scheduling) -> Ope
         step: String::new(),
         kind: "queued".into(),
         message: format!("{cluster} from {old_major} to {new_major}"),
+        diagnostic: None,
     });
     Operation {
         id: id.clone(),
@@ -388,27 +396,27 @@ fn queued(entry: EntryContext<'_>, new: &NewOperation, place: Scheduling) -> Ope
 }
 
 fn can_be_held(operation: &Operation, at: Option<Phase>) -> Result<(), Rejection> {
+    const FINISHING: &str = "cannot hold an operation that is partly finished";
+    const CANCELLING: &str = "cannot hold an operation that is partly cancelled";
+    let cannot_hold = |message: &str| Diagnostic::new(Code::CannotHold, message);
     let why = match &operation.status {
-        Status::Cancelled | Status::Finished => "it is over",
-        Status::Cancelling => "it is being taken back, and half of that is no place to stay",
-        Status::Stopped(stop) if stop.cancelling => {
-            "it is being taken back, and half of that is no place to stay"
+        Status::Cancelled | Status::Finished => return Err(wrong_state(operation, "it has ended")),
+        Status::Cancelling | Status::Stopped(Stop { cancelling: true, .. }) => cannot_hold(CANCELLING),
+        Status::Finishing | Status::Stopped(Stop { finishing: true, .. }) => {
+            return Err(wrong_state(operation, FINISHING));
         }
-        Status::Finishing => "it is being finished, and half of that is no place to stay",
-        Status::Stopped(stop) if stop.finishing => {
-            "it is being finished, and half of that is no place to stay"
+        Status::AtGate | Status::Switching if at.is_some() => {
+            cannot_hold("every phase has already started").with_hint("Hold it without --at.")
         }
-        Status::AtGate | Status::Switching if at.is_some() => "every phase has begun; hold it without --at",
         _ => match at {
             None => return Ok(()),
-            Some(Phase::Retire) => "that phase begins with `pgleap finish` only",
-            Some(phase) if operation.has_begun(phase) => {
-                "that phase has begun; without --at it holds before its next step"
-            }
+            Some(Phase::Retire) => cannot_hold("that phase starts only with \"pgleap finish\""),
+            Some(phase) if operation.has_begun(phase) => cannot_hold("that phase has already started")
+                .with_hint("Omit --at to hold it before its next step."),
             Some(_) => return Ok(()),
         },
     };
-    Err(illegal(operation, why))
+    Err(rejected(operation, why))
 }
 
 fn is_not_held(operation: &Operation) -> Result<(), Rejection> {
@@ -416,20 +424,23 @@ fn is_not_held(operation: &Operation) -> Result<(), Rejection> {
         None => Ok(()),
         Some(hold) => {
             let (by, cluster) = (&hold.by, &operation.plan.cluster);
-            Err(illegal(operation, &format!("it is held by {by}; `pgleap proceed {cluster}` first")))
+            let why = Diagnostic::new(Code::SwitchoverOnHold, format!("it is held by {by}"))
+                .with_hint(format!("Run \"pgleap proceed {cluster}\" first."));
+            Err(rejected(operation, why))
         }
     }
 }
 
-fn illegal(operation: &Operation, why: &str) -> Rejection {
-    let (operation, status) = (operation.id.clone(), operation.status_name());
-    Rejection::Illegal { operation, status, why: why.to_owned() }
+fn rollout_rejected(rollout: &str, why: Diagnostic) -> Rejection {
+    Rejection::Rollout { rollout: rollout.to_owned(), why: Box::new(why) }
 }
 
-/// The refusal for an operation that may not begin now.
+/// The rejection for an operation that may not start now.
 pub(super) fn not_now(cluster: &str, wait: Wait) -> Rejection {
-    match wait {
-        Wait::Host { host, operation } => Rejection::HostBusy { host, operation },
-        wait => Rejection::NotNow { cluster: cluster.to_owned(), why: wait.to_string() },
-    }
+    let why = match wait {
+        Wait::Host { host, operation } => return Rejection::HostBusy { host, operation },
+        Wait::Window(_) => wait.diagnostic().with_code(Code::OutsideWindow),
+        _ => wait.diagnostic(),
+    };
+    Rejection::NotNow { cluster: cluster.to_owned(), why: Box::new(why) }
 }

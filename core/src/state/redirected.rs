@@ -1,5 +1,5 @@
-//! PURE: gives the plan another old leader after the old cluster failed over to a node that has every slot.
-//! Steps that depend on the old leader have to run again. [`crate::plan::survival`] has decided before that
+//! Gives the plan another old primary after the old cluster failed over to a node that has every slot.
+//! Steps that depend on the old primary have to run again. [`crate::plan::survival`] has decided before that
 //! the operation survives the failover.
 
 use std::sync::Arc;
@@ -9,17 +9,17 @@ use pgleap_proto::step::action::Kind;
 use super::Reply;
 use super::operation::{Operation, Status, StepRecord, StepState};
 use super::rejection::Rejection;
-use super::switchover::{new_token, refused};
+use super::switchover::{new_token, wrong_state};
 use super::traffic::Side;
 use super::transition::{EntryContext, enter, note};
 use crate::plan::{Phase, Plan, PlannedStep};
 
-/// Whether a step has to run again with another old leader: its request names that leader, and something
+/// Whether a step has to run again with another old primary: its request names that primary, and something
 /// depends on the name.
-fn is_again(step: &PlannedStep) -> bool {
+fn must_run_again(step: &PlannedStep) -> bool {
     match &step.action.kind {
         Some(Kind::Subscribe(_)) => step.phase == Phase::Replicate,
-        // This step names no leader, but it comes between two steps that run again.
+        // This step names no primary, but it comes between two steps that run again.
         Some(Kind::EnableSubscriptions(_)) => true,
         Some(Kind::CatchUp(_) | Kind::KeepTraffic(_) | Kind::StagePooler(_) | Kind::StageBalancer(_)) => true,
         _ => false,
@@ -27,9 +27,8 @@ fn is_again(step: &PlannedStep) -> bool {
 }
 
 impl Operation {
-    /// Whether the operation does not wait for a step that runs again. This applies to old nodes that do not
-    /// lead: they only have to learn the new leader. The host of such a node may be the one whose loss caused
-    /// the failover.
+    /// Whether the operation does not wait for a step that runs again. This applies to old standbys: they only
+    /// have to learn the new primary. The host of such a node may be the one whose loss caused the failover.
     pub fn may_be_late(&self, step: &PlannedStep) -> bool {
         let follows = matches!(&step.action.kind, Some(Kind::KeepTraffic(keep)) if !keep.leader && keep.side == Side::Old.message());
         let again = |record: &StepRecord| record.state == StepState::Pending && record.touched_at.is_some();
@@ -45,7 +44,7 @@ pub(super) fn redirected(
     (timeline, reason, evidence): (u32, &str, &[String]),
 ) -> Result<Reply, Rejection> {
     if operation.traffic.writer != Side::Old {
-        return Err(refused(operation, "the new cluster takes the writes, so nothing follows the old one"));
+        return Err(wrong_state(operation, "the new cluster accepts writes, so nothing replicates from the old one"));
     }
     let same =
         |(a, b): (&PlannedStep, &PlannedStep)| (&a.id, a.phase, &a.after) == (&b.id, b.phase, &b.after);
@@ -55,21 +54,21 @@ pub(super) fn redirected(
         && known.steps.len() == plan.steps.len()
         && known.steps.iter().zip(&plan.steps).all(same);
     if !is_same {
-        return Err(Rejection::BadPlan("it is not the plan of the operation with another old leader".into()));
+        return Err(Rejection::BadPlan("it differs from the operation's plan in more than the old primary".into()));
     }
     let state = |step: &PlannedStep| operation.steps.get(&step.id).map(|record| &record.state);
     if let Some(step) = known.steps.iter().find(|step| matches!(state(step), Some(StepState::Started(_)))) {
-        return Err(refused(operation, &format!("step {} is under way", step.id)));
+        return Err(wrong_state(operation, &format!("step \"{}\" is in progress", step.id)));
     }
     let recovers = |step: &&PlannedStep| matches!(step.action.kind, Some(Kind::RecoverTo(_)));
     if !known.steps.iter().filter(recovers).all(|step| state(step) == Some(&StepState::Done)) {
-        return Err(refused(
+        return Err(wrong_state(
             operation,
-            "the new cluster is not promoted yet, and needs the leader that it streams from",
+            "the new cluster is not promoted yet and needs the primary that it streams from",
         ));
     }
     operation.plan = plan.clone();
-    for step in plan.steps.iter().filter(|step| is_again(step)) {
+    for step in plan.steps.iter().filter(|step| must_run_again(step)) {
         if let Some(record) = operation.steps.get_mut(&step.id)
             && record.state == StepState::Done
         {
@@ -77,8 +76,8 @@ pub(super) fn redirected(
         }
     }
     operation.traffic.timeline = timeline;
-    // A balancer that is staged again sends no reads to the new side. The new token makes calls void that
-    // are still on their way.
+    // A balancer that is staged again sends no reads to the new cluster. The new token invalidates calls that
+    // are still in flight.
     operation.traffic.reads = 0;
     new_token(operation, entry);
     operation.place.gate_since = None;

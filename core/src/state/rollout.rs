@@ -1,10 +1,9 @@
-//! PURE: rollouts: many clusters in waves. Decides which wave may begin and what the next one waits for.
+//! Rollouts: many clusters in waves. Decides which wave may start and what the next one waits for.
 //!
-//! A wave is passed when each of its operations has reached its gate (every step is done, the new cluster
-//! follows the old one) or has been finished, and the soak time since the last of them has passed. An
-//! operation that is stopped, cancelled or being cancelled blocks every later wave. It stops blocking when it
-//! reaches its gate after all, when a new operation of its cluster does, or when the operator types
-//! `proceed`. It then counts as passed for good.
+//! A wave is passed when each of its operations is ready for switchover or has been finished, and the soak
+//! time since the last of them has passed. An operation that is stopped, cancelled or being cancelled blocks
+//! every later wave. It stops blocking when it becomes ready after all, when a new operation of its cluster
+//! does, or when the operator runs `proceed`. It then counts as passed permanently.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -40,7 +39,7 @@ pub struct Rollout {
 pub struct Wave {
     /// Ids of its operations.
     pub operations: Vec<String>,
-    /// How long its operations must stand at their gate, in milliseconds.
+    /// How long its operations must have been ready for switchover, in milliseconds.
     pub soak_ms: u64,
 }
 
@@ -56,11 +55,11 @@ pub struct Front {
 /// What the next wave waits for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WaveWait {
-    /// These operations did not reach their gate and do not continue by themselves.
+    /// These operations did not become ready for switchover and do not continue automatically.
     Failed(Vec<String>),
-    /// This many operations are still on their way to their gate.
+    /// This many operations are not yet ready for switchover.
     UnderWay(usize),
-    /// All operations are at their gate, and the soak time ends at this time.
+    /// All operations are ready for switchover, and the soak time ends at this time.
     Soaks(Timestamp),
 }
 
@@ -92,19 +91,19 @@ impl Rollout {
         operations: &BTreeMap<String, Arc<Operation>>,
         at: Timestamp,
     ) -> Option<WaveWait> {
-        let (mut failed, mut under_way, mut latest) = (Vec::new(), 0, None);
+        let (mut failed, mut in_progress, mut latest) = (Vec::new(), 0, None);
         for id in &wave.operations {
             match self.standing(id, operations.get(id).map(AsRef::as_ref)) {
                 Standing::Passed(since) => latest = latest.max(since),
                 Standing::Failed => failed.push(id.clone()),
-                Standing::UnderWay => under_way += 1,
+                Standing::UnderWay => in_progress += 1,
             }
         }
         if !failed.is_empty() {
             return Some(WaveWait::Failed(failed));
         }
-        if under_way > 0 {
-            return Some(WaveWait::UnderWay(under_way));
+        if in_progress > 0 {
+            return Some(WaveWait::UnderWay(in_progress));
         }
         let soaked = latest?.checked_add(Duration::from_millis(wave.soak_ms)).ok()?;
         (n >= self.soaked && soaked > at).then_some(WaveWait::Soaks(soaked))

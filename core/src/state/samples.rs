@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use jiff::Timestamp;
+use pgleap_proto::Diagnostic;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{Action, KeepTraffic, Publish, StageBalancer, action};
 use pgleap_proto::traffic::{Balancer, Cluster};
@@ -10,6 +11,7 @@ use pgleap_proto::traffic::{Balancer, Cluster};
 use super::{COMMAND_VERSION, Command, Envelope, Outcome, Verb};
 use crate::fleet::TrafficSpec;
 use crate::plan::{Finish, Phase, Plan, PlannedStep, Side};
+use crate::state::Reason;
 
 /// A command proposed at this second.
 pub fn envelope(second: u64, command: Command) -> Envelope {
@@ -32,9 +34,14 @@ pub fn done() -> Outcome {
     Outcome::Done { output: None, already: false }
 }
 
+/// An error without a code.
+pub fn reason(message: &str) -> Reason {
+    Diagnostic::unspecified(message).into()
+}
+
 /// The step failed.
 pub fn failed(message: &str) -> Outcome {
-    Outcome::Failed { message: message.into(), evidence: vec!["line".into()] }
+    Outcome::Failed { message: reason(message), evidence: vec!["line".into()] }
 }
 
 /// A step whose action does no harm.

@@ -19,7 +19,7 @@ pub struct Scheduling {
     pub rollout: Option<String>,
     /// Set while an operator holds the operation: nothing further of it begins.
     pub hold: Option<Hold>,
-    /// Since when it has been at its gate or beyond, without a stop in between.
+    /// Since when it has been ready for switchover or beyond, without a stop in between.
     pub gate_since: Option<Timestamp>,
 }
 
@@ -54,7 +54,7 @@ impl Hold {
 
 impl Phase {
     /// Whether an operation can wait for its window before this phase, with nothing lost and nothing piling
-    /// up. Between `convert` and `replicate` it cannot: slots keep WAL on the old cluster for subscriptions
+    /// up. Between `convert` and `replicate` it cannot: slots retain WAL on the old cluster for subscriptions
     /// that do not exist yet.
     pub fn waits_for_window(self) -> bool {
         matches!(self, Phase::Seed | Phase::Convert | Phase::Route)
@@ -67,16 +67,16 @@ impl Operation {
         self.is_active() && self.place.queue.is_none()
     }
 
-    /// Whether it counts against the limits: from its admission until it reaches its gate or ends.
+    /// Whether it counts against the limits: from its admission until it is ready for switchover or ends.
     pub fn counts(&self) -> bool {
         self.has_hosts() && self.place.gate_since.is_none()
     }
 
     /// Whether a hold keeps this step from starting. A started step continues.
     pub fn is_held_back(&self, step: &PlannedStep) -> bool {
-        let under_way =
+        let in_progress =
             self.steps.get(&step.id).is_some_and(|record| matches!(record.state, StepState::Started(_)));
-        !under_way && self.place.hold.as_ref().is_some_and(|hold| hold.keeps(step.phase))
+        !in_progress && self.place.hold.as_ref().is_some_and(|hold| hold.keeps(step.phase))
     }
 
     /// Whether a step of this phase was ever started.
@@ -101,7 +101,7 @@ impl Operation {
 }
 
 impl Operation {
-    /// What piles up while the operation stands still. None: nothing does.
+    /// What accumulates while the operation is not progressing. None: nothing does.
     pub fn retains(&self) -> Option<&'static str> {
         let state = |wanted: fn(&action::Kind) -> bool, reached: fn(&StepRecord) -> bool| {
             let steps = self.plan.steps.iter().filter(|step| step.action.kind.as_ref().is_some_and(wanted));
@@ -116,7 +116,8 @@ impl Operation {
             |record| record.state == StepState::Done,
         );
         (slots && !consumed).then_some(
-            "its slots keep WAL on the old leader, and nothing consumes it yet: watch the disk there, and do not let it stand for long",
+            "its replication slots retain WAL on the old primary, and nothing consumes it yet: monitor the \
+             disk space there, and resume soon",
         )
     }
 }

@@ -1,4 +1,4 @@
-//! PURE: links and sessions of the web page. The log has digests only, so that nobody logs in with what it holds.
+//! Links and sessions of the web page. The log has only digests, so its contents cannot be used to log in.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use super::rejection::Rejection;
 /// How long a link can be used.
 pub const LINK_LIFE: SignedDuration = SignedDuration::from_mins(10);
 /// Links and sessions of one person. One more ends the oldest.
-const MOST_OF_ONE: usize = 50;
+const MAX_PER_USER: usize = 50;
 
 /// As whom a browser acts, and until when.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,7 +45,7 @@ impl Change {
             Change::Link(_, Session { operator: true, ends, .. }) => {
                 Some(Note::new("web", "", "link", format!("until {ends:.0}")))
             }
-            Change::EndAll => Some(Note::new("web", "", "sessions", "all end")),
+            Change::EndAll => Some(Note::new("web", "", "sessions", "all terminated")),
             Change::Link(..) | Change::LogIn(..) | Change::LogOut(_) => None,
         }
     }
@@ -89,7 +89,7 @@ impl Sessions {
         match change {
             Change::Link(digest, session) => {
                 let own = |entry: &Entry| entry.session.name == session.name;
-                let full = entries.iter().filter(|entry| own(entry)).count() >= MOST_OF_ONE;
+                let full = entries.iter().filter(|entry| own(entry)).count() >= MAX_PER_USER;
                 if let Some(oldest) = entries.iter().position(own).filter(|_| full) {
                     entries.remove(oldest);
                 }
@@ -128,7 +128,7 @@ mod tests {
             assert_eq!(all.apply(at(10), &log_in(used)), Err(Rejection::LinkVoid));
         }
         assert_eq!([59, 60].map(|minute| all.of_cookie("cookie", at(minute))), [Some(&session), None]);
-        (0..MOST_OF_ONE).for_each(|n| all.apply(at(20), &link(&n.to_string())).unwrap());
-        assert_eq!((all.of_cookie("cookie", at(20)), all.0.len()), (None, MOST_OF_ONE));
+        (0..MAX_PER_USER).for_each(|n| all.apply(at(20), &link(&n.to_string())).unwrap());
+        assert_eq!((all.of_cookie("cookie", at(20)), all.0.len()), (None, MAX_PER_USER));
     }
 }

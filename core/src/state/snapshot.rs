@@ -2,6 +2,7 @@
 
 use std::io::Write;
 
+use pgleap_proto::{Code, Diagnostic};
 use serde::{Deserialize, Serialize};
 
 use super::State;
@@ -13,22 +14,32 @@ const WITHOUT_SHARED_HOSTS: u32 = 3;
 
 /// Why a snapshot cannot be read.
 #[derive(Debug, thiserror::Error)]
+#[error("{}", self.diagnostic())]
 pub enum RestoreError {
     /// A newer program wrote it.
-    #[error(
-        "the snapshot has version {0}, and this pgleap reads up to {SNAPSHOT_VERSION}; start the pgleap version that wrote it"
-    )]
     Newer(u32),
     /// It is not a snapshot.
-    #[error("the snapshot is damaged: {0}")]
     Malformed(#[from] serde_json::Error),
+}
+
+impl RestoreError {
+    /// The error as users see it.
+    pub fn diagnostic(&self) -> Diagnostic {
+        match self {
+            RestoreError::Newer(version) => {
+                Diagnostic::new(Code::LogTooNew, format!("Raft snapshot has unsupported version {version}"))
+                    .with_detail(format!("This pgleap supports versions up to {SNAPSHOT_VERSION}."))
+                    .with_hint("Start the pgleap version that wrote it.")
+            }
+            RestoreError::Malformed(error) => {
+                Diagnostic::new(Code::LogFailure, format!("Raft snapshot is corrupt: {error}"))
+            }
+        }
+    }
 }
 
 impl State {
     /// Returns the whole state as bytes.
-    ///
-    /// # Errors
-    /// The serializer's error, which does not happen for values that this program makes.
     pub fn snapshot(&self) -> Result<Vec<u8>, serde_json::Error> {
         let mut bytes = Vec::new();
         self.write_snapshot(&mut bytes)?;
@@ -36,9 +47,6 @@ impl State {
     }
 
     /// Writes the whole state to `to`.
-    ///
-    /// # Errors
-    /// As [`State::snapshot`], or when `to` fails.
     pub fn write_snapshot(&self, to: impl Write) -> Result<(), serde_json::Error> {
         let shares = self.active().any(|operation| !operation.plan.shared_hosts.is_empty());
         let version = if shares { SNAPSHOT_VERSION } else { WITHOUT_SHARED_HOSTS };
@@ -46,9 +54,6 @@ impl State {
     }
 
     /// Reads the bytes that [`State::snapshot`] returned.
-    ///
-    /// # Errors
-    /// When a newer program wrote them, or they are damaged.
     pub fn restore(bytes: &[u8]) -> Result<State, RestoreError> {
         #[derive(Deserialize)]
         struct Versioned {

@@ -1,16 +1,18 @@
-//! PURE: what each command changes in an operation's traffic. The `match` in `transition` decides which
+//! What each command changes in an operation's traffic. The `match` in `transition` decides which
 //! command is allowed when.
 
 use pgleap_proto::traffic::{SlotAt, Timing};
+use pgleap_proto::{Code, Diagnostic};
 
 use super::Reply;
 use super::operation::{Operation, Status};
+use super::reason::Reason;
 use super::rejection::Rejection;
 use super::traffic::{FencingToken, FinishOrder, LastSwitchover, Side, Stage, Switchover};
-use super::transition::{EntryContext, enter, note};
+use super::transition::{EntryContext, enter, note, note_error};
 
 /// The name under which an operator accepts that reads stay where they are, for as long as no server of the
-/// side that takes the writes can serve them.
+/// cluster that accepts writes can serve them.
 pub const READS: &str = "reads";
 
 /// Changes the share of reads. It also takes a new token, so that no call sent before can take effect
@@ -22,18 +24,18 @@ pub(super) fn set_reads(
 ) -> Result<Reply, Rejection> {
     let balancers = operation.plan.traffic_topology().map_or(0, |topology| topology.balancers.len());
     if balancers == 0 {
-        return Err(refused(
+        return Err(wrong_state(
             operation,
-            "the plan has no [[cluster.balancer]], so there are no reads to move",
+            "cannot switch reads because the plan has no [[cluster.balancer]]",
         ));
     }
     if percent > 100 {
-        return Err(refused(operation, "the share of reads is a percentage from 0 to 100"));
+        return Err(wrong_state(operation, "the share of reads must be a percentage from 0 to 100"));
     }
     let before = operation.traffic.reads;
     operation.traffic.reads = percent;
     new_token(operation, entry);
-    note(operation, entry, "", "reads", &format!("{before} % -> {percent} % on the new side"));
+    note(operation, entry, "", "reads", &format!("{before} % -> {percent} % on the new cluster"));
     Ok(Reply::Operation { id: operation.id.clone() })
 }
 
@@ -50,26 +52,25 @@ pub(super) fn begin(
     accepted: &[String],
 ) -> Result<Reply, Rejection> {
     let Some(topology) = operation.plan.traffic_topology() else {
-        return Err(refused(operation, "its plan was made by an older pgleap, which could not move traffic"));
+        return Err(plan_too_old(operation));
     };
     if operation.traffic.writer == to {
-        let why = format!("the {to} cluster takes the writes already");
-        return Err(refused(operation, &why));
+        let why = Diagnostic::new(Code::AlreadySwitched, format!("the {to} cluster already accepts writes"));
+        return Err(rejected(operation, why));
     }
     if let Some(at) =
         [&topology.old, &topology.new].into_iter().find(|at| operation.abandoned.contains(&at.host))
     {
-        let why = format!(
-            "host {} of {} was given up (`pgleap abandon`), so nothing can be moved between the two clusters any more: {}",
-            at.host,
-            at.what.name,
-            if operation.traffic.writer == Side::Old {
-                "`pgleap cancel`, then start again"
-            } else {
-                "`pgleap finish`"
-            }
-        );
-        return Err(refused(operation, &why));
+        let why = Diagnostic::new(
+            Code::PrimaryHostAbandoned,
+            format!("cannot switch over because host \"{}\" of node \"{}\" was abandoned", at.host, at.what.name),
+        )
+        .with_detail("After \"pgleap abandon\", traffic cannot move between the two clusters.")
+        .with_hint(match operation.traffic.writer {
+            Side::Old => "Run \"pgleap cancel\", then start again.",
+            Side::New => "Run \"pgleap finish\".",
+        });
+        return Err(rejected(operation, why));
     }
     let reads_before = operation.traffic.reads;
     if !topology.balancers.is_empty() {
@@ -78,44 +79,44 @@ pub(super) fn begin(
     operation.traffic.switchover = Some(Switchover {
         most: operation.plan.traffic.tries.max(1),
         reads_before,
-        ..Switchover::asked_for(to, (entry.by, entry.at), accepted)
+        ..Switchover::requested(to, (entry.by, entry.at), accepted)
     });
     enter(operation, entry, Status::Switching);
     let accepted =
         if accepted.is_empty() { String::new() } else { format!("; accepted: {}", accepted.join(", ")) };
-    note(operation, entry, "", "switchover", &format!("writes are to go to the {to} cluster{accepted}"));
+    note(operation, entry, "", "switchover", &format!("switching writes to the {to} cluster{accepted}"));
     Ok(Reply::Operation { id: operation.id.clone() })
 }
 
-/// A coordinator takes charge of the switchover: it begins the next try or continues what another coordinator
-/// left.
+/// A coordinator takes charge of the switchover: it starts the next attempt or continues what another
+/// coordinator left.
 pub(super) fn started(operation: &mut Operation, entry: EntryContext<'_>) -> Result<Reply, Rejection> {
-    under_way(operation)?;
+    in_progress(operation)?;
     let token = new_token(operation, entry);
-    let switchover = under_way(operation)?;
+    let switchover = in_progress(operation)?;
     switchover.token = token;
-    let said = match switchover.stage {
+    match switchover.stage {
         Stage::Waiting => {
             switchover.stage = Stage::Trying;
             switchover.tries += 1;
             switchover.tried = token.attempt;
-            Some(("try", format!("try {} of {}", switchover.tries, switchover.most)))
+            let message = format!("attempt {} of {}", switchover.tries, switchover.most);
+            note(operation, entry, "", "try", &message);
         }
-        // Nobody knows which calls of the try arrived, and the coordinator that could have decided it is
+        // It is unknown which calls of the attempt arrived, and the coordinator that could have decided it is
         // gone. From here on it can never be decided.
         Stage::Trying => {
+            let reason = Reason::from(Diagnostic::new(
+                Code::AttemptLeaderChanged,
+                "the coordinator that ran the attempt stopped before the decision, so the attempt is aborted",
+            ));
             switchover.stage = Stage::Undoing;
             switchover.again = false;
-            switchover.reason =
-                "the coordinator that led the try ended before it was decided, so it is taken back"
-                    .to_owned();
+            switchover.reason = reason.clone();
             switchover.evidence.clear();
-            Some(("try-failed", switchover.reason.clone()))
+            note_error(operation, entry, "", "try-failed", &reason, &[]);
         }
-        Stage::Undoing | Stage::Decided => None,
-    };
-    if let Some((kind, message)) = said {
-        note(operation, entry, "", kind, &message);
+        Stage::Undoing | Stage::Decided => {}
     }
     Ok(Reply::Started { attempt: token.attempt, term: token.term })
 }
@@ -132,16 +133,15 @@ pub(super) fn decide(
     let switchover = current(operation, Stage::Trying, attempt)?;
     if switchover.token.term != term {
         let began = switchover.token.term;
-        let why =
-            format!("the try began in term {began}, and this is term {term}: it cannot be decided any more");
-        return Err(refused(operation, &why));
+        let why = format!("cannot decide an attempt of term {began} in term {term}");
+        return Err(wrong_state(operation, &why));
     }
     switchover.stage = Stage::Decided;
     switchover.positions = positions.to_vec();
     let (to, by) = (switchover.to, switchover.by.clone());
     operation.traffic.writer = to;
     operation.traffic.count += 1;
-    note(operation, entry, "", "decided", &format!("the {to} cluster takes the writes, asked for by {by}"));
+    note(operation, entry, "", "decided", &format!("the {to} cluster accepts writes, as requested by {by}"));
     Ok(Reply::Accepted)
 }
 
@@ -149,15 +149,14 @@ pub(super) fn failed(
     operation: &mut Operation,
     entry: EntryContext<'_>,
     attempt: u64,
-    (reason, evidence, again): (&str, &[String], bool),
+    (reason, evidence, again): (&Reason, &[String], bool),
 ) -> Result<Reply, Rejection> {
     let switchover = current(operation, Stage::Trying, attempt)?;
     switchover.stage = Stage::Undoing;
-    switchover.reason = reason.to_owned();
+    switchover.reason = reason.clone();
     switchover.evidence = evidence.to_vec();
     switchover.again = again;
-    let message = std::iter::once(reason).chain(evidence.iter().map(String::as_str)).collect::<Vec<_>>();
-    note(operation, entry, "", "try-failed", &message.join("\n"));
+    note_error(operation, entry, "", "try-failed", reason, evidence);
     Ok(Reply::Accepted)
 }
 
@@ -172,7 +171,7 @@ pub(super) fn undone(
     switchover.waits.push(waited_us);
     if switchover.again && !held && switchover.tries < switchover.most {
         switchover.stage = Stage::Waiting;
-        let message = format!("try {} is taken back; another follows", switchover.tries);
+        let message = format!("attempt {} was aborted; another one follows", switchover.tries);
         note(operation, entry, "", "try-undone", &message);
     } else {
         end(operation, entry, None);
@@ -180,8 +179,7 @@ pub(super) fn undone(
     Ok(Reply::Accepted)
 }
 
-/// Records notes that agents made while they prepared. Each note is recorded once, however many tries there
-/// are.
+/// Records notes that agents made while they prepared. Each note is recorded once across all attempts.
 pub(super) fn noted(
     operation: &mut Operation,
     entry: EntryContext<'_>,
@@ -189,38 +187,38 @@ pub(super) fn noted(
     notes: &[String],
 ) -> Result<Reply, Rejection> {
     let switchover = current(operation, Stage::Trying, attempt)?;
-    let mut news: Vec<String> = Vec::new();
-    for told in notes {
-        if !switchover.notes.contains(told) {
-            switchover.notes.push(told.clone());
-            news.push(told.clone());
+    let mut added: Vec<&String> = Vec::new();
+    for message in notes {
+        if !switchover.notes.contains(message) {
+            switchover.notes.push(message.clone());
+            added.push(message);
         }
     }
-    for told in news {
-        note(operation, entry, "", "note", &told);
+    for message in added {
+        note(operation, entry, "", "note", message);
     }
     Ok(Reply::Accepted)
 }
 
-/// Records that the target lets clients in. They may write there from now on, so the decision can never be
-/// reverted.
+/// Records that the target accepts connections. Clients may write there from now on, so the decision can never
+/// be reverted.
 pub(super) fn led(operation: &mut Operation, attempt: u64) -> Result<Reply, Rejection> {
     current(operation, Stage::Decided, attempt)?.led = true;
     Ok(Reply::Accepted)
 }
 
-/// Records that clients are served again. If the other side never follows, the operator can use `finish` from
-/// now on.
+/// Records that clients are served again. If reverse replication never starts, the operator can use `finish`
+/// from now on.
 pub(super) fn served(
     operation: &mut Operation,
     entry: EntryContext<'_>,
     attempt: u64,
 ) -> Result<Reply, Rejection> {
     let switchover = current(operation, Stage::Decided, attempt)?;
-    let news = !std::mem::replace(&mut switchover.served, true);
+    let is_first = !std::mem::replace(&mut switchover.served, true);
     let to = switchover.to;
-    if news {
-        let message = format!("clients are served by the {to} cluster; the other one does not follow yet");
+    if is_first {
+        let message = format!("the {to} cluster is serving clients; replication from it has not started yet");
         note(operation, entry, "", "served", &message);
     }
     Ok(Reply::Accepted)
@@ -237,45 +235,52 @@ pub(super) fn done(
     Ok(Reply::Accepted)
 }
 
-/// Gives up a switchover. `cancel` during a switchover ends only the switchover, never the operation.
-pub(super) fn give_up(operation: &mut Operation, entry: EntryContext<'_>) -> Result<Reply, Rejection> {
+/// Aborts a switchover. `cancel` during a switchover ends only the switchover, never the operation.
+pub(super) fn abort(operation: &mut Operation, entry: EntryContext<'_>) -> Result<Reply, Rejection> {
     let id = operation.id.clone();
-    let switchover = under_way(operation)?;
+    let switchover = in_progress(operation)?;
     match switchover.stage {
         Stage::Waiting => {
-            let reason = std::mem::take(&mut switchover.reason);
-            let after = if reason.is_empty() { String::new() } else { format!("; the latest try: {reason}") };
-            switchover.reason = format!("given up by {}{after}", entry.by);
+            switchover.reason = if switchover.reason.is_empty() {
+                Diagnostic::unspecified(format!("aborted by {}", entry.by)).into()
+            } else {
+                switchover.reason.context(format!("aborted by {}; the last attempt failed", entry.by))
+            };
             end(operation, entry, None);
         }
         Stage::Undoing => {
             switchover.again = false;
-            note(operation, entry, "", "given-up", "no other try follows");
+            note(operation, entry, "", "given-up", "no further attempt will be made");
         }
-        Stage::Trying | Stage::Decided => {
-            let why = match switchover.stage {
-                Stage::Decided => {
-                    "the switchover is decided and is being completed; `pgleap reverse` leads back"
-                }
-                _ => {
-                    "a try of the switchover is under way and ends by itself in seconds; \
-                     `pgleap cancel` between two tries gives it up"
-                }
-            };
-            return Err(refused(operation, why));
+        Stage::Trying => {
+            let why = Diagnostic::new(Code::AttemptInProgress, "a switchover attempt is in progress")
+                .with_detail("It ends automatically within seconds.")
+                .with_hint("To abort the switchover, run \"pgleap cancel\" between two attempts.");
+            return Err(rejected(operation, why));
+        }
+        Stage::Decided => {
+            let why =
+                Diagnostic::new(Code::WrongOperationState, "the switchover is decided and is being completed")
+                    .with_hint("Run \"pgleap reverse\" to roll back.");
+            return Err(rejected(operation, why));
         }
     }
     Ok(Reply::Operation { id })
 }
 
 /// An agent that takes part is not the one that the log knows, so the switchover can no longer be decided. A
-/// switchover already decided, or being rolled back, continues.
-pub(super) fn doubted(operation: &mut Operation, entry: EntryContext<'_>, reason: &str, evidence: &[String]) {
-    let Ok(switchover) = under_way(operation) else { return };
+/// switchover that is already decided, or being aborted, continues.
+pub(super) fn identity_mismatch(
+    operation: &mut Operation,
+    entry: EntryContext<'_>,
+    reason: &Reason,
+    evidence: &[String],
+) {
+    let Ok(switchover) = in_progress(operation) else { return };
     let stage = switchover.stage;
     match stage {
         Stage::Waiting | Stage::Trying => {
-            switchover.reason = reason.to_owned();
+            switchover.reason = reason.clone();
             switchover.evidence = evidence.to_vec();
             switchover.again = false;
             switchover.stage = Stage::Undoing;
@@ -294,7 +299,7 @@ pub(super) fn finish(
     decommission: bool,
 ) -> Result<Reply, Rejection> {
     if operation.plan.traffic_topology().is_none() {
-        return Err(refused(operation, "its plan was made by an older pgleap, which could not finish"));
+        return Err(wrong_state(operation, "its plan was created by an older pgleap that did not support finish"));
     }
     if operation.traffic.switchover.as_ref().is_some_and(|switchover| switchover.served) {
         end(operation, entry, Some((None, &[])));
@@ -302,7 +307,8 @@ pub(super) fn finish(
     operation.traffic.finish = Some(FinishOrder { decommission, by: entry.by.to_owned() });
     let writer = operation.traffic.writer;
     enter(operation, entry, Status::Finishing);
-    let message = format!("the {writer} cluster stays; there is no way back to the {} one", writer.other());
+    let other = writer.other();
+    let message = format!("the {writer} cluster remains; switching to the {other} cluster is no longer possible");
     note(operation, entry, "", "finishing", &message);
     Ok(Reply::Operation { id: operation.id.clone() })
 }
@@ -310,7 +316,7 @@ pub(super) fn finish(
 /// How many switchovers before the latest one are kept.
 const EARLIER_KEPT: usize = 30;
 
-/// Ends the switchover and returns to the gate. `measured` is set if it was decided.
+/// Ends the switchover. `measured` is set if it was decided.
 fn end(operation: &mut Operation, entry: EntryContext<'_>, measured: Option<(Option<u64>, &[Timing])>) {
     let Some(switchover) = operation.traffic.switchover.take() else { return };
     let decided = measured.is_some();
@@ -319,23 +325,25 @@ fn end(operation: &mut Operation, entry: EntryContext<'_>, measured: Option<(Opt
     if decided {
         waits.push(pause_us);
     }
-    // The sum is known only if the time of every try is known.
+    // The sum is known only if the time of every attempt is known.
     let pause_us: Option<u64> = waits.iter().copied().sum();
     let longest_us = pause_us.and(waits.into_iter().flatten().max());
     if !decided {
         operation.traffic.reads = reads_before;
     }
-    let (kind, message) = match (decided, pause_us) {
-        (true, Some(us)) => {
-            let at_a_time = match longest_us {
-                Some(longest) if longest < us => format!(" in all, at most {} ms at a time", longest / 1000),
-                _ => String::new(),
-            };
-            ("switched", format!("writes go to the {to} cluster; clients waited {} ms{at_a_time}", us / 1000))
-        }
-        (true, None) => ("switched", format!("writes go to the {to} cluster")),
-        (false, _) => ("switchover-undone", format!("everything is taken back: {reason}")),
-    };
+    enter(operation, entry, Status::AtGate);
+    if decided {
+        let pause = match (pause_us, longest_us) {
+            (None, _) => String::new(),
+            (Some(us), Some(longest)) if longest < us => {
+                format!("; clients waited {} ms in total, at most {} ms at a time", us / 1000, longest / 1000)
+            }
+            (Some(us), _) => format!("; clients waited {} ms", us / 1000),
+        };
+        note(operation, entry, "", "switched", &format!("writes go to the {to} cluster{pause}"));
+    } else {
+        note_error(operation, entry, "", "switchover-undone", &reason.context("switchover aborted"), &[]);
+    }
     if let Some(last) = operation.traffic.last.take() {
         operation.traffic.earlier.insert(0, LastSwitchover { evidence: Vec::new(), ..last }.into());
         operation.traffic.earlier.truncate(EARLIER_KEPT);
@@ -352,8 +360,6 @@ fn end(operation: &mut Operation, entry: EntryContext<'_>, measured: Option<(Opt
         longest_us,
         timings: timings.to_vec(),
     });
-    enter(operation, entry, Status::AtGate);
-    note(operation, entry, "", kind, &message);
 }
 
 pub(super) fn new_token(operation: &mut Operation, entry: EntryContext<'_>) -> FencingToken {
@@ -363,8 +369,8 @@ pub(super) fn new_token(operation: &mut Operation, entry: EntryContext<'_>) -> F
     token
 }
 
-pub(super) fn under_way(operation: &mut Operation) -> Result<&mut Switchover, Rejection> {
-    let missing = refused(operation, "no switchover is under way");
+pub(super) fn in_progress(operation: &mut Operation) -> Result<&mut Switchover, Rejection> {
+    let missing = wrong_state(operation, "no switchover is in progress");
     operation.traffic.switchover.as_mut().ok_or(missing)
 }
 
@@ -375,20 +381,27 @@ pub(super) fn current(
 ) -> Result<&mut Switchover, Rejection> {
     let found = operation.traffic.switchover.as_ref().map(|found| (found.stage, found.token.attempt));
     if found == Some((stage, attempt)) {
-        return under_way(operation);
+        return in_progress(operation);
     }
-    let stands = match found {
+    let actual = match found {
         Some((stage, attempt)) => format!("attempt {attempt} is {}", stage.name()),
-        None => "none is under way".to_owned(),
+        None => "none is in progress".to_owned(),
     };
-    let why = format!("attempt {attempt} of the switchover is not {}: {stands}", stage.name());
-    Err(refused(operation, &why))
+    let why = format!("attempt {attempt} of the switchover is not {}: {actual}", stage.name());
+    Err(wrong_state(operation, &why))
 }
 
-pub(super) fn refused(operation: &Operation, why: &str) -> Rejection {
-    Rejection::Illegal {
-        operation: operation.id.clone(),
-        status: operation.status_name(),
-        why: why.to_owned(),
-    }
+/// Rejects a command for `operation`.
+pub(super) fn rejected(operation: &Operation, why: Diagnostic) -> Rejection {
+    Rejection::Illegal { operation: operation.id.clone(), status: operation.status_name(), why: Box::new(why) }
+}
+
+/// Rejects a command that the operation's state does not allow.
+pub(super) fn wrong_state(operation: &Operation, why: &str) -> Rejection {
+    rejected(operation, Diagnostic::new(Code::WrongOperationState, why))
+}
+
+pub(super) fn plan_too_old(operation: &Operation) -> Rejection {
+    let why = "its plan was created by an older pgleap that did not support switchover";
+    rejected(operation, Diagnostic::new(Code::PlanTooOld, why))
 }

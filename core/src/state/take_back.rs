@@ -1,16 +1,18 @@
-//! PURE: reverts a decision if the target's host is given up and the target never let clients in. No other
-//! command but the decision changes the write owner.
+//! Reverts a decision if the target's host is abandoned and the target never accepted connections. Apart from
+//! the decision, no other command changes the write owner.
+
+use pgleap_proto::{Code, Diagnostic};
 
 use super::Reply;
 use super::operation::Operation;
+use super::reason::Reason;
 use super::rejection::Rejection;
-use super::switchover::{current, refused};
+use super::switchover::{current, wrong_state};
 use super::traffic::{Side, Stage};
-use super::transition::{EntryContext, note};
+use super::transition::{EntryContext, note_error};
 use crate::plan::TrafficTopology;
 
-/// Gives the writes back to the side that had them. Clients have lost nothing: the target is gone and never
-/// let any of them in.
+/// Makes the source the write owner again. No write is lost: the target is gone and never accepted a client.
 pub(super) fn take_back(
     operation: &mut Operation,
     entry: EntryContext<'_>,
@@ -24,21 +26,26 @@ pub(super) fn take_back(
     let lost =
         |topology: &TrafficTopology, side: Side| operation.abandoned.contains(&topology.leader(side).host);
     let why = match &topology {
-        _ if switchover.led => "clients were let in by then, and may have written there",
-        _ if switchover.token.term != term => "another coordinator leads by now",
-        Some(topology) if !lost(topology, to) => "its host is not given up (`pgleap abandon`)",
-        Some(topology) if lost(topology, from) => "the host it came from is given up, too",
+        _ if switchover.led => "it has accepted connections, and clients may have written there",
+        _ if switchover.token.term != term => "another coordinator has become the leader",
+        Some(topology) if !lost(topology, to) => "its host has not been abandoned with \"pgleap abandon\"",
+        Some(topology) if lost(topology, from) => "the host of the source is abandoned too",
         Some(_) => "",
-        None => "the plan cannot move traffic",
+        None => "the plan does not support switchover",
     };
     if !why.is_empty() {
-        return Err(refused(operation, &format!("the decision for the {to} cluster stands: {why}")));
+        return Err(wrong_state(operation, &format!("cannot revert the switchover to the {to} cluster: {why}")));
     }
     let host = topology.map(|topology| topology.leader(to).host.clone()).unwrap_or_default();
-    let reason = format!(
-        "host {host}, on which the {to} cluster was to take the writes, was given up, and let no client in as far as anybody can see: the \
-         {from} cluster, which had everything up to then, takes them again"
-    );
+    let reason = Diagnostic::new(
+        Code::DecisionReverted,
+        format!("the switchover to the {to} cluster was reverted because its host \"{host}\" was abandoned"),
+    )
+    .with_detail(format!(
+        "As far as can be determined, it accepted no client connection. The {from} cluster has all data up to \
+         that point and accepts writes again."
+    ));
+    let reason = Reason::from(reason);
     let switchover = current(operation, Stage::Decided, attempt)?;
     switchover.stage = Stage::Undoing;
     switchover.again = false;
@@ -46,8 +53,6 @@ pub(super) fn take_back(
     switchover.reason.clone_from(&reason);
     switchover.evidence = evidence.to_vec();
     operation.traffic.writer = from;
-    let told: Vec<&str> =
-        std::iter::once(reason.as_str()).chain(evidence.iter().map(String::as_str)).collect();
-    note(operation, entry, "", "decision-taken-back", &told.join("\n"));
+    note_error(operation, entry, "", "decision-taken-back", &reason, evidence);
     Ok(Reply::Accepted)
 }

@@ -1,11 +1,13 @@
-//! Which side takes an operation's writes and reads, and the running switchover: data, no transitions.
+//! Which cluster gets an operation's writes and reads, and the running switchover: data, no transitions.
 
 use std::sync::Arc;
 
 use jiff::Timestamp;
+use pgleap_proto::states::SwitchoverStage;
 use pgleap_proto::traffic::{SlotAt, Timing};
 use serde::{Deserialize, Serialize};
 
+use super::reason::{Reason, as_reason};
 use super::switchover::READS;
 pub use crate::plan::Side;
 
@@ -13,9 +15,9 @@ pub use crate::plan::Side;
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Traffic {
-    /// THE write owner: the side that takes the writes. Only a decision changes it, or the reversal of one.
+    /// The write owner: the cluster that accepts writes. Only a decision changes it, or the reversal of one.
     pub writer: Side,
-    /// Desired share of reads on the new side, in percent.
+    /// Desired share of reads on the new cluster, in percent.
     pub reads: u8,
     /// The newest token. Agents refuse older ones.
     #[serde(rename = "ticket")]
@@ -30,7 +32,7 @@ pub struct Traffic {
     pub count: u64,
     /// The operator's order to finish. None: the operation has not been finished.
     pub finish: Option<FinishOrder>,
-    /// Timeline of the old leader to which the plan was redirected. 0: it never was.
+    /// Timeline of the old primary to which the plan was redirected. 0: it never was.
     pub timeline: u32,
 }
 
@@ -46,40 +48,40 @@ pub struct FencingToken {
 /// A running switchover.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Switchover {
-    /// The side that will take the writes.
+    /// The cluster that will accept writes.
     pub to: Side,
-    /// The stage of the present try.
+    /// The stage of the current attempt.
     pub stage: Stage,
-    /// Number of tries begun.
+    /// Number of attempts started.
     pub tries: u32,
-    /// The highest number of tries.
+    /// The maximum number of attempts.
     pub most: u32,
-    /// The token of the present try. A coordinator that takes over renews it.
+    /// The token of the current attempt. A coordinator that takes over renews it.
     #[serde(rename = "ticket")]
     pub token: FencingToken,
     /// Who asked for the switchover.
     pub by: String,
     /// When it was asked for.
     pub at: Timestamp,
-    /// Why the latest try failed. Empty: none failed.
-    pub reason: String,
+    /// Why the latest attempt failed. Empty: none failed.
+    #[serde(flatten, with = "as_reason")]
+    pub reason: Reason,
     /// Lines that prove it, such as the transactions that held up the pause.
     pub evidence: Vec<String>,
-    /// Whether the reason may pass, so that another try makes sense.
+    /// Whether the cause is transient, so that another attempt makes sense.
     pub again: bool,
-    /// Set by the decision: the positions from which the other side will follow.
+    /// Set by the decision: the positions from which the source will replicate.
     pub positions: Vec<SlotAt>,
-    /// Set after the decision: the target has let clients in.
+    /// Set after the decision: the target accepts connections.
     #[serde(default)]
     pub led: bool,
     /// The notes of agents so far, so that each is recorded once.
     #[serde(default)]
     pub notes: Vec<String>,
-    /// Set after the decision: clients are served, and the switchover waits only for the side that is to
-    /// follow.
+    /// Set after the decision: clients are served, and the switchover waits only for reverse replication.
     #[serde(default)]
     pub served: bool,
-    /// Share of reads on the new side before the switchover. It is restored if the switchover is rolled back.
+    /// Share of reads on the new cluster before the switchover. It is restored if the switchover is aborted.
     pub reads_before: u8,
     /// The operator accepts that the writes move even if the reads cannot.
     #[serde(default)]
@@ -87,17 +89,17 @@ pub struct Switchover {
     /// What the operator accepted, by name.
     #[serde(default)]
     pub accepted: Vec<String>,
-    /// Attempt of the token with which the present try began. 0: an older coordinator began it.
+    /// Attempt of the token with which the current attempt started. 0: an older coordinator started it.
     #[serde(default)]
     pub tried: u64,
-    /// How long clients waited in each try that was rolled back, in microseconds. None: unknown.
+    /// How long clients waited in each aborted attempt, in microseconds. None: unknown.
     #[serde(default)]
     pub waits: Vec<Option<u64>>,
 }
 
 impl Switchover {
-    /// One that nobody has tried yet.
-    pub fn asked_for(to: Side, (by, at): (&str, Timestamp), accepted: &[String]) -> Switchover {
+    /// A switchover before its first attempt.
+    pub fn requested(to: Side, (by, at): (&str, Timestamp), accepted: &[String]) -> Switchover {
         Switchover {
             to,
             stage: Stage::Waiting,
@@ -106,7 +108,7 @@ impl Switchover {
             token: FencingToken::default(),
             by: by.to_owned(),
             at,
-            reason: String::new(),
+            reason: Reason::default(),
             evidence: Vec::new(),
             again: false,
             positions: Vec::new(),
@@ -122,15 +124,15 @@ impl Switchover {
     }
 }
 
-/// The stage of a try.
+/// The stage of an attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Stage {
-    /// No try is running: before the first one, or between two.
+    /// No attempt is running: before the first one, or between two.
     Waiting,
     /// The coordinator is calling the agents. Nothing is decided.
     Trying,
-    /// It failed and can never be decided. The coordinator is rolling it back.
+    /// It failed and can never be decided. The coordinator is aborting it.
     Undoing,
     /// The write owner has changed. The coordinator is completing the rest.
     Decided,
@@ -140,10 +142,10 @@ impl Stage {
     /// "waiting", "trying", "undoing" or "decided".
     pub fn name(self) -> &'static str {
         match self {
-            Stage::Waiting => "waiting",
-            Stage::Trying => "trying",
-            Stage::Undoing => "undoing",
-            Stage::Decided => "decided",
+            Stage::Waiting => SwitchoverStage::Waiting.as_str(),
+            Stage::Trying => SwitchoverStage::Trying.as_str(),
+            Stage::Undoing => SwitchoverStage::Undoing.as_str(),
+            Stage::Decided => SwitchoverStage::Decided.as_str(),
         }
     }
 }
@@ -151,22 +153,23 @@ impl Stage {
 /// How a switchover ended.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct LastSwitchover {
-    /// The side that was to take the writes.
+    /// The target cluster.
     pub to: Side,
-    /// Whether that side takes them. If not, everything was rolled back.
+    /// Whether the target accepts writes. If not, the switchover was aborted.
     pub decided: bool,
     /// When it ended.
     pub at: Timestamp,
     /// Who asked for it.
     pub by: String,
-    /// Number of tries.
+    /// Number of attempts.
     pub tries: u32,
-    /// Why the latest try failed. Empty: none failed.
-    pub reason: String,
+    /// Why the latest attempt failed. Empty: none failed.
+    #[serde(flatten, with = "as_reason")]
+    pub reason: Reason,
     /// Lines that prove it.
     pub evidence: Vec<String>,
-    /// How long clients waited in all tries together, from each first pause to its last resume, in
-    /// microseconds. None: nobody measured all of it.
+    /// How long clients waited in all attempts together, from each first pause to its last resume, in
+    /// microseconds. None: not all of it was measured.
     pub pause_us: Option<u64>,
     /// The longest of these waits, in microseconds.
     #[serde(default)]
@@ -178,7 +181,7 @@ pub struct LastSwitchover {
 /// The operator's order to finish an operation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FinishOrder {
-    /// Also stop the servers of the side that does not take writes.
+    /// Also stop the servers of the cluster that does not accept writes.
     pub decommission: bool,
     /// Who ordered it.
     pub by: String,

@@ -1,8 +1,9 @@
-//! PURE: the allowed transitions of one operation, in one `match`. It refuses everything that is not listed.
+//! The allowed transitions of one operation, in one `match`. It rejects everything that is not listed.
 
 use std::sync::Arc;
 
 use jiff::Timestamp;
+use pgleap_proto::{Code, Diagnostic};
 
 use super::Position;
 use super::Reply;
@@ -12,9 +13,10 @@ use super::events::Event;
 use super::identity::{self, IdentityMismatch};
 use super::next::{StepToRun, runnable};
 use super::operation::{Operation, Run, Status, StepRecord, StepState, Stop};
+use super::reason::Reason;
 use super::redirected;
 use super::rejection::Rejection;
-use super::switchover;
+use super::switchover::{self, rejected, wrong_state};
 use super::take_back;
 use super::traffic::Side;
 
@@ -35,16 +37,16 @@ pub(super) fn apply(
     use Command as C;
     let id = operation.id.clone();
     let reply = match (&operation.status, command) {
-        // At the gate only steps can start that the operation did not wait for.
+        // Once it is ready for switchover, only steps can start that the operation did not wait for.
         (
             Status::Running | Status::AtGate | Status::Cancelling | Status::Finishing,
             C::StepStarted { step, verb, .. },
         ) => start(operation, entry, step, *verb)?,
-        (_, C::StepFinished { step, attempt, outcome, .. }) if operation.hears_of_steps() => {
+        (_, C::StepFinished { step, attempt, outcome, .. }) if operation.accepts_step_results() => {
             finish(operation, entry, step, *attempt, outcome)?;
             Reply::Accepted
         }
-        (_, C::StepBlocked { step, attempt, reason, .. }) if operation.hears_of_steps() => {
+        (_, C::StepBlocked { step, attempt, reason, .. }) if operation.accepts_step_results() => {
             block(operation, entry, step, *attempt, reason)?;
             Reply::Accepted
         }
@@ -52,7 +54,7 @@ pub(super) fn apply(
             if operation.is_on_its_way() && operation.traffic.writer == Side::Old =>
         {
             enter(operation, entry, Status::Cancelling);
-            note(operation, entry, "", "cancelling", "everything is taken back");
+            note(operation, entry, "", "cancelling", "undoing all steps");
             Reply::Operation { id }
         }
         (Status::Stopped(stop), C::Retry { .. }) => {
@@ -66,7 +68,7 @@ pub(super) fn apply(
                 }
             };
             enter(operation, entry, next);
-            note(operation, entry, "", "retry", "the failed steps are tried again");
+            note(operation, entry, "", "retry", "retrying the failed steps");
             Reply::Operation { id }
         }
         (Status::Cancelling | Status::Finishing | Status::Stopped(_), C::Abandon { host, .. })
@@ -77,7 +79,7 @@ pub(super) fn apply(
         (Status::AtGate | Status::Switching, C::Abandon { host, .. })
             if operation.plan.traffic_topology().is_some() =>
         {
-            abandon::give_up(operation, entry, host)?
+            abandon::abandon_in_service(operation, entry, host)?
         }
         (Status::AtGate, C::SetReads { percent, .. }) => switchover::set_reads(operation, entry, *percent)?,
         (Status::AtGate, C::TakeToken { .. }) => switchover::take_token(operation, entry),
@@ -87,20 +89,19 @@ pub(super) fn apply(
         (Status::AtGate, C::Finish { decommission, .. }) => {
             switchover::finish(operation, entry, *decommission)?
         }
-        // After a failover `finish` still works: what is left to undo is on the side that stays, and those
-        // steps find its leader by themselves.
+        // After a failover `finish` still works: what is left to undo is on the remaining cluster, and those
+        // steps find its primary automatically.
         (Status::Stopped(Stop { failover: true, .. }), C::Finish { decommission, .. }) => {
             switchover::finish(operation, entry, *decommission)?
         }
-        // Clients are served, and `finish` removes the side that should follow. So there is no need to wait
-        // for it.
+        // Clients are served, and `finish` retires the subscriber, so there is no need to wait for it.
         (Status::Switching, C::Finish { decommission, .. })
             if operation.traffic.switchover.as_ref().is_some_and(|switchover| switchover.served) =>
         {
             switchover::finish(operation, entry, *decommission)?
         }
         (Status::AtGate, C::Disturbed { reason, evidence, failover, .. }) => {
-            note(operation, entry, "", "disturbed", reason);
+            note_error(operation, entry, "", "disturbed", reason, &[]);
             let (reason, evidence, failover) = (reason.clone(), evidence.clone(), *failover);
             let stop = Stop { step: None, reason, evidence, cancelling: false, finishing: false, failover };
             enter(operation, entry, Status::Stopped(stop));
@@ -111,7 +112,7 @@ pub(super) fn apply(
         {
             redirected::redirected(operation, entry, plan, (*timeline, reason, evidence))?
         }
-        (Status::Switching, C::Cancel { .. }) => switchover::give_up(operation, entry)?,
+        (Status::Switching, C::Cancel { .. }) => switchover::abort(operation, entry)?,
         (Status::Switching, C::SwitchoverStarted { .. }) => switchover::started(operation, entry)?,
         (Status::Switching, C::Decide { attempt, positions, .. }) => {
             switchover::decide(operation, entry, *attempt, positions)?
@@ -142,13 +143,13 @@ pub(super) fn apply(
 }
 
 /// Handles an agent that has begun steps of this operation and is not the one that the log knows.
-pub(super) fn doubt_agent(
+pub(super) fn identity_mismatch(
     operation: &mut Operation,
     entry: EntryContext<'_>,
     host: &str,
-    doubt: &IdentityMismatch,
+    mismatch: &IdentityMismatch,
 ) {
-    identity::doubted(operation, entry, host, doubt);
+    identity::stop_for_mismatch(operation, entry, host, mismatch);
     settle(operation, entry);
 }
 
@@ -160,11 +161,7 @@ fn start(
 ) -> Result<Reply, Rejection> {
     record(operation, step)?;
     if !runnable(operation).contains(&StepToRun { id: step.to_owned(), verb }) {
-        return Err(Rejection::Illegal {
-            operation: operation.id.clone(),
-            status: operation.status_name(),
-            why: format!("step {step} is not next"),
-        });
+        return Err(wrong_state(operation, &format!("step \"{step}\" is not next")));
     }
     let attempt = operation.next_attempt;
     operation.next_attempt += 1;
@@ -209,7 +206,7 @@ fn finish(
             record.state = StepState::Done;
             record.output = output.as_deref().cloned().map(Arc::new);
             let remark = match record.remark() {
-                remark if remark.is_empty() && *already => "was done already".to_owned(),
+                remark if remark.is_empty() && *already => "already done".to_owned(),
                 remark => remark,
             };
             note(operation, entry, step, "done", &remark);
@@ -220,7 +217,7 @@ fn finish(
         }
         (Outcome::Failed { message, evidence }, verb) => {
             record.state = StepState::Failed { verb, message: message.clone() };
-            note(operation, entry, step, "failed", message);
+            note_error(operation, entry, step, "failed", message, &[]);
             let stops = matches!(
                 (&operation.status, verb),
                 (Status::Running, Verb::Do) | (Status::Cancelling, Verb::Undo) | (Status::Finishing, _)
@@ -245,31 +242,31 @@ fn block(
     entry: EntryContext<'_>,
     step: &str,
     attempt: u64,
-    reason: &str,
+    reason: &Reason,
 ) -> Result<(), Rejection> {
     let record = started(operation, step, attempt)?;
     if let StepState::Started(run) = &mut record.state {
-        let news = run.blocked.as_deref() != Some(reason);
-        run.blocked = Some(reason.to_owned());
-        if news {
-            note(operation, entry, step, "blocked", reason);
+        let changed = run.blocked.as_ref().map(Reason::text) != Some(reason.text());
+        run.blocked = Some(reason.clone());
+        if changed {
+            note_error(operation, entry, step, "blocked", reason, &[]);
         }
     }
     Ok(())
 }
 
-/// Makes the transitions that need no command: to the gate when all steps are done, and to the end when
-/// nothing is left to undo.
+/// Makes the transitions that need no command: to ready for switchover when all steps are done, and to the
+/// end when nothing is left to undo.
 fn settle(operation: &mut Operation, entry: EntryContext<'_>) {
     if operation.status == Status::Running && operation.all_done() {
         operation.place.gate_since = Some(entry.at);
         enter(operation, entry, Status::AtGate);
-        note(operation, entry, "", "waiting", "every step is done; burn-in");
+        note(operation, entry, "", "waiting", "every step is done; ready for switchover");
     }
     identity::settle(operation, entry);
     if operation.status == Status::Cancelling && operation.touched().next().is_none() {
         enter(operation, entry, Status::Cancelled);
-        note(operation, entry, "", "cancelled", "everything is taken back");
+        note(operation, entry, "", "cancelled", "all steps are undone");
     }
     if operation.status == Status::Finishing
         && operation.to_finish().next().is_none()
@@ -277,7 +274,7 @@ fn settle(operation: &mut Operation, entry: EntryContext<'_>) {
     {
         enter(operation, entry, Status::Finished);
         let writer = operation.traffic.writer;
-        note(operation, entry, "", "finished", &format!("the {writer} cluster is the cluster"));
+        note(operation, entry, "", "finished", &format!("only the {writer} cluster remains"));
     }
 }
 
@@ -293,15 +290,34 @@ pub(super) fn note(
     kind: &str,
     message: &str,
 ) {
-    operation.events.push(Event {
-        index: entry.position.index,
-        at: entry.at,
-        by: entry.by.to_owned(),
-        step: step.to_owned(),
-        kind: kind.to_owned(),
-        message: message.to_owned(),
-    });
-}
+        operation.events.push(event(entry, step, kind, message.to_owned()));
+    }
+
+    /// Records an event that reports an error. The evidence follows on further lines.
+    pub(super) fn note_error(
+        operation: &mut Operation,
+        entry: EntryContext<'_>,
+        step: &str,
+        kind: &str,
+        reason: &Reason,
+        evidence: &[String],
+    ) {
+        let (text, diagnostic) = reason.clone().into_parts();
+        let message = [&[text], evidence].concat().join("\n");
+        operation.events.push(Event { diagnostic, ..event(entry, step, kind, message) });
+    }
+
+    fn event(entry: EntryContext<'_>, step: &str, kind: &str, message: String) -> Event {
+        Event {
+            index: entry.position.index,
+            at: entry.at,
+            by: entry.by.to_owned(),
+            step: step.to_owned(),
+            kind: kind.to_owned(),
+            message,
+            diagnostic: None,
+        }
+    }
 
 fn record<'o>(operation: &'o mut Operation, step: &str) -> Result<&'o mut StepRecord, Rejection> {
     let unknown = || Rejection::UnknownStep { operation: operation.id.clone(), step: step.to_owned() };
@@ -324,40 +340,45 @@ fn started<'o>(
 fn illegal(operation: &Operation, command: &Command) -> Rejection {
     use Command as C;
     let id = &operation.id;
+    let error = |message: &str| Diagnostic::new(Code::WrongOperationState, message);
+    let retry = format!("Fix the cause, then run \"pgleap retry {id}\".");
     let why = match (&operation.status, command) {
-        (Status::Cancelled | Status::Finished, _) => "it is over".to_owned(),
+        (Status::Cancelled | Status::Finished, _) => error("it has ended"),
         (Status::Stopped(stop), C::Cancel { .. }) if stop.cancelling => {
-            format!("taking it back failed; remove the cause and `pgleap retry {id}`")
+            error("cancelling it failed").with_hint(retry)
         }
-        (Status::Finishing, C::Cancel { .. }) => {
-            "it is being finished, and there is no way back any more".to_owned()
-        }
+        (Status::Finishing, C::Cancel { .. }) => error("cannot cancel an operation that is being finished"),
         (Status::Stopped(stop), C::Cancel { .. }) if stop.finishing => {
-            format!("finishing it failed; remove the cause and `pgleap retry {id}`")
+            error("finishing it failed").with_hint(retry)
         }
-        (Status::Cancelling, C::Cancel { .. }) => "it is being taken back already".to_owned(),
+        (Status::Cancelling, C::Cancel { .. }) => error("it is already being cancelled"),
         (_, C::Cancel { .. }) if operation.traffic.writer == Side::New => {
-            "the new cluster takes the writes: `pgleap reverse` first, or `pgleap finish`".to_owned()
+            error("cannot cancel while the new cluster accepts writes")
+                .with_hint("Run \"pgleap reverse\" first, or run \"pgleap finish\".")
         }
-        (_, C::Abandon { .. }) => {
-            "a host can be abandoned once the operation is being cancelled or finished, or while a switchover cannot end without it"
-                .to_owned()
+        (_, C::Abandon { .. }) => Diagnostic::new(Code::HostStillNeeded, "cannot abandon a host now").with_hint(
+            "A host can be abandoned once the operation is being cancelled or finished, or while a switchover \
+             cannot complete without it.",
+        ),
+        (_, C::Retry { .. }) => error("only a stopped operation can be retried"),
+        (_, C::Redirected { .. }) => error(
+            "only an operation that is stopped or ready for switchover can adopt another old primary",
+        ),
+        (_, C::StepStarted { step, .. }) => error(&format!("cannot start step \"{step}\"")),
+        (Status::Switching, C::BeginSwitchover { .. }) => {
+            Diagnostic::new(Code::AlreadySwitched, "a switchover is already in progress")
         }
-        (_, C::Retry { .. }) => "only a stopped operation can be retried".to_owned(),
-        (_, C::Redirected { .. }) => {
-            "another leader of the old cluster is taken up at the gate, or when it is stopped".to_owned()
-        }
-        (_, C::StepStarted { step, .. }) => format!("step {step} cannot be started"),
-        (Status::Switching, C::BeginSwitchover { .. }) => "a switchover is under way already".to_owned(),
         (Status::Switching, C::SetReads { .. } | C::Finish { .. }) => {
-            "a switchover is under way; wait for its end".to_owned()
+            error("a switchover is in progress").with_hint("Wait for it to complete.")
         }
-        (_, C::BeginSwitchover { .. }) => "writes can be moved when every step is done".to_owned(),
-        (_, C::SetReads { .. }) => "reads can be moved when every step is done".to_owned(),
-        (_, C::Finish { .. }) => "it can be finished when every step is done".to_owned(),
-        (_, other) => format!("{other:?} is not legal now"),
+        (_, C::BeginSwitchover { .. }) => {
+            Diagnostic::new(Code::NotReadyForSwitchover, "cannot switch over until every step is done")
+        }
+        (_, C::SetReads { .. }) => error("cannot switch reads until every step is done"),
+        (_, C::Finish { .. }) => error("cannot finish until every step is done"),
+        (_, other) => error(&format!("{other:?} is not allowed now")),
     };
-    Rejection::Illegal { operation: id.clone(), status: operation.status_name(), why }
+    rejected(operation, why)
 }
 
 impl StepRecord {

@@ -1,6 +1,9 @@
 //! Histories made by hand: requests, plans, and every possible course of a switchover.
 
+use pgleap_proto::Code;
+
 use super::*;
+use crate::state::samples::reason;
 
 #[test]
 fn a_repeated_request_is_one_request() {
@@ -34,7 +37,7 @@ fn asking_a_blocked_agent_again_makes_no_events() {
                 operation: "c-1".into(),
                 step: "a".into(),
                 attempt,
-                reason: "busy".into(),
+                reason: reason("busy"),
             },
         ] {
             index += 1;
@@ -51,7 +54,7 @@ fn a_decision_after_the_failure_of_its_try_is_refused() {
     let attempt = gate.begin(5, Side::New);
     gate.traffic(5, Kind::Failed(true), attempt).unwrap();
     let refused = gate.refused(5, Kind::Decide, attempt);
-    assert!(refused.contains("is not trying: attempt"), "{refused}");
+    assert!(refused.message.contains("is not trying"), "{refused}");
     gate.traffic(5, Kind::Undone, attempt).unwrap();
     assert_eq!(gate.operation().traffic.switchover.as_ref().unwrap().stage, Stage::Waiting);
     let next = gate.start(5);
@@ -67,7 +70,7 @@ fn a_decision_of_another_term_is_refused() {
     let attempt = gate.begin(5, Side::New);
     // Proposed by the coordinator of term 5, and committed after all by that of term 6.
     let refused = gate.refused(6, Kind::Decide, attempt);
-    assert!(refused.contains("the try began in term 5, and this is term 6"), "{refused}");
+    assert!(refused.message.contains("term 5 in term 6"), "{refused}");
     // Whoever takes over finds an undecided try and takes it back.
     let taken = gate.start(6);
     gate.refused(6, Kind::Decide, attempt);
@@ -89,11 +92,11 @@ fn a_decision_outlives_its_coordinator() {
     let taken = gate.start(6);
     gate.refused(6, Kind::Done, attempt);
     gate.refused(6, Kind::Failed(false), taken);
-    assert!(gate.cancel().unwrap_err().to_string().contains("`pgleap reverse` leads back"));
+    assert!(gate.cancel().unwrap_err().diagnostic().message.contains("is decided"));
     gate.traffic(6, Kind::Done, taken).unwrap();
     assert_eq!((gate.operation().traffic.writer, gate.operation().traffic.reads), (Side::New, 100));
-    assert!(gate.refused(6, Kind::Begin(Side::New), 0).contains("takes the writes already"));
-    assert!(gate.cancel().unwrap_err().to_string().contains("`pgleap reverse` first, or `pgleap finish`"));
+    assert!(gate.refused(6, Kind::Begin(Side::New), 0).is(Code::AlreadySwitched));
+    assert!(gate.cancel().unwrap_err().diagnostic().hint.contains("pgleap finish"));
     gate.begin(6, Side::Old);
 }
 
@@ -103,7 +106,7 @@ fn who_never_follows_any_more_does_not_keep_the_way_back_from_being_given_up() {
     let attempt = gate.begin(5, Side::New);
     gate.refused(5, Kind::Served, attempt);
     gate.traffic(5, Kind::Decide, attempt).unwrap();
-    assert!(gate.refused(5, Kind::Finish, 0).contains("a switchover is under way"), "clients may wait");
+    assert!(gate.refused(5, Kind::Finish, 0).message.contains("switchover is in progress"), "clients may wait");
     gate.traffic(5, Kind::Served, attempt).unwrap();
     gate.traffic(5, Kind::Served, attempt).unwrap();
     gate.traffic(5, Kind::Finish, 0).unwrap();
@@ -137,13 +140,13 @@ fn tries_end_and_the_share_of_reads_comes_back() {
 fn cancel_between_two_tries_gives_up_the_switchover_only() {
     let mut gate = Gate::new();
     let attempt = gate.begin(5, Side::New);
-    assert!(gate.cancel().unwrap_err().to_string().contains("between two tries"));
+    assert!(gate.cancel().unwrap_err().diagnostic().is(Code::AttemptInProgress));
     gate.traffic(5, Kind::Failed(true), attempt).unwrap();
     gate.traffic(5, Kind::Undone, attempt).unwrap();
     gate.cancel().unwrap();
     assert_eq!(gate.operation().status, Status::AtGate);
     let reason = &gate.operation().traffic.last.as_ref().unwrap().reason;
-    assert_eq!(reason, "given up by test; the latest try: it broke");
+    assert!(reason.text().contains("by test") && reason.text().ends_with(": it broke"), "{reason}");
     // While it is taken back, only no other try follows.
     let attempt = gate.begin(5, Side::New);
     gate.traffic(5, Kind::Failed(true), attempt).unwrap();
@@ -228,14 +231,14 @@ fn a_host_that_never_comes_back_holds_up_no_cancel_and_is_named_with_what_is_lef
     run_to_rest(&mut gate.0, "c-1");
     let abandon = |host: &str| Command::Abandon { operation: "c-1".into(), host: host.into() };
     let early = gate.apply(5, abandon("g")).unwrap_err();
-    assert!(early.to_string().contains("once the operation is being cancelled"), "{early}");
+    assert!(early.diagnostic().is(Code::HostStillNeeded), "{early}");
     gate.apply(5, Command::Cancel { operation: "c-1".into() }).unwrap();
     let unknown = gate.apply(5, abandon("elsewhere")).unwrap_err();
-    assert!(unknown.to_string().contains("nothing to be taken back on host elsewhere"), "{unknown}");
+    assert!(unknown.diagnostic().is(Code::NothingToAbandon) && unknown.to_string().contains("elsewhere"), "{unknown}");
     gate.apply(5, abandon("g")).unwrap();
     assert_eq!(
         gate.operation().events.iter().next_back().unwrap().message,
-        "host g; not taken back there: b (undo b)"
+        "host g; not undone there: b (undo b)"
     );
     gate.apply(5, abandon("g")).unwrap_err();
     assert_eq!(run_to_rest(&mut gate.0, "c-1"), ["c", "a"]);
@@ -246,16 +249,16 @@ fn a_host_that_never_comes_back_holds_up_no_cancel_and_is_named_with_what_is_lef
 fn a_decision_for_a_host_that_is_lost_goes_back_unless_it_let_clients_in() {
     let mut gate = Gate::new();
     assert!(
-        gate.refused(5, Kind::GiveUp, 0).contains("once the operation is being cancelled"),
+        gate.refused(5, Kind::GiveUp, 0).is(Code::HostStillNeeded),
         "at the gate"
     );
     let attempt = gate.begin(5, Side::New);
-    assert!(gate.refused(5, Kind::GiveUp, 0).contains("is not decided"));
+    assert!(gate.refused(5, Kind::GiveUp, 0).is(Code::AbandonDuringAttempt));
     gate.traffic(5, Kind::Decide, attempt).unwrap();
-    assert!(gate.refused(5, Kind::TakeBack, attempt).contains("not given up"), "without consent");
+    assert!(gate.refused(5, Kind::TakeBack, attempt).message.contains("not been abandoned"), "without consent");
     gate.traffic(5, Kind::GiveUp, 0).unwrap();
     assert_eq!(gate.operation().traffic.writer, Side::New, "consent alone moves nothing");
-    assert!(gate.refused(6, Kind::TakeBack, attempt).contains("another coordinator leads"));
+    assert!(gate.refused(6, Kind::TakeBack, attempt).message.contains("another coordinator"));
     let attempt = gate.start(6);
     gate.traffic(6, Kind::TakeBack, attempt).unwrap();
     gate.refused(6, Kind::TakeBack, attempt);
@@ -264,9 +267,10 @@ fn a_decision_for_a_host_that_is_lost_goes_back_unless_it_let_clients_in() {
     let operation = gate.operation();
     assert_eq!((operation.traffic.writer, operation.status.clone()), (Side::Old, Status::AtGate));
     let last = operation.traffic.last.clone().unwrap();
-    assert!(!last.decided && last.reason.contains("host g") && last.evidence == ["not there"], "{last:#?}");
+    assert!(!last.decided && last.reason.is(Code::DecisionReverted) && last.reason.text().contains("\"g\"") && last.evidence == ["not there"], "{last:#?}");
     assert!(operation.events.iter().any(|event| event.kind == "decision-taken-back"));
-    assert!(gate.refused(6, Kind::Begin(Side::New), 0).contains("`pgleap cancel`, then start again"));
+    let refused = gate.refused(6, Kind::Begin(Side::New), 0);
+assert!(refused.is(Code::PrimaryHostAbandoned) && refused.hint.contains("pgleap cancel"), "{refused}");
     gate.cancel().unwrap();
 
     let mut gate = Gate::new();
@@ -274,7 +278,7 @@ fn a_decision_for_a_host_that_is_lost_goes_back_unless_it_let_clients_in() {
     gate.traffic(5, Kind::Decide, attempt).unwrap();
     gate.traffic(5, Kind::Led, attempt).unwrap();
     gate.traffic(5, Kind::GiveUp, 0).unwrap();
-    assert!(gate.refused(5, Kind::TakeBack, attempt).contains("may have written there"));
+    assert!(gate.refused(5, Kind::TakeBack, attempt).message.contains("may have written"));
 }
 
 #[test]
@@ -375,15 +379,15 @@ fn another_old_leader_is_taken_up_where_it_can_be_only() {
         reason: String::new(),
         evidence: Vec::new(),
     };
-    assert!(refused(&mut gate, command).contains("another old leader"));
+    assert!(refused(&mut gate, command).contains("invalid plan"));
 
     // On its way it has to stop first, with nothing under way.
     let (step, other) = ("replicate.subscribe", "route.keep_traffic/old-0");
     gate.apply(5, redirected(&plan, "old-1")).unwrap();
     let (first, second) = (gate.start_step(step, Verb::Do), gate.start_step(other, Verb::Do));
-    assert!(refused(&mut gate, redirected(&plan, "old-2")).contains("at the gate, or when it is stopped"));
+    assert!(refused(&mut gate, redirected(&plan, "old-2")).contains("stopped or ready"));
     gate.end_step(step, first, failed("old-1 is a standby"));
-    assert!(refused(&mut gate, redirected(&plan, "old-2")).contains("is under way"));
+    assert!(refused(&mut gate, redirected(&plan, "old-2")).contains("is in progress"));
     gate.end_step(other, second, failed("old-1 is a standby"));
     gate.apply(5, redirected(&plan, "old-2")).unwrap();
     run_to_rest(&mut gate.0, "c-1");
@@ -391,7 +395,7 @@ fn another_old_leader_is_taken_up_where_it_can_be_only() {
     let attempt = gate.begin(5, Side::New);
     gate.traffic(5, Kind::Decide, attempt).unwrap();
     gate.traffic(5, Kind::Done, attempt).unwrap();
-    assert!(refused(&mut gate, redirected(&plan, "old-1")).contains("the new cluster takes the writes"));
+    assert!(refused(&mut gate, redirected(&plan, "old-1")).contains("new cluster accepts writes"));
 
     let mut early = Gate(started(plan.steps.clone()));
     let attempt = early.start_step(&plan.steps[0].id, Verb::Do);

@@ -118,8 +118,8 @@ impl Gate {
         self.apply(5, end_step("c-1", step, attempt, outcome)).unwrap();
     }
 
-    pub(super) fn refused(&mut self, term: u64, what: Kind, attempt: u64) -> String {
-        self.traffic(term, what, attempt).unwrap_err().to_string()
+    pub(super) fn refused(&mut self, term: u64, what: Kind, attempt: u64) -> pgleap_proto::Diagnostic {
+        self.traffic(term, what, attempt).unwrap_err().diagnostic()
     }
 
     pub(super) fn operation(&self) -> &Operation {

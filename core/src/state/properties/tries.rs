@@ -1,6 +1,7 @@
 //! The events of a random history, and the command for each of them.
 
 use super::*;
+use crate::state::samples::reason;
 
 /// What a random scheduler, agents and operators may try, whether allowed or not.
 #[derive(Debug, Clone)]
@@ -147,7 +148,7 @@ pub(super) fn command(state: &State, masks: &[u16], attempt: &Try) -> Option<Com
         Try::Block { op, step } => {
             let step = format!("s{step}");
             let StepState::Started(run) = &operation(*op)?.steps.get(&step)?.state else { return None };
-            Command::StepBlocked { operation: id(*op), step, attempt: run.attempt, reason: "busy".into() }
+            Command::StepBlocked { operation: id(*op), step, attempt: run.attempt, reason: reason("busy") }
         }
         Try::Cancel { op } => Command::Cancel { operation: id(*op) },
         Try::Retry { op } => Command::Retry { operation: id(*op) },
@@ -205,7 +206,7 @@ pub(super) fn traffic(operation: String, what: Kind, attempt: u64) -> Command {
         Kind::Started => Command::SwitchoverStarted { operation },
         Kind::Decide => Command::Decide { operation, attempt, positions: Vec::new() },
         Kind::Failed(again) => {
-            let (reason, evidence) = ("it broke".into(), Vec::new());
+            let (reason, evidence) = (reason("it broke"), Vec::new());
             Command::SwitchoverFailed { operation, attempt, reason, evidence, again }
         }
         Kind::Undone => Command::SwitchoverUndone { operation, attempt, waited_us: Some(1) },
@@ -217,7 +218,7 @@ pub(super) fn traffic(operation: String, what: Kind, attempt: u64) -> Command {
         Kind::Done => Command::SwitchoverDone { operation, attempt, pause_us: Some(1), timings: Vec::new() },
         Kind::Finish => Command::Finish { operation, decommission: attempt % 2 == 1 },
         Kind::Disturbed => {
-            let (reason, evidence) = ("it failed over".into(), Vec::new());
+            let (reason, evidence) = (reason("it failed over"), Vec::new());
             Command::Disturbed { operation, reason, evidence, failover: attempt % 2 == 1 }
         }
         // Of which plan it is: whoever uses it knows.

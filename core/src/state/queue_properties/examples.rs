@@ -2,6 +2,7 @@
 
 use super::super::rollout::WaveWait;
 use super::*;
+use crate::state::samples::reason;
 
 /// Three waves without limits: a canary, a second cluster, and two others. Each cluster has hosts of its own.
 fn waves(soak_hours: u64) -> World {
@@ -44,7 +45,7 @@ fn a_stopped_canary_stops_the_rest_until_it_is_retried_to_success() {
     assert_eq!(world.front(), Some(WaveWait::Failed(vec!["c0-1".into()])));
     assert_eq!(world.next(), Vec::<String>::new());
     let refused = world.admit("c1-2".into()).unwrap_err().to_string();
-    assert!(refused.contains("c0-1 failed") && refused.contains("`pgleap proceed r`"), "{refused}");
+    assert!(refused.contains("c0-1 failed") && refused.contains("pgleap proceed r"), "{refused}");
     world.apply(Command::Retry { operation: "c0-1".into() }).unwrap();
     assert_eq!(world.next(), Vec::<String>::new());
     world.run("c0-1");
@@ -55,7 +56,7 @@ fn a_stopped_canary_stops_the_rest_until_it_is_retried_to_success() {
     world.admit("c2-3".into()).unwrap();
     let disturbed = Command::Disturbed {
         operation: "c0-1".into(),
-        reason: "failed over".into(),
+        reason: reason("failed over"),
         evidence: Vec::new(),
         failover: true,
     };
@@ -70,7 +71,7 @@ fn proceed_goes_on_in_spite_of_what_failed_and_of_that_only() {
     let mut world = waves(0);
     world.admit("c0-1".into()).unwrap();
     let refused = world.apply(Command::Proceed { name: "r".into() }).unwrap_err().to_string();
-    assert!(refused.contains("on their way to the gate"), "{refused}");
+    assert!(refused.contains("not yet ready"), "{refused}");
     world.apply(Command::Cancel { operation: "c0-1".into() }).unwrap();
     assert_eq!(world.next(), Vec::<String>::new());
     world.apply(Command::Proceed { name: "r".into() }).unwrap();
@@ -122,13 +123,13 @@ fn a_hold_keeps_the_next_step_and_lets_go_back() {
     assert_eq!((operation.phase(), &operation.status), (Some(Phase::Convert), &Status::Running));
     assert!(operation.held().is_some());
     let refused = world.apply(Command::Hold { name: "c0-1".into(), at: Some(Phase::Seed) }).unwrap_err();
-    assert!(refused.to_string().contains("that phase has begun"), "{refused}");
+    assert!(refused.to_string().contains("phase has already started"), "{refused}");
     world.apply(Command::Proceed { name: "c0-1".into() }).unwrap();
     world.run("c0-1");
     world.apply(Command::Hold { name: "c0-1".into(), at: None }).unwrap();
     let begin = |to| Command::BeginSwitchover { operation: "c0-1".into(), to, accepted: Vec::new() };
     let refused = world.apply(begin(Side::New)).unwrap_err().to_string();
-    assert!(refused.contains("it is held by test; `pgleap proceed c0` first"), "{refused}");
+    assert!(refused.contains("held by test") && refused.contains("pgleap proceed c0"), "{refused}");
     world.apply(Command::Proceed { name: "c0-1".into() }).unwrap();
     world.apply(begin(Side::New)).unwrap();
     world.end_switchover("c0-1");
@@ -138,7 +139,7 @@ fn a_hold_keeps_the_next_step_and_lets_go_back() {
     world.end_switchover("c0-1");
     world.apply(Command::Cancel { operation: "c0-1".into() }).unwrap();
     let refused = world.apply(Command::Hold { name: "c0-1".into(), at: None }).unwrap_err().to_string();
-    assert!(refused.contains("no place to stay"), "{refused}");
+    assert!(refused.contains("cannot hold"), "{refused}");
     world.run("c0-1");
     assert_eq!(world.state.operations["c0-1"].status, Status::Cancelled);
 }
@@ -156,7 +157,7 @@ fn a_held_switchover_ends_with_its_try() {
         panic!()
     };
     world.apply(Command::Hold { name: operation(), at: None }).unwrap();
-    let (reason, evidence) = ("somebody was in the way".to_owned(), Vec::new());
+    let (reason, evidence) = (reason("a transaction blocked the pause"), Vec::new());
     let failed = Command::SwitchoverFailed { operation: operation(), attempt, reason, evidence, again: true };
     world.apply(failed).unwrap();
     world.apply(Command::SwitchoverUndone { operation: operation(), attempt, waited_us: None }).unwrap();

@@ -1,6 +1,7 @@
 //! A fleet in which tests may try any command. It checks the invariants at every command.
 
 use super::*;
+use crate::state::samples::reason;
 
 pub(super) struct World {
     pub(super) setup: Setup,
@@ -299,7 +300,7 @@ impl World {
                 let Some(operation) = self.id(op) else { return };
                 match *attempt {
                     Try::NotReady { .. } => {
-                        Command::NotReady { operation, reason: "not ready".into(), evidence: Vec::new() }
+                        Command::NotReady { operation, reason: reason("not ready"), evidence: Vec::new() }
                     }
                     Try::Any { step, .. } => start_step(&operation, &format!("s{step}"), Verb::Do),
                     Try::Cancel { .. } => Command::Cancel { operation },
@@ -307,7 +308,7 @@ impl World {
                     Try::Finish { .. } => Command::Finish { operation, decommission: false },
                     Try::Disturb { .. } => Command::Disturbed {
                         operation,
-                        reason: "failed over".into(),
+                        reason: reason("failed over"),
                         evidence: Vec::new(),
                         failover: true,
                     },
