@@ -1,12 +1,14 @@
 //! Admits a queued operation when its turn comes. The operation may have waited for days, so the coordinator
-//! inspects, checks and plans its cluster anew.
+//! inspects, checks and plans its cluster again.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use pgleap_proto::{Code, Diagnostic};
 
 use super::backoff::Backoff;
+use super::errors::unreachable_code;
 use super::task::TaskContext;
 use pgleap_core::check::{self, ready};
 use pgleap_core::fleet;
@@ -15,9 +17,9 @@ use pgleap_core::plan::build;
 use crate::raft::View;
 use pgleap_core::state::{Command, Status};
 
-/// Wait before an agent that does not answer is asked again: the first and the longest.
-const AGAIN: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
-const BUSY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+/// The first and the longest delay before an unreachable agent is called again.
+const RETRY_DELAY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+const PROPOSE_RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
 pub(super) struct AdmissionTask {
     pub(super) context: TaskContext,
@@ -26,16 +28,19 @@ pub(super) struct AdmissionTask {
 impl AdmissionTask {
     /// Runs until the operation is admitted, is found not ready, or loses its turn.
     pub(super) async fn run(self) {
-        let mut backoff = Backoff::new(AGAIN.0, AGAIN.1);
+        let mut backoff = Backoff::new(RETRY_DELAY.0, RETRY_DELAY.1);
         while let Some(command) = self.prepare().await {
             match command {
                 Ok(command) => {
                     self.context.live.left(&self.context.operation, "");
                     return self.propose(command).await;
                 }
-                Err(away) => {
+                Err(unreachable) => {
                     self.context.live.waits(&self.context.operation, "", |since: Timestamp| {
-                        format!("it is its turn, but {away}, since {since:.0}; it begins by itself when that is over")
+                        unreachable.with_detail(format!(
+                            "The operation has been waiting since {since:.0}, and starts automatically when the \
+                             agent responds."
+                        ))
                     });
                 }
             }
@@ -43,9 +48,9 @@ impl AdmissionTask {
         }
     }
 
-    /// Returns the command to propose, or an error that names the agent that does not answer. None: the
-    /// operation is no longer queued, or this coordinator no longer leads.
-    async fn prepare(&self) -> Option<Result<Command, String>> {
+    /// Returns the command to propose, or an error that names the unreachable agent. None: the operation is no
+    /// longer queued, or this coordinator is no longer the leader.
+    async fn prepare(&self) -> Option<Result<Command, Diagnostic>> {
         let View { state, leading, .. } = self.context.raft.latest();
         let operation = state.operations.get(&self.context.operation)?.clone();
         let queue = operation.place.queue.as_ref().filter(|_| operation.status == Status::Queued)?;
@@ -53,18 +58,21 @@ impl AdmissionTask {
             return None;
         }
         let (id, name) = (self.context.operation.clone(), &operation.plan.cluster);
-        let not_ready = |reason: String, evidence: Vec<String>| {
+        let not_ready = |error: Diagnostic, fix: &str, evidence: Vec<String>| {
+            let error = error.with_code(Code::QueuedCheckFailed).context("cannot start the queued operation");
+            let hint = format!("{fix}, then run \"pgleap retry {name}\", or run \"pgleap cancel {name}\".");
+            let reason = error.with_hint(hint).into();
             Some(Ok(Command::NotReady { operation: id.clone(), reason, evidence }))
         };
-        let again = format!("then `pgleap retry {name}`, or give it up with `pgleap cancel {name}`");
-        // The file in force cannot lose the cluster while the operation is queued, but a newer pgleap may
+        // The active file cannot lose the cluster while the operation is queued, but a newer pgleap may
         // reject or read the file differently.
         let spec = state.fleet.as_ref().map(|file| fleet::in_force(&file.toml));
         let fleet = match &spec {
             Some(Ok(spec)) => Some(spec),
             Some(Err(error)) => {
                 return not_ready(
-                    format!("the fleet file cannot be used: correct and apply it, {again}"),
+                    Diagnostic::unspecified("the fleet file is invalid"),
+                    "Correct and apply it",
                     vec![error.to_string()],
                 );
             }
@@ -72,27 +80,30 @@ impl AdmissionTask {
         };
         let Some((fleet, cluster)) = fleet.and_then(|fleet| Some((fleet, fleet.cluster(name)?))) else {
             return not_ready(
-                format!("the fleet file does not have cluster {name}: add it, {again}"),
+                Diagnostic::unspecified(format!("cluster \"{name}\" is not in the fleet file")),
+                "Add it",
                 Vec::new(),
             );
         };
         let owners = state.owners(fleet);
         let facts = self.context.agents.facts(cluster).await;
         if let Some((host, why)) = facts.unreachable.first_key_value() {
-            return Some(Err(format!("the agent of host {host} does not answer ({why})")));
+            let message = format!("cannot start the queued operation: the agent on host \"{host}\" is unreachable: {why}");
+            return Some(Err(Diagnostic::new(unreachable_code(why), message)));
         }
         if let Err(unready) =
             ready(&check::run(cluster, &facts, &owners, self.context.raft.now()), queue.accept_warnings)
         {
             let what = unready.what;
             return not_ready(
-                format!("its turn came, and the check found {what}: do what each line says, {again}"),
+                Diagnostic::unspecified(format!("the check found {what}")),
+                "Follow the hint of each finding",
                 unready.lines,
             );
         }
         match build(cluster, &facts, &self.context.operation, &new_tag()) {
             Err(error) => {
-                not_ready(format!("its turn came, and {error}; remove the cause, {again}"), Vec::new())
+                not_ready(error.diagnostic(), "Fix the cause", Vec::new())
             }
             Ok(plan) => {
                 let (operation, plan) =
@@ -105,8 +116,8 @@ impl AdmissionTask {
     /// The log refuses the command if another proposal came first or the state has changed. The driver then
     /// starts this task again at the operation's next turn.
     async fn propose(&self, command: Command) {
-        if let Err(error) = self.context.propose(command, BUSY).await {
-            tracing::info!(operation = self.context.operation, %error, "it is not admitted");
+        if let Err(error) = self.context.propose(command, PROPOSE_RETRY_DELAY).await {
+            tracing::info!(operation = self.context.operation, %error, "could not admit the operation");
         }
     }
 }

@@ -1,6 +1,6 @@
-//! Greets an agent before anything else is asked of it, to find out whether it is still the agent that the
-//! log knows. The replicated state judges the answer. This module only brings the answer into the log, one
-//! greeting at a time for each host.
+//! The handshake that precedes other calls to an agent, to find out whether it is still the agent that the
+//! log knows. The replicated state evaluates the reply. This module only records the reply in the log, one
+//! handshake at a time for each host.
 
 use std::time::Duration;
 
@@ -11,20 +11,21 @@ use pgleap_proto::traffic::{ObserveReply, ObserveRequest};
 use tonic::{Request, Status};
 
 use super::agents::{AgentCalls, Agents};
+use super::errors::no_response;
 use super::task::propose;
 use crate::explain::explain_status;
 use pgleap_core::plan::OnHost;
 use crate::raft::{ProposeError, Raft};
 use pgleap_core::state::{Command, Rejection, State};
 
-/// Longest wait for the answer to a greeting.
-const HELLO: Duration = Duration::from_secs(5);
-/// Longest wait for one node's state, including the greeting of its agent.
-const OBSERVE: Duration = Duration::from_secs(5);
-/// Wait before an answer is proposed again while the log is busy.
-const BUSY: Duration = Duration::from_millis(20);
+/// Timeout of a handshake.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for one node's state, including the handshake with its agent.
+const OBSERVE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Delay before a reply is proposed again while the log is busy.
+const PROPOSE_RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// An agent that answered a greeting and whose identity is in the log.
+/// An agent that completed a handshake and whose identity is in the log.
 #[derive(Debug, Clone)]
 pub(super) struct VerifiedAgent {
     /// Each call names this agent as the one meant, so any other agent refuses it.
@@ -41,13 +42,13 @@ pub(super) enum RecordWhen {
     Generation,
 }
 
-/// PURE: returns those of `operations` that have ended, as far as the log knows them.
-fn over(state: &State, operations: Vec<String>) -> Vec<String> {
+/// Returns those of `operations` that have ended, as far as the log knows them.
+fn ended_operations(state: &State, operations: Vec<String>) -> Vec<String> {
     let ended = |id: &String| state.operations.get(id).is_some_and(|operation| !operation.is_active());
     operations.into_iter().filter(ended).collect()
 }
 
-/// The coordinator that greets, and the log that takes the answers.
+/// The coordinator that makes the handshake, and the log that records it.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Handshake<'a> {
     pub(super) raft: &'a Raft,
@@ -56,15 +57,15 @@ pub(super) struct Handshake<'a> {
 }
 
 impl Handshake<'_> {
-    /// Greets the agent of `host` and records its identity if `news` asks for that. The error says why the
-    /// agent does not answer, or why its answer did not get into the log.
+    /// Makes a handshake with the agent of `host` and records its identity as `record` requires. The error
+    /// says why the agent is unreachable, or why its reply was not recorded.
     pub(super) async fn greet(
         self,
         host: &str,
         address: &str,
-        news: RecordWhen,
+        record: RecordWhen,
     ) -> Result<VerifiedAgent, String> {
-        // One greeting at a time: two answers of one agent could otherwise reach the log in the wrong order
+        // One handshake at a time: two replies of one agent could otherwise reach the log in the wrong order
         // and look like two agents.
         let turn = self.agents.turn(host);
         let _turn = turn.lock().await;
@@ -73,16 +74,16 @@ impl Handshake<'_> {
             let HelloReply { identity, remembers, version, operations, .. } =
                 self.ask(host, address, HelloRequest { known: known.clone(), offers: true }).await?;
             let Some(seen) = identity else {
-                return Err(format!("it is pgleap-agent {version}, which does not say who it is; update it"));
+                return Err(format!("pgleap-agent {version} does not report its identity and must be updated"));
             };
             let meant = Meant::from(&seen);
             let same = |known: &AgentIdentity| remembers && Meant::from(known) == meant;
-            let told = match (&known, news) {
+            let recorded = match (&known, record) {
                 (Some(known), RecordWhen::Identity) => same(known),
                 (Some(known), RecordWhen::Generation) => same(known) && known.generation == seen.generation,
                 (None, _) => false,
             };
-            if !told {
+            if !recorded {
                 let host = host.to_owned();
                 match self.propose(Command::AgentSeen { host, known, seen, remembers }).await {
                     Ok(()) => {}
@@ -92,18 +93,18 @@ impl Handshake<'_> {
             }
             let client = self.agents.client_meaning(host, address, &meant).await;
             let mut client = client.map_err(|unreachable| unreachable.cause)?;
-            let operations = over(&self.raft.latest().state, operations);
+            let operations = ended_operations(&self.raft.latest().state, operations);
             if !operations.is_empty()
                 && let Err(status) = client.forget(ForgetRequest { operations }).await
             {
-                // The next greeting asks for it again.
-                tracing::info!(host, why = explain_status(&status), "it does not forget what is over");
+                // The next handshake requests it again.
+                tracing::info!(host, why = explain_status(&status), "could not make the agent forget ended operations");
             }
             return Ok(VerifiedAgent { client, meant });
         }
     }
 
-    /// Greets again if the agent refused a call because it was meant for another agent. True: the caller can
+    /// Repeats the handshake if the agent rejected a call that was meant for another agent. True: the caller can
     /// repeat the call at once.
     pub(super) async fn again(self, host: &str, address: &str, refused: &Status) -> bool {
         refused.code() == NOT_MEANT && self.greet(host, address, RecordWhen::Identity).await.is_ok()
@@ -112,29 +113,29 @@ impl Handshake<'_> {
     async fn ask(self, host: &str, address: &str, hello: HelloRequest) -> Result<HelloReply, String> {
         let mut client = self.agents.client(host, address).await.map_err(|unreachable| unreachable.cause)?;
         let mut hello = Request::new(hello);
-        hello.set_timeout(HELLO);
-        let answered = tokio::time::timeout(HELLO, client.hello(hello)).await;
+        hello.set_timeout(HELLO_TIMEOUT);
+        let answered = tokio::time::timeout(HELLO_TIMEOUT, client.hello(hello)).await;
         let cause = match answered {
             Ok(Ok(reply)) => return Ok(reply.into_inner()),
             Ok(Err(status)) => explain_status(&status),
-            Err(_) => format!("no answer within {} s", HELLO.as_secs()),
+            Err(_) => no_response(HELLO_TIMEOUT),
         };
         self.agents.forget(host, address);
         Err(cause)
     }
 
-    /// Greets the agent of a node and asks for the node's state. The greeting comes first because an agent
-    /// answers only those who know it. None: no answer in time.
+    /// Returns a node's state. The handshake comes first because an agent responds only to callers that know
+    /// its identity. None: no response in time.
     pub(super) async fn observe(self, at: &OnHost<Node>, request: ObserveRequest) -> Option<ObserveReply> {
-        let look = async {
+        let observation = async {
             self.greet(&at.host, &at.agent, RecordWhen::Identity).await.ok()?;
             let mut client = self.agents.traffic(&at.host, &at.agent).await.ok()?;
             Some(client.observe(request).await.ok()?.into_inner())
         };
-        tokio::time::timeout(OBSERVE, look).await.ok().flatten()
+        tokio::time::timeout(OBSERVE_TIMEOUT, observation).await.ok().flatten()
     }
 
     async fn propose(self, command: Command) -> Result<(), ProposeError> {
-        propose(self.raft, self.by, command, (BUSY, BUSY)).await.map(drop)
+        propose(self.raft, self.by, command, (PROPOSE_RETRY_DELAY, PROPOSE_RETRY_DELAY)).await.map(drop)
     }
 }

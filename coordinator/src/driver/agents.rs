@@ -1,4 +1,4 @@
-//! Connections to agents: mutual TLS, kept open, with one clear sentence when an agent does not answer.
+//! Persistent mutual TLS connections to agents.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -10,6 +10,7 @@ use pgleap_proto::MAX_MESSAGE_BYTES;
 use pgleap_proto::agent::agent_client::AgentClient;
 use pgleap_proto::caller::{Caller, Meant};
 use pgleap_proto::traffic::traffic_client::TrafficClient;
+use pgleap_proto::Diagnostic;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::Status;
 use tonic::body::Body;
@@ -17,22 +18,23 @@ use tonic::codegen::http::{Request, Response};
 use tonic::service::interceptor::InterceptedService;
 use tower::util::BoxCloneSyncService;
 
+use super::errors::unreachable_code;
 use super::offers::Offered;
 use crate::explain::explain;
 use crate::raft::Raft;
 
 /// Longest wait for a connection.
-const CONNECT: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often an idle connection is probed, and how long the answer may take. The coordinator notices a dead
 /// host within the sum of both.
 const KEEPALIVE: KeepAlive = KeepAlive { every: Duration::from_secs(5), answer: Duration::from_secs(5) };
 
 /// How many clusters are inspected at the same time. The facts are large, and hundreds of operations may ask at once.
-const INSPECTIONS: usize = 16;
+const MAX_CONCURRENT_INSPECTIONS: usize = 16;
 
-/// An agent could not be asked.
+/// An agent could not be called.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("agent of host {host} at {address} does not answer: {cause}")]
+#[error("the agent on host \"{host}\" at {address} is unreachable: {cause}")]
 pub struct Unreachable {
     /// Host name.
     pub host: String,
@@ -40,6 +42,13 @@ pub struct Unreachable {
     pub address: String,
     /// What the network or TLS reported.
     pub cause: String,
+}
+
+impl Unreachable {
+    /// The error as users see it.
+    pub fn diagnostic(&self) -> Diagnostic {
+        Diagnostic::new(unreachable_code(&self.cause), self.to_string())
+    }
 }
 
 /// A connection to an agent: HTTP/2 over mutual TLS. In simulations, whatever a [`Connect`] returns.
@@ -65,7 +74,7 @@ pub struct Agents {
     identity: Option<TlsIdentity>,
     connect: Box<dyn Connect>,
     raft: Raft,
-    /// One lock for each host, held while its agent is greeted.
+    /// One lock for each host, held during a handshake with its agent.
     turns: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
     links: Mutex<HashMap<(String, String), (Link, IsClosed)>>,
     offered: Mutex<Offered>,
@@ -89,7 +98,7 @@ impl Agents {
             turns,
             links,
             offered,
-            inspecting: Semaphore::new(INSPECTIONS),
+            inspecting: Semaphore::new(MAX_CONCURRENT_INSPECTIONS),
         }
     }
 
@@ -104,18 +113,12 @@ impl Agents {
         self.identity.as_ref()
     }
 
-    /// A client for greeting and reading. The certificate proves that the agent belongs to `host`.
-    ///
-    /// # Errors
-    /// When no connection can be made.
+    /// A client for handshakes and reading. The certificate proves that the agent belongs to `host`.
     pub async fn client(&self, host: &str, address: &str) -> Result<AgentCalls, Unreachable> {
         self.calls(host, address, None).await
     }
 
     /// A client for calls that change something. Any other agent than `meant` refuses them.
-    ///
-    /// # Errors
-    /// When no connection can be made.
     pub async fn client_meaning(
         &self,
         host: &str,
@@ -138,9 +141,6 @@ impl Agents {
 
     /// A client for the calls that move traffic, on the same connection. Any other agent than the one now in
     /// the log refuses them.
-    ///
-    /// # Errors
-    /// When no connection can be made.
     pub async fn traffic(&self, host: &str, address: &str) -> Result<TrafficCalls, Unreachable> {
         let meant = self.raft.latest().state.agents.get(host).map(Meant::from);
         let link = self.link(host, address).await?;
@@ -153,8 +153,8 @@ impl Agents {
         Caller { group: self.raft.latest().group.id.clone(), meant }
     }
 
-    /// The lock to hold while the agent of `host` is greeted and its answer is brought into the log. Other work that
-    /// takes turns has a name that no host can have.
+    /// The lock to hold during a handshake with the agent of `host`, until it is in the log. Other work that is
+    /// serialized has a name that no host can have.
     pub(super) fn turn(&self, host: &str) -> Arc<tokio::sync::Mutex<()>> {
         let mut turns = self.turns.lock().unwrap_or_else(PoisonError::into_inner);
         turns.entry(host.to_owned()).or_default().clone()
@@ -177,7 +177,7 @@ impl Agents {
         Ok(link)
     }
 
-    /// Drops a connection that failed. The next call connects anew, and says why if that fails.
+    /// Drops a connection that failed. The next call reconnects, and reports why if that fails.
     pub fn forget(&self, host: &str, address: &str) {
         self.links().remove(&(host.to_owned(), address.to_owned()));
     }
@@ -206,7 +206,7 @@ struct Network(TlsIdentity);
 impl Connect for Network {
     async fn connect(&self, host: &str, address: &str) -> Result<(Link, IsClosed), String> {
         let connecting = self.0.link(address, Role::Agent, host, KEEPALIVE);
-        let connected = tokio::time::timeout(CONNECT, connecting).await;
+        let connected = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await;
         let link = connected.map_err(|_| "timed out".to_owned())?.map_err(|e| explain(&e))?;
         let same = link.clone();
         Ok((Link::new(link), Box::new(move || same.is_closed())))

@@ -1,5 +1,4 @@
-//! Before a switchover pauses any client: asks the leader that is to take the writes whether it can apply
-//! what the other side writes.
+//! Before a switchover pauses any client: checks that the target can apply what the source writes.
 
 use std::time::Duration;
 
@@ -12,20 +11,16 @@ use pgleap_core::apply_health::{Follower, Kind, Problem, problems, time_to_apply
 use pgleap_core::fleet::TrafficSpec;
 use pgleap_core::plan::{OnHost, Side, TrafficTopology};
 
-/// After this many questions without an answer the state is unknown. A busy host may miss one.
-const UNANSWERED: u32 = 2;
-/// Wait between two questions.
-const AGAIN: Duration = Duration::from_millis(250);
-/// Longest wait for an answer.
-const ANSWER: Duration = Duration::from_secs(5);
+/// After this many polls without a response the state is unknown. A busy host may miss one.
+const MAX_MISSED_POLLS: u32 = 2;
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const RPC_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Waits until the leader of `side` has applied what was written before `began`.
+/// Waits until the primary of `side` has applied what was written before `began`. The error has the problems
+/// that keep it from accepting writes, except those in `accepted`.
 ///
-/// If its agent does not answer, this returns `Ok`: the next steps need the same agent and report the failure
+/// If its agent is unreachable, this returns `Ok`: the next steps need the same agent and report the failure
 /// better.
-///
-/// # Errors
-/// The problems that keep the leader from taking the writes, without those in `accepted`.
 pub(crate) async fn wait_until_applied(
     agents: &Agents,
     (operation, topology, side): (&str, &TrafficTopology, Side),
@@ -35,12 +30,12 @@ pub(crate) async fn wait_until_applied(
     let (at, limit) = (topology.leader(side), time_to_apply(traffic));
     let mut unanswered = 0;
     loop {
-        let Some(seen) = observe(agents, operation, at, ANSWER).await else {
+        let Some(seen) = observe(agents, operation, at, RPC_TIMEOUT).await else {
             unanswered += 1;
-            if unanswered == UNANSWERED {
+            if unanswered == MAX_MISSED_POLLS {
                 return Ok(());
             }
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             continue;
         };
         let waited = began.elapsed();
@@ -49,7 +44,7 @@ pub(crate) async fn wait_until_applied(
         if found.is_empty() {
             return Ok(());
         }
-        // Whether a slow leader catches up shows only with time; every other certain problem fails at once.
+        // Whether a slow subscriber catches up shows only with time; every other certain problem fails at once.
         let lasts = |problem: &Problem| problem.certain && problem.kind != Kind::Slow;
         if found.iter().any(lasts) {
             found.retain(lasts);
@@ -58,11 +53,11 @@ pub(crate) async fn wait_until_applied(
         if waited >= limit {
             return Err(found);
         }
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// The problems that certainly keep the leader of `side` from applying anything, as its agent last saw them.
+/// The problems that certainly keep the primary of `side` from applying anything, as its agent last saw them.
 /// Clients may be paused meanwhile, so this waits no longer than `limit`.
 pub(crate) async fn certain_failures(
     agents: &Agents,

@@ -1,4 +1,4 @@
-//! How long to wait before another try.
+//! Delays between retries.
 
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::time::Duration;

@@ -3,6 +3,7 @@
 
 use pgleap_proto::agent::{Failed, InspectRequest, NodeQuery};
 use pgleap_proto::node::Node;
+use pgleap_proto::{Code, Diagnostic};
 
 use super::step::StepTask;
 use pgleap_core::check::owners::Owners;
@@ -12,24 +13,22 @@ use pgleap_core::plan::Phase;
 use pgleap_core::state::{StepState, Verb};
 
 impl StepTask {
-    /// Why the step may not begin. None: it may. Hosts that do not answer keep nothing back: their steps wait for them.
+    /// Why the step may not start. None: it may. Unreachable hosts are no reason: their steps wait for them.
     pub(super) async fn check_again(&self) -> Option<Failed> {
         let phase = self.step.phase;
         if phase.checked_again().is_empty() || !self.begins_its_phase() {
             return None;
         }
-        let _looking = self.context.agents.turn_to_inspect().await;
+        let _permit = self.context.agents.turn_to_inspect().await;
         let cluster = self.declaration()?;
         let requests = queries(&cluster).into_iter().map(|(host, request)| (host, narrowed(request, phase)));
         let requests = requests.filter(|(_, request)| !request.nodes.is_empty()).collect();
         let facts = self.context.agents.facts_by(&cluster, requests).await;
         let unready =
             ready(&run_some(&cluster, &facts, &Owners::default(), phase.checked_again()), true).err()?;
-        let message = format!(
-            "before phase {phase}, the check found {} that came up since the start: do what each line says, then `pgleap retry {}`",
-            unready.what, cluster.name
-        );
-        Some(Failed { message, evidence: unready.lines })
+        let message = format!("the check before phase {phase} found {} since the start", unready.what);
+        let hint = format!("Follow the hint of each finding, then run \"pgleap retry {}\".", cluster.name);
+        Some(Failed::new(Diagnostic::new(Code::RecheckFailed, message).with_hint(hint), unready.lines))
     }
 
     /// Whether the step is the first of its phase, and no agent works on it.
@@ -48,8 +47,8 @@ impl StepTask {
     }
 }
 
-/// PURE: the part of a request that these checks need. After the conversion, what the old leader's databases gain does
-/// not reach `pg_upgrade`.
+/// The part of a request that these checks need. After the conversion, new objects in the old primary's
+/// databases do not reach `pg_upgrade`.
 fn narrowed(request: InspectRequest, phase: Phase) -> InspectRequest {
     let nodes = request.nodes.into_iter().map(|query| NodeQuery {
         node: query.node.map(|node| Node { patroni: None, ..node }),

@@ -1,4 +1,4 @@
-//! PURE: which tasks the driver should run for an operation, by the replicated state.
+//! Which tasks the driver should run for an operation, according to the replicated state.
 
 use jiff::Timestamp;
 
@@ -11,13 +11,13 @@ pub(super) enum TaskKind {
     /// The operation's turn in the queue has come: inspect, check and plan its cluster.
     Admit,
     Step(StepToRun),
-    /// Move the writes to the other side.
+    /// Run the switchover.
     Switchover,
     /// Keep the share of reads that the state asks for.
     Reads,
-    /// Watch whether both leaders are still the ones the operation knows.
+    /// Monitor whether both primaries are still the ones that the operation knows.
     Watch,
-    /// Watch what the operation's slots do to the disks of their nodes.
+    /// Monitor the disk space that the operation's slots use.
     Wal,
 }
 
@@ -67,9 +67,9 @@ pub(super) fn desired_tasks(
 /// watches its running steps to their end.
 pub(super) fn is_watching(operation: &Operation, job: &TaskKind) -> bool {
     let TaskKind::Step(StepToRun { id, verb }) = job else { return false };
-    let under_way = |verb: Verb| {
+    let in_progress = |verb: Verb| {
         let record = operation.steps.get(id).map(|record| &record.state);
         matches!(record, Some(StepState::Started(run)) if run.verb == verb)
     };
-    matches!(operation.status, Status::Stopped(_)) && under_way(*verb)
+    matches!(operation.status, Status::Stopped(_)) && in_progress(*verb)
 }

@@ -8,7 +8,7 @@ use pgleap_core::state::events::Event;
 use pgleap_core::state::{Operation, State};
 
 /// Kinds of events that need attention. They are logged as warnings.
-const WORRYING: [&str; 8] = [
+const WARNING_KINDS: [&str; 8] = [
     "failed",
     "blocked",
     "stopped",
@@ -21,16 +21,16 @@ const WORRYING: [&str; 8] = [
 
 /// Logs the events that came after entry `after` of the replicated log, in the order of the entries.
 pub(super) fn log_new_events(state: &State, after: u64) {
-    let mut news: Vec<(&Operation, &Event)> = Vec::new();
+    let mut events: Vec<(&Operation, &Event)> = Vec::new();
     for operation in state.operations.values() {
         let new = operation.events.iter().rev().take_while(|event| event.index > after);
-        news.extend(new.map(|event| (operation.as_ref(), event)));
+        events.extend(new.map(|event| (operation.as_ref(), event)));
     }
     // `new` lists the newest event first. Reversing keeps the events of one entry in their order, because the
     // sort is stable.
-    news.reverse();
-    news.sort_by_key(|(_, event)| event.index);
-    news.into_iter().for_each(|(operation, event)| line(operation, event));
+    events.reverse();
+    events.sort_by_key(|(_, event)| event.index);
+    events.into_iter().for_each(|(operation, event)| line(operation, event));
 }
 
 fn line(operation: &Operation, event: &Event) {
@@ -39,7 +39,7 @@ fn line(operation: &Operation, event: &Event) {
     let step = Some(step.as_str()).filter(|step| !step.is_empty());
     let colon = if message.is_empty() { "" } else { ": " };
     let (operation, cluster) = (operation.id.as_str(), service::cluster_of(&operation.id));
-    if WORRYING.contains(&kind.as_str()) {
+    if WARNING_KINDS.contains(&kind.as_str()) {
         tracing::warn!(operation, cluster, step, host, by, "{kind}{colon}{message}");
     } else {
         tracing::info!(operation, cluster, step, host, by, "{kind}{colon}{message}");
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn each_thing_is_told_once_and_by_who_leads_then() {
+    async fn each_event_is_logged_once_by_the_current_leader() {
         let lines = Lines { of: thread::current().id(), written: Arc::default() };
         let written = lines.clone();
         let logged = tracing_subscriber::fmt::layer().with_ansi(false).with_writer(move || written.clone());
@@ -99,14 +99,14 @@ mod tests {
         let coordinator = fixture.coordinator();
         coordinator.begin(vec![fixture.on(1, "s.a", &[]), fixture.on(2, "s.b", &["s.a"])]).await;
         coordinator.at_gate().await;
-        poll("it to be told", || lines.text().contains("waiting: every step is done")).await;
+        poll("the event to be logged", || lines.text().contains("waiting: ")).await;
         coordinator.die().await;
         let next = fixture.coordinator();
         next.at_gate().await;
 
         let text = lines.text();
         let logged = |what: &str| text.lines().filter(|line| line.contains(what)).collect::<Vec<_>>();
-        for what in ["operation-started: ", "waiting: every step is done"] {
+        for what in ["operation-started: ", "waiting: "] {
             assert_eq!(logged(what).len(), 1, "{what}: {text}");
         }
         let done = logged(": done ");

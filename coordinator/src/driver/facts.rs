@@ -7,15 +7,16 @@ use futures::future::join_all;
 use pgleap_proto::agent::{InspectReply, InspectRequest};
 
 use super::agents::Agents;
+use super::errors::no_response;
 use pgleap_core::check::{Facts, files_needed, queries};
 use crate::explain::explain_status;
 use pgleap_core::fleet::ClusterSpec;
 
 /// Longest wait for one host. Inspection opens every database of every node on it.
-const INSPECT: Duration = Duration::from_secs(60);
+const INSPECT_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Agents {
-    /// Inspects the cluster through its agents. For an agent that does not answer, the facts hold the reason.
+    /// Inspects the cluster through its agents. For an unreachable agent, the facts hold the reason.
     pub async fn facts(&self, cluster: &ClusterSpec) -> Facts {
         let facts = self.facts_by(cluster, queries(cluster)).await;
         Facts { logins: self.first_logins(cluster, &facts).await.unwrap_or_default(), ..facts }
@@ -28,7 +29,7 @@ impl Agents {
         requests: BTreeMap<String, InspectRequest>,
     ) -> Facts {
         let addresses = cluster.agents();
-        let asked = requests.into_iter().map(|(host, request)| {
+        let calls = requests.into_iter().map(|(host, request)| {
             let address = addresses.get(&host).cloned().unwrap_or_default();
             async move {
                 let reply = self.inspect(&host, &address, request).await;
@@ -36,14 +37,14 @@ impl Agents {
             }
         });
         let mut facts = Facts::default();
-        for (host, reply) in join_all(asked).await {
+        for (host, reply) in join_all(calls).await {
             match reply {
                 Ok(reply) => facts.replies.insert(host, reply).map(|_| ()),
                 Err(why) => facts.unreachable.insert(host, why).map(|_| ()),
             };
         }
         // What the settings name is known only now.
-        let asked = files_needed(cluster, &facts).into_iter().map(|(host, files)| {
+        let calls = files_needed(cluster, &facts).into_iter().map(|(host, files)| {
             let address = addresses.get(&host).cloned().unwrap_or_default();
             async move {
                 let request = InspectRequest { files, ..InspectRequest::default() };
@@ -51,7 +52,7 @@ impl Agents {
                 (host, reply)
             }
         });
-        for (host, reply) in join_all(asked).await {
+        for (host, reply) in join_all(calls).await {
             match reply {
                 Ok(reply) => {
                     facts.replies.entry(host).or_default().unreadable_files = reply.unreadable_files;
@@ -79,7 +80,7 @@ impl Agents {
             })?;
             Ok(reply.into_inner())
         };
-        let late = || Err(format!("{address}: no answer within {} s", INSPECT.as_secs()));
-        tokio::time::timeout(INSPECT, ask).await.unwrap_or_else(|_| late())
+        let late = || Err(format!("{address}: {}", no_response(INSPECT_TIMEOUT)));
+        tokio::time::timeout(INSPECT_TIMEOUT, ask).await.unwrap_or_else(|_| late())
     }
 }

@@ -1,9 +1,10 @@
-//! Decides whether an operation can continue after its old cluster failed over. The coordinator looks at
-//! every node anew, and [`pgleap_core::plan::survival`] judges. The caller proposes the resulting command.
+//! Decides whether an operation can continue after its old cluster failed over. The coordinator observes
+//! every node again, and [`pgleap_core::plan::survival`] evaluates. The caller proposes the resulting command.
 
 use std::sync::Arc;
 
 use futures::future::join_all;
+use pgleap_proto::Diagnostic;
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{ObserveReply, ObserveRequest};
 
@@ -16,20 +17,20 @@ use pgleap_core::state::{Command, Operation};
 /// Whether an operation can continue after a failover of its old cluster.
 #[derive(Debug)]
 pub enum FailoverVerdict {
-    /// It continues with this node as the leader of the old cluster. The command records that.
+    /// It continues with this node as the primary of the old cluster. The command records that.
     GoesOn(String, Command),
     /// Not known yet; with the reason.
-    Unclear(String),
+    Unclear(Diagnostic),
     /// It cannot continue; with the reason.
-    Lost(String),
+    Lost(Diagnostic),
 }
 
-/// The state of every node of an operation, as just observed. Nodes whose agent does not answer are missing.
+/// The state of every node of an operation, as just observed. Nodes whose agent is unreachable are missing.
 #[derive(Debug)]
 pub struct Observations(Vec<(Side, OnHost<Node>, ObserveReply)>);
 
 impl Observations {
-    /// Whether the old cluster has failed over: a node other than the plan's leader leads it, or the leader
+    /// Whether the old cluster has failed over: its primary is another node than in the plan, or the primary
     /// is on another timeline than the log knows.
     pub fn has_failed_over(&self, operation: &Operation) -> bool {
         let Some(topology) = operation.plan.traffic_topology() else { return false };
@@ -40,7 +41,7 @@ impl Observations {
         })
     }
 
-    /// Whether `operation` can continue, judged by these observations.
+    /// Whether `operation` can continue, according to these observations.
     pub fn failover_verdict(&self, operation: &Operation) -> FailoverVerdict {
         let seen: Vec<Seen<'_>> =
             self.0.iter().map(|(side, at, reply)| Seen { side: *side, at, reply }).collect();
@@ -48,10 +49,11 @@ impl Observations {
             Survival::Unclear(why) => FailoverVerdict::Unclear(why),
             Survival::Lost(why) => FailoverVerdict::Lost(why),
             Survival::Survives { to, timeline, evidence } => match redirect(&operation.plan, &to) {
-                Err(why) => FailoverVerdict::Lost(why),
+                Err(why) => FailoverVerdict::Lost(Diagnostic::unspecified(why)),
                 Ok(plan) => {
                     let reason = format!(
-                        "{to} leads the old cluster now, on timeline {timeline}: the new one follows it from here on"
+                        "node \"{to}\" is the primary of the old cluster, on timeline {timeline}, and the new \
+                         cluster replicates from it"
                     );
                     let (operation, plan) = (operation.id.clone(), Arc::new(plan));
                     FailoverVerdict::GoesOn(
@@ -73,7 +75,7 @@ pub async fn observe_all_nodes(
     topology: &TrafficTopology,
 ) -> Observations {
     let handshake = Handshake { raft, agents, by };
-    let look = async |side: Side, at: &OnHost<Node>| {
+    let observe = async |side: Side, at: &OnHost<Node>| {
         let request = ObserveRequest {
             operation: operation.to_owned(),
             node: Some(at.what.clone()),
@@ -84,6 +86,6 @@ pub async fn observe_all_nodes(
         let reply = handshake.observe(at, request).await?;
         Some((side, at.clone(), reply))
     };
-    let looks = join_all(topology.nodes.iter().map(|(side, at)| look(*side, at))).await;
-    Observations(looks.into_iter().flatten().collect())
+    let observations = join_all(topology.nodes.iter().map(|(side, at)| observe(*side, at))).await;
+    Observations(observations.into_iter().flatten().collect())
 }

@@ -6,6 +6,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
+use pgleap_proto::Diagnostic;
 use pgleap_proto::agent::{LogLine, Progress};
 use pgleap_proto::traffic::{KeptWal, ObserveReply, RouteReadsReply};
 use tokio::sync::broadcast;
@@ -16,7 +17,7 @@ use super::switchover::Turns;
 /// Lines kept for each step: at least as many as an agent repeats to a coordinator that joins a running step.
 const LINES_KEPT: usize = 400;
 /// The estimate of the remaining time uses the rate within this time.
-const WINDOW: Duration = Duration::from_secs(60);
+const RATE_WINDOW: Duration = Duration::from_secs(60);
 
 /// One line that a tool printed.
 #[derive(Debug, Clone, PartialEq)]
@@ -39,7 +40,7 @@ pub struct LiveStatus {
     /// Seconds left at the present rate. None: unknown.
     pub remaining: Option<f64>,
     /// Why the step does not continue. None: it does.
-    pub waiting: Option<String>,
+    pub waiting: Option<Diagnostic>,
 }
 
 #[derive(Debug, Default)]
@@ -54,19 +55,19 @@ struct LiveStep {
 #[derive(Debug)]
 struct Waiting {
     since: Timestamp,
-    reason: String,
+    reason: Diagnostic,
 }
 
 /// What is known of an operation's traffic beyond the replicated state.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct TrafficNow {
-    /// What a switchover waits for, by the name of the pooler or leader.
+    /// What a switchover waits for, by the name of the pooler or primary.
     pub waiting: BTreeMap<String, TrafficWait>,
     /// The latest answer of each balancer's agent, or why there is none.
     pub balancers: BTreeMap<String, Result<RouteReadsReply, String>>,
     /// The latest state of each node, or why its agent did not report it.
     pub nodes: BTreeMap<String, Result<ObserveReply, String>>,
-    /// What the operation's slots keep, by node.
+    /// The WAL that the operation's slots retain, by node.
     pub wal: BTreeMap<String, KeptWal>,
 }
 
@@ -76,7 +77,7 @@ pub struct TrafficWait {
     /// When the wait began.
     pub since: Timestamp,
     /// What is waited for, on which host, and why it takes so long.
-    pub why: String,
+    pub why: Diagnostic,
 }
 
 type Key = (String, String);
@@ -86,7 +87,7 @@ type Key = (String, String);
 pub struct Live {
     /// The pauses of completed switchovers, by part.
     pub(crate) pauses: pgleap_common::metrics::Durations,
-    /// Which switchover is under way on each host of poolers.
+    /// Which switchover is in progress on each host of poolers.
     pub(super) turns: Turns,
     steps: Mutex<BTreeMap<Key, LiveStep>>,
     traffic: Mutex<BTreeMap<String, TrafficNow>>,
@@ -151,7 +152,7 @@ impl Live {
             }
             let now = Instant::now();
             live.samples.push_back((now, progress.done));
-            while live.samples.len() > 2 && live.samples.front().is_some_and(|(at, _)| now - *at > WINDOW) {
+            while live.samples.len() > 2 && live.samples.front().is_some_and(|(at, _)| now - *at > RATE_WINDOW) {
                 live.samples.pop_front();
             }
             live.progress = Some(progress);
@@ -161,16 +162,16 @@ impl Live {
     /// Stores a line of a step, unless it repeats a known one.
     pub(super) fn line(&self, operation: &str, step: &str, log: LogLine) {
         self.with(operation, step, |live| {
-            let news = live.replay.push(log);
-            self.keep(operation, step, live, news);
+            let new_lines = live.replay.push(log);
+            self.keep(operation, step, live, new_lines);
         });
     }
 
     /// Notes that the step ended or that its stream broke.
     pub(super) fn left(&self, operation: &str, step: &str) {
         self.with(operation, step, |live| {
-            let news = std::mem::take(&mut live.replay).flush();
-            self.keep(operation, step, live, news);
+            let new_lines = std::mem::take(&mut live.replay).flush();
+            self.keep(operation, step, live, new_lines);
             (live.progress, live.waiting) = (None, None);
             live.samples = VecDeque::new();
             live.lines.shrink_to_fit();
@@ -178,7 +179,7 @@ impl Live {
     }
 
     /// Notes that the step cannot continue. `reason` builds the message from the time since when it waits.
-    pub(super) fn waits(&self, operation: &str, step: &str, reason: impl FnOnce(Timestamp) -> String) {
+    pub(super) fn waits(&self, operation: &str, step: &str, reason: impl FnOnce(Timestamp) -> Diagnostic) {
         self.with(operation, step, |live| {
             let since = live.waiting.as_ref().map_or_else(Timestamp::now, |waiting| waiting.since);
             live.waiting = Some(Waiting { since, reason: reason(since) });
@@ -218,8 +219,8 @@ impl Live {
         ids
     }
 
-    fn keep(&self, operation: &str, step: &str, live: &mut LiveStep, news: Vec<LogLine>) {
-        for log in news {
+    fn keep(&self, operation: &str, step: &str, live: &mut LiveStep, new_lines: Vec<LogLine>) {
+        for log in new_lines {
             let (operation, step) = (operation.to_owned(), step.to_owned());
             let line = LiveLine { operation, step, at: Timestamp::now(), log };
             if live.lines.len() >= LINES_KEPT {
@@ -282,9 +283,9 @@ mod tests {
     #[test]
     fn the_wait_keeps_its_beginning() {
         let live = Live::default();
-        live.waits("o", "s", |since| since.to_string());
+        live.waits("o", "s", |since| Diagnostic::unspecified(since.to_string()));
         let first = live.status("o", "s").waiting;
-        live.waits("o", "s", |since| since.to_string());
+        live.waits("o", "s", |since| Diagnostic::unspecified(since.to_string()));
         assert_eq!(live.status("o", "s").waiting, first);
     }
 }

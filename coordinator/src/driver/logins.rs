@@ -1,5 +1,5 @@
-//! Asks the agents of poolers and of both leaders what [`Logins`] needs. An agent that is silent, or too old for the
-//! question, leaves its part empty.
+//! Collects what [`Logins`] needs from the agents of the poolers and of both primaries. An agent that is
+//! unreachable, or too old for the request, leaves its part empty.
 
 use futures::future::{OptionFuture, join_all};
 use pgleap_proto::agent::{
@@ -21,9 +21,9 @@ struct Move<'m> {
     old: &'m OnHost<Node>,
     new: &'m OnHost<Node>,
     to: Side,
-    /// The leader that clients leave.
+    /// The primary that clients leave.
     source: &'m ServerFacts,
-    /// The old node whose configuration the new leader will get, as far as it has none of its own.
+    /// The old node whose configuration the new primary will get, as far as it has none of its own.
     upstream: Option<OnHost<Node>>,
     seed_patroni: Option<SeedPatroni>,
 }
@@ -37,7 +37,7 @@ impl Agents {
             .await
     }
 
-    /// The logins of the first switchover of a cluster. `None`: the facts lack its leader.
+    /// The logins of the first switchover of a cluster. `None`: the facts lack its primary.
     pub(super) async fn first_logins(&self, cluster: &ClusterSpec, facts: &Facts) -> Option<Logins> {
         let (view, new, agents) = (View::new(cluster, facts), cluster.new_leader()?, cluster.agents());
         let on_host = |node: Node| {
@@ -71,19 +71,19 @@ impl Agents {
             new_leader: Some(new.what.clone()),
             to: to.message(),
         };
-        let asked = by_host(poolers).map(|(host, agent, poolers)| {
+        let calls = by_host(poolers).map(|(host, agent, poolers)| {
             self.inspect(
                 host,
                 agent,
                 InspectRequest { poolers, logins: Some(query.clone()), ..InspectRequest::default() },
             )
         });
-        let told: Vec<PoolerLogins> =
-            join_all(asked).await.into_iter().flatten().flat_map(|reply| reply.logins).collect();
+        let replies: Vec<PoolerLogins> =
+            join_all(calls).await.into_iter().flatten().flat_map(|reply| reply.logins).collect();
         let names = poolers.iter().map(|at| at.what.name.clone());
-        let silent = names.filter(|name| told.iter().all(|pooler| pooler.name != *name)).collect();
+        let silent = names.filter(|name| replies.iter().all(|pooler| pooler.name != *name)).collect();
         let mut logins =
-            Logins { poolers: told, silent, sessions: source.sessions.clone(), ..Logins::default() };
+            Logins { poolers: replies, silent, sessions: source.sessions.clone(), ..Logins::default() };
         let arrivals = logins.arrivals_before();
         if arrivals.is_empty() {
             return logins;
@@ -109,10 +109,10 @@ impl Agents {
     }
 }
 
-/// PURE: what a node has of its own, and the rest as it is inherited.
+/// What a node has of its own, and the rest as it is inherited.
 fn over(own: AdmissionFacts, inherited: AdmissionFacts) -> AdmissionFacts {
     let (rules, admissions) = match own.rules.is_empty() {
-        true => (format!("{}, which the new nodes get", inherited.rules), inherited.admissions),
+        true => (format!("{}, which the new nodes inherit", inherited.rules), inherited.admissions),
         false => (own.rules, own.admissions),
     };
     AdmissionFacts {

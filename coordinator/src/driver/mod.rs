@@ -1,6 +1,6 @@
 //! The driver runs on the leading coordinator only. It starts the tasks that the replicated state asks for
-//! and aborts those that it no longer asks for: admissions, steps, a switchover, and at the gate the tasks
-//! that keep the share of reads and watch both leaders. The driver decides nothing:
+//! and aborts those that it no longer asks for: admissions, steps, a switchover, and, once an operation is
+//! ready for it, the tasks that keep the share of reads and monitor both primaries. The driver decides nothing:
 //! [`pgleap_core::state::runnable`] and [`pgleap_core::state::State::admissible`] say what should run, and the results go
 //! into the log.
 //!
@@ -19,6 +19,7 @@ mod backoff;
 mod carry;
 mod check_again;
 mod desired_tasks;
+mod errors;
 mod event_log;
 mod facts;
 mod failover_check;
@@ -55,8 +56,9 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
 pub use agents::{Agents, Connect, IsClosed, Link, Unreachable};
-pub(crate) use apply_check::{observe, observe_with, wait_until_applied};
+pub(crate) use apply_check::{observe, observe_with};
 pub(crate) use carry::carry_over;
+pub use errors::{status_diagnostic, unreachable_code};
 pub use failover_check::{FailoverVerdict, observe_all_nodes};
 pub use live::{Live, LiveLine, LiveStatus, TrafficNow};
 pub(crate) use switchover::{DryRun, dry_run};
@@ -74,9 +76,9 @@ use wal_watch::WalTask;
 use watch::WatchTask;
 
 /// A task that ended without a result starts again after this time at the earliest.
-const AGAIN: Duration = Duration::from_secs(1);
-/// Longest time between two looks at operations that wait for a time of day: clocks can be set.
-const CLOCK: Duration = Duration::from_secs(30);
+const RESTART_DELAY: Duration = Duration::from_secs(1);
+/// Longest time between two checks of operations that wait for a time of day: clocks can be set.
+const CLOCK_POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Keeps the tasks running that the replicated state asks for.
 pub struct Driver {
@@ -151,11 +153,11 @@ impl Driver {
                         Err(error) => error.id(),
                     };
                     if let Err(error) = ended && error.is_panic() {
-                        tracing::error!(%error, "a step's run panicked; it is started again");
+                        tracing::error!(%error, "a task panicked and is restarted");
                     }
                     self.ended(id);
                 }
-                () = tokio::time::sleep(wake.unwrap_or(CLOCK)), if wake.is_some() => by_clock = true,
+                () = tokio::time::sleep(wake.unwrap_or(CLOCK_POLL_INTERVAL)), if wake.is_some() => by_clock = true,
             }
         }
     }
@@ -164,13 +166,13 @@ impl Driver {
     fn wake(&self) -> Option<Duration> {
         let moments = self.known.values().filter_map(|known| known.opens).chain(self.queue.again);
         let left = moments.min()?.duration_since(self.raft.now());
-        // A time that has passed already: the last look came a moment too early, so look again soon.
-        Some(Duration::try_from(left).unwrap_or_default().clamp(Duration::from_millis(10), CLOCK))
+        // A time that has passed already: the last check came a moment too early, so check again soon.
+        Some(Duration::try_from(left).unwrap_or_default().clamp(Duration::from_millis(10), CLOCK_POLL_INTERVAL))
     }
 
     fn reconcile(&mut self, view: &View, now: Timestamp, by_clock: bool) {
         if self.term != view.leading {
-            self.let_go();
+            self.abort_all();
             self.term = view.leading;
             // The coordinator that led before has logged the earlier events.
             self.logged_up_to = view.term_began;
@@ -182,7 +184,7 @@ impl Driver {
         let refreshed = self.queue.generation != state.generation();
         let mut changed = self.changed(state, by_clock || refreshed);
         if self.queue.stale || by_clock || refreshed || !self.queue.has_seen(&state.rollouts) {
-            changed.extend(self.queue.look(state, now));
+            changed.extend(self.queue.refresh(state, now));
         }
         for id in changed {
             if let Some(operation) = state.operations.get(&id) {
@@ -261,7 +263,7 @@ impl Driver {
         let Some(run) = self.run_of(operation, &job, term) else { return };
         let Some(known) = self.known.get_mut(&operation.id) else { return };
         let before = known.last_start.insert(job.clone(), Instant::now());
-        let early = before.and_then(|at| AGAIN.checked_sub(at.elapsed()));
+        let early = before.and_then(|at| RESTART_DELAY.checked_sub(at.elapsed()));
         let step = match &job {
             TaskKind::Step(step) => Some(step.id.as_str()),
             _ => None,
@@ -328,8 +330,8 @@ impl Driver {
     }
 
     /// After a change of term: aborts every task and forgets what was seen, so that the next pass looks at
-    /// everything anew.
-    fn let_go(&mut self) {
+    /// everything again.
+    fn abort_all(&mut self) {
         for known in self.known.values() {
             known.running.values().for_each(AbortHandle::abort);
         }
@@ -347,7 +349,7 @@ impl Queue {
     }
 
     /// Works out which operations may begin now. Returns those for which the answer changed.
-    fn look(&mut self, state: &State, now: Timestamp) -> Vec<String> {
+    fn refresh(&mut self, state: &State, now: Timestamp) -> Vec<String> {
         let next = state.admissible(now);
         let turn: BTreeSet<String> = next.operations.into_iter().collect();
         let differ = turn.symmetric_difference(&self.turn).cloned().collect();

@@ -1,5 +1,5 @@
 //! Offers: what agents of an operation's hosts may read of each other's nodes. The coordinator sends the
-//! offer to the agent that is read before any other agent asks. The offer is in force on that host when the
+//! offer to the agent that is read before any other agent asks. The offer is active on that host when the
 //! call returns. Agents refuse every other reader.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,11 +12,11 @@ use pgleap_proto::step::action::Kind;
 use tonic::Code;
 
 use super::agent_handshake::{Handshake, RecordWhen};
+use super::errors::no_response;
 use crate::explain::explain_status;
 use pgleap_core::plan::{OnHost, PlannedStep, Side, TrafficTopology};
 
-/// Longest wait for an agent's answer.
-const ANSWER: Duration = Duration::from_secs(5);
+const RPC_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The offer that a step needs, if its agent reads another host's node.
 pub(super) fn of_step(step: &PlannedStep, action: &Action) -> Option<OnHost<Vec<NodeOffer>>> {
@@ -31,8 +31,8 @@ pub(super) fn of_step(step: &PlannedStep, action: &Action) -> Option<OnHost<Vec<
     Some(OnHost { host, agent: agent.clone(), what: vec![offer] })
 }
 
-/// The offers needed while traffic can be moved. Each leader's agent may read the databases of the other
-/// leader. Agents of all hosts may ask each leader whether it takes writes.
+/// The offers needed while a switchover is possible. Each primary's agent may read the databases of the other
+/// primary. Agents of all hosts may ask each primary whether it accepts writes.
 pub(super) fn of_traffic(topology: &TrafficTopology) -> [OnHost<Vec<NodeOffer>>; 2] {
     let nodes = topology.nodes.iter().map(|(_, at)| at.host.clone());
     let poolers = topology.poolers.iter().map(|at| at.host.clone());
@@ -66,9 +66,6 @@ impl Offered {
 impl Handshake<'_> {
     /// Sends offers to the agent of the host that is read, unless that agent has accepted the same ones
     /// already.
-    ///
-    /// # Errors
-    /// Why the agent did not accept them.
     pub(super) async fn offer(self, operation: &str, to: &OnHost<Vec<NodeOffer>>) -> Result<(), String> {
         let key = (operation.to_owned(), to.host.clone());
         let known = self.raft.latest().state.agents.get(&to.host).map(Meant::from);
@@ -87,8 +84,8 @@ impl Handshake<'_> {
                 Err(status) => Err(explain_status(&status)),
             }
         };
-        let late = || Err(format!("no answer within {} s", ANSWER.as_secs()));
-        let meant = tokio::time::timeout(ANSWER, ask).await.unwrap_or_else(|_| late())?;
+        let late = || Err(no_response(RPC_TIMEOUT));
+        let meant = tokio::time::timeout(RPC_TIMEOUT, ask).await.unwrap_or_else(|_| late())?;
         self.agents.offered().0.insert(key, (meant, to.what.clone()));
         Ok(())
     }

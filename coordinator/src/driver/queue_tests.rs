@@ -70,7 +70,7 @@ fn chain(n: usize, steps: usize, agent: &str) -> Arc<Plan> {
 }
 
 #[tokio::test]
-async fn an_operation_that_did_not_change_is_passed_over() {
+async fn unchanged_operation_is_skipped() {
     let mut hand = ByHand::new();
     (0..3).for_each(|n| hand.begin(n, 2));
     hand.reconcile();
@@ -81,7 +81,7 @@ async fn an_operation_that_did_not_change_is_passed_over() {
     hand.apply(start_step("c1-1", "seed.step/0", Verb::Do));
     let state = hand.state.clone();
     assert_eq!(hand.driver.changed(&state, false), ["c1-1".to_owned()].into());
-    // A step lets nobody begin; the end of an operation does.
+    // A step lets no queued operation start; the end of an operation does.
     assert!(!hand.driver.queue.stale);
     hand.reconcile();
     hand.apply(Command::Cancel { operation: "c2-1".into() });
@@ -90,7 +90,7 @@ async fn an_operation_that_did_not_change_is_passed_over() {
 }
 
 #[tokio::test]
-async fn whose_turn_it_is_follows_what_changes() {
+async fn admissible_operations_follow_the_state() {
     let mut hand = ByHand::new();
     let limits = Limits { operations: Some(1), per_rack: None };
     let policy = Policy { limits, ..Policy::default() };
@@ -130,7 +130,7 @@ fn size(name: &str, usual: usize) -> usize {
     std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(usual)
 }
 
-/// `cargo test -p pgleap --lib queue_tests -- --ignored --nocapture`, with OPERATIONS and STEPS.
+/// `cargo test -p pgleap-coordinator --lib queue_tests -- --ignored --nocapture`, with OPERATIONS and STEPS.
 #[tokio::test]
 #[ignore = "a measurement: what the driver itself takes for every change of many operations"]
 #[allow(clippy::print_stdout)]

@@ -1,5 +1,5 @@
-//! At the gate: gives every balancer the share of reads that the state asks for, and shows people the share
-//! it really has.
+//! While an operation is ready for switchover: sends every balancer the share of reads that the state asks
+//! for, and reports the share that it really has.
 //!
 //! The balancer's agent keeps the share on its own and lowers it when replicas lag. This task only sends the
 //! desired share, again and again.
@@ -11,6 +11,7 @@ use futures::future::join_all;
 use pgleap_proto::traffic::{Balancer, FencingToken, RouteReadsRequest};
 use tokio::sync::Notify;
 
+use super::errors::no_response;
 use super::task::TaskContext;
 use crate::explain::explain_status;
 use pgleap_core::plan::{OnHost, TrafficTopology};
@@ -18,9 +19,8 @@ use crate::raft::Raft;
 use pgleap_core::state::{Command, Reply, Status, Traffic};
 
 /// Time between two calls to a balancer. A change of the desired share is sent at once.
-const AGAIN: Duration = Duration::from_secs(2);
-/// Longest wait for a balancer's agent.
-const ANSWER: Duration = Duration::from_secs(5);
+const SEND_INTERVAL: Duration = Duration::from_secs(2);
+const RPC_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct ReadsTask {
     pub(super) context: TaskContext,
@@ -30,15 +30,15 @@ pub(super) struct ReadsTask {
 }
 
 impl ReadsTask {
-    /// Runs until the operation leaves the gate; the driver aborts it then.
+    /// Runs until the operation's status changes; the driver aborts it then.
     pub(super) async fn run(self) {
         loop {
             let Some((token, percent)) = self.desired_reads().await else { return };
-            let asked = self.topology.balancers.iter().map(|at| self.route_reads_to(at, &token, percent));
-            join_all(asked).await;
+            let calls = self.topology.balancers.iter().map(|at| self.route_reads_to(at, &token, percent));
+            join_all(calls).await;
             let changed = self.changed(token.attempt, percent);
-            // Whether the desired share changed or `AGAIN` has passed: go round again.
-            let _ = tokio::time::timeout(AGAIN, changed).await;
+            // Repeat when the desired share changes or the interval has passed.
+            let _ = tokio::time::timeout(SEND_INTERVAL, changed).await;
         }
     }
 
@@ -57,7 +57,7 @@ impl ReadsTask {
     }
 
     /// Returns a token of this term and the desired share. None: another coordinator leads, or the operation
-    /// has left the gate.
+    /// is in another status.
     async fn desired_reads(&self) -> Option<(FencingToken, u32)> {
         let known = self.context.known().filter(|known| known.status == Status::AtGate)?;
         if !self.context.leads() {
@@ -88,15 +88,15 @@ impl ReadsTask {
                 }
             }
         };
-        let late = || Err(format!("no answer within {} s", ANSWER.as_secs()));
-        let answer = tokio::time::timeout(ANSWER, ask).await.unwrap_or_else(|_| late());
+        let late = || Err(no_response(RPC_TIMEOUT));
+        let answer = tokio::time::timeout(RPC_TIMEOUT, ask).await.unwrap_or_else(|_| late());
         self.context.live.traffic(&self.context.operation, |now| {
             now.balancers.insert(at.what.name.clone(), answer);
         });
     }
 }
 
-/// Returns a token of the present term for calls to agents at the gate. Takes a new one if the log has none
+/// Returns a token of the current term for calls outside a switchover. Takes a new one if the log has none
 /// of this term. None: this coordinator no longer leads.
 pub(super) async fn token(
     raft: &Raft,

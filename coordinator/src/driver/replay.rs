@@ -28,9 +28,9 @@ impl Replay {
                 return Vec::new();
             }
             if self.held.starts_with(tail) {
-                let news = self.held.split_off(tail.len());
+                let new_lines = self.held.split_off(tail.len());
                 self.done();
-                return news;
+                return new_lines;
             }
         }
         self.flush()
@@ -59,7 +59,7 @@ mod tests {
         words.iter().map(|w| LogLine { source: "t".into(), line: w.to_string() }).collect()
     }
 
-    fn news(known: &[u8], stream: &[u8]) -> Vec<LogLine> {
+    fn new_lines(known: &[u8], stream: &[u8]) -> Vec<LogLine> {
         let mut replay = Replay::new(lines(known));
         let mut out: Vec<LogLine> = lines(stream).into_iter().flat_map(|line| replay.push(line)).collect();
         out.extend(replay.flush());
@@ -67,10 +67,10 @@ mod tests {
     }
 
     #[test]
-    fn a_new_run_is_all_news() {
-        assert_eq!(news(&[1, 2, 3], &[7, 8]), lines(&[7, 8]));
-        assert_eq!(news(&[], &[7, 7]), lines(&[7, 7]));
-        assert_eq!(news(&[1, 2, 3], &[1, 2, 9]), lines(&[1, 2, 9]));
+    fn all_lines_of_a_new_run_are_kept() {
+        assert_eq!(new_lines(&[1, 2, 3], &[7, 8]), lines(&[7, 8]));
+        assert_eq!(new_lines(&[], &[7, 7]), lines(&[7, 7]));
+        assert_eq!(new_lines(&[1, 2, 3], &[1, 2, 9]), lines(&[1, 2, 9]));
     }
 
     proptest! {
@@ -79,7 +79,7 @@ mod tests {
             let known: Vec<u8> = (0..before).collect();
             let start = before.saturating_sub(replayed);
             let stream: Vec<u8> = (start..before + fresh).collect();
-            prop_assert_eq!(news(&known, &stream), lines(&(before..before + fresh).collect::<Vec<u8>>()));
+            prop_assert_eq!(new_lines(&known, &stream), lines(&(before..before + fresh).collect::<Vec<u8>>()));
         }
     }
 }

@@ -10,21 +10,24 @@ use pgleap_proto::caller::Meant;
 use pgleap_proto::step::Action;
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::traffic::WalGuard;
-use tonic::{Code, Status};
+use pgleap_proto::{Code, Diagnostic};
+use tonic::Status;
 
 use super::agent_handshake::{RecordWhen, VerifiedAgent};
 use super::backoff::Backoff;
+use super::errors::{status_diagnostic, unreachable_code};
 use super::offers;
 use super::task::TaskContext;
 use crate::explain::explain_status;
+use pgleap_core::codes::{Occasion, specific};
 use pgleap_core::plan::{PlannedStep, bind, for_finish};
 use crate::raft::LOST_DISK;
-use pgleap_core::state::{Command, Outcome, Reply, Status as Stands, StepState, Verb};
+use pgleap_core::state::{Command, Outcome, Reply, Status as OperationStatus, StepState, Verb};
 
-const ASK_AGAIN: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(5));
+const RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(5));
 /// How often the coordinator tries to send an offer to an agent.
-const OFFER_TRIES: u32 = 5;
-const BLOCKED_AGAIN: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(15));
+const OFFER_ATTEMPTS: u32 = 5;
+const BLOCKED_RETRY_DELAY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(15));
 
 /// One step to run.
 #[derive(Clone)]
@@ -36,26 +39,25 @@ pub(super) struct StepTask {
 
 /// How a call to the agent ended without an outcome.
 enum Broken {
-    /// The agent does not answer: repeat the call with the same fencing token.
-    Away(String),
+    /// The agent is unreachable: repeat the call with the same fencing token.
+    Unreachable(String),
     /// The agent knows a newer fencing token.
-    Superseded(String),
-    /// The agent refused the call, and repeating it cannot help.
-    Refused(String),
+    Superseded(Diagnostic),
+    /// The agent rejected the call, and repeating it cannot help.
+    Refused(Diagnostic),
 }
 
 impl StepTask {
     /// Runs until the outcome is in the log, another start of the step replaces this one, or another
     /// coordinator leads.
     pub(super) async fn run(mut self) {
-        let mut blocked = Backoff::new(BLOCKED_AGAIN.0, BLOCKED_AGAIN.1);
+        let mut blocked = Backoff::new(BLOCKED_RETRY_DELAY.0, BLOCKED_RETRY_DELAY.1);
         let planned = self.step.clone();
         loop {
             if self.verb == Verb::Undo {
                 self.step = self.undo_target(&planned).await;
             }
-            // Reach the agent before the start goes into the log, so that no step starts on a host that is
-            // away.
+            // Reach the agent before the start goes into the log, so that no step starts on an unreachable host.
             let greeted = self.reach().await;
             // Boxed: hundreds of tasks wait, and few of them check.
             let unready = Box::pin(self.check_again()).await;
@@ -79,7 +81,7 @@ impl StepTask {
                     Outcome::Done { output: done.output.map(Box::new), already: done.already }
                 }
                 Some(finished::Outcome::Failed(failed)) => {
-                    Outcome::Failed { message: failed.message, evidence: failed.evidence }
+                    Outcome::Failed { message: failed.diagnostic().into(), evidence: failed.evidence }
                 }
                 Some(finished::Outcome::Blocked(reason)) => {
                     let (operation, step) = (self.context.operation.clone(), self.step.id.clone());
@@ -87,7 +89,7 @@ impl StepTask {
                         operation,
                         step,
                         attempt: token.attempt,
-                        reason: reason.reason,
+                        reason: reason.diagnostic().into(),
                     };
                     if self.propose(command).await.is_none() {
                         return;
@@ -95,11 +97,16 @@ impl StepTask {
                     blocked.wait().await;
                     continue;
                 }
-                None => self.failure(format!(
-                    "the agent of host {host} reported the end of the step without an outcome: it is of another version; \
-                     install the same on both, then `pgleap retry {}`",
-                    self.context.operation
-                )),
+                None => {
+                    let message = format!("the agent on host \"{host}\" ended the step without an outcome");
+                    let error = Diagnostic::new(Code::IncompatibleRequest, message)
+                        .with_detail("The agent and the coordinator are of different versions.")
+                        .with_hint(format!(
+                            "Install the same version on both, then run \"pgleap retry {}\".",
+                            self.context.operation
+                        ));
+                    Outcome::Failed { message: error.into(), evidence: Vec::new() }
+                }
             };
             let (operation, step) = (self.context.operation.clone(), self.step.id.clone());
             self.context.live.left(&self.context.operation, &self.step.id);
@@ -127,14 +134,14 @@ impl StepTask {
         Some((self.with_cause(finished).await, agent))
     }
 
-    /// Greets the agent until it answers, however long that takes.
+    /// Repeats the handshake until the agent responds, however long that takes.
     pub(super) async fn reach(&self) -> VerifiedAgent {
         let handshake = self.context.handshake();
-        let mut backoff = Backoff::new(ASK_AGAIN.0, ASK_AGAIN.1);
+        let mut backoff = Backoff::new(RETRY_DELAY.0, RETRY_DELAY.1);
         loop {
             match handshake.greet(&self.step.host, &self.step.agent, RecordWhen::Identity).await {
                 Ok(greeted) => return greeted,
-                Err(cause) => self.away(&cause),
+                Err(cause) => self.report_unreachable(&cause),
             }
             backoff.wait().await;
         }
@@ -160,25 +167,25 @@ impl StepTask {
     ) -> Option<(Finished, Option<AgentIdentity>)> {
         let action = match self.action() {
             Ok(action) => action,
-            Err(message) => return Some((failed(message), None)),
+            Err(error) => return Some((failed(error), None)),
         };
         if self.verb == Verb::Do {
             self.offer(&action).await;
         }
-        let mut backoff = Backoff::new(ASK_AGAIN.0, ASK_AGAIN.1);
+        let mut backoff = Backoff::new(RETRY_DELAY.0, RETRY_DELAY.1);
         loop {
             let broken = match self.call(&mut greeted, token, &action, &mut backoff).await {
                 Ok((finished, agent)) => return Some((finished, Some(agent))),
                 Err(broken) => broken,
             };
             match broken {
-                Broken::Refused(message) => return Some((failed(self.refusal(&message)), None)),
+                Broken::Refused(error) => return Some((failed(self.refusal(error)), None)),
                 // A later start of this step is in the log, or another coordinator leads: this task is over.
                 Broken::Superseded(_) if !self.context.leads() || !self.is_current(token) => return None,
-                Broken::Superseded(message) => return Some((failed(self.ahead(&message)), None)),
-                Broken::Away(cause) => {
+                Broken::Superseded(error) => return Some((failed(self.stale_token(error)), None)),
+                Broken::Unreachable(cause) => {
                     self.context.agents.forget(&self.step.host, &self.step.agent);
-                    self.away(&cause);
+                    self.report_unreachable(&cause);
                 }
             }
             backoff.wait().await;
@@ -194,21 +201,21 @@ impl StepTask {
     async fn offer(&self, action: &Action) {
         let handshake = self.context.handshake();
         if let Some(Kind::KeepTraffic(_)) = &action.kind {
-            // From this step on its agent asks both leaders who takes the writes. One try is enough: at the
-            // gate the coordinator repeats these offers all the time.
+            // From this step on its agent asks both primaries which one accepts writes. One attempt is enough:
+            // once every step is done, the coordinator repeats these offers continuously.
             let topology = self.context.known().and_then(|operation| operation.plan.traffic_topology());
             for offered in topology.iter().flat_map(offers::of_traffic) {
                 if let Err(why) = handshake.offer(&self.context.operation, &offered).await {
-                    tracing::info!(host = offered.host, why, "nothing could be offered there yet");
+                    tracing::info!(host = offered.host, why, "could not grant other agents read access yet");
                 }
             }
         }
-        let mut backoff = Backoff::new(ASK_AGAIN.0, ASK_AGAIN.1);
+        let mut backoff = Backoff::new(RETRY_DELAY.0, RETRY_DELAY.1);
         if let Some(offered) = offers::of_step(&self.step, action) {
-            for _ in 0..OFFER_TRIES {
+            for _ in 0..OFFER_ATTEMPTS {
                 match handshake.offer(&self.context.operation, &offered).await {
                     Ok(()) => break,
-                    Err(why) => tracing::warn!(host = offered.host, why, "nothing could be offered there"),
+                    Err(why) => tracing::warn!(host = offered.host, why, "could not grant other agents read access"),
                 }
                 backoff.wait().await;
             }
@@ -251,46 +258,44 @@ impl StepTask {
                 None => {}
             }
         }
-        Err(Broken::Away("it ended the stream without an outcome (it may be restarting)".into()))
+        Err(Broken::Unreachable("it closed the stream without an outcome (it may be restarting)".into()))
     }
 
     /// Returns the planned action, with the outputs of earlier steps filled in.
-    fn action(&self) -> Result<Action, String> {
+    fn action(&self) -> Result<Action, Diagnostic> {
         let operation = self.context.known().ok_or_else(|| {
-            format!(
-                "operation {} is not known any more; `pgleap status` shows those that are",
-                self.context.operation
-            )
+            Diagnostic::unspecified(format!("operation \"{}\" no longer exists", self.context.operation))
+                .with_hint("Run \"pgleap status\" to list the operations.")
         })?;
         match bind(&operation.plan, &self.step, &operation.outputs()) {
-            Ok(action) if operation.status == Stands::Finishing => {
+            Ok(action) if operation.status == OperationStatus::Finishing => {
                 Ok(for_finish(action, operation.traffic.writer))
             }
             Ok(action) => Ok(action),
             // To undo the step, the fields of the plan suffice: the outputs that are missing here may never
             // have existed.
             Err(_) if self.verb == Verb::Undo => Ok(self.step.action.clone()),
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(error.diagnostic()),
         }
     }
 
     /// Proposes until the log answers. None: the log refused the command, so this task is over.
     async fn propose(&self, command: Command) -> Option<Reply> {
-        let proposed = self.context.propose(command, ASK_AGAIN).await;
+        let proposed = self.context.propose(command, RETRY_DELAY).await;
         proposed
             .inspect_err(
-                |error| tracing::info!(step = self.step.id, %error, "a step's task ends without effect"),
+                |error| tracing::info!(step = self.step.id, %error, "could not record the step; its task ends"),
             )
             .ok()
     }
 
-    /// The limits at which the agent gives up the slots that the step makes.
+    /// The limits at which the agent drops the slots that the step creates.
     fn guard(&self, action: &Action) -> Option<WalGuard> {
         self.context.known()?.plan.guard_of(action)
     }
 
     fn is_finishing(&self) -> bool {
-        self.context.known().is_some_and(|known| known.status == Stands::Finishing)
+        self.context.known().is_some_and(|known| known.status == OperationStatus::Finishing)
     }
 
     fn is_current(&self, token: &FencingToken) -> bool {
@@ -299,43 +304,51 @@ impl StepTask {
         matches!(record.map(|record| &record.state), Some(StepState::Started(run)) if run.attempt == token.attempt)
     }
 
-    fn away(&self, cause: &str) {
-        let (host, address) = (&self.step.host, &self.step.agent);
-        let never = match self.verb {
-            Verb::Undo => {
-                format!("; if it never comes back: pgleap abandon {} {host}", self.context.operation)
-            }
+    fn report_unreachable(&self, cause: &str) {
+        let (host, address, operation) = (&self.step.host, &self.step.agent, &self.context.operation);
+        let code = match self.verb {
+            Verb::Undo => Code::CleanupAgentUnreachable,
+            Verb::Do if self.is_finishing() => unreachable_code(cause),
+            Verb::Do => Code::StepAgentUnreachable,
+        };
+        let hint = match self.verb {
+            Verb::Undo => format!("If the host is permanently lost, run \"pgleap abandon {operation} {host}\"."),
             Verb::Do => String::new(),
         };
-        self.context.live.waits(&self.context.operation, &self.step.id, |since: Timestamp| {
-            format!(
-                "agent of host {host} at {address} does not answer since {since:.0}: {cause}; the operation goes on by itself when \
-                 it does{never}"
-            )
+        self.context.live.waits(operation, &self.step.id, |since: Timestamp| {
+            let message =
+                format!("the agent on host \"{host}\" at {address} has been unreachable since {since:.0}: {cause}");
+            Diagnostic::new(code, message)
+                .with_detail("The operation resumes automatically when the agent responds.")
+                .with_hint(hint)
         });
     }
 
-    fn refusal(&self, message: &str) -> String {
-        format!(
-            "the agent of host {} refused step {}: {message}; where that names no cure, install the same version of pgleap on \
-             both; then `pgleap retry {}`",
-            self.step.host, self.step.id, self.context.operation
-        )
+    fn refusal(&self, error: Diagnostic) -> Diagnostic {
+        let code = specific(Occasion::Step(&self.step.id), &error);
+        let code = code.filter(|code| *code == Code::IncompatibleRequest).unwrap_or(Code::StepRefused);
+        error
+            .with_code(code)
+            .context(format!("the agent on host \"{}\" refused step \"{}\"", self.step.host, self.step.id))
+            .with_hint(format!(
+                "If no other fix is given, install the same pgleap version on the agent and the coordinators. \
+                 Then run \"pgleap retry {}\".",
+                self.context.operation
+            ))
     }
 
-    /// The message when the agent knows newer fencing tokens than the log ever gave out.
-    fn ahead(&self, message: &str) -> String {
-        let operation = &self.context.operation;
-        format!(
-            "the agent of host {} knows of a later start of operation {operation} than this coordinator: {message}; its data \
-             directory was restored from an older copy: {LOST_DISK}. Where another coordinator leads then: `pgleap retry \
-             {operation}`",
-            self.step.host
-        )
-    }
-
-    fn failure(&self, message: String) -> Outcome {
-        Outcome::Failed { message, evidence: Vec::new() }
+    /// The error when the agent knows newer fencing tokens than the log ever issued.
+    fn stale_token(&self, error: Diagnostic) -> Diagnostic {
+        let (host, operation) = (&self.step.host, &self.context.operation);
+        error
+            .with_code(Code::StaleFencingToken)
+            .context(format!(
+                "the agent on host \"{host}\" has a newer fencing token for operation \"{operation}\" than this \
+                 coordinator"
+            ))
+            .with_detail("The coordinator's data directory was restored from an older copy.")
+            .with_hint(LOST_DISK)
+            .with_hint(format!("If another coordinator then becomes the leader, run \"pgleap retry {operation}\"."))
     }
 }
 
@@ -344,8 +357,8 @@ pub(super) fn wire_name(step: &str) -> String {
     step.replace('/', ":")
 }
 
-fn failed(message: String) -> Finished {
-    ended_by(Failed { message, evidence: Vec::new() })
+fn failed(error: Diagnostic) -> Finished {
+    ended_by(Failed::new(error, Vec::new()))
 }
 
 fn ended_by(failed: Failed) -> Finished {
@@ -354,12 +367,13 @@ fn ended_by(failed: Failed) -> Finished {
 
 /// Decides what a refused or broken call means. Agents answer `aborted` to an old fencing token,
 /// `failed_precondition` while the opposite of what is asked is still running, and
-/// [`pgleap_proto::caller::NOT_MEANT`] when the coordinator has to greet them again.
+/// [`pgleap_proto::caller::NOT_MEANT`] when the coordinator has to repeat the handshake.
 fn classify(status: Status) -> Broken {
-    let cause = explain_status(&status);
     match status.code() {
-        Code::Aborted => Broken::Superseded(cause),
-        Code::InvalidArgument | Code::Unimplemented | Code::OutOfRange => Broken::Refused(cause),
-        _ => Broken::Away(cause),
+        tonic::Code::Aborted => Broken::Superseded(status_diagnostic(&status)),
+        tonic::Code::InvalidArgument | tonic::Code::Unimplemented | tonic::Code::OutOfRange => {
+            Broken::Refused(status_diagnostic(&status))
+        }
+        _ => Broken::Unreachable(explain_status(&status)),
     }
 }

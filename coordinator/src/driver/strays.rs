@@ -1,13 +1,15 @@
-//! PURE: reports on databases that are closed to writes. Somebody may have written rows on the side that
-//! follows all the same. And databases may still be closed on the side that takes the writes.
+//! Reports on fenced databases. A client may have written rows on the subscriber regardless, and databases may
+//! still be fenced on the cluster that accepts writes.
 
+use pgleap_common::units::count;
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{Cluster, Leader, ObserveReply, StrayRows};
+use pgleap_proto::{Code, Diagnostic};
 
 use pgleap_core::plan::{OnHost, Side};
 
-/// Where the operator reads how to carry rows over.
-const GUIDE: &str = "docs/runbook.md, \"Rows written on the side that follows\"";
+/// Where the operator reads how to copy the rows.
+const GUIDE: &str = "docs/runbook.md, \"Local writes on the subscriber\"";
 
 /// A short text for the status of a node. Empty if there are no such rows.
 pub fn summary(strays: &[StrayRows]) -> String {
@@ -15,7 +17,12 @@ pub fn summary(strays: &[StrayRows]) -> String {
     match strays.first() {
         None => String::new(),
         Some(first) => {
-            format!("{all} rows written here are on no other side, {} of {}", first.rows, table(first))
+            format!(
+                "{} only on this subscriber, {} in {}",
+                count(all, "row exists", "rows exist"),
+                first.rows,
+                table(first)
+            )
         }
     }
 }
@@ -24,30 +31,34 @@ fn table(stray: &StrayRows) -> String {
     format!("table {} in database \"{}\"", stray.table, stray.database)
 }
 
-/// Reports rows that were written on the leader of the side that follows, with the commands to type. None:
-/// there are no such rows.
+/// Reports local writes on the subscriber, with the commands to run. None: there are none.
 pub fn written(
     cluster: &str,
     (side, writer): (Side, Side),
     node: &Node,
     seen: &ObserveReply,
-) -> Option<(String, Vec<String>)> {
+) -> Option<(Diagnostic, Vec<String>)> {
     let first = seen.strays.first().filter(|_| side != writer)?;
     let more = match seen.strays.len() {
         1 => String::new(),
-        2 => " (and in 1 more table)".to_owned(),
-        tables => format!(" (and in {} more tables)", tables - 1),
+        tables => format!(" (and in {})", count(tables - 1, "more table", "more tables")),
     };
-    let reason = format!(
-        "{} rows of {}{more} were written on {}, the leader of the {side} cluster, while it follows the {writer} one, where they are \
-         missing. Stop who writes there. `pgleap retry {cluster} --carry` then adds new rows where the writes are; what was changed or deleted, \
-         or is not wanted, is for a person: look as below, and in {GUIDE}",
-        first.rows,
+    let message = format!(
+        "{} of {}{more} {} written on node \"{}\", the primary of the {side} cluster",
+        count(first.rows, "row", "rows"),
         table(first),
+        if first.rows == 1 { "was" } else { "were" },
         node.name
     );
+    let reason = Diagnostic::new(Code::LocalWrites, message)
+        .with_detail(format!("It is the subscriber, so these writes are missing on the {writer} cluster."))
+        .with_hint(format!(
+            "Stop the client that writes there, then run \"pgleap retry {cluster} --carry\" to copy inserted rows \
+             to the {writer} cluster. Handle updated, deleted or unwanted rows manually: see the commands below, \
+             and {GUIDE}."
+        ));
     let mut evidence: Vec<String> =
-        seen.strays.iter().map(|stray| format!("{}: {} rows", table(stray), stray.rows)).collect();
+        seen.strays.iter().map(|stray| format!("{}: {}", table(stray), count(stray.rows, "row", "rows"))).collect();
     let mut databases: Vec<(&str, &str)> =
         seen.strays.iter().map(|stray| (stray.database.as_str(), stray.slot.as_str())).collect();
     databases.dedup();
@@ -65,7 +76,7 @@ pub fn written(
             node.host
         ));
         evidence.push(format!(
-            "when they are carried over, or not wanted: {psql} -c \"SELECT pg_replication_slot_advance('{slot}', pg_current_wal_lsn())\""
+            "once they are copied, or if they are unwanted: {psql} -c \"SELECT pg_replication_slot_advance('{slot}', pg_current_wal_lsn())\""
         ));
     }
     Some((reason, evidence))
@@ -76,14 +87,13 @@ fn shell(word: &str) -> String {
     format!("'{}'", word.replace('\'', "'\\''"))
 }
 
-/// Whether a primary lets clients in while its databases let nobody write, on the side that takes the writes.
-/// Such a primary was promoted before it had replayed that the databases were opened, or it was not running
-/// then.
+/// Whether a primary that should accept writes accepts connections while its databases are read-only. Such a
+/// primary was promoted before it had replayed that the databases were opened, or it was not running then.
 pub fn is_half_open(side: Side, writer: Side, seen: &ObserveReply) -> bool {
     side == writer && seen.running && !seen.in_recovery && seen.open && seen.fenced
 }
 
-/// `cluster` with this node as the leader of `side`.
+/// `cluster` with this node as the primary of `side`.
 pub fn led_by(cluster: &Cluster, side: Side, at: &OnHost<Node>) -> Cluster {
     let leader = Some(Leader { node: Some(at.what.clone()), agent: at.agent.clone() });
     match side {
@@ -97,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_written_on_the_side_that_follows_are_told_with_what_to_type() {
+    fn local_writes_are_reported_with_the_commands_to_run() {
         let node = Node { name: "o1".into(), host: "h1".into(), port: 5432, ..Node::default() };
         let stray = |database: &str, table: &str, rows| StrayRows {
             database: database.into(),
@@ -111,28 +121,22 @@ mod tests {
         assert_eq!(
             written("shop", (Side::Old, Side::Old), &node, &seen),
             None,
-            "the side that takes the writes"
+            "the cluster that accepts writes"
         );
         assert_eq!(written("shop", (Side::Old, Side::New), &node, &ObserveReply::default()), None);
         let (reason, evidence) = written("shop", (Side::Old, Side::New), &node, &seen).unwrap();
-        assert!(
-            reason.starts_with("16 rows of table public.visit in database \"it's\" (and in 1 more table)"),
-            "{reason}"
-        );
-        assert!(
-            reason.contains("o1, the leader of the old cluster")
-                && reason.contains("`pgleap retry shop --carry`"),
-            "{reason}"
-        );
+        assert!(reason.is(Code::LocalWrites), "{reason}");
+        for fact in ["16 rows", "public.visit", "\"it's\"", "1 more table)", "\"o1\"", "old cluster"] {
+            assert!(reason.message.contains(fact), "{fact}: {reason}");
+        }
+        assert!(reason.hint.contains("pgleap retry shop --carry"), "{reason}");
         assert_eq!(evidence.len(), 4, "a database is named once: {evidence:?}");
         assert!(
             evidence[3].contains("-d 'it'\\''s'") && evidence[3].contains("advance('slot'"),
             "{evidence:?}"
         );
-        assert_eq!(
-            summary(&seen.strays),
-            "18 rows written here are on no other side, 16 of table public.visit in database \"it's\""
-        );
+        let summary = summary(&seen.strays);
+        assert!(summary.starts_with("18 rows") && summary.contains("16 in table public.visit"), "{summary}");
     }
 
     #[test]

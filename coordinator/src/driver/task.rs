@@ -39,7 +39,7 @@ impl TaskContext {
         Handshake { raft: &self.raft, agents: &self.agents, by: &self.by }
     }
 
-    /// Proposes until the log has room. `busy` is the first and the longest wait before another try. A
+    /// Proposes until the log has room. `busy` is the first and the longest delay before a retry. A
     /// refusal means that the state has moved on since the task read it.
     pub(super) async fn propose(
         &self,

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use pgleap_common::tls::Role;
-use pgleap_proto::agent::{NodeOffer, OfferRequest, Verb as Asked};
+use pgleap_proto::Code;
+use pgleap_proto::agent::{NodeOffer, OfferRequest, Verb as AgentVerb};
 use pgleap_proto::node::Node;
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::{Action, CatchUp, CreateSlots, DatabaseSlot};
@@ -97,7 +98,7 @@ impl Coordinator {
     }
 
     pub(super) async fn at_gate(&self) {
-        self.until("at the gate", |op| op.status == Status::AtGate).await;
+        self.until("ready for switchover", |op| op.status == Status::AtGate).await;
     }
 
     /// Ends the coordinator like a killed process: it notifies nobody, and its agents continue.
@@ -126,20 +127,20 @@ fn stopped(op: &Operation) -> Option<&pgleap_core::state::operation::Stop> {
 }
 
 #[tokio::test]
-async fn a_plan_runs_to_the_gate_in_the_order_of_its_dependencies() {
+async fn plan_runs_in_the_order_of_its_dependencies() {
     let fixture = Fixture::new().await;
     let coordinator = fixture.coordinator();
     coordinator.begin(fixture.diamond()).await;
     coordinator.at_gate().await;
-    assert_eq!(fixture.first.acts(Asked::Do), ["s.a", "s.b:n1", "s.c"]);
-    assert_eq!(fixture.second.acts(Asked::Do), ["s.b:n2"]);
+    assert_eq!(fixture.first.acts(AgentVerb::Do), ["s.a", "s.b:n1", "s.c"]);
+    assert_eq!(fixture.second.acts(AgentVerb::Do), ["s.b:n2"]);
     let fences: Vec<(u64, u64)> = fixture.first.calls().iter().map(|call| call.token).collect();
     assert!(fences.is_sorted() && fences.windows(2).all(|pair| pair[0] != pair[1]), "{fences:?}");
     assert_eq!(coordinator.operation().outputs().len(), 4);
 }
 
 #[tokio::test]
-async fn a_host_lets_another_one_read_before_it_has_to() {
+async fn read_access_is_granted_once_before_it_is_needed() {
     let fixture = Fixture::new().await;
     let coordinator = fixture.coordinator();
     let mut slots = fixture.on(2, "convert.create_slots", &[]);
@@ -165,7 +166,7 @@ async fn a_host_lets_another_one_read_before_it_has_to() {
 }
 
 #[tokio::test]
-async fn a_killed_coordinator_joins_the_run_that_went_on_without_it() {
+async fn restarted_coordinator_joins_the_running_step() {
     let fixture = Fixture::new().await;
     let (go, behaviour) = hold();
     fixture.first.script("s.a", [behaviour]);
@@ -179,11 +180,11 @@ async fn a_killed_coordinator_joins_the_run_that_went_on_without_it() {
     coordinator.at_gate().await;
     let calls = fixture.first.calls();
     assert!(!calls[0].joined && calls[1].joined && calls[1].token > calls[0].token, "{calls:?}");
-    assert_eq!(fixture.first.acts(Asked::Do), ["s.a", "s.b:n1", "s.c"]);
+    assert_eq!(fixture.first.acts(AgentVerb::Do), ["s.a", "s.b:n1", "s.c"]);
 }
 
 #[tokio::test]
-async fn a_failure_stops_and_retry_goes_on() {
+async fn failure_stops_the_operation_and_retry_resumes_it() {
     let fixture = Fixture::new().await;
     let (fail, wait) = watch::channel(false);
     let (go, behaviour) = hold();
@@ -200,17 +201,18 @@ async fn a_failure_stops_and_retry_goes_on() {
         .await;
     let operation = coordinator.operation();
     let stop = stopped(&operation).unwrap();
-    assert_eq!(stop.reason, "disk full on h1; make room");
+    assert_eq!(stop.reason.text(), "disk full on h1; make room");
+    assert!(stop.reason.diagnostic().is_legacy(), "the fake agent reports as a released one does");
     assert_eq!(stop.evidence, ["FATAL:  it broke"]);
     assert_eq!(stop.step.as_deref(), Some("s.b/n1"));
     assert_eq!(operation.steps["s.c"].state, StepState::Pending);
     coordinator.propose(Command::Retry { operation: OP.into() }).await;
     coordinator.at_gate().await;
-    assert_eq!(fixture.first.acts(Asked::Do), ["s.a", "s.b:n1", "s.b:n1", "s.c"]);
+    assert_eq!(fixture.first.acts(AgentVerb::Do), ["s.a", "s.b:n1", "s.b:n1", "s.c"]);
 }
 
 #[tokio::test]
-async fn cancel_takes_back_what_was_started_last_first() {
+async fn cancel_undoes_started_steps_in_reverse_order() {
     let fixture = Fixture::new().await;
     let (_never, behaviour) = hold();
     fixture.second.script("s.b:n2", [behaviour]);
@@ -222,11 +224,11 @@ async fn cancel_takes_back_what_was_started_last_first() {
         })
         .await;
     // Otherwise the undo could arrive first, and be held instead.
-    poll("the agent runs the step", || !fixture.second.acts(Asked::Do).is_empty()).await;
+    poll("the agent runs the step", || !fixture.second.acts(AgentVerb::Do).is_empty()).await;
     coordinator.propose(Command::Cancel { operation: OP.into() }).await;
     coordinator.until("cancelled", |op| op.status == Status::Cancelled).await;
-    assert_eq!(fixture.second.acts(Asked::Undo), ["s.b:n2"]);
-    assert_eq!(fixture.first.acts(Asked::Undo), ["s.b:n1", "s.a"]);
+    assert_eq!(fixture.second.acts(AgentVerb::Undo), ["s.b:n2"]);
+    assert_eq!(fixture.first.acts(AgentVerb::Undo), ["s.b:n1", "s.a"]);
     let operation = coordinator.operation();
     let undone = operation.events.iter().filter(|event| event.kind == "undone");
     let undone: Vec<&str> = undone.map(|event| event.step.as_str()).collect();
@@ -235,7 +237,7 @@ async fn cancel_takes_back_what_was_started_last_first() {
 }
 
 #[tokio::test]
-async fn a_failed_undo_stops_and_retry_goes_on_undoing() {
+async fn failed_undo_stops_the_operation_and_retry_resumes_undoing() {
     let fixture = Fixture::new().await;
     let coordinator = fixture.coordinator();
     coordinator.begin(fixture.diamond()).await;
@@ -245,11 +247,11 @@ async fn a_failed_undo_stops_and_retry_goes_on_undoing() {
     coordinator.until("stopped", |op| stopped(op).is_some_and(|stop| stop.cancelling)).await;
     coordinator.propose(Command::Retry { operation: OP.into() }).await;
     coordinator.until("cancelled", |op| op.status == Status::Cancelled).await;
-    assert_eq!(fixture.first.acts(Asked::Undo), ["s.c", "s.b:n1", "s.b:n1", "s.a"]);
+    assert_eq!(fixture.first.acts(AgentVerb::Undo), ["s.c", "s.b:n1", "s.b:n1", "s.a"]);
 }
 
 #[tokio::test]
-async fn an_agent_that_is_away_is_waited_for_with_the_reason() {
+async fn unreachable_agent_is_waited_for_with_the_reason() {
     let mut fixture = Fixture::new().await;
     let away = TcpListener::bind("127.0.0.1:0").await.unwrap();
     fixture.addresses[1] = away.local_addr().unwrap().to_string();
@@ -257,9 +259,10 @@ async fn an_agent_that_is_away_is_waited_for_with_the_reason() {
     let coordinator = fixture.coordinator();
     coordinator.begin(fixture.diamond()).await;
     let reason = || coordinator.live.status(OP, "s.b/n2").waiting.unwrap_or_default();
-    poll("a reason is shown", || !reason().is_empty()).await;
-    let expected = format!("agent of host h2 at {} does not answer since ", fixture.addresses[1]);
-    assert!(reason().starts_with(&expected) && reason().contains("refused"), "{}", reason());
+    poll("a reason is shown", || reason().is(Code::StepAgentUnreachable)).await;
+    for fact in ["\"h2\"", &fixture.addresses[1], "refused"] {
+        assert!(reason().message.contains(fact), "{fact}: {}", reason());
+    }
     assert_eq!(coordinator.operation().steps["s.b/n2"].state, StepState::Pending);
     let listener = TcpListener::bind(&fixture.addresses[1]).await.unwrap();
     fixture.second.serve(&fixture.pki.identity(Role::Agent, "h2"), listener);
@@ -267,19 +270,19 @@ async fn an_agent_that_is_away_is_waited_for_with_the_reason() {
 }
 
 #[tokio::test]
-async fn the_agent_of_another_host_is_no_agent_of_this_one() {
+async fn agent_of_another_host_is_rejected() {
     let mut fixture = Fixture::new().await;
     fixture.addresses.swap(0, 1);
     let coordinator = fixture.coordinator();
     coordinator.begin(fixture.diamond()).await;
     let reason = || coordinator.live.status(OP, "s.a").waiting.unwrap_or_default();
-    poll("a reason is shown", || !reason().is_empty()).await;
-    assert!(reason().contains("certificate"), "{}", reason());
+    poll("a reason is shown", || reason().is(Code::StepAgentUnreachable)).await;
+    assert_eq!(super::unreachable_code(&reason().message), Code::AgentCertificateInvalid, "{}", reason());
     assert!(fixture.first.calls().is_empty() && fixture.second.calls().is_empty());
 }
 
 #[tokio::test]
-async fn a_blocked_step_is_asked_again_and_says_why() {
+async fn blocked_step_is_retried_and_reports_why() {
     let fixture = Fixture::new().await;
     fixture.first.script("s.a", [Behaviour::Block("pid 7 holds a transaction")]);
     let coordinator = fixture.coordinator();
@@ -287,14 +290,14 @@ async fn a_blocked_step_is_asked_again_and_says_why() {
     coordinator
         .until("blocked", |op| {
             let StepState::Started(run) = &op.steps["s.a"].state else { return false };
-            run.blocked.as_deref() == Some("pid 7 holds a transaction")
+            run.blocked.as_ref().is_some_and(|reason| reason.text() == "pid 7 holds a transaction")
         })
         .await;
     coordinator.at_gate().await;
 }
 
 #[tokio::test]
-async fn a_step_the_agent_does_not_know_fails_clearly() {
+async fn step_unknown_to_the_agent_fails_clearly() {
     let fixture = Fixture::new().await;
     fixture.first.script("s.a", [Behaviour::Unknown]);
     let coordinator = fixture.coordinator();
@@ -302,7 +305,8 @@ async fn a_step_the_agent_does_not_know_fails_clearly() {
     coordinator.until("stopped", |op| stopped(op).is_some()).await;
     let operation = coordinator.operation();
     let reason = &stopped(&operation).unwrap().reason;
-    assert!(reason.contains("agent of host h1 refused step s.a") && reason.contains("update"), "{reason}");
+    assert!(reason.is(Code::StepRefused), "{reason}");
+    assert!(["\"h1\"", "\"s.a\"", "update"].iter().all(|fact| reason.text().contains(fact)), "{reason}");
 }
 
 #[tokio::test]
@@ -314,8 +318,8 @@ async fn an_agent_with_newer_fences_than_the_log_stops_the_operation() {
     coordinator.until("stopped", |op| stopped(op).is_some()).await;
     let operation = coordinator.operation();
     let reason = &stopped(&operation).unwrap().reason;
-    assert!(reason.contains("restored from an older copy"), "{reason}");
-    assert!(fixture.first.acts(Asked::Do).is_empty());
+    assert!(reason.is(Code::StaleFencingToken), "{reason}");
+    assert!(fixture.first.acts(AgentVerb::Do).is_empty());
 }
 
 #[tokio::test]
@@ -345,14 +349,15 @@ async fn a_lost_journal_stops_the_operation() {
     go.send(true).unwrap();
     coordinator.until("stopped", |op| stopped(op).is_some()).await;
     let operation = coordinator.operation();
-    assert!(stopped(&operation).unwrap().reason.contains("host h1 has a new journal"));
+    let reason = &stopped(&operation).unwrap().reason;
+    assert!(reason.is(Code::JournalReplaced) && reason.text().contains("\"h1\""), "{reason}");
     assert_eq!(operation.steps["s.c"].state, StepState::Pending);
     coordinator.propose(Command::Retry { operation: OP.into() }).await;
     coordinator.at_gate().await;
 }
 
 #[tokio::test]
-async fn a_restarted_agent_goes_on_and_a_restored_one_stops_the_operation() {
+async fn restarted_agent_continues_and_a_restored_one_stops_the_operation() {
     for restored in [false, true] {
         let fixture = Fixture::new().await;
         let (go, behaviour) = hold();
@@ -362,7 +367,7 @@ async fn a_restarted_agent_goes_on_and_a_restored_one_stops_the_operation() {
         coordinator.until("running on h2", |op| started(op, "s.b/n2")).await;
         coordinator.until("done on h1", |op| op.steps["s.b/n1"].state == StepState::Done).await;
         let wrote = fixture.first.identity();
-        assert_eq!(coordinator.raft.latest().state.agents["h1"], wrote, "told with the outcome");
+        assert_eq!(coordinator.raft.latest().state.agents["h1"], wrote, "reported with the outcome");
         if restored {
             // Only the last outcome is missing.
             fixture.first.restore(1, "second");
@@ -374,9 +379,9 @@ async fn a_restarted_agent_goes_on_and_a_restored_one_stops_the_operation() {
             coordinator.until("stopped", |op| stopped(op).is_some()).await;
             let operation = coordinator.operation();
             let reason = &stopped(&operation).unwrap().reason;
-            assert!(reason.contains("host h1 has lost a part of what it had recorded"), "{reason}");
+            assert!(reason.is(Code::JournalRolledBack) && reason.text().contains("\"h1\""), "{reason}");
             assert_eq!(operation.steps["s.c"].state, StepState::Pending);
-            assert_eq!(fixture.first.acts(Asked::Do), ["s.a", "s.b:n1"]);
+            assert_eq!(fixture.first.acts(AgentVerb::Do), ["s.a", "s.b:n1"]);
             coordinator.propose(Command::Retry { operation: OP.into() }).await;
         }
         coordinator.at_gate().await;

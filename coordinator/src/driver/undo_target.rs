@@ -1,7 +1,7 @@
-//! Chooses the node on which a step is undone. Publications, marks and subscriptions are in the catalogs, so
-//! they are undone on the present leader of their side. After a failover that is not the node of the plan,
+//! Chooses the node on which a step is undone. Publications, markers and subscriptions are in the catalogs, so
+//! they are undone on the current primary of their cluster. After a failover that is not the node of the plan,
 //! which may be gone or, as a standby, refuses. Slots belong to one server and are undone there. Slots of
-//! which standbys keep copies are undone on the present leader, too.
+//! which standbys keep copies are undone on the current primary, too.
 
 use futures::future::join_all;
 use pgleap_proto::agent::LogLine;
@@ -14,21 +14,20 @@ use super::step::StepTask;
 use pgleap_core::plan::{OnHost, PlannedStep, Side, catalogs};
 use pgleap_core::state::Verb;
 
-/// The node that leads. None: no node leads, or more than one.
-fn leader<'n>(looks: &[(&'n OnHost<Node>, Option<ObserveReply>)]) -> Option<&'n OnHost<Node>> {
+/// The primary. None: there is none, or more than one.
+fn leader<'n>(observations: &[(&'n OnHost<Node>, Option<ObserveReply>)]) -> Option<&'n OnHost<Node>> {
     let leads = |reply: &ObserveReply| reply.running && !reply.in_recovery;
-    let mut leading = looks.iter().filter(|(_, reply)| reply.as_ref().is_some_and(leads)).map(|(at, _)| *at);
+    let mut leading = observations.iter().filter(|(_, reply)| reply.as_ref().is_some_and(leads)).map(|(at, _)| *at);
     leading.next().filter(|_| leading.next().is_none())
 }
 
 impl StepTask {
-    /// Returns the step as it has to be undone: on the node of the plan, unless another node leads that side
-    /// now.
+    /// Returns the step as it has to be undone: on the node of the plan, unless another node is the primary.
     pub(super) async fn undo_target(&self, planned: &PlannedStep) -> PlannedStep {
         let mut step = planned.clone();
         let Some(at) = self.leads_instead(&step).await else { return step };
         let line = format!(
-            "taken back on {} of host {}, which leads since a failover, instead of on host {}",
+            "undoing on node \"{}\" of host \"{}\", the primary since a failover, instead of on host \"{}\"",
             at.what.name, at.host, step.host
         );
         tracing::warn!(operation = self.context.operation, step = step.id, "{line}");
@@ -58,13 +57,13 @@ impl StepTask {
         Some(step)
     }
 
-    /// The leader of the side that the step's node belongs to, if it is not the plan's leader.
+    /// The primary of the cluster that the step's node belongs to, if it is not the plan's primary.
     async fn leads_instead(&self, step: &PlannedStep) -> Option<OnHost<Node>> {
         let side = self.context.known()?.plan.side_of_catalogs(&step.action)?;
         self.leader_instead(side).await
     }
 
-    /// The leader of `side`, if it is not the plan's leader.
+    /// The primary of `side`, if it is not the plan's primary.
     async fn leader_instead(&self, side: Side) -> Option<OnHost<Node>> {
         let operation = self.context.known()?;
         let topology = operation.plan.traffic_topology()?;
@@ -75,8 +74,8 @@ impl StepTask {
         }
         let others =
             topology.nodes.iter().filter(|(of, at)| *of == side && at.what.name != planned.what.name);
-        let looks = join_all(others.map(async |(_, at)| (at, self.observed(at).await))).await;
-        leader(&looks).cloned()
+        let observations = join_all(others.map(async |(_, at)| (at, self.observed(at).await))).await;
+        leader(&observations).cloned()
     }
 
     async fn observed(&self, at: &OnHost<Node>) -> Option<ObserveReply> {
@@ -91,17 +90,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_that_leads_alone_is_the_leader() {
+    fn primary_is_found_only_if_there_is_exactly_one() {
         let node = |name: &str| OnHost {
             host: name.into(),
             agent: String::new(),
             what: Node { name: name.into(), ..Node::default() },
         };
         let (a, b) = (node("a"), node("b"));
-        let look =
+        let observed =
             |running, in_recovery| Some(ObserveReply { running, in_recovery, ..ObserveReply::default() });
-        assert_eq!(leader(&[(&a, look(true, true)), (&b, look(true, false))]), Some(&b));
-        assert_eq!(leader(&[(&a, look(true, false)), (&b, look(true, false))]), None, "two");
-        assert_eq!(leader(&[(&a, look(false, false)), (&b, None)]), None, "nobody");
+        assert_eq!(leader(&[(&a, observed(true, true)), (&b, observed(true, false))]), Some(&b));
+        assert_eq!(leader(&[(&a, observed(true, false)), (&b, observed(true, false))]), None, "two");
+        assert_eq!(leader(&[(&a, observed(false, false)), (&b, None)]), None, "nobody");
     }
 }

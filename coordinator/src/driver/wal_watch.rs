@@ -1,5 +1,5 @@
-//! From the first slot on: asks the agents what the operation's slots do to the disks of their nodes, for the
-//! status. Stops the operation if an agent has given slots up.
+//! From the first slot on: polls how much WAL the operation's slots retain on their nodes, for the status.
+//! Stops the operation if an agent has dropped slots to protect its disk.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,9 +12,9 @@ use pgleap_core::plan::{OnHost, Side};
 use pgleap_core::state::{Command, Operation, Outcome, Status, StepState, Verb};
 use pgleap_core::wal_health;
 
-const LOOK: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The first and the longest wait while the log has no room.
-const BUSY: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(5));
+const PROPOSE_RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(5));
 
 /// The watch over one operation.
 pub(super) struct WalTask {
@@ -36,28 +36,28 @@ pub(super) fn guarded_nodes(operation: &Operation) -> Vec<OnHost<Node>> {
 }
 
 impl WalTask {
-    /// Runs until the driver aborts it, because the operation is over or goes back.
+    /// Runs until the driver aborts it, because the operation has ended or is being cancelled.
     pub(super) async fn run(self) {
         let id = &self.context.operation;
         while self.context.leads() {
             let Some(operation) = self.context.known() else { return };
-            let mut seen = BTreeMap::new();
+            let mut retained = BTreeMap::new();
             for at in guarded_nodes(&operation) {
-                if let Some(kept) = self.look(&operation, &at).await {
-                    seen.insert(at.what.name, kept);
+                if let Some(kept) = self.poll(&operation, &at).await {
+                    retained.insert(at.what.name, kept);
                 }
             }
-            let released = seen.values().find_map(|kept| Some((kept.clone(), kept.released.clone()?)));
-            self.context.live.traffic(id, |now| now.wal = seen);
+            let released = retained.values().find_map(|kept| Some((kept.clone(), kept.released.clone()?)));
+            self.context.live.traffic(id, |now| now.wal = retained);
             if let Some((kept, released)) = released {
                 self.stop(&kept, &released).await;
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    async fn look(&self, operation: &Operation, at: &OnHost<Node>) -> Option<KeptWal> {
-        // At the gate another task asks every node once a second.
+    async fn poll(&self, operation: &Operation, at: &OnHost<Node>) -> Option<KeptWal> {
+        // Once every step is done, another task polls every node once a second.
         let known = self.context.live.traffic_now(&operation.id).nodes.remove(&at.what.name);
         if let Some(known) = known.filter(|_| operation.status == Status::AtGate) {
             return known.ok()?.wal;
@@ -70,11 +70,11 @@ impl WalTask {
         self.context.handshake().observe(at, request).await?.wal
     }
 
-    /// Stops the operation if it is on its way or at the gate. During a switchover the try ends first.
+    /// Stops the operation if it is running or ready for switchover. During a switchover the attempt ends first.
     async fn stop(&self, kept: &KeptWal, released: &ReleasedSlots) {
         let Some(known) = self.context.known() else { return };
         let writer = known.traffic.writer;
-        let reason = wal_health::gave_up(&known.plan.cluster, writer, kept, released);
+        let reason = wal_health::slots_released(&known.plan.cluster, writer, kept, released).into();
         let evidence = vec![format!("slots: {}", released.slots.join(", "))];
         let operation = known.id.clone();
         let command = match &known.status {
@@ -82,7 +82,7 @@ impl WalTask {
             Status::AtGate => {
                 Command::Disturbed { operation, reason, evidence, failover: writer == Side::New }
             }
-            // The agent goes on with the step. Its result comes too late to matter.
+            // The agent continues with the step. Its result comes too late to matter.
             Status::Running => {
                 let mut running = known.steps.iter().filter_map(|(step, record)| match &record.state {
                     StepState::Started(run) if run.verb == Verb::Do => Some((step, run.attempt)),
@@ -94,8 +94,8 @@ impl WalTask {
             }
             _ => return,
         };
-        // The log refuses this if the operation has moved on. The next look then finds it as it is.
-        drop(self.context.propose(command, BUSY).await);
+        // The log rejects this if the operation has moved on. The next poll then finds it as it is.
+        drop(self.context.propose(command, PROPOSE_RETRY_DELAY).await);
     }
 }
 

@@ -1,7 +1,8 @@
-//! What the coordinator makes of an agent that has given slots up.
+//! How the coordinator reacts to an agent that has dropped slots to protect its disk.
 
 use std::sync::Arc;
 
+use pgleap_proto::Code;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::{Action, CreateSlots};
@@ -32,41 +33,41 @@ fn released() -> KeptWal {
     KeptWal { node: "o1".into(), released: Some(released), ..KeptWal::default() }
 }
 
-fn gave_up(operation: &Operation) -> bool {
+fn stopped_for_slots(operation: &Operation) -> bool {
     matches!(&operation.status, Status::Stopped(stop)
-        if stop.reason.contains("the agent of o1 dropped this operation's slots") && stop.evidence == ["slots: pgleap_aaaaaa_5"])
+        if stop.reason.is(Code::SlotsReleased) && stop.reason.text().contains("o1") && stop.evidence == ["slots: pgleap_aaaaaa_5"])
 }
 
 #[tokio::test]
-async fn slots_given_up_stop_a_step_that_is_under_way() {
+async fn released_slots_stop_a_running_step() {
     let fixture = Fixture::new().await;
     let coordinator = fixture.coordinator();
     let (_go, wait) = watch::channel(false);
     fixture.second.script("s.b", [Behaviour::Hold(wait)]);
     begin(&coordinator, steps(&fixture), Some(GuardSpec::default())).await;
-    coordinator.until("under way", |op| super::guarded_nodes(op).len() == 1).await;
+    coordinator.until("in progress", |op| super::guarded_nodes(op).len() == 1).await;
     fixture.first.keeps(KeptWal { node: "o1".into(), bytes: 7, ..KeptWal::default() });
     let seen = || coordinator.live.traffic_now(OP).wal.get("o1").map(|kept| kept.bytes);
     crate::testing::poll("the figures are known", || seen() == Some(7)).await;
     fixture.first.keeps(released());
-    coordinator.until("stopped", gave_up).await;
+    coordinator.until("stopped", stopped_for_slots).await;
 }
 
 #[tokio::test]
-async fn slots_given_up_at_the_gate_stop_the_operation() {
+async fn released_slots_stop_an_operation_that_is_ready() {
     let fixture = Fixture::new().await;
     let coordinator = fixture.coordinator();
     begin(&coordinator, steps(&fixture), Some(GuardSpec::default())).await;
     coordinator.at_gate().await;
     fixture.first.keeps(released());
-    coordinator.until("stopped", gave_up).await;
-    // A new try finds the same.
+    coordinator.until("stopped", stopped_for_slots).await;
+    // A retry finds the same.
     coordinator.propose(Command::Retry { operation: OP.into() }).await;
-    coordinator.until("stopped again", gave_up).await;
+    coordinator.until("stopped again", stopped_for_slots).await;
 }
 
 #[tokio::test]
-async fn a_plan_without_a_guard_is_watched_by_nobody() {
+async fn plan_without_a_guard_is_not_monitored() {
     let fixture = Fixture::new().await;
     let coordinator = fixture.coordinator();
     begin(&coordinator, steps(&fixture), None).await;

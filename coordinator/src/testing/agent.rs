@@ -270,8 +270,9 @@ async fn act(behaviour: Option<Behaviour>, action: Option<Action>) -> Finished {
         Some(Behaviour::Fail(message)) => finished::Outcome::Failed(Failed {
             message: message.into(),
             evidence: vec!["FATAL:  it broke".into()],
+            diagnostic: None,
         }),
-        Some(Behaviour::Block(reason)) => finished::Outcome::Blocked(Blocked { reason: reason.into() }),
+        Some(Behaviour::Block(reason)) => finished::Outcome::Blocked(Blocked { reason: reason.into(), diagnostic: None }),
         Some(Behaviour::Hold(mut go) | Behaviour::Break(mut go)) => {
             let _ = go.wait_for(|go| *go).await;
             done(action.as_ref())
@@ -361,7 +362,7 @@ impl Agent for FakeAgent {
         let (send, receive) = mpsc::channel(16);
         let agent = self.clone();
         tokio::spawn(async move {
-            let progress = Progress { done: 5, total: 10, unit: "files".into(), message: String::new() };
+            let progress = Progress { done: 5, total: 10, unit: "files".into(), ..Progress::default() };
             for kind in [log("one"), log("two"), step_event::Kind::Progress(progress)] {
                 let _ = send.send(Ok(event(kind))).await;
             }
@@ -434,7 +435,7 @@ impl Agent for FakeAgent {
         let found = ValidatedOutput { tables: 2, rows: 90, differing, ..ValidatedOutput::default() };
         let output = Some(Output { kind: Some(output::Kind::Validated(found)) });
         let outcome = Some(finished::Outcome::Done(Done { output, already: false }));
-        let progress = Progress { done: 50, total: 90, unit: "rows".into(), message: String::new() };
+        let progress = Progress { done: 50, total: 90, unit: "rows".into(), ..Progress::default() };
         let kinds = [step_event::Kind::Progress(progress), step_event::Kind::Finished(Finished { outcome })];
         Ok(Response::new(Box::pin(futures::stream::iter(kinds.map(|kind| Ok(event(kind)))))))
     }

@@ -5,39 +5,40 @@ use std::pin::pin;
 use std::time::Duration;
 
 use pgleap_proto::traffic::{FollowReply, FollowRequest, LeadReply, LeadRequest};
+use pgleap_proto::Code;
 use tokio::time::Instant;
 
 use super::{Attempt, Measured, Superseded, reach};
 use pgleap_core::state::Command;
 
-/// How long the poolers may take before the source starts to follow without waiting for them.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// How long the poolers may take before reverse replication starts without waiting for them.
+const RESUME_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// The poolers log in to the target so long before the source's subscriptions do. The target's slots keep every
 /// change meanwhile.
-const HEAD_START: Duration = Duration::from_millis(100);
+const POOLER_HEAD_START: Duration = Duration::from_millis(100);
 
-/// How long the source may take to follow before the coordinator records that clients are served without it.
-const SERVED: Duration = Duration::from_secs(3);
+/// How long reverse replication may take to start before the log records that clients are served without it.
+const REVERSE_GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 impl Attempt<'_> {
     /// Opens the target to clients. The log records that before any pooler sends clients there.
     pub(super) async fn open_target(&self, measured: &mut Measured) -> Result<(), Superseded> {
         let to = self.switchover.to;
-        let (name, began) = (format!("the {to} leader"), Instant::now());
+        let (name, began) = (format!("the {to} primary"), Instant::now());
         let request = LeadRequest {
             token: Some(self.token.clone()),
             cluster: Some(self.topology.cluster.clone()),
             side: to.message(),
         };
         let opened =
-            self.call_until_done(self.topology.leader(to), &name, "take the writes", |mut client| {
+            self.call_until_done(self.topology.leader(to), &name, (Code::TargetStillFenced, "accept writes"), |mut client| {
                 let request = request.clone();
                 async move { client.lead(request).await }
             });
         let opened = match opened.await? {
             Some(opened) => opened,
-            // The target had let clients in before its host was given up. There is nothing left to open; the
+            // The target had accepted connections before its host was abandoned. There is nothing left to open; the
             // rest of the switchover can finish.
             None if self.has_opened_target() => LeadReply::default(),
             // The target never opened. The next attempt has a new fencing token, which makes every call sent
@@ -50,11 +51,11 @@ impl Attempt<'_> {
         self.record_opened().await
     }
 
-    /// Lets clients continue on the target, and makes the source follow it. Returns how long clients waited,
-    /// in microseconds.
+    /// Resumes clients on the target, and starts reverse replication. Returns how long clients waited, in
+    /// microseconds.
     ///
-    /// A pooler whose host is away must not keep the source from following. And a source whose host is away
-    /// must not keep the log from recording that clients are served.
+    /// An unreachable pooler must not delay reverse replication. And an unreachable source must not keep the
+    /// log from recording that clients are served.
     pub(super) async fn resume_poolers_and_reverse_replication(
         &self,
         measured: &mut Measured,
@@ -68,13 +69,13 @@ impl Attempt<'_> {
         };
         let mut clients = pin!(clients);
         let mut follow = pin!(self.start_reverse_replication());
-        let ((pause_us, took), followed) = match tokio::time::timeout(PATIENCE, &mut clients).await {
+        let ((pause_us, took), followed) = match tokio::time::timeout(RESUME_GRACE_PERIOD, &mut clients).await {
             Ok(resumed) => {
                 let resumed = resumed?;
-                tokio::time::sleep(HEAD_START).await;
-                // The source may never follow again. Record that clients are served, so that people see what
+                tokio::time::sleep(POOLER_HEAD_START).await;
+                // Reverse replication may never start. Record that clients are served, so that the status shows what
                 // is still waited for.
-                let followed = match tokio::time::timeout(SERVED, &mut follow).await {
+                let followed = match tokio::time::timeout(REVERSE_GRACE_PERIOD, &mut follow).await {
                     Ok(followed) => followed?,
                     Err(_) => {
                         self.record_clients_served().await?;
@@ -106,8 +107,9 @@ impl Attempt<'_> {
             side: from.message(),
             positions: decided.positions,
         };
-        let name = format!("the {from} leader");
-        let followed = self.call_until_done(self.topology.leader(from), &name, "follow", |mut client| {
+        let name = format!("the {from} primary");
+        let goal = (Code::ReverseReplicationNotStarted, "start replicating");
+        let followed = self.call_until_done(self.topology.leader(from), &name, goal, |mut client| {
             let request = request.clone();
             async move { client.follow(request).await }
         });

@@ -1,5 +1,5 @@
 //! From the pause to the decision, while clients wait. The coordinator pauses all poolers or none, then calls
-//! the two leaders, all by one deadline.
+//! the two primaries, all by one deadline.
 
 use std::time::Duration;
 
@@ -8,6 +8,7 @@ use pgleap_proto::traffic::{
     Blocker, BlockersRequest, FenceRequest, ObserveReply, ObserveRequest, PauseReply, PauseRequest, Pooler,
     SealRequest, SequencePositions, SequenceState, SettleRequest, SlotAt, pooler,
 };
+use pgleap_proto::{Code, Diagnostic};
 use tokio::time::Instant;
 
 use super::prepare::Participants;
@@ -15,11 +16,11 @@ use super::{Attempt, Failure, Measured, Superseded, checkpoint, millis, reach};
 use pgleap_core::apply_health::{DDL, UNLOGGED};
 use pgleap_core::state::Command;
 
-/// Time between `until` and `give_way` in [`Window`]: at least this, and a fifth of `hold`, but never more
+/// Time between `until` and `auto_resume` in [`Window`]: at least this, and a fifth of `hold`, but never more
 /// than half of it.
-const MARGIN: Duration = Duration::from_millis(500);
+const DEADLINE_MARGIN: Duration = Duration::from_millis(500);
 /// Longest time to find out which transactions held up the pause, because clients are waiting.
-const ASK: Duration = Duration::from_millis(300);
+const BLOCKERS_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The time in which clients may wait.
 pub(super) struct Window {
@@ -28,10 +29,10 @@ pub(super) struct Window {
     /// The source must have confirmed the lockout by then.
     until: Instant,
     /// When the agents let clients continue on their own, unless the source has confirmed the lockout.
-    give_way: Instant,
+    auto_resume: Instant,
 }
 
-/// The source keeps clients out, for the time being.
+/// The source is fenced, provisionally.
 pub(super) struct Lockout {
     mark: i64,
     lsn: u64,
@@ -43,9 +44,9 @@ impl Attempt<'_> {
     pub(super) fn open_window(&self) -> Window {
         let hold = Duration::from_millis(self.operation.plan.traffic.hold_ms);
         let since = *self.paused.get_or_init(Instant::now);
-        let give_way = Instant::now() + hold;
-        let until = give_way - MARGIN.max(hold / 5).min(hold / 2);
-        Window { since, until, give_way }
+        let auto_resume = Instant::now() + hold;
+        let until = auto_resume - DEADLINE_MARGIN.max(hold / 5).min(hold / 2);
+        Window { since, until, auto_resume }
     }
 
     pub(super) async fn pause_poolers(
@@ -69,12 +70,12 @@ impl Attempt<'_> {
         let request = FenceRequest {
             token: Some(self.token.clone()),
             timeout_ms: agent_timeout_ms(window.until)?,
-            hold_ms: ms_until(window.give_way)?,
+            hold_ms: ms_until(window.auto_resume)?,
             positions_only: participants.positions_only,
         };
         let source = &participants.source;
         let mut client = source.client.clone();
-        let fenced = source.answer(window.until, "keep clients out", client.fence(request)).await?;
+        let fenced = source.answer(window.until, "lock out clients", client.fence(request)).await?;
         measured.add("fence", began);
         measured.extend("fence", fenced.timings);
         checkpoint("switchover.fenced").await?;
@@ -87,7 +88,7 @@ impl Attempt<'_> {
     }
 
     /// Waits until the target has applied everything written before the lockout. Returns the positions of the
-    /// target's slots, from which the source will follow.
+    /// target's slots, from which the source will replicate.
     pub(super) async fn wait_for_catch_up(
         &self,
         participants: &Participants,
@@ -108,14 +109,14 @@ impl Attempt<'_> {
         };
         let target = &participants.target;
         let mut client = target.client.clone();
-        let settled = target.answer(window.until, "come to the last write", client.settle(request)).await?;
+        let settled = target.answer(window.until, "catch up", client.settle(request)).await?;
         measured.add("settle", began);
         measured.extend("settle", settled.timings);
         checkpoint("switchover.settled").await?;
         Ok(settled.positions)
     }
 
-    /// Makes the source prove that nothing is left to send. From then on it stays closed to clients until the
+    /// Makes the source confirm that nothing is left to send. From then on it stays fenced until the
     /// log says otherwise.
     pub(super) async fn confirm_lockout(
         &self,
@@ -133,22 +134,22 @@ impl Attempt<'_> {
             refuse_unlogged_rows: !self.switchover.accepted.iter().any(|accepted| accepted == UNLOGGED),
         };
         let (mut client, mut other) = (source.client.clone(), target.client.clone());
-        let seal = source.answer(window.until, "prove that nothing is left to send", client.seal(request));
+        let seal = source.answer(window.until, "confirm that nothing is left to send", client.seal(request));
         // After the decision only the target can serve clients, and the coordinator needs its agent to open
-        // it. So there must be no decision for a target that is out of reach. This call runs beside the seal
+        // it. So there must be no decision for an unreachable target. This call runs concurrently with the seal
         // and costs no extra time.
         let node = Some(self.topology.leader(self.switchover.to).what.clone());
         let request =
             ObserveRequest { operation: self.token.operation.clone(), node, ..ObserveRequest::default() };
-        let there = target.answer(window.until, "say that it is there", other.observe(request));
+        let there = target.answer(window.until, "report its state", other.observe(request));
         let (sealed, seen) = try_join(seal, there).await?;
-        check_leads(&self.topology.leader(self.switchover.to).what.name, &seen)?;
+        check_is_primary(&self.topology.leader(self.switchover.to).what.name, &seen)?;
         measured.add("seal", began);
         measured.extend("seal", sealed.timings);
         checkpoint("switchover.sealed").await
     }
 
-    /// Brings the decision into the log: the target takes the writes, and the source will follow from
+    /// Records the decision in the log: the target accepts writes, and the source will replicate from
     /// `positions`.
     pub(super) async fn decide(
         &self,
@@ -168,7 +169,7 @@ impl Attempt<'_> {
         let acquire = Duration::from_millis(traffic.acquire_ms);
         // An agent needs a moment longer than its pooler.
         let answer = (Instant::now() + acquire + Duration::from_secs(1)).min(until);
-        let asked = self.poolers().zip(&participants.poolers).map(|(at, party)| {
+        let calls = self.poolers().zip(&participants.poolers).map(|(at, party)| {
             let request = PauseRequest {
                 token: Some(self.token.clone()),
                 pooler: at.what.name.clone(),
@@ -176,11 +177,14 @@ impl Attempt<'_> {
                 hold_ms: traffic.hold_ms,
             };
             let mut client = party.client.clone();
-            async move { (at, party.answer(answer, "be paused", client.pause(request)).await) }
+            async move {
+                let reply = party.answer(answer, "be paused", client.pause(request)).await;
+                (at, reply.map_err(|failure| failure.or_code(Code::PoolerNotPrepared)))
+            }
         });
         let mut blocked: Vec<(String, PauseReply)> = Vec::new();
         let mut reasons: Vec<String> = Vec::new();
-        for (at, answered) in join_all(asked).await {
+        for (at, answered) in join_all(calls).await {
             let reply = answered?;
             if !reply.paused {
                 let reason = held_up_by(&at.what, &reply);
@@ -201,18 +205,18 @@ impl Attempt<'_> {
             .collect();
         let pids = blocked.iter().flat_map(|(_, reply)| reply.blocking_pids.iter().copied()).collect();
         let blockers =
-            self.blockers(participants, pids, false, Instant::now() + ASK).await.unwrap_or_default();
+            self.blockers(participants, pids, false, Instant::now() + BLOCKERS_TIMEOUT).await.unwrap_or_default();
         evidence.extend(blockers.iter().map(describe_blocker));
-        let reason = format!(
-            "the pause was not acquired within {} ms by {}: {}",
-            traffic.acquire_ms,
+        let message = format!(
+            "could not pause {} within {} ms: {}",
             names.join(", "),
+            traffic.acquire_ms,
             reasons.join("; ")
         );
-        Err(Failure { reason, evidence, again: true })
+        Err(Failure { reason: Box::new(Diagnostic::new(Code::PauseTimeout, message)), evidence, again: true })
     }
 
-    /// Returns the transactions of these backends, and on request of all other clients. The agent ends
+    /// Returns the transactions of these backends, and on request of all other clients. The agent terminates
     /// those that are older than the plan allows.
     pub(super) async fn blockers(
         &self,
@@ -229,14 +233,14 @@ impl Attempt<'_> {
             terminate_after_ms: self.operation.plan.traffic.terminate_blockers_ms,
         };
         let mut client = participants.source.client.clone();
-        let asked = participants.source.answer(until, "name the blockers", client.blockers(request)).await;
-        Ok(asked?.blockers)
+        let calls = participants.source.answer(until, "list blocking transactions", client.blockers(request)).await;
+        Ok(calls?.blockers)
     }
 }
 
-/// PURE: describes a blocking transaction in one line of evidence.
+/// Describes a blocking transaction in one line of evidence.
 pub(super) fn describe_blocker(blocker: &Blocker) -> String {
-    let ended = if blocker.terminated { ", ended" } else { "" };
+    let ended = if blocker.terminated { ", terminated" } else { "" };
     format!(
         "pid {} ({} as {}, {}, {} for {:.1} s{ended}): {}",
         blocker.pid,
@@ -249,7 +253,7 @@ pub(super) fn describe_blocker(blocker: &Blocker) -> String {
     )
 }
 
-/// PURE: why a pooler did not pause. A hook, and a PgBouncer that refused `PAUSE`, give the reason
+/// Why a pooler did not pause. A hook, and a PgBouncer that refused `PAUSE`, give the reason
 /// themselves.
 fn held_up_by(pooler: &Pooler, reply: &PauseReply) -> String {
     let hook = matches!(pooler.kind, Some(pooler::Kind::Hook(_)));
@@ -260,13 +264,13 @@ fn held_up_by(pooler: &Pooler, reply: &PauseReply) -> String {
 }
 
 /// Fails unless the target still runs as a primary. Its agent's answer is at most a few seconds old.
-fn check_leads(node: &str, seen: &ObserveReply) -> Result<(), Failure> {
+fn check_is_primary(node: &str, seen: &ObserveReply) -> Result<(), Failure> {
     let what = match (seen.running, seen.in_recovery) {
         (true, false) => return Ok(()),
         (true, true) => "is a standby now",
-        (false, _) => "does not run any more",
+        (false, _) => "is no longer running",
     };
-    Err(Failure::passing(format!("node {node}, to which writes were to move, {what}")))
+    Err(Failure::transient(Diagnostic::new(Code::AttemptPrimaryUnavailable, format!("target node \"{node}\" {what}"))))
 }
 
 /// Milliseconds that an agent gets: a little less than the coordinator waits, so that the agent's own reason
@@ -280,9 +284,8 @@ fn agent_timeout_ms(until: Instant) -> Result<u64, Failure> {
 fn ms_until(until: Instant) -> Result<u64, Failure> {
     let left = until.saturating_duration_since(Instant::now());
     if left.is_zero() {
-        return Err(Failure::passing(
-            "clients would have waited longer than the plan allows (hold)".to_owned(),
-        ));
+        let message = "the pause would have exceeded the limit of the plan (hold)";
+        return Err(Failure::transient(Diagnostic::new(Code::PauseLimitExceeded, message)));
     }
     Ok(millis(left).max(1))
 }
@@ -294,7 +297,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_busy_hook_is_not_said_to_be_a_transaction() {
+    fn busy_hook_is_not_reported_as_a_transaction() {
         let pooler = |kind| Pooler { kind: Some(kind), ..Pooler::default() };
         let (bouncer, hook) = (
             pooler(pooler::Kind::Pgbouncer(PgBouncer::default())),

@@ -4,27 +4,31 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
+use pgleap_proto::{Code, Diagnostic};
 use tokio::time::Instant;
-use tonic::{Code, Response, Status};
+use tonic::{Response, Status};
 
 use super::super::agent_handshake::{Handshake, RecordWhen};
 use super::super::agents::{TrafficCalls, Unreachable};
 use super::super::backoff::Backoff;
+use super::super::errors::{no_response, status_diagnostic, typed, with_evidence};
 use super::super::live::TrafficWait;
 use super::{Attempt, Failure, Superseded};
-use crate::explain::explain_status;
+use pgleap_core::codes::{Occasion, specific};
 use pgleap_core::plan::OnHost;
 use crate::raft::LOST_DISK;
 
-/// Wait between two calls to an agent that does not answer or cannot do it yet: the first and the longest.
-const AGAIN: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
-/// Longest wait for the answer to a call that is repeated.
-const ANSWER: Duration = Duration::from_secs(20);
+/// The first and the longest delay before a failed call is repeated.
+const RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
+/// Timeout of a call that is repeated.
+const RPC_TIMEOUT: Duration = Duration::from_secs(20);
 
+pub(super) type Goal<'g> = (Code, &'g str);
+/// What a repeated call is to achieve: the code to show while it fails, and a verb phrase such as "accept writes".
 /// A connection to an agent that takes part in the switchover.
 pub(super) struct AgentConnection {
     host: String,
-    /// Its name in messages, such as "pooler pool-1" or "the old leader".
+    /// Its name in messages, such as "pooler pool-1" or "the old primary".
     name: String,
     pub(super) client: TrafficCalls,
 }
@@ -46,29 +50,32 @@ impl AgentConnection {
         match tokio::time::timeout_at(until, call).await {
             Ok(Ok(reply)) => Ok(reply.into_inner()),
             Ok(Err(status)) => {
-                let mut lines = explain_status(&status);
-                // Agents put the evidence on the lines below the message.
-                let evidence = lines.find('\n').map(|end| lines.split_off(end)).unwrap_or_default();
-                let evidence = evidence.lines().filter(|line| !line.is_empty()).map(str::to_owned).collect();
-                let reason = format!("{name} (host {host}) could not {what}: {lines}");
-                Err(Failure { reason, evidence, again: status.code() == Code::DeadlineExceeded })
-            }
-            Err(_) => Err(Failure::passing(format!("{name} (host {host}) could not {what} in time"))),
+                    let (error, evidence) = with_evidence(&status);
+                    let code = specific(Occasion::Try, &error);
+                    let reason = typed(error, code).context(format!("{name} (host {host}) could not {what}"));
+                    let again = status.code() == tonic::Code::DeadlineExceeded;
+                    Err(Failure { reason: Box::new(reason), evidence, again })
+                }
+                Err(_) => {
+                    let message = format!("{name} (host {host}) could not {what} in time");
+                    Err(Failure::transient(Diagnostic::new(Code::PauseLimitExceeded, message)))
+                }
         }
     }
 }
 
 impl Attempt<'_> {
-    /// Connects to the agent of a pooler, balancer or leader, and greets it to make sure that it is the agent
-    /// the log knows.
+    /// Connects to the agent of a pooler, balancer or primary, with a handshake to make sure that it is the
+    /// agent that the log knows.
     pub(super) async fn connect<T>(&self, at: &OnHost<T>, name: String) -> Result<AgentConnection, Failure> {
+        let unreachable = |error: Unreachable| {
+            Failure::permanent(error.diagnostic().with_code(Code::AttemptAgentUnreachable).context(&name))
+        };
         let greeted = self.handshake().greet(&at.host, &at.agent, RecordWhen::Generation).await;
         greeted.map_err(|cause| {
-            let (host, address) = (at.host.clone(), at.agent.clone());
-            Failure::lasting(format!("{name}: {}", Unreachable { host, address, cause }))
+            unreachable(Unreachable { host: at.host.clone(), address: at.agent.clone(), cause })
         })?;
-        let client = self.task.context.agents.traffic(&at.host, &at.agent).await;
-        let client = client.map_err(|error| Failure::lasting(format!("{name}: {error}")))?;
+        let client = self.task.context.agents.traffic(&at.host, &at.agent).await.map_err(unreachable)?;
         Ok(AgentConnection { host: at.host.clone(), name, client })
     }
 
@@ -78,27 +85,27 @@ impl Attempt<'_> {
 
     /// Repeats a call until it succeeds, for steps of the switchover that must happen. Other calls run
     /// meanwhile, and the status shows what the switchover waits for. None: the call failed, and the operator
-    /// has given up the host.
+    /// has abandoned the host.
     ///
     /// Superseded: the agent knows a newer token, or this coordinator no longer leads.
     pub(super) async fn call_until_done<T, A, F>(
         &self,
         at: &OnHost<A>,
         name: &str,
-        what: &str,
+        goal: Goal<'_>,
         call: impl Fn(TrafficCalls) -> F,
     ) -> Result<Option<T>, Superseded>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let mut backoff = Backoff::new(AGAIN.0, AGAIN.1);
+        let mut backoff = Backoff::new(RETRY_DELAY.0, RETRY_DELAY.1);
         let mut greeted = false;
         loop {
-            // Read this before the call, so that a host given up meanwhile is asked at least once more.
-            let given_up = self.is_given_up(&at.host);
+            // Read this before the call, so that a host abandoned meanwhile is called at least once more.
+            let abandoned = self.is_abandoned(&at.host);
             let why = match self.task.context.agents.traffic(&at.host, &at.agent).await {
-                Err(error) => error.cause,
-                Ok(client) => match tokio::time::timeout(ANSWER, call(client)).await {
+                Err(error) => Diagnostic::unspecified(error.cause),
+                Ok(client) => match tokio::time::timeout(RPC_TIMEOUT, call(client)).await {
                     Ok(Ok(reply)) => {
                         self.task.context.live.traffic(&self.token.operation, |now| {
                             now.waiting.remove(name);
@@ -106,64 +113,83 @@ impl Attempt<'_> {
                         return Ok(Some(reply.into_inner()));
                     }
                     Ok(Err(status)) => {
-                        if status.code() == Code::Aborted {
-                            self.waits(at, name, what, &self.ahead(&status));
+                        if status.code() == tonic::Code::Aborted {
+                            self.waits(at, name, goal, self.stale_token(&status));
                             return Err(Superseded);
                         }
-                        // Clients may be waiting, so repeat the call at once after a greeting. Only the first
+                        // Clients may be waiting, so repeat the call at once after a handshake. Only the first
                         // time, to avoid a busy loop.
                         if self.handshake().again(&at.host, &at.agent, &status).await && !greeted {
                             greeted = true;
                             continue;
                         }
-                        if status.code() == Code::Unavailable {
+                        if status.code() == tonic::Code::Unavailable {
                             self.task.context.agents.forget(&at.host, &at.agent);
                         }
-                        explain_status(&status)
+                        status_diagnostic(&status)
                     }
                     Err(_) => {
                         self.task.context.agents.forget(&at.host, &at.agent);
-                        format!("no answer within {} s", ANSWER.as_secs())
+                        Diagnostic::unspecified(no_response(RPC_TIMEOUT))
                     }
                 },
             };
             if self.task.context.raft.latest().leading != Some(self.task.context.term) {
                 return Err(Superseded);
             }
-            if given_up {
-                tracing::warn!(host = at.host, why, "{name} was to {what}, and is not waited for any more");
+            if abandoned {
+                tracing::warn!(host = at.host, %why, "no longer waiting for {name} to {}", goal.1);
                 return Ok(None);
             }
-            self.waits(at, name, what, &why);
+            self.waits(at, name, goal, why);
             backoff.wait().await;
         }
     }
 
-    /// Whether the operator has given up `host`, by the log.
-    pub(super) fn is_given_up(&self, host: &str) -> bool {
+    /// Whether the operator has abandoned `host`, according to the log.
+    pub(super) fn is_abandoned(&self, host: &str) -> bool {
         self.task.context.known().is_some_and(|known| known.abandoned.contains(host))
     }
 
-    pub(super) fn waits<T>(&self, at: &OnHost<T>, name: &str, what: &str, why: &str) {
-        self.task.context.live.traffic(&self.token.operation, |now| {
-            let since = now.waiting.get(name).map_or_else(Timestamp::now, |waiting| waiting.since);
-            let (host, operation) = (&at.host, &self.token.operation);
-            let why = format!(
-                "{name} (host {host}) is to {what} since {since:.0}: {why}; if host {host} never comes back: pgleap abandon {operation} \
-                 {host}"
-            );
-            now.waiting.insert(name.to_owned(), TrafficWait { since, why });
-        });
+        pub(super) fn waits<T>(&self, at: &OnHost<T>, name: &str, (code, what): Goal<'_>, cause: Diagnostic) {
+            let code = wait_code(code, &cause);
+            self.task.context.live.traffic(&self.token.operation, |now| {
+                let since = now.waiting.get(name).map_or_else(Timestamp::now, |waiting| waiting.since);
+                let (host, operation) = (&at.host, &self.token.operation);
+                let why = cause
+                    .with_code(code)
+                    .context(format!("waiting since {since:.0} for {name} (host {host}) to {what}"))
+                    .with_hint(format!("If the host is permanently lost, run \"pgleap abandon {operation} {host}\"."));
+                now.waiting.insert(name.to_owned(), TrafficWait { since, why });
+            });
+        }
+
+        /// The error when the agent knows a newer token: another coordinator is the leader, or this log was restored
+        /// from an old copy.
+        fn stale_token(&self, status: &Status) -> Diagnostic {
+            status_diagnostic(status)
+                .with_code(Code::AbortStaleFencingToken)
+                .context(format!("its agent has a newer fencing token for operation \"{}\"", self.token.operation))
+                .with_detail(
+                    "Another coordinator has become the leader or, if this persists, the data directory of this \
+                     coordinator was restored from an older copy.",
+                )
+                .with_hint(LOST_DISK)
+        }
     }
 
-    /// The message when the agent knows a newer token: another coordinator leads, or this log was restored
-    /// from an old copy.
-    fn ahead(&self, status: &Status) -> String {
-        format!(
-            "it knows a later fencing token of operation {} ({}): another coordinator leads by now, or, if this lasts, the data \
-             directory of this one was restored from an older copy: {LOST_DISK}",
-            self.token.operation,
-            explain_status(status)
-        )
+    /// The code of a wait for a goal, unless its cause has a more specific one.
+    fn wait_code(goal: Code, cause: &Diagnostic) -> Code {
+        match (goal, specific(Occasion::Try, cause)) {
+            (Code::AbortSourceFenced | Code::AbortTargetNotResumed | Code::AbortPoolerPaused, _)
+                if cause.is(Code::AbortStaleFencingToken) =>
+            {
+                Code::AbortStaleFencingToken
+            }
+            (Code::TargetStillFenced, Some(Code::AttemptPrimaryUnavailable | Code::TargetIsStandby)) => {
+                Code::TargetIsStandby
+            }
+            (Code::ReverseReplicationNotStarted, Some(Code::SourceNoLongerFenced)) => Code::SourceNoLongerFenced,
+            _ => goal,
+        }
     }
-}

@@ -1,11 +1,11 @@
-//! `switchover --dry-run`: does everything that a try does while clients notice nothing, asks who would hold up the
-//! pause, and takes it back. The log learns only that a fencing token was taken.
+//! `switchover --dry-run`: does everything that an attempt does unnoticed by clients, finds the transactions
+//! that would delay the pause, and aborts. The log records only that a fencing token was taken.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use jiff::Timestamp;
-use pgleap_proto::traffic;
+use pgleap_proto::{Code, Diagnostic, traffic};
 use tokio::time::Instant;
 
 use super::super::agents::Agents;
@@ -13,17 +13,17 @@ use super::super::live::Live;
 use super::super::task::{self, TaskContext};
 use super::before_decision::describe_blocker;
 use super::prepare::Participants;
-use super::{Attempt, BUSY, Failure, SwitchoverTask, timing};
+use super::{Attempt, PROPOSE_RETRY_DELAY, Failure, SwitchoverTask, timing};
 use pgleap_core::plan::Side;
 use crate::raft::{ProposeError, Raft};
 use pgleap_core::state::traffic::{FencingToken, Switchover};
 use pgleap_core::state::{Command, Operation, Reply};
 
-/// What a try would meet now.
+/// What an attempt would encounter now.
 #[derive(Debug, Default)]
 pub(crate) struct DryRun {
-    /// Why it would be taken back. Empty: it would go on to the pause.
-    pub(crate) reason: String,
+    /// Why it would be aborted. None: it would proceed to the pause.
+    pub(crate) reason: Option<Diagnostic>,
     pub(crate) evidence: Vec<String>,
     /// Transactions for which the pause would wait.
     pub(crate) in_the_way: Vec<String>,
@@ -34,22 +34,21 @@ pub(crate) struct DryRun {
 }
 
 impl DryRun {
-    fn refused(reason: &str) -> DryRun {
-        DryRun { reason: reason.to_owned(), ..DryRun::default() }
+    fn refused(reason: Diagnostic) -> DryRun {
+        DryRun { reason: Some(reason), ..DryRun::default() }
     }
 }
 
-/// How often it begins anew if another call at the gate has taken a later fencing token meanwhile. That happens
+/// How often it starts again if another call has taken a later fencing token meanwhile. That happens
 /// right after another coordinator was elected.
-const TRIES: usize = 3;
-/// How often the leaders run the statements of the pause for the estimate.
-const RUNS: usize = 3;
+const MAX_ATTEMPTS: usize = 3;
+/// How often the primaries run the statements of the pause for the estimate.
+const TIMING_RUNS: usize = 3;
 
-/// Tries everything up to the pause. What was prepared is taken back within `limit`, or ends with the next try:
-/// nobody was paused and nothing was closed, so no client waits for it.
+/// Runs everything up to the pause. What was prepared is undone within `limit`, or by the next attempt: nothing
+/// was paused or fenced, so no client waits for it.
 ///
-/// # Errors
-/// When the log refuses the token, because the operation is not at its gate.
+/// Fails if the log rejects the token, because the operation is not ready for switchover.
 pub(crate) async fn dry_run(
     parts: (Raft, Arc<Agents>, Arc<Live>),
     operation: &Operation,
@@ -60,7 +59,7 @@ pub(crate) async fn dry_run(
     let mut tries = 1;
     loop {
         let (found, is_newest) = once(parts.clone(), operation, to, accepted, limit).await?;
-        if found.reason.is_empty() || is_newest || tries == TRIES {
+        if found.reason.is_none() || is_newest || tries == MAX_ATTEMPTS {
             return Ok(found);
         }
         tries += 1;
@@ -78,34 +77,35 @@ async fn once(
     let by = format!("dry run of operation {}", operation.id);
     let take = Command::TakeToken { operation: operation.id.clone() };
     let proposed = Instant::now();
-    let Reply::Started { attempt, term } = task::propose(&raft, &by, take, BUSY).await? else {
-        return Ok((DryRun::refused("the log gave no fencing token; try again"), true));
+    let Reply::Started { attempt, term } = task::propose(&raft, &by, take, PROPOSE_RETRY_DELAY).await? else {
+        let error = Diagnostic::unspecified("could not obtain a fencing token").with_hint("Try again.");
+        return Ok((DryRun::refused(error), true));
     };
     let commit = proposed.elapsed();
     let mut operation = operation.clone();
-    // Nobody's transaction is ended for a dry run.
+    // A dry run terminates no transaction.
     Arc::make_mut(&mut operation.plan).traffic.terminate_blockers_ms = 0;
     let Some(topology) = operation.plan.traffic_topology() else {
-        let why = "its plan was made by an older pgleap, which could not move traffic";
-        return Ok((DryRun::refused(why), true));
+        let why = "its plan was created by an older pgleap that did not support switchover";
+        return Ok((DryRun::refused(Diagnostic::new(Code::PlanTooOld, why)), true));
     };
     let id = operation.id.clone();
     let task =
         SwitchoverTask { context: TaskContext { raft, agents, live, by, operation: id.clone(), term } };
     let switchover = Switchover {
         token: FencingToken { term, attempt },
-        ..Switchover::asked_for(to, (&task.context.by, Timestamp::now()), accepted)
+        ..Switchover::requested(to, (&task.context.by, Timestamp::now()), accepted)
     };
     let token = traffic::FencingToken { operation: id, term, attempt };
     let operation = Arc::new(operation);
     let attempt = Attempt { task: &task, operation, switchover, topology, token, paused: OnceLock::new() };
     let mut found = attempt.try_up_to_pause(commit).await.unwrap_or_else(|failure| {
         let Failure { reason, evidence, .. } = failure;
-        DryRun { evidence, ..DryRun::refused(&reason) }
+        DryRun { evidence, ..DryRun::refused(*reason) }
     });
-    if tokio::time::timeout(limit, attempt.give_back()).await.is_err() {
+    if tokio::time::timeout(limit, attempt.return_to_source()).await.is_err() {
         found.notes.push(
-            "not every host answered when this was taken back; there it ends with the next try".to_owned(),
+            "not every host responded when the dry run was undone; the next attempt cleans up there".to_owned(),
         );
     }
     task.context.live.traffic(&task.context.operation, |now| now.waiting.clear());
@@ -119,14 +119,14 @@ impl Attempt<'_> {
         let (participants, mut notes) = self.prepare_only().await?;
         let work = self.time_leaders(&participants).await?;
         let acquire = Duration::from_millis(self.operation.plan.traffic.acquire_ms);
-        let asked = Instant::now();
-        // A try does not depend on this either.
+        let started = Instant::now();
+        // An attempt does not depend on this either.
         let old = self.old_transactions(&participants, acquire).await.unwrap_or_else(|failure| {
-            notes.push(format!("who is in the way is not known: {}", failure.reason));
+            notes.push(format!("could not check for blocking transactions: {}", failure.reason));
             Vec::new()
         });
-        // The look for transactions has two rounds of calls.
-        let expected = work.map(|work| expected_parts(work, asked.elapsed() / 2, commit)).unwrap_or_default();
+        // The check for transactions has two rounds of calls.
+        let expected = work.map(|work| expected_parts(work, started.elapsed() / 2, commit)).unwrap_or_default();
         Ok(DryRun {
             notes,
             expected,
@@ -139,7 +139,7 @@ impl Attempt<'_> {
     /// finds nothing prepared, and clients take the processors that they leave free in a pause.
     async fn time_leaders(&self, participants: &Participants) -> Result<Option<[Duration; 2]>, Failure> {
         let mut quickest = [Duration::MAX; 2];
-        for _ in 0..RUNS {
+        for _ in 0..TIMING_RUNS {
             let Some([source, target]) = self.warm_up_leaders(participants).await? else { return Ok(None) };
             quickest = [quickest[0].min(source), quickest[1].min(target)];
         }
@@ -147,7 +147,7 @@ impl Attempt<'_> {
     }
 }
 
-/// PURE: each part of a pause is a round of calls or an entry of the log, or both, or the work of a leader.
+/// Each part of a pause is a round of calls or an entry of the log, or both, or the work of a primary.
 fn expected_parts(
     [source, target]: [Duration; 2],
     round: Duration,

@@ -5,7 +5,7 @@
 //! whether there is an attempt to make, to roll back or to complete. Whatever fails here, or in this process,
 //! a later coordinator continues from that entry.
 //!
-//! Every call carries a token of the present term. Neither side opens to clients before the log has made the
+//! Every call carries a token of the current term. Neither cluster opens to clients before the log has made the
 //! decision or ruled it out.
 
 mod after_decision;
@@ -29,6 +29,7 @@ use std::time::Duration;
 
 use pgleap_common::failpoint;
 use pgleap_proto::traffic::{self, Pooler, Timing};
+use pgleap_proto::{Code, Diagnostic};
 use tokio::time::Instant;
 
 use super::backoff::jittered;
@@ -41,11 +42,11 @@ pub(crate) use dry_run::{DryRun, dry_run};
 use turns::Turn;
 pub(super) use turns::Turns;
 
-/// Wait before the second try. It doubles with each further try.
-const FIRST_PAUSE: Duration = Duration::from_millis(500);
-const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+/// Delay before the second attempt. It doubles with each further one.
+const FIRST_RETRY_DELAY: Duration = Duration::from_millis(500);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// Wait before a proposal is repeated when the log's queue is full: short, because clients may be waiting.
-const BUSY: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(250));
+const PROPOSE_RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(250));
 
 /// Moves the writes of one operation.
 #[derive(Clone)]
@@ -64,12 +65,12 @@ pub(super) struct Attempt<'r> {
     paused: OnceLock<Instant>,
 }
 
-/// Why a try cannot continue.
+/// Why an attempt cannot continue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Failure {
-    reason: String,
+    reason: Box<Diagnostic>,
     evidence: Vec<String>,
-    /// The cause may pass, so another try makes sense.
+    /// The cause is transient, so another attempt makes sense.
     again: bool,
 }
 
@@ -121,7 +122,7 @@ impl SwitchoverTask {
         self.context.live.traffic(&self.context.operation, |now| now.waiting.clear());
         let stage = switchover.stage;
         let attempt = Attempt { task: self, operation, switchover, topology, token, paused: OnceLock::new() };
-        // It lasts until a failed try is rolled back.
+        // It lasts until a failed attempt is aborted.
         let mut turn = self.context.live.turns.of(&self.context.operation);
         match stage {
             Stage::Trying | Stage::Decided => match attempt.switch_over(&mut turn).await {
@@ -144,8 +145,8 @@ impl SwitchoverTask {
 
     /// Proposes until the log answers. A refusal ends this task: the log has moved on.
     async fn propose(&self, command: Command) -> Result<Reply, Superseded> {
-        self.context.propose(command, BUSY).await.map_err(|error| {
-            tracing::info!(operation = self.context.operation, %error, "a switchover's task ends without effect");
+        self.context.propose(command, PROPOSE_RETRY_DELAY).await.map_err(|error| {
+            tracing::info!(operation = self.context.operation, %error, "could not record the switchover; its task ends");
             Superseded
         })
     }
@@ -186,7 +187,7 @@ impl Attempt<'_> {
     async fn fail(&self, failure: Failure) -> Result<(), Superseded> {
         let Failure { reason, evidence, again } = self.explain(failure).await;
         let (operation, attempt) = self.names();
-        let failed = Command::SwitchoverFailed { operation, attempt, reason, evidence, again };
+        let failed = Command::SwitchoverFailed { operation, attempt, reason: (*reason).into(), evidence, again };
         self.task.propose(failed).await?;
         self.roll_back().await
     }
@@ -196,7 +197,7 @@ impl Attempt<'_> {
         (self.token.operation.clone(), self.token.attempt)
     }
 
-    /// The poolers that take part: all whose host is not given up.
+    /// The poolers that take part: all whose host is not abandoned.
     fn poolers(&self) -> impl Iterator<Item = &OnHost<Pooler>> {
         self.topology.poolers.iter().filter(|at| !self.operation.abandoned.contains(&at.host))
     }
@@ -233,32 +234,40 @@ fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Grows with the number of tries. It differs each time, so that the tries do not keep meeting the same
+/// Grows with the number of attempts. It differs each time, so that they do not keep meeting the same
 /// periodic transaction.
 fn delay_before_retry(tries: u32, salt: impl Hash) -> Duration {
-    let doubled = FIRST_PAUSE.saturating_mul(1 << tries.saturating_sub(1).min(10));
-    jittered(doubled.min(LONGEST_PAUSE), salt)
+    let doubled = FIRST_RETRY_DELAY.saturating_mul(1 << tries.saturating_sub(1).min(10));
+    jittered(doubled.min(MAX_RETRY_DELAY), salt)
 }
 
-/// Where a test can make the try fail.
+/// Where a test can make the attempt fail.
 async fn checkpoint(name: &'static str) -> Result<(), Failure> {
-    failpoint::reach(name).await.map_err(|asked| Failure::lasting(asked.to_string()))
+    failpoint::reach(name).await.map_err(|error| Failure::permanent(Diagnostic::unspecified(error.to_string())))
 }
 
-/// Where a test can end the task, at places where the try can no longer fail.
+/// Where a test can end the task, at places where the attempt can no longer fail.
 async fn reach(name: &'static str) -> Result<(), Superseded> {
-    failpoint::reach(name).await.map_err(|asked| {
-        tracing::warn!(%asked, "a switchover's run ends");
+    failpoint::reach(name).await.map_err(|error| {
+        tracing::warn!(%error, "the switchover task ends");
         Superseded
     })
 }
 
 impl Failure {
-    fn lasting(reason: String) -> Failure {
-        Failure { reason, evidence: Vec::new(), again: false }
+    fn permanent(reason: Diagnostic) -> Failure {
+        Failure { reason: Box::new(reason), evidence: Vec::new(), again: false }
     }
 
-    fn passing(reason: String) -> Failure {
-        Failure { reason, evidence: Vec::new(), again: true }
+    fn transient(reason: Diagnostic) -> Failure {
+        Failure { again: true, ..Failure::permanent(reason) }
+    }
+
+    /// Sets the code unless the error has one of a switchover (4xxx). Those of steps and agents are less specific.
+    fn or_code(self, code: Code) -> Failure {
+        if self.reason.code().is_some_and(|own| (4000..5000).contains(&(own as u16))) {
+            return self;
+        }
+        Failure { reason: Box::new(self.reason.with_code(code)), ..self }
     }
 }

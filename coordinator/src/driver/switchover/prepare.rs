@@ -1,5 +1,5 @@
 //! Everything slow, before any client waits: connects to the agents, moves the reads, prepares both
-//! leaders, waits for lag, prepares the poolers.
+//! primaries, waits for lag, prepares the poolers.
 
 use std::time::Duration;
 
@@ -7,6 +7,7 @@ use futures::future::try_join_all;
 use pgleap_proto::traffic::{
     ArmPoolerRequest, ArmSourceReply, ArmSourceRequest, ArmTargetRequest, ObserveRequest, RouteReadsRequest,
 };
+use pgleap_proto::{Code, Diagnostic};
 use tokio::time::Instant;
 
 use super::super::apply_check::{certain_failures, wait_until_applied};
@@ -19,17 +20,17 @@ use pgleap_core::plan::Side;
 use pgleap_core::state::{Command, READS};
 
 /// Longest wait for an agent to prepare. Comparing and pre-setting many sequences takes a while.
-const ARM: Duration = Duration::from_secs(60);
+const PREPARE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the target may take to get below the allowed lag.
-const LAG: Duration = Duration::from_secs(30);
+const LAG_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a balancer may take to reach the desired share of reads.
-const READS_WAIT: Duration = Duration::from_secs(30);
-const READS_AGAIN: Duration = Duration::from_millis(250);
+const READS_TIMEOUT: Duration = Duration::from_secs(30);
+const READS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Longest wait for one answer of a balancer.
-const READS_ANSWER: Duration = Duration::from_secs(5);
+const RPC_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the target may take to say, after a failure, whether it still applies changes. Short, because
 /// clients may be waiting.
-const EXPLAIN: Duration = Duration::from_millis(300);
+const DIAGNOSIS_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The connections to all agents that take part, after they have prepared.
 pub(super) struct Participants {
@@ -49,7 +50,7 @@ impl Attempt<'_> {
         let mut participants = self.connect_all().await?;
         self.offer().await?;
         // Check this before moving reads and before waiting for the target: a change that the target cannot
-        // apply keeps it behind for good.
+        // apply keeps it behind permanently.
         self.applies().await?;
         self.move_reads().await?;
         self.note(self.arm_leaders(&mut participants).await?).await?;
@@ -77,14 +78,14 @@ impl Attempt<'_> {
 
     async fn connect_all(&self) -> Result<Participants, Failure> {
         let (from, to) = (self.switchover.to.other(), self.switchover.to);
-        let source = self.connect(self.topology.leader(from), format!("the {from} leader"));
-        let target = self.connect(self.topology.leader(to), format!("the {to} leader"));
+        let source = self.connect(self.topology.leader(from), format!("the {from} primary"));
+        let target = self.connect(self.topology.leader(to), format!("the {to} primary"));
         let poolers = self.poolers().map(|at| self.connect(at, format!("pooler {}", at.what.name)));
         let (source, target, poolers) = tokio::try_join!(source, target, try_join_all(poolers))?;
         Ok(Participants { source, target, poolers, positions_only: false, workers_may_linger: false })
     }
 
-    /// Prepares both leaders, and returns what their agents noted.
+    /// Prepares both primaries, and returns what their agents noted.
     async fn arm_leaders(&self, participants: &mut Participants) -> Result<Vec<String>, Failure> {
         let source = self.arm_source(participants).await?;
         let mut notes = participants.source.notes(source.notes);
@@ -95,11 +96,11 @@ impl Attempt<'_> {
             side: self.switchover.to.message(),
             sequences: source.sequences,
             max_lag_bytes: self.operation.plan.traffic.max_lag_bytes,
-            wait_ms: millis(LAG),
+            wait_ms: millis(LAG_TIMEOUT),
         };
         let mut client = participants.target.client.clone();
-        let until = Instant::now() + LAG + ARM;
-        match participants.target.answer(until, "get ready to lead", client.arm_target(request)).await {
+        let until = Instant::now() + LAG_TIMEOUT + PREPARE_TIMEOUT;
+        match participants.target.answer(until, "prepare to accept writes", client.arm_target(request)).await {
             Ok(reply) => {
                 notes.extend(participants.target.notes(reply.notes));
                 participants.positions_only = reply.takes_positions;
@@ -109,13 +110,14 @@ impl Attempt<'_> {
         }
     }
 
-    /// Lets the agents of all hosts ask both leaders' agents what they need to know.
+    /// Lets the agents of all hosts ask both primaries' agents what they need to know.
     async fn offer(&self) -> Result<(), Failure> {
         let offered = offers::of_traffic(&self.topology);
         let all = offered.iter().map(|offered| async {
             let taken = self.handshake().offer(&self.token.operation, offered).await;
             taken.map_err(|why| {
-                Failure::passing(format!("host {} lets no other host ask: {why}", offered.host))
+                let message = format!("could not grant other agents read access on host \"{}\": {why}", offered.host);
+                Failure::transient(Diagnostic::unspecified(message))
             })
         });
         try_join_all(all).await.map(drop)
@@ -130,14 +132,16 @@ impl Attempt<'_> {
         }
         let (operation, attempt) = self.names();
         let noted = self.task.propose(Command::SwitchoverNoted { operation, attempt, notes }).await;
-        let over = |Superseded| Failure::lasting("another coordinator leads by now".to_owned());
+        let over = |Superseded| {
+            Failure::permanent(Diagnostic::new(Code::AttemptLeaderChanged, "another coordinator has become the leader"))
+        };
         noted.map(drop).map_err(over)
     }
 
     /// Prepares the poolers and returns what their agents noted.
     async fn arm_poolers(&self, participants: &Participants) -> Result<Vec<String>, Failure> {
         let (from, to) = (self.switchover.to.other(), self.switchover.to);
-        let asked = self.poolers().zip(&participants.poolers).map(|(at, party)| {
+        let calls = self.poolers().zip(&participants.poolers).map(|(at, party)| {
             let request = ArmPoolerRequest {
                 token: Some(self.token.clone()),
                 pooler: Some(at.what.clone()),
@@ -149,13 +153,13 @@ impl Attempt<'_> {
             };
             let mut client = party.client.clone();
             async move {
-                let until = Instant::now() + ARM;
-                let reply =
-                    party.answer(until, "get ready to be repointed", client.arm_pooler(request)).await?;
-                Ok(party.notes(reply.notes))
+                let until = Instant::now() + PREPARE_TIMEOUT;
+                let reply = party.answer(until, "prepare for the switchover", client.arm_pooler(request)).await;
+                let reply = reply.map_err(|failure| failure.or_code(Code::PoolerNotPrepared));
+                reply.map(|reply| party.notes(reply.notes))
             }
         });
-        Ok(try_join_all(asked).await?.into_iter().flatten().collect())
+        Ok(try_join_all(calls).await?.into_iter().flatten().collect())
     }
 
     /// Prepares the source and returns its sequences and what its agent noted.
@@ -167,14 +171,14 @@ impl Attempt<'_> {
             hold_ms: self.operation.plan.traffic.hold_ms,
         };
         let mut client = participants.source.client.clone();
-        let until = Instant::now() + ARM;
-        participants.source.answer(until, "get ready to hand over", client.arm_source(request)).await
+        let until = Instant::now() + PREPARE_TIMEOUT;
+        participants.source.answer(until, "prepare to hand over", client.arm_source(request)).await
     }
 
     /// Fails if something keeps the target from applying what the source writes.
     async fn applies(&self) -> Result<(), Failure> {
         let about = (self.token.operation.as_str(), &self.topology, self.switchover.to);
-        let found = certain_failures(&self.task.context.agents, about, READS_ANSWER).await;
+        let found = certain_failures(&self.task.context.agents, about, RPC_TIMEOUT).await;
         if found.is_empty() { Ok(()) } else { Err(cannot_take_over(&found)) }
     }
 
@@ -186,31 +190,31 @@ impl Attempt<'_> {
         applied.map_err(|found| cannot_take_over(&found))
     }
 
-    /// Replaces a failure that may pass if the target cannot apply what the source writes. That is then the
-    /// real cause, and another try would fail the same way.
+    /// Replaces a transient failure if the target cannot apply what the source writes. That is then the real
+    /// cause, and another attempt would fail the same way.
     pub(super) async fn explain(&self, failure: Failure) -> Failure {
         if !failure.again {
             return failure;
         }
         let about = (self.token.operation.as_str(), &self.topology, self.switchover.to);
-        let found = certain_failures(&self.task.context.agents, about, EXPLAIN).await;
+        let found = certain_failures(&self.task.context.agents, about, DIAGNOSIS_TIMEOUT).await;
         if found.is_empty() {
             return failure;
         }
         let mut explained = cannot_take_over(&found);
-        explained.evidence.push(format!("seen first: {}", failure.reason));
+        explained.evidence.push(format!("first symptom: {}", failure.reason));
         explained.evidence.extend(failure.evidence);
         explained
     }
 
-    /// Allows another try if the target lags. Every other reason that keeps the target from preparing lasts.
+    /// Allows another attempt if the target lags. Every other reason that keeps it from preparing is permanent.
     async fn retry_if_lagging(&self, participants: &Participants, failure: Failure) -> Failure {
         let node = Some(self.topology.leader(self.switchover.to).what.clone());
         let request =
             ObserveRequest { operation: self.token.operation.clone(), node, ..ObserveRequest::default() };
         let mut client = participants.target.client.clone();
         let until = Instant::now() + Duration::from_secs(5);
-        let lag = match participants.target.answer(until, "be observed", client.observe(request)).await {
+        let lag = match participants.target.answer(until, "report its state", client.observe(request)).await {
             Ok(seen) => seen.lag_bytes,
             Err(_) => return failure,
         };
@@ -219,10 +223,10 @@ impl Attempt<'_> {
         Failure { again: behind || failure.again, ..failure }
     }
 
-    /// Moves the reads first, so that the target already serves them when it takes the writes.
+    /// Moves the reads first, so that the target already serves them when it starts to accept writes.
     async fn move_reads(&self) -> Result<(), Failure> {
         let percent = if self.switchover.to == Side::New { 100 } else { 0 };
-        let until = Instant::now() + READS_WAIT;
+        let until = Instant::now() + READS_TIMEOUT;
         let balancers = self.topology.balancers.iter();
         let moved = balancers.filter(|at| !self.operation.abandoned.contains(&at.host)).map(|at| async move {
             let party = self.connect(at, format!("balancer {}", at.what.name)).await?;
@@ -234,22 +238,24 @@ impl Attempt<'_> {
                 };
                 let mut client = party.client.clone();
                 // Give the last call its full time: its answer says why the share is not reached.
-                let answer = until.max(Instant::now() + READS_ANSWER);
-                let reply = party.answer(answer, "move the reads", client.route_reads(request)).await?;
+                let answer = until.max(Instant::now() + RPC_TIMEOUT);
+                let reply = party.answer(answer, "switch reads", client.route_reads(request)).await;
+                let reply = reply.map_err(|failure| failure.or_code(Code::ReadsSwitchFailed))?;
                 self.task.context.live.reads(&self.token.operation, &at.what.name, reply.clone());
                 // The balancer was asked for the share in any case. With `reads_may_stay` the reads follow
                 // when they can.
                 if reply.effective_percent == percent || self.switchover.reads_may_stay {
                     return Ok(());
                 }
-                if Instant::now() + READS_AGAIN >= until {
-                    return Err(Failure::passing(format!(
-                        "balancer {} sends {} % of the reads to the new side where {percent} % are wanted: {} (to move the writes all \
-                         the same: --accept {READS})",
+                if Instant::now() + READS_POLL_INTERVAL >= until {
+                    let message = format!(
+                        "balancer \"{}\" sends {} % of the reads to the new cluster instead of {percent} %: {}",
                         at.what.name, reply.effective_percent, reply.reason
-                    )));
+                    );
+                    let hint = format!("Use --accept {READS} to switch the writes regardless.");
+                    return Err(Failure::transient(Diagnostic::new(Code::ReadsNotSwitched, message).with_hint(hint)));
                 }
-                tokio::time::sleep(READS_AGAIN).await;
+                tokio::time::sleep(READS_POLL_INTERVAL).await;
             }
         });
         try_join_all(moved).await.map(drop)
@@ -258,8 +264,14 @@ impl Attempt<'_> {
 
 fn cannot_take_over(found: &[Problem]) -> Failure {
     let what: Vec<&str> = found.iter().map(|problem| problem.message.as_str()).collect();
+    // The hints are in the evidence.
+    let reason = match found.first().map(|problem| problem.code) {
+        Some(Code::SubscriberLagging) => Diagnostic::new(Code::TargetApplying, what.join("; ")),
+        Some(code) => Diagnostic::new(code, what.join("; ")),
+        None => Diagnostic::unspecified("the target cannot accept writes"),
+    };
     Failure {
-        reason: what.join("; "),
+        reason: Box::new(reason),
         evidence: refusal(found).lines().skip(1).map(|line| line.trim().to_owned()).collect(),
         again: found.iter().all(|problem| problem.kind == Kind::Slow || !problem.certain),
     }

@@ -1,7 +1,8 @@
-//! Gives clients back to the source after the log has ruled the decision out for good. It does not wait for
-//! hosts that were given up.
+//! Returns clients to the source after the log has permanently ruled the decision out. It does not wait for
+//! abandoned hosts.
 
 use futures::future::join_all;
+use pgleap_proto::Code;
 use pgleap_proto::traffic::{AbortRequest, ResumeRequest};
 use tokio::time::Instant;
 
@@ -12,17 +13,16 @@ use pgleap_core::state::Command;
 
 impl Attempt<'_> {
     pub(super) async fn roll_back(&self) -> Result<(), Superseded> {
-        let waited_us = self.give_back().await?;
+        let waited_us = self.return_to_source().await?;
         let (operation, attempt) = self.names();
         self.task.propose(Command::SwitchoverUndone { operation, attempt, waited_us }).await?;
         Ok(())
     }
 
     /// Opens the source to clients again. Returns how long they waited.
-    pub(super) async fn give_back(&self) -> Result<Option<u64>, Superseded> {
+    pub(super) async fn return_to_source(&self) -> Result<Option<u64>, Superseded> {
         let (from, to) = (self.switchover.to.other(), self.switchover.to);
-        // Clients wait only for the source, so it does not wait for the target. The target stays closed to
-        // clients in any case.
+        // Clients wait only for the source, so it does not wait for the target, which stays fenced in any case.
         let clients = async {
             self.abort(from).await?;
             self.resume_poolers(from).await
@@ -39,9 +39,13 @@ impl Attempt<'_> {
             writer: self.switchover.to.other().message(),
             unopened: false,
         };
-        let what = if side == self.switchover.to { "go on following" } else { "be opened" };
-        let name = format!("the {side} leader");
-        self.call_until_done(self.topology.leader(side), &name, what, |mut client| {
+        let goal = if side == self.switchover.to {
+            (Code::AbortTargetNotResumed, "resume replication")
+        } else {
+            (Code::AbortSourceFenced, "accept connections again")
+        };
+        let name = format!("the {side} primary");
+        self.call_until_done(self.topology.leader(side), &name, goal, |mut client| {
             let request = request.clone();
             async move { client.abort(request).await }
         })
@@ -49,8 +53,8 @@ impl Attempt<'_> {
         .map(drop)
     }
 
-    /// Points every pooler to the leader of `side` and lets clients continue. Repeats each call until it
-    /// succeeds. Returns how long clients waited in this try, in microseconds.
+    /// Points every pooler to the primary of `side` and resumes clients. Repeats each call until it succeeds.
+    /// Returns how long clients waited in this attempt, in microseconds.
     pub(super) async fn resume_poolers(&self, side: Side) -> Result<Option<u64>, Superseded> {
         let resumed = self.topology.poolers.iter().map(|at| async move {
             let request = ResumeRequest {
@@ -62,8 +66,9 @@ impl Attempt<'_> {
                 new_leader: self.topology.cluster.new_leader.clone(),
             };
             let name = format!("pooler {}", at.what.name);
-            let what = format!("go on with the {side} leader");
-            let resumed = self.call_until_done(at, &name, &what, |mut client| {
+            let what = format!("resume with the {side} primary");
+            let code = if side == self.switchover.to { Code::PoolerNotResumed } else { Code::AbortPoolerPaused };
+            let resumed = self.call_until_done(at, &name, (code, &what), |mut client| {
                 let request = request.clone();
                 async move { client.resume(request).await }
             });

@@ -1,11 +1,12 @@
 //! Switchovers with real log files and agents over mutual TLS that follow a script. Host h1 has the old
-//! leader, a pooler and the balancer. Host h2 has the new leader and a pooler.
+//! primary, a pooler and the balancer. Host h2 has the new primary and a pooler.
 
 mod dry_run;
 mod lost_target;
 
 use std::sync::Arc;
 
+use pgleap_proto::Code;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{Action, KeepTraffic, StageBalancer, StagePooler, action::Kind};
 use pgleap_proto::traffic::{ApplyState, Balancer, Cluster, Leader, Pooler, SideDatabase};
@@ -55,7 +56,7 @@ fn movable(fixture: &Fixture) -> Vec<PlannedStep> {
     ]
 }
 
-/// A coordinator with an operation at the gate.
+/// A coordinator with an operation that is ready for switchover.
 async fn ready(fixture: &Fixture) -> Coordinator {
     let coordinator = fixture.coordinator();
     coordinator.begin(movable(fixture)).await;
@@ -163,7 +164,7 @@ async fn overtaken<'c>(fixture: &Fixture, coordinator: &'c Coordinator) -> Turn<
 }
 
 #[tokio::test]
-async fn a_try_that_waits_for_its_target_leaves_the_poolers_to_other_clusters() {
+async fn attempt_that_waits_for_its_target_leaves_the_poolers_to_other_clusters() {
     let fixture = Fixture::new().await;
     let coordinator = ready(&fixture).await;
     let other = overtaken(&fixture, &coordinator).await;
@@ -174,26 +175,26 @@ async fn a_try_that_waits_for_its_target_leaves_the_poolers_to_other_clusters() 
 }
 
 #[tokio::test]
-async fn nobody_is_paused_for_a_target_that_stopped_applying_before_the_turn() {
+async fn no_client_is_paused_for_a_target_that_stopped_applying_before_the_turn() {
     let fixture = Fixture::new().await;
     let coordinator = ready(&fixture).await;
     let other = overtaken(&fixture, &coordinator).await;
     fixture.second.applies(ApplyState { disabled: true, ..ApplyState::default() });
     drop(other);
     let last = ended(&coordinator).await;
-    assert!(!last.decided && last.reason.contains("is disabled"), "{last:#?}");
+    assert!(!last.decided && last.reason.is(Code::ReplicationDisabled), "{last:#?}");
     assert!(named(&calls(&fixture), "pause").is_empty());
 }
 
 #[tokio::test]
-async fn a_pause_that_is_not_acquired_lets_all_go_and_is_tried_again() {
+async fn pause_timeout_resumes_all_poolers_and_is_retried() {
     let fixture = Fixture::new().await;
     fixture.second.answer("pause", [Answer::Blocked(vec![77])]);
     let coordinator = ready(&fixture).await;
     switch(&coordinator, Side::New).await;
     let last = ended(&coordinator).await;
     assert!(last.decided && last.tries == 2, "{last:#?}");
-    // Both tries made clients wait.
+    // Both attempts made clients wait.
     assert!(last.longest_us.unwrap() < last.pause_us.unwrap(), "{last:#?}");
     let calls = calls(&fixture);
     let first = calls[0].token;
@@ -203,10 +204,11 @@ async fn a_pause_that_is_not_acquired_lets_all_go_and_is_tried_again() {
     assert_eq!(named(&failed, "blockers").last().unwrap().what, "[77]");
     assert!(named(&failed, "fence").is_empty() && !named(&good, "fence").is_empty());
     assert!(last.evidence.iter().any(|line| line.starts_with("pid 77 (app as u")), "{:?}", last.evidence);
+    assert!(last.reason.is(Code::PauseTimeout), "{last:#?}");
 }
 
 #[tokio::test]
-async fn whatever_fails_before_the_decision_is_taken_back_and_never_decided() {
+async fn failure_before_the_decision_aborts_the_attempt() {
     let cases = [
         ("arm_pooler", 2),
         ("arm_source", 1),
@@ -223,7 +225,8 @@ async fn whatever_fails_before_the_decision_is_taken_back_and_never_decided() {
         let coordinator = ready(&fixture).await;
         switch(&coordinator, Side::New).await;
         let last = ended(&coordinator).await;
-        assert!(!last.decided && last.reason.contains("it broke") && last.tries == 1, "{call}: {last:#?}");
+        assert!(!last.decided && last.reason.text().contains("it broke") && last.tries == 1, "{call}: {last:#?}");
+        assert_eq!(last.reason.is(Code::PoolerNotPrepared), matches!(call, "arm_pooler" | "pause"), "{call}");
         assert_eq!(last.evidence, ["FATAL: proof"], "{call}");
         assert_eq!(last.pause_us == Some(0), call.starts_with("arm"), "{call}: {last:#?}");
         let traffic = coordinator.operation().traffic.clone();
@@ -280,13 +283,13 @@ async fn a_target_that_became_a_standby_meanwhile_is_not_decided_for() {
     coordinator.until("stopped", |op| matches!(op.status, Status::Stopped(_))).await;
     let traffic = coordinator.operation().traffic.clone();
     let last = traffic.last.unwrap();
-    assert!(!last.decided && last.reason.ends_with("is a standby now"), "{last:#?}");
+    assert!(!last.decided && last.reason.is(Code::AttemptPrimaryUnavailable), "{last:#?}");
     assert_eq!((traffic.writer, traffic.count), (Side::Old, 0));
     assert!(named(&calls(&fixture), "lead").is_empty());
 }
 
 #[tokio::test]
-async fn taking_back_goes_on_until_every_agent_answers() {
+async fn abort_is_repeated_until_every_agent_responds() {
     let fixture = Fixture::new().await;
     fixture.first.answer("seal", [Answer::Fail("no")]);
     fixture.second.answer("abort", [Answer::Away, Answer::Fail("still starting"), Answer::Away]);
@@ -325,7 +328,7 @@ async fn a_decision_is_completed_by_the_next_coordinator() {
 }
 
 #[tokio::test]
-async fn an_undecided_try_is_taken_back_by_the_next_coordinator() {
+async fn undecided_attempt_is_aborted_by_the_next_coordinator() {
     for held in ["pause", "fence", "seal"] {
         let fixture = Fixture::new().await;
         let (_go, wait) = watch::channel(false);
@@ -336,7 +339,7 @@ async fn an_undecided_try_is_taken_back_by_the_next_coordinator() {
         coordinator.die().await;
         let coordinator = fixture.coordinator();
         let last = ended(&coordinator).await;
-        assert!(!last.decided && last.reason.contains("coordinator that led the try ended"), "{last:#?}");
+        assert!(!last.decided && last.reason.is(Code::AttemptLeaderChanged), "{last:#?}");
         let traffic = coordinator.operation().traffic.clone();
         assert_eq!((traffic.writer, traffic.count), (Side::Old, 0));
         let calls = calls(&fixture);
@@ -347,7 +350,7 @@ async fn an_undecided_try_is_taken_back_by_the_next_coordinator() {
 }
 
 #[tokio::test]
-async fn a_pooler_that_is_away_after_the_decision_holds_up_nobody_else() {
+async fn unreachable_pooler_after_the_decision_delays_nothing_else() {
     let fixture = Fixture::new().await;
     fixture.second.answer("resume", vec![Answer::Away; 6]);
     let coordinator = ready(&fixture).await;
@@ -359,7 +362,7 @@ async fn a_pooler_that_is_away_after_the_decision_holds_up_nobody_else() {
 }
 
 #[tokio::test]
-async fn one_that_never_follows_any_more_does_not_keep_anybody_from_finishing() {
+async fn finish_works_although_reverse_replication_never_starts() {
     let fixture = Fixture::new().await;
     fixture.first.answer("follow", vec![Answer::Fail("node old is in recovery"); 1000]);
     let coordinator = ready(&fixture).await;
@@ -374,44 +377,44 @@ async fn one_that_never_follows_any_more_does_not_keep_anybody_from_finishing() 
 }
 
 #[tokio::test]
-async fn a_fence_that_was_taken_away_is_put_back_and_told_of() {
+async fn removed_fence_is_restored_and_reported() {
     let fixture = Fixture::new().await;
     let coordinator = ready(&fixture).await;
     fixture.second.let_in();
     coordinator.until("stopped", |op| matches!(op.status, Status::Stopped(_))).await;
     let Status::Stopped(stop) = coordinator.operation().status.clone() else { panic!() };
-    assert!(!stop.failover && stop.reason.contains("let clients in"), "{stop:#?}");
-    assert!(stop.evidence[0].contains("keeps clients out again"), "{stop:#?}");
+    assert!(!stop.failover && stop.reason.is(Code::FenceRestored), "{stop:#?}");
+    assert!(stop.evidence[0].contains("is fenced again"), "{stop:#?}");
     let calls = calls(&fixture);
     let aborted: Vec<&str> = named(&calls, "abort").iter().map(|moved| moved.what.as_str()).collect();
     assert_eq!(aborted, ["new for old"]);
 }
 
 #[tokio::test]
-async fn a_fence_that_came_back_is_lifted_by_the_register_and_told_of() {
+async fn fence_on_the_write_owner_is_lifted_and_reported() {
     let fixture = Fixture::new().await;
     let coordinator = ready(&fixture).await;
     fixture.first.keep_out();
     coordinator.until("stopped", |op| matches!(op.status, Status::Stopped(_))).await;
     let Status::Stopped(stop) = coordinator.operation().status.clone() else { panic!() };
-    assert!(!stop.failover && stop.reason.contains("kept clients out"), "{stop:#?}");
-    assert!(stop.evidence[0].contains("lets clients in again"), "{stop:#?}");
+    assert!(!stop.failover && stop.reason.is(Code::PrimaryWasFenced), "{stop:#?}");
+    assert!(stop.evidence[0].contains("accepts connections again"), "{stop:#?}");
     let calls = calls(&fixture);
     let aborted: Vec<&str> = named(&calls, "abort").iter().map(|moved| moved.what.as_str()).collect();
     assert_eq!(aborted, ["old for old"]);
 }
 
 #[tokio::test]
-async fn an_agent_with_newer_tokens_than_the_log_is_told_of() {
+async fn agent_with_newer_tokens_than_the_log_is_reported() {
     let fixture = Fixture::new().await;
     fixture.second.remember_traffic_token(OP, (99, 1));
     let coordinator = ready(&fixture).await;
     switch(&coordinator, Side::New).await;
-    let told = || {
+    let reported = || {
         let waiting = coordinator.live.traffic_now(OP).waiting;
-        waiting.values().any(|waiting| waiting.why.contains("restored from an older copy"))
+        waiting.values().any(|waiting| waiting.why.is(Code::AbortStaleFencingToken))
     };
-    poll("the status tells", told).await;
+    poll("the status reports it", reported).await;
     assert_eq!(coordinator.operation().traffic.writer, Side::Old);
 }
 
@@ -439,7 +442,7 @@ async fn reads_are_kept_as_wanted_under_a_token_of_the_present_term() {
 }
 
 #[tokio::test]
-async fn a_leader_that_became_a_standby_stops_the_operation() {
+async fn demoted_primary_stops_the_operation() {
     let fixture = Fixture::new().await;
     let coordinator = ready(&fixture).await;
     fixture.first.demote();
@@ -447,20 +450,20 @@ async fn a_leader_that_became_a_standby_stops_the_operation() {
     let operation: Arc<Operation> = coordinator.operation();
     let Status::Stopped(stop) = &operation.status else { panic!() };
     assert!(
-        stop.reason.starts_with("o was the leader of the old cluster and is a standby now"),
+        stop.reason.is(Code::FailoverNotAdopted) && stop.reason.text().starts_with("node \"o\""),
         "{}",
         stop.reason
     );
 }
 
 #[test]
-fn tries_are_spread_out_and_bounded() {
+fn retry_delay_is_bounded() {
     assert!(delay_before_retry(1, 7) <= std::time::Duration::from_millis(750));
     assert!(delay_before_retry(50, 7) <= std::time::Duration::from_secs(45));
 }
 
 #[tokio::test]
-async fn an_agent_that_restarts_between_the_calls_is_greeted_and_goes_on() {
+async fn agent_that_restarts_between_the_calls_continues_after_a_handshake() {
     let fixture = Fixture::new().await;
     let (go, wait) = watch::channel(false);
     fixture.first.answer("seal", [Answer::Hold(wait)]);
@@ -477,7 +480,7 @@ async fn an_agent_that_restarts_between_the_calls_is_greeted_and_goes_on() {
 }
 
 #[tokio::test]
-async fn a_restored_agent_ends_a_switchover_by_the_register_and_then_stops_everything() {
+async fn restored_agent_stops_the_operation_after_the_switchover_has_ended() {
     for decided in [false, true] {
         let fixture = Fixture::new().await;
         let (go, wait) = watch::channel(false);
@@ -492,7 +495,7 @@ async fn a_restored_agent_ends_a_switchover_by_the_register_and_then_stops_every
         coordinator.until("stopped", |op| matches!(op.status, Status::Stopped(_))).await;
         let operation = coordinator.operation();
         let Status::Stopped(stop) = &operation.status else { panic!() };
-        assert!(stop.reason.contains("agent of host h2 has lost a part"), "{}", stop.reason);
+        assert!(stop.reason.is(Code::JournalRolledBack) && stop.reason.text().contains("\"h2\""), "{}", stop.reason);
         assert_eq!(operation.traffic.writer, if decided { Side::New } else { Side::Old });
         let last = operation.traffic.last.as_ref().unwrap();
         assert_eq!((last.decided, last.tries), (decided, 1));
@@ -505,11 +508,11 @@ async fn a_restored_agent_ends_a_switchover_by_the_register_and_then_stops_every
 }
 
 #[tokio::test]
-async fn at_the_gate_a_restart_is_noticed_and_a_second_copy_stops_the_operation() {
+async fn restart_is_noticed_when_ready_and_a_second_copy_stops_the_operation() {
     let fixture = Fixture::new().await;
     let coordinator = ready(&fixture).await;
     let known = || coordinator.raft.latest().state.agents["h2"].clone();
-    poll("greeted at the gate", || known() == fixture.second.identity()).await;
+    poll("the handshake", || known() == fixture.second.identity()).await;
     fixture.second.restart("copy");
     poll("the restart is known", || known().incarnation == "copy").await;
     assert_eq!(coordinator.operation().status, Status::AtGate);
@@ -518,12 +521,12 @@ async fn at_the_gate_a_restart_is_noticed_and_a_second_copy_stops_the_operation(
     coordinator.until("stopped", |op| matches!(op.status, Status::Stopped(_))).await;
     let operation = coordinator.operation();
     let Status::Stopped(stop) = &operation.status else { panic!() };
-    assert!(stop.reason.contains("second copy of the host answers"), "{}", stop.reason);
+    assert!(stop.reason.is(Code::JournalRolledBack), "{}", stop.reason);
     assert!(stop.evidence[0].contains("start copy") && stop.evidence[1].contains("start original"));
 }
 
 #[tokio::test]
-async fn older_agents_need_no_warm_up_and_one_that_fails_pauses_nobody() {
+async fn older_agents_need_no_warm_up_and_a_failed_one_pauses_no_client() {
     for (answer, moves) in [(Answer::Older, true), (Answer::Fail("its server does not run"), false)] {
         let fixture = Fixture::new().await;
         for agent in [&fixture.first, &fixture.second] {

@@ -1,25 +1,25 @@
-//! Switchovers of clusters that share a pooler's host take turns there. This only saves tries and spares clients a
-//! pause that cannot be completed: it is the pooler's agent that refuses a second switchover.
+//! Switchovers of clusters that share a pooler's host take turns there. This only saves attempts and spares
+//! clients a pause that cannot be completed: it is the pooler's agent that refuses a second switchover.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use jiff::Timestamp;
+use pgleap_proto::Diagnostic;
 use tokio::time::Instant;
 
 use super::super::live::TrafficWait;
 use super::Attempt;
 use pgleap_core::plan::Side;
 
-/// The agents give a pooler its own settings back within this time after a try.
-const AFTER: Duration = Duration::from_millis(2500);
-/// A try that takes longer holds nobody up here, so that a way back elsewhere never depends on its end.
-const LONGEST: Duration = Duration::from_secs(120);
-/// Time between two looks.
-const AGAIN: Duration = Duration::from_millis(100);
+/// The agents restore a pooler's own settings within this time after an attempt.
+const COOLDOWN: Duration = Duration::from_millis(2500);
+/// An attempt that takes longer blocks no other, so that a rollback elsewhere never depends on its end.
+const MAX_TURN: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The name under which the status shows the wait.
-const WAITING: &str = "turn";
+const WAIT_KEY: &str = "turn";
 
 /// Who has the hosts of poolers, and who waits for them.
 #[derive(Debug, Default)]
@@ -29,7 +29,7 @@ pub(in crate::driver) struct Turns(Mutex<Queue>);
 struct Queue {
     /// By host: whose turn it is, and until when.
     taken: HashMap<String, (String, Instant)>,
-    /// Ways back first, otherwise in the order of arrival.
+    /// Rollbacks first, otherwise in the order of arrival.
     waiting: Vec<Waiter>,
 }
 
@@ -40,7 +40,7 @@ struct Waiter {
     to: Side,
 }
 
-/// The turn of one try. When it is dropped, it leaves the queue, or ends if it has begun.
+/// The turn of one attempt. When it is dropped, it leaves the queue, or ends if it has begun.
 pub(super) struct Turn<'t> {
     turns: &'t Turns,
     operation: &'t str,
@@ -80,7 +80,7 @@ impl Turn<'_> {
             return Err((host.clone(), other.clone()));
         }
         waiting.retain(|waiter| waiter.operation != operation);
-        taken.extend(hosts.iter().map(|&host| (host.to_owned(), (operation.to_owned(), now + LONGEST))));
+        taken.extend(hosts.iter().map(|&host| (host.to_owned(), (operation.to_owned(), now + MAX_TURN))));
         self.begun = true;
         Ok(())
     }
@@ -92,13 +92,13 @@ impl Drop for Turn<'_> {
         queue.waiting.retain(|waiter| waiter.operation != self.operation);
         for (_, until) in queue.taken.values_mut().filter(|(whose, _)| self.begun && whose == self.operation)
         {
-            *until = Instant::now() + AFTER;
+            *until = Instant::now() + COOLDOWN;
         }
     }
 }
 
 impl Attempt<'_> {
-    /// Waits until no other switchover uses a host of the poolers. Clients go on meanwhile. Returns whether it waited.
+    /// Waits until no other switchover uses a host of the poolers. Clients are not paused. Returns whether it waited.
     pub(super) async fn wait_for_turn(&self, turn: &mut Turn<'_>) -> bool {
         let (live, operation) = (&self.task.context.live, &self.token.operation);
         let hosts: Vec<&str> = self.poolers().map(|at| at.host.as_str()).collect();
@@ -106,20 +106,20 @@ impl Attempt<'_> {
         loop {
             match turn.begin(&hosts, self.switchover.to) {
                 Ok(()) => {
-                    live.traffic(operation, |now| drop(now.waiting.remove(WAITING)));
+                    live.traffic(operation, |now| drop(now.waiting.remove(WAIT_KEY)));
                     return waited;
                 }
                 Err((host, other)) => {
-                    let why = format!(
-                        "the switchover of operation {other} comes first on host {host}, while clients go on"
-                    );
+                    let why = Diagnostic::unspecified(format!(
+                        "waiting for the switchover of operation {other} on host {host} (clients are not paused)"
+                    ));
                     live.traffic(operation, |now| {
-                        drop(now.waiting.insert(WAITING.to_owned(), TrafficWait { since, why }))
+                        drop(now.waiting.insert(WAIT_KEY.to_owned(), TrafficWait { since, why }))
                     });
                 }
             }
             waited = true;
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
@@ -143,14 +143,14 @@ mod tests {
         let _stuck = begun(&turns, "c", &["p3"]).unwrap();
         drop(first);
         assert!(begun(&turns, "b", &["p2"]).is_err() && begun(&turns, "a", &["p2"]).is_ok());
-        advance(AFTER).await;
+        advance(COOLDOWN).await;
         assert!(begun(&turns, "b", &["p2"]).is_ok() && begun(&turns, "b", &["p3"]).is_err());
-        advance(LONGEST).await;
+        advance(MAX_TURN).await;
         assert!(begun(&turns, "b", &["p3"]).is_ok());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_way_back_comes_first_and_a_second_try_last() {
+    async fn rollback_comes_first_and_a_retry_last() {
         let turns = Turns::default();
         let first = begun(&turns, "retried", &["p"]).unwrap();
         let mut waiting = vec![(turns.of("forward"), Side::New), (turns.of("back"), Side::Old)];
@@ -160,7 +160,7 @@ mod tests {
         waiting.insert(0, (turns.of("retried"), Side::New));
         assert!(waiting.iter_mut().all(|(turn, to)| turn.begin(&["p"], *to).is_err()));
         for next in ["back", "forward", "retried"] {
-            advance(AFTER).await;
+            advance(COOLDOWN).await;
             let at = waiting.iter_mut().position(|(turn, to)| turn.begin(&["p"], *to).is_ok());
             assert_eq!(waiting.remove(at.unwrap()).0.operation, next);
         }

@@ -12,16 +12,15 @@ use super::calls::AgentConnection;
 use super::prepare::Participants;
 use super::{Attempt, Failure};
 
-/// Longest wait for a pooler. One that is silent has given up by then.
-const POOLER: Duration = Duration::from_secs(5);
-/// Longest wait for a leader.
-const LEADER: Duration = Duration::from_secs(30);
+/// An unresponsive pooler has timed out by then.
+const POOLER_TIMEOUT: Duration = Duration::from_secs(5);
+const PRIMARY_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Attempt<'_> {
     /// A pooler that fails here delays nothing: the pause itself reports what is wrong with it.
     pub(super) async fn close_idle_servers(&self, participants: &Participants) {
-        let until = Instant::now() + POOLER;
-        let asked = self.poolers().zip(&participants.poolers).map(|(at, party)| {
+        let until = Instant::now() + POOLER_TIMEOUT;
+        let calls = self.poolers().zip(&participants.poolers).map(|(at, party)| {
             let request = CloseIdleRequest {
                 token: Some(self.token.clone()),
                 pooler: at.what.name.clone(),
@@ -30,19 +29,19 @@ impl Attempt<'_> {
             let mut client = party.client.clone();
             async move { party.answer(until, "close idle connections", client.close_idle(request)).await }
         });
-        for failure in join_all(asked).await.into_iter().filter_map(Result::err) {
-            tracing::info!(reason = failure.reason, "idle server connections end in the pause");
+        for failure in join_all(calls).await.into_iter().filter_map(Result::err) {
+            tracing::info!(reason = %failure.reason, "idle server connections will be closed during the pause");
         }
     }
 
-    /// A leader that fails here would fail in the pause, too, so no client is paused for it. Returns how long source and target
-    /// took. None: an agent does not know the call.
+    /// A primary that fails here would fail in the pause, too, so no client is paused for it. Returns how long
+    /// source and target took. None: an agent does not know the call.
     pub(super) async fn warm_up_leaders(
         &self,
         participants: &Participants,
     ) -> Result<Option<[Duration; 2]>, Failure> {
-        let source = self.warm_up(&participants.source, false, "get ready to hand over");
-        let target = self.warm_up(&participants.target, true, "get ready to lead");
+        let source = self.warm_up(&participants.source, false, "prepare to hand over");
+        let target = self.warm_up(&participants.target, true, "prepare to accept writes");
         let (source, target) = try_join(source, target).await?;
         Ok(source.zip(target).map(<[Duration; 2]>::from))
     }
@@ -60,6 +59,6 @@ impl Attempt<'_> {
                 answer => answer.map(|reply| reply.map(|WarmUpReply {}| Some(began.elapsed()))),
             }
         };
-        leader.answer(began + LEADER, what, call).await
+        leader.answer(began + PRIMARY_TIMEOUT, what, call).await
     }
 }

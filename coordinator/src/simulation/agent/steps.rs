@@ -3,6 +3,7 @@
 
 use std::sync::{Arc, Mutex};
 
+use pgleap_proto::Diagnostic;
 use pgleap_proto::agent::{Blocked, Done, Failed, FencingToken, Finished, StepRequest, finished};
 use pgleap_proto::step::Action;
 use tokio::task::AbortHandle;
@@ -173,7 +174,7 @@ impl AgentModel {
         }
         if sim.fault(sim.temper.blocked) {
             sim.trace.count("steps blocked");
-            let blocked = Blocked { reason: "the simulated world is not ready".into() };
+            let blocked = Blocked::new(Diagnostic::unspecified("the simulated world is not ready"));
             return Finished { outcome: Some(finished::Outcome::Blocked(blocked)) };
         }
         sim.count("steps run", format_args!("{}: {operation} {step} acts", self.host));
@@ -273,6 +274,6 @@ fn done(action: Option<&Action>, already: bool) -> Finished {
 }
 
 fn failed(message: &str) -> Finished {
-    let failed = Failed { message: message.to_owned(), evidence: Vec::new() };
+    let failed = Failed::new(Diagnostic::unspecified(message), Vec::new());
     Finished { outcome: Some(finished::Outcome::Failed(failed)) }
 }

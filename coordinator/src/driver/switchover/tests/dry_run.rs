@@ -1,4 +1,4 @@
-//! A dry run pauses nobody, moves nothing, and ends whatever its agents do.
+//! A dry run pauses no client, moves nothing, and ends whatever its agents do.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use super::*;
 use crate::driver::switchover::{DryRun, dry_run};
 
 async fn tried(coordinator: &Coordinator, limit: Duration) -> DryRun {
-    // The driver takes one for its own calls at the gate. A dry run that meets that begins anew.
+    // The driver takes one for its own calls. A dry run that races with that starts again.
     coordinator.until("a fencing token", |op| op.traffic.token.term > 0).await;
     let parts = (coordinator.raft.clone(), coordinator.agents.clone(), coordinator.live.clone());
     let found = coordinator.operation();
@@ -25,11 +25,11 @@ fn changes_nothing(fixture: &Fixture, coordinator: &Coordinator) {
 }
 
 #[tokio::test]
-async fn everything_is_prepared_and_taken_back() {
+async fn everything_is_prepared_and_undone() {
     let fixture = Fixture::new().await;
     let coordinator = ready(&fixture).await;
     let found = tried(&coordinator, Duration::from_secs(20)).await;
-    assert_eq!((found.reason.as_str(), found.in_the_way.len()), ("", 0), "{found:?}");
+    assert_eq!((&found.reason, found.in_the_way.len()), (&None, 0), "{found:?}");
     let calls = calls(&fixture);
     before(&calls, "arm_source", "arm_target");
     before(&calls, "arm_target", "abort");
@@ -38,14 +38,14 @@ async fn everything_is_prepared_and_taken_back() {
 }
 
 #[tokio::test]
-async fn a_host_that_does_not_answer_is_told_and_not_waited_for() {
+async fn unreachable_host_is_reported_and_not_waited_for() {
     let fixture = Fixture::new().await;
     let (_never, wait) = watch::channel(false);
     fixture.second.answer("arm_target", [Answer::Fail("no room")]);
     fixture.second.answer("abort", [Answer::Hold(wait)]);
     let coordinator = ready(&fixture).await;
     let found = tried(&coordinator, Duration::from_millis(500)).await;
-    assert!(found.reason.contains("no room"), "{found:?}");
-    assert!(found.notes.iter().any(|note| note.contains("not every host answered")), "{found:?}");
+    assert!(found.reason.as_ref().is_some_and(|reason| reason.message.contains("no room")), "{found:?}");
+    assert!(found.notes.iter().any(|note| note.contains("not every host")), "{found:?}");
     changes_nothing(&fixture, &coordinator);
 }

@@ -1,0 +1,68 @@
+//! Turns the errors of calls to agents into diagnostics.
+
+use std::time::Duration;
+
+use pgleap_proto::{Code, Diagnostic};
+use tonic::Status;
+
+use crate::explain::explain_status;
+
+/// The agent's diagnostic, or else the text of the transport or of an agent of an earlier release.
+pub fn status_diagnostic(status: &Status) -> Diagnostic {
+    Diagnostic::from_status(status).unwrap_or_else(|| Diagnostic::or_text(None, &explain_status(status)))
+}
+
+/// As [`status_diagnostic`], and separately the evidence, which agents put on the lines below the text.
+pub(super) fn with_evidence(status: &Status) -> (Diagnostic, Vec<String>) {
+    let text = explain_status(status);
+    let (first_line, rest) = text.split_once('\n').unwrap_or((&text, ""));
+    let error = Diagnostic::from_status(status).unwrap_or_else(|| Diagnostic::or_text(None, first_line));
+    let evidence = text.strip_prefix(&error.to_string()).unwrap_or(rest);
+    (error, evidence.lines().filter(|line| !line.is_empty()).map(str::to_owned).collect())
+}
+
+/// Gives the text of an earlier release `code`, or marks it as unspecified. Once it has been wrapped in other
+/// words, it must not be matched by its text.
+pub(super) fn typed(error: Diagnostic, code: Option<Code>) -> Diagnostic {
+    match code {
+        _ if !error.is_legacy() => error,
+        Some(code) => error.with_code(code),
+        None => Diagnostic::unspecified(error.message),
+    }
+}
+
+/// The code for an agent that is unreachable because of `cause`.
+pub fn unreachable_code(cause: &str) -> Code {
+    // The transport reports the errors of the TLS library only as text.
+    if cause.contains("certificate") { Code::AgentCertificateInvalid } else { Code::AgentUnreachable }
+}
+
+/// The cause of a call that timed out.
+pub(super) fn no_response(timeout: Duration) -> String {
+    format!("no response within {} s", timeout.as_secs())
+}
+
+#[cfg(test)]
+mod tests {
+    use pgleap_core::codes::{Occasion, specific};
+
+    use super::*;
+
+    #[test]
+    fn error_of_a_current_agent_keeps_its_code_and_fields() {
+        let error = Diagnostic::new(Code::SequencesDiffer, "first\nsecond").with_hint("Retry.");
+        let details = error.clone().into_status(tonic::Code::Internal).details().to_vec();
+        let status = Status::with_details(tonic::Code::Internal, format!("{error}\nline"), details.into());
+        assert_eq!(with_evidence(&status), (error.clone(), vec!["line".to_owned()]));
+        assert_eq!(typed(error.clone(), Some(Code::Internal)), error);
+    }
+
+    #[test]
+    fn error_of_a_released_agent_gets_its_code_by_text() {
+        let (error, evidence) = with_evidence(&Status::internal("node o1 has 2 prepared transactions (a)\nline"));
+        let code = specific(Occasion::Try, &error);
+        assert!(typed(error.clone(), code).is(Code::PreparedTransactions));
+        assert!(typed(error, None).is_unspecified());
+        assert_eq!(evidence, ["line"]);
+    }
+}
