@@ -56,7 +56,7 @@ pub struct Note {
     pub cluster: String,
     /// The thing concerned: an operation, a member, the fleet file.
     pub subject: String,
-    /// Further arguments: a side, a share, an address.
+    /// Further arguments: a host, a share, an address.
     pub detail: String,
     /// Why it was refused. None: it was accepted.
     #[serde(skip_serializing_if = "Option::is_none")]

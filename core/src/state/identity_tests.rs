@@ -116,7 +116,7 @@ fn an_answer_to_an_older_question_is_refused() {
 }
 
 #[test]
-fn each_kind_of_doubt_is_told_with_evidence_and_the_next_command() {
+fn each_mismatch_is_reported_with_evidence_and_the_next_command() {
     for (seen, code, kind) in [
         (agent("k", "2", 1), Code::JournalReplaced, "journal-lost"),
         (agent("j", "2", 4), Code::JournalRolledBack, "agent-forked"),
@@ -142,7 +142,7 @@ assert!(hint.contains("pgleap retry c-1") && hint.contains("pgleap cancel c-1"),
         let late = world.end("b", second, None).unwrap_err();
         assert!(matches!(late, Rejection::StaleAttempt { .. }), "{late}");
         assert!(runnable(world.operation()).is_empty());
-        // The operator has looked: it goes on with the agent as it is, and only what was not done is asked for.
+        // After a retry it continues with the agent as it is, and only what was not done is run.
         assert_eq!(world.0.agents["h"], seen);
         world.retry();
         world.rest();

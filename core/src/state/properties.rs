@@ -153,7 +153,7 @@ proptest! {
             let plan = state.operations[&operation].plan.clone();
             let known = state.operations[&operation].clone();
             let marked = plan.steps.iter().rev().filter(|step| step.finish == Finish::TakeBack);
-            // On a host that was given up while writes were moved nothing is taken back.
+            // Nothing is undone on a host that was abandoned during a switchover.
             let marked = marked.filter(|step| !known.abandoned.contains(&step.host));
             let expected: Vec<String> = marked.map(|step| step.id.clone()).collect();
             let index = state.applied + 1;

@@ -75,7 +75,7 @@ pub fn plan(cluster: &str, steps: Vec<PlannedStep>) -> Arc<Plan> {
     })
 }
 
-/// A step that makes traffic movable: `keep_traffic` for a leader of `side`, or a balancer's step if `side`
+/// A step that makes traffic movable: `keep_traffic` for the primary of `side`, or a balancer's step if `side`
 /// is None.
 pub fn movable(step: PlannedStep, side: Option<Side>) -> PlannedStep {
     let kind = match side {

@@ -71,7 +71,7 @@ pub(super) fn check_start(before: &State, command: &Command, position: Position,
 }
 
 /// Checks that only a valid decision changes the write owner. It may change back once for each decision, if
-/// the target let nobody in and its host was given up.
+/// the target accepted no connection and its host was abandoned.
 pub(super) fn check_register(before: &State, after: &State, command: &Command, position: Position) {
     for (id, new) in &after.operations {
         let Some(old) = before.operations.get(id) else {
@@ -90,7 +90,7 @@ pub(super) fn check_register(before: &State, after: &State, command: &Command, p
             assert_eq!((was.token.term, was.token.attempt), (position.term, *attempt));
             assert_eq!((old.traffic.writer, new.traffic.writer), (was.to, was.to.other()));
             let host = &old.plan.traffic_topology().unwrap().leader(was.to).host.clone();
-            assert!(old.abandoned.contains(host), "nobody gave up {host}");
+            assert!(old.abandoned.contains(host), "{host} was not abandoned");
             continue;
         }
         if old.traffic.count == new.traffic.count {

@@ -49,7 +49,7 @@ fn asking_a_blocked_agent_again_makes_no_events() {
 }
 
 #[test]
-fn a_decision_after_the_failure_of_its_try_is_refused() {
+fn decision_after_the_failure_of_its_attempt_is_rejected() {
     let mut gate = Gate::new();
     let attempt = gate.begin(5, Side::New);
     gate.traffic(5, Kind::Failed(true), attempt).unwrap();
@@ -71,7 +71,7 @@ fn a_decision_of_another_term_is_refused() {
     // Proposed by the coordinator of term 5, and committed after all by that of term 6.
     let refused = gate.refused(6, Kind::Decide, attempt);
     assert!(refused.message.contains("term 5 in term 6"), "{refused}");
-    // Whoever takes over finds an undecided try and takes it back.
+    // The coordinator that takes over finds an undecided attempt and aborts it.
     let taken = gate.start(6);
     gate.refused(6, Kind::Decide, attempt);
     gate.refused(6, Kind::Decide, taken);
@@ -101,7 +101,7 @@ fn a_decision_outlives_its_coordinator() {
 }
 
 #[test]
-fn who_never_follows_any_more_does_not_keep_the_way_back_from_being_given_up() {
+fn finish_works_although_reverse_replication_never_starts() {
     let mut gate = Gate::new();
     let attempt = gate.begin(5, Side::New);
     gate.refused(5, Kind::Served, attempt);
@@ -147,7 +147,7 @@ fn cancel_between_two_tries_gives_up_the_switchover_only() {
     assert_eq!(gate.operation().status, Status::AtGate);
     let reason = &gate.operation().traffic.last.as_ref().unwrap().reason;
     assert!(reason.text().contains("by test") && reason.text().ends_with(": it broke"), "{reason}");
-    // While it is taken back, only no other try follows.
+    // While the attempt is being aborted, only further attempts are dropped.
     let attempt = gate.begin(5, Side::New);
     gate.traffic(5, Kind::Failed(true), attempt).unwrap();
     gate.cancel().unwrap();
@@ -171,7 +171,7 @@ fn a_plan_that_cannot_move_traffic_says_so() {
 }
 
 #[test]
-fn the_side_that_goes_away_ends_only_when_ordered_and_last() {
+fn retired_cluster_is_stopped_only_on_request_and_last() {
     for (writer, decommission, ends) in
         [(Side::New, true, true), (Side::New, false, false), (Side::Old, true, false)]
     {
@@ -192,7 +192,7 @@ fn the_side_that_goes_away_ends_only_when_ordered_and_last() {
     }
 }
 
-/// A host of the side that will be stopped never comes back. That must not block `finish --decommission`,
+/// A host of the retired cluster is permanently lost. That must not block `finish --decommission`,
 /// whatever had run on the host.
 #[test]
 fn a_host_that_never_comes_back_holds_up_no_decommission() {
@@ -203,7 +203,7 @@ fn a_host_that_never_comes_back_holds_up_no_decommission() {
         gate.traffic(5, Kind::Decide, attempt).unwrap();
         gate.traffic(5, Kind::Done, attempt).unwrap();
         gate.apply(5, Command::Finish { operation: "c-1".into(), decommission: true }).unwrap();
-        // Taken back on both hosts, and what ends the old side is about to be asked, or has been.
+        // Undone on both hosts, and the step that stops the old cluster is about to start, or has started.
         while let Some(StepToRun { id: step, verb: verb @ Verb::Undo }) = runnable(gate.operation()).pop() {
             let attempt = gate.start_step(&step, verb);
             gate.end_step(&step, attempt, done());
@@ -214,12 +214,12 @@ fn a_host_that_never_comes_back_holds_up_no_decommission() {
         assert_eq!(gate.operation().status, Status::Finishing);
         gate.apply(5, Command::Abandon { operation: "c-1".into(), host: "h".into() }).unwrap();
         assert_eq!(gate.operation().status, Status::Finished, "begun {begun}");
-        let told = gate
+        let reported = gate
             .operation()
             .events
             .iter()
             .any(|event| event.message.contains("s0 (its server is not stopped)"));
-        assert!(told, "begun {begun}");
+        assert!(reported, "begun {begun}");
     }
 }
 
@@ -293,13 +293,13 @@ fn what_agents_note_is_an_event_once() {
         gate.traffic(5, Kind::Undone, attempt).unwrap();
         attempt = gate.start(5);
     }
-    let told: Vec<_> = gate.operation().events.iter().filter(|event| event.kind == "note").collect();
-    assert_eq!(told.len(), 1);
-    assert_eq!(told[0].message, "told once");
+    let reported: Vec<_> = gate.operation().events.iter().filter(|event| event.kind == "note").collect();
+    assert_eq!(reported.len(), 1);
+    assert_eq!(reported[0].message, "told once");
 }
 
-/// An operation at the gate, with the plan of a move within major 17.
-fn move_at_the_gate() -> (Gate, Arc<Plan>) {
+/// An operation that is ready for switchover, with the plan of a move within major 17.
+fn ready_move() -> (Gate, Arc<Plan>) {
     let plan = Arc::new(crate::plan::tests::a_move_of_17());
     let mut gate = Gate(started(plan.steps.clone()));
     run_to_rest(&mut gate.0, "c-1");
@@ -316,7 +316,7 @@ fn redirected(plan: &Plan, to: &str) -> Command {
 
 #[test]
 fn what_names_the_old_leader_is_done_again_with_another_one() {
-    let (mut gate, plan) = move_at_the_gate();
+    let (mut gate, plan) = ready_move();
     gate.traffic(5, Kind::Reads, 0).unwrap();
     let token = gate.operation().traffic.token;
     gate.apply(5, redirected(&plan, "old-1")).unwrap();
@@ -357,7 +357,7 @@ fn what_names_the_old_leader_is_done_again_with_another_one() {
     );
     run_to_rest(&mut gate.0, "c-1");
     assert_eq!(gate.operation().status, Status::AtGate);
-    // Slots are taken back where they are now, and so is everything that was pending for a while.
+    // Slots are undone where they are now, and so is everything that was pending for a while.
     gate.apply(5, redirected(&plan, "old-2")).unwrap();
     gate.cancel().unwrap();
     let undone = run_to_rest(&mut gate.0, "c-1");
@@ -368,7 +368,7 @@ fn what_names_the_old_leader_is_done_again_with_another_one() {
 
 #[test]
 fn another_old_leader_is_taken_up_where_it_can_be_only() {
-    let (mut gate, plan) = move_at_the_gate();
+    let (mut gate, plan) = ready_move();
     let refused = |gate: &mut Gate, command| gate.apply(5, command).unwrap_err().to_string();
     let mut other = crate::plan::redirect(&plan, "old-1").unwrap();
     other.steps.swap(0, 1);
@@ -381,7 +381,7 @@ fn another_old_leader_is_taken_up_where_it_can_be_only() {
     };
     assert!(refused(&mut gate, command).contains("invalid plan"));
 
-    // On its way it has to stop first, with nothing under way.
+    // A running operation has to stop first, with no step in progress.
     let (step, other) = ("replicate.subscribe", "route.keep_traffic/old-0");
     gate.apply(5, redirected(&plan, "old-1")).unwrap();
     let (first, second) = (gate.start_step(step, Verb::Do), gate.start_step(other, Verb::Do));
@@ -404,8 +404,8 @@ fn another_old_leader_is_taken_up_where_it_can_be_only() {
 }
 
 #[test]
-fn the_host_of_a_former_leader_is_not_waited_for_and_told_when_it_is_back() {
-    let (mut gate, plan) = move_at_the_gate();
+fn host_of_a_former_primary_is_not_waited_for_and_is_updated_when_it_is_back() {
+    let (mut gate, plan) = ready_move();
     gate.apply(5, redirected(&plan, "old-1")).unwrap();
     let late = "route.keep_traffic/old-0";
     // Its agent does not answer, so that its step is not even started.

@@ -45,7 +45,7 @@ pub(super) fn end_switchover(state: &mut State, operation: &str) {
     }
 }
 
-/// Whether `cancel` is allowed. Ends a running switchover first. False: the new side takes the writes, or the
+/// Whether `cancel` is allowed. Ends a running switchover first. False: the new cluster accepts writes, or the
 /// operation is being finished.
 pub(super) fn can_be_cancelled(state: &mut State, operation: &str) -> bool {
     end_switchover(state, operation);
@@ -73,7 +73,7 @@ pub(super) fn started(steps: Vec<crate::plan::PlannedStep>) -> State {
     state
 }
 
-/// An operation at the gate whose traffic can move. Tests apply commands to it in a term of their choice.
+/// An operation that is ready for switchover. Tests apply commands to it in a term of their choice.
 pub(super) struct Gate(pub(super) State);
 
 impl Gate {

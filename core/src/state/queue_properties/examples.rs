@@ -50,7 +50,7 @@ fn a_stopped_canary_stops_the_rest_until_it_is_retried_to_success() {
     assert_eq!(world.next(), Vec::<String>::new());
     world.run("c0-1");
     assert_eq!(world.next(), ["c1-2"]);
-    // A canary that is disturbed at its gate stops what has not begun, whichever wave it is in.
+    // A canary that is disturbed after it was ready stops what has not started, whichever wave it is in.
     world.reach_gate("c1-2");
     assert_eq!(world.next(), ["c2-3", "c3-4"]);
     world.admit("c2-3".into()).unwrap();
@@ -133,7 +133,7 @@ fn a_hold_keeps_the_next_step_and_lets_go_back() {
     world.apply(Command::Proceed { name: "c0-1".into() }).unwrap();
     world.apply(begin(Side::New)).unwrap();
     world.end_switchover("c0-1");
-    // The way back is never held.
+    // Rollback is never held.
     world.apply(Command::Hold { name: "c0-1".into(), at: None }).unwrap();
     world.apply(begin(Side::Old)).unwrap();
     world.end_switchover("c0-1");
@@ -145,7 +145,7 @@ fn a_hold_keeps_the_next_step_and_lets_go_back() {
 }
 
 #[test]
-fn a_held_switchover_ends_with_its_try() {
+fn held_switchover_ends_with_its_attempt() {
     let mut world = waves(0);
     world.reach_gate("c0-1");
     let operation = || "c0-1".to_owned();
@@ -203,7 +203,7 @@ fn cancelling_a_rollout_gives_up_what_has_not_begun() {
 }
 
 #[test]
-fn a_shared_host_holds_nobody_up_and_needs_newer_coordinators() {
+fn shared_host_delays_no_operation_and_needs_newer_coordinators() {
     let hosts = (0..CLUSTERS).map(|n| [0, n + 1]).collect();
     let mut world = World::new(Setup { hosts, operations: None, per_rack: None, windows: false });
     let start = |world: &World, cluster: usize, shared: &[&str]| {

@@ -225,7 +225,7 @@ impl World {
                 }
                 Stage::Waiting => panic!("started and waiting"),
             };
-            // Refused in another term than the try began in: then it is taken back.
+            // Rejected in another term than the attempt started in: then it is aborted.
             let _ = self.apply(command);
         }
     }
