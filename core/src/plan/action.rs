@@ -1,4 +1,4 @@
-//! The actions that each step asks of its agent, one file for each phase. Fields marked BOUND in `step.proto`
+//! The action that each step requests from its agent, one file for each phase. Fields marked BOUND in `step.proto`
 //! stay empty here; `bind` fills them.
 
 mod convert;

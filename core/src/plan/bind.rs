@@ -7,18 +7,16 @@ use pgleap_proto::node::ControlData;
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::output::Kind as OutputKind;
 use pgleap_proto::step::{Action, DatabaseSlot, Output, StoppedOutput};
+use pgleap_proto::{Code, Diagnostic};
 
 use super::table::{Each, Row};
 use super::traffic::Side;
 use super::types::{Phase, Plan, PlannedStep};
 
-/// A step cannot start because an earlier one did not report what it needs. In a plan that this planner made,
-/// that is a fault of the driver or of an agent, not of the operator.
+/// A step cannot start because an earlier one did not report what it needs. With a plan from this planner,
+/// that is a bug in the driver or in an agent.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "step {step} needs what step {source_step} found out: {reason}; install the same version of pgleap everywhere, cancel, then \
-     start again; if it comes back, report it"
-)]
+#[error("{}", self.diagnostic())]
 pub struct BindError {
     /// The step to start.
     pub step: String,
@@ -28,11 +26,18 @@ pub struct BindError {
     pub reason: String,
 }
 
+impl BindError {
+    /// The error with its code and hint.
+    pub fn diagnostic(&self) -> Diagnostic {
+        let BindError { step, source_step, reason } = self;
+        Diagnostic::new(Code::StepOutputMissing, format!("step {step} needs the output of step {source_step}: {reason}"))
+            .with_hint("Install the same version of pgleap on all hosts, cancel the operation, and start it again.")
+            .with_hint("If the error recurs, report it as a bug.")
+    }
+}
+
 /// Returns the action of a step with everything filled in. `outputs` holds the outputs of the steps that are
 /// done, by step id.
-///
-/// # Errors
-/// When an output is missing, of another kind, or makes no sense.
 pub fn bind(
     plan: &Plan,
     step: &PlannedStep,
@@ -43,7 +48,7 @@ pub fn bind(
     match &mut action.kind {
         Some(Kind::CheckUpgrade(check)) => check.rehearsed = sources.rehearsed()?,
         Some(Kind::RecoverTo(recover)) => recover.target_lsn = sources.target_lsn()?,
-        // Replicas must follow the promoted leader to its timeline. In the seed phase no particular timeline
+        // Standbys must follow the promoted primary to its timeline. In the seed phase no particular timeline
         // is required.
         Some(Kind::StartStandby(start)) if step.phase == Phase::Convert => {
             start.timeline = sources.timeline()?
@@ -54,7 +59,7 @@ pub fn bind(
             verify.same_checkpoint = sources.stopped_replica()?.same_checkpoint
         }
         Some(Kind::CloneNode(clone)) if clone.only_if_unverified => clone.verified = sources.verified()?,
-        // A move relinks nothing, so there is no comparison to look at.
+        // A move relinks nothing, so there is no comparison.
         Some(Kind::StartReplica(start)) if start.moved.is_none() => start.verified = sources.verified()?,
         Some(Kind::Subscribe(subscribe)) => {
             subscribe.target_lsn = sources.target_lsn()?;
@@ -71,7 +76,7 @@ pub fn bind(
     Ok(action)
 }
 
-/// Adapts an action that `finish` undoes: everything that serves the side that stays keeps serving it.
+/// Adapts an action that `finish` undoes, so that the cluster that is kept continues to be served.
 pub fn for_finish(action: Action, writer: Side) -> Action {
     let mut action = action;
     match &mut action.kind {
@@ -93,25 +98,25 @@ struct Sources<'a> {
 impl Sources<'_> {
     /// The slots with the positions at which they became consistent.
     fn slots(&self) -> Result<Vec<DatabaseSlot>, BindError> {
-        // Reverse replication has its own slots, on the new leader.
+        // Reverse replication has its own slots, on the new primary.
         let phase = if self.step.phase == Phase::Route { Phase::Route } else { Phase::Convert };
         let source = self.id(phase, "create_slots", Each::Leader)?;
         let Some(OutputKind::Slots(output)) = self.output(&source)? else {
-            return Err(self.wrong(&source, "it told of no slots"));
+            return Err(self.error(&source, "the output has no slots"));
         };
-        let asked = self.plan.step(&source).and_then(|step| match &step.action.kind {
+        let requested = self.plan.step(&source).and_then(|step| match &step.action.kind {
             Some(Kind::CreateSlots(create)) => Some(&create.slots),
             _ => None,
         });
-        let found = |wanted: &DatabaseSlot| output.slots.iter().find(|slot| slot.slot == wanted.slot);
+        let reported = |wanted: &DatabaseSlot| output.slots.iter().find(|slot| slot.slot == wanted.slot);
         let mut slots = Vec::new();
-        for wanted in asked.into_iter().flatten() {
-            match found(wanted) {
+        for wanted in requested.into_iter().flatten() {
+            match reported(wanted) {
                 Some(slot) if slot.lsn > 0 && slot.database == wanted.database => slots.push(slot.clone()),
                 _ => {
                     let reason =
-                        format!("no position of slot {} in database \"{}\"", wanted.slot, wanted.database);
-                    return Err(self.wrong(&source, &reason));
+                        format!("the output has no LSN for slot \"{}\" in database \"{}\"", wanted.slot, wanted.database);
+                    return Err(self.error(&source, &reason));
                 }
             }
         }
@@ -137,7 +142,7 @@ impl Sources<'_> {
         let source = self.id(Phase::Convert, "recover_to", Each::Leader)?;
         match self.output(&source)? {
             Some(OutputKind::Recovered(output)) if output.timeline > 0 => Ok(output.timeline),
-            _ => Err(self.wrong(&source, "it told of no timeline")),
+            _ => Err(self.error(&source, "the output has no timeline")),
         }
     }
 
@@ -145,7 +150,7 @@ impl Sources<'_> {
         let source = self.id(Phase::Upgrade, "stop_leader", Each::Leader)?;
         match self.output(&source)? {
             Some(OutputKind::Stopped(StoppedOutput { control: Some(control), .. })) => Ok(control.clone()),
-            _ => Err(self.wrong(&source, "it told of no control data")),
+            _ => Err(self.error(&source, "the output has no control data")),
         }
     }
 
@@ -153,7 +158,7 @@ impl Sources<'_> {
         let source = self.id(Phase::Upgrade, "stop_replica", Each::Replica)?;
         match self.output(&source)? {
             Some(OutputKind::Stopped(stopped)) => Ok(stopped),
-            _ => Err(self.wrong(&source, "it told of no control data")),
+            _ => Err(self.error(&source, "the output has no control data")),
         }
     }
 
@@ -161,7 +166,7 @@ impl Sources<'_> {
         let source = self.id(Phase::Upgrade, "verify_relink", Each::Replica)?;
         match self.output(&source)? {
             Some(OutputKind::Verified(verified)) => Ok(verified.equal),
-            _ => Err(self.wrong(&source, "it told of no comparison")),
+            _ => Err(self.error(&source, "the output has no comparison result")),
         }
     }
 
@@ -172,15 +177,15 @@ impl Sources<'_> {
         if self.plan.step(&id).is_some() {
             return Ok(id);
         }
-        Err(self.wrong(&format!("{phase}.{name}"), "the plan has no such step"))
+        Err(self.error(&format!("{phase}.{name}"), "the plan has no such step"))
     }
 
     fn output(&self, source: &str) -> Result<Option<&OutputKind>, BindError> {
-        let output = self.outputs.get(source).ok_or_else(|| self.wrong(source, "it has no output yet"))?;
+        let output = self.outputs.get(source).ok_or_else(|| self.error(source, "there is no output yet"))?;
         Ok(output.kind.as_ref())
     }
 
-    fn wrong(&self, source: &str, reason: &str) -> BindError {
+    fn error(&self, source: &str, reason: &str) -> BindError {
         BindError { step: self.step.id.clone(), source_step: source.to_owned(), reason: reason.to_owned() }
     }
 }

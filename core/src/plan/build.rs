@@ -1,9 +1,10 @@
-//! Makes a plan from the fleet file and the facts.
+//! Builds a plan from the fleet file and the facts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use pgleap_proto::agent::DatabaseFacts;
 use pgleap_proto::step::DatabaseSlot;
+use pgleap_proto::{Code, Diagnostic};
 
 use super::draft::{Draft, reverse_tag};
 use super::subject::Subject;
@@ -12,25 +13,33 @@ use super::types::{Plan, PlannedStep};
 use crate::check::{Facts, View, replicated};
 use crate::fleet::ClusterSpec;
 
-/// Why no plan can be made from these facts, and what to do. `check` reports all problems.
+/// Why no plan can be built from these facts. `check` reports all problems.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("no plan for cluster {cluster}: {reason}; `pgleap check {cluster}` tells more")]
+#[error("{}", self.diagnostic())]
 pub struct PlanError {
     /// The cluster.
     pub cluster: String,
-    /// The reason in one sentence.
+    /// The reason, as a lower-case clause.
     pub reason: String,
 }
 
-/// Makes a plan and decides everything that can be decided beforehand. The same arguments give the same plan.
+impl PlanError {
+    /// The error with its code and hint.
+    pub fn diagnostic(&self) -> Diagnostic {
+        let PlanError { cluster, reason } = self;
+        Diagnostic::new(Code::NoPlan, format!("could not plan the upgrade of cluster \"{cluster}\": {reason}"))
+            .with_hint(format!("Run \"pgleap check {cluster}\" for details."))
+    }
+}
+
+/// Builds a plan and decides everything that can be decided beforehand. The same arguments give the same plan.
 ///
 /// `tag` is the object prefix: `pgleap_` and six hexadecimal digits. Publications, subscriptions, slots and
-/// the schema of marks get their names from it. `operation` is the id by which agents will know the
-/// operation.
+/// the marker schema are named after it. `operation` is the id by which agents will know the operation.
 ///
 /// # Errors
-/// When the facts do not show exactly one old leader and its databases, or when the old cluster has something
-/// with this prefix already.
+/// When the facts do not show exactly one old primary and its databases, or when the old cluster already has
+/// an object with this prefix.
 pub fn build(cluster: &ClusterSpec, facts: &Facts, operation: &str, tag: &str) -> Result<Plan, PlanError> {
     let view = View::new(cluster, facts);
     let no_plan = |reason| PlanError { cluster: cluster.name.clone(), reason };
@@ -63,18 +72,18 @@ pub fn build(cluster: &ClusterSpec, facts: &Facts, operation: &str, tag: &str) -
 
 fn draft<'a>(view: &View<'a>, operation: &'a str, tag: &'a str) -> Result<Draft<'a>, String> {
     if let Some((host, error)) = view.facts.unreachable.first_key_value() {
-        return Err(format!("the agent of host {host} cannot be reached ({error})"));
+        return Err(format!("the agent of host \"{host}\" is unreachable ({error})"));
     }
     let cluster = view.cluster;
-    let new_leader = cluster.new_leader().ok_or("it has no new node")?;
-    let leader = view.leader().ok_or("not exactly one of its old nodes runs as a leader")?;
-    let server = leader.server().ok_or("the old leader does not run")?;
+    let new_leader = cluster.new_leader().ok_or("the new cluster has no nodes")?;
+    let leader = view.leader().ok_or("the old cluster does not have exactly one running primary")?;
+    let server = leader.server().ok_or("the old primary is not running")?;
     let upstream = view.upstream().unwrap_or(leader);
     if let Some(unknown) =
         server.databases.iter().find(|db| db.allow_connections && !db.connect_error.is_empty())
     {
         return Err(format!(
-            "database \"{}\" could not be inspected ({})",
+            "could not inspect database \"{}\" ({})",
             unknown.name, unknown.connect_error
         ));
     }
@@ -89,13 +98,13 @@ fn draft<'a>(view: &View<'a>, operation: &'a str, tag: &'a str) -> Result<Draft<
     // Reverse replication has its own prefix. The old oid serves as suffix there, too.
     let (slots, reverse_slots) = (slots(tag.to_owned()), slots(reverse_tag(tag)));
     if slots.is_empty() {
-        return Err("it has no database that can be connected to".to_owned());
+        return Err("no database allows connections".to_owned());
     }
     let publication = server.databases.iter().flat_map(|db| &db.publications).find(|name| *name == tag);
     let taken = view.old.iter().filter_map(|node| node.server()).flat_map(|server| &server.slots);
     let slot = taken.map(|slot| &slot.name).find(|name| name.starts_with(&format!("{tag}_")));
     if let Some(name) = publication.or(slot) {
-        return Err(format!("\"{name}\" exists already in the old cluster"));
+        return Err(format!("\"{name}\" already exists in the old cluster"));
     }
     let cpus = view.host(&new_leader.host).map_or(1, |host| host.cpus);
     Ok(Draft {
@@ -134,8 +143,7 @@ fn subjects<'c>(row: &Row, cluster: &'c ClusterSpec) -> Vec<Subject<'c>> {
     }
 }
 
-/// None: the row cannot make a step for such a subject. That is a fault of the table, and a test looks for
-/// it.
+/// `None` if the row does not apply to this kind of subject, which is a bug in the table that a test detects.
 fn step(
     row: &'static Row,
     draft: &Draft<'_>,
@@ -148,7 +156,7 @@ fn step(
         At::NewLeader => (&draft.new_leader.host, &draft.new_leader.agent),
         At::Node => subject.place(),
     };
-    let words = |text: &str| {
+    let expand = |text: &str| {
         text.replace("{node}", subject.name())
             .replace("{upstream}", &draft.upstream.name)
             .replace("{old}", &draft.old_leader.name)
@@ -159,11 +167,11 @@ fn step(
         phase: row.phase,
         host: host.clone(),
         agent: agent.clone(),
-        title: words(row.title),
+        title: expand(row.title),
         action: row.action.of(draft, subject)?,
         commands: row.commands.of(draft, subject)?,
         undo: row.undo.map(str::to_owned),
-        waits_for: row.waits_for.map(words),
+        waits_for: row.waits_for.map(expand),
         after,
         finish: row.finish,
     })
@@ -185,7 +193,7 @@ fn bridged(after: Vec<String>, bridges: &BTreeMap<String, Vec<String>>) -> Vec<S
     ids
 }
 
-/// The ids of the steps that this one follows.
+/// The ids of the steps that this one depends on.
 fn after(row: &Row, cluster: &ClusterSpec, subject: &str) -> Vec<String> {
     let own = row.id(subject);
     let mut ids: Vec<String> = Vec::new();
@@ -210,7 +218,7 @@ fn after(row: &Row, cluster: &ClusterSpec, subject: &str) -> Vec<String> {
             }
         }
     }
-    // If a step follows all steps of its own name, it means the others.
+    // A step that depends on all steps of its own name depends on the others.
     ids.retain(|id| *id != own);
     ids
 }

@@ -1,4 +1,4 @@
-//! What the steps of a plan are made from: the fleet file's declaration, completed from the facts.
+//! The input for a plan's steps: the declarations of the fleet file, completed from the facts.
 
 use pgleap_proto::agent::{DatabaseFacts, ServerFacts};
 use pgleap_proto::node::{Conninfo, Node, SeedPatroni, TablespaceMap};
@@ -23,18 +23,18 @@ pub(super) struct Draft<'a> {
     pub tag: &'a str,
     /// The old node that is not in recovery.
     pub old_leader: &'a OldNodeSpec,
-    /// The old node that the new leader streams from.
+    /// The old node that the new primary streams from.
     pub upstream: &'a OldNodeSpec,
     pub new_leader: &'a NewNodeSpec,
     /// A Patroni already runs the seed as a standby cluster.
     pub adopts_seed: bool,
-    /// The old leader's server.
+    /// The old primary's server.
     pub server: &'a ServerFacts,
-    /// The server of the old node that the new leader streams from. None: its agent did not report it.
+    /// The server of `upstream`. `None` if its agent did not report it.
     pub upstream_server: Option<&'a ServerFacts>,
     /// Each replicated database with its slot.
     pub slots: Vec<DatabaseSlot>,
-    /// The same databases, with the slots on the new leader for reverse replication.
+    /// The same databases, with the slots on the new primary for reverse replication.
     pub reverse_slots: Vec<DatabaseSlot>,
     /// Every database that accepts connections, including templates.
     pub connectable: Vec<&'a DatabaseFacts>,
@@ -51,9 +51,9 @@ impl Draft<'_> {
         self.cluster.old_node(self.upstream)
     }
 
-    /// How the new side's subscriptions reach the old leader. Since 17 a standby can serve slots, too. A
-    /// former leader must not keep serving them after a failover, because nobody could tell then what the
-    /// subscriptions have.
+    /// How the new cluster's subscriptions connect to the old primary. Since 17 a standby can serve slots, too.
+    /// A former primary must not keep serving them after a failover, because it would then be unknown what the
+    /// subscriptions have received.
     pub fn publisher(&self) -> Conninfo {
         let primary = if self.cluster.old.version >= FAILOVER_SLOTS { "primary" } else { "" };
         Conninfo { target_session_attrs: primary.to_owned(), ..self.cluster.reach_old(self.old_leader) }
@@ -67,7 +67,7 @@ impl Draft<'_> {
         self.cluster.new_node(self.new_leader)
     }
 
-    /// The new leader as it runs after Patroni has taken it over, if the new cluster has Patroni.
+    /// The new primary after its handover to Patroni, if Patroni manages the new cluster.
     pub fn served_leader(&self) -> Node {
         self.cluster.served_node(self.new_leader)
     }
@@ -77,8 +77,8 @@ impl Draft<'_> {
         if node.name == self.new_leader.name { self.upstream_node() } else { self.leader_seed() }
     }
 
-    /// How a new node connects to the node that it streams from before the upgrade: the leader to the old
-    /// cluster, replicas to the new leader.
+    /// How a new node connects to its upstream before the upgrade: the primary to the old cluster, standbys to
+    /// the new primary.
     pub fn upstream_of(&self, node: &NewNodeSpec) -> Conninfo {
         if node.name == self.new_leader.name {
             self.cluster.reach_old(self.upstream)
@@ -90,8 +90,8 @@ impl Draft<'_> {
     /// Each mapped tablespace with its path on the server that a new node is cloned from, and its path on the
     /// new node.
     ///
-    /// The fleet file maps paths of the old leader, but a base backup needs the paths of the server that it
-    /// reads. These differ if that server is the new leader, or an old replica that was itself cloned with a
+    /// The fleet file maps paths of the old primary, but a base backup needs the paths of the server that it
+    /// reads. These differ if that server is the new primary, or an old standby that was itself cloned with a
     /// mapping.
     pub fn cloned_tablespaces(&self, node: &NewNodeSpec) -> Vec<TablespaceMap> {
         let is_leader = node.name == self.new_leader.name;
@@ -102,31 +102,30 @@ impl Draft<'_> {
             }
             let oid =
                 self.server.tablespaces.iter().find(|space| space.location == from).map(|space| space.oid);
-            let seen = self.upstream_server.into_iter().flat_map(|server| &server.tablespaces);
-            let there =
-                seen.filter(|space| Some(space.oid) == oid).map(|space| space.location.clone()).next();
-            there.unwrap_or_else(|| from.to_owned())
+            let tablespaces = self.upstream_server.into_iter().flat_map(|server| &server.tablespaces);
+            let location =
+                tablespaces.filter(|space| Some(space.oid) == oid).map(|space| space.location.clone()).next();
+            location.unwrap_or_else(|| from.to_owned())
         };
         let maps = node.tablespaces.iter();
         maps.map(|map| TablespaceMap { from: on_upstream(&map.from), to: map.to.clone() }).collect()
     }
 
-    /// The physical slot by which a new node streams while it is made. It is dropped before the operation
-    /// ends.
+    /// The physical slot that a new node uses while it is built. It is dropped before the operation ends.
     pub fn physical_slot(&self, node: &NewNodeSpec) -> String {
         format!("{}_{}", self.tag, slot_of_node(&node.name))
     }
 
-    /// The slot by which a new replica streams from the started new leader. Patroni creates slots of its own.
+    /// The slot that a new standby uses on the started new primary. Patroni creates slots of its own.
     /// Without Patroni this slot remains after the operation, so it has the name of the node and no prefix of
     /// pgleap.
     pub fn lasting_slot(&self, node: &NewNodeSpec) -> String {
         if self.cluster.new.patroni.is_some() { self.physical_slot(node) } else { slot_of_node(&node.name) }
     }
 
-    /// The Patroni that makes the seed of a new node, or has made it. If it makes the seed, its cluster gets
-    /// a name that no other operation uses: Patroni's keys remain in the store, and a later operation would
-    /// take them for its own.
+    /// The Patroni that creates or has created the seed of a new node. If it creates the seed, its cluster gets
+    /// a name that no other operation uses: Patroni's keys remain in the DCS, and a later operation would
+    /// mistake them for its own.
     pub fn seed_patroni(&self, node: &NewNodeSpec) -> Option<SeedPatroni> {
         let mut patroni = self.cluster.seed_patroni(node)?;
         if !self.adopts_seed {
@@ -152,7 +151,7 @@ impl Draft<'_> {
         [&self.cluster.old.replication.user, &self.cluster.new.replication.user]
     }
 
-    /// What the agents of both sides need to know to move the cluster's traffic.
+    /// What the agents of both clusters need to move traffic.
     pub fn traffic_cluster(&self) -> Cluster {
         let pairs = self.slots.iter().zip(&self.reverse_slots);
         let databases = pairs.map(|(forward, reverse)| SideDatabase {

@@ -1,4 +1,4 @@
-//! Which steps of a plan have to do with slots whose WAL the agents guard.
+//! The steps that involve slots whose WAL retention the agents guard.
 
 use pgleap_proto::node::Node;
 use pgleap_proto::step::Action;
@@ -9,8 +9,8 @@ use super::traffic::{OnHost, Side};
 use super::types::{Plan, PlannedStep};
 
 impl Plan {
-    /// The limits of the guard, for steps that make slots on a node or that have to begin before slots. None:
-    /// the step needs none, or the plan has no guard.
+    /// The guard's limits, for steps that create slots on a node or must precede them. `None` if the step
+    /// needs none or the plan has no guard.
     pub fn guard_of(&self, action: &Action) -> Option<WalGuard> {
         let guard = self.guard.as_ref()?;
         let needs = match &action.kind {
@@ -21,7 +21,7 @@ impl Plan {
         needs.then(|| guard.message())
     }
 
-    /// The node on which the step makes slots that an agent guards.
+    /// The node on which the step creates guarded slots.
     pub fn guarded_node(&self, step: &PlannedStep) -> Option<OnHost<Node>> {
         self.guard.as_ref()?;
         let node = match &step.action.kind {
@@ -35,7 +35,7 @@ impl Plan {
     }
 
     /// Whether this is a node of the old cluster. The physical slots of new nodes belong to the new cluster,
-    /// whose replicas go on streaming by them.
+    /// whose standbys keep using them.
     fn is_old(&self, node: Option<&Node>) -> bool {
         let name = node.map(|node| node.name.as_str());
         self.steps.iter().any(|step| match &step.action.kind {

@@ -1,9 +1,9 @@
-//! PURE: makes a plan from fleet file and facts, without I/O, clock or randomness. A plan never changes, with
-//! one exception: it gets another old leader if the old cluster fails over and the operation survives that.
+//! Builds a plan from the fleet file and the facts, without I/O, clock or randomness. A plan never changes,
+//! with one exception: it gets another old primary if the old cluster fails over and the operation survives.
 //! `survival` decides whether it does, and `redirect` changes the plan.
 //!
-//! [`table`] is the one place that says which steps there are and in what order. The other modules fill it
-//! in: `action` for agents, `commands` for people, `bind` with values that only earlier steps can find out.
+//! [`table`] alone defines the steps and their order. The other modules fill it in: `action` for agents,
+//! `commands` for users, and `bind` with values that only earlier steps can determine.
 
 mod action;
 mod bind;
@@ -25,7 +25,7 @@ pub use build::{PlanError, build};
 pub use present::present;
 pub use redirect::redirect;
 pub use survival::{Seen, Survival, survival};
-pub(crate) use traffic::by_host;
+pub use traffic::by_host;
 pub use traffic::{OnHost, Side, TrafficTopology, catalogs};
 pub use types::{Finish, Phase, Plan, PlannedStep};
 

@@ -4,7 +4,7 @@ use pgleap_proto::fleet::{PlanReply, PlanStep};
 
 use super::types::{Plan, PlannedStep};
 
-/// The reply to `pgleap plan`: the steps up to the gate. Stopping a side's servers is decided separately.
+/// The reply to `pgleap plan`: the steps up to the switchover, without those of `finish --decommission`.
 pub fn present(plan: &Plan) -> PlanReply {
     PlanReply {
         cluster: plan.cluster.clone(),

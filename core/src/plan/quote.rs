@@ -1,4 +1,4 @@
-//! Commands that people may paste.
+//! Formats commands that users can paste.
 //!
 //! They are only shown. pgleap itself never runs them.
 

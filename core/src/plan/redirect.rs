@@ -1,6 +1,6 @@
-//! Changes the old leader in a plan after a failover of the old cluster. Only what names the leader changes.
-//! Databases, slots, collations and jobs stay as they were at the start. So does everything that belongs to a
-//! server and not to its leadership: physical slots, and the node that a seed was cloned from.
+//! Replaces the old primary in a plan after a failover of the old cluster. Only references to the primary
+//! change. Databases, slots, collations and jobs stay as they were at the start. So does everything that
+//! belongs to a server rather than its role: physical slots, and the node that a seed was cloned from.
 
 use pgleap_common::quote::{conninfo_value, sh};
 use pgleap_proto::node::{Conninfo, Node};
@@ -13,16 +13,13 @@ use super::table::rows;
 use super::traffic::{OnHost, Side};
 use super::types::{Finish, Plan, PlannedStep};
 
-/// Returns the plan with the old node `to` as its old leader.
-///
-/// # Errors
-/// When the plan cannot move traffic, or has no such old node.
+/// Returns the plan with the old node `to` as its old primary.
 pub fn redirect(plan: &Plan, to: &str) -> Result<Plan, String> {
     let topology = plan
         .traffic_topology()
-        .ok_or("its plan was made by an older pgleap, which could not move traffic")?;
+        .ok_or("the plan was created by an earlier release of pgleap that does not support switchovers")?;
     let mut old = topology.nodes.iter().filter(|(side, _)| *side == Side::Old).map(|(_, at)| at);
-    let to = old.find(|at| at.what.name == to).ok_or_else(|| format!("the plan has no old node {to}"))?;
+    let to = old.find(|at| at.what.name == to).ok_or_else(|| format!("the plan has no old node \"{to}\""))?;
     let mut plan = plan.clone();
     if to.what.name != topology.old.what.name {
         let swap = Swap { from: &topology.old, to, new: &topology.new.what };
@@ -34,7 +31,7 @@ pub fn redirect(plan: &Plan, to: &str) -> Result<Plan, String> {
 struct Swap<'a> {
     from: &'a OnHost<Node>,
     to: &'a OnHost<Node>,
-    /// The new cluster's leader.
+    /// The new primary.
     new: &'a Node,
 }
 
@@ -79,11 +76,11 @@ impl Swap<'_> {
             step.host.clone_from(&self.to.host);
             step.agent.clone_from(&self.to.agent);
         }
-        self.words(step);
+        self.texts(step);
         self.commands(step);
     }
 
-    /// Replaces `node` if it is the former leader. Returns whether it was.
+    /// Replaces `node` if it is the former primary, and returns whether it was.
     fn node(&self, node: &mut Option<Node>) -> bool {
         let was = node.as_ref().is_some_and(|node| node.name == self.from.what.name);
         if was {
@@ -111,24 +108,23 @@ impl Swap<'_> {
         }
     }
 
-    /// Turns a stop step into the one that fits the node: the leader is stopped while its standbys still
-    /// stream.
+    /// Adapts a stop step to the node's role: the primary is stopped while its standbys still stream.
     fn retire(&self, step: &mut PlannedStep) {
         let node = match &step.action.kind {
             Some(Kind::StopLeader(stop)) => stop.node.clone(),
             Some(Kind::HaltStandby(halt)) => halt.node.clone(),
             _ => return,
         };
-        let leads = node.as_ref().is_some_and(|node| node.name == self.to.what.name);
-        step.action.kind = Some(if leads {
+        let is_primary = node.as_ref().is_some_and(|node| node.name == self.to.what.name);
+        step.action.kind = Some(if is_primary {
             Kind::StopLeader(StopLeader { node })
         } else {
             Kind::HaltStandby(HaltStandby { node })
         });
     }
 
-    /// Changes the texts that people read. The leader's name is in them only where the table says so.
-    fn words(&self, step: &mut PlannedStep) {
+    /// Updates the displayed texts. They contain the primary's name only where the table has `{old}`.
+    fn texts(&self, step: &mut PlannedStep) {
         let name = step.id.split('/').next().unwrap_or_default();
         let is_row = |row: &&super::table::Row| format!("{}.{}", row.phase, row.name) == name;
         let (from, to) = (&self.from.what.name, &self.to.what.name);
@@ -141,9 +137,8 @@ impl Swap<'_> {
         }
     }
 
-    /// Changes the commands that people read. If all nodes have the same paths, commands for the new leader's
-    /// socket look the same as those for the old leader's. They are then left alone, and none of them needs a
-    /// change.
+    /// Updates the displayed commands. If all nodes have the same paths, commands for the new primary's socket
+    /// look the same as those for the old primary's. In that case none of them needs a change.
     fn commands(&self, step: &mut PlannedStep) {
         let (from, to) = (&self.from.what, &self.to.what);
         let socket = |node: &Node| psql(node, "", &[]).trim_end_matches("''").to_owned();
@@ -163,22 +158,22 @@ impl Swap<'_> {
     }
 }
 
-/// Replaces a name wherever it is a word of its own.
+/// Replaces a name wherever it is a whole word.
 fn renamed(text: &str, from: &str, to: &str) -> String {
     let within = |c: char| c.is_alphanumeric() || "-_.".contains(c);
     let mut out = String::new();
     let mut rest = text;
     while let Some(at) = rest.find(from) {
-        let (before, behind) =
+        let (before, after) =
             (rest.get(..at).unwrap_or_default(), rest.get(at + from.len()..).unwrap_or_default());
         let open = |c: Option<char>| c.is_none_or(|c| !within(c));
         // "node-1's" ends at the apostrophe. A full stop counts as part of the name, because no text has one
         // right after a name.
         let word =
-            open(before.chars().next_back().or(out.chars().next_back())) && open(behind.chars().next());
+            open(before.chars().next_back().or(out.chars().next_back())) && open(after.chars().next());
         out.push_str(before);
         out.push_str(if word { to } else { from });
-        rest = behind;
+        rest = after;
     }
     out.push_str(rest);
     out
@@ -189,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_changed_only_as_a_whole_word() {
+    fn name_is_replaced_only_as_a_whole_word() {
         assert_eq!(renamed("on o1, o10 and xo1; of o1's", "o1", "o2"), "on o2, o10 and xo1; of o2's");
     }
 }

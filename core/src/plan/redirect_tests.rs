@@ -1,5 +1,5 @@
-//! A plan that is redirected to another old leader equals the plan that would have been made with that
-//! leader, except for steps that belong to a server.
+//! A plan that is redirected to another old primary equals the plan that would have been built with that
+//! primary, except for steps that belong to a server.
 
 use proptest::prelude::*;
 
@@ -7,9 +7,8 @@ use super::tests::{case_of, kind_of, plan};
 use super::*;
 use crate::check::testing::Case;
 
-/// Rows whose steps belong to a server or were carried out from it. Redirecting the plan does not change
-/// them.
-const OF_A_SERVER: [&str; 8] = [
+/// Steps that belong to a server or were executed from it. Redirecting the plan does not change them.
+const SERVER_BOUND_STEPS: [&str; 8] = [
     "check.rehearse",
     "seed.create_physical_slot",
     "seed.clone_node",
@@ -21,8 +20,8 @@ const OF_A_SERVER: [&str; 8] = [
     "upgrade.refresh_collations",
 ];
 
-/// The same cluster with another old node as its leader.
-fn led_by(case: &Case, leader: usize) -> Case {
+/// The same cluster with another old node as its primary.
+fn with_primary(case: &Case, leader: usize) -> Case {
     let mut other =
         Case { cluster: case.cluster.clone(), facts: case.facts.clone(), owners: case.owners.clone() };
     let databases = other.server(0).databases.clone();
@@ -33,7 +32,7 @@ fn led_by(case: &Case, leader: usize) -> Case {
 }
 
 /// The same cluster, where every old node has a port, a socket and a directory of its own.
-fn apart(mut case: Case) -> Case {
+fn with_distinct_paths(mut case: Case) -> Case {
     for (n, node) in case.cluster.old.nodes.iter_mut().enumerate() {
         node.port = 6000 + n as u16;
         (node.socket_dir, node.data_dir) = (format!("/run/o{n}"), format!("/data/o{n}"));
@@ -45,20 +44,20 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
     #[test]
-    fn it_is_the_plan_of_the_other_leader_and_leads_back(
+    fn redirect_equals_the_plan_for_the_other_primary_and_is_reversible(
         (old, to) in (2usize..12).prop_flat_map(|old| (Just(old), 1..old)),
         moves: bool, new in 1usize..4, databases in 0usize..5, patroni: bool, same: bool
     ) {
         let case = case_of(moves, old, new, databases).on_both_sides(patroni);
-        let case = if same { case } else { apart(case) };
+        let case = if same { case } else { with_distinct_paths(case) };
         let first = plan(&case);
-        let other = plan(&led_by(&case, to));
+        let other = plan(&with_primary(&case, to));
         let name = |n: usize| format!("old-{n}");
         let redirected = redirect(&first, &name(to)).unwrap();
         prop_assert_eq!(redirected.steps.len(), other.steps.len());
         for (step, wanted) in redirected.steps.iter().zip(&other.steps) {
             let before = first.step(&step.id).unwrap();
-            if OF_A_SERVER.contains(&kind_of(&step.id)) {
+            if SERVER_BOUND_STEPS.contains(&kind_of(&step.id)) {
                 prop_assert_eq!(step, before);
             } else {
                 prop_assert_eq!(step, wanted, "{}", step.id);

@@ -1,4 +1,4 @@
-//! What a step is for (a node, pooler or balancer), and how a row of the table makes an action for it.
+//! What a step is for (a node, pooler or balancer), and how a row of the table builds its action.
 
 use super::draft::Draft;
 use crate::fleet::{BalancerSpec, NewNodeSpec, OldNodeSpec, PoolerSpec};
@@ -33,7 +33,7 @@ impl<'a> Subject<'a> {
     }
 }
 
-/// Makes an action, or the commands that show it, for one kind of subject.
+/// Builds an action, or the equivalent commands, for one kind of subject.
 pub(super) enum Make<T> {
     New(fn(&Draft<'_>, &NewNodeSpec) -> T),
     Old(fn(&Draft<'_>, &OldNodeSpec) -> T),

@@ -1,10 +1,8 @@
-//! Decides whether an operation survives a failover of the old cluster. It does if the present leader has
-//! every slot from which the new cluster follows, and lacks nothing that the new cluster has applied. The
-//! module judges answers of agents. What is unknown never counts as good.
-//!
-//! It asks no agent itself, and changes nothing.
+//! Decides from the agents' reports whether an operation survives a failover of the old cluster. It does if
+//! the current primary has every slot that the new cluster replicates from, and lacks nothing that the new
+//! cluster has applied. An unknown fact never counts as favorable.
 
-use pgleap_proto::Lsn;
+use pgleap_proto::{Code, Diagnostic, Lsn};
 use pgleap_proto::node::Node;
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::traffic::{ObserveReply, SlotState};
@@ -15,34 +13,34 @@ use super::types::{Phase, Plan};
 /// The state of a node, as its agent reported it a moment ago.
 #[derive(Debug, Clone)]
 pub struct Seen<'a> {
-    /// The side that the node belongs to.
+    /// The cluster that the node belongs to.
     pub side: Side,
     /// The node.
     pub at: &'a OnHost<Node>,
-    /// The agent's answer. The question named the cluster, so the answer contains its slots.
+    /// The agent's reply. The request named the cluster, so the reply contains its slots.
     pub reply: &'a ObserveReply,
 }
 
 /// Whether an operation survives a failover.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Survival {
-    /// It continues with this leader.
+    /// It continues with this primary.
     Survives {
-        /// The old node that leads now. It is the plan's leader if that has only begun a new timeline.
+        /// The current old primary. It is the plan's primary if that has only started a new timeline.
         to: String,
         /// The timeline of that node.
         timeline: u32,
         /// Lines that prove it, one for each database.
         evidence: Vec<String>,
     },
-    /// Not known yet; with the reason.
-    Unclear(String),
-    /// It does not survive; with the reason.
-    Lost(String),
+    /// The outcome is not known yet.
+    Unclear(Diagnostic),
+    /// It does not survive.
+    Lost(Diagnostic),
 }
 
 impl Plan {
-    /// Whether the slots from which the new cluster follows can survive a failover of the old cluster at all.
+    /// Whether the slots that the new cluster replicates from can survive a failover of the old cluster at all.
     pub fn may_survive(&self) -> bool {
         self.steps.iter().any(|step| match &step.action.kind {
             Some(Kind::CreateSlots(create)) => step.phase == Phase::Convert && create.failover,
@@ -51,136 +49,139 @@ impl Plan {
     }
 }
 
-/// Judges what the agents reported. `timeline` is the one on which the plan's old leader was last known to
-/// lead; 0 if nobody knows.
-pub fn survival(plan: &Plan, timeline: u32, seen: &[Seen<'_>]) -> Survival {
+/// Evaluates the agents' reports. `timeline` is the last known timeline of the plan's old primary; 0 if it is
+/// unknown.
+pub fn survival(plan: &Plan, timeline: u32, observed: &[Seen<'_>]) -> Survival {
     let Some(topology) = plan.traffic_topology().filter(|_| plan.may_survive()) else {
-        let why = "its logical slots, from which the new cluster follows, did not move with it: standbys keep no copies of them";
-        return Survival::Lost(why.to_owned());
+        let error = Diagnostic::unspecified("the logical replication slots did not survive the failover")
+            .with_detail("The standbys have no copies of the slots that the new cluster replicates from.");
+        return Survival::Lost(error);
     };
-    match judge(&topology, timeline, seen) {
+    match evaluate(&topology, timeline, observed) {
         Ok(survives) => survives,
         Err(verdict) => verdict,
     }
 }
 
-fn unclear<T>(why: impl Into<String>) -> Result<T, Survival> {
-    Err(Survival::Unclear(why.into()))
+fn unverified<T>(message: impl Into<String>) -> Result<T, Survival> {
+    Err(Survival::Unclear(Diagnostic::new(Code::FailoverUnverified, message)))
 }
 
-fn lost<T>(why: impl Into<String>) -> Result<T, Survival> {
-    Err(Survival::Lost(why.into()))
+fn slot_unusable<T>(message: String) -> Result<T, Survival> {
+    Err(Survival::Lost(Diagnostic::new(Code::FailoverSlotMissing, message)))
 }
 
-fn judge(topology: &TrafficTopology, timeline: u32, seen: &[Seen<'_>]) -> Result<Survival, Survival> {
-    let leads = |seen: &&Seen<'_>| seen.reply.running && !seen.reply.in_recovery;
-    let leading: Vec<&Seen<'_>> = seen.iter().filter(|seen| seen.side == Side::Old).filter(leads).collect();
-    let leader = match leading[..] {
-        [leader] => leader,
-        [] => return unclear("nobody is seen to lead the old cluster"),
-        [..] => return unclear("more than one node leads the old cluster"),
+fn evaluate(topology: &TrafficTopology, timeline: u32, observed: &[Seen<'_>]) -> Result<Survival, Survival> {
+    let is_primary = |observed: &&Seen<'_>| observed.reply.running && !observed.reply.in_recovery;
+    let primaries: Vec<&Seen<'_>> = observed.iter().filter(|observed| observed.side == Side::Old).filter(is_primary).collect();
+    let primary = match primaries[..] {
+        [primary] => primary,
+        [] => return unverified("the old cluster has no reachable primary"),
+        [..] => return unverified("the old cluster has more than one primary"),
     };
-    let name = leader.at.what.name.clone();
+    let name = primary.at.what.name.clone();
     let former = &topology.old.what.name;
-    let slots = slots(topology, leader)?;
-    // The plan's leader still has the slots that it created itself. A clone or pg_rewind would not have left
+    let slots = slots(topology, primary)?;
+    // The plan's primary still has the slots that it created itself. A clone or pg_rewind would not have left
     // them, so its WAL is still the same.
     let own = name == *former && slots.iter().all(|slot| !slot.synced);
     if let Some(slot) = slots.iter().find(|slot| !own && !slot.failover) {
-        return lost(format!("slot {} of {name} was made without failover", slot.slot));
+        return slot_unusable(format!("slot \"{}\" on {name} was created without the failover option", slot.slot));
     }
-    let reaches = if own { Reaches::All } else { reaches(former, leader, timeline)? };
+    let shared_wal = if own { SharedWal::All } else { shared_wal(former, primary, timeline)? };
     let mut evidence = vec![format!("{name} has every slot")];
-    evidence.extend(applied(topology, &reaches, &name, seen)?);
-    Ok(Survival::Survives { to: name, timeline: leader.reply.timeline, evidence })
+    evidence.extend(applied(topology, &shared_wal, &name, observed)?);
+    Ok(Survival::Survives { to: name, timeline: primary.reply.timeline, evidence })
 }
 
-/// Returns the leader's forward slots, if it has all of them and they are usable.
-fn slots<'s>(topology: &TrafficTopology, leader: &Seen<'s>) -> Result<Vec<&'s SlotState>, Survival> {
-    let name = &leader.at.what.name;
+/// Returns the primary's forward slots, if it has all of them and they are usable.
+fn slots<'s>(topology: &TrafficTopology, primary: &Seen<'s>) -> Result<Vec<&'s SlotState>, Survival> {
+    let name = &primary.at.what.name;
     let mut slots = Vec::new();
     for database in &topology.cluster.databases {
         let wanted = &database.forward_slot;
-        let Some(slot) = leader.reply.slots.iter().find(|slot| slot.slot == *wanted) else {
-            return lost(format!(
-                "{name} has no copy of slot {wanted}, from which database \"{}\" of the new cluster follows (is \
-                 sync_replication_slots on?)",
-                database.database
-            ));
+        let Some(slot) = primary.reply.slots.iter().find(|slot| slot.slot == *wanted) else {
+            let error = Diagnostic::new(Code::FailoverSlotMissing, format!("{name} has no copy of slot \"{wanted}\""))
+                .with_detail(format!("Database \"{}\" of the new cluster replicates from this slot.", database.database))
+                .with_hint("Check that sync_replication_slots is on.");
+            return Err(Survival::Lost(error));
         };
         if slot.temporary {
-            return lost(format!("slot {wanted} of {name} had not been copied whole when it was promoted"));
+            return slot_unusable(format!("slot \"{wanted}\" was not fully synchronized when {name} was promoted"));
         }
         if slot.lost {
-            return lost(format!("slot {wanted} of {name} is invalid, or the WAL it needs is gone"));
+            return slot_unusable(format!("slot \"{wanted}\" on {name} is invalidated or has lost required WAL"));
         }
         slots.push(slot);
     }
     Ok(slots)
 }
 
-/// How much of the former leader's WAL the new one is known to have.
-enum Reaches {
-    /// Everything that the new side has applied came from this node.
+/// How much of the former primary's WAL the current one is known to have.
+enum SharedWal {
+    /// Everything that the new cluster has applied came from this node.
     All,
-    /// The new leader left the former leader's timeline at this position.
+    /// The current primary forked from the former primary's timeline at this LSN.
     Fork(Lsn),
 }
 
-/// How much of the former leader's WAL `leader` has. The former leader can send the subscriptions nothing
-/// more once it is a standby, because they ask for a primary.
-fn reaches(former: &str, leader: &Seen<'_>, timeline: u32) -> Result<Reaches, Survival> {
-    let name = &leader.at.what.name;
+/// How much of the former primary's WAL `primary` has. Once the former primary is a standby, it can send the
+/// subscriptions nothing more, because they connect only to a primary.
+fn shared_wal(former: &str, primary: &Seen<'_>, timeline: u32) -> Result<SharedWal, Survival> {
+    let name = &primary.at.what.name;
     if timeline == 0 {
-        return lost(format!(
-            "the plan does not say on which timeline {former} was, so what {name} has cannot be told"
-        ));
+        let error = Diagnostic::new(Code::PlanWithoutFailover, format!("cannot determine how much WAL {name} has received"))
+            .with_detail(format!("The plan does not record the timeline of {former}."));
+        return Err(Survival::Lost(error));
     }
-    // There may have been two failovers since. A leader that was never on that timeline tells nothing about
-    // it.
-    let fork = leader.reply.forks.iter().find(|fork| fork.parent == timeline);
+    // There may have been two failovers since. A primary that was never on that timeline has no record of it.
+    let fork = primary.reply.forks.iter().find(|fork| fork.parent == timeline);
     match fork {
-        Some(fork) => Ok(Reaches::Fork(Lsn(fork.lsn))),
-        None => unclear(format!(
-            "where {name} left timeline {timeline} of {former} cannot be told: its history does not say so (it is on timeline {})",
-            leader.reply.timeline
-        )),
+        Some(fork) => Ok(SharedWal::Fork(Lsn(fork.lsn))),
+        None => {
+            let message = format!("cannot determine where {name} forked from timeline {timeline} of {former}");
+            let detail = format!("The history of its timeline {} has no such entry.", primary.reply.timeline);
+            Err(Survival::Unclear(Diagnostic::new(Code::FailoverUnverified, message).with_detail(detail)))
+        }
     }
 }
 
-/// Checks that the new side has applied nothing that the old leader lacks. Returns a line for each database.
+/// Checks that the new cluster has applied nothing that the old primary lacks. Returns a line for each database.
 fn applied(
     topology: &TrafficTopology,
-    reaches: &Reaches,
-    leader: &str,
-    seen: &[Seen<'_>],
+    shared_wal: &SharedWal,
+    primary: &str,
+    observed: &[Seen<'_>],
 ) -> Result<Vec<String>, Survival> {
-    let new = seen.iter().find(|seen| seen.side == Side::New && seen.at.what.name == topology.new.what.name);
-    let Some(new) = new.map(|seen| seen.reply).filter(|reply| reply.running && !reply.in_recovery) else {
-        return unclear("the leader of the new cluster cannot be asked what it has applied");
+    let new = observed.iter().find(|observed| observed.side == Side::New && observed.at.what.name == topology.new.what.name);
+    let Some(new) = new.map(|observed| observed.reply).filter(|reply| reply.running && !reply.in_recovery) else {
+        return unverified("could not query the primary of the new cluster for its applied LSNs");
     };
     let mut lines = Vec::new();
     for database in &topology.cluster.databases {
         let name = &database.database;
         let Some(origin) = new.origins.iter().find(|origin| origin.database == *name).map(|at| Lsn(at.lsn))
         else {
-            return unclear(format!("what the new cluster has applied of database \"{name}\" is not known"));
+            return unverified(format!("the applied LSN of database \"{name}\" on the new cluster is unknown"));
         };
         let receiving = new.receiving.contains(name);
-        lines.push(match reaches {
-            Reaches::All => format!("database \"{name}\": {origin} is applied, all of it from {leader}"),
-            Reaches::Fork(fork) if origin > *fork => {
-                return lost(format!(
-                    "the new cluster is ahead: it has applied database \"{name}\" up to {origin}, and {leader} took from the \
-                     former leader what lies before {fork}. What lies between is in the new cluster only (name the standbys' slots in \
-                     synchronized_standby_slots, so that this cannot happen)"
-                ));
+        lines.push(match shared_wal {
+            SharedWal::All => format!("database \"{name}\": applied up to {origin}, all of it from {primary}"),
+            SharedWal::Fork(fork) if origin > *fork => {
+                let error = Diagnostic::new(Code::SubscriberAhead, format!("the new cluster is ahead of {primary}"))
+                    .with_detail(format!(
+                        "It has applied database \"{name}\" up to {origin}, but {primary} received the former \
+                         primary's WAL only up to {fork}. The changes in between exist only on the new cluster."
+                    ))
+                    .with_hint("To prevent this, list the standbys' slots in synchronized_standby_slots.");
+                return Err(Survival::Lost(error));
             }
-            Reaches::Fork(_) if receiving => {
-                return unclear(format!("the subscription of database \"{name}\" is still connected to the former leader"));
+            SharedWal::Fork(_) if receiving => {
+                let message = format!("the subscription of database \"{name}\" is still connected to the former primary");
+                return Err(Survival::Unclear(Diagnostic::new(Code::SubscriptionOnFormerPrimary, message)));
             }
-            Reaches::Fork(fork) => {
-                format!("database \"{name}\": {origin} is applied, and {leader} has everything up to {fork}")
+            SharedWal::Fork(fork) => {
+                format!("database \"{name}\": applied up to {origin}, and {primary} has all WAL up to {fork}")
             }
         });
     }

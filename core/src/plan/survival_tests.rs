@@ -1,4 +1,4 @@
-//! Verdicts about one failover. Each test spoils its facts in one place.
+//! The outcomes of one failover. Each test changes one of its facts.
 
 use pgleap_proto::traffic::{Fork, SlotAt};
 
@@ -36,24 +36,18 @@ impl World {
 
     fn verdict(&self, timeline: u32) -> Survival {
         let nodes = self.topology.nodes.iter().zip(&self.replies);
-        let seen: Vec<Seen<'_>> = nodes.map(|((side, at), reply)| Seen { side: *side, at, reply }).collect();
-        survival(&self.plan, timeline, &seen)
+        let observed: Vec<Seen<'_>> = nodes.map(|((side, at), reply)| Seen { side: *side, at, reply }).collect();
+        survival(&self.plan, timeline, &observed)
     }
 
-    fn lost(&self, part: &str) {
-        assert!(
-            matches!(self.verdict(2), Survival::Lost(why) if why.contains(part)),
-            "{:?}",
-            self.verdict(2)
-        );
+    fn assert_lost(&self, code: Code, part: &str) {
+        let Survival::Lost(error) = self.verdict(2) else { panic!("{:?}", self.verdict(2)) };
+        assert!(error.is(code) && error.to_string().contains(part), "{error:?}");
     }
 
-    fn unclear(&self, part: &str) {
-        assert!(
-            matches!(self.verdict(2), Survival::Unclear(why) if why.contains(part)),
-            "{:?}",
-            self.verdict(2)
-        );
+    fn assert_unclear(&self, code: Code, part: &str) {
+        let Survival::Unclear(error) = self.verdict(2) else { panic!("{:?}", self.verdict(2)) };
+        assert!(error.is(code) && error.to_string().contains(part), "{error:?}");
     }
 
     fn survives(&self, to: &str) {
@@ -92,7 +86,7 @@ fn reply(side: Side, name: &str, topology: &TrafficTopology) -> ObserveReply {
 }
 
 #[test]
-fn a_promoted_node_with_every_slot_and_all_that_was_applied_is_followed() {
+fn survives_if_the_promoted_node_has_every_slot_and_all_applied_wal() {
     let world = World::new();
     let Survival::Survives { to, timeline, evidence } = world.verdict(2) else {
         panic!("{:?}", world.verdict(2))
@@ -102,14 +96,14 @@ fn a_promoted_node_with_every_slot_and_all_that_was_applied_is_followed() {
 }
 
 #[test]
-fn a_new_side_that_is_ahead_is_told() {
+fn lost_if_the_new_cluster_is_ahead() {
     let mut world = World::new();
     world.of("new-0").origins.last_mut().unwrap().lsn = FORK + 1;
-    world.lost("the new cluster is ahead");
+    world.assert_lost(Code::SubscriberAhead, "0/5001");
 }
 
 #[test]
-fn of_two_failovers_the_first_one_counts() {
+fn first_of_two_failovers_counts() {
     let mut world = World::new();
     let promoted = world.of("old-1");
     promoted.timeline = 4;
@@ -118,92 +112,92 @@ fn of_two_failovers_the_first_one_counts() {
         Fork { parent: 2, lsn: FORK - 1 },
         Fork { parent: 3, lsn: FORK + 100 },
     ];
-    world.lost("the new cluster is ahead");
+    world.assert_lost(Code::SubscriberAhead, "0/4FFF");
 }
 
 #[test]
-fn one_that_was_never_on_the_former_timeline_tells_nothing() {
+fn unclear_if_the_primary_was_never_on_the_former_timeline() {
     let mut world = World::new();
     let promoted = world.of("old-1");
     promoted.timeline = 4;
-    // Where it left a later one says nothing of what the former leader had.
+    // The fork from a later timeline is no evidence about the former primary's WAL.
     promoted.forks = vec![Fork { parent: 1, lsn: 0x100 }, Fork { parent: 3, lsn: FORK + 100 }];
-    world.unclear("cannot be told");
+    world.assert_unclear(Code::FailoverUnverified, "timeline 2");
 }
 
 #[test]
-fn a_slot_that_is_of_no_use_is_told() {
-    type Spoil = fn(&mut Vec<SlotState>);
-    let spoilt: [(Spoil, &str); 4] = [
-        (|slots| drop(slots.pop()), "has no copy of slot"),
-        (|slots| slots[0].temporary = true, "had not been copied whole"),
-        (|slots| slots[0].lost = true, "is invalid, or the WAL it needs is gone"),
-        (|slots| slots[0].failover = false, "was made without failover"),
+fn lost_if_a_slot_is_unusable() {
+    type Change = fn(&mut Vec<SlotState>);
+    let cases: [(Change, &str); 4] = [
+        (|slots| drop(slots.pop()), "sync_replication_slots"),
+        (|slots| slots[0].temporary = true, "synchronized"),
+        (|slots| slots[0].lost = true, "invalidated"),
+        (|slots| slots[0].failover = false, "failover option"),
     ];
-    for (spoil, why) in spoilt {
+    for (change, why) in cases {
         let mut world = World::new();
-        spoil(&mut world.of("old-1").slots);
-        world.lost(why);
+        change(&mut world.of("old-1").slots);
+        world.assert_lost(Code::FailoverSlotMissing, why);
     }
 }
 
 #[test]
-fn what_is_not_known_is_waited_for() {
+fn unclear_while_facts_are_unknown() {
     let mut world = World::new();
     world.of("old-1").forks.clear();
-    world.unclear("cannot be told");
+    world.assert_unclear(Code::FailoverUnverified, "timeline 2");
     let mut world = World::new();
     world.of("new-0").running = false;
-    world.unclear("cannot be asked");
+    world.assert_unclear(Code::FailoverUnverified, "could not query");
     let mut world = World::new();
     world.of("new-0").origins.pop();
-    world.unclear("is not known");
+    world.assert_unclear(Code::FailoverUnverified, &world.topology.cluster.databases.last().unwrap().database);
     let mut world = World::new();
     let database = world.topology.cluster.databases[0].database.clone();
     world.of("new-0").receiving.push(database);
-    world.unclear("still connected to the former leader");
+    world.assert_unclear(Code::SubscriptionOnFormerPrimary, &world.topology.cluster.databases[0].database);
     let mut world = World::new();
     world.of("old-1").in_recovery = true;
-    world.unclear("nobody is seen to lead");
+    world.assert_unclear(Code::FailoverUnverified, "no reachable primary");
     let mut world = World::new();
     let former = reply(Side::Old, "old-0", &world.topology.clone());
     *world.of("old-0") = former;
-    world.unclear("more than one node leads");
+    world.assert_unclear(Code::FailoverUnverified, "more than one");
 }
 
 #[test]
-fn without_the_timeline_of_the_former_leader_nothing_is_certain() {
+fn lost_without_the_timeline_of_the_former_primary() {
     let world = World::new();
-    assert!(matches!(world.verdict(0), Survival::Lost(_)));
+    assert!(matches!(world.verdict(0), Survival::Lost(error) if error.is(Code::PlanWithoutFailover)));
 }
 
 #[test]
-fn a_leader_that_restarts_on_a_new_timeline_has_its_own_slots_still() {
+fn primary_that_restarts_on_a_new_timeline_keeps_its_slots() {
     let mut world = World::new();
     *world.of("old-1") = ObserveReply::default();
     let mut former = reply(Side::Old, "old-0", &world.topology.clone());
     former.timeline = 3;
     *world.of("old-0") = former.clone();
-    // The new side has read on meanwhile, and is connected to it.
+    // The new cluster has continued to replicate from it, and is connected to it.
     let database = world.topology.cluster.databases[0].database.clone();
     world.of("new-0").receiving.push(database);
     world.of("new-0").origins[0].lsn = FORK + 100;
     world.survives("old-0");
-    // One that was cloned anew, or rewound, has copies at best.
+    // A recloned or rewound node has at most synchronized copies of the slots.
     for slot in &mut world.of("old-0").slots {
         slot.synced = true;
     }
     world.of("old-0").forks = vec![Fork { parent: 2, lsn: FORK }];
-    world.lost("the new cluster is ahead");
+    world.assert_lost(Code::SubscriberAhead, "old-0");
 }
 
 #[test]
-fn before_17_no_slot_moves() {
+fn slots_do_not_survive_before_17() {
     let mut world = World::new();
     for step in &mut world.plan.steps {
         if let Some(Kind::CreateSlots(create)) = &mut step.action.kind {
             create.failover = false;
         }
     }
-    world.lost("did not move with it");
+    assert!(matches!(world.verdict(2), Survival::Lost(error) if error.is_unspecified()));
 }

@@ -1,5 +1,5 @@
-//! THE step table: which steps an operation has, for which nodes, where they run, what they wait for, what
-//! they follow and how they are undone. Plans, dry runs, progress and `docs/steps.md` are generated from it.
+//! The step table: which steps an operation has, for which nodes, where they run, what they wait for and
+//! depend on, and how they are undone. Plans, dry runs, progress and `docs/steps.md` are generated from it.
 
 use pgleap_proto::step::Action;
 
@@ -18,15 +18,15 @@ mod upgrade;
 pub struct Row {
     /// The phase it belongs to.
     pub phase: Phase,
-    /// Name of the step. Phase and name are unique, except for steps for which leader and replicas have
+    /// Name of the step. Phase and name are unique, except for steps for which primary and standbys have
     /// separate rows.
     pub name: &'static str,
     /// For which nodes, poolers or balancers there is such a step.
     pub each: Each,
     /// The host on which it runs.
     pub at: At,
-    /// One line for people. `{node}` is the node, pooler or balancer that the step is for, `{upstream}` the
-    /// old node that the new leader streams from, `{old}` the old leader, `{leader}` the new one.
+    /// The title. `{node}` is the node, pooler or balancer that the step is for, `{upstream}` the old node that
+    /// the new primary streams from, `{old}` the old primary, and `{leader}` the new primary.
     pub title: &'static str,
     /// How it is undone. None: there is nothing to undo.
     pub undo: Option<&'static str>,
@@ -43,26 +43,26 @@ pub struct Row {
     pub(super) commands: Make<Vec<String>>,
 }
 
-/// For which nodes a row makes a step.
+/// The nodes for which a row generates a step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Each {
-    /// One step, for the new leader.
+    /// One step, for the new primary.
     Leader,
-    /// One step for each new replica.
+    /// One step for each new standby.
     Replica,
-    /// One step for each new node, the leader included.
+    /// One step for each new node, including the primary.
     New,
     /// One step for each old node.
     Old,
-    /// One step if Patroni runs the old cluster, else none.
+    /// One step, only if Patroni manages the old cluster.
     UnderPatroni,
-    /// One step, for the new leader, if Patroni takes the new cluster over, else none.
+    /// One step for the new primary, only if Patroni will manage the new cluster.
     LeaderToPatroni,
-    /// One step for each new replica if Patroni takes the new cluster over, else none.
+    /// One step for each new standby, only if Patroni will manage the new cluster.
     ReplicaToPatroni,
-    /// One step, for the new leader, if Patroni makes the seed or has made it, else none.
+    /// One step for the new primary, only if Patroni creates or has created the seed.
     LeaderByPatroni,
-    /// One step for each new replica if Patroni makes the seed or has made it, else none.
+    /// One step for each new standby, only if Patroni creates or has created the seed.
     ReplicaByPatroni,
     /// One step for each pooler.
     Pooler,
@@ -73,22 +73,22 @@ pub enum Each {
 /// The host on which a step runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum At {
-    /// The old leader.
+    /// The old primary.
     OldLeader,
-    /// The old node that the new leader streams from: a replica, or the old leader if there is no replica.
+    /// The old node that the new primary streams from: a standby, or the old primary if there is none.
     Upstream,
-    /// The new leader.
+    /// The new primary.
     NewLeader,
     /// The host of the node, pooler or balancer that the step is for.
     Node,
 }
 
-/// The steps that a step follows.
+/// The steps that a step depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum After {
-    /// All steps of this name, for the leader and for every replica.
+    /// All steps of this name, for the primary and for every standby.
     All(Phase, &'static str),
-    /// The leader's step of this name.
+    /// The primary's step of this name.
     Leader(Phase, &'static str),
     /// The step of this name for the same node.
     Same(Phase, &'static str),
@@ -116,14 +116,14 @@ impl Row {
         if self.is_per_node() { format!("{phase}.{name}/{node}") } else { format!("{phase}.{name}") }
     }
 
-    /// The row with this phase and name that makes a step for the new leader, either always or if Patroni
-    /// makes the seed.
+    /// The row with this phase and name that generates a step for the new primary, either always or if Patroni
+    /// creates the seed.
     pub fn of_leader(phase: Phase, name: &str) -> Option<&'static Row> {
-        let leads = |row: &&Row| matches!(row.each, Each::Leader | Each::LeaderByPatroni);
-        rows().filter(leads).find(|row| row.phase == phase && row.name == name)
+        let is_for_primary = |row: &&Row| matches!(row.each, Each::Leader | Each::LeaderByPatroni);
+        rows().filter(is_for_primary).find(|row| row.phase == phase && row.name == name)
     }
 
-    /// The row with this phase and name that makes a step for the leader, or for replicas.
+    /// The row with this phase and name for these nodes.
     pub fn find(phase: Phase, name: &str, each: Each) -> Option<&'static Row> {
         rows().find(|row| row.phase == phase && row.name == name && row.each == each)
     }

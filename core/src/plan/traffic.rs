@@ -23,7 +23,7 @@ pub struct OnHost<T> {
 }
 
 /// Each host once, with the address of its agent and with what it has.
-pub(crate) fn by_host<T: Clone>(all: &[OnHost<T>]) -> impl Iterator<Item = (&str, &str, Vec<T>)> {
+pub fn by_host<T: Clone>(all: &[OnHost<T>]) -> impl Iterator<Item = (&str, &str, Vec<T>)> {
     let mut hosts = BTreeMap::<_, Vec<T>>::new();
     for at in all {
         hosts.entry((at.host.as_str(), at.agent.as_str())).or_default().push(at.what.clone());
@@ -34,13 +34,13 @@ pub(crate) fn by_host<T: Clone>(all: &[OnHost<T>]) -> impl Iterator<Item = (&str
 /// Everything that takes part when traffic moves.
 #[derive(Debug, Clone, PartialEq)]
 pub struct TrafficTopology {
-    /// What the agents of both leaders know about the cluster.
+    /// What the agents of both primaries know about the cluster.
     pub cluster: Cluster,
-    /// The old leader.
+    /// The old primary.
     pub old: OnHost<Node>,
-    /// The new leader.
+    /// The new primary.
     pub new: OnHost<Node>,
-    /// Every node of both sides, leaders included.
+    /// Every node of both clusters, including the primaries.
     pub nodes: Vec<(Side, OnHost<Node>)>,
     /// Every pooler.
     pub poolers: Vec<OnHost<Pooler>>,
@@ -48,29 +48,29 @@ pub struct TrafficTopology {
     pub balancers: Vec<OnHost<Balancer>>,
 }
 
-/// The node of an action that works in the catalogs of its side, where every leader of that side finds the
-/// result. None: it works elsewhere.
+/// The node of an action that changes its cluster's catalogs, so that the result survives a failover. `None`
+/// for other actions.
 pub fn catalogs(action: &mut Action) -> Option<&mut Node> {
     match action.kind.as_mut()? {
         Kind::Publish(publish) => publish.node.as_mut(),
         Kind::CreateMarker(create) => create.node.as_mut(),
         Kind::Subscribe(subscribe) => subscribe.node.as_mut(),
         Kind::EnableSubscriptions(enable) => enable.node.as_mut(),
-        // This works in Patroni's store, which every member reaches.
+        // This changes the DCS, which all members share.
         Kind::ProtectFromPatroni(protect) => protect.node.as_mut(),
         _ => None,
     }
 }
 
 impl Plan {
-    /// Whether DDL of the side that takes the writes runs on the other side, too.
+    /// Whether DDL is replicated from the publisher to the subscriber.
     pub fn carries_ddl(&self) -> bool {
         self.steps.iter().any(|step| {
             matches!(&step.action.kind, Some(Kind::CreateMarker(create)) if create.ddl() == DdlPolicy::Carry)
         })
     }
 
-    /// Whether agents record the definitions at the conversion. The first release did not; its plans have no
+    /// Whether agents record the schema at the conversion. The first release did not; its plans have no
     /// DDL policy.
     pub fn records_definitions(&self) -> bool {
         self.steps.iter().any(|step| {
@@ -78,15 +78,14 @@ impl Plan {
         })
     }
 
-    /// The side in whose catalogs an action works. None: it works elsewhere.
+    /// The cluster whose catalogs an action changes, if any.
     pub fn side_of_catalogs(&self, action: &Action) -> Option<Side> {
         let node = catalogs(&mut action.clone())?.name.clone();
         let topology = self.traffic_topology()?;
         [Side::Old, Side::New].into_iter().find(|side| topology.leader(*side).what.name == node)
     }
 
-    /// Everything that takes part when traffic moves. None: the plan lacks the phase that makes traffic
-    /// movable.
+    /// Everything that takes part when traffic moves. `None` if the plan has no route phase.
     pub fn traffic_topology(&self) -> Option<TrafficTopology> {
         let mut nodes = Vec::new();
         let (mut poolers, mut balancers) = (Vec::new(), Vec::new());
@@ -115,7 +114,7 @@ impl Plan {
 }
 
 impl TrafficTopology {
-    /// The leader of a side, with its host.
+    /// The primary of a cluster, with its host.
     pub fn leader(&self, side: Side) -> &OnHost<Node> {
         match side {
             Side::Old => &self.old,
@@ -123,7 +122,7 @@ impl TrafficTopology {
         }
     }
 
-    /// The leader of a side, as agents of other hosts reach it.
+    /// The primary of a cluster, as agents of other hosts reach it.
     pub fn party(&self, side: Side) -> Option<Leader> {
         match side {
             Side::Old => self.cluster.old_leader.clone(),
@@ -131,7 +130,7 @@ impl TrafficTopology {
         }
     }
 
-    /// Where clients reach the primary of a side, as libpq parameters.
+    /// Where clients reach the primary of a cluster, as libpq parameters.
     pub fn address(&self, side: Side) -> String {
         let Node { address, port, .. } = &self.leader(side).what;
         format!("host={address} port={port}")

@@ -12,7 +12,7 @@ use super::traffic::Side;
 use crate::fleet::{GuardSpec, TrafficSpec};
 
 /// One cluster's upgrade, decided completely. Once it is proposed, nothing in it changes except the old
-/// leader ([`super::redirect`]).
+/// primary ([`super::redirect`]).
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Plan {
     /// Name of the cluster in the fleet file.
@@ -21,7 +21,7 @@ pub struct Plan {
     pub old_major: u32,
     /// Major version after the upgrade.
     pub new_major: u32,
-    /// The object prefix: the names of everything that pgleap makes inside PostgreSQL begin with it
+    /// The object prefix: the names of everything that pgleap creates inside PostgreSQL start with it
     /// (publications, slots, subscriptions).
     pub tag: String,
     /// The limits for moving traffic.
@@ -38,8 +38,8 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// The plan as it goes into the log: with the hosts that it shares in the fleet, and without the commands for people,
-    /// because every member keeps it as long as it knows the operation.
+    /// The plan as it is stored in the log: with the hosts that it shares, and without the displayed commands,
+    /// because every member retains it for as long as the operation.
     #[must_use]
     pub fn for_log(mut self, shared_hosts: BTreeSet<String>) -> Plan {
         self.steps.iter_mut().for_each(|step| step.commands = Vec::new());
@@ -69,7 +69,7 @@ pub struct PlannedStep {
     pub host: String,
     /// Address of that host's agent, `host:port`.
     pub agent: String,
-    /// One line for people.
+    /// The title that users see.
     pub title: String,
     /// The action for the agent. Fields marked BOUND in `step.proto` are empty here.
     pub action: Action,
@@ -91,21 +91,21 @@ pub struct PlannedStep {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Finish {
-    /// Nothing: what the step made stays.
+    /// Nothing: what the step created remains.
     #[default]
     Keep,
-    /// Undoes it: only two sides need what it made.
+    /// Undoes it: what it created is needed only while both clusters exist.
     TakeBack,
-    /// Undoes it if the new side takes the writes. Otherwise what it made stays.
+    /// Undoes it if the new cluster accepts writes.
     TakeBackWhenLeading,
-    /// Runs it for the first time, with `finish --decommission` only, if the new side stays.
+    /// Runs it for the first time, with `finish --decommission` only, if the new cluster is kept.
     StopOld,
-    /// Runs it for the first time, with `finish --decommission` only, if the old side stays.
+    /// Runs it for the first time, with `finish --decommission` only, if the old cluster is kept.
     StopNew,
 }
 
 impl Finish {
-    /// The side whose servers the step stops. None: it is a step on the way to the gate.
+    /// The cluster whose servers the step stops. `None` for a step that precedes the switchover.
     pub fn ends(self) -> Option<Side> {
         match self {
             Finish::StopOld => Some(Side::Old),
@@ -121,26 +121,26 @@ impl Finish {
 pub enum Phase {
     /// Rehearsals that leave nothing behind.
     Check,
-    /// The new cluster is made as physical standbys of the old one.
+    /// Builds the new cluster as physical standbys of the old one.
     Seed,
-    /// Physical becomes logical: publications, slots, recovery to the exact LSN, promotion.
+    /// Converts physical to logical replication: publications, slots, recovery to the exact LSN, promotion.
     Convert,
-    /// pg_upgrade on the leader, relink of the replicas, statistics.
+    /// Runs pg_upgrade on the primary, relinks the standbys, and collects statistics.
     Upgrade,
-    /// Subscriptions enabled, caught up, validated.
+    /// Enables the subscriptions, catches up, and validates the rows.
     Replicate,
-    /// Everything that makes reads and writes movable, in both directions.
+    /// Prepares to move reads and writes in both directions.
     Route,
-    /// Servers of the side that goes away are stopped: only by `finish --decommission`.
+    /// Stops the servers of the retired cluster; only with `finish --decommission`.
     Retire,
 }
 
 impl Phase {
-    /// The checks that run again before the phase begins, because hours may have passed. Only checks fit here whose
-    /// verdict does not depend on what the operation has made. `seed` follows the whole check.
+    /// The checks that run again before the phase starts, because hours may have passed. Their results must not
+    /// depend on what the operation has created. `seed` directly follows the full check.
     pub fn checked_again(self) -> &'static [&'static str] {
         match self {
-            // The last moment at which a cure on the old cluster reaches the seed by itself.
+            // The last moment at which a fix on the old cluster reaches the seed through physical replication.
             Phase::Convert => &[
                 "attribute-options",
                 "binaries",

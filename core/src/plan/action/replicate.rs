@@ -1,4 +1,4 @@
-//! Actions of the replicate phase: the new cluster follows the old one, and its rows are compared.
+//! Actions of the replicate phase: the new cluster replicates from the old one, and their rows are compared.
 
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::{Action, CatchUp, EnableSubscriptions, Subscribe, Validate};

@@ -1,4 +1,4 @@
-//! Actions of the seed phase, whether pgleap or Patroni makes the seed.
+//! Actions of the seed phase, whether pgleap or Patroni creates the seed.
 
 use pgleap_proto::node::Node;
 use pgleap_proto::step::action::Kind;
@@ -13,8 +13,8 @@ use super::{of, protect};
 use crate::fleet::NewNodeSpec;
 
 pub(in crate::plan) fn protect_from_patroni(draft: &Draft<'_>, node: &NewNodeSpec) -> Action {
-    // The new leader's physical slot may be on any old node, because it is on the one that the new leader
-    // streams from. The reverse slots are on the new leader, which the old Patroni does not manage.
+    // The new primary's physical slot may be on any old node, because it is on the one that it streams from.
+    // The reverse slots are on the new primary, which the old Patroni does not manage.
     protect(draft.old_leader_node(), Side::Old, vec![draft.physical_slot(node)], &draft.slots)
 }
 
@@ -61,7 +61,7 @@ pub(in crate::plan) fn check_upgrade(draft: &Draft<'_>, node: &NewNodeSpec) -> A
 
 /// Settings that Patroni passes to the server on its command line. Where its dynamic configuration lacks one,
 /// it uses a small default of its own (its `ConfigHandler.CMDLINE_OPTIONS`).
-const PATRONIS: [&str; 9] = [
+const PATRONI_COMMAND_LINE_SETTINGS: [&str; 9] = [
     "max_connections",
     "max_locks_per_transaction",
     "max_prepared_transactions",
@@ -84,16 +84,16 @@ pub(in crate::plan) fn seed_by_patroni(draft: &Draft<'_>, node: &NewNodeSpec) ->
         slot: draft.physical_slot(draft.new_leader),
         upstream: Some(draft.upstream_of(node)),
         system_identifier: draft.server.system_identifier,
-        settings: PATRONIS.into_iter().filter_map(setting).collect(),
+        settings: PATRONI_COMMAND_LINE_SETTINGS.into_iter().filter_map(setting).collect(),
     }))
 }
 
 pub(in crate::plan) fn take_from_patroni(draft: &Draft<'_>, node: &NewNodeSpec) -> Action {
-    let leads = node.name == draft.new_leader.name;
+    let is_leader = node.name == draft.new_leader.name;
     of(Kind::TakeFromPatroni(TakeFromPatroni {
         node: Some(draft.cluster.seed(node)),
         patroni: draft.seed_patroni(node),
         adopted: draft.adopts_seed,
-        leader_rest: if leads { String::new() } else { draft.new_leader.rest.clone() },
+        leader_rest: if is_leader { String::new() } else { draft.new_leader.rest.clone() },
     }))
 }

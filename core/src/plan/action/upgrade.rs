@@ -1,4 +1,4 @@
-//! Actions of the upgrade phase: the new nodes get the new major, and Patroni takes them over.
+//! Actions of the upgrade phase: the new nodes are upgraded and handed over to Patroni.
 
 use pgleap_proto::agent::DatabaseFacts;
 use pgleap_proto::node::Node;
@@ -81,7 +81,7 @@ pub(in crate::plan) fn hand_over(draft: &Draft<'_>, _: &NewNodeSpec) -> Action {
 }
 
 pub(in crate::plan) fn protect_from_new_patroni(draft: &Draft<'_>, _: &NewNodeSpec) -> Action {
-    // The replicas need their slots until Patroni has taken each of them over.
+    // The standbys need their slots until each has been handed over to Patroni.
     let physical = draft.cluster.new_replicas().iter().map(|replica| draft.physical_slot(replica)).collect();
     protect(draft.served_leader(), Side::New, physical, &draft.reverse_slots)
 }

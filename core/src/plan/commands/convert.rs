@@ -62,7 +62,7 @@ pub(in crate::plan) fn clean_promoted(draft: &Draft<'_>, node: &NewNodeSpec) -> 
         })
         .collect();
     commands
-        .push("# tables whose replica identity the event trigger has replaced get it back; then:".to_owned());
+        .push("# restore the replica identities that the event trigger has replaced; then:".to_owned());
     commands.extend(draft.slots.iter().map(|slot| psql(&seed, &slot.database, &drop)));
     commands.push(psql(
         &seed,

@@ -1,7 +1,7 @@
 //! The commands of each step as a DBA would type them by hand, with this cluster's real paths and names.
 //!
 //! They are for reading, comparing and learning; agents never see them. Angle brackets mark values that only
-//! an earlier step can find out.
+//! an earlier step can determine.
 
 pub(super) mod check;
 pub(super) mod convert;
@@ -17,7 +17,7 @@ use pgleap_proto::step::DatabaseSlot;
 
 use super::quote::{program, psql, psql_script};
 
-/// Stands for the position that `create_slots` finds out.
+/// Placeholder for the LSN that `create_slots` determines.
 const SLOTS_LSN: &str = "<LSN of the slots>";
 
 /// For every database of these slots: creates the event trigger, whose statements are shown only once, and
@@ -39,7 +39,7 @@ fn publish(node: &Node, slots: &[DatabaseSlot], publication: &str) -> Vec<String
 }
 
 /// Creates the role that applies changes. Then, in every database of these slots, a subscription with the
-/// name of its publication, which begins at the slots' position.
+/// name of its publication, which starts at the LSN of the slots.
 fn subscribe(
     node: &Node,
     publisher: &Conninfo,

@@ -4,6 +4,7 @@ use super::super::draft::Draft;
 use super::super::quote::psql;
 use crate::fleet::NewNodeSpec;
 use pgleap_common::statements;
+use pgleap_common::units::count;
 
 pub(in crate::plan) fn subscribe(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<String> {
     let new = draft.cluster.new_node(node);
@@ -38,11 +39,13 @@ pub(in crate::plan) fn catch_up(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<St
 pub(in crate::plan) fn validate(draft: &Draft<'_>, _: &NewNodeSpec) -> Vec<String> {
     let options = &draft.cluster.options.validate;
     let bound = match options.rows_per_second {
-        0 => "as fast as both sides read".to_owned(),
-        rows => format!("at most {rows} rows a second"),
+        0 => "with no rate limit".to_owned(),
+        rows => format!("at most {} per second", count(rows, "row", "rows")),
     };
     vec![format!(
-        "# hashes of {} rows at a time, {} tables at once, {bound}; what differs is read again once the lag has passed",
-        options.chunk_rows, options.parallel
+        "# compare hashes of {} at a time, {} in parallel, {bound}; read differing chunks again once \
+         replication has caught up",
+        count(options.chunk_rows, "row", "rows"),
+        count(options.parallel, "table", "tables")
     )]
 }

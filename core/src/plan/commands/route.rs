@@ -1,5 +1,5 @@
-//! Commands of the phases route and retire: marks, fence, reverse replication, poolers and balancers, and how
-//! to stop the servers of a side.
+//! Commands of the route and retire phases: markers, the fence, reverse replication, poolers, balancers, and
+//! stopping the retired cluster.
 
 use super::super::draft::Draft;
 use super::super::quote::{psql, psql_script};
@@ -41,7 +41,7 @@ pub(in crate::plan) fn fence_node(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<
     let hba = format!("{}/pg_hba.conf", node.data_dir);
     let login = &draft.cluster.new.replication.user;
     vec![format!(
-        "# {}: in front of all other lines, let in the local superuser, replication and {login}, and reject the rest",
+        "# {}: prepend rules that accept the local superuser, replication and {login}, and reject all others",
         sh(&hba)
     )]
 }
@@ -75,8 +75,8 @@ pub(in crate::plan) fn keep_new(draft: &Draft<'_>, _: &NewNodeSpec) -> Vec<Strin
 
 fn keep(draft: &Draft<'_>, side: &str) -> Vec<String> {
     vec![
-        format!("# on the leader that takes the writes, each second: {}", statements::beat(draft.tag, side)),
-        "# on the leader that follows: SELECT pg_replication_slot_advance(slot, lsn) for its own idle slots"
+        format!("# on the publisher, every second: {}", statements::beat(draft.tag, side)),
+        "# on the subscriber: SELECT pg_replication_slot_advance(slot, lsn) for its own idle slots"
             .to_owned(),
     ]
 }
@@ -85,14 +85,14 @@ pub(in crate::plan) fn stage_pooler(_: &Draft<'_>, pooler: &PoolerSpec) -> Vec<S
     match &pooler.kind {
         PoolerKind::PgBouncer { config, socket_dir, port, user, .. } => vec![
             format!("psql -h {} -p {port} -U {} -d pgbouncer -c 'SHOW DATABASES'", sh(socket_dir), sh(user)),
-            format!("# keep a copy of {} and of what it includes", sh(config)),
+            format!("# save a copy of {} and of the files that it includes", sh(config)),
         ],
         PoolerKind::PgCat { config, .. } | PoolerKind::PgDog { config, .. } => vec![
-            format!("# ask its admin database: SHOW POOLS (host, port and password are in {})", sh(config)),
-            format!("# keep a copy of {}", sh(config)),
+            format!("# query its admin database: SHOW POOLS (host, port and password are in {})", sh(config)),
+            format!("# save a copy of {}", sh(config)),
         ],
         PoolerKind::Hook { name, .. } => {
-            vec![format!("# the hook {name} of agent.toml is asked to stage")]
+            vec![format!("# call hook {name} of agent.toml with the event stage")]
         }
     }
 }

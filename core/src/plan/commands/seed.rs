@@ -22,11 +22,11 @@ pub(super) fn protect(rest: &str, physical: Vec<String>, logical: &[DatabaseSlot
     vec![
         format!("curl -s {}", sh(&format!("{rest}/config"))),
         format!(
-            "curl -s -X PATCH {} -d {}   # behind what ignore_slots has already",
+            "curl -s -X PATCH {} -d {}   # appended to the existing ignore_slots",
             sh(&format!("{rest}/config")),
             sh(&merged.to_string())
         ),
-        "# postgresql.pg_hba, if it is in there: taken out, and put back at the end; the file stays as it is"
+        "# if postgresql.pg_hba is set, remove it until the operation ends; pg_hba.conf is not changed"
             .to_owned(),
     ]
 }
@@ -46,15 +46,16 @@ pub(in crate::plan) fn by_patroni(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<
     if !draft.adopts_seed {
         let remote = draft.cluster.reach_old(draft.upstream);
         commands.push(format!(
-            "# write Patroni's configuration of {name} from the template of host {host}: cluster {scope}, standby_cluster at {}:{} by slot {}",
+            "# write Patroni's configuration of {name} from the template on host {host}: cluster {scope}, \
+             standby_cluster at {}:{} with slot {}",
             remote.host,
             remote.port,
             draft.physical_slot(draft.new_leader)
         ));
-        commands.push(format!("# start it by the command of [patroni.seed] in agent.toml of host {host}"));
+        commands.push(format!("# start Patroni with the [patroni.seed] command in agent.toml on host {host}"));
     }
     commands.push(format!(
-        "curl -s {}   # until {name} is there with {role} and \"state\": \"streaming\"",
+        "curl -s {}   # until {name} is listed with {role} and \"state\": \"streaming\"",
         sh(&format!("{rest}/cluster"))
     ));
     commands
@@ -65,9 +66,9 @@ pub(in crate::plan) fn take_from_patroni(draft: &Draft<'_>, node: &NewNodeSpec) 
     let patch = sh(&serde_json::json!({"pause": true}).to_string());
     vec![
         format!("curl -s -X PATCH {} -d {patch}", sh(&format!("{rest}/config"))),
-        format!("curl -s {}   # until it says \"pause\": true", sh(&format!("{rest}/patroni"))),
+        format!("curl -s {}   # until it reports \"pause\": true", sh(&format!("{rest}/patroni"))),
         format!(
-            "# stop it by the command of [patroni.seed] in agent.toml of host {}; PostgreSQL goes on",
+            "# stop Patroni with the [patroni.seed] command in agent.toml on host {}; PostgreSQL keeps running",
             node.host
         ),
     ]
@@ -75,7 +76,7 @@ pub(in crate::plan) fn take_from_patroni(draft: &Draft<'_>, node: &NewNodeSpec) 
 
 pub(in crate::plan) fn clone(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<String> {
     if draft.seed_patroni(node).is_some() {
-        return vec![format!("# nothing: {} is there as Patroni made it", node.name)];
+        return vec![format!("# nothing to do: Patroni has created {}", node.name)];
     }
     let seed = draft.cluster.seed(node);
     let mut command = format!(
@@ -124,13 +125,13 @@ pub(in crate::plan) fn init_new(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<St
     }
     match setting("data_checksums") {
         "on" => command.push_str(" --data-checksums"),
-        // Since 18 initdb enables checksums unless told otherwise. Older versions do not know this option.
+        // Since 18 initdb enables checksums by default. Older versions do not have this option.
         _ if new.major >= 18 => command.push_str(" --no-data-checksums"),
         _ => {}
     }
     vec![
         command,
-        format!("# copy the settings that PostgreSQL {} still knows to {}", new.major, new.data_dir),
+        format!("# copy the settings that PostgreSQL {} supports to {}", new.major, new.data_dir),
     ]
 }
 

@@ -11,7 +11,7 @@ use pgleap_common::quote::{conninfo, ident, literal, sh};
 use pgleap_common::statements;
 
 /// The command in the pg_upgrade manual ("Upgrade streaming replication and log-shipping standby servers").
-/// Here the replica pulls; in the manual the leader pushes.
+/// Here the standby pulls; in the manual the primary pushes.
 const RSYNC: &str = "rsync --archive --delete --hard-links --size-only --no-inc-recursive";
 
 pub(in crate::plan) fn stop(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<String> {
@@ -23,7 +23,7 @@ pub(in crate::plan) fn stop_replica(draft: &Draft<'_>, node: &NewNodeSpec) -> Ve
     vec![
         stop_server(&seed),
         format!(
-            "{} -D {}  # same checkpoint location, timeline and system identifier as the leader",
+            "{} -D {}  # same checkpoint location, timeline and system identifier as the primary",
             program(&seed, "pg_controldata"),
             sh(&seed.data_dir)
         ),
@@ -36,9 +36,9 @@ pub(in crate::plan) fn upgrade(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<Str
 
 pub(in crate::plan) fn offer(draft: &Draft<'_>, _: &NewNodeSpec) -> Vec<String> {
     let readers: Vec<&str> = draft.cluster.new_replicas().iter().map(|node| node.host.as_str()).collect();
-    let readers = if readers.is_empty() { "nobody".to_owned() } else { readers.join(", ") };
+    let readers = if readers.is_empty() { "no host".to_owned() } else { readers.join(", ") };
     vec![format!(
-        "# the agents' own connection serves rsync, read-only, to {readers}: no ssh, no rsync daemon"
+        "# serve rsync read-only to {readers} over the agents' connection, without ssh or an rsync daemon"
     )]
 }
 
@@ -73,7 +73,8 @@ pub(in crate::plan) fn relink(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<Stri
 
 pub(in crate::plan) fn verify_relink(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<String> {
     vec![format!(
-        "# every file of {} and {}: same links, same sizes; content of every copy and of {} % of the linked files",
+        "# compare the links and sizes of all files in {} and {}, and the content of all copied files and of \
+         {}% of the linked files",
         node.seed_dir, node.data_dir, draft.cluster.options.verify_sample_percent
     )]
 }
@@ -88,7 +89,7 @@ pub(in crate::plan) fn start_leader(draft: &Draft<'_>, node: &NewNodeSpec) -> Ve
 pub(in crate::plan) fn hand_over(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<String> {
     let mut commands = to_patroni(draft, node, "\"role\": \"leader\"");
     let restart = sh(&format!("{}/restart", node.rest));
-    commands.push(format!("curl -s -X POST -d '{{}}' {restart}   # the server becomes Patroni's own"));
+    commands.push(format!("curl -s -X POST -d '{{}}' {restart}   # so that Patroni has started the server itself"));
     commands
 }
 
@@ -103,8 +104,8 @@ fn to_patroni(draft: &Draft<'_>, node: &NewNodeSpec, wanted: &str) -> Vec<String
     let NewNodeSpec { name, host, rest, data_dir, .. } = node;
     vec![
         format!("rm -f {}", sh(&format!("{data_dir}/patroni.dynamic.json"))),
-        format!("# start Patroni of {name} (cluster {scope}) by the command in agent.toml of host {host}"),
-        format!("curl -s {}   # until {name} is there with {wanted}", sh(&format!("{rest}/cluster"))),
+        format!("# start Patroni for {name} (cluster {scope}) with the command in agent.toml on host {host}"),
+        format!("curl -s {}   # until {name} is listed with {wanted}", sh(&format!("{rest}/cluster"))),
     ]
 }
 
@@ -140,7 +141,7 @@ pub(in crate::plan) fn clone(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<Strin
         command.push_str(&format!(" -T {}", sh(&format!("{}={}", map.from, map.to))));
     }
     vec![
-        "# only if the comparison found a difference; the directory that differs is moved aside first".into(),
+        "# only if the files differ; the differing directory is moved aside first".into(),
         command,
     ]
 }
@@ -171,7 +172,7 @@ pub(in crate::plan) fn refresh_collations(draft: &Draft<'_>, node: &NewNodeSpec)
     let compare = "SELECT collname, collversion, pg_collation_actual_version(oid) FROM pg_collation";
     let mut commands = vec![
         psql(&new, "postgres", &[compare.to_owned()]),
-        "# in every database, where that differs from what the old cluster has: REINDEX INDEX of each index that depends on it"
+        "# in every database, REINDEX each index whose collation version differs from the old cluster's"
             .to_owned(),
         "# then ALTER COLLATION ... REFRESH VERSION".to_owned(),
     ];
@@ -224,7 +225,7 @@ mod tests {
     use super::common_parent;
 
     #[test]
-    fn the_parent_of_both() {
+    fn finds_the_common_parent() {
         assert_eq!(common_parent("/v/15/x", "/v/18/x"), "/v");
         assert_eq!(common_parent("/v/seed", "/v/seed2"), "/v");
         assert_eq!(common_parent("/a/b", "/c/d"), "");

@@ -1,4 +1,4 @@
-//! Rows of the phase check. Rehearsals that leave nothing behind.
+//! Steps of the check phase: test restores that leave nothing behind.
 
 use super::Each::Leader;
 use super::Phase::Check;
@@ -12,7 +12,7 @@ pub(super) static ROWS: &[Row] = &[Row {
     name: "rehearse",
     each: Leader,
     at: At::NewLeader,
-    title: "Restore the schema of {upstream} into a scratch cluster of the new major",
+    title: "Restore the schema of {upstream} into a temporary cluster of the new version",
     undo: None,
     waits_for: None,
     after: &[],

@@ -1,5 +1,5 @@
-//! Rows of the phase convert. The physical copy becomes a logical one: publications, slots, recovery to the
-//! exact LSN, promotion.
+//! Steps of the convert phase, which turns the physical copy into a logical one: publications, slots,
+//! recovery to the exact LSN, promotion.
 
 use super::After::{All, Leader as OfLeader, Same};
 use super::Each::{Leader, Replica};
@@ -15,12 +15,12 @@ pub(super) static ROWS: &[Row] = &[
         name: "publish",
         each: Leader,
         at: At::OldLeader,
-        title: "Publish all tables of every database of {old}",
+        title: "Publish all tables in every database of {old}",
         undo: Some(
-            "drops the publications and their event triggers, and gives tables their replica identities back",
+            "drops the publications and their event triggers, and restores the tables' replica identities",
         ),
         waits_for: Some(
-            "room for WAL on {old}, and transactions that have changed tables already, up to slot_timeout",
+            "disk space for WAL on {old}, and open transactions that have altered tables, up to slot_timeout",
         ),
         after: &[All(Seed, "start_standby"), OfLeader(Seed, "check_upgrade")],
         finish: Finish::TakeBack,
@@ -33,7 +33,7 @@ pub(super) static ROWS: &[Row] = &[
         name: "create_marker",
         each: Leader,
         at: At::OldLeader,
-        title: "Make the table of marks in every database of {old}",
+        title: "Create the marker table in every database of {old}",
         undo: Some("drops its schema"),
         waits_for: None,
         after: &[OfLeader(Convert, "publish")],
@@ -47,10 +47,10 @@ pub(super) static ROWS: &[Row] = &[
         name: "halt_standby",
         each: Replica,
         at: At::Node,
-        title: "Stop {node}, so that it cannot replay past the slots",
-        undo: Some("starts an adopted standby again; one that was cloned goes with its clone"),
+        title: "Stop {node} so that it cannot replay WAL past the logical slots",
+        undo: Some("restarts an adopted standby; a cloned one is removed when its clone step is undone"),
         waits_for: None,
-        // The new side has the marks as a physical copy, so create them first.
+        // The new cluster receives the marker table by physical replication, so create it first.
         after: &[OfLeader(Convert, "create_marker")],
         finish: Finish::Keep,
         in_moves: true,
@@ -62,10 +62,10 @@ pub(super) static ROWS: &[Row] = &[
         name: "halt_standby",
         each: Leader,
         at: At::Node,
-        title: "Stop {node}, so that it cannot replay past the slots",
-        undo: Some("starts an adopted standby again; one that was cloned goes with its clone"),
+        title: "Stop {node} so that it cannot replay WAL past the logical slots",
+        undo: Some("restarts an adopted standby; a cloned one is removed when its clone step is undone"),
         waits_for: None,
-        // Stop the replicas first: a standby whose upstream has stopped would find nothing to stream from.
+        // Stop the cascading standbys first: they cannot stream once their upstream has stopped.
         after: &[OfLeader(Convert, "create_marker"), All(Convert, "halt_standby")],
         finish: Finish::Keep,
         in_moves: true,
@@ -77,9 +77,9 @@ pub(super) static ROWS: &[Row] = &[
         name: "create_slots",
         each: Leader,
         at: At::OldLeader,
-        title: "Make a logical slot in every database of {old}",
+        title: "Create a logical replication slot in every database of {old}",
         undo: Some("drops the slots"),
-        waits_for: Some("transactions of {old} that are older than the slots, up to slot_timeout"),
+        waits_for: Some("transactions on {old} that are older than the slots, up to slot_timeout"),
         after: &[All(Convert, "halt_standby")],
         finish: Finish::TakeBack,
         in_moves: true,
@@ -91,11 +91,11 @@ pub(super) static ROWS: &[Row] = &[
         name: "recover_to",
         each: Leader,
         at: At::NewLeader,
-        title: "Recover {node} alone to exactly the slots' position and promote it",
+        title: "Recover only {node} to the exact LSN of the slots and promote it",
         undo: Some(
-            "stops the promoted server; its files go with its clone, and an adopted one must be made anew",
+            "stops the promoted server; a cloned one is removed later, and an adopted one must be recreated",
         ),
-        waits_for: Some("the WAL up to the slots' position"),
+        waits_for: Some("the WAL up to the LSN of the slots"),
         after: &[OfLeader(Convert, "create_slots")],
         finish: Finish::Keep,
         in_moves: true,
@@ -107,7 +107,8 @@ pub(super) static ROWS: &[Row] = &[
         name: "clean_promoted",
         each: Leader,
         at: At::NewLeader,
-        title: "Remove from {node} what it inherited: prepared transactions, subscriptions, slots, the publication with its event trigger",
+        title: "Remove the inherited prepared transactions, subscriptions, slots, publication and its event \
+                trigger from {node}",
         undo: None,
         waits_for: None,
         after: &[OfLeader(Convert, "recover_to")],
@@ -121,7 +122,7 @@ pub(super) static ROWS: &[Row] = &[
         name: "drop_physical_slot",
         each: Leader,
         at: At::Upstream,
-        title: "Let {upstream} keep no more WAL for {node}",
+        title: "Drop the replication slot of {node} on {upstream}",
         undo: None,
         waits_for: None,
         after: &[OfLeader(Convert, "recover_to")],

@@ -1,4 +1,4 @@
-//! Rows of the phase replicate. Subscriptions enabled, caught up, validated.
+//! Steps of the replicate phase: enable the subscriptions, catch up, and validate the rows.
 
 use super::After::Leader as OfLeader;
 use super::Each::Leader;
@@ -14,10 +14,10 @@ pub(super) static ROWS: &[Row] = &[
         name: "subscribe",
         each: Leader,
         at: At::NewLeader,
-        title: "Subscribe every database of {node} at exactly the slots' position",
-        undo: Some("drops the subscriptions and leaves the slots to their own undo"),
+        title: "Create a subscription in every database of {node} at the exact LSN of the slots",
+        undo: Some("drops the subscriptions; the slots are dropped when their own step is undone"),
         waits_for: None,
-        // Do not wait for start_replica: cloning a replica anew takes hours, while the old cluster keeps WAL.
+        // Do not wait for start_replica: recloning a standby takes hours, while the old cluster retains WAL.
         after: &[OfLeader(Upgrade, "analyze"), OfLeader(Upgrade, "create_marker")],
         finish: Finish::TakeBack,
         in_moves: true,
@@ -43,9 +43,9 @@ pub(super) static ROWS: &[Row] = &[
         name: "catch_up",
         each: Leader,
         at: At::NewLeader,
-        title: "Wait until {node} has everything that {old} has",
+        title: "Wait until {node} has caught up with {old}",
         undo: None,
-        waits_for: Some("every slot confirmed past a mark, and every table subscribed and ready"),
+        waits_for: Some("every slot to be confirmed past a marker, and every table to be subscribed and ready"),
         after: &[OfLeader(Replicate, "enable_subscriptions")],
         finish: Finish::Keep,
         in_moves: true,
@@ -59,7 +59,7 @@ pub(super) static ROWS: &[Row] = &[
         at: At::NewLeader,
         title: "Compare every row of {old} and {node}",
         undo: None,
-        waits_for: Some("chunks that differ to agree once the lag has passed"),
+        waits_for: Some("differing chunks to match once replication has caught up"),
         after: &[OfLeader(Replicate, "catch_up")],
         finish: Finish::Keep,
         in_moves: true,

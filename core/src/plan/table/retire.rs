@@ -1,4 +1,4 @@
-//! Rows of the phase retire. Servers of the side that goes away are stopped: only by `finish --decommission`.
+//! Steps of the retire phase, in which `finish --decommission` stops the servers of the retired cluster.
 
 use super::Phase::Retire;
 use super::{At, Each, Row};
@@ -12,7 +12,7 @@ pub(super) static ROWS: &[Row] = &[
         name: "stop_old",
         each: Each::Old,
         at: At::Node,
-        title: "Stop {node}, if the new cluster stays and `finish --decommission` says so",
+        title: "Stop {node} if `finish --decommission` keeps the new cluster",
         undo: None,
         waits_for: None,
         after: &[],
@@ -26,7 +26,7 @@ pub(super) static ROWS: &[Row] = &[
         name: "stop_new",
         each: Each::New,
         at: At::Node,
-        title: "Stop {node}, if the old cluster stays and `finish --decommission` says so",
+        title: "Stop {node} if `finish --decommission` keeps the old cluster",
         undo: None,
         waits_for: None,
         after: &[],

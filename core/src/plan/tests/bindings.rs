@@ -48,28 +48,28 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn everything_bound_is_told_by_steps_before(moves: bool, old in 1usize..3, new in 1usize..5, databases in 0usize..5) {
+    fn every_bound_value_comes_from_an_earlier_step(moves: bool, old in 1usize..3, new in 1usize..5, databases in 0usize..5) {
         let case = case_of(moves, old, new, databases);
         let plan = plan(&case);
         let everything: BTreeMap<String, Output> =
             plan.steps.iter().map(|step| (step.id.clone(), output(step))).collect();
         for step in &plan.steps {
             let before = ancestors(&plan, &step.id);
-            let told: BTreeMap<String, Output> = everything
+            let outputs: BTreeMap<String, Output> = everything
                 .iter()
                 .filter(|(id, _)| before.contains(id.as_str()))
                 .map(|(id, output)| (id.clone(), output.clone()))
                 .collect();
-            let bound = bind(&plan, step, &told).map_err(|e| TestCaseError::fail(e.to_string()))?;
+            let bound = bind(&plan, step, &outputs).map_err(|e| TestCaseError::fail(e.to_string()))?;
             prop_assert_eq!(&bound, &bind(&plan, step, &everything).unwrap(), "more outputs change nothing");
             let highest = 1000 + if case.server_databases() > 1 { 900 } else { 50 };
             match bound.kind.unwrap() {
                 Kind::RecoverTo(a) => prop_assert_eq!(a.target_lsn, highest),
                 Kind::Subscribe(a) => {
                     prop_assert_eq!(a.target_lsn, highest);
-                    let way_back = step.phase == Phase::Route;
-                    prop_assert_eq!(a.subscription.ends_with("_r"), way_back);
-                    prop_assert!(a.slots.iter().all(|slot| slot.slot.starts_with("pgleap_0123ab_r_") == way_back));
+                    let is_reverse = step.phase == Phase::Route;
+                    prop_assert_eq!(a.subscription.ends_with("_r"), is_reverse);
+                    prop_assert!(a.slots.iter().all(|slot| slot.slot.starts_with("pgleap_0123ab_r_") == is_reverse));
                     prop_assert!(a.slots.iter().all(|slot| slot.lsn > 0));
                 }
                 Kind::EnableSubscriptions(a) => prop_assert_eq!(a.target_lsn, highest),
@@ -89,34 +89,31 @@ proptest! {
 }
 
 #[test]
-fn nothing_is_bound_from_nonsense() {
+fn missing_or_invalid_output_is_an_error() {
     let case = case(2, 2, 1);
     let plan = plan(&case);
     let recover = plan.step("convert.recover_to").unwrap();
-    let told = |output: Output| BTreeMap::from([("convert.create_slots".to_owned(), output)]);
+    let outputs = |output: Output| BTreeMap::from([("convert.create_slots".to_owned(), output)]);
     let error = bind(&plan, recover, &BTreeMap::new()).unwrap_err();
-    assert_eq!(
-        error.to_string(),
-        "step convert.recover_to needs what step convert.create_slots found out: it has no output yet; install the same \
-         version of pgleap everywhere, cancel, then start again; if it comes back, report it"
-    );
-    assert!(bind(&plan, recover, &told(Output::default())).is_err());
+    assert!(error.diagnostic().is(pgleap_proto::Code::StepOutputMissing));
+    assert_eq!((error.step.as_str(), error.source_step.as_str()), ("convert.recover_to", "convert.create_slots"));
+    assert!(bind(&plan, recover, &outputs(Output::default())).is_err());
 
     let mut slots = output(plan.step("convert.create_slots").unwrap());
-    assert!(bind(&plan, recover, &told(slots.clone())).is_ok());
-    if let Some(OutputKind::Slots(found)) = &mut slots.kind {
-        found.slots[0].lsn = 0;
+    assert!(bind(&plan, recover, &outputs(slots.clone())).is_ok());
+    if let Some(OutputKind::Slots(created)) = &mut slots.kind {
+        created.slots[0].lsn = 0;
     }
-    let error = bind(&plan, recover, &told(slots.clone())).unwrap_err().to_string();
-    assert!(error.contains("no position of slot pgleap_0123ab_16400 in database \"app\""), "{error}");
-    if let Some(OutputKind::Slots(found)) = &mut slots.kind {
-        found.slots.remove(0);
+    let error = bind(&plan, recover, &outputs(slots.clone())).unwrap_err().to_string();
+    assert!(error.contains("\"pgleap_0123ab_16400\"") && error.contains("\"app\""), "{error}");
+    if let Some(OutputKind::Slots(created)) = &mut slots.kind {
+        created.slots.remove(0);
     }
-    assert!(bind(&plan, recover, &told(slots)).is_err());
+    assert!(bind(&plan, recover, &outputs(slots)).is_err());
 }
 
 #[test]
-fn what_serves_the_side_that_stays_is_not_pointed_back_by_finish() {
+fn finish_leaves_routing_on_the_cluster_that_is_kept() {
     let of = |kind: Kind| Action { kind: Some(kind) };
     let pooler = for_finish(of(Kind::StagePooler(Default::default())), Side::New);
     assert!(

@@ -7,13 +7,13 @@ use crate::plan::table::{After, At, Each, rows};
 fn the_documentation_is_the_table() {
     let mut text = String::from(
         "# The steps of an operation\n\n\
-         Generated from the step table, `core/src/plan/table/`; a test fails when this page is stale\n\
-         (`PGLEAP_UPDATE_GOLDEN=1 cargo test -p pgleap the_documentation` writes it anew).\n\n\
-         Steps start as soon as everything in *follows* is done, so replicas are worked on side by side. An undo takes back\n\
-         every started step, the last one first; where nothing is said, the step leaves nothing to take back. `finish` takes back\n\
-         only what was needed while there were two sides. A *move* keeps its major: what follows a step that is not in it follows\n\
-         what that one would have followed.\n\n\
-         The [runbook](runbook.md#a-step-failed) has what each step may refuse, and which check asks that beforehand.\n",
+         This page is generated from the step table in `core/src/plan/table/`, and a test fails if it is out of date.\n\
+         To regenerate it, run `PGLEAP_UPDATE_GOLDEN=1 cargo test -p pgleap-core the_documentation`.\n\n\
+         A step starts as soon as all steps under *depends on* are done, so standbys are processed in parallel.\n\
+         `cancel` undoes every started step in reverse order. An empty *undo* means that there is nothing to undo.\n\
+         `finish` undoes only the steps that are needed while both clusters exist. A *move* keeps the major version\n\
+         and skips some steps; a step that depends on a skipped one inherits its dependencies.\n\n\
+         The [runbook](runbook.md#a-step-failed) lists the errors of each step and the checks that detect them in advance.\n",
     );
     let mut phase = None;
     for row in rows() {
@@ -21,39 +21,36 @@ fn the_documentation_is_the_table() {
             phase = Some(row.phase);
             let again = match row.phase.checked_again() {
                 [] => String::new(),
-                names => format!("Before it begins, these checks run again: {}.\n\n", names.join(", ")),
+                names => format!("These checks run again before the phase starts: {}.\n\n", names.join(", ")),
             };
             text.push_str(&format!(
-                "\n## {}\n\n{again}| step | for | runs on | what | follows | may wait for | taken back by | by `finish` too | in a move |\n\
+                "\n## {}\n\n{again}| step | for | runs on | action | depends on | may wait for | undo | undone by `finish` | in a move |\n\
                  | --- | --- | --- | --- | --- | --- | --- | --- | --- |\n",
                 row.phase
             ));
         }
         let each = match row.each {
-            Each::Leader => "new leader",
-            Each::UnderPatroni => "the old cluster, if Patroni runs it",
-            Each::LeaderToPatroni => "new leader, if Patroni is to run it",
-            Each::ReplicaToPatroni => "each new replica, if Patroni is to run it",
-            Each::LeaderByPatroni => "new leader, if Patroni makes the seed",
-            Each::ReplicaByPatroni => "each new replica, if Patroni makes the seed",
-            Each::Replica => "each new replica",
+            Each::Leader => "new primary",
+            Each::UnderPatroni => "the old cluster, if Patroni manages it",
+            Each::LeaderToPatroni => "new primary, if Patroni will manage it",
+            Each::ReplicaToPatroni => "each new standby, if Patroni will manage it",
+            Each::LeaderByPatroni => "new primary, if Patroni creates the seed",
+            Each::ReplicaByPatroni => "each new standby, if Patroni creates the seed",
+            Each::Replica => "each new standby",
             Each::New => "each new node",
             Each::Old => "each old node",
             Each::Pooler => "each pooler",
             Each::Balancer => "each balancer",
         };
         let at = match row.at {
-            At::OldLeader => "old leader",
+            At::OldLeader => "old primary",
             At::Upstream => "upstream",
-            At::NewLeader => "new leader",
-            At::Node => each
-                .trim_start_matches("each ")
-                .trim_end_matches(", if Patroni is to run it")
-                .trim_end_matches(", if Patroni makes the seed"),
+            At::NewLeader => "new primary",
+            At::Node => each.trim_start_matches("each ").split(',').next().unwrap(),
         };
         let node = match row.each {
-            Each::Leader | Each::UnderPatroni | Each::LeaderToPatroni | Each::LeaderByPatroni => "*leader*",
-            Each::Replica | Each::ReplicaToPatroni | Each::ReplicaByPatroni => "*replica*",
+            Each::Leader | Each::UnderPatroni | Each::LeaderToPatroni | Each::LeaderByPatroni => "*primary*",
+            Each::Replica | Each::ReplicaToPatroni | Each::ReplicaByPatroni => "*standby*",
             Each::New | Each::Old => "*node*",
             Each::Pooler => "*pooler*",
             Each::Balancer => "*balancer*",
@@ -61,14 +58,14 @@ fn the_documentation_is_the_table() {
         let finish = match row.finish {
             Finish::Keep => "",
             Finish::TakeBack => "yes",
-            Finish::TakeBackWhenLeading => "if the new side takes the writes",
-            Finish::StopOld | Finish::StopNew => "done by `finish --decommission`",
+            Finish::TakeBackWhenLeading => "if the new cluster accepts writes",
+            Finish::StopOld | Finish::StopNew => "run by `finish --decommission`",
         };
-        let words = |text: &str| {
+        let expand = |text: &str| {
             text.replace("{node}", node)
                 .replace("{upstream}", "*upstream*")
-                .replace("{leader}", "*leader*")
-                .replace("{old}", "*old leader*")
+                .replace("{leader}", "*primary*")
+                .replace("{old}", "*old primary*")
         };
         let follows: Vec<String> = row
             .after
@@ -81,19 +78,16 @@ fn the_documentation_is_the_table() {
         text.push_str(&format!(
             "| `{}` | {each} | {at} | {} | {} | {} | {} | {finish} | {} |\n",
             row.name,
-            words(row.title),
+            expand(row.title),
             follows.join(", "),
-            row.waits_for.map(words).unwrap_or_default(),
+            row.waits_for.map(expand).unwrap_or_default(),
             row.undo.unwrap_or_default(),
             if row.in_moves { "yes" } else { "" },
         ));
     }
     text.push_str(
-        "
-*leader* is the first new node, *replica* each other one. *upstream* is the old node that the new leader streams
-\
-         from: a replica, or the *old leader* when it has none.
-",
+        "\n*primary* is the first new node, and *standby* is each of the others. *upstream* is the old node that the\n\
+         new primary streams from: a standby, or the *old primary* if there is none.\n",
     );
     crate::golden::check("docs/steps.md", &text);
 }

@@ -1,4 +1,4 @@
-//! Tests of plans, with a file for each subject. This file has the clusters from which they are made, and
+//! Tests of plans, with a file for each subject. This file has the clusters from which they are built, and
 //! helpers that most tests need.
 
 mod bindings;
@@ -19,7 +19,7 @@ use crate::fleet::{BalancerSpec, PoolerKind, PoolerSpec};
 const OPERATION: &str = "ledger-0123ab";
 const TAG: &str = "pgleap_0123ab";
 
-/// A cluster with these numbers of nodes and databases. The first old node is the leader.
+/// A cluster with these numbers of nodes and databases. The first old node is the primary.
 fn case(old: usize, new: usize, databases: usize) -> Case {
     case_of(false, old, new, databases)
 }
@@ -146,7 +146,7 @@ impl Case {
         if patroni { self.under_patroni().handed_to_patroni() } else { self }
     }
 
-    /// The same cluster, whose seed Patroni makes if `seeded` is true. In a move pgleap always clones the
+    /// The same cluster, whose seed Patroni creates if `seeded` is true. In a move pgleap always clones the
     /// seed.
     fn and_seeded(self, seeded: bool) -> Case {
         let can = self.cluster.new.patroni.is_some() && !self.cluster.is_move();
@@ -159,7 +159,7 @@ impl Case {
     }
 }
 
-/// The healthy cluster with poolers and a balancer, both sides under Patroni.
+/// The healthy cluster with poolers and a balancer, and Patroni on both the old and the new nodes.
 fn movable() -> Case {
     testing::movable().under_patroni().handed_to_patroni()
 }

@@ -1,4 +1,4 @@
-//! Plans of a move, which keeps its major.
+//! Plans of a move, which keeps the major version.
 
 use super::*;
 use crate::plan::table::{Each, Row, rows};
@@ -6,7 +6,7 @@ use crate::plan::table::{Each, Row, rows};
 /// A move restores, upgrades and relinks nothing, and each new node has one directory from the beginning to
 /// the end.
 #[test]
-fn a_move_goes_without_pg_upgrade() {
+fn move_does_not_use_pg_upgrade() {
     let case = case_of(true, 2, 3, 1);
     let plan = plan(&case);
     let of_pg_upgrade = |kind: &Kind| {
@@ -31,7 +31,7 @@ fn a_move_goes_without_pg_upgrade() {
             assert_eq!(acts_on(kind), Some(&case.cluster.new_node(spec)), "{}", step.id);
         }
     }
-    // No move has a seed by Patroni: the fleet file may not ask for one.
+    // The fleet file rejects a move whose seed Patroni creates.
     let seeded = |row: &&Row| matches!(row.each, Each::LeaderByPatroni | Each::ReplicaByPatroni);
     let left_out = rows().filter(|row| !row.in_moves && !seeded(row));
     let left_out: Vec<_> = left_out.map(|row| row.name).collect();
@@ -46,7 +46,7 @@ fn a_move_goes_without_pg_upgrade() {
 }
 
 #[test]
-fn a_move_reads_like_this() {
+fn move_matches_the_golden_file() {
     let cluster = testing::of_a_move(movable().cluster);
     let case = testing::of(cluster).under_patroni();
     crate::golden::check("core/src/plan/golden/move.txt", &shown(&plan(&case)));

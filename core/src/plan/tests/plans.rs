@@ -6,8 +6,8 @@ use proptest::prelude::*;
 use super::*;
 use crate::plan::table::{Each, rows};
 
-/// Steps that leave nothing of their own behind. All others must say how they are undone.
-const NOTHING_TO_TAKE_BACK: [&str; 15] = [
+/// Steps that leave nothing of their own behind. All others must describe how they are undone.
+const STEPS_WITHOUT_UNDO: [&str; 15] = [
     "check.rehearse",
     "seed.check_upgrade",
     "convert.clean_promoted",
@@ -29,7 +29,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn every_plan_is_sound(
+    fn every_plan_is_consistent(
         moves: bool, old in 1usize..4, new in 1usize..6, databases in 0usize..8, patroni in any::<bool>(),
         seeded in any::<bool>()
     ) {
@@ -56,14 +56,14 @@ proptest! {
             if let Some(node) = acts_on(step.action.kind.as_ref().unwrap()) {
                 prop_assert_eq!(&node.host, &step.host, "{}", step.id);
             }
-            let nothing = NOTHING_TO_TAKE_BACK.contains(&kind_of(&step.id));
+            let nothing = STEPS_WITHOUT_UNDO.contains(&kind_of(&step.id));
             prop_assert_eq!(step.undo.is_none(), nothing, "{}", step.id);
         }
         prop_assert_eq!(&plan, &build(&case.cluster, &case.facts, OPERATION, TAG).unwrap());
     }
 
     #[test]
-    fn what_must_precede_does(moves: bool, old in 1usize..4, new in 1usize..6, patroni in any::<bool>(), seeded in any::<bool>()) {
+    fn required_ordering_holds(moves: bool, old in 1usize..4, new in 1usize..6, patroni in any::<bool>(), seeded in any::<bool>()) {
         let case = case_of(moves, old, new, 2).on_both_sides(patroni).and_seeded(seeded);
         let plan = plan(&case);
         let rules = [
@@ -129,7 +129,7 @@ proptest! {
                 }
             }
         }
-        // A replica that has to be cloned anew does not hold up replication, while the old cluster keeps WAL.
+        // Recloning a standby must not delay replication, while the old cluster retains WAL.
         let before_subscribe = ancestors(&plan, "replicate.subscribe");
         prop_assert!(!before_subscribe.iter().any(|id| id.starts_with("upgrade.clone_node")));
     }
@@ -149,9 +149,9 @@ fn databases_are_all_but_empty_templates() {
     assert!(!rehearse.databases.contains(&"template0".to_owned()));
 }
 
-/// The step that compares collations gets what the old leader reported about its own.
+/// The step that compares collations gets those that the old primary reported.
 #[test]
-fn collations_are_compared_with_the_old_leaders() {
+fn collations_are_compared_with_the_old_primary() {
     let mut case = case(2, 1, 0);
     let version = CollationVersion { name: "default".into(), actual: "2.36".into(), ..Default::default() };
     case.database("app").collations = vec![version.clone()];
@@ -164,28 +164,29 @@ fn collations_are_compared_with_the_old_leaders() {
 }
 
 #[test]
-fn no_plan_from_half_the_facts() {
-    let error = |case: &Case| build(&case.cluster, &case.facts, OPERATION, TAG).unwrap_err().to_string();
+fn incomplete_facts_are_an_error() {
+    let error = |case: &Case| {
+        let error = build(&case.cluster, &case.facts, OPERATION, TAG).unwrap_err().diagnostic();
+        assert!(error.is(pgleap_proto::Code::NoPlan) && error.hint.contains("pgleap check ledger"), "{error}");
+        error.message
+    };
     let mut lost = case(2, 2, 0);
     lost.facts.replies.remove("n1");
     lost.facts.unreachable.insert("n1".into(), "timed out".into());
-    assert_eq!(
-        error(&lost),
-        "no plan for cluster ledger: the agent of host n1 cannot be reached (timed out); `pgleap check ledger` tells more"
-    );
+    assert!(error(&lost).contains("\"n1\"") && error(&lost).contains("timed out"));
     let mut headless = case(2, 2, 0);
     headless.server(0).in_recovery = true;
-    assert!(error(&headless).contains("not exactly one of its old nodes"));
+    assert!(error(&headless).contains("exactly one"));
     let mut blind = case(2, 2, 0);
     blind.database("app").connect_error = "permission denied".into();
-    assert!(error(&blind).contains("\"app\" could not be inspected"));
+    assert!(error(&blind).contains("\"app\"") && error(&blind).contains("permission denied"));
     let mut taken = case(2, 2, 0);
     taken.database("app").publications.push(TAG.into());
-    assert!(error(&taken).contains("\"pgleap_0123ab\" exists already"));
+    assert!(error(&taken).contains("\"pgleap_0123ab\""));
 }
 
 #[test]
-fn every_row_makes_steps_and_everything_movable_is_found_again() {
+fn every_row_generates_steps_and_the_topology_is_complete() {
     let case = movable().seeded_by_patroni();
     let plan = plan(&case);
     for row in rows() {
@@ -215,10 +216,10 @@ fn every_row_makes_steps_and_everything_movable_is_found_again() {
     assert_eq!(without.traffic_topology(), None);
 }
 
-/// Without Patroni a replica ends with a slot that lasts and does not have the operation's object prefix. The
+/// Without Patroni a standby ends with a permanent slot that does not have the operation's object prefix. The
 /// slot with the prefix is dropped.
 #[test]
-fn what_a_replica_streams_by_in_the_end_is_not_called_after_the_operation() {
+fn permanent_standby_slots_have_no_object_prefix() {
     for moves in [false, true] {
         let plan = plan(&case_of(moves, 2, 3, 1));
         let kinds = || plan.steps.iter().filter_map(|step| Some((step, step.action.kind.as_ref()?)));
@@ -227,11 +228,11 @@ fn what_a_replica_streams_by_in_the_end_is_not_called_after_the_operation() {
             _ => None,
         });
         let kept: BTreeSet<&str> = kept.collect();
-        let made = kinds().filter_map(|(step, kind)| match kind {
+        let created = kinds().filter_map(|(step, kind)| match kind {
             Kind::CreatePhysicalSlot(create) if step.phase == Phase::Upgrade => Some(create.slot.as_str()),
             _ => None,
         });
-        assert_eq!((kept.len(), made.collect::<BTreeSet<_>>()), (2, kept.clone()));
+        assert_eq!((kept.len(), created.collect::<BTreeSet<_>>()), (2, kept.clone()));
         assert!(kept.iter().all(|slot| !slot.starts_with("pgleap")), "{kept:?}");
         let dropped = kinds().filter_map(|(_, kind)| match kind {
             Kind::DropPhysicalSlot(drop) => Some(drop.slot.as_str()),
@@ -243,6 +244,6 @@ fn what_a_replica_streams_by_in_the_end_is_not_called_after_the_operation() {
 }
 
 #[test]
-fn the_plan_reads_like_this() {
+fn plan_matches_the_golden_file() {
     crate::golden::check("core/src/plan/golden/ledger.txt", &shown(&plan(&movable())));
 }

@@ -1,27 +1,27 @@
-//! How the new nodes are made, and who runs them: clones, adopted standbys, and the Patroni of both sides.
+//! How the new nodes are created and who manages them: clones, adopted standbys, and Patroni.
 
 use super::*;
 
 #[test]
-fn the_seed_comes_from_a_replica_when_there_is_one() {
+fn seed_is_cloned_from_a_standby_if_there_is_one() {
     let upstream = |case: &Case| match plan(case).step("seed.clone_node/new-0").unwrap().action.kind.clone() {
         Some(Kind::CloneNode(clone)) => clone.upstream.unwrap().host,
         other => panic!("{other:?}"),
     };
     assert_eq!(upstream(&case(1, 1, 0)), "10.1.0.0");
     assert_eq!(upstream(&case(3, 1, 0)), "10.1.0.1");
-    // A replica that is down, or does not stream, gives nothing.
+    // A standby that is down or not streaming is skipped.
     let mut lame = case(3, 1, 0);
     lame.server(1).upstream_host.clear();
     assert_eq!(upstream(&lame), "10.1.0.2");
-    // What is adopted stays where it is.
+    // An adopted node keeps its upstream.
     let mut adopted = case(3, 1, 0);
     adopted.adopt(0, 2);
     assert_eq!(upstream(&adopted), "10.1.0.2");
 }
 
 #[test]
-fn a_seed_by_patroni_is_made_under_a_name_of_its_own_or_adopted_under_the_one_it_has() {
+fn patroni_seed_gets_a_unique_scope_unless_it_is_adopted() {
     let seeds = |plan: &Plan| -> Vec<(String, bool, bool)> {
         let all = plan.steps.iter().filter_map(|step| match step.action.kind.as_ref().unwrap() {
             Kind::SeedByPatroni(a) => Some((a.patroni.clone().unwrap(), a.adopted)),
@@ -34,32 +34,32 @@ fn a_seed_by_patroni_is_made_under_a_name_of_its_own_or_adopted_under_the_one_it
         });
         all.map(|(patroni, adopted)| (patroni.scope, patroni.leader, adopted)).collect()
     };
-    let made = plan(&movable().seeded_by_patroni());
+    let created = plan(&movable().seeded_by_patroni());
     let expected = |scope: &str, adopted: bool| {
         [true, false, false, true].map(|leader| (scope.to_owned(), leader, adopted)).to_vec()
     };
-    assert_eq!(seeds(&made), expected("ledger-seed-0123ab", false));
+    assert_eq!(seeds(&created), expected("ledger-seed-0123ab", false));
     assert_eq!(
         seeds(&plan(&movable().seeded_by_patroni().adopted_from_patroni())),
         expected("ledger-seed", true)
     );
     assert_eq!(seeds(&plan(&movable())), []);
-    // Each replica streams from the leader, which streams from the old cluster by pgleap's slot there.
-    for step in made.steps.iter().filter(|step| kind_of(&step.id) == "seed.seed_by_patroni") {
+    // Each standby streams from the standby leader, which streams from the old cluster through pgleap's slot.
+    for step in created.steps.iter().filter(|step| kind_of(&step.id) == "seed.seed_by_patroni") {
         let Some(Kind::SeedByPatroni(a)) = &step.action.kind else { panic!("{}", step.id) };
         let (remote, upstream) = (a.remote.as_ref().unwrap(), a.upstream.as_ref().unwrap());
         assert_eq!((remote.host.as_str(), a.slot.as_str()), ("10.0.0.2", "pgleap_0123ab_ledger_new_1"));
-        let leads = a.patroni.as_ref().unwrap().leader;
-        assert_eq!(upstream.host, if leads { "10.0.0.2" } else { "10.0.0.3" });
+        let is_leader = a.patroni.as_ref().unwrap().leader;
+        assert_eq!(upstream.host, if is_leader { "10.0.0.2" } else { "10.0.0.3" });
         assert_eq!(a.settings["max_wal_senders"], "20");
     }
-    let mut seed = made;
+    let mut seed = created;
     seed.steps.retain(|step| step.phase == Phase::Seed);
     crate::golden::check("core/src/plan/golden/seed.txt", &shown(&seed));
 }
 
 #[test]
-fn from_the_hand_over_on_every_action_knows_who_runs_the_node_and_none_before() {
+fn actions_name_patroni_only_from_the_handover_on() {
     let case = case(2, 3, 1).on_both_sides(true);
     let plan = plan(&case);
     for step in &plan.steps {
@@ -71,7 +71,7 @@ fn from_the_hand_over_on_every_action_knows_who_runs_the_node_and_none_before() 
         let replica = format!("upgrade.hand_over_replica/{}", node.name);
         let before = ancestors(&plan, &step.id);
         let is_hand_over = [replica.as_str(), "upgrade.hand_over"].contains(&step.id.as_str());
-        // Nothing goes before what ends an operation, since it may end anywhere.
+        // Retire steps have no dependencies, because an operation may end anywhere.
         let handed_over = is_hand_over
             || step.phase == Phase::Retire
             || before.contains(if node.name == "new-0" { "upgrade.hand_over" } else { replica.as_str() });
