@@ -1,4 +1,4 @@
-//! `pgleap abandon`: gives up a host that never comes back.
+//! `pgleap abandon`: declares a host permanently lost.
 
 use clap::Args;
 use pgleap_proto::fleet::AbandonRequest;
@@ -21,15 +21,15 @@ pub struct Abandon {
 impl Abandon {
     pub(super) async fn run(self, connection: &Connection, out: &mut Out) -> Outcome {
         if !self.yes {
-            let question = format!(
-                "Abandon host {}: nothing waits for it, and nothing is taken back there any more. Should its PostgreSQL ever run again, its \
-                 slots keep WAL until its disk is full, and it may be closed to clients; `pgleap events {}` lists what is left. If \
-                 writes were just decided for a leader on it that let nobody in, the other cluster takes them again: be sure that it can \
-                 serve no client any more.",
-                self.host, self.name
+            let effect = format!(
+                "Abandoning the host is irreversible: nothing waits for it, and no more steps are undone on it. If \
+                 its PostgreSQL server runs again, its replication slots retain WAL until the disk is full, and it \
+                 may remain fenced; \"pgleap events {}\" lists what is left. If a switchover has just assigned \
+                 writes to a primary on this host that has not accepted clients yet, writes return to the other \
+                 cluster. Make sure that the host cannot serve clients.",
+                self.name
             );
-            let unasked = "what abandon leaves behind is left for ever; say --yes to mean it";
-            out.confirm(&question, "not abandoned", Some(unasked))?;
+            out.confirm(&format!("abandon host \"{}\"", self.host), &effect, true)?;
         }
         let request =
             AbandonRequest { name: self.name.clone(), host: self.host.clone(), request_id: request_id() };
@@ -38,7 +38,7 @@ impl Abandon {
             return Ok(out.value(&reply)?);
         }
         out.line(&reply.operation)?;
-        out.talk(&format!("goes on without host {}; next: pgleap watch {}", self.host, self.name));
+        out.talk(&format!("continuing without host \"{}\"; next: pgleap watch {}", self.host, self.name));
         Ok(())
     }
 }

@@ -1,7 +1,8 @@
-//! `pgleap audit`: who asked for what, when, and the result.
+//! `pgleap audit`: who requested what, when, and with which result.
 
 use clap::Args;
 use jiff::{SignedDuration, Timestamp};
+use pgleap_common::units::{count, parse_duration};
 use pgleap_proto::fleet::{AuditEntry, AuditRequest};
 
 use super::output::{Out, Tone};
@@ -9,7 +10,7 @@ use super::{Connection, Outcome};
 
 #[derive(Debug, Args)]
 pub struct Audit {
-    /// Show only requests since this time (2026-11-27T18:00:00Z) or within this period (2h, 3d)
+    /// Show only requests since this time (2026-11-27T18:00:00Z) or within this period (30min, 2h, 3d)
     #[arg(long, value_name = "WHEN", value_parser = since)]
     since: Option<Timestamp>,
     /// Show only requests for this cluster or operation
@@ -22,14 +23,13 @@ fn since(text: &str) -> Result<Timestamp, String> {
     if let Ok(time) = text.parse() {
         return Ok(time);
     }
-    // The parser accepts no days, because not all days have 24 hours. Here a day has 24.
-    let days = text.strip_suffix('d').and_then(|days| days.parse::<i64>().ok());
-    let ago = match days {
-        Some(days) => days.checked_mul(24).and_then(SignedDuration::try_from_hours),
-        None => text.parse().ok(),
+    let ago = match parse_duration(text.strip_prefix('+').unwrap_or(text)) {
+        Ok(duration) => SignedDuration::try_from(duration).ok(),
+        // Also accept compound forms, such as "1h 30m" and "PT2H".
+        Err(_) => text.parse().ok(),
     };
     let when = ago.filter(|ago| !ago.is_negative()).and_then(|ago| Timestamp::now().checked_sub(ago).ok());
-    when.ok_or_else(|| "expected a time like 2026-11-27T18:00:00Z, or how long ago: 30m, 2h, 3d".to_owned())
+    when.ok_or_else(|| "expected a time such as 2026-11-27T18:00:00Z, or a duration such as 30min, 2h or 3d".to_owned())
 }
 
 impl Audit {
@@ -45,7 +45,8 @@ impl Audit {
             out.line(&text)?;
         }
         if reply.forgotten > 0 {
-            out.talk(&format!("{} older entries made room for newer ones", reply.forgotten));
+            let discarded = count(reply.forgotten, "older entry was", "older entries were");
+            out.talk(&format!("{discarded} discarded because the audit log is full"));
         }
         Ok(())
     }
@@ -76,10 +77,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn when_is_a_time_or_a_while_ago() {
+    fn since_accepts_a_time_or_a_duration() {
         assert_eq!(since("1970-01-01T00:00:00Z").unwrap(), Timestamp::UNIX_EPOCH);
         let now = Timestamp::now();
-        for (text, hours) in [("2h", 2), ("3d", 72)] {
+        for (text, hours) in [("2h", 2), ("3d", 72), ("3 d", 72), ("+3d", 72), ("120min", 2), ("1h 60m", 2), ("PT2H", 2)] {
             let ago = now.duration_since(since(text).unwrap());
             assert_eq!((ago.as_secs() + 1) / 3600, hours, "{text}");
         }

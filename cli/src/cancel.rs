@@ -22,13 +22,10 @@ pub struct Cancel {
 impl Cancel {
     pub(super) async fn run(self, connection: &Connection, out: &mut Out) -> Outcome {
         if !self.yes {
-            let question = format!(
-                "Cancel {}: its slots and publications on the old cluster are dropped, and the new cluster that \
-                 pgleap made is removed. The old cluster is left as it was found.",
-                self.name
-            );
-            // Without a terminal, go on without asking: everything that `cancel` removes can be made again.
-            out.confirm(&question, "not cancelled", None)?;
+            let effect = "Cancelling drops pgleap's replication slots and publications on the old cluster and \
+                          removes the new cluster that pgleap created. The old cluster returns to its original state.";
+            // Not irreversible: everything that `cancel` removes can be created again.
+            out.confirm(&format!("cancel \"{}\"", self.name), effect, false)?;
         }
         let request = CancelRequest { name: self.name.clone(), request_id: request_id() };
         let reply = connection.open().await?.cancel(request).await?.into_inner();
@@ -39,7 +36,7 @@ impl Cancel {
             return Ok(out.value(&reply)?);
         }
         out.line(&reply.operation)?;
-        out.talk(&format!("is being taken back; next: pgleap watch {}", self.name));
+        out.talk(&format!("cancelling; next: pgleap watch {}", self.name));
         Ok(())
     }
 }

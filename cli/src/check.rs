@@ -1,12 +1,14 @@
-//! `pgleap check`: every precondition, why it matters, and how to cure it.
+//! `pgleap check`: every prerequisite, why it matters, and how to fix it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::Args;
 use indicatif::ProgressBar;
+use pgleap_common::units::count;
 use pgleap_proto::fleet::finding::Severity;
 use pgleap_proto::fleet::{CheckRequest, CheckSummary, Finding, FindingItem, check_event};
+use pgleap_proto::{Code, Diagnostic};
 
 use super::output::{Out, Tone};
 use super::{Connection, Failure, Outcome};
@@ -22,8 +24,8 @@ pub struct Check {
     #[arg(long, short)]
     all: bool,
     /// Print only the SQL statements that fix the findings, as a script for psql
-    #[arg(long)]
-    cures: bool,
+    #[arg(long, visible_alias = "cures")]
+    fix_sql: bool,
 }
 
 impl Check {
@@ -33,14 +35,14 @@ impl Check {
         let spinner =
             if out.terminal && !out.json { ProgressBar::new_spinner() } else { ProgressBar::hidden() };
         spinner.enable_steady_tick(Duration::from_millis(120));
-        spinner.set_message("asking the agents");
-        let (mut summary, mut cures) = (None, Cures::default());
+        spinner.set_message("querying the agents");
+        let (mut summary, mut fixes) = (None, FixScript::default());
         while let Some(event) = stream.message().await? {
             if out.json {
                 out.value(&event)?;
             }
             match event.kind {
-                Some(check_event::Kind::Finding(finding)) if self.cures && !out.json => cures.add(&finding),
+                Some(check_event::Kind::Finding(finding)) if self.fix_sql && !out.json => fixes.add(&finding),
                 Some(check_event::Kind::Finding(finding))
                     if !out.json && (self.all || finding.severity() != Severity::Ok) =>
                 {
@@ -50,24 +52,30 @@ impl Check {
                 Some(check_event::Kind::Log(log)) => {
                     spinner.set_message(format!("{}: {}", log.source, log.line))
                 }
-                Some(check_event::Kind::Summary(found)) => summary = Some(found),
+                Some(check_event::Kind::Summary(totals)) => summary = Some(totals),
                 _ => {}
             }
         }
         spinner.finish_and_clear();
-        if self.cures && !out.json {
-            out.line(&cures.script(&self.cluster))?;
+        if self.fix_sql && !out.json {
+            out.line(&fixes.script(&self.cluster))?;
         }
-        let summary =
-            summary.ok_or_else(|| Failure::Refused("the check was cut off; run it again".to_owned()))?;
+        let summary = summary.ok_or_else(|| {
+            Diagnostic::new(Code::CheckInterrupted, "the check was interrupted").with_hint("Run it again.")
+        })?;
         self.conclude(out, &summary)
     }
 
     fn conclude(&self, out: &Out, summary: &CheckSummary) -> Outcome {
         let CheckSummary { ok, notes, warnings, errors, next } = summary;
-        out.talk(&format!("{ok} ok, {notes} notes, {warnings} warnings, {errors} errors"));
+        out.talk(&format!(
+            "{ok} ok, {}, {}, {}",
+            count(*notes, "note", "notes"),
+            count(*warnings, "warning", "warnings"),
+            count(*errors, "error", "errors")
+        ));
         if *errors > 0 {
-            out.talk(&format!("nothing was changed; cure the errors, then: pgleap check {}", self.cluster));
+            out.talk(&format!("nothing was changed; fix the errors, then run: pgleap check {}", self.cluster));
             return Err(Failure::CheckFailed);
         }
         let plan = format!("pgleap plan {}", self.cluster);
@@ -76,33 +84,33 @@ impl Check {
     }
 }
 
-/// Statements by database.
+/// The statements that fix findings, by database.
 #[derive(Debug, Default)]
-struct Cures(BTreeMap<String, Vec<String>>);
+struct FixScript(BTreeMap<String, Vec<String>>);
 
-impl Cures {
+impl FixScript {
     fn add(&mut self, finding: &Finding) {
-        let cured = finding.items.iter().filter(|item| !item.statement.is_empty());
+        let fixable = finding.items.iter().filter(|item| !item.statement.is_empty());
         let line = |item: &FindingItem| {
             let statement = format!("-- {}\n{}", comment(&item.name), item.statement);
             if item.rewrites { format!("\\if :{{?rewrite}}\n{statement}\n\\endif") } else { statement }
         };
-        let lines: Vec<String> = cured.map(line).collect();
+        let lines: Vec<String> = fixable.map(line).collect();
         if !lines.is_empty() {
             self.0.entry(finding.database.clone()).or_default().extend(lines);
         }
     }
 
-    /// A file for psql. Each statement waits for its lock for a moment only, and can be run again.
+    /// A script for psql. Each statement waits only briefly for its lock, and can be run again.
     fn script(&self, cluster: &str) -> String {
         if self.0.is_empty() {
-            return "-- nothing was found that a statement could cure".to_owned();
+            return "-- No finding can be fixed by an SQL statement.".to_owned();
         }
         let mut text = format!(
-            "-- For the leader of {}: psql -f FILE, then check again. Each statement locks its table for a moment, or gives up\n\
-             -- after 3 s: then run the file again.\n\
-             -- Between \\if and \\endif stands what writes a whole table anew, and keeps everybody out of it as long as that takes.\n\
-             -- That runs only with: psql -v rewrite=on -f FILE",
+            "-- Run this script on the primary of {} with psql -f FILE, then run pgleap check again.\n\
+             -- Each statement locks its table briefly, or times out after 3 s. In that case, run the script again.\n\
+             -- The statements between \\if and \\endif rewrite a whole table and block all access to it meanwhile.\n\
+             -- They run only with: psql -v rewrite=on -f FILE",
             comment(cluster)
         );
         for (database, statements) in &self.0 {
@@ -113,21 +121,21 @@ impl Cures {
     }
 }
 
-/// A name cannot end the comment that it stands in.
+/// Prevents a name from ending the SQL comment that contains it.
 fn comment(name: &str) -> String {
     name.replace(['\n', '\r'], " ")
 }
 
-/// A connection string that names only the database, as an argument of psql's own commands. libpq escapes by backslashes, and
-/// so does psql in single quotes; from the result it takes the double quotes away, as if it were an identifier.
+/// A connection string that names only the database, as an argument of a psql meta-command. libpq escapes with
+/// backslashes, and so does psql in single quotes. psql then strips double quotes, as from an identifier.
 fn conninfo(database: &str) -> String {
     let escaped = |text: &str, quote: &str| text.replace('\\', r"\\").replace('\'', quote);
     let value = format!("dbname='{}'", escaped(database, r"\'")).replace('"', &"\"".repeat(4));
     format!("'{}'", escaped(&value, "''").replace('\n', r"\n"))
 }
 
-/// More names than this stand in lines of their own.
-const IN_ONE_LINE: usize = 5;
+/// If a finding has more items than this, each is printed on its own line.
+const MAX_INLINE_ITEMS: usize = 5;
 
 fn render(out: &Out, finding: &Finding) -> String {
     let label = match finding.severity() {
@@ -137,18 +145,23 @@ fn render(out: &Out, finding: &Finding) -> String {
         Severity::Error => out.paint(Tone::Bad, "ERROR  "),
     };
     let mut message = finding.message.clone();
-    if let Some(first) = finding.items.first().filter(|_| finding.items.len() > IN_ONE_LINE) {
-        // The message names the first few.
-        if let Some(at) = message.find(&first.name) {
+    if let Some(first) = finding.items.first().filter(|_| finding.items.len() > MAX_INLINE_ITEMS) {
+        // A list of the first few items at the end of the message would be redundant.
+        if let Some(at) = message.find(&format!(": {}", first.name)) {
             message.truncate(at);
-            message += &finding.items.len().to_string();
+            message += &format!(": {}", finding.items.len());
         }
         message.extend(finding.items.iter().map(|item| format!("\n           {}", item.name)));
     }
     let mut text = format!("{label}  {}: {}: {message}", finding.check, finding.subject);
-    for (name, value) in [("why", &finding.why), ("cure", &finding.cure), ("code", &finding.code)] {
+    // Several checks can share a code, so the check's name gives the more specific explanation.
+    let code = match finding.code.as_str() {
+        "" => String::new(),
+        code => format!("{code}; see \"pgleap explain {}\"", finding.check),
+    };
+    for (name, value) in [("detail", &finding.why), ("hint", &finding.cure), ("code", &code)] {
         if !value.is_empty() && finding.severity() != Severity::Ok {
-            // Start a new line for each statement that a person has to type.
+            // Each statement to run starts a new line.
             let value = value.replace('\n', "\n           ");
             text.push_str(&format!("\n         {} {value}", out.paint(Tone::Dim, &format!("{name}:"))));
         }
@@ -163,7 +176,7 @@ mod tests {
     fn finding(database: &str, names: &[&str]) -> Finding {
         let item = |name: &&str| FindingItem {
             name: (*name).into(),
-            statement: format!("CURE {};", name.len()),
+            statement: format!("FIX {};", name.len()),
             rewrites: *name == "large",
         };
         Finding {
@@ -178,8 +191,16 @@ mod tests {
     }
 
     #[test]
-    fn every_name_has_a_line_when_they_are_many() {
-        let out = Out::kept(false);
+    fn finding_points_to_the_explanation_of_its_check() {
+        let finding = Finding { code: "PGL-1015".into(), cure: "Add a key.".into(), ..finding("app", &[]) };
+        let text = render(&Out::captured(false), &finding);
+        assert!(text.contains("hint: Add a key.") && text.contains("code: PGL-1015"), "{text}");
+        assert!(text.contains("pgleap explain replica-identity"), "{text}");
+    }
+
+    #[test]
+    fn long_list_has_one_item_per_line() {
+        let out = Out::captured(false);
         let few = render(&out, &finding("app", &["a", "b"]));
         assert!(few.ends_with("here: tables: a, and so on"), "{few}");
         let many = render(&out, &finding("app", &["t1", "t2", "t3", "t4", "t5", "t6"]));
@@ -188,15 +209,15 @@ mod tests {
     }
 
     #[test]
-    fn cures_are_a_file_for_psql() {
-        let mut cures = Cures::default();
-        assert!(cures.script("ledger").starts_with("-- nothing"));
-        cures.add(&finding("app", &["a\nb"]));
-        cures.add(&finding(r"it's \", &["c"]));
+    fn fixes_are_a_psql_script() {
+        let mut fixes = FixScript::default();
+        assert_eq!(fixes.script("ledger").lines().count(), 1);
+        fixes.add(&finding("app", &["a\nb"]));
+        fixes.add(&finding(r"it's \", &["c"]));
         cures.add(&finding("app", &["large"]));
         let text = cures.script("ledger");
-        assert!(text.contains("\n\\if :{?rewrite}\n-- large\nCURE 5;\n\\endif"), "{text}");
-        let app = "\n\\connect -reuse-previous=on 'dbname=\\'\\'app\\'\\''\nSET lock_timeout = '3s';\n-- a b\nCURE 3;\n";
+        assert!(text.contains("\n\\if :{?rewrite}\n-- large\nFIX 5;\n\\endif"), "{text}");
+        let app = "\n\\connect -reuse-previous=on 'dbname=\\'\\'app\\'\\''\nSET lock_timeout = '3s';\n-- a b\nFIX 3;\n";
         assert!(text.contains(&app.replace("\\'\\'", "''")), "{text}");
         assert!(text.contains(r"'dbname=''it\\''s \\\\'''"), "{text}");
     }

@@ -1,4 +1,4 @@
-//! Connects to the coordinators with the certificate in the TLS directory, which says who is asking.
+//! Connects to the coordinators. The certificate in the TLS directory identifies the user.
 
 use std::path::PathBuf;
 
@@ -18,12 +18,12 @@ impl Connection {
         self.tls_dir.clone().unwrap_or_else(|| config_dir().join("tls"))
     }
 
-    /// The coordinators, as somebody has written them.
+    /// The list of coordinators as it was given.
     pub(super) fn coordinators(&self) -> &str {
         self.coordinator.as_deref().unwrap_or("127.0.0.1:7430")
     }
 
-    /// Connects to the first coordinator that answers. Requests then find the leader by themselves.
+    /// Connects to the first reachable coordinator. Requests are redirected to the leader automatically.
     pub(super) async fn open(&self) -> Result<FleetClient<Leading>, Failure> {
         let leading = self.leading(self.addresses()).await?;
         Ok(FleetClient::new(leading)
@@ -31,19 +31,19 @@ impl Connection {
             .max_encoding_message_size(MAX_MESSAGE_BYTES))
     }
 
-    /// The same without a word on the terminal, where somebody is typing.
+    /// Connects without printing warnings, for shell completion.
     pub(super) async fn open_silently(&self) -> Result<FleetClient<Leading>, Failure> {
         let leading =
             Leading::open(self.addresses(), self.identity()?).await.map_err(Failure::Unreachable)?;
         Ok(FleetClient::new(leading).max_decoding_message_size(MAX_MESSAGE_BYTES))
     }
 
-    /// The same for requests about the group itself.
+    /// Connects to the service that manages the coordinator group.
     pub(super) async fn members(&self) -> Result<MembersClient<Leading>, Failure> {
         Ok(MembersClient::new(self.leading(self.addresses()).await?))
     }
 
-    /// The same for requests about the web page.
+    /// Connects to the service that manages web sessions.
     pub(super) async fn web(&self) -> Result<WebClient<Leading>, Failure> {
         Ok(WebClient::new(self.leading(self.addresses()).await?))
     }
@@ -54,7 +54,7 @@ impl Connection {
     }
 
     fn identity(&self) -> Result<TlsIdentity, Failure> {
-        TlsFiles::in_directory(&self.tls_dir()).load().map_err(|e| Failure::Refused(e.to_string()))
+        TlsFiles::in_directory(&self.tls_dir()).load().map_err(|error| error.diagnostic().into())
     }
 
     async fn leading(&self, addresses: Vec<String>) -> Result<Leading, Failure> {
@@ -62,7 +62,7 @@ impl Connection {
         if let Some(left) = identity.ends_soon() {
             let (dir, left) = (self.tls_dir(), format::seconds(left.as_secs_f64()));
             let text = format!(
-                "the certificate in {} ends in {left}: have it renewed with `pgleap pki issue`",
+                "warning: the certificate in \"{}\" expires in {left}\nhint: Renew it with \"pgleap pki issue\".",
                 dir.display()
             );
             Out::new(false).talk(&text);
@@ -78,12 +78,12 @@ impl Connection {
 }
 
 /// A unique id for a request. A request that is repeated after a broken connection keeps its id and is
-/// carried out once.
+/// executed only once.
 pub(super) fn request_id() -> String {
     uuid::Uuid::now_v7().to_string()
 }
 
-/// PURE: the address with the port on which coordinators listen unless they are told otherwise.
+/// Appends the default port to an address that has none.
 fn with_port(address: &str) -> String {
     const PORT: u16 = 7430;
     let after_brackets = address.rsplit(']').next().unwrap_or(address);
@@ -100,8 +100,8 @@ mod tests {
     use super::with_port;
 
     #[test]
-    fn an_address_without_a_port_gets_the_usual_one() {
-        for (given, meant) in [
+    fn address_without_a_port_gets_the_default() {
+        for (given, expected) in [
             ("db1", "db1:7430"),
             ("db1:7431", "db1:7431"),
             ("10.0.0.1", "10.0.0.1:7430"),
@@ -109,7 +109,7 @@ mod tests {
             ("[fd00::1]", "[fd00::1]:7430"),
             ("[fd00::1]:7", "[fd00::1]:7"),
         ] {
-            assert_eq!(with_port(given), meant);
+            assert_eq!(with_port(given), expected);
         }
     }
 }

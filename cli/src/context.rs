@@ -1,9 +1,10 @@
-//! Which coordinators a command asks, and with which certificate: from the command line, the environment, or a
-//! context of the configuration file.
+//! Selects the coordinators and the certificate: from the command line, the environment, or a context in the
+//! configuration file.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use pgleap_proto::Diagnostic;
 use serde::Deserialize;
 
 use super::{Connection, Failure, text_file};
@@ -13,7 +14,7 @@ use pgleap_core::fleet::nearest;
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct File {
-    /// The context that counts when nobody names one.
+    /// The default context.
     context: Option<String>,
     #[serde(default)]
     contexts: BTreeMap<String, Context>,
@@ -27,7 +28,7 @@ struct Context {
     tls_dir: Option<PathBuf>,
 }
 
-/// What the environment says. An empty variable says nothing.
+/// The environment variables. An empty variable counts as unset.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Environment {
     coordinator: Option<String>,
@@ -46,7 +47,7 @@ impl Environment {
     }
 }
 
-/// The user's directory of pgleap's files.
+/// The user's configuration directory.
 pub(super) fn config_dir() -> PathBuf {
     home().join(".config/pgleap")
 }
@@ -56,63 +57,57 @@ fn home() -> PathBuf {
 }
 
 impl Connection {
-    /// Fills in what was not typed. A context that was typed counts more than the environment, because who names a
-    /// fleet must not reach another one.
-    ///
-    /// # Errors
-    /// When the file is unsound, or has no context of that name.
+    /// Fills in the options that were not given. `--context` takes precedence over the environment, so that a
+    /// command that names one fleet cannot reach another.
     pub(super) fn resolved(self, environment: Environment) -> Result<Connection, Failure> {
         let path = config_dir().join("config.toml");
         let text = if path.exists() { text_file::read(&path)? } else { String::new() };
-        let file = toml::from_str(&text)
-            .map_err(|error| format!("{}: {}", path.display(), error.to_string().trim_end()))
-            .and_then(|file| {
-                choose(self, environment, file, &home()).map_err(|why| format!("{why} in {}", path.display()))
-            });
-        file.map_err(Failure::Refused)
+        let file = toml::from_str(&text).map_err(|error| {
+            let error = error.to_string();
+            Diagnostic::unspecified(format!("could not parse file \"{}\": {}", path.display(), error.trim_end()))
+        })?;
+        choose(self, environment, file, &home()).map_err(|error| error.context(path.display()).into())
     }
 
-    /// The same for a service, which takes nothing from anybody's home.
-    pub(super) fn of_service(mut self, environment: Environment) -> Connection {
+    /// Fills in the options for a service, which reads nothing from a home directory.
+    pub(super) fn for_service(mut self, environment: Environment) -> Connection {
         self.tls_dir = self.tls_dir.or(environment.tls_dir);
         self
     }
 }
 
-/// PURE.
 fn choose(
-    typed: Connection,
+    options: Connection,
     environment: Environment,
     file: File,
     home: &Path,
-) -> Result<Connection, String> {
+) -> Result<Connection, Diagnostic> {
     let named = |name: &String| {
         file.contexts.get(name).cloned().ok_or_else(|| {
             let known: Vec<&str> = file.contexts.keys().map(String::as_str).collect();
-            match (nearest(name, &known), known.is_empty()) {
-                (Some(near), _) => format!("there is no context {name:?}, but {near:?},"),
-                (None, true) => format!(
-                    "there is no context {name:?}: add [contexts.{name}] with coordinator and tls_dir"
-                ),
-                (None, false) => format!("there is no context {name:?}, only {},", known.join(", ")),
-            }
+            let hint = match (nearest(name, &known), known.is_empty()) {
+                (Some(near), _) => format!("Did you mean \"{near}\"?"),
+                (None, true) => format!("Add [contexts.{name}] with the keys coordinator and tls_dir."),
+                (None, false) => format!("Valid contexts: {}.", known.join(", ")),
+            };
+            Diagnostic::unspecified(format!("context \"{name}\" does not exist")).with_hint(hint)
         })
     };
-    let wanted = typed.context.as_ref().map(named).transpose()?.unwrap_or_default();
-    let usual = environment.context.as_ref().or(file.context.as_ref()).filter(|_| typed.context.is_none());
-    let usual = usual.map(named).transpose()?.unwrap_or_default();
+    let explicit = options.context.as_ref().map(named).transpose()?.unwrap_or_default();
+    let fallback = environment.context.as_ref().or(file.context.as_ref()).filter(|_| options.context.is_none());
+    let fallback = fallback.map(named).transpose()?.unwrap_or_default();
     let tls_dir = |context: Context| context.tls_dir.map(|dir| from_home(dir, home));
     Ok(Connection {
-        coordinator: (typed.coordinator)
-            .or_else(|| wanted.coordinator.clone())
+        coordinator: (options.coordinator)
+            .or_else(|| explicit.coordinator.clone())
             .or(environment.coordinator)
-            .or_else(|| usual.coordinator.clone()),
-        tls_dir: typed.tls_dir.or_else(|| tls_dir(wanted)).or(environment.tls_dir).or_else(|| tls_dir(usual)),
-        context: typed.context,
+            .or_else(|| fallback.coordinator.clone()),
+        tls_dir: options.tls_dir.or_else(|| tls_dir(explicit)).or(environment.tls_dir).or_else(|| tls_dir(fallback)),
+        context: options.context,
     })
 }
 
-/// Shells replace `~`, files do not.
+/// Expands `~`, as a shell would.
 fn from_home(path: PathBuf, home: &Path) -> PathBuf {
     path.strip_prefix("~").map(|below| home.join(below)).unwrap_or(path)
 }
@@ -124,32 +119,32 @@ mod tests {
     const FILE: &str = "context = 'staging'\n[contexts.production]\ncoordinator = 'c1,c2'\ntls_dir = '~/production'\n\
                         [contexts.staging]\ncoordinator = 's1'\n";
 
-    fn reach(typed: [Option<&str>; 3], environment: [Option<&str>; 3]) -> Result<(String, String), String> {
-        let [coordinator, tls_dir, context] = typed.map(|value| value.map(str::to_owned));
-        let typed = Connection { coordinator, tls_dir: tls_dir.map(PathBuf::from), context };
+    fn resolve(options: [Option<&str>; 3], environment: [Option<&str>; 3]) -> Result<(String, String), Diagnostic> {
+        let [coordinator, tls_dir, context] = options.map(|value| value.map(str::to_owned));
+        let options = Connection { coordinator, tls_dir: tls_dir.map(PathBuf::from), context };
         let [coordinator, tls_dir, context] = environment.map(|value| value.map(str::to_owned));
         let environment = Environment { coordinator, tls_dir: tls_dir.map(PathBuf::from), context };
-        let chosen = choose(typed, environment, toml::from_str(FILE).unwrap(), Path::new("/home/alice"))?;
+        let chosen = choose(options, environment, toml::from_str(FILE).unwrap(), Path::new("/home/alice"))?;
         let dir = chosen.tls_dir.unwrap_or_default().display().to_string();
         Ok((chosen.coordinator.unwrap_or_default(), dir))
     }
 
     #[test]
-    fn what_is_typed_counts_most() {
+    fn options_take_precedence_over_environment_and_file() {
         let is = |coordinator: &str, dir: &str| Ok((coordinator.to_owned(), dir.to_owned()));
         let (none, variables) = ([None; 3], [Some("e1"), Some("/env"), None]);
-        assert_eq!(reach(none, none), is("s1", ""));
-        assert_eq!(reach(none, variables), is("e1", "/env"));
-        assert_eq!(reach([None, None, Some("production")], variables), is("c1,c2", "/home/alice/production"));
-        assert_eq!(reach([Some("t1"), None, Some("production")], none), is("t1", "/home/alice/production"));
-        assert_eq!(reach(none, [None, None, Some("production")]), is("c1,c2", "/home/alice/production"));
+        assert_eq!(resolve(none, none), is("s1", ""));
+        assert_eq!(resolve(none, variables), is("e1", "/env"));
+        assert_eq!(resolve([None, None, Some("production")], variables), is("c1,c2", "/home/alice/production"));
+        assert_eq!(resolve([Some("t1"), None, Some("production")], none), is("t1", "/home/alice/production"));
+        assert_eq!(resolve(none, [None, None, Some("production")]), is("c1,c2", "/home/alice/production"));
     }
 
     #[test]
-    fn an_unknown_context_is_refused_with_the_known_ones() {
-        let error = |name| reach([None, None, Some(name)], [None; 3]).unwrap_err();
-        assert_eq!(error("prodution"), "there is no context \"prodution\", but \"production\",");
-        assert_eq!(error("x"), "there is no context \"x\", only production, staging,");
+    fn unknown_context_is_refused_with_the_known_ones() {
+        let hint = |name| resolve([None, None, Some(name)], [None; 3]).unwrap_err().hint;
+        assert!(hint("prodution").contains("\"production\"") && !hint("prodution").contains("staging"));
+        assert!(hint("x").contains("production, staging"));
         assert!(
             toml::from_str::<File>("[contexts.a]\nport = 1")
                 .unwrap_err()

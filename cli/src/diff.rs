@@ -1,6 +1,7 @@
-//! `pgleap diff`: what is defined differently on the two sides.
+//! `pgleap diff`: the schema differences between the two clusters.
 
 use clap::Args;
+use pgleap_common::units::count;
 use pgleap_proto::fleet::{Change, DiffReply, DiffRequest, Difference};
 
 use super::output::{Out, Tone};
@@ -12,12 +13,12 @@ pub struct Diff {
     name: String,
 }
 
-/// The classes in the order of the screen, with what each one means.
+/// The classes of differences in display order, with their headings.
 const CLASSES: [(&str, Tone, &str); 4] = [
-    ("missing", Tone::Bad, "Has to come along: changed where the writes are, and missing on the other side"),
-    ("unexplained", Tone::Warn, "Differs; nobody knows which side changed it"),
-    ("closes-way-back", Tone::Warn, "Maintenance that closes the way back, once such a value is written"),
-    ("maintenance", Tone::Good, "Maintenance: nothing to do"),
+    ("missing", Tone::Bad, "Not replicated: changed on the publisher and missing on the subscriber"),
+    ("unexplained", Tone::Warn, "Unexplained: it is unknown which cluster was changed"),
+    ("closes-way-back", Tone::Warn, "Maintenance that prevents rollback once an incompatible value is written"),
+    ("maintenance", Tone::Good, "Maintenance: no action is needed"),
 ];
 
 impl Diff {
@@ -26,35 +27,35 @@ impl Diff {
         if out.json {
             out.value(&reply)?;
         } else {
-            for line in screen(&reply, out) {
+            for line in render(&reply, out) {
                 out.line(&line)?;
             }
         }
-        let is_open =
+        let is_unresolved =
             |difference: &Difference| matches!(difference.class.as_str(), "missing" | "unexplained");
-        if reply.left_out > 0 || reply.differences.iter().any(is_open) {
+        if reply.left_out > 0 || reply.differences.iter().any(is_unresolved) {
             return Err(Failure::NeedsAttention);
         }
         Ok(())
     }
 }
 
-/// The lines for people. `-` is the old cluster, `+` the new one.
-fn screen(reply: &DiffReply, out: &Out) -> Vec<String> {
+/// The text output. `-` marks the old cluster, `+` the new one.
+fn render(reply: &DiffReply, out: &Out) -> Vec<String> {
     let side = |sign: &str, side: &str, major: u32| {
-        let writes = if reply.writer == side { ", takes the writes" } else { "" };
+        let writes = if reply.writer == side { ", accepts writes" } else { "" };
         out.paint(Tone::Strong, &format!("{sign} {side} cluster, PostgreSQL {major}{writes}"))
     };
     let mut lines = vec![side("---", "old", reply.old_major), side("+++", "new", reply.new_major)];
     if !reply.unexplained.is_empty() {
-        lines.push(format!("Nobody knows which side changed what: {}.", reply.unexplained));
+        lines.push(format!("Cannot determine which cluster was changed: {}.", reply.unexplained));
     }
     for (class, tone, title) in CLASSES {
-        let mut found = reply.differences.iter().filter(|difference| difference.class == class).peekable();
-        if found.peek().is_some() {
+        let mut differences = reply.differences.iter().filter(|difference| difference.class == class).peekable();
+        if differences.peek().is_some() {
             lines.extend([String::new(), out.paint(tone, title)]);
         }
-        for Difference { database, kind, name, changes, accept, .. } in found {
+        for Difference { database, kind, name, changes, accept, .. } in differences {
             let place = if database.is_empty() { String::new() } else { format!("{database}: ") };
             let accept = if accept.is_empty() { String::new() } else { format!("   (--accept {accept})") };
             lines.push(format!("  {place}{kind} {name}{accept}"));
@@ -62,15 +63,15 @@ fn screen(reply: &DiffReply, out: &Out) -> Vec<String> {
         }
     }
     if reply.differences.is_empty() {
-        lines.push("The definitions are the same.".to_owned());
+        lines.push("The schemas are identical.".to_owned());
     }
     if reply.left_out > 0 {
-        lines.push(format!("{} more objects differ.", reply.left_out));
+        lines.push(format!("{}.", count(reply.left_out, "more object differs", "more objects differ")));
     }
     lines
 }
 
-/// One changed property. Of a text with several lines, only those from the first difference to the last.
+/// One changed property. A multi-line text is shown only from its first differing line to its last.
 fn changed(change: &Change, out: &Out) -> Vec<String> {
     let whole = |text: &Option<String>| -> Vec<String> {
         let text = text.as_ref().map(|text| format!("{} {text}", change.what).trim().to_owned());
@@ -101,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_screen_reads_like_a_diff() {
+    fn output_is_formatted_as_a_diff() {
         let change = |what: &str, old: Option<&str>, new: Option<&str>, reason: &str| Change {
             what: what.into(),
             old: old.map(str::to_owned),
@@ -141,10 +142,10 @@ mod tests {
             ..DiffReply::default()
         };
         let expected = "\
---- old cluster, PostgreSQL 15, takes the writes
+--- old cluster, PostgreSQL 15, accepts writes
 +++ new cluster, PostgreSQL 18
 
-Has to come along: changed where the writes are, and missing on the other side
+Not replicated: changed on the publisher and missing on the subscriber
   app: table public.x   (--accept ddl:public.x)
 -   column note text NOT NULL
   app: function public.x
@@ -152,11 +153,11 @@ Has to come along: changed where the writes are, and missing on the other side
 -   B
 +   C
 
-Maintenance that closes the way back, once such a value is written
+Maintenance that prevents rollback once an incompatible value is written
   app: table public.x
 -   column id integer
 +   column id bigint
       the old cluster cannot hold it";
-        assert_eq!(screen(&reply, &Out::kept(false)).join("\n"), expected);
+        assert_eq!(render(&reply, &Out::captured(false)).join("\n"), expected);
     }
 }

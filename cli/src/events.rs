@@ -1,4 +1,4 @@
-//! `pgleap events`: what happened, when, on which host, and who caused it.
+//! `pgleap events` and `pgleap logs`: what happened, when, on which host, and who caused it.
 
 use clap::Args;
 use pgleap_proto::fleet::{EventsRequest, OperationEvent};
@@ -9,20 +9,31 @@ use pgleap_core::codes::with_code;
 
 #[derive(Debug, Args)]
 pub struct Events {
-    /// Cluster or operation [default: all]
-    name: Option<String>,
-    /// Keep printing events as they occur
-    #[arg(long, short)]
-    follow: bool,
+    #[command(flatten)]
+    selection: Selection,
     /// Include the output of `pg_basebackup`, `pg_upgrade`, `rsync` and `vacuumdb`
     #[arg(long)]
     logs: bool,
 }
 
+#[derive(Debug, Args)]
+pub struct Selection {
+    /// Cluster or operation [default: all]
+    name: Option<String>,
+    /// Keep printing events as they occur
+    #[arg(long, short)]
+    follow: bool,
+}
+
 impl Events {
     pub(super) async fn run(self, connection: &Connection, out: &mut Out) -> Outcome {
-        let request =
-            EventsRequest { name: self.name.unwrap_or_default(), follow: self.follow, logs: self.logs };
+        self.selection.print(connection, out, self.logs).await
+    }
+}
+
+impl Selection {
+    pub(super) async fn print(self, connection: &Connection, out: &mut Out, logs: bool) -> Outcome {
+        let request = EventsRequest { name: self.name.unwrap_or_default(), follow: self.follow, logs };
         let mut stream = connection.open().await?.events(request).await?.into_inner();
         while let Some(event) = stream.message().await? {
             if out.json {

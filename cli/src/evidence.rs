@@ -1,10 +1,11 @@
-//! `pgleap evidence`: the rows that messages about an operation leave out.
+//! `pgleap evidence`: the row data that messages about an operation omit.
 
 use clap::Args;
+use pgleap_proto::Diagnostic;
 use pgleap_proto::fleet::EvidenceRequest;
 
 use super::output::Out;
-use super::{Connection, Failure, Outcome};
+use super::{Connection, Outcome};
 
 #[derive(Debug, Args)]
 pub struct Evidence {
@@ -25,15 +26,18 @@ impl Evidence {
                 }
             }
             if reply.hosts.iter().all(|host| host.lines.is_empty()) {
-                out.talk("nothing is left out of what `pgleap status` and `pgleap events` say");
+                out.talk("no row data: \"pgleap status\" and \"pgleap events\" omit nothing");
             }
         }
         let missing: Vec<String> = reply
             .hosts
             .iter()
             .filter(|host| !host.error.is_empty())
-            .map(|host| format!("host {} was not asked: {}", host.host, host.error))
+            .map(|host| format!("could not read evidence from host \"{}\": {}", host.host, host.error))
             .collect();
-        if missing.is_empty() { Ok(()) } else { Err(Failure::Refused(missing.join("; "))) }
+        if missing.is_empty() {
+            return Ok(());
+        }
+        Err(Diagnostic::unspecified(missing.join("; ")).into())
     }
 }

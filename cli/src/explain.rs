@@ -1,40 +1,59 @@
-//! `pgleap explain`: what a code means, what to look at, and what to type.
+//! `pgleap explain`: what a code means, what to inspect, and how to fix it.
 
 use std::collections::BTreeSet;
 
 use clap::Args;
-use serde_json::json;
-
-use super::output::{Out, Tone};
-use super::status::label;
-use super::{Failure, Outcome};
+use pgleap_core::check::describe;
 use pgleap_core::codes::{self, Entry, Table};
 use pgleap_core::plan::table::rows;
+use pgleap_proto::Diagnostic;
+use serde_json::{Value, json};
+
+use super::Outcome;
+use super::output::{Out, Tone};
+use super::status::label;
+
+/// Terms that earlier releases print, and the terms that the catalogue uses for them.
+const FORMER_TERMS: [(&str, &str); 5] = [
+    ("gate", "ready for switchover"),
+    ("way back", "reverse replication"),
+    ("strays", "subscriber"),
+    ("definitions", "schema"),
+    ("try", "attempt"),
+];
 
 #[derive(Debug, Args)]
 pub struct Explain {
-    /// A code such as PGL-2302, the name of a step or check, or a quoted message. If omitted, all codes are
-    /// listed
-    code: Option<String>,
+    /// A code such as PGL-2302, the name of a step or check, a message, or words to search for. If omitted,
+    /// all codes are listed
+    code: Vec<String>,
 }
+
+type Entries = Vec<(&'static Table, &'static Entry)>;
 
 impl Explain {
     pub(super) fn run(self, out: &mut Out) -> Outcome {
-        let found = self.code.as_deref().map_or_else(|| codes::entries().collect(), meant);
-        if found.is_empty() {
-            return Err(Failure::Refused(
-                "no such code, step, check or message is known; `pgleap explain` lists all codes".to_owned(),
-            ));
+        let query = self.code.join(" ");
+        let exact = lookup(&query);
+        let is_exact = !exact.is_empty();
+        let entries = match (self.code.is_empty(), is_exact) {
+            (true, _) => codes::entries().collect(),
+            (false, true) => exact,
+            (false, false) => search(out, &query),
+        };
+        if entries.is_empty() {
+            let error = Diagnostic::unspecified(format!("no code, step or check matches \"{query}\""));
+            return Err(error.with_hint("Run \"pgleap explain\" to list all codes.").into());
         }
-        for (at, (table, entry)) in found.into_iter().enumerate() {
-            let Entry { code, why, clients, cure, .. } = entry;
+        let in_full = is_exact || entries.len() == 1;
+        for (index, (table, entry)) in entries.into_iter().enumerate() {
             if out.json {
-                let texts: Vec<String> = entry.texts().collect();
-                out.value(&json!({ "code": code, "why": why, "texts": texts, "clients": clients, "look": table.look, "do": cure, "more": table.link() }))?;
-            } else if self.code.is_none() {
-                out.line(&format!("{code}  {}: {}", table.section, plain(why)))?;
+                out.value(&to_json(table, entry, &query))?;
+            } else if in_full {
+                let separator = if index == 0 { "" } else { "\n" };
+                out.fitted(&format!("{separator}{}", render(out, table, entry, &query)))?;
             } else {
-                out.fitted(&format!("{}{}", if at == 0 { "" } else { "\n" }, render(out, table, entry)))?;
+                out.line(&format!("{}  {}: {}", entry.code, table.section, plain(&entry.why)))?;
             }
         }
         Ok(())
@@ -46,15 +65,17 @@ pub(super) fn steps() -> impl Iterator<Item = String> {
     rows().map(|row| format!("{}.{}", row.phase, row.name)).collect::<BTreeSet<_>>().into_iter()
 }
 
-fn meant(typed: &str) -> Vec<(&'static Table, &'static Entry)> {
-    let those = |fits: &dyn Fn(&Table, &Entry) -> bool| -> Vec<_> {
-        codes::entries().filter(|(table, entry)| fits(table, entry)).collect()
-    };
-    let (name, upper) = (typed.split('/').next().unwrap_or(typed).to_owned(), typed.to_uppercase());
-    let words: Vec<&str> = upper.split([' ', '[', ']', '\n']).collect();
-    let named = those(&|_, entry| {
+fn entries_where(matches: impl Fn(&Table, &Entry) -> bool) -> Entries {
+    codes::entries().filter(|(table, entry)| matches(table, entry)).collect()
+}
+
+/// The entries for the codes in a text, for a step or check, or for a message of an earlier release.
+fn lookup(query: &str) -> Entries {
+    let (name, upper) = (query.split('/').next().unwrap_or(query).to_owned(), query.to_uppercase());
+    let words: Vec<&str> = upper.split(|c: char| !c.is_alphanumeric() && c != '-').collect();
+    let named = entries_where(|_, entry| {
         words.contains(&entry.code.as_str())
-            || entry.code == format!("PGL-{typed}")
+            || entry.code == format!("PGL-{query}")
             || entry.steps.contains(&name)
             || entry.checks.contains(&name)
     });
@@ -62,22 +83,76 @@ fn meant(typed: &str) -> Vec<(&'static Table, &'static Entry)> {
         return named;
     }
     if steps().any(|step| step == name) {
-        return those(&|table, _| table.serves_every_step());
+        return entries_where(|table, _| table.serves_every_step());
     }
-    let message = typed.replace('`', "");
-    let most = codes::entries().filter_map(|(_, entry)| entry.knows(&message)).max();
-    those(&|_, entry| most.is_some() && entry.knows(&message) == most)
+    let message = query.replace('`', "");
+    let best = codes::entries().filter_map(|(_, entry)| entry.knows(&message)).max();
+    entries_where(|_, entry| best.is_some() && entry.knows(&message) == best)
 }
 
-fn render(out: &Out, table: &Table, entry: &Entry) -> String {
-    let mut rows = vec![("why", plain(&entry.why)), ("findings", entry.checks.join(", "))];
-    rows.extend(entry.texts().map(|text| ("says", text)));
-    rows.extend([
-        ("clients", plain(&entry.clients)),
-        ("look at", table.look.clone()),
-        ("do", plain(&entry.cure)),
-        ("more", table.link()),
-    ]);
+/// The entries whose explanation has, for each word of the query, a word that starts with it.
+fn search(out: &Out, query: &str) -> Entries {
+    let words = |text: &str| -> Vec<String> {
+        let words = text.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty());
+        words.map(str::to_lowercase).collect()
+    };
+    let former = FORMER_TERMS.iter().find(|(former, _)| former.eq_ignore_ascii_case(query));
+    if let Some((former, term)) = former {
+        out.talk(&format!("\"{former}\" is a term of earlier releases; searching for \"{term}\""));
+    }
+    let wanted = words(former.map_or(query, |(_, term)| term));
+    entries_where(|table, entry| {
+        let checks: Vec<&str> = checks(entry, "").iter().map(|(_, verifies, _)| *verifies).collect();
+        let text = words(&format!("{} {} {}", table.section, entry.why, checks.join(" ")));
+        !wanted.is_empty() && wanted.iter().all(|wanted| text.iter().any(|word| word.starts_with(wanted)))
+    })
+}
+
+/// Name, purpose and hint of the check that `query` names, or else of every check that has this code.
+fn checks<'e>(entry: &'e Entry, query: &str) -> Vec<(&'e str, &'static str, &'static str)> {
+    let is_named = entry.checks.iter().any(|name| name == query);
+    let names = entry.checks.iter().filter(|name| !is_named || *name == query);
+    names
+        .map(|name| {
+            let (verifies, hint) = describe(name).unwrap_or_default();
+            (name.as_str(), verifies, hint)
+        })
+        .collect()
+}
+
+fn to_json(table: &Table, entry: &Entry, query: &str) -> Value {
+    let checks = checks(entry, query).into_iter();
+    let checks = checks.map(|(name, verifies, hint)| json!({ "name": name, "verifies": verifies, "do": hint }));
+    json!({
+        "code": entry.code,
+        "why": entry.why,
+        "texts": entry.texts().collect::<Vec<_>>(),
+        "checks": checks.collect::<Vec<_>>(),
+        "clients": entry.clients,
+        "look": table.look,
+        "do": entry.cure,
+        "more": table.link(),
+    })
+}
+
+fn render(out: &Out, table: &Table, entry: &Entry, query: &str) -> String {
+    let checks = checks(entry, query);
+    let is_shared = entry.checks.len() > 1;
+    let mut rows = Vec::new();
+    // The general explanation of a shared code is misleading for a single check.
+    if !is_shared || checks.len() > 1 {
+        rows.extend([("cause", plain(&entry.why)), ("clients", plain(&entry.clients))]);
+    }
+    if is_shared {
+        for (name, verifies, hint) in checks {
+            let name = out.paint(Tone::Strong, name);
+            let check = if verifies.is_empty() { name } else { format!("{name}: {}", plain(verifies)) };
+            rows.extend([("check", check), ("hint", plain(if hint.is_empty() { &entry.cure } else { hint }))]);
+        }
+    } else {
+        rows.extend([("check", entry.checks.concat()), ("hint", plain(&entry.cure))]);
+    }
+    rows.extend([("inspect", table.look.clone()), ("see", table.link())]);
     let mut text = format!("{}  {}", out.paint(Tone::Strong, &entry.code), table.section);
     text.extend(
         rows.iter()
@@ -87,7 +162,7 @@ fn render(out: &Out, table: &Table, entry: &Entry) -> String {
     text
 }
 
-/// Markdown without its emphasis, and with the target of each link behind its words.
+/// Markdown without emphasis, and with the target of each link after its text.
 fn plain(markdown: &str) -> String {
     let mut text = markdown.replace("**", "").replace("](#", "](runbook.md#");
     while let Some((before, target)) = text.split_once("](") {
@@ -100,22 +175,53 @@ fn plain(markdown: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Failure;
 
-    fn explained(typed: &str) -> Result<String, Failure> {
-        let mut out = Out::kept(false);
-        Explain { code: Some(typed.to_owned()) }.run(&mut out).map(|()| out.data())
+    fn explain(query: &str) -> Result<String, Failure> {
+        let mut out = Out::captured(false);
+        Explain { code: vec![query.to_owned()] }.run(&mut out).map(|()| out.data())
     }
 
     #[test]
-    fn a_code_is_found_however_it_is_typed() {
-        let text = explained("PGL-2001").unwrap();
-        assert!(text.contains("\n  do       Bring the agent back: Agents (runbook.md#agents)\n"), "{text}");
-        for typed in
-            ["2001", "pgl-2001", "it waits  [PGL-2001]", "agent of host a at b does not answer since noon"]
-        {
-            assert_eq!(explained(typed).unwrap(), text, "{typed}");
+    fn finds_a_code_in_any_spelling_and_in_a_pasted_message() {
+        let text = explain("PGL-2001").unwrap();
+        assert!(text.starts_with("PGL-2001") && text.contains("(runbook.md#agents)"), "{text}");
+        assert!(!text.contains('…'), "patterns of earlier releases are printed: {text}");
+        for query in [
+            "2001",
+            "pgl-2001",
+            "it waits  [PGL-2001]",
+            "error: x\ncode: PGL-2001; see \"pgleap explain PGL-2001\"",
+            r#"{"error":{"code":"PGL-2001"}}"#,
+            "agent of host a at b does not answer since noon",
+        ] {
+            assert_eq!(explain(query).unwrap(), text, "{query}");
         }
-        assert!(steps().all(|step| explained(&format!("{step}/n1")).is_ok()));
-        assert!(["PGL-9999", "PGL-20011", ""].iter().all(|typed| explained(typed).is_err()));
+        assert!(steps().all(|step| explain(&format!("{step}/n1")).is_ok()));
+        assert!(["PGL-9999", "PGL-20011", ""].iter().all(|query| explain(query).is_err()));
+    }
+
+    #[test]
+    fn tells_apart_the_checks_that_share_a_code() {
+        for (code, check, other) in
+            [("PGL-1014", "latest-minor", "extensions"), ("PGL-1012", "checksums", "pending-restart")]
+        {
+            let (all, one) = (explain(code).unwrap(), explain(check).unwrap());
+            let (verifies, hint) = describe(check).unwrap();
+            for text in [&all, &one] {
+                assert!(text.contains(&format!("{check}: {}", plain(verifies))), "{text}");
+                assert!(text.starts_with(code) && text.contains(&plain(hint)), "{text}");
+            }
+            let other = format!("check    {other}:");
+            assert!(all.contains(&other) && !one.contains(&other) && !one.contains("\n  cause"), "{one}");
+        }
+    }
+
+    #[test]
+    fn searches_the_explanations() {
+        assert!(explain("gate").unwrap().contains("PGL-4005"));
+        assert!(explain("Replication SLOT").unwrap().contains("PGL-2002"));
+        assert!(FORMER_TERMS.iter().all(|(term, _)| explain(term).is_ok()));
+        assert!(explain("slot xyzzy").is_err());
     }
 }

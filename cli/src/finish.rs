@@ -1,11 +1,11 @@
-//! `pgleap finish`: ends an operation and gives up reverse replication.
+//! `pgleap finish`: ends an operation and drops reverse replication.
 
 use clap::Args;
 use pgleap_proto::fleet::{FinishRequest, OperationStatus, StatusRequest};
 
 use super::client::request_id;
 use super::output::Out;
-use super::{Connection, Outcome, watch};
+use super::{Connection, Outcome, traffic, watch};
 
 #[derive(Debug, Args)]
 pub struct Finish {
@@ -30,16 +30,14 @@ impl Finish {
         let mut client = connection.open().await?;
         let request = StatusRequest { name: self.name.clone(), brief: false };
         let status = client.status(request).await?.into_inner();
-        let sides = status.operations.first().map(sides).unwrap_or_default();
+        let outcome = status.operations.first().map(describe_outcome).unwrap_or_default();
         if !self.yes {
-            let stop = if self.decommission { " and its servers are stopped" } else { "" };
-            let question = format!(
-                "Finish {}: {sides}. Replication between the sides, publications, slots and marks are dropped; the side that goes \
-                 stays closed to clients{stop}. There is no way back after this.",
-                self.name
+            let stop = if self.decommission { ", and its servers are stopped" } else { "" };
+            let effect = format!(
+                "{outcome} Finishing drops replication between the clusters, with its publications, slots and \
+                 marker tables. The retired cluster remains fenced{stop}. Rollback will no longer be possible."
             );
-            let unasked = "finish gives up the way back for ever; say --yes to mean it";
-            out.confirm(&question, "not finished", Some(unasked))?;
+            out.confirm(&format!("finish \"{}\"", self.name), &effect, true)?;
         }
         let request = FinishRequest {
             name: self.name.clone(),
@@ -48,7 +46,7 @@ impl Finish {
             stay_on: self.stay_on.unwrap_or_default(),
         };
         let reply = client.finish(request).await?.into_inner();
-        out.talk(&sides);
+        out.talk(&outcome);
         if !self.no_wait {
             return watch::follow(connection, out, &reply.operation, true).await;
         }
@@ -56,22 +54,15 @@ impl Finish {
             return Ok(out.value(&reply)?);
         }
         out.line(&reply.operation)?;
-        out.talk(&format!("is being finished; next: pgleap watch {}", self.name));
+        out.talk(&format!("finishing; next: pgleap watch {}", self.name));
         Ok(())
     }
 }
 
-/// Says which major stays and which one is given up.
-fn sides(operation: &OperationStatus) -> String {
-    let OperationStatus { old_major, new_major, traffic, .. } = operation;
-    match traffic.as_ref().map(|traffic| traffic.writer.as_str()) {
-        Some("new") => {
-            format!(
-                "PostgreSQL {new_major}, the new cluster, stays; PostgreSQL {old_major}, the old one, goes"
-            )
-        }
-        _ => format!(
-            "PostgreSQL {old_major}, the old cluster, stays; PostgreSQL {new_major}, the new one, goes"
-        ),
-    }
+/// States which cluster is kept and which is retired.
+fn describe_outcome(operation: &OperationStatus) -> String {
+    let old = format!("old cluster (PostgreSQL {})", operation.old_major);
+    let new = format!("new cluster (PostgreSQL {})", operation.new_major);
+    let (kept, retired) = if traffic::writes_on_new(operation) { (new, old) } else { (old, new) };
+    format!("The {kept} is kept, and the {retired} is retired.")
 }

@@ -1,9 +1,10 @@
-//! `pgleap fleet apply` and `pgleap fleet show`; `pgleap fleet import` is in a file of its own.
+//! `pgleap fleet apply` and `pgleap fleet show`. For `pgleap fleet import`, see `import`.
 
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use pgleap_proto::fleet::{ApplyFleetRequest, ShowFleetRequest};
+use pgleap_proto::{Code, Diagnostic};
 
 use super::client::request_id;
 use super::import::Import;
@@ -37,7 +38,7 @@ enum Verb {
 impl Fleet {
     pub(super) async fn run(self, connection: &Connection, out: &mut Out) -> Outcome {
         match self.verb {
-            Verb::Apply { file, dry_run: true } => try_it(connection, out, &file).await,
+            Verb::Apply { file, dry_run: true } => dry_run(connection, out, &file).await,
             Verb::Apply { file, dry_run: false } => apply(connection, out, &file).await,
             Verb::Show => show(connection, out).await,
             Verb::Import(verb) => verb.run(out).await,
@@ -55,21 +56,21 @@ async fn apply(connection: &Connection, out: &mut Out, file: &Path) -> Outcome {
     for change in &reply.changes {
         out.line(change)?;
     }
-    out.talk(&format!("fleet file {} is in force (generation {})", file.display(), reply.generation));
+    out.talk(&format!("applied fleet file \"{}\" (generation {})", file.display(), reply.generation));
     Ok(())
 }
 
-async fn try_it(connection: &Connection, out: &mut Out, file: &Path) -> Outcome {
+async fn dry_run(connection: &Connection, out: &mut Out, file: &Path) -> Outcome {
     let toml = text_file::read(file)?;
-    let spec =
-        parse_new(&toml, &file.display().to_string()).map_err(|error| Failure::Refused(error.to_string()))?;
-    let in_force = async {
+    let spec = parse_new(&toml, &file.display().to_string())
+        .map_err(|error| Diagnostic::new(Code::InvalidFleetFile, error.to_string()))?;
+    let active = async {
         Ok::<_, Failure>(connection.open().await?.show_fleet(ShowFleetRequest {}).await?.into_inner())
     };
-    let changes = match in_force.await {
-        Ok(reply) => diff(&parse(&reply.toml, "the fleet file in force").unwrap_or_default(), &spec),
-        Err(Failure::Refused(why) | Failure::Unreachable(why)) => {
-            out.talk(&format!("{}: it is sound; what it would change is not known: {why}", file.display()));
+    let changes = match active.await {
+        Ok(reply) => diff(&parse(&reply.toml, "the active fleet file").unwrap_or_default(), &spec),
+        Err(Failure::Refused(error) | Failure::Unreachable(error)) => {
+            out.talk(&format!("{} is valid; could not compare it with the active file: {error}", file.display()));
             return Ok(());
         }
         Err(other) => return Err(other),
@@ -80,8 +81,8 @@ async fn try_it(connection: &Connection, out: &mut Out, file: &Path) -> Outcome 
     for change in &changes {
         out.line(change)?;
     }
-    let changed = if changes.is_empty() { "changes nothing" } else { "would change this" };
-    out.talk(&format!("{}: it is sound, and {changed}; next: pgleap fleet apply {0}", file.display()));
+    let changed = if changes.is_empty() { "changes nothing" } else { "would make these changes" };
+    out.talk(&format!("{} is valid and {changed}; next: pgleap fleet apply {0}", file.display()));
     Ok(())
 }
 
@@ -91,7 +92,7 @@ async fn show(connection: &Connection, out: &mut Out) -> Outcome {
         return Ok(out.value(&reply)?);
     }
     if reply.generation == 0 {
-        out.talk("no fleet file is in force yet; next: pgleap fleet apply FILE");
+        out.talk("no fleet file has been applied; next: pgleap fleet apply FILE");
         return Ok(());
     }
     out.line(reply.toml.trim_end())?;
@@ -102,7 +103,7 @@ async fn show(connection: &Connection, out: &mut Out) -> Outcome {
     ));
     for agent in &reply.agents {
         let state = if agent.reachable {
-            out.paint(Tone::Good, &format!("answers, version {}", agent.version))
+            out.paint(Tone::Good, &format!("reachable, version {}", agent.version))
         } else {
             out.paint(Tone::Bad, &agent.error)
         };

@@ -28,7 +28,7 @@ impl Hold {
         for note in &reply.notes {
             out.talk(&format!("note: {note}"));
         }
-        out.talk(&format!("held; next: pgleap proceed {}", self.name));
+        out.talk(&format!("on hold; clients and replication are not paused; next: pgleap proceed {}", self.name));
         Ok(())
     }
 }
@@ -48,7 +48,7 @@ impl Proceed {
             return Ok(out.value(&reply)?);
         }
         out.line(&reply.name)?;
-        out.talk(&format!("goes on; next: pgleap watch {}", self.name));
+        out.talk(&format!("resumed; next: pgleap watch {}", self.name));
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! `pgleap fleet import`: asks Patroni or PostgreSQL about a cluster and prints the cluster's part of a fleet
+//! `pgleap fleet import`: queries Patroni or PostgreSQL about a cluster and prints the cluster's part of a fleet
 //! file. It needs no coordinator and changes nothing.
 
 use std::collections::BTreeMap;
@@ -6,11 +6,12 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use pgleap_common::patroni::{Access, Address, Cluster, Rest, Status};
+use pgleap_proto::{Code, Diagnostic};
 use serde_json::Value;
 
 use super::output::Out;
 use super::{Failure, Outcome, import_postgres, text_file};
-use pgleap_core::patroni::{Config, Found, Told, find, toml};
+use pgleap_core::patroni::{Config, ImportedCluster, Sources, discover, toml};
 
 /// Environment variable that holds the password of the REST API.
 const PASSWORD: &str = "PGLEAP_PATRONI_PASSWORD";
@@ -44,7 +45,7 @@ pub struct Import {
     password_file: Option<PathBuf>,
 }
 
-/// Whether somebody means a file by this text, and no host.
+/// Whether the source looks like a file name rather than a host.
 fn names_a_file(source: &str) -> bool {
     let ends = [".yml", ".yaml", ".json"].iter().any(|end| source.to_ascii_lowercase().ends_with(end));
     !source.contains("://") && (source.contains('/') || ends)
@@ -52,63 +53,59 @@ fn names_a_file(source: &str) -> bool {
 
 impl Import {
     pub(super) async fn run(self, out: &mut Out) -> Outcome {
-        if import_postgres::is_meant(&self.source) {
-            let found = import_postgres::ask(&self.source).await?;
-            return self.print(&found, out);
+        if import_postgres::is_connection_string(&self.source) {
+            let imported = import_postgres::query(&self.source).await?;
+            return self.print(&imported, out);
         }
-        let mut told = Told::default();
+        let mut sources = Sources::default();
         let first = match self.config()? {
             Some(config) => {
                 let first = config.rest.clone();
-                told.config = Some(config);
+                sources.config = Some(config);
                 first
             }
             None => Some(self.source.parse().map_err(|error: pgleap_common::patroni::AddressError| {
-                Failure::Refused(format!("{error}; nor is there a file of that name"))
+                Diagnostic::unspecified(error.to_string()).with_detail("There is no file with that name either.")
             })?),
         };
-        let access = self.access(told.config.as_ref())?;
+        let access = self.access(sources.config.as_ref())?;
         if let Some(first) = first {
-            self.ask(&mut told, first, &access).await?;
+            self.query(&mut sources, first, &access).await?;
         }
-        let found = find(&told).map_err(|why| Failure::Refused(format!("{}: {why}", self.source)))?;
-        self.print(&found, out)
+        let imported = discover(&sources).map_err(|error| error.context(&self.source))?;
+        self.print(&imported, out)
     }
 
-    fn print(&self, found: &Found, out: &mut Out) -> Outcome {
+    fn print(&self, imported: &ImportedCluster, out: &mut Out) -> Outcome {
         if out.json {
-            return Ok(out.value(found)?);
+            return Ok(out.value(imported)?);
         }
         // A connection string may have a password.
-        let source = if found.without_patroni { "PostgreSQL" } else { &self.source };
-        out.line(toml(found, source).trim_end())?;
-        for note in &found.notes {
+        let source = if imported.without_patroni { "PostgreSQL" } else { &self.source };
+        out.line(toml(imported, source).trim_end())?;
+        for note in &imported.notes {
             out.talk(&format!("note: {note}"));
         }
-        out.talk("next: review it, add [fleet] and the new side, then: pgleap fleet apply FILE");
+        out.talk("next: review the output, add [fleet] and the new cluster, then run \"pgleap fleet apply FILE\"");
         Ok(())
     }
 
     fn config(&self) -> Result<Option<Config>, Failure> {
         let path = Path::new(&self.source);
-        let refused = |why: String| Failure::Refused(why);
         if !path.exists() && names_a_file(&self.source) {
-            return Err(refused(format!("there is no file {}", self.source)));
+            return Err(Diagnostic::unspecified(format!("file \"{}\" does not exist", self.source)).into());
         }
         if self.source.contains("://") || !path.exists() {
             return Ok(None);
         }
-        let path = if path.is_dir() {
+        if path.is_dir() {
             // Patroni would read all *.yml files of the directory in order, but the user means one of them.
-            return Err(refused(format!(
-                "{} is a directory; name the file in it that has scope and name",
-                path.display()
-            )));
-        } else {
-            path
-        };
+            let error = Diagnostic::unspecified(format!("\"{}\" is a directory", path.display()));
+            return Err(error.with_hint("Specify the file in it that sets \"scope\" and \"name\".").into());
+        }
         let text = text_file::read(path)?;
-        Config::parse(&text, &self.source).map(Some).map_err(|error| refused(error.to_string()))
+        let config = Config::parse(&text, &self.source);
+        Ok(Some(config.map_err(|error| Diagnostic::new(Code::ImportFailed, error.to_string()))?))
     }
 
     fn access(&self, config: Option<&Config>) -> Result<Access, Failure> {
@@ -132,39 +129,35 @@ impl Import {
 
     fn password(&self) -> Result<String, Failure> {
         if let Some(path) = &self.password_file {
-            let text = std::fs::read_to_string(path)
-                .map_err(|error| Failure::Refused(format!("{}: {error}", path.display())))?;
+            let text = std::fs::read_to_string(path).map_err(|error| text_file::unreadable(path, &error))?;
             return Ok(text.trim_end_matches(['\r', '\n']).to_owned());
         }
         std::env::var(PASSWORD).map_err(|_| {
-            Failure::Refused(format!(
-                "--user is given without a password: put it into a file and name that with --password-file, or into the environment as {PASSWORD}"
-            ))
+            Diagnostic::new(Code::ImportFailed, "--user requires a password")
+                .with_hint(format!("Use --password-file, or set the environment variable {PASSWORD}."))
+                .into()
         })
     }
 
-    /// Asks the first member for all members, then each member for its own part. Without a configuration file
-    /// the first one has to answer.
-    async fn ask(&self, told: &mut Told, first: Address, access: &Access) -> Outcome {
-        let open = |address: Address| {
-            Rest::new(address, access).map_err(|error| Failure::Refused(error.to_string()))
-        };
-        let rest = open(first)?;
+    /// Gets the list of members from the first one, then each member's status. Without a configuration file, the
+    /// first member must be reachable.
+    async fn query(&self, sources: &mut Sources, first: Address, access: &Access) -> Outcome {
+        let rest = Rest::new(first, access).map_err(|error| error.diagnostic())?;
         let cluster = match rest.get::<Cluster>("/cluster").await {
             Ok(cluster) => cluster,
-            Err(error) if told.config.is_some() => {
-                let name = told.config.as_ref().map(|config| config.name.clone()).unwrap_or_default();
-                told.unanswered.insert(name, error.to_string());
+            Err(error) if sources.config.is_some() => {
+                let name = sources.config.as_ref().map(|config| config.name.clone()).unwrap_or_default();
+                sources.unreachable.insert(name, error.to_string());
                 return Ok(());
             }
-            Err(error) => return Err(Failure::Refused(error.to_string())),
+            Err(error) => return Err(error.diagnostic().into()),
         };
         match rest.get::<Value>("/config").await {
-            Ok(dynamic) => told.dynamic = Some(dynamic),
-            Err(error) => drop(told.unanswered.insert("(dynamic configuration)".into(), error.to_string())),
+            Ok(dynamic) => sources.dynamic = Some(dynamic),
+            Err(error) => drop(sources.unreachable.insert("(dynamic configuration)".into(), error.to_string())),
         }
-        told.cluster = Some(cluster.clone());
-        let asked = cluster.members.iter().map(|member| async {
+        sources.cluster = Some(cluster.clone());
+        let requests = cluster.members.iter().map(|member| async {
             let status = match member.api_url.parse::<Address>() {
                 Ok(address) => match Rest::new(address, access) {
                     Ok(rest) => rest.get::<Status>("/patroni").await.map_err(|error| error.to_string()),
@@ -174,11 +167,11 @@ impl Import {
             };
             (member.name.clone(), status)
         });
-        let answers: BTreeMap<_, _> = futures::future::join_all(asked).await.into_iter().collect();
+        let answers: BTreeMap<_, _> = futures::future::join_all(requests).await.into_iter().collect();
         for (name, answer) in answers {
             match answer {
-                Ok(status) => drop(told.statuses.insert(name, status)),
-                Err(why) => drop(told.unanswered.insert(name, why)),
+                Ok(status) => drop(sources.statuses.insert(name, status)),
+                Err(why) => drop(sources.unreachable.insert(name, why)),
             }
         }
         Ok(())

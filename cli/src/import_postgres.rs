@@ -1,37 +1,42 @@
-//! `pgleap fleet import` from a running PostgreSQL without Patroni. It asks by `psql`, which knows password files,
-//! services and certificates as people have them.
+//! `pgleap fleet import` from a running PostgreSQL without Patroni. It uses `psql`, so that the user's password
+//! file, services and certificates work.
 
 use std::process::Stdio;
 
+use pgleap_proto::Diagnostic;
 use serde::Deserialize;
 
 use super::Failure;
-use pgleap_core::patroni::{Found, FoundMember};
+use pgleap_core::patroni::{ImportedCluster, ImportedMember};
 
 /// Whether the source is a connection string of PostgreSQL.
-pub(super) fn is_meant(source: &str) -> bool {
+pub(super) fn is_connection_string(source: &str) -> bool {
     let head = source.split("://").next().unwrap_or_default();
     matches!(head, "postgres" | "postgresql") && head != source
         || !source.contains("://") && source.contains('=')
 }
 
-const QUESTION: &str = "SELECT json_build_object('version', current_setting('server_version_num')::int, \
+const SERVER_INFO_SQL: &str = "SELECT json_build_object('version', current_setting('server_version_num')::int, \
     'name', current_setting('cluster_name'), 'port', current_setting('port')::int, \
     'address', host(inet_server_addr()), 'recovering', pg_is_in_recovery(), \
     'data_dir', current_setting('data_directory'), 'config_file', current_setting('config_file'), \
     'socket_dirs', current_setting('unix_socket_directories'), \
     'superuser', (SELECT rolname FROM pg_roles WHERE oid = 10), \
     'bin_dir', (SELECT setting FROM pg_config() WHERE name = 'BINDIR'), \
+    'replication_roles', (SELECT coalesce(json_agg(rolname), '[]') FROM pg_roles \
+      WHERE rolreplication AND rolcanlogin AND NOT rolsuper), \
     'replicas', (SELECT coalesce(json_agg(json_build_object('name', application_name, 'address', host(client_addr), \
                                                             'user', usename) ORDER BY application_name), '[]') \
                  FROM pg_stat_replication WHERE state IN ('streaming', 'catchup')))";
+                 /// How psql's verbose errors show SQLSTATE `insufficient_privilege`.
+                 const INSUFFICIENT_PRIVILEGE: &str = " 42501: ";
 
 #[derive(Debug, Default, Deserialize)]
-struct Answer {
+struct ServerInfo {
     version: u32,
     name: String,
     port: u16,
-    /// None: asked over the socket.
+    /// None: connected over the Unix socket.
     address: Option<String>,
     recovering: bool,
     data_dir: String,
@@ -39,6 +44,9 @@ struct Answer {
     socket_dirs: String,
     superuser: String,
     bin_dir: Option<String>,
+    /// Roles with LOGIN and REPLICATION, except superusers.
+    #[serde(default)]
+    replication_roles: Vec<String>,
     replicas: Vec<Replica>,
 }
 
@@ -49,53 +57,55 @@ struct Replica {
     user: String,
 }
 
-/// Asks the primary. Changes nothing.
-pub(super) async fn ask(source: &str) -> Result<Found, Failure> {
-    let refused = |why: String| Failure::Refused(format!("asking PostgreSQL: {why}"));
-    let asked = tokio::process::Command::new("psql")
-        .args(["-XAtqw", "-v", "ON_ERROR_STOP=1", "-c", QUESTION, "-d", source])
+/// Queries the primary.
+pub(super) async fn query(source: &str) -> Result<ImportedCluster, Failure> {
+    let failed = |cause: &dyn std::fmt::Display| Diagnostic::unspecified(format!("could not query PostgreSQL: {cause}"));
+    let psql = tokio::process::Command::new("psql")
+        .args(["-XAtqw", "-v", "ON_ERROR_STOP=1", "-v", "VERBOSITY=verbose", "-c", SERVER_INFO_SQL, "-d", source])
         .env("PGCONNECT_TIMEOUT", "10")
         .stdin(Stdio::null())
         .output();
-    let printed =
-        asked.await.map_err(|error| refused(format!("psql: {error}; install PostgreSQL's client")))?;
-    if !printed.status.success() {
-        let said = String::from_utf8_lossy(&printed.stderr);
-        let cure = if said.contains("permission denied") { "; connect as a superuser" } else { "" };
-        return Err(refused(format!("{}{cure}", said.trim())));
+    let output = psql.await.map_err(|error| {
+        Diagnostic::unspecified(format!("could not run psql: {error}")).with_hint("Install the PostgreSQL client.")
+    })?;
+    if !output.status.success() {
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let lines: Vec<&str> = stderr.trim().lines().filter(|line| !line.starts_with("LOCATION:")).collect();
+        let hint = if stderr.contains(INSUFFICIENT_PRIVILEGE) { "Connect as a superuser." } else { "" };
+        return Err(failed(&lines.join("\n")).with_hint(hint).into());
     }
-    let answer: Answer =
-        serde_json::from_slice(&printed.stdout).map_err(|error| refused(error.to_string()))?;
-    if answer.recovering {
-        return Err(refused("it is a standby; name the primary, which knows all of them".to_owned()));
+    let info: ServerInfo = serde_json::from_slice(&output.stdout).map_err(|error| failed(&error))?;
+    if info.recovering {
+        let error = Diagnostic::unspecified("cannot import from a standby");
+        return Err(error.with_hint("Connect to the primary, which knows all standbys.").into());
     }
-    Ok(found(answer, &host_name()))
+    Ok(describe(info, &host_name()))
 }
 
-/// This host's name, for a server that was asked over its socket.
+/// This host's name, for a server that was queried over its Unix socket.
 fn host_name() -> String {
     std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned()
 }
 
-/// PURE: what the fleet file needs, as far as the primary knows it.
-fn found(answer: Answer, here: &str) -> Found {
-    let inside = answer.config_file.starts_with(&format!("{}/", answer.data_dir.trim_end_matches('/')));
-    let address = answer.address.unwrap_or_else(|| here.to_owned());
-    let primary = FoundMember {
+/// What the fleet file needs, as far as the primary knows it.
+fn describe(info: ServerInfo, here: &str) -> ImportedCluster {
+    let inside = info.config_file.starts_with(&format!("{}/", info.data_dir.trim_end_matches('/')));
+    let address = info.address.unwrap_or_else(|| here.to_owned());
+    let primary = ImportedMember {
         name: address.clone(),
         role: "primary".to_owned(),
         address,
-        port: answer.port,
-        socket_dir: answer.socket_dirs.split(',').next().unwrap_or_default().trim().to_owned(),
-        config_file: if inside { String::new() } else { answer.config_file },
-        data_dir: answer.data_dir,
-        ..FoundMember::default()
+        port: info.port,
+        socket_dir: info.socket_dirs.split(',').next().unwrap_or_default().trim().to_owned(),
+        config_file: if inside { String::new() } else { info.config_file },
+        data_dir: info.data_dir,
+        ..ImportedMember::default()
     };
-    let replicas = answer.replicas.iter().map(|replica| {
+    let replicas = info.replicas.iter().map(|replica| {
         let address = replica.address.clone().unwrap_or_else(|| here.to_owned());
-        // Every standby without a name of its own is called so.
+        // The default application_name of a standby.
         let unnamed = replica.name.is_empty() || replica.name == "walreceiver";
-        FoundMember {
+        ImportedMember {
             name: if unnamed { address.clone() } else { replica.name.clone() },
             role: "replica".to_owned(),
             address,
@@ -103,20 +113,23 @@ fn found(answer: Answer, here: &str) -> Found {
             data_dir: primary.data_dir.clone(),
             config_file: primary.config_file.clone(),
             assumed: true,
-            ..FoundMember::default()
+            ..ImportedMember::default()
         }
     });
     let members = std::iter::once(primary.clone()).chain(replicas).collect();
-    Found {
+    // A role that a standby uses, or else the only candidate. Otherwise the operator has to choose.
+    let only_role = info.replication_roles.first().filter(|_| info.replication_roles.len() == 1);
+    let replicator = info.replicas.first().map(|replica| &replica.user).or(only_role).cloned();
+    ImportedCluster {
         // Debian calls clusters 15/main.
-        scope: answer.name.rsplit('/').next().filter(|name| !name.is_empty()).unwrap_or("main").to_owned(),
+        scope: info.name.rsplit('/').next().filter(|name| !name.is_empty()).unwrap_or("main").to_owned(),
         without_patroni: true,
-        major: answer.version / 10_000,
-        bin_dir: answer.bin_dir.unwrap_or_default(),
-        superuser: answer.superuser,
-        replicator: answer.replicas.first().map(|replica| replica.user.clone()).unwrap_or_default(),
+        major: info.version / 10_000,
+        bin_dir: info.bin_dir.unwrap_or_default(),
+        superuser: info.superuser,
+        replicator: replicator.unwrap_or_default(),
         members,
-        ..Found::default()
+        ..ImportedCluster::default()
     }
 }
 
@@ -127,27 +140,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_connection_string_is_told_from_addresses_and_files() {
+    fn recognizes_connection_strings() {
         for source in
             ["postgresql://db1/postgres", "postgres://u@db1", "host=db1 user=postgres", "service=ledger"]
         {
-            assert!(is_meant(source), "{source}");
+            assert!(is_connection_string(source), "{source}");
         }
         for source in ["https://db1:8008", "db1:8008", "/etc/patroni/patroni.yml", "postgresql"] {
-            assert!(!is_meant(source), "{source}");
+            assert!(!is_connection_string(source), "{source}");
         }
         assert!("http://db1:8008".parse::<Address>().is_ok());
     }
 
     #[test]
     fn a_debian_cluster_with_a_replica_becomes_a_fleet_file() {
-        let answer = serde_json::json!({
+        let info = serde_json::json!({
             "version": 150_018, "name": "15/main", "port": 5433, "address": null, "recovering": false,
             "data_dir": "/var/lib/postgresql/15/main", "config_file": "/etc/postgresql/15/main/postgresql.conf",
             "socket_dirs": "/var/run/postgresql", "superuser": "postgres", "bin_dir": "/usr/lib/postgresql/15/bin",
             "replicas": [{"name": "walreceiver", "address": "10.0.0.2", "user": "repl"}],
         });
-        let text = pgleap_core::patroni::toml(&found(serde_json::from_value(answer).unwrap(), "db1"), "psql");
+        let text = pgleap_core::patroni::toml(&describe(serde_json::from_value(info).unwrap(), "db1"), "psql");
         for line in [
             "name = \"main\"",
             "version = 15",
@@ -161,5 +174,31 @@ mod tests {
             assert!(text.contains(line), "{line} is not in\n{text}");
         }
         assert!(!text.contains("atroni"), "{text}");
+    }
+    #[test]
+    fn plain_server_gets_a_valid_name_and_no_invented_role() {
+        let import = |roles: &[&str]| {
+            let info = ServerInfo {
+                version: 150_018,
+                port: 5432,
+                address: Some("127.0.0.1".into()),
+                data_dir: "/pg/15".into(),
+                config_file: "/pg/15/postgresql.conf".into(),
+                bin_dir: Some("/bin/15".into()),
+                replication_roles: roles.iter().map(ToString::to_string).collect(),
+                ..ServerInfo::default()
+            };
+            let part = pgleap_core::patroni::toml(&describe(info, "db1"), "psql");
+            let text = format!(
+                "[fleet]\nname = 'f'\n[[host]]\nname = 'n1'\nagent = '10.0.0.9:7432'\n{part}\n[cluster.new]\nversion = 18\nbin_dir = '/bin/18'\n[[cluster.new.node]]\nname = 'n1'\nhost = 'n1'\nseed_dir = '/pg/15'\ndata_dir = '/pg/18'\n"
+            );
+            pgleap_core::fleet::parse_new(&text, "fleet.toml")
+        };
+        let old = import(&["repl"]).unwrap().clusters.remove(0).old;
+        assert_eq!((old.nodes[0].name.as_str(), old.replication.user.as_str()), ("127-0-0-1", "repl"));
+        for roles in [[].as_slice(), &["a", "b"]] {
+            let keys: Vec<String> = import(roles).unwrap_err().faults.into_iter().map(|fault| fault.key).collect();
+            assert_eq!(keys, ["cluster.old.replication"]);
+        }
     }
 }

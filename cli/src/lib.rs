@@ -1,7 +1,7 @@
-//! The operator's command line, with one file for each verb.
+//! The `pgleap` command line, with one file for each subcommand.
 //!
-//! Data goes to stdout, everything else to stderr (`output`). The command line decides nothing: every verb
-//! sends a request to the coordinator, except `serve`, `pki`, `explain` and `fleet import`.
+//! Data goes to stdout, everything else to stderr (`output`). The command line makes no decisions: every
+//! subcommand sends a request to the coordinator, except `serve`, `pki`, `explain` and `fleet import`.
 
 mod abandon;
 mod audit;
@@ -16,6 +16,7 @@ mod evidence;
 mod explain;
 mod finish;
 mod fleet;
+mod help;
 mod hold;
 mod import;
 mod import_postgres;
@@ -40,6 +41,7 @@ mod switchover;
 mod text_file;
 mod traffic;
 mod validate;
+mod values;
 mod watch;
 mod web;
 
@@ -49,64 +51,76 @@ mod tests;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::{Args, FromArgMatches, Parser, Subcommand};
 
-use pgleap_core::codes::{Occasion, code};
+use pgleap_core::codes::{self, Occasion};
+use pgleap_proto::{Code, Diagnostic};
 use pgleap_core::format;
 use context::Environment;
 use output::Out;
 use pgleap_proto::traffic::Side;
 
-/// Why a verb did not succeed. Each reason has an exit code, listed in `--help`.
+/// Why a subcommand did not succeed. Each reason has an exit code, listed in `--help`.
 #[derive(Debug)]
 pub enum Failure {
-    /// Exit code 1: the request was refused or failed. The message says what, where and why, and what to do.
-    Refused(String),
+    /// Exit code 1: the request was refused or failed.
+    Refused(Diagnostic),
     /// Exit code 3: the check found errors.
     CheckFailed,
-    /// Exit code 4: no coordinator could be reached.
-    Unreachable(String),
-    /// Exit code 5: the operation stopped and waits for the operator.
+    /// Exit code 4: no coordinator is reachable.
+    Unreachable(Diagnostic),
+    /// Exit code 5: the operation stopped and needs an operator.
     Stopped,
-    /// Exit code 6: the switchover was tried and rolled back. Clients are where they were.
-    TakenBack,
-    /// Exit code 7: the operation waits at the gate, and one side does not follow the other, or lacks its
-    /// definitions, or rows differ.
+    /// Exit code 6: the switchover was aborted, and clients remain on the same cluster.
+    Aborted,
+    /// Exit code 7: replication has a problem, the schemas or rows differ, or a query plan has regressed.
     NeedsAttention,
 }
 
 impl Failure {
-    fn code(&self) -> u8 {
+    fn exit_code(&self) -> u8 {
         match self {
             Failure::Refused(_) => 1,
             Failure::CheckFailed => 3,
             Failure::Unreachable(_) => 4,
             Failure::Stopped => 5,
-            Failure::TakenBack => 6,
+            Failure::Aborted => 6,
             Failure::NeedsAttention => 7,
         }
     }
 }
 
+impl From<Diagnostic> for Failure {
+    fn from(error: Diagnostic) -> Self {
+        Failure::Refused(error)
+    }
+}
+
 impl From<tonic::Status> for Failure {
     fn from(status: tonic::Status) -> Self {
-        match status.code() {
-            tonic::Code::Unavailable => Failure::Unreachable(format!(
-                "the coordinator went away: {}; the operation goes on without this terminal, ask again",
-                status.message()
-            )),
-            _ => Failure::Refused(status.message().to_owned()),
+        let error = Diagnostic::from_status(&status).unwrap_or_else(|| Diagnostic::or_text(None, status.message()));
+        if status.code() != tonic::Code::Unavailable {
+            return Failure::Refused(error);
         }
+        let error = if error.is_legacy() {
+            // From the transport, or from a coordinator of an earlier release.
+            let code = codes::specific(Occasion::Command(""), &error).unwrap_or(Code::NoCoordinator);
+            error.context("the coordinator is unavailable").with_code(code)
+        } else {
+            error.or_code(Code::NoCoordinator)
+        };
+        let hint = if error.hint.is_empty() { "Run the command again." } else { "" };
+        Failure::Unreachable(error.with_detail("Operations continue without this terminal.").with_hint(hint))
     }
 }
 
 impl From<std::io::Error> for Failure {
     fn from(error: std::io::Error) -> Self {
-        Failure::Refused(format!("writing output: {error}"))
+        Failure::Refused(Diagnostic::unspecified(format!("could not write output: {error}")))
     }
 }
 
-/// The result of a verb.
+/// The result of a subcommand.
 pub type Outcome = Result<(), Failure>;
 
 const EXIT_CODES: &str = "\
@@ -144,11 +158,27 @@ pub struct Cli {
     #[arg(long, global = true)]
     json: bool,
 
+    /// Output format; `-o json` is the same as --json
+    #[arg(long, short, alias = "format", global = true, value_name = "FORMAT")]
+    output: Option<OutputFormat>,
+
     #[command(subcommand)]
     verb: Verb,
 }
 
-/// Where the coordinator is and who asks.
+impl Cli {
+    fn is_json(&self) -> bool {
+        self.json || self.output == Some(OutputFormat::Json)
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+enum OutputFormat {
+    Text,
+    Json,
+}
+
+/// The coordinators to connect to, and the client's certificate.
 #[derive(Debug, Clone, Args)]
 pub struct Connection {
     /// Comma-separated coordinators, as host or host:port; any member redirects to the Raft leader [env:
@@ -168,111 +198,151 @@ pub struct Connection {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Run a coordinator
-    Serve(serve::Serve),
-    /// Create the fleet's CA and certificates
-    Pki(pki::Pki),
     /// Apply, show or import the description of hosts and clusters
     Fleet(fleet::Fleet),
-    /// Check all prerequisites for a cluster's upgrade. Changes nothing
+    /// Check all prerequisites for a cluster's upgrade; changes nothing
     Check(check::Check),
-    /// Print every step of a cluster's upgrade, with its commands, its host and how it is undone. Changes
-    /// nothing
+    /// Print the steps of a cluster's upgrade; changes nothing
+    ///
+    /// Each step is shown with its host, its commands and how it is undone.
     Plan(plan::Plan),
-    /// Run an upgrade up to a dry run of the switchover, report the duration of each phase, compare the plans
-    /// of the most expensive statements, and undo everything. No clients are moved
+    /// Run an upgrade up to a dry run of the switchover, then undo it
+    ///
+    /// Reports the duration of each phase and compares the query plans of the most expensive statements. No
+    /// clients are moved.
     Rehearse(rehearse::Rehearse),
-    /// Start a cluster's upgrade or a rollout. Operations that cannot start yet are queued and start
-    /// automatically
+    /// Start the upgrade of one or more clusters
+    ///
+    /// Builds the new cluster and replicates to it. Clients stay on the old cluster until `pgleap switchover`.
+    /// Operations that cannot start yet are queued and start automatically.
+    #[command(visible_alias = "upgrade")]
     Start(start::Start),
-    /// Show the state of operations, what they are waiting for, and the next command to run
+    /// Send a percentage of reads to the new cluster
+    SwitchReads(switch_reads::SwitchReads),
+    /// Move writes to the new cluster and start reverse replication
+    #[command(visible_alias = "cutover")]
+    Switchover(switchover::Switchover),
+    /// Move writes back to the old cluster without data loss
+    ///
+    /// Rolls back a switchover. To undo the whole upgrade, use `pgleap cancel`.
+    #[command(visible_alias = "rollback")]
+    Reverse(switchover::Switchover),
+    /// Finish the upgrade and drop reverse replication (irreversible)
+    ///
+    /// The cluster that accepts writes is kept. Rollback is impossible afterwards.
+    Finish(finish::Finish),
+    /// Show the state of operations and the next command to run
+    #[command(visible_alias = "list", alias = "ls")]
     Status(status::Status),
     /// Show the progress of an operation continuously
     Watch(watch::Watch),
-    /// Print a link that logs one browser in to the web page
-    Web(web::Web),
-    /// Explain a code such as PGL-2302: what it means, what to check and how to fix it. Needs no coordinator
-    Explain(explain::Explain),
     /// List events and who caused them
     Events(events::Events),
-    /// Show the row data that messages omit: differing keys and rows that could not be applied. Operators
-    /// only; recorded in the audit log
-    Evidence(evidence::Evidence),
-    /// Compare the schemas and roles of both clusters, and report missing changes, maintenance, and changes
-    /// that can prevent rollback. Operators only; recorded in the audit log
-    Diff(diff::Diff),
-    /// Compare the rows of both clusters while writes continue, and optionally check the new cluster's
-    /// indexes. Changes nothing
-    Validate(validate::Validate),
-    /// Recreate tables on the subscriber with the publisher's schema and rows, then compare them. Replication
-    /// and clients keep running
-    Resync(resync::Resync),
-    /// Compare the query plans of the most expensive statements on both major versions. Changes nothing.
-    /// Operators only; recorded in the audit log
-    Statements(statements::Statements),
+    /// List events with the output of the programs that steps run; same as `events --logs`
+    #[command(alias = "log")]
+    Logs(events::Selection),
+    /// Print a link that logs one browser in to the web page
+    Web(web::Web),
     /// Show the audit log: who requested what, and which requests were refused
     Audit(audit::Audit),
-    /// Send a percentage of reads to the new cluster
-    SwitchReads(switch_reads::SwitchReads),
-    /// Move writes to the new cluster (the cutover) and start reverse replication to the old cluster
-    Switchover(switchover::Switchover),
-    /// Roll back: move writes back to the old cluster without data loss
-    Reverse(switchover::Switchover),
-    /// End an operation and keep the cluster that accepts writes. Rollback is impossible afterwards
-    Finish(finish::Finish),
-    /// Undo an operation and restore the old cluster's original state. If a switchover is waiting for its
-    /// next attempt, abort only the switchover. For a rollout, cancel the operations that have not started
-    Cancel(cancel::Cancel),
+    /// Start no further steps of an operation or rollout
+    ///
+    /// Steps in progress run to completion. Clients and replication are not paused.
+    #[command(visible_alias = "pause")]
+    Hold(hold::Hold),
+    /// Continue an operation or rollout that is on hold
+    ///
+    /// Also continues a rollout despite failed operations. For an operation that has stopped because of an
+    /// error, use `pgleap retry`.
+    #[command(visible_alias = "resume")]
+    Proceed(hold::Proceed),
     /// Retry the step at which an operation stopped
     Retry(retry::Retry),
-    /// Declare a host permanently lost: no more steps are undone on it, and switchovers do not wait for it
+    /// Undo an operation and restore the old cluster's original state
+    ///
+    /// If a switchover is waiting for its next attempt, only the switchover is aborted. For a rollout, the
+    /// operations that have not started are cancelled.
+    #[command(visible_alias = "abort")]
+    Cancel(cancel::Cancel),
+    /// Declare a host permanently lost
+    ///
+    /// No more steps are undone on the host, and switchovers do not wait for it.
     Abandon(abandon::Abandon),
-    /// Start no further steps of an operation or rollout; steps in progress run to completion
-    Hold(hold::Hold),
-    /// Resume a held operation or rollout, or continue a rollout despite failed operations
-    Proceed(hold::Proceed),
-    /// Manage the coordinator group: list, add or remove members, or transfer leadership
+    /// Compare the rows of both clusters while writes continue; changes nothing
+    ///
+    /// Optionally also checks the indexes of the new cluster.
+    Validate(validate::Validate),
+    /// Compare the schemas and roles of both clusters
+    ///
+    /// Reports missing changes, maintenance, and changes that can prevent rollback. Operators only; recorded in
+    /// the audit log.
+    Diff(diff::Diff),
+    /// Compare the query plans of the most expensive statements on both major versions
+    ///
+    /// Changes nothing. Operators only; recorded in the audit log.
+    Statements(statements::Statements),
+    /// Copy tables from the publisher to the subscriber again
+    ///
+    /// Recreates the tables with the publisher's schema and rows, then compares them. Replication and clients
+    /// keep running.
+    Resync(resync::Resync),
+    /// Show the row data that messages omit
+    ///
+    /// Prints the keys of rows that differ, and rows that could not be applied. Operators only; recorded in the
+    /// audit log.
+    Evidence(evidence::Evidence),
+    /// Explain an error code, a check or a step; needs no coordinator
+    Explain(explain::Explain),
+    /// Run a coordinator
+    Serve(serve::Serve),
+    /// List, add or remove coordinators, or transfer leadership
     Members(members::Members),
+    /// Create the fleet's CA and certificates
+    Pki(pki::Pki),
     /// Print a completion script for a shell
     Completions(completions::Completions),
     /// Write a man page for each subcommand
     Manual(manual::Manual),
+    /// Print the version of pgleap
+    Version,
 }
 
 /// Parses the command line and runs the subcommand. `version` is what `--version` prints.
 pub fn main(version: &'static str) -> ExitCode {
-    completions::answer_shell();
-    let typed = Cli::command().version(version).get_matches();
-    let cli = Cli::from_arg_matches(&typed).unwrap_or_else(|error| error.exit());
-    carry_out(cli, typed.subcommand_name().unwrap_or_default())
+    completions::complete_if_requested();
+    let arguments: Vec<_> = std::env::args_os().collect();
+    let matches = help::command().version(version).try_get_matches_from(&arguments);
+    let matches = matches.unwrap_or_else(|error| help::with_suggestions(error, &arguments).exit());
+    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    execute(cli, matches.subcommand_name().unwrap_or_default(), version)
 }
 
 #[tokio::main]
-async fn carry_out(cli: Cli, verb: &str) -> ExitCode {
-    let mut out = Out::new(cli.json);
+async fn execute(cli: Cli, subcommand: &str, version: &str) -> ExitCode {
+    let mut out = Out::new(cli.is_json());
     let environment = Environment::read();
     let connection = match &cli.verb {
-        Verb::Serve(_) => Ok(cli.connection.of_service(environment)),
-        // They ask no coordinator.
-        Verb::Pki(_) | Verb::Explain(_) | Verb::Completions(_) | Verb::Manual(_) => Ok(cli.connection),
+        Verb::Serve(_) => Ok(cli.connection.for_service(environment)),
+        // These need no coordinator.
+        Verb::Pki(_) | Verb::Explain(_) | Verb::Completions(_) | Verb::Manual(_) | Verb::Version => Ok(cli.connection),
         _ => cli.connection.resolved(environment),
     };
     let outcome = match connection {
-        Ok(connection) => run(cli.verb, &connection, &mut out).await,
+        Ok(connection) => run(cli.verb, &connection, version, &mut out).await,
         Err(failure) => Err(failure),
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
-            if let Failure::Refused(message) | Failure::Unreachable(message) = &failure {
-                out.error(message, &code(Occasion::Command(verb), message));
+            if let Failure::Refused(error) | Failure::Unreachable(error) = &failure {
+                out.error(error, &codes::shown(Occasion::Command(subcommand), error));
             }
-            ExitCode::from(failure.code())
+            ExitCode::from(failure.exit_code())
         }
     }
 }
 
-async fn run(verb: Verb, connection: &Connection, out: &mut Out) -> Outcome {
+async fn run(verb: Verb, connection: &Connection, version: &str, out: &mut Out) -> Outcome {
     match verb {
         Verb::Serve(verb) => verb.run(connection).await,
         Verb::Pki(verb) => verb.run(out),
@@ -286,6 +356,7 @@ async fn run(verb: Verb, connection: &Connection, out: &mut Out) -> Outcome {
         Verb::Web(verb) => verb.run(connection, out).await,
         Verb::Explain(verb) => verb.run(out),
         Verb::Events(verb) => verb.run(connection, out).await,
+        Verb::Logs(verb) => verb.print(connection, out, true).await,
         Verb::Evidence(verb) => verb.run(connection, out).await,
         Verb::Diff(verb) => verb.run(connection, out).await,
         Verb::Validate(verb) => verb.run(connection, out).await,
@@ -304,5 +375,7 @@ async fn run(verb: Verb, connection: &Connection, out: &mut Out) -> Outcome {
         Verb::Members(verb) => verb.run(connection, out).await,
         Verb::Completions(verb) => verb.run(out),
         Verb::Manual(verb) => verb.run(),
+        Verb::Version if out.json => Ok(out.value(&serde_json::json!({ "version": version }))?),
+        Verb::Version => Ok(out.line(&format!("pgleap {version}"))?),
     }
 }

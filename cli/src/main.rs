@@ -1,4 +1,4 @@
-//! `pgleap`: the coordinator and every operator verb.
+//! `pgleap`: the coordinator and the command line.
 
 use std::process::ExitCode;
 

@@ -10,8 +10,8 @@ use super::client::request_id;
 use super::output::{Out, Tone};
 use super::{Connection, Outcome, format};
 
-/// `status` marks a member that has been silent for longer than this.
-const SILENT_SECONDS: f64 = 2.0;
+/// A member counts as unreachable after this long without contact.
+const CONTACT_TIMEOUT_SECONDS: f64 = 2.0;
 
 #[derive(Debug, Args)]
 pub struct Members {
@@ -62,15 +62,15 @@ impl Members {
             Verb::Remove { member } => {
                 let request = RemoveRequest { member, request_id: request_id() };
                 let next =
-                    format!("member {member} is no more part of the group; stop it and empty its directory");
+                    format!("member {member} was removed; stop it and empty its data directory");
                 (client.remove(request).await?.into_inner(), next)
             }
             Verb::Transfer { to } => {
                 let request = TransferRequest { to, request_id: request_id() };
-                (client.transfer(request).await?.into_inner(), format!("member {to} leads"))
+                (client.transfer(request).await?.into_inner(), format!("member {to} is the leader"))
             }
         };
-        changed(out, &reply)?;
+        print_members(out, &reply)?;
         out.talk(&next);
         Ok(())
     }
@@ -78,13 +78,13 @@ impl Members {
 
 async fn list(connection: &Connection, out: &mut Out) -> Outcome {
     let mut reply = connection.members().await?.list(ListRequest {}).await?.into_inner();
-    // The leader knows more, so ask it, too. If it does not answer, show the first answer.
+    // The leader knows the progress of every member. If it is unreachable, show the first reply.
     if reply.leader != reply.member
         && !reply.leader_address.is_empty()
         && let Ok(mut leader) = connection.member_at(&reply.leader_address).await
-        && let Ok(better) = leader.list(ListRequest {}).await
+        && let Ok(leader_reply) = leader.list(ListRequest {}).await
     {
-        reply = better.into_inner();
+        reply = leader_reply.into_inner();
     }
     if out.json {
         return Ok(out.value(&reply)?);
@@ -93,7 +93,7 @@ async fn list(connection: &Connection, out: &mut Out) -> Outcome {
     Ok(out.line(&text)?)
 }
 
-fn changed(out: &mut Out, reply: &ChangeReply) -> std::io::Result<()> {
+fn print_members(out: &mut Out, reply: &ChangeReply) -> std::io::Result<()> {
     if out.json {
         return out.value(reply);
     }
@@ -114,43 +114,43 @@ fn render(out: &Out, reply: &ListReply) -> String {
     lines.push(match reply.leader {
         0 => out.paint(
             Tone::Bad,
-            "no member leads: a majority of the voters must be up and reach each other; nothing new is started",
+            "no leader: a majority of the voters must be running and reach each other; no new work is started",
         ),
-        leader => format!("member {leader} leads in term {}", reply.term),
+        leader => format!("member {leader} is the leader in term {}", reply.term),
     });
     if voters > 1 && voters % 2 == 0 {
-        lines.push(format!("{voters} voters survive no more losses than {}; add one", voters - 1));
+        lines.push(format!("{voters} voters tolerate no more failures than {}; add a member", voters - 1));
     }
     lines.join("\n")
 }
 
 fn line(out: &Out, member: &MemberStatus) -> String {
-    let heard = match member.seconds_since_contact {
+    let contact = match member.seconds_since_contact {
         ..0.0 => String::new(),
-        seconds if seconds < SILENT_SECONDS => "in contact".to_owned(),
-        seconds => out.paint(Tone::Warn, &format!("silent for {}", format::seconds(seconds))),
+        seconds if seconds < CONTACT_TIMEOUT_SECONDS => "in contact".to_owned(),
+        seconds => out.paint(Tone::Warn, &format!("no contact for {}", format::seconds(seconds))),
     };
     let matched = if member.matched > 0 { format!("entry {}", member.matched) } else { String::new() };
     let mut line =
-        format!("{:<4} {:<8} {:<22} {matched:<12} {heard}", member.id, member.role, member.address);
+        format!("{:<4} {:<8} {:<22} {matched:<12} {contact}", member.id, member.role, member.address);
     if !member.problem.is_empty() {
         line.push_str(&format!("\n     {}", out.paint(Tone::Warn, &member.problem)));
     }
     line.trim_end().to_owned()
 }
 
-/// The line of `status` about the coordinators. None: there is only one.
+/// The line about the coordinators in `status`. `None` if there is only one.
 pub(super) fn summary(out: &Out, status: Option<&CoordinatorStatus>) -> Option<String> {
     let status = status.filter(|status| status.members.len() > 1)?;
     let others = status.members.iter().filter(|member| member.id != status.leader);
     let others: Vec<String> = others
         .map(|member| match member.seconds_since_contact {
-            seconds if (0.0..SILENT_SECONDS).contains(&seconds) => format!("{} {}", member.id, member.role),
-            ..0.0 => out.paint(Tone::Warn, &format!("{} {}, never heard of", member.id, member.role)),
+            seconds if (0.0..CONTACT_TIMEOUT_SECONDS).contains(&seconds) => format!("{} {}", member.id, member.role),
+            ..0.0 => out.paint(Tone::Warn, &format!("{} {} (never in contact)", member.id, member.role)),
             seconds => {
-                out.paint(Tone::Warn, &format!("{} silent for {}", member.id, format::seconds(seconds)))
+                out.paint(Tone::Warn, &format!("{} (no contact for {})", member.id, format::seconds(seconds)))
             }
         })
         .collect();
-    Some(format!("coordinators: {} leads (term {}), {}", status.leader, status.term, others.join(", ")))
+    Some(format!("coordinators: {} leader (term {}), {}", status.leader, status.term, others.join(", ")))
 }

@@ -1,4 +1,4 @@
-//! How many files a coordinator may open. It keeps a connection to every agent.
+//! The coordinator's limit of open files. It has a connection to every agent.
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
@@ -7,13 +7,13 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 /// Services start with a soft limit of 1024 (systemd's default; the hard one is 524288), which suits programs
 /// that use `select(2)`. With a thousand agents the leader would reach it, and could connect neither to
 /// another agent nor to an operator.
-pub fn allow_many() {
+pub fn raise_limit() {
     let raised = getrlimit(Resource::RLIMIT_NOFILE).and_then(|(soft, hard)| match soft < hard {
         true => setrlimit(Resource::RLIMIT_NOFILE, hard, hard),
         false => Ok(()),
     });
     if let Err(error) = raised {
-        tracing::warn!(%error, "the limit of open files stays as it is; each agent takes one, see LimitNOFILE= of the service");
+        tracing::warn!(%error, "could not raise the limit of open files; each agent needs one, see LimitNOFILE= of the service");
     }
 }
 
@@ -22,11 +22,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_soft_limit_becomes_the_hard_one() {
+    fn raises_the_soft_limit_to_the_hard_limit() {
         let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
         let few = hard.min(1024);
         setrlimit(Resource::RLIMIT_NOFILE, few, hard).unwrap();
-        allow_many();
+        raise_limit();
         assert_eq!(getrlimit(Resource::RLIMIT_NOFILE).unwrap(), (hard, hard));
     }
 }

@@ -2,12 +2,13 @@
 
 use std::io::{self, BufRead, IsTerminal, Write};
 
+use pgleap_proto::{Code, Diagnostic};
 use serde::Serialize;
 
 use super::Failure;
 use super::screen::{Screen, wrapped};
 
-/// The output of a verb.
+/// The output of a subcommand.
 #[derive(Debug)]
 pub struct Out {
     /// `--json` was given.
@@ -15,13 +16,13 @@ pub struct Out {
     /// stdout is a terminal.
     pub terminal: bool,
     color: bool,
-    /// Whoever read stdout went away, as `head` does. What follows is not printed, and no error.
+    /// The reader of stdout has exited, as `head` does. Further output is discarded without an error.
     closed: bool,
-    /// Keeps data here instead of printing it. Only for tests.
-    kept: Option<Vec<u8>>,
+    /// Tests capture data here instead of printing it.
+    captured: Option<Vec<u8>>,
 }
 
-/// What a piece of text means. It becomes a colour if the terminal shows colours.
+/// The meaning of a text, shown as a color if the terminal supports it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Tone {
     /// Everything is fine.
@@ -37,26 +38,26 @@ pub enum Tone {
 }
 
 impl Out {
-    /// The output of a verb with or without `--json`.
+    /// The output with or without `--json`.
     pub fn new(json: bool) -> Out {
         let terminal = io::stdout().is_terminal();
         let color = terminal && !json && std::env::var_os("NO_COLOR").is_none_or(|v| v.is_empty());
-        Out { json, terminal, color, closed: false, kept: None }
+        Out { json, terminal, color, closed: false, captured: None }
     }
 
-    /// Keeps the data for stdout instead of printing it. Neither a terminal nor colours.
+    /// Captures the data for stdout, without a terminal or colors.
     #[cfg(test)]
-    pub(super) fn kept(json: bool) -> Out {
-        Out { json, terminal: false, color: false, closed: false, kept: Some(Vec::new()) }
+    pub(super) fn captured(json: bool) -> Out {
+        Out { json, terminal: false, color: false, closed: false, captured: Some(Vec::new()) }
     }
 
     /// The data that would have gone to stdout.
     #[cfg(test)]
     pub(super) fn data(self) -> String {
-        String::from_utf8(self.kept.unwrap_or_default()).unwrap()
+        String::from_utf8(self.captured.unwrap_or_default()).unwrap()
     }
 
-    /// Whether nobody reads the data any more, so that a verb without another end may end.
+    /// Whether the reader of stdout has exited, so that a streaming subcommand can exit too.
     pub fn is_closed(&self) -> bool {
         self.closed
     }
@@ -65,8 +66,8 @@ impl Out {
         if self.closed {
             return Ok(());
         }
-        let written = match &mut self.kept {
-            Some(kept) => kept.write_all(bytes),
+        let written = match &mut self.captured {
+            Some(captured) => captured.write_all(bytes),
             None => io::stdout().lock().write_all(bytes),
         };
         match written {
@@ -78,7 +79,7 @@ impl Out {
         }
     }
 
-    /// Colours a text according to its meaning.
+    /// Colors a text according to its meaning.
     pub fn paint(&self, tone: Tone, text: &str) -> String {
         let code = match tone {
             Tone::Good => "32",
@@ -90,58 +91,53 @@ impl Out {
         if self.color { format!("\x1b[{code}m{text}\x1b[0m") } else { text.to_owned() }
     }
 
-    /// Prints one line of data for people.
-    ///
-    /// # Errors
-    /// When stdout is closed.
+    /// Prints one line of data.
     pub fn line(&mut self, text: &str) -> io::Result<()> {
         self.write(format!("{text}\n").as_bytes())
     }
 
-    /// Prints data for programs, as one JSON document on one line.
-    ///
-    /// # Errors
-    /// When stdout is closed.
+    /// Prints one JSON document on one line.
     pub fn value(&mut self, value: &impl Serialize) -> io::Result<()> {
         let text = serde_json::to_string(value)?;
         self.line(&text)
     }
 
-    /// Prints a text to stderr: something that a person wants to know and a pipe does not.
+    /// Prints a notice to stderr.
     pub fn talk(&self, text: &str) {
-        // Ignore a closed stderr: it must not end a verb during an operation.
+        // A closed stderr must not terminate a subcommand during an operation.
         let _ = writeln!(io::stderr().lock(), "{text}");
     }
 
-    /// Asks before something that cannot be undone. Every answer but yes counts as no.
-    ///
-    /// # Errors
-    /// [`Failure::Refused`] with `no` if the answer is no, or with `unasked` if there is no terminal to ask
-    /// on.
-    pub(super) fn confirm(&self, question: &str, no: &str, unasked: Option<&str>) -> Result<(), Failure> {
+    /// Prompts for confirmation of `action`. Any answer other than yes is a refusal. Without a terminal, the
+    /// action proceeds unless it is irreversible.
+    pub(super) fn confirm(&self, action: &str, effect: &str, irreversible: bool) -> Result<(), Failure> {
+        let unconfirmed = Diagnostic::new(Code::ConfirmationRequired, format!("cannot {action} without confirmation"));
         if !io::stdin().is_terminal() {
-            return unasked.map_or(Ok(()), |why| Err(Failure::Refused(why.to_owned())));
+            let error = unconfirmed.with_detail(effect).with_hint("Use --yes to confirm.");
+            return if irreversible { Err(error.into()) } else { Ok(()) };
         }
-        self.talk(&format!("{question} Go on? [y/N]"));
+        self.talk(&format!("{effect}\nDo you want to {action}? [y/N]"));
         let mut answer = String::new();
         io::stdin().lock().read_line(&mut answer)?;
         match answer.trim() {
             "y" | "Y" | "yes" => Ok(()),
-            _ => Err(Failure::Refused(no.to_owned())),
+            _ => Err(unconfirmed.with_detail("Nothing was changed.").into()),
         }
     }
 
-    /// Prints why the verb failed.
-    pub fn error(&mut self, message: &str, code: &str) {
+    /// Prints why the subcommand failed.
+    pub fn error(&mut self, error: &Diagnostic, code: &str) {
         if self.json {
-            // The verb has failed already.
-            let _ = self.value(&serde_json::json!({ "error": { "code": code, "message": message } }));
+            let (message, Diagnostic { detail, hint, .. }) = (error.to_string(), error);
+            let error = serde_json::json!({ "code": code, "message": message, "detail": detail, "hint": hint });
+            // The subcommand has failed already.
+            let _ = self.value(&serde_json::json!({ "error": error }));
         }
-        let label = if io::stderr().is_terminal() && self.color { "\x1b[31merror:\x1b[0m" } else { "error:" };
-        self.talk(&format!("{label} {message}\nmore: pgleap explain {code}"));
+        let label = if io::stderr().is_terminal() { self.paint(Tone::Bad, "error:") } else { "error:".to_owned() };
+        self.talk(&format!("{label} {}", error_text(error, code)));
     }
 
-    /// Prints lines for people, on a terminal broken between words.
+    /// Prints text, wrapped between words on a terminal.
     pub(super) fn fitted(&mut self, text: &str) -> io::Result<()> {
         if self.terminal { self.line(&wrapped(text, size().1).join("\n")) } else { self.line(text) }
     }
@@ -153,8 +149,36 @@ impl Out {
     }
 }
 
+/// The message, followed by lines for the detail, the hint and the code.
+fn error_text(error: &Diagnostic, code: &str) -> String {
+    let code = if code.is_empty() { String::new() } else { format!("{code}; see \"pgleap explain {code}\"") };
+    let fields = [("detail", &error.detail), ("hint", &error.hint), ("code", &code)];
+    let fields = fields.into_iter().filter(|(_, value)| !value.is_empty());
+    let mut text = error.message.clone();
+    text.extend(fields.map(|(name, value)| format!("\n{name}: {value}")));
+    text
+}
+
 /// Rows and columns of the terminal.
 fn size() -> (usize, usize) {
     let (rows, columns) = console::Term::stdout().size();
     (rows.into(), columns.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_has_message_detail_hint_and_code() {
+        let error = Diagnostic::new(Code::ServerDown, "m").with_detail("D.").with_hint("H.");
+        let expected = "m\ndetail: D.\nhint: H.\ncode: PGL-2101; see \"pgleap explain PGL-2101\"";
+        assert_eq!(error_text(&error, "PGL-2101"), expected);
+        assert_eq!(error_text(&Diagnostic::or_text(None, "m; h"), ""), "m; h");
+
+        let mut out = Out::captured(true);
+        out.error(&error, "PGL-2101");
+        let expected = serde_json::json!({ "code": "PGL-2101", "message": "m. D. H.", "detail": "D.", "hint": "H." });
+        assert_eq!(serde_json::from_str::<serde_json::Value>(&out.data()).unwrap()["error"], expected);
+    }
 }

@@ -5,9 +5,10 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use jiff::Timestamp;
 use pgleap_common::tls::Role;
+use pgleap_common::units::count;
 
 use super::output::Out;
-use super::{Failure, Outcome};
+use super::{Failure, Outcome, values};
 use pgleap_coordinator::pki;
 
 #[derive(Debug, Args)]
@@ -38,8 +39,8 @@ enum Verb {
         /// Output directory for the three files
         #[arg(long)]
         out: PathBuf,
-        /// Validity period in days
-        #[arg(long, default_value_t = pki::CERTIFICATE_DAYS)]
+        /// Validity period: a number of days, or a duration such as 90d
+        #[arg(long, default_value_t = pki::CERTIFICATE_DAYS, value_parser = values::days)]
         days: u32,
         /// CA to trust instead of the one in --dir; repeat the option during a CA rotation
         #[arg(long, value_name = "CA.CRT")]
@@ -62,19 +63,20 @@ fn parse_role(text: &str) -> Result<Role, String> {
 
 impl Pki {
     pub(super) fn run(self, out: &mut Out) -> Outcome {
-        let refused = |e: pki::PkiError| Failure::Refused(e.to_string());
+        let refused = |error: pki::PkiError| Failure::Refused(error.diagnostic());
         match self.verb {
             Verb::Init { dir } => {
                 pki::init(&dir, Timestamp::now()).map_err(refused)?;
-                out.talk(&format!("CA made in {}; keep ca.key away from the fleet's hosts", dir.display()));
+                out.talk(&format!("created a CA in \"{}\"; do not store ca.key on the fleet's hosts", dir.display()));
             }
             Verb::Issue { dir, role, name, out: target, days, trust } => {
                 pki::issue(&dir, role, &name, &target, days, &trust, Timestamp::now()).map_err(refused)?;
-                out.talk(&format!("certificate of {role} {name} in {}, for {days} days", target.display()));
+                let days = count(days, "day", "days");
+                out.talk(&format!("issued a certificate for {role} {name} in \"{}\", valid for {days}", target.display()));
             }
             Verb::Trust { out: target, ca } => {
                 pki::trust(&target, &ca).map_err(refused)?;
-                out.talk(&format!("{} now trusts {} CAs", target.display(), ca.len()));
+                out.talk(&format!("\"{}\" now trusts {}", target.display(), count(ca.len(), "CA", "CAs")));
             }
         }
         Ok(())

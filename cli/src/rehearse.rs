@@ -1,9 +1,10 @@
-//! `pgleap rehearse`: a whole upgrade on the new hosts up to the switchover, what it took, and everything taken
-//! back. It is made of the other verbs: if this terminal goes away, what began is an operation like any other.
+//! `pgleap rehearse`: runs an upgrade up to the switchover, reports its duration, and undoes it. It uses the
+//! requests of the other subcommands, so if it is interrupted, an ordinary operation remains.
 
 use std::time::Instant;
 
 use clap::Args;
+use pgleap_common::units::bytes;
 use pgleap_proto::fleet::{
     CancelRequest, CompareStatementsReply, OperationStatus, StartRequest, TrySwitchoverReply,
     TrySwitchoverRequest,
@@ -13,7 +14,7 @@ use serde::Serialize;
 
 use super::client::request_id;
 use super::output::{Out, Tone};
-use super::rehearse_command::Ended;
+use super::rehearse_command::CommandResult;
 use super::{Connection, Failure, Outcome, format, rehearse_command, statements, switchover, watch};
 
 #[derive(Debug, Args)]
@@ -36,57 +37,58 @@ pub struct Rehearse {
     /// Do not ask for confirmation
     #[arg(long, short)]
     yes: bool,
+    /// Print every step, not only the phases and the steps that fail or wait
+    #[arg(long, short)]
+    verbose: bool,
     #[command(flatten)]
     statements: statements::Options,
 }
 
-/// What was found out, for JSON.
+/// The results, as `--json` prints them.
 #[derive(Debug, Default, Serialize)]
 struct Report {
     operation: String,
-    /// How long it took until the switchover could have begun.
+    /// The time until the operation was ready for switchover.
     seconds: f64,
-    /// The status before everything was taken back, with the time of each phase.
+    /// The status before the operation was undone, with the duration of each phase.
     status: OperationStatus,
-    /// None: the cluster has nothing that moves clients, or `switchover_refused` says why there is none.
+    /// `None` if the cluster has nothing that routes clients, or if `switchover_refused` is set.
     switchover: Option<TrySwitchoverReply>,
     switchover_refused: String,
     statements: Option<CompareStatementsReply>,
     statements_refused: String,
-    /// None: there was no command.
-    command: Option<Ended>,
-    /// WAL that the old cluster wrote meanwhile, going by the last minutes. The slots keep about as much.
+    /// `None` without `--run`.
+    command: Option<CommandResult>,
+    /// WAL that the old cluster wrote meanwhile, estimated from the last minutes. The slots retain about as much.
     wal_bytes: u64,
 }
 
 impl Rehearse {
     pub(super) async fn run(self, connection: &Connection, out: &mut Out) -> Outcome {
-        let Rehearse { cluster, accept_warnings, accept, run, keep, yes, statements } = self;
+        let Rehearse { cluster, accept_warnings, accept, run, keep, yes, verbose, statements } = self;
         let statements = statements.request(&cluster)?;
         let command = match run {
-            Some(command) => Some((command, rehearse_command::replica(connection, &cluster).await?)),
+            Some(command) => Some((command, rehearse_command::standby(connection, &cluster).await?)),
             None => None,
         };
         if !yes {
-            let question = format!(
-                "Rehearse the upgrade of {cluster}: its data is copied to the new hosts, and slots keep WAL on the old cluster until \
-                 everything is taken back. No client is moved."
-            );
-            out.confirm(&question, "not started", None)?;
+            let effect = "The rehearsal copies the data to the new hosts. Replication slots retain WAL on the old \
+                          cluster until the rehearsal is undone. No clients are moved.";
+            out.confirm(&format!("rehearse the upgrade of \"{cluster}\""), effect, false)?;
         }
         let request = StartRequest { cluster: cluster.clone(), request_id: request_id(), accept_warnings };
         let operation = connection.open().await?.start(request).await?.into_inner().operation;
         out.talk(&format!(
-            "operation {operation} began; if this terminal goes away, it goes on; pgleap cancel {operation} takes it back"
+            "started operation {operation}; it continues if this command is interrupted; to undo it: pgleap cancel {operation}"
         ));
         let mut report = Report { operation: operation.clone(), ..Report::default() };
-        let began = Instant::now();
-        let stands = watch::settle(connection, out, &operation).await;
-        report.seconds = began.elapsed().as_secs_f64();
+        let started = Instant::now();
+        let readiness = watch::until_idle(connection, out, &operation, verbose).await;
+        report.seconds = started.elapsed().as_secs_f64();
         report.status = watch::status_of(connection, out, &operation).await?;
         let wal = report.status.wal.as_ref().and_then(|wal| wal.kept.as_ref());
         report.wal_bytes = wal.map_or(0, |kept| (kept.bytes_per_second as f64 * report.seconds) as u64);
-        if stands.is_ok() {
+        if readiness.is_ok() {
             if let Some((command, at)) = &command {
                 report.command = Some(rehearse_command::run(out, command, at).await);
             }
@@ -96,83 +98,83 @@ impl Rehearse {
                 Err(status) => report.statements_refused = status.message().to_owned(),
             }
             if report.status.traffic.is_some() {
-                let request = TrySwitchoverRequest { name: operation.clone(), to: Side::New.into(), accept };
+                let request = TrySwitchoverRequest { name: operation.clone(), to: Side::New.into(), accept, list_blockers: false };
                 match client.try_switchover(request).await {
                     Ok(reply) => report.switchover = Some(reply.into_inner()),
                     Err(status) => report.switchover_refused = status.message().to_owned(),
                 }
             }
         }
-        // A failure is best looked at where it happened.
-        let stays = stands.is_err() || keep;
-        let ended = if stays { stands } else { take_back(connection, out, &operation).await };
+        // Leave a failed operation in place so that it can be investigated.
+        let is_kept = readiness.is_err() || keep;
+        let outcome = if is_kept { readiness } else { undo(connection, out, &operation, verbose).await };
         if out.json {
             out.value(&report)?;
         } else {
-            for line in screen(&report, out) {
+            for line in render(&report, out) {
                 out.line(&line)?;
             }
         }
-        out.talk(&match (stays, &ended) {
+        out.talk(&match (is_kept, &outcome) {
             (true, _) => format!(
-                "nothing was taken back; look at it (pgleap status {operation}), then: pgleap cancel {operation}"
+                "the operation was not undone; inspect it with \"pgleap status {operation}\", then run: pgleap cancel {operation}"
             ),
-            (false, Ok(())) => format!("everything was taken back; next: pgleap start {cluster}"),
-            (false, Err(_)) => format!("not everything could be taken back; next: pgleap status {operation}"),
+            (false, Ok(())) => format!("the rehearsal was undone; next: pgleap start {cluster}"),
+            (false, Err(_)) => format!("could not undo the rehearsal completely; next: pgleap status {operation}"),
         });
-        ended.and_then(|()| report.verdict())
+        outcome.and_then(|()| report.outcome())
     }
 }
 
-async fn take_back(connection: &Connection, out: &mut Out, operation: &str) -> Outcome {
+async fn undo(connection: &Connection, out: &mut Out, operation: &str, verbose: bool) -> Outcome {
     let request = CancelRequest { name: operation.to_owned(), request_id: request_id() };
     connection.open().await?.cancel(request).await?;
-    watch::settle(connection, out, operation).await
+    watch::until_idle(connection, out, operation, verbose).await
 }
 
 impl Report {
-    /// Fails like the verbs of which it is made.
-    fn verdict(&self) -> Outcome {
-        let taken_back = self.switchover.as_ref().is_some_and(|reply| !reply.reason.is_empty());
-        let dearer = self.statements.iter().flat_map(|reply| &reply.statements).any(|one| one.dearer);
-        let failed = self.command.as_ref().is_some_and(|ended| ended.code != Some(0));
-        match (taken_back || !self.switchover_refused.is_empty(), dearer || failed) {
-            (true, _) => Err(Failure::TakenBack),
+    /// The exit code is that of the subcommands that a rehearsal combines.
+    fn outcome(&self) -> Outcome {
+        let aborted = self.switchover.as_ref().is_some_and(|reply| !reply.reason.is_empty());
+        let regressed = self.statements.iter().flat_map(|reply| &reply.statements).any(|one| one.dearer);
+        let failed = self.command.as_ref().is_some_and(|result| result.code != Some(0));
+        match (aborted || !self.switchover_refused.is_empty(), regressed || failed) {
+            (true, _) => Err(Failure::Aborted),
             (false, true) => Err(Failure::NeedsAttention),
             (false, false) => Ok(()),
         }
     }
 }
 
-fn screen(report: &Report, out: &Out) -> Vec<String> {
+fn render(report: &Report, out: &Out) -> Vec<String> {
     let OperationStatus { cluster, old_major, new_major, phases, .. } = &report.status;
     let title = format!("rehearsal of {cluster}, PostgreSQL {old_major} -> {new_major}");
     let mut lines = vec![out.paint(Tone::Strong, &title)];
     let width = phases.iter().map(|phase| phase.name.len()).max().unwrap_or_default();
     for phase in phases.iter().filter(|phase| phase.seconds > 0.0 || phase.complete) {
-        let open = if phase.complete { "" } else { ", not complete" };
+        let open = if phase.complete { "" } else { ", incomplete" };
         lines.push(format!("  {:<width$}  {}{open}", phase.name, format::seconds(phase.seconds)));
     }
-    lines.push(format!("  {:<width$}  {}", "all", format::seconds(report.seconds)));
+    lines.push(format!("  {:<width$}  {}", "total", format::seconds(report.seconds)));
     if report.wal_bytes > 0 {
-        let wal = format::bytes(report.wal_bytes);
+        let wal = bytes(report.wal_bytes);
         lines.push(format!(
-            "  the old cluster wrote about {wal} of WAL meanwhile, most of which its slots keep so long"
+            "  the old cluster wrote about {wal} of WAL meanwhile; its slots retain most of that"
         ));
     }
-    if let Some(Ended { code, seconds }) = &report.command {
+    if let Some(CommandResult { code, seconds }) = &report.command {
         let seconds = format::seconds(*seconds);
         lines.push(match code {
             Some(0) => format!("  the command succeeded in {seconds}"),
             Some(code) => {
-                out.paint(Tone::Bad, &format!("  the command ended with exit code {code} after {seconds}"))
+                out.paint(Tone::Bad, &format!("  the command failed with exit code {code} after {seconds}"))
             }
-            None => out.paint(Tone::Bad, &format!("  a signal ended the command after {seconds}")),
+            None => out.paint(Tone::Bad, &format!("  the command was terminated by a signal after {seconds}")),
         });
     }
     lines.push(String::new());
     if let Some(reply) = &report.switchover {
-        lines.push(format!("The switchover: {}", switchover::render_dry_run(out, reply)));
+        lines.push(format!("Switchover: {}", switchover::render_dry_run(out, reply)));
     } else if !report.switchover_refused.is_empty() {
         lines.push(
             out.paint(Tone::Bad, &format!("The switchover would be refused: {}", report.switchover_refused)),
@@ -180,7 +182,7 @@ fn screen(report: &Report, out: &Out) -> Vec<String> {
     }
     if let Some(reply) = &report.statements {
         lines.push(String::new());
-        lines.extend(statements::screen(reply, out));
+        lines.extend(statements::render(reply, out));
     } else if !report.statements_refused.is_empty() {
         lines.push(format!("Statements were not compared: {}", report.statements_refused));
     }
@@ -194,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_report_names_times_and_what_would_be_refused() {
+    fn report_has_durations_and_refusals() {
         let phase = |name: &str, seconds: f64| PhaseTime { name: name.into(), seconds, complete: true };
         let status = OperationStatus {
             cluster: "ledger".into(),
@@ -206,9 +208,9 @@ mod tests {
         let report = Report {
             seconds: 4030.0,
             status,
-            switchover_refused: "pooler p1 does not answer".into(),
+            switchover_refused: "pooler p1 is unreachable".into(),
             statements_refused: "no pg_stat_statements".into(),
-            command: Some(Ended { code: Some(2), seconds: 3.0 }),
+            command: Some(CommandResult { code: Some(2), seconds: 3.0 }),
             wal_bytes: 5 << 30,
             ..Report::default()
         };
@@ -216,13 +218,13 @@ mod tests {
 rehearsal of ledger, PostgreSQL 15 -> 18
   seed     1h 06m
   upgrade  41.0 s
-  all      1h 07m
-  the old cluster wrote about 5.0 GB of WAL meanwhile, most of which its slots keep so long
-  the command ended with exit code 2 after 3.0 s
+  total    1h 07m
+  the old cluster wrote about 5.0 GB of WAL meanwhile; its slots retain most of that
+  the command failed with exit code 2 after 3.0 s
 
-The switchover would be refused: pooler p1 does not answer
+The switchover would be refused: pooler p1 is unreachable
 Statements were not compared: no pg_stat_statements";
-        assert_eq!(screen(&report, &Out::kept(false)).join("\n"), expected);
-        assert!(matches!(report.verdict(), Err(Failure::TakenBack)));
+        assert_eq!(render(&report, &Out::captured(false)).join("\n"), expected);
+        assert!(matches!(report.outcome(), Err(Failure::Aborted)));
     }
 }

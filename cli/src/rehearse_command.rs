@@ -1,8 +1,9 @@
-//! The command of the user's that `pgleap rehearse` runs while the new cluster is there.
+//! Runs the user's command (`--run`) against the new cluster during `pgleap rehearse`.
 
 use std::time::Instant;
 
 use pgleap_proto::fleet::ShowFleetRequest;
+use pgleap_proto::{Code, Diagnostic};
 use serde::Serialize;
 
 use super::output::Out;
@@ -11,57 +12,56 @@ use super::{Connection, Failure};
 /// The exit code that a shell gives for a program that it cannot start.
 const NOT_STARTED: i32 = 127;
 
-/// A node that lets clients in.
+/// The address of a node that accepts client connections.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Reach {
+pub(super) struct Endpoint {
     host: String,
     port: u16,
 }
 
-/// How the command ended.
+/// The result of the command.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub(super) struct Ended {
-    /// None: a signal ended it.
+pub(super) struct CommandResult {
+    /// `None` if it was terminated by a signal.
     pub(super) code: Option<i32>,
     pub(super) seconds: f64,
 }
 
-/// Finds the replica of the new cluster where the command can read: the new leader is closed to clients until it
-/// takes the writes.
-pub(super) async fn replica(connection: &Connection, cluster: &str) -> Result<Reach, Failure> {
+/// Finds a standby of the new cluster for the command. The new primary is fenced until the switchover.
+pub(super) async fn standby(connection: &Connection, cluster: &str) -> Result<Endpoint, Failure> {
     let fleet = connection.open().await?.show_fleet(ShowFleetRequest {}).await?.into_inner();
-    reach(&fleet.toml, cluster).map_err(Failure::Refused)
+    first_standby(&fleet.toml, cluster).map_err(Failure::Refused)
 }
 
-/// PURE.
-fn reach(file: &str, cluster: &str) -> Result<Reach, String> {
-    let fleet = pgleap_core::fleet::parse(file, "the applied fleet file").map_err(|error| error.to_string())?;
-    let found = fleet.cluster(cluster);
-    let found = found.ok_or_else(|| format!("the fleet file has no cluster {cluster}"))?;
-    let replica = found.new.nodes.get(1).ok_or_else(|| {
-        format!(
-            "--run needs a replica in the new cluster, which {cluster} does not have: the new leader lets nobody in until it takes \
-             the writes; --sql works without one"
-        )
+fn first_standby(file: &str, cluster: &str) -> Result<Endpoint, Diagnostic> {
+    let fleet = pgleap_core::fleet::parse(file, "the active fleet file")
+        .map_err(|error| Diagnostic::unspecified(error.to_string()))?;
+    let spec = fleet.cluster(cluster).ok_or_else(|| {
+        Diagnostic::new(Code::ClusterNotInFleet, format!("cluster \"{cluster}\" is not in the fleet file"))
     })?;
-    Ok(Reach { host: replica.address.clone(), port: replica.port })
+    let standby = spec.new.nodes.get(1).ok_or_else(|| {
+        Diagnostic::unspecified(format!("cannot use --run because the new cluster of \"{cluster}\" has no standby"))
+            .with_detail("The new primary rejects client connections until it accepts writes.")
+            .with_hint("Use --sql, which needs no standby.")
+    })?;
+    Ok(Endpoint { host: standby.address.clone(), port: standby.port })
 }
 
-/// Runs the command by the shell. What it prints goes to standard error, because standard output is the report's.
-pub(super) async fn run(out: &mut Out, command: &str, at: &Reach) -> Ended {
-    out.talk(&format!("running `{command}` with PGHOST={} and PGPORT={}", at.host, at.port));
-    let began = Instant::now();
+/// Runs the command in a shell. Its output goes to stderr, because stdout is reserved for the report.
+pub(super) async fn run(out: &mut Out, command: &str, at: &Endpoint) -> CommandResult {
+    out.talk(&format!("running \"{command}\" with PGHOST={} and PGPORT={}", at.host, at.port));
+    let started = Instant::now();
     let mut shell = tokio::process::Command::new("sh");
     shell.args(["-c", command]).env("PGHOST", &at.host).env("PGPORT", at.port.to_string());
     shell.stdout(std::io::stderr()).kill_on_drop(true);
     let code = match shell.status().await {
         Ok(status) => status.code(),
         Err(error) => {
-            out.talk(&format!("the command could not be started: {error}"));
+            out.talk(&format!("could not start the command: {error}"));
             Some(NOT_STARTED)
         }
     };
-    Ended { code, seconds: began.elapsed().as_secs_f64() }
+    CommandResult { code, seconds: started.elapsed().as_secs_f64() }
 }
 
 #[cfg(test)]
@@ -69,10 +69,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_reads_on_the_first_new_replica() {
+    fn uses_the_first_standby_of_the_new_cluster() {
         let file = pgleap_core::fleet::samples::LEDGER;
-        let at = reach(file, "ledger").unwrap();
+        let at = first_standby(file, "ledger").unwrap();
         assert_eq!((at.host.as_str(), at.port), ("10.0.0.4", 5432));
-        assert!(reach(file, "nobody").unwrap_err().contains("no cluster nobody"));
+        let error = first_standby(file, "nobody").unwrap_err();
+        assert!(error.is(Code::ClusterNotInFleet) && error.message.contains("nobody"), "{error}");
     }
 }

@@ -2,6 +2,7 @@
 
 use clap::Args;
 use pgleap_proto::fleet::ResyncRequest;
+use pgleap_proto::{Code, Diagnostic};
 
 use super::output::Out;
 use super::{Connection, Outcome, validate};
@@ -23,7 +24,9 @@ impl Resync {
         let Resync { name, tables, database } = self;
         let request = ResyncRequest { name: name.clone(), tables, database: database.unwrap_or_default() };
         let events = connection.open().await?.resync(request).await?.into_inner();
-        let resume = "the resynchronization continues; to wait for its result, run the same command again";
-        validate::show(events, out, &name, resume).await
+        let interrupted = Diagnostic::new(Code::ResyncContinues, "stopped waiting for the resynchronization")
+            .with_detail("The resynchronization continues.")
+            .with_hint("To wait for its result, run the same command again.");
+        validate::show(events, out, &name, interrupted).await
     }
 }

@@ -1,6 +1,7 @@
-//! `pgleap retry`: tries the step at which an operation stopped once more.
+//! `pgleap retry`: retries the step at which an operation stopped.
 
 use clap::Args;
+use pgleap_common::units::count;
 use pgleap_proto::fleet::{CarriedRows, RetryRequest};
 
 use super::client::request_id;
@@ -12,7 +13,7 @@ pub struct Retry {
     /// Cluster or operation
     name: String,
     /// First copy rows that were inserted locally on the subscriber to the publisher
-    #[arg(long)]
+    #[arg(long, visible_alias = "copy-rows")]
     carry: bool,
 }
 
@@ -24,10 +25,10 @@ impl Retry {
             return Ok(out.value(&reply)?);
         }
         for CarriedRows { database, table, rows } in &reply.carried {
-            out.talk(&format!("carried over: {rows} rows of table {table} in database \"{database}\""));
+            out.talk(&format!("copied {} of table {table} in database \"{database}\"", count(*rows, "row", "rows")));
         }
         out.line(&reply.operation)?;
-        out.talk(&format!("goes on; next: pgleap watch {}", self.name));
+        out.talk(&format!("retrying; next: pgleap watch {}", self.name));
         Ok(())
     }
 }

@@ -18,7 +18,7 @@ enum LogFormat {
     Json,
 }
 
-const GROUP: &str = "\
+const GROUP_HELP: &str = "\
 For a single coordinator, run `pgleap serve --begin` the first time and omit --begin afterwards.
 A group of three tolerates the loss of one coordinator, and a group of five the loss of two:
   host1$ pgleap serve --begin --listen 0.0.0.0:7430 --advertise host1:7430
@@ -30,7 +30,7 @@ A member that lost its disk is rejected and does not create a second group by mi
 `pgleap members remove` and `pgleap members add`, then start it with an empty data directory and --join.";
 
 #[derive(Debug, Args)]
-#[command(after_help = GROUP)]
+#[command(after_help = GROUP_HELP)]
 pub struct Serve {
     /// Directory for the coordinator's state (one redb file); if missing, it is created with owner-only
     /// access
@@ -84,7 +84,7 @@ impl Serve {
                 tracing_subscriber::fmt().with_writer(std::io::stderr).with_env_filter(filter).json().init();
             }
         }
-        crate::open_files::allow_many();
+        crate::open_files::raise_limit();
         let config = ServeConfig {
             data_dir: self.data_dir,
             listen: self.listen,
@@ -97,7 +97,7 @@ impl Serve {
             web: self.web.map(|listen| WebConfig { listen, host: self.web_host, tls_dir: self.web_tls_dir }),
             notify_dir: self.notify_dir,
         };
-        serve(config, stop_signal()?).await.map_err(|error| Failure::Refused(error.to_string()))
+        serve(config, stop_signal()?).await.map_err(|error| Failure::Refused(error.diagnostic()))
     }
 }
 

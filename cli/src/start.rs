@@ -1,6 +1,7 @@
-//! `pgleap start`: begins an operation, or a rollout of many.
+//! `pgleap start`: starts an operation or a rollout.
 
 use clap::Args;
+use pgleap_common::units::count;
 use pgleap_proto::fleet::{StartRequest, StartRolloutReply, StartRolloutRequest};
 
 use super::client::request_id;
@@ -28,7 +29,7 @@ impl Start {
     pub(super) async fn run(self, connection: &Connection, out: &mut Out) -> Outcome {
         match (&self.clusters[..], self.all) {
             ([only], false) => self.one(connection, out, only).await,
-            _ => self.many(connection, out).await,
+            _ => self.start_rollout(connection, out).await,
         }
     }
 
@@ -45,18 +46,18 @@ impl Start {
         out.line(&reply.operation)?;
         if reply.waits_for.is_empty() {
             out.talk(&format!(
-                "started; next: pgleap watch {cluster}   (take it back: pgleap cancel {cluster})"
+                "started; next: pgleap watch {cluster}   (to undo: pgleap cancel {cluster})"
             ));
         } else {
             out.talk(&format!(
-                "queued: {}; it begins by itself; next: pgleap watch {cluster}   (give it up: pgleap cancel {cluster})",
+                "queued: {}; it starts automatically; next: pgleap watch {cluster}   (to cancel: pgleap cancel {cluster})",
                 reply.waits_for
             ));
         }
         Ok(())
     }
 
-    async fn many(&self, connection: &Connection, out: &mut Out) -> Outcome {
+    async fn start_rollout(&self, connection: &Connection, out: &mut Out) -> Outcome {
         let request = StartRolloutRequest {
             clusters: self.clusters.clone(),
             all: self.all,
@@ -74,15 +75,15 @@ impl Start {
         for wave in 1..=waves {
             let clusters: Vec<&str> =
                 operations.iter().filter(|one| one.wave == wave).map(|one| one.cluster.as_str()).collect();
-            out.talk(&format!("  wave {wave}: {}: {}", clusters.len(), clusters.join(" ")));
+            out.talk(&format!("  wave {wave}: {}: {}", count(clusters.len(), "cluster", "clusters"), clusters.join(" ")));
         }
-        for left_out in &unready {
-            let first = left_out.problems.first().map_or("", String::as_str);
-            out.talk(&out.paint(Tone::Warn, &format!("  left out: {}: {first}", left_out.cluster)));
+        for skipped in &unready {
+            let first = skipped.problems.first().map_or("", String::as_str);
+            out.talk(&out.paint(Tone::Warn, &format!("  skipped: {}: {first}", skipped.cluster)));
         }
         out.talk(&format!(
-            "{} operations are queued and begin by themselves; next: pgleap status {rollout}   (stop it: pgleap hold {rollout})",
-            operations.len()
+            "{} automatically; next: pgleap status {rollout}   (to pause: pgleap hold {rollout})",
+            count(operations.len(), "operation is queued and starts", "operations are queued and start")
         ));
         Ok(())
     }

@@ -1,15 +1,16 @@
-//! `pgleap statements`: the plans of the most expensive statements on both majors.
+//! `pgleap statements`: the query plans of the most expensive statements on both major versions.
 
 use std::path::PathBuf;
 
 use clap::Args;
+use pgleap_common::units::count;
 use pgleap_proto::fleet::{CompareStatementsReply, CompareStatementsRequest, StatementComparison};
 
 use super::output::{Out, Tone};
 use super::{Connection, Failure, Outcome, format, text_file};
 
-/// The longest text of a statement on the screen. JSON has all of it.
-const SHOWN: usize = 200;
+/// Statements are truncated to this many characters, except in JSON.
+const MAX_STATEMENT_CHARS: usize = 200;
 
 #[derive(Debug, Args)]
 pub struct Statements {
@@ -19,7 +20,7 @@ pub struct Statements {
     options: Options,
 }
 
-/// What is compared, also for `rehearse`.
+/// The options that `rehearse` shares.
 #[derive(Debug, Args)]
 pub(super) struct Options {
     /// Number of statements to compare, by total time in `pg_stat_statements` [default: 50]
@@ -37,7 +38,7 @@ pub(super) struct Options {
 }
 
 impl Options {
-    /// Reads the file, so that a mistake in its name is told before anything begins.
+    /// Reads the SQL file, so that a wrong name is reported before anything starts.
     pub(super) fn request(self, name: &str) -> Result<CompareStatementsRequest, Failure> {
         Ok(CompareStatementsRequest {
             name: name.to_owned(),
@@ -56,7 +57,7 @@ impl Statements {
         if out.json {
             out.value(&reply)?;
         } else {
-            for line in screen(&reply, out) {
+            for line in render(&reply, out) {
                 out.line(&line)?;
             }
         }
@@ -64,23 +65,24 @@ impl Statements {
     }
 }
 
-/// The lines for people: dearer plans first, then other ones.
-pub(super) fn screen(reply: &CompareStatementsReply, out: &Out) -> Vec<String> {
+/// The text output: more expensive plans first, then other changed plans.
+pub(super) fn render(reply: &CompareStatementsReply, out: &Out) -> Vec<String> {
     let CompareStatementsReply { old_major, new_major, statements, sql_seconds } = reply;
     let mut lines = Vec::new();
     if *sql_seconds > 0.0 {
-        lines.push(format!("the given SQL ran for {}", format::seconds(*sql_seconds)));
+        lines.push(format!("the SQL file ran for {}", format::seconds(*sql_seconds)));
     }
-    let (dearer, others): (Vec<_>, Vec<_>) = statements.iter().partition(|one| one.dearer);
+    let (regressed, others): (Vec<_>, Vec<_>) = statements.iter().partition(|one| one.dearer);
     let others: Vec<_> = others.into_iter().filter(|one| one.changed).collect();
     let failed: Vec<_> = statements.iter().filter(|one| !one.problem.is_empty()).collect();
     lines.push(format!(
-        "{} statements compared on PostgreSQL {old_major} and {new_major}: {} with a dearer plan, {} with another one",
-        statements.len() - failed.len(),
-        dearer.len(),
+        "{} compared on PostgreSQL {old_major} and {new_major}: {} with a more expensive plan, {} with a \
+         different plan",
+        count(statements.len() - failed.len(), "statement", "statements"),
+        regressed.len(),
         others.len()
     ));
-    for (tone, title, some) in [(Tone::Warn, "dearer", dearer), (Tone::Dim, "another plan", others)] {
+    for (tone, title, some) in [(Tone::Warn, "more expensive", regressed), (Tone::Dim, "different plan", others)] {
         for one in some {
             lines.extend([
                 String::new(),
@@ -92,18 +94,18 @@ pub(super) fn screen(reply: &CompareStatementsReply, out: &Out) -> Vec<String> {
         }
     }
     if !failed.is_empty() {
-        let told = format!(
-            "{} more cannot be planned without their parameters; --json has them, and why",
-            failed.len()
+        let text = format!(
+            "{} could not be planned without parameter values; use --json for details",
+            count(failed.len(), "more statement", "more statements")
         );
-        lines.extend([String::new(), out.paint(Tone::Dim, &told)]);
+        lines.extend([String::new(), out.paint(Tone::Dim, &text)]);
     }
     lines
 }
 
 fn costs(one: &StatementComparison) -> String {
     let mut text =
-        format!("estimated cost {:.0} -> {:.0}, {:.0} calls", one.cost_before, one.cost_after, one.calls);
+        format!("estimated cost {:.0} -> {:.0}, {}", one.cost_before, one.cost_after, count(one.calls.round() as u64, "call", "calls"));
     for (ms, word) in [(one.mean_ms_before, "before"), (one.mean_ms_after, "after")] {
         if ms > 0.0 {
             text.push_str(&format!(", {ms:.1} ms {word}"));
@@ -115,7 +117,7 @@ fn costs(one: &StatementComparison) -> String {
 fn shortened(one: &StatementComparison) -> String {
     let words: Vec<&str> = one.text.split_whitespace().collect();
     let text = words.join(" ");
-    let cut: String = text.chars().take(SHOWN).collect();
+    let cut: String = text.chars().take(MAX_STATEMENT_CHARS).collect();
     let more = if cut.len() < text.len() { " …" } else { "" };
     format!("  {}: {cut}{more}", one.database)
 }
@@ -125,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_dearer_plan_comes_first() {
+    fn more_expensive_plan_comes_first() {
         let one = |text: &str, dearer: bool, changed: bool| StatementComparison {
             database: "app".into(),
             text: text.into(),
@@ -148,14 +150,14 @@ mod tests {
             sql_seconds: 0.0,
         };
         let expected = "\
-2 statements compared on PostgreSQL 15 and 18: 1 with a dearer plan, 0 with another one
+2 statements compared on PostgreSQL 15 and 18: 1 with a more expensive plan, 0 with a different plan
 
-dearer: estimated cost 8 -> 4000, 7 calls, 1.2 ms before
+more expensive: estimated cost 8 -> 4000, 7 calls, 1.2 ms before
   app: SELECT a FROM t
 - Index Scan using t_pkey on t
 + Seq Scan on t
 
-1 more cannot be planned without their parameters; --json has them, and why";
-        assert_eq!(screen(&reply, &Out::kept(false)).join("\n"), expected);
+1 more statement could not be planned without parameter values; use --json for details";
+        assert_eq!(render(&reply, &Out::captured(false)).join("\n"), expected);
     }
 }

@@ -3,13 +3,16 @@
 use clap::Args;
 use jiff::{SignedDuration, Timestamp};
 use pgleap_common::tls::ENDS_SOON;
+use pgleap_common::units::bytes;
+use pgleap_proto::Code;
 use pgleap_proto::fleet::fleet_client::FleetClient;
 use pgleap_proto::fleet::{CoordinatorStatus, OperationStatus, StatusReply, StatusRequest, StepStatus};
+use pgleap_proto::states::{OperationState, StepState};
 
 use super::format;
 use super::output::{Out, Tone};
 use super::{Connection, Failure, Outcome, members, summary, traffic};
-use pgleap_core::codes::with_code;
+use pgleap_core::codes::{self, Occasion, with_code};
 use pgleap_coordinator::leading::Leading;
 
 #[derive(Debug, Args)]
@@ -31,20 +34,30 @@ impl Status {
             let request = StatusRequest { name, brief: self.brief };
             return Ok(out.value(&connection.open().await?.status(request).await?.into_inner())?);
         }
-        let reply = ask(&mut connection.open().await?, name, self.brief).await?;
+        let reply = match fetch(&mut connection.open().await?, name.clone(), self.brief).await {
+            // Not an error for a person. With --json it remains one, because scripts tell this case by its code.
+            Err(Failure::Refused(error))
+                if codes::specific(Occasion::Command("status"), &error) == Some(Code::NoOperationStarted) =>
+            {
+                let next = out.paint(Tone::Strong, &format!("pgleap check {name}   (then: pgleap start {name})"));
+                let cluster = out.paint(Tone::Strong, &name);
+                return Ok(out.line(&format!("{cluster}  not started\n  {} {next}", label(out, "next")))?);
+            }
+            reply => reply?,
+        };
         let text = render(out, &reply, self.steps);
         Ok(out.fitted(&text)?)
     }
 }
 
-/// Asks for as much as fits on a screen. With many operations it does not ask for the long parts at all.
-pub(super) async fn ask(
+/// Fetches as much as fits on a screen: with many operations, only their brief status.
+pub(super) async fn fetch(
     client: &mut FleetClient<Leading>,
     name: String,
     brief_wanted: bool,
 ) -> Result<StatusReply, Failure> {
     let brief = client.status(StatusRequest { name: name.clone(), brief: true }).await?.into_inner();
-    if brief_wanted || brief.operations.len() > summary::FEW {
+    if brief_wanted || brief.operations.len() > summary::MAX_DETAILED_OPERATIONS {
         return Ok(brief);
     }
     Ok(client.status(StatusRequest { name, brief: false }).await?.into_inner())
@@ -54,7 +67,7 @@ pub(super) async fn ask(
 pub(super) fn render(out: &Out, reply: &StatusReply, all_steps: bool) -> String {
     let mut lines: Vec<String> = members::summary(out, reply.coordinator.as_ref()).into_iter().collect();
     lines.extend(reply.coordinator.as_ref().and_then(|coordinator| certificate(out, coordinator)));
-    if reply.operations.len() > summary::FEW {
+    if reply.operations.len() > summary::MAX_DETAILED_OPERATIONS {
         summary::render(out, reply, &mut lines);
         return lines.join("\n");
     }
@@ -72,24 +85,25 @@ pub(super) fn render(out: &Out, reply: &StatusReply, all_steps: bool) -> String 
 
 /// A warning if the coordinator's certificate should be renewed soon.
 fn certificate(out: &Out, coordinator: &CoordinatorStatus) -> Option<String> {
-    let ends: Timestamp = coordinator.certificate_ends.parse().ok()?;
-    let left = ends.duration_since(Timestamp::now());
+    let expires: Timestamp = coordinator.certificate_ends.parse().ok()?;
+    let left = expires.duration_since(Timestamp::now());
     let soon = SignedDuration::try_from(ENDS_SOON).is_ok_and(|soon| left < soon);
     let member = coordinator.member;
     soon.then(|| {
         let left = format::seconds(left.as_secs_f64());
         let text = format!(
-            "the certificate of coordinator {member} ends in {left}: renew it with `pgleap pki issue`; no restart is needed"
+            "the certificate of coordinator {member} expires in {left}: renew it with \"pgleap pki issue\"; no \
+             restart is needed"
         );
         out.paint(Tone::Warn, &text)
     })
 }
 
 fn render_operation(out: &Out, operation: &OperationStatus, all_steps: bool, lines: &mut Vec<String>) {
-    let tone = match operation.state.as_str() {
-        "stopped" => Tone::Bad,
-        "queued" => Tone::Dim,
-        "cancelling" | "cancelled" | "switching" => Tone::Warn,
+    let tone = match operation.state() {
+        Some(OperationState::Stopped) => Tone::Bad,
+        Some(OperationState::Queued) => Tone::Dim,
+        Some(OperationState::Cancelling | OperationState::Cancelled | OperationState::Switching) => Tone::Warn,
         _ if operation.needs_attention => Tone::Bad,
         _ => Tone::Good,
     };
@@ -125,31 +139,31 @@ fn render_operation(out: &Out, operation: &OperationStatus, all_steps: bool, lin
         .map(|p| format!("{}{} {}", if p.complete { "✓ " } else { "▸ " }, p.name, format::seconds(p.seconds)))
         .collect();
     if !phases.is_empty() {
-        lines.push(format!("  {} {}", label(out, "times"), phases.join("   ")));
+        lines.push(format!("  {} {}", label(out, "timing"), phases.join("   ")));
     }
     if let Some(left) = pgleap_coordinator::api::seconds_left(operation) {
         let left = format::seconds(left);
         lines.push(format!(
-            "  {} about {left} until writes can move, if all takes as long as the last time",
-            label(out, "left")
+            "  {} about {left} until ready for switchover, based on the previous operation",
+            label(out, "eta")
         ));
     }
     for step in &operation.steps {
-        let under_way = !matches!(step.state.as_str(), "pending" | "done" | "undone");
-        if all_steps || under_way {
+        let in_progress = !matches!(step.state(), Some(StepState::Pending | StepState::Done | StepState::Undone));
+        if all_steps || in_progress {
             lines.push(render_step(out, step));
         }
     }
-    // After a switchover the old side follows, and the nodes' lines show its lag.
-    let moved = operation.traffic.as_ref().is_some_and(|traffic| traffic.writer == "new");
+    // After a switchover the old cluster is the subscriber, and the node lines show its lag.
+    let moved = traffic::writes_on_new(operation);
     let lag: Vec<String> = operation
         .lag
         .iter()
         .filter(|_| !moved)
         .map(|l| match (l.active, l.bytes) {
             (_, ..0) => format!("{} unknown", l.database),
-            (true, b) => format!("{} {}", l.database, format::bytes(b.unsigned_abs())),
-            (false, b) => format!("{} {} (not streaming)", l.database, format::bytes(b.unsigned_abs())),
+            (true, b) => format!("{} {}", l.database, bytes(b.unsigned_abs())),
+            (false, b) => format!("{} {} (not streaming)", l.database, bytes(b.unsigned_abs())),
         })
         .collect();
     if !lag.is_empty() {
@@ -165,7 +179,7 @@ fn render_operation(out: &Out, operation: &OperationStatus, all_steps: bool, lin
         lines.push(format!("  {} {}", label(out, "hold"), out.paint(Tone::Warn, &operation.held)));
     }
     if !operation.reason.is_empty() {
-        let name = if operation.state == "stopped" { "stopped" } else { "waits" };
+        let name = if operation.is(OperationState::Stopped) { "stopped" } else { "waiting" };
         lines.push(format!(
             "  {} {}",
             label(out, name),
@@ -173,35 +187,56 @@ fn render_operation(out: &Out, operation: &OperationStatus, all_steps: bool, lin
         ));
     }
     lines.extend(operation.evidence.iter().map(|line| format!("           {}", out.paint(Tone::Dim, line))));
-    // The first problem that needs attention is already shown as the reason.
-    let others = operation.problems.iter().filter(|problem| !operation.reason.starts_with(&problem.message));
-    for problem in others {
-        lines.push(format!(
-            "  {} {}",
-            label(out, "also"),
-            out.paint(Tone::Warn, &with_code(&problem.message, &problem.code))
-        ));
-        let more = problem.evidence.iter().cloned().chain([format!("cure: {}", problem.cure)]);
-        lines.extend(more.map(|line| format!("           {}", out.paint(Tone::Dim, &line))));
-    }
-    for reminder in &operation.reminders {
-        let name = if reminder.accept.is_empty() { "to do" } else { "asks" };
-        let mut told = reminder.message.lines();
-        lines.push(format!("  {} {}", label(out, name), told.next().unwrap_or_default()));
-        lines.extend(told.map(|line| format!("           {}", out.paint(Tone::Dim, line))));
-    }
+    render_problems(out, operation, lines);
     if !operation.next.is_empty() {
         lines.push(format!("  {} {}", label(out, "next"), out.paint(Tone::Strong, &operation.next)));
     }
 }
 
-/// The screen for an operation that is over: which side serves clients, and what is left to do. `--steps`
-/// also shows its steps.
+/// Shows every blocker of the next switchover, then the problems and reminders that are not among them.
+fn render_problems(out: &Out, operation: &OperationStatus, lines: &mut Vec<String>) {
+    let mut show = |name: &str, tone: Option<Tone>, text: &str| {
+        let mut text = text.lines();
+        let first = text.next().unwrap_or_default();
+        let first = tone.map_or_else(|| first.to_owned(), |tone| out.paint(tone, first));
+        lines.push(format!("  {} {first}", label(out, name)));
+        lines.extend(text.map(|line| format!("           {}", out.paint(Tone::Dim, line))));
+    };
+    for blocker in &operation.blockers {
+        show("blocker", Some(Tone::Warn), &format::blocker_lines(blocker).join("\n"));
+    }
+    if !operation.deferred_checks.is_empty() {
+        let checks = operation.deferred_checks.join(", ");
+        show("note", None, &format!("checked only by a switchover or dry run: {checks}"));
+    }
+    let blocking: Vec<_> = operation.blockers.iter().filter_map(|blocker| blocker.diagnostic.as_ref()).collect();
+    for problem in &operation.problems {
+        // The first problem that needs attention is already shown as the reason.
+        let is_shown = operation.reason.starts_with(&problem.message)
+            || blocking.iter().any(|blocker| blocker.message == problem.message);
+        if !is_shown {
+            let mut text = vec![with_code(&problem.message, &problem.code)];
+            text.extend(problem.evidence.iter().cloned().chain([format!("hint: {}", problem.cure)]));
+            show("problem", Some(Tone::Warn), &text.join("\n"));
+        }
+    }
+    // Coordinators of earlier releases report blockers only as reminders.
+    let lists_blockers = !operation.blockers.is_empty() || !operation.deferred_checks.is_empty();
+    for reminder in &operation.reminders {
+        if reminder.accept.is_empty() {
+            show("to do", None, &reminder.message);
+        } else if !lists_blockers {
+            show("blocker", Some(Tone::Warn), &reminder.message);
+        }
+    }
+}
+
+/// The screen for an operation that has ended: which cluster serves clients, and what remains to be done.
 fn render_end(out: &Out, operation: &OperationStatus, all_steps: bool, lines: &mut Vec<String>) {
     if all_steps {
         lines.extend(operation.steps.iter().map(|step| render_step(out, step)));
     }
-    lines.push(format!("  {} {}", label(out, "over"), operation.over));
+    lines.push(format!("  {} {}", label(out, "result"), operation.over));
     for (index, left) in operation.left.iter().enumerate() {
         let name = if index == 0 { "to do" } else { "" };
         lines.push(format!("  {} {left}", label(out, name)));
@@ -216,30 +251,30 @@ pub(super) fn label(out: &Out, name: &str) -> String {
 }
 
 fn render_step(out: &Out, step: &StepStatus) -> String {
-    let (icon, tone) = match step.state.as_str() {
-        "done" => ("✓", Tone::Good),
-        "failed" => ("✗", Tone::Bad),
-        "running" | "undoing" => ("▸", Tone::Strong),
-        "blocked" => ("…", Tone::Warn),
-        "undone" => ("↶", Tone::Dim),
+    let (icon, tone) = match step.state() {
+        Some(StepState::Done) => ("✓", Tone::Good),
+        Some(StepState::Failed) => ("✗", Tone::Bad),
+        Some(StepState::Running | StepState::Undoing) => ("▸", Tone::Strong),
+        Some(StepState::Blocked) => ("…", Tone::Warn),
+        Some(StepState::Undone) => ("↶", Tone::Dim),
         _ => ("·", Tone::Dim),
     };
     let mut text = format!(
         "  {} {} {}",
-        label(out, if step.state == "undoing" { "undo" } else { "step" }),
+        label(out, if step.is(StepState::Undoing) { "undo" } else { "step" }),
         out.paint(tone, icon),
         step.title
     );
     text.push_str(&out.paint(Tone::Dim, &format!("  on {}", step.host)));
-    if step.state != "pending" {
+    if !step.is(StepState::Pending) {
         text.push_str(&format!("  {}", format::seconds(step.seconds)));
     }
-    if step.state == "running"
+    if step.is(StepState::Running)
         && let Some(progress) = &step.progress
     {
         if progress.total > 0 {
             let percent = progress.done.min(progress.total) as f64 * 100.0 / progress.total as f64;
-            text.push_str(&format!("  {percent:.0} %"));
+            text.push_str(&format!("  {percent:.0}%"));
         }
         let amount = format::amount(progress.done, progress.total, &progress.unit);
         if !amount.is_empty() {
@@ -256,4 +291,45 @@ fn render_step(out: &Out, step: &StepStatus) -> String {
         text.push_str(&format!("\n           {}", out.paint(Tone::Warn, &step.message)));
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use pgleap_proto::Diagnostic;
+    use pgleap_proto::fleet::{Blocker, FollowerProblem, Reminder};
+
+    use super::*;
+
+    #[test]
+    fn shows_every_blocker_once() {
+        let blocker = |code, message: &str, accept: &str| Blocker {
+            diagnostic: Some(Diagnostic::new(code, message)),
+            accept: vec![accept.into()],
+            items: Vec::new(),
+        };
+        let mut operation = OperationStatus {
+            blockers: vec![
+                blocker(Code::DataNotReplicated, "first", "unlogged-tables"),
+                blocker(Code::DirectClients, "second", "direct-clients"),
+            ],
+            deferred_checks: vec!["schemas".into()],
+            problems: vec![FollowerProblem { message: "first".into(), ..FollowerProblem::default() }],
+            reminders: vec![
+                Reminder { accept: "direct-clients".into(), message: "second".into() },
+                Reminder { accept: String::new(), message: "third".into() },
+            ],
+            ..OperationStatus::default()
+        };
+        let count_in = |operation: &OperationStatus, words: &str| {
+            let mut lines = Vec::new();
+            render_problems(&Out::captured(false), operation, &mut lines);
+            lines.join("\n").matches(words).count()
+        };
+        for words in ["first", "second", "third", "PGL-4001", "--accept direct-clients", "schemas"] {
+            assert_eq!(count_in(&operation, words), 1, "{words}");
+        }
+        // As a coordinator of an earlier release reports them.
+        (operation.blockers, operation.deferred_checks) = (Vec::new(), Vec::new());
+        assert_eq!(["first", "second", "third"].map(|words| count_in(&operation, words)), [1, 1, 1]);
+    }
 }

@@ -2,15 +2,16 @@
 //! each operation that needs attention.
 
 use pgleap_proto::fleet::{FleetSummary, OperationStatus, RolloutStatus, StateCount, StatusReply};
+use pgleap_proto::states::{OperationState, RolloutState, WaveState};
 
 use super::output::{Out, Tone};
 use super::status::label;
 use pgleap_core::codes::with_code;
 
 /// Up to this many operations are shown in full.
-pub(super) const FEW: usize = 4;
-/// Most operations that get a line of their own.
-const LINES: usize = 30;
+pub(super) const MAX_DETAILED_OPERATIONS: usize = 4;
+/// The maximum number of operations that get their own line.
+const MAX_LINES: usize = 30;
 
 /// The screen for many operations.
 pub(super) fn render(out: &Out, reply: &StatusReply, lines: &mut Vec<String>) {
@@ -25,41 +26,42 @@ pub(super) fn render(out: &Out, reply: &StatusReply, lines: &mut Vec<String>) {
         0 => String::new(),
         limit => format!(" of at most {limit}"),
     };
-    lines.push(format!("  {} {}{limit} on their way to the gate", label(out, "working"), summary.working));
+    lines.push(format!("  {} {}{limit} being prepared for switchover", label(out, "active"), summary.working));
     for rollout in &summary.rollouts {
         render_rollout(out, rollout, lines);
     }
     render_waiting(out, summary, lines);
     lines.push(String::new());
-    // Operations that need a person come first. Those that only wait for their turn are in the counts above.
+    // Operations that need an operator come first. Queued ones appear only in the counts above.
     let mut shown: Vec<&OperationStatus> =
-        reply.operations.iter().filter(|one| attention(one) < QUIET).collect();
-    shown.sort_by_key(|operation| attention(operation));
-    lines.extend(shown.iter().take(LINES).map(|operation| line(out, operation)));
-    if shown.len() > LINES {
-        lines.push(format!("… and {} more; `pgleap --json status` has all", shown.len() - LINES));
+        reply.operations.iter().filter(|one| priority(one) < LOWEST_PRIORITY).collect();
+    shown.sort_by_key(|operation| priority(operation));
+    lines.extend(shown.iter().take(MAX_LINES).map(|operation| line(out, operation)));
+    if shown.len() > MAX_LINES {
+        lines.push(format!("… and {} more; \"pgleap status --json\" lists all", shown.len() - MAX_LINES));
     }
     lines.push(format!("  {} {}", label(out, "next"), out.paint(Tone::Strong, "pgleap status CLUSTER")));
 }
 
-const QUIET: u8 = 5;
+/// The [`priority`] of operations that get no line.
+const LOWEST_PRIORITY: u8 = 5;
 
-fn attention(operation: &OperationStatus) -> u8 {
-    match operation.state.as_str() {
-        "stopped" => 0,
+fn priority(operation: &OperationStatus) -> u8 {
+    match operation.state() {
+        Some(OperationState::Stopped) => 0,
         _ if operation.needs_attention => 1,
-        "switching" | "finishing" | "cancelling" => 1,
+        Some(OperationState::Switching | OperationState::Finishing | OperationState::Cancelling) => 1,
         _ if !operation.held.is_empty() => 2,
-        "running" => 3,
-        "waiting" => 4,
-        _ => QUIET,
+        Some(OperationState::Running) => 3,
+        Some(OperationState::Waiting) => 4,
+        _ => LOWEST_PRIORITY,
     }
 }
 
 fn line(out: &Out, operation: &OperationStatus) -> String {
-    let tone = match operation.state.as_str() {
-        "stopped" => Tone::Bad,
-        "cancelling" | "switching" | "finishing" => Tone::Warn,
+    let tone = match operation.state() {
+        Some(OperationState::Stopped) => Tone::Bad,
+        Some(OperationState::Cancelling | OperationState::Switching | OperationState::Finishing) => Tone::Warn,
         _ if operation.needs_attention => Tone::Bad,
         _ => Tone::Good,
     };
@@ -68,22 +70,22 @@ fn line(out: &Out, operation: &OperationStatus) -> String {
     let steps = format!("{}/{}", operation.steps_done, operation.steps_total);
     let mut text =
         format!("  {:<24} {state} {:<10} {steps:<7} {wave:<8}", operation.cluster, operation.phase);
-    if (operation.state != "waiting" || operation.needs_attention) && !operation.reason.is_empty() {
+    if (!operation.is(OperationState::Waiting) || operation.needs_attention) && !operation.reason.is_empty() {
         text.push_str(&format!(" {}", with_code(&operation.reason, &operation.code)));
     } else if !operation.held.is_empty() {
         text.push_str(&format!(" {}", operation.held));
     }
     let mut text = text.trim_end().to_owned();
-    if operation.state == "stopped" {
+    if operation.is(OperationState::Stopped) {
         text.push_str(&format!("\n{:27}{}", "", out.paint(Tone::Strong, &operation.next)));
     }
     text
 }
 
 fn render_rollout(out: &Out, rollout: &RolloutStatus, lines: &mut Vec<String>) {
-    let tone = match rollout.state.as_str() {
-        "stopped" => Tone::Bad,
-        "held" => Tone::Warn,
+    let tone = match rollout.state() {
+        Some(RolloutState::Stopped) => Tone::Bad,
+        Some(RolloutState::Held) => Tone::Warn,
         _ => Tone::Good,
     };
     let started = rollout.started_at.split('.').next().unwrap_or_default();
@@ -95,16 +97,16 @@ fn render_rollout(out: &Out, rollout: &RolloutStatus, lines: &mut Vec<String>) {
         rollout.started_by
     ));
     for (n, wave) in (1..).zip(&rollout.waves) {
-        let icon = match wave.state.as_str() {
-            "passed" => out.paint(Tone::Good, "✓"),
-            "open" => out.paint(Tone::Strong, "▸"),
+        let icon = match wave.state() {
+            Some(WaveState::Passed) => out.paint(Tone::Good, "✓"),
+            Some(WaveState::Open) => out.paint(Tone::Strong, "▸"),
             _ => out.paint(Tone::Dim, "·"),
         };
         let name = label(out, &format!("wave {n}"));
         lines.push(format!("  {name} {icon} {:<4} {}", wave.total, counted(out, &wave.states)));
     }
     if !rollout.reason.is_empty() {
-        lines.push(format!("  {} {}", label(out, "waits"), out.paint(tone, &rollout.reason)));
+        lines.push(format!("  {} {}", label(out, "waiting"), out.paint(tone, &rollout.reason)));
     }
     if !rollout.next.is_empty() {
         lines.push(format!("  {} {}", label(out, "next"), out.paint(Tone::Strong, &rollout.next)));
@@ -112,7 +114,7 @@ fn render_rollout(out: &Out, rollout: &RolloutStatus, lines: &mut Vec<String>) {
 }
 
 fn render_waiting(out: &Out, summary: &FleetSummary, lines: &mut Vec<String>) {
-    let queue = summary.waiting.iter().take(LINES);
+    let queue = summary.waiting.iter().take(MAX_LINES);
     let mut queue = queue.filter(|waiting| waiting.count > 0).peekable();
     if queue.peek().is_some() {
         lines.push(String::new());
@@ -123,7 +125,7 @@ fn render_waiting(out: &Out, summary: &FleetSummary, lines: &mut Vec<String>) {
         let who = waiting.clusters.join(", ");
         lines.push(format!(
             "  {} {}: {}{more}",
-            label(out, "waits"),
+            label(out, "waiting"),
             out.paint(Tone::Warn, &waiting.reason),
             who
         ));
@@ -133,9 +135,9 @@ fn render_waiting(out: &Out, summary: &FleetSummary, lines: &mut Vec<String>) {
 fn counted(out: &Out, states: &[StateCount]) -> String {
     let one = |state: &StateCount| {
         let text = format!("{} {}", state.count, state.state);
-        match state.state.as_str() {
-            "stopped" => out.paint(Tone::Bad, &text),
-            "cancelled" | "cancelling" | "switching" => out.paint(Tone::Warn, &text),
+        match state.state() {
+            Some(OperationState::Stopped) => out.paint(Tone::Bad, &text),
+            Some(OperationState::Cancelled | OperationState::Cancelling | OperationState::Switching) => out.paint(Tone::Warn, &text),
             _ => text,
         }
     };
@@ -157,7 +159,7 @@ mod tests {
         let operation = |n: usize| {
             let (state, reason, next) = match n {
                 0 => ("waiting", "burn-in", "pgleap switchover c000"),
-                1 => ("stopped", "seed.clone_node: disk full on db2; make room", "pgleap retry c001-000001"),
+                1 => ("stopped", "seed.clone_node: disk full on db2", "pgleap retry c001-000001"),
                 2..20 => ("running", "", "pgleap watch"),
                 _ => ("queued", "wave 2 of 3 of rollout-1 comes first", "pgleap watch"),
             };
@@ -183,8 +185,8 @@ mod tests {
             started_at: "2026-11-28T21:00:00.5Z".into(),
             started_by: "operator alice".into(),
             state: "stopped".into(),
-            reason: "wave 2 of 3 failed: c001-000001; no later wave begins".into(),
-            next: "pgleap retry c001-000001   (or go on without: pgleap proceed rollout-4be1c0)".into(),
+            reason: "wave 2 of 3 failed: c001-000001; no later wave starts".into(),
+            next: "pgleap retry c001-000001   (or continue without it: pgleap proceed rollout-4be1c0)".into(),
             waves: vec![
                 wave("passed", 1, &[("waiting", 1)]),
                 wave("open", 19, &[("running", 18), ("stopped", 1)]),

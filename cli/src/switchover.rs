@@ -1,11 +1,14 @@
-//! `pgleap switchover` and `pgleap reverse`: move the writes, and wait until that is done or rolled back.
+//! `pgleap switchover` and `pgleap reverse`: move writes, and wait until that has succeeded or is aborted.
 
 use clap::Args;
+use pgleap_common::units::count;
 use pgleap_proto::fleet::{
-    LastSwitchover, StatusRequest, SwitchoverRequest, SwitchoverStatus, TrySwitchoverReply,
+    LastSwitchover, SwitchoverRequest, SwitchoverStatus, TrySwitchoverReply,
     TrySwitchoverRequest,
 };
+use pgleap_proto::states::SwitchoverStage;
 use pgleap_proto::traffic::Side;
+use pgleap_proto::{Code, Diagnostic};
 
 use super::client::request_id;
 use super::output::{Out, Tone};
@@ -51,9 +54,24 @@ pub struct Switchover {
 
 impl Switchover {
     pub(super) async fn run(self, connection: &Connection, out: &mut Out, to: Side) -> Outcome {
-        if self.dry_run {
-            return self.try_it(connection, out, to).await;
+        let name = self.name.clone();
+        let outcome =
+            if self.dry_run { self.dry_run(connection, out, to).await } else { self.switch(connection, out, to).await };
+        match outcome {
+            // Before a switchover, a user who asks for a rollback probably wants to undo the upgrade.
+            Err(Failure::Refused(error))
+                if to == Side::Old && (error.is(Code::AlreadySwitched) || error.is(Code::NotReadyForSwitchover)) =>
+            {
+                let hint = format!(
+                    "To undo an upgrade while the old cluster accepts writes, run \"pgleap cancel {name}\"."
+                );
+                Err(error.with_hint(hint).into())
+            }
+            outcome => outcome,
         }
+        }
+
+        async fn switch(self, connection: &Connection, out: &mut Out, to: Side) -> Outcome {
         let request = SwitchoverRequest {
             name: self.name.clone(),
             to: to.into(),
@@ -66,7 +84,7 @@ impl Switchover {
                 return Ok(out.value(&reply)?);
             }
             out.line(&reply.operation)?;
-            out.talk(&format!("under way; next: pgleap watch {}", self.name));
+            out.talk(&format!("in progress; next: pgleap watch {}", self.name));
             return Ok(());
         }
         let last = wait(connection, out, &reply.operation).await?;
@@ -75,93 +93,94 @@ impl Switchover {
         } else {
             out.line(&render_result(out, &last))?;
         }
-        if last.decided { Ok(()) } else { Err(Failure::TakenBack) }
+        if last.decided { Ok(()) } else { Err(Failure::Aborted) }
     }
 
-    async fn try_it(self, connection: &Connection, out: &mut Out, to: Side) -> Outcome {
-        let request = TrySwitchoverRequest { name: self.name, to: to.into(), accept: self.accept };
+    async fn dry_run(self, connection: &Connection, out: &mut Out, to: Side) -> Outcome {
+        let request = TrySwitchoverRequest { name: self.name, to: to.into(), accept: self.accept, list_blockers: false };
         let reply = connection.open().await?.try_switchover(request).await?.into_inner();
         if out.json {
             out.value(&reply)?;
         } else {
             out.line(&render_dry_run(out, &reply))?;
         }
-        if reply.reason.is_empty() { Ok(()) } else { Err(Failure::TakenBack) }
+        if reply.reason.is_empty() { Ok(()) } else { Err(Failure::Aborted) }
     }
 }
 
-/// Follows the switchover to its end and prints each try.
+/// Waits for the end of the switchover and prints each attempt.
 async fn wait(connection: &Connection, out: &mut Out, operation: &str) -> Result<LastSwitchover, Failure> {
     let mut shown = String::new();
-    let mut look = watch::Look::new(connection);
+    let mut poller = watch::Poller::new(connection);
     loop {
-        let reply = look.at(out, StatusRequest { name: operation.to_owned(), brief: false }).await?;
-        let Some(found) = reply.operations.into_iter().next() else {
-            return Err(Failure::Refused(format!("operation {operation} is gone; see `pgleap status`")));
+        let status = poller.operation(out, operation).await?;
+        let no_switchover = || {
+            let message = format!("operation \"{operation}\" is {} and has no switchover", status.state);
+            Failure::Refused(Diagnostic::new(Code::WrongOperationState, message))
         };
-        let state = found.state;
-        let Some(traffic) = found.traffic else {
-            return Err(Failure::Refused(format!("operation {operation} is {state} and moves no traffic")));
-        };
+        let traffic = status.traffic.clone().ok_or_else(no_switchover)?;
         match (traffic.switchover, traffic.last) {
-            (Some(now), _) => {
-                let news = progress(&now);
-                if news != shown && !out.json {
-                    out.talk(&news);
+            (Some(current), _) => {
+                let text = progress(&current);
+                if text != shown && !out.json {
+                    out.talk(&text);
                 }
-                shown = news;
+                shown = text;
             }
             (None, Some(last)) => return Ok(last),
-            (None, None) => {
-                return Err(Failure::Refused(format!(
-                    "operation {operation} is {state} without a switchover"
-                )));
-            }
+            (None, None) => return Err(no_switchover()),
         }
-        look.pause().await;
+        poller.sleep().await;
     }
 }
 
-fn progress(now: &SwitchoverStatus) -> String {
-    let mut text = format!("to {}: try {} of {}, {}", now.to, now.tries, now.most, now.stage);
-    if !now.reason.is_empty() {
-        text.push_str(&format!("; {}", now.reason));
-        text.extend(now.evidence.iter().map(|line| format!("\n    {line}")));
+pub(super) fn stage(switchover: &SwitchoverStatus) -> &str {
+    match switchover.stage() {
+        Some(SwitchoverStage::Trying) => "in progress",
+        Some(SwitchoverStage::Undoing) => "aborting",
+        _ => &switchover.stage,
     }
-    text.extend(now.waiting.iter().map(|who| format!("\n    waits: {who}")));
+}
+
+fn progress(current: &SwitchoverStatus) -> String {
+    let mut text = format!("to the {} cluster: attempt {} of {}, {}", current.to, current.tries, current.most, stage(current));
+    if !current.reason.is_empty() {
+        text.push_str(&format!("; {}", current.reason));
+        text.extend(current.evidence.iter().map(|line| format!("\n    {line}")));
+    }
+    text.extend(current.waiting.iter().map(|who| format!("\n    waiting: {who}")));
     text
 }
 
-/// PURE: how long clients waited in all tries together, and the longest single wait if there was more than
-/// one.
+/// The downtime of all attempts together, and the longest pause if there was more than one.
 fn waited(last: &LastSwitchover) -> String {
     let all = format!("clients waited {:.1} ms", last.pause_ms);
     match last.longest_wait_ms {
         Some(longest) if longest < last.pause_ms => {
-            format!("{all} in all, at most {longest:.1} ms at a time")
+            format!("{all} in total, at most {longest:.1} ms at a time")
         }
         _ => all,
     }
 }
 
-/// The result of a dry run, for people.
+/// The result of a dry run as text.
 pub(super) fn render_dry_run(out: &Out, reply: &TrySwitchoverReply) -> String {
     if !reply.reason.is_empty() {
         let mut text =
-            out.paint(Tone::Bad, &format!("would be taken back: {}", with_code(&reply.reason, &reply.code)));
+            out.paint(Tone::Bad, &format!("the switchover would be aborted: {}", with_code(&reply.reason, &reply.code)));
         text.extend(reply.evidence.iter().chain(&reply.notes).map(|line| format!("\n    {line}")));
         return text;
     }
-    let mut text = out.paint(Tone::Good, "everything up to the pause works, and was taken back");
+    let mut text = out.paint(Tone::Good, "every step up to the pause succeeded and was undone");
     text.extend(reply.course.iter().enumerate().map(|(at, what)| format!("\n  {}. {what}", at + 1)));
     text.push_str(&match reply.measured_ms {
         Some(ms) => format!("\nclients waited {ms:.1} ms in the latest switchover"),
-        None => "\nhow long clients wait was not measured here yet".to_owned(),
+        None => "\nthe downtime has not been measured for this operation yet".to_owned(),
     });
-    text.extend(reply.expected_ms.map(|ms| format!("; by the times of this run, expect about {ms:.0} ms")));
-    text.push_str(&format!("; after {} s everything is taken back", reply.hold_ms as f64 / 1000.0));
+    text.extend(reply.expected_ms.map(|ms| format!("; this dry run suggests about {ms:.0} ms")));
+    text.push_str(&format!("; an attempt is aborted after {} s", reply.hold_ms as f64 / 1000.0));
     if !reply.in_the_way.is_empty() {
-        let waits = out.paint(Tone::Warn, "it would wait for these transactions first:");
+        let waits = out.paint(Tone::Warn, "the switchover would wait for these transactions first:");
         text.push_str(&format!("\n{waits}"));
         text.extend(reply.in_the_way.iter().map(|who| format!("\n    {who}")));
     }
@@ -169,12 +188,12 @@ pub(super) fn render_dry_run(out: &Out, reply: &TrySwitchoverReply) -> String {
     text
 }
 
-/// The result of a switchover, for people.
+/// The result of a switchover as text.
 pub(super) fn render_result(out: &Out, last: &LastSwitchover) -> String {
-    let tries = if last.tries == 1 { "1 try".to_owned() } else { format!("{} tries", last.tries) };
+    let attempts = count(last.tries, "attempt", "attempts");
     if !last.decided {
         let mut text = out
-            .paint(Tone::Bad, &format!("taken back after {tries}: {}", with_code(&last.reason, &last.code)));
+            .paint(Tone::Bad, &format!("aborted after {attempts}: {}", with_code(&last.reason, &last.code)));
         text.extend(last.evidence.iter().map(|line| format!("\n    {line}")));
         if last.pause_ms > 0.0 {
             text.push_str(&format!("\n    {}", waited(last)));
@@ -184,10 +203,10 @@ pub(super) fn render_result(out: &Out, last: &LastSwitchover) -> String {
     let pause = if last.pause_ms >= 0.0 {
         waited(last)
     } else {
-        "how long clients waited is unknown: an agent was restarted or is of an older version".to_owned()
+        "the downtime is unknown because an agent was restarted or runs an earlier release".to_owned()
     };
     let mut text =
-        out.paint(Tone::Good, &format!("the {} cluster takes the writes; {pause}; {tries}", last.to));
+        out.paint(Tone::Good, &format!("the {} cluster accepts writes; {pause}; {attempts}", last.to));
     if !last.connect_to.is_empty() {
         let direct = format!("no pooler is declared: clients must connect to {}", last.connect_to);
         text.push_str(&format!("\n    {}", out.paint(Tone::Warn, &direct)));

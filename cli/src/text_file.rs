@@ -3,24 +3,25 @@
 use std::path::Path;
 
 use encoding_rs::{Encoding, UTF_8};
+use pgleap_proto::Diagnostic;
 
 use super::Failure;
 
-/// The text of a file in UTF-8, or in UTF-16 with a byte order mark, as Windows saves it. Lines of comment may
-/// have any encoding.
-///
-/// # Errors
-/// When the file cannot be read, or has another encoding. Names the line then.
+/// Reads a file in UTF-8, or in UTF-16 with a byte order mark, as Windows saves it. Comment lines may have any
+/// encoding.
 pub(super) fn read(path: &Path) -> Result<String, Failure> {
-    let bytes =
-        std::fs::read(path).map_err(|error| Failure::Refused(format!("{}: {error}", path.display())))?;
+    let bytes = std::fs::read(path).map_err(|error| unreadable(path, &error))?;
     decode(&bytes).map_err(|line| {
-        let path = path.display();
-        Failure::Refused(format!("{path}:{line}: the text is not in UTF-8; save the file in that encoding"))
+        let error = Diagnostic::unspecified(format!("{}:{line}: invalid UTF-8", path.display()));
+        error.with_hint("Save the file with encoding UTF-8.").into()
     })
 }
 
-/// PURE: the text, or the number of the first line that is not in the file's encoding.
+pub(super) fn unreadable(path: &Path, error: &std::io::Error) -> Diagnostic {
+    Diagnostic::unspecified(format!("could not read file \"{}\": {error}", path.display()))
+}
+
+/// The text, or the number of the first line that is not in the file's encoding.
 fn decode(bytes: &[u8]) -> Result<String, usize> {
     let (encoding, mark) = Encoding::for_bom(bytes).unwrap_or((UTF_8, 0));
     let text = bytes.get(mark..).unwrap_or_default();

@@ -1,19 +1,24 @@
 //! The part of the status screen about reads and writes.
 
-use pgleap_proto::fleet::{BalancerStatus, NodeStatus, TrafficStatus};
+use pgleap_common::units::{bytes, count};
+use pgleap_proto::fleet::{BalancerStatus, NodeStatus, OperationStatus, TrafficStatus};
 use pgleap_proto::traffic::Comparison;
 
 use super::format;
 use super::output::{Out, Tone};
 use super::status::label;
-use super::switchover::render_result;
+use super::switchover::{render_result, stage};
 
-/// Shows which side takes writes and reads, the running switchover, and the latest one.
+/// Whether the new cluster accepts writes.
+pub(super) fn writes_on_new(operation: &OperationStatus) -> bool {
+    operation.traffic.as_ref().is_some_and(|traffic| traffic.writer == "new")
+}
+
+/// Shows which cluster serves writes and reads, the switchover in progress, and the last one.
 pub(super) fn render(out: &Out, traffic: &TrafficStatus, lines: &mut Vec<String>) {
     let counted = match traffic.switchovers {
         0 => String::new(),
-        1 => "  (1 switchover)".to_owned(),
-        count => format!("  ({count} switchovers)"),
+        switchovers => format!("  ({})", count(switchovers, "switchover", "switchovers")),
     };
     let writer = out.paint(Tone::Strong, &format!("the {} cluster", traffic.writer));
     lines.push(format!("  {} go to {writer}{counted}", label(out, "writes")));
@@ -23,19 +28,19 @@ pub(super) fn render(out: &Out, traffic: &TrafficStatus, lines: &mut Vec<String>
     lines.extend(traffic.nodes.iter().map(|one| format!("  {} {}", label(out, "node"), node(out, one))));
     lines
         .extend(traffic.comparisons.iter().map(|one| format!("  {} {}", label(out, "rows"), rows(out, one))));
-    if let Some(now) = &traffic.switchover {
-        let text = format!("to {} by {}: try {} of {}, {}", now.to, now.by, now.tries, now.most, now.stage);
+    if let Some(current) = &traffic.switchover {
+        let text = format!("to the {} cluster by {}: attempt {} of {}, {}", current.to, current.by, current.tries, current.most, stage(current));
         lines.push(format!("  {} {}", label(out, "switch"), out.paint(Tone::Warn, &text)));
-        lines.extend(now.waiting.iter().map(|who| format!("           {}", out.paint(Tone::Warn, who))));
+        lines.extend(current.waiting.iter().map(|who| format!("           {}", out.paint(Tone::Warn, who))));
         lines.extend(
-            format::held_clients(&now.clients).map(|text| format!("  {} {text}", label(out, "clients"))),
+            format::held_clients(&current.clients).map(|text| format!("  {} {text}", label(out, "clients"))),
         );
     }
     if let Some(last) = &traffic.last {
         let at = last.at.split('.').next().unwrap_or_default();
         lines.push(format!(
             "  {} {}",
-            label(out, "latest"),
+            label(out, "last"),
             out.paint(Tone::Dim, &format!("{at} by {}", last.by))
         ));
         lines.push(format!("           {}", render_result(out, last)));
@@ -43,7 +48,7 @@ pub(super) fn render(out: &Out, traffic: &TrafficStatus, lines: &mut Vec<String>
             .timings
             .iter()
             .filter(|part| !part.name.contains('.'))
-            .map(|part| format!("{} {:.1} ms", part.name, part.us as f64 / 1000.0))
+            .map(|part| format!("{} {:.1} ms", pause_part(&part.name), part.us as f64 / 1000.0))
             .collect();
         if !parts.is_empty() {
             lines.push(format!("           {}", out.paint(Tone::Dim, &parts.join(", "))));
@@ -51,7 +56,21 @@ pub(super) fn render(out: &Out, traffic: &TrafficStatus, lines: &mut Vec<String>
     }
 }
 
-fn reads(out: &Out, wanted: u32, balancer: &BalancerStatus) -> String {
+/// The documented name of a part of the pause. Timings are stored under the names of the gRPC methods.
+fn pause_part(timing: &str) -> &str {
+    match timing {
+        "arm" => "prepare",
+        "fence" => "lock out",
+        "settle" => "catch up",
+        "seal" => "confirm",
+        "decide" => "decision",
+        "lead" => "open",
+        "follow" => "reverse",
+        other => other,
+    }
+}
+
+fn reads(out: &Out, requested: u32, balancer: &BalancerStatus) -> String {
     let servers: Vec<String> = balancer
         .servers
         .iter()
@@ -61,13 +80,13 @@ fn reads(out: &Out, wanted: u32, balancer: &BalancerStatus) -> String {
         })
         .collect();
     if balancer.being_looked_at {
-        return format!("{}: being looked at, {wanted} % wanted on the new side", balancer.name);
+        return format!("{}: being checked, {requested}% requested on the new cluster", balancer.name);
     }
     let effective = match balancer.effective {
         ..0 => out.paint(Tone::Warn, "unknown"),
-        percent => format!("{percent} %"),
+        percent => format!("{percent}%"),
     };
-    let mut text = format!("{}: {effective} on the new side, {wanted} % wanted", balancer.name);
+    let mut text = format!("{}: {effective} on the new cluster, {requested}% requested", balancer.name);
     if !servers.is_empty() {
         text.push_str(&out.paint(Tone::Dim, &format!("  ({})", servers.join(", "))));
     }
@@ -81,26 +100,32 @@ fn reads(out: &Out, wanted: u32, balancer: &BalancerStatus) -> String {
 fn rows(out: &Out, comparison: &Comparison) -> String {
     let Comparison { seconds_ago, tables, differing, scope, unresolved_tables, .. } = comparison;
     let scope = if scope.is_empty() { String::new() } else { format!(" ({scope})") };
+    let tables = count(*tables, "table", "tables");
     let result = match differing {
-        0 => format!("{tables} tables are the same on both sides"),
-        _ => out.paint(Tone::Bad, &format!("{differing} of {tables} tables DIFFER")),
+        0 => format!("{tables} identical on both clusters"),
+        _ => out.paint(Tone::Bad, &format!("{differing} of {tables} DIFFERENT")),
     };
     let fix = match unresolved_tables.as_slice() {
         [] => String::new(),
-        tables => format!("; repair with `pgleap resync`: {}", tables.join(", ")),
+        tables => format!("; repair with \"pgleap resync\": {}", tables.join(", ")),
     };
     format!("compared {} ago{scope}: {result}{fix}", format::seconds(*seconds_ago as f64))
 }
 
 fn node(out: &Out, node: &NodeStatus) -> String {
-    let role = if node.being_looked_at && node.role == "unknown" { "is being looked at" } else { &node.role };
+    let role = match node.role.as_str() {
+        "leader" => "primary",
+        "replica" => "standby",
+        "unknown" if node.being_looked_at => "is being checked",
+        other => other,
+    };
     let mut text = format!("{} ({}) {role}", node.name, node.side);
     if node.fenced {
-        text.push_str(", closed to clients");
+        text.push_str(", fenced");
     }
     match u64::try_from(node.lag_bytes) {
         Ok(lag) => {
-            text.push_str(&format!(", {} behind", format::bytes(lag)));
+            text.push_str(&format!(", {} behind", bytes(lag)));
             if node.lag_ms >= 0 {
                 text.push_str(&format!(" ({})", format::seconds(node.lag_ms as f64 / 1000.0)));
             }
@@ -112,4 +137,23 @@ fn node(out: &Out, node: &NodeStatus) -> String {
         text.push_str(&format!("; {}", out.paint(Tone::Warn, &node.strays)));
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use pgleap_proto::fleet::LastSwitchover;
+    use pgleap_proto::traffic::Timing;
+
+    use super::*;
+
+    #[test]
+    fn parts_of_the_pause_have_their_documented_names() {
+        let names = ["pause", "fence", "fence.clients", "settle", "seal", "decide", "lead", "resume"];
+        let timings = names.map(|name| Timing { name: name.into(), us: 1000 }).into();
+        let last = Some(LastSwitchover { timings, ..LastSwitchover::default() });
+        let mut lines = Vec::new();
+        render(&Out::captured(false), &TrafficStatus { last, ..TrafficStatus::default() }, &mut lines);
+        let parts = lines.last().unwrap().trim().replace(" 1.0 ms", "");
+        assert_eq!(parts, "pause, lock out, catch up, confirm, decision, open, resume");
+    }
 }

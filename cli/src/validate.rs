@@ -1,21 +1,23 @@
-//! `pgleap validate`: whether both sides have the same rows.
+//! `pgleap validate`: whether both clusters have the same rows.
 
 use std::time::Duration;
 
 use clap::Args;
 use indicatif::ProgressBar;
+use pgleap_common::units::count;
 use pgleap_proto::agent::Progress;
 use pgleap_proto::fleet::{ComparedNodes, ValidateEvent, ValidateRequest, validate_event};
 use pgleap_proto::step::{CheckedIndexesOutput, ValidatedOutput};
+use pgleap_proto::{Code, Diagnostic};
 use tokio::time::Instant;
-use tonic::{Code, Streaming};
+use tonic::Streaming;
 
 use super::format;
 use super::output::{Out, Tone};
-use super::{Connection, Failure, Outcome};
+use super::{Connection, Failure, Outcome, values};
 
-/// Without a terminal, a line says this often how far the comparison is.
-const EVERY: Duration = Duration::from_secs(60);
+/// The interval between progress lines without a terminal.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Args)]
 pub struct Validate {
@@ -25,7 +27,7 @@ pub struct Validate {
     #[arg(long, value_name = "TABLE", value_delimiter = ',')]
     tables: Vec<String>,
     /// Compare only about this percentage of each large table, with a different sample each time
-    #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u32).range(1..=100))]
+    #[arg(long, value_name = "PERCENT", value_parser = values::nonzero_percent)]
     sample: Option<u32>,
     /// Resume the last comparison where it was interrupted
     #[arg(long, conflicts_with_all = ["tables", "sample"])]
@@ -38,11 +40,11 @@ pub struct Validate {
     rows_per_second: Option<u64>,
 }
 
-/// How far the comparison is, and how long it takes.
-struct Pace {
-    /// When the first progress came, and how far the comparison was then.
+/// Estimates the remaining time of a comparison.
+struct Estimator {
+    /// The time and position of the first progress report.
     first: Option<(Instant, u64)>,
-    said: Instant,
+    last_printed: Instant,
 }
 
 impl Validate {
@@ -56,32 +58,34 @@ impl Validate {
             rows_per_second: self.rows_per_second.unwrap_or_default(),
         };
         let events = connection.open().await?.validate(request).await?.into_inner();
-        show(events, out, &self.name, &format!("go on with: pgleap validate {} --resume", self.name)).await
+        let interrupted = Diagnostic::new(Code::ValidationInterrupted, "the comparison was interrupted")
+            .with_hint(format!("To continue it, run \"pgleap validate {} --resume\".", self.name));
+        show(events, out, &self.name, interrupted).await
     }
 }
 
-/// Shows the progress and the result of a comparison. `resume` says what to do after an interruption.
+/// Shows the progress and the result of a comparison. `interrupted` is the error for an interruption.
 pub(super) async fn show(
     mut stream: Streaming<ValidateEvent>,
     out: &mut Out,
     name: &str,
-    resume: &str,
+    interrupted: Diagnostic,
 ) -> Outcome {
     let spinner = if out.terminal && !out.json { ProgressBar::new_spinner() } else { ProgressBar::hidden() };
     spinner.enable_steady_tick(Duration::from_millis(120));
-    let mut pace = Pace { first: None, said: Instant::now() };
+    let mut estimator = Estimator { first: None, last_printed: Instant::now() };
     let (mut nodes, mut is_different) = (ComparedNodes::default(), false);
     loop {
         let event = tokio::select! {
             event = stream.message() => event.map_err(|status| match status.code() {
-                Code::Unavailable | Code::Unknown => Failure::Unreachable(format!(
-                    "the coordinator went away, and the comparison ended with it; {resume}"
-                )),
+                tonic::Code::Unavailable | tonic::Code::Unknown => {
+                    Failure::Unreachable(interrupted.clone().with_detail("The connection to the coordinator was lost."))
+                }
                 _ => status.into(),
             })?,
             _ = tokio::signal::ctrl_c() => {
                 spinner.finish_and_clear();
-                return Err(Failure::Refused(format!("the comparison was ended; {resume}")));
+                return Err(interrupted.into());
             }
         };
         let Some(ValidateEvent { kind: Some(kind) }) = event else { break };
@@ -89,35 +93,36 @@ pub(super) async fn show(
             out.value(&ValidateEvent { kind: Some(kind.clone()) })?;
         }
         match kind {
-            validate_event::Kind::Nodes(found) => nodes = found,
+            validate_event::Kind::Nodes(output) => nodes = output,
             validate_event::Kind::Progress(progress) => {
-                let text = pace.text(&progress);
-                if !out.terminal && pace.said.elapsed() >= EVERY {
-                    pace.said = Instant::now();
+                let text = estimator.text(&progress);
+                if !out.terminal && estimator.last_printed.elapsed() >= PROGRESS_INTERVAL {
+                    estimator.last_printed = Instant::now();
                     out.talk(&text);
                 }
                 spinner.set_message(text);
             }
             validate_event::Kind::Log(_) => {}
-            validate_event::Kind::Rows(found) => {
-                is_different |= !found.differing.is_empty();
-                pace.first = None;
+            validate_event::Kind::Rows(output) => {
+                is_different |= !output.differing.is_empty();
+                estimator.first = None;
                 if !out.json {
                     spinner
-                        .suspend(|| rows(out, &nodes, &found).iter().try_for_each(|line| out.line(line)))?;
+                        .suspend(|| rows(out, &nodes, &output).iter().try_for_each(|line| out.line(line)))?;
                 }
             }
-            validate_event::Kind::Indexes(found) => {
-                is_different |= !found.damaged.is_empty();
+            validate_event::Kind::Indexes(output) => {
+                is_different |= !output.damaged.is_empty();
                 if !out.json {
-                    spinner.suspend(|| indexes(out, &found).iter().try_for_each(|line| out.line(line)))?;
+                    spinner.suspend(|| indexes(out, &output).iter().try_for_each(|line| out.line(line)))?;
                 }
             }
         }
     }
     spinner.finish_and_clear();
     if nodes.writer.is_empty() {
-        return Err(Failure::Refused("the comparison was cut off; run it again".to_owned()));
+        let error = Diagnostic::new(Code::ValidationInterrupted, "the comparison ended without a result");
+        return Err(error.with_hint("Run the command again.").into());
     }
     if is_different {
         out.talk(&format!("to see the keys of rows that differ: pgleap evidence {name}"));
@@ -127,62 +132,61 @@ pub(super) async fn show(
     Ok(())
 }
 
-impl Pace {
+impl Estimator {
     /// `1200 of 6000 rows, 12.0 s left: …`
     fn text(&mut self, progress: &Progress) -> String {
         let Progress { done, total, unit, message } = progress;
         let amount = format::amount(*done, *total, unit);
-        let (began, at) = *self.first.get_or_insert((Instant::now(), *done));
+        let (started, at) = *self.first.get_or_insert((Instant::now(), *done));
         let (now, left) = (done.saturating_sub(at), total.saturating_sub(*done));
         if now == 0 || left == 0 {
             return format!("{amount}: {message}");
         }
-        let left = began.elapsed().as_secs_f64() * left as f64 / now as f64;
+        let left = started.elapsed().as_secs_f64() * left as f64 / now as f64;
         format!("{amount}, {} left: {message}", format::seconds(left))
     }
 }
 
-/// The result of the comparison of rows, for people.
-fn rows(out: &Out, nodes: &ComparedNodes, found: &ValidatedOutput) -> Vec<String> {
+/// The result of the row comparison as text.
+fn rows(out: &Out, nodes: &ComparedNodes, output: &ValidatedOutput) -> Vec<String> {
     let mut lines = Vec::new();
-    for difference in &found.differing {
-        let count = match difference.rows {
+    for difference in &output.differing {
+        let rows = match difference.rows {
             0 => String::new(),
-            1 => ": 1 row".to_owned(),
-            rows => format!(": {rows} rows"),
+            rows => format!(": {}", count(rows, "row", "rows")),
         };
         let label = out.paint(Tone::Bad, "DIFFERENT");
-        lines.push(format!("{label}  {}: {}{count}", difference.database, difference.table));
+        lines.push(format!("{label}  {}: {}{rows}", difference.database, difference.table));
         lines.extend(difference.examples.iter().map(|example| format!("           {example}")));
     }
-    lines.extend(found.notes.iter().map(|note| format!("{}       {note}", out.paint(Tone::Dim, "note"))));
+    lines.extend(output.notes.iter().map(|note| format!("{}       {note}", out.paint(Tone::Dim, "note"))));
     let ComparedNodes { writer, follower } = nodes;
-    let same = found.tables.saturating_sub(found.differing.len() as u64);
+    let same = output.tables.saturating_sub(output.differing.len() as u64);
     lines.push(format!(
-        "{}       {same} of {} tables are the same on {writer} and {follower}; {} rows compared",
-        out.paint(if found.differing.is_empty() { Tone::Good } else { Tone::Dim }, "same"),
-        found.tables,
-        found.rows
+        "{}       {same} of {} identical on {writer} and {follower}; {} compared",
+        out.paint(if output.differing.is_empty() { Tone::Good } else { Tone::Dim }, "same"),
+        count(output.tables, "table", "tables"),
+        count(output.rows, "row", "rows")
     ));
     lines
 }
 
-/// The result of the check of indexes, for people.
-fn indexes(out: &Out, found: &CheckedIndexesOutput) -> Vec<String> {
+/// The result of the index check as text.
+fn indexes(out: &Out, output: &CheckedIndexesOutput) -> Vec<String> {
     let mut lines = Vec::new();
-    for damaged in &found.damaged {
-        let label = out.paint(Tone::Bad, "DAMAGED");
+    for damaged in &output.damaged {
+        let label = out.paint(Tone::Bad, "CORRUPT");
         lines.push(format!(
             "{label}    {}: index {} of {}: {}; rebuild it: REINDEX INDEX CONCURRENTLY {}",
             damaged.database, damaged.index, damaged.table, damaged.error, damaged.index
         ));
     }
-    let sound = found.indexes.saturating_sub(found.damaged.len() as u64);
-    let tone = if found.damaged.is_empty() { Tone::Good } else { Tone::Dim };
+    let intact = output.indexes.saturating_sub(output.damaged.len() as u64);
+    let tone = if output.damaged.is_empty() { Tone::Good } else { Tone::Dim };
     lines.push(format!(
-        "{}      {sound} of {} indexes of the new cluster are sound",
-        out.paint(tone, "sound"),
-        found.indexes
+        "{}         {intact} of {} of the new cluster passed amcheck",
+        out.paint(tone, "ok"),
+        count(output.indexes, "index", "indexes")
     ));
     lines
 }
@@ -194,8 +198,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_result_says_what_differs_and_where() {
-        let out = Out::kept(false);
+    fn result_names_what_differs_and_where() {
+        let out = Out::captured(false);
         let nodes = ComparedNodes { writer: "o1".into(), follower: "n1".into() };
         let examples = vec!["key (…): missing on n1".to_owned()];
         let differing = vec![TableDifference {
@@ -204,7 +208,7 @@ mod tests {
             rows: 3,
             examples,
         }];
-        let found = ValidatedOutput {
+        let output = ValidatedOutput {
             tables: 9,
             rows: 1000,
             differing,
@@ -215,8 +219,8 @@ mod tests {
 DIFFERENT  app: public.orders: 3 rows
            key (…): missing on n1
 note       app: x
-same       8 of 9 tables are the same on o1 and n1; 1000 rows compared";
-        assert_eq!(rows(&out, &nodes, &found).join("\n"), expected);
+same       8 of 9 tables identical on o1 and n1; 1000 rows compared";
+        assert_eq!(rows(&out, &nodes, &output).join("\n"), expected);
         let damaged = vec![DamagedIndex {
             database: "app".into(),
             index: "public.i".into(),
@@ -224,17 +228,17 @@ same       8 of 9 tables are the same on o1 and n1; 1000 rows compared";
             error: "item order invariant violated".into(),
         }];
         let expected = "\
-DAMAGED    app: index public.i of public.orders: item order invariant violated; rebuild it: REINDEX INDEX CONCURRENTLY public.i
-sound      1 of 2 indexes of the new cluster are sound";
+CORRUPT    app: index public.i of public.orders: item order invariant violated; rebuild it: REINDEX INDEX CONCURRENTLY public.i
+ok         1 of 2 indexes of the new cluster passed amcheck";
         assert_eq!(indexes(&out, &CheckedIndexesOutput { indexes: 2, damaged }).join("\n"), expected);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_time_left_follows_the_pace() {
-        let mut pace = Pace { first: None, said: Instant::now() };
+    async fn remaining_time_is_estimated_from_the_rate() {
+        let mut estimator = Estimator { first: None, last_printed: Instant::now() };
         let at = |done| Progress { done, total: 6000, unit: "rows".into(), message: "app".into() };
-        assert_eq!(pace.text(&at(1000)), "1000 of 6000 rows: app");
+        assert_eq!(estimator.text(&at(1000)), "1000 of 6000 rows: app");
         tokio::time::advance(Duration::from_secs(10)).await;
-        assert_eq!(pace.text(&at(2000)), "2000 of 6000 rows, 40.0 s left: app");
+        assert_eq!(estimator.text(&at(2000)), "2000 of 6000 rows, 40.0 s left: app");
     }
 }

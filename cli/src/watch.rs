@@ -6,18 +6,18 @@ use std::time::Duration;
 
 use clap::Args;
 use pgleap_proto::fleet::{OperationStatus, StatusReply, StatusRequest};
+use pgleap_proto::states::{OperationState, StepState};
+use pgleap_proto::{Code, Diagnostic};
 
 use super::output::{Out, Tone};
 use super::screen::Screen;
 use super::{Connection, Failure, Outcome, format, status};
 use pgleap_core::codes::with_code;
 
-/// Time between two requests for the status.
-const INTERVAL: Duration = Duration::from_millis(500);
-/// The same during a switchover.
-const SOON: Duration = Duration::from_millis(100);
-/// How long a coordinator may be unreachable before `watch` gives up.
-const PATIENCE: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const SWITCHOVER_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long the coordinators may be unreachable before `watch` exits.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Args)]
 pub struct Watch {
@@ -36,27 +36,25 @@ impl Watch {
     }
 }
 
-/// Follows an operation until interrupted. With `until_idle`, only until nothing continues by itself.
+/// Follows an operation until interrupted or, with `until_idle`, until nothing more happens automatically.
 pub(super) async fn follow(connection: &Connection, out: &mut Out, name: &str, until_idle: bool) -> Outcome {
-    observe(connection, out, name, until_idle, true).await
+    observe(connection, out, name, until_idle, Some(View::default())).await
 }
 
-/// Follows an operation until nothing continues by itself, for a verb that has more to say. JSON gets nothing of it.
-pub(super) async fn settle(connection: &Connection, out: &mut Out, operation: &str) -> Outcome {
-    let shown = !out.json;
-    observe(connection, out, operation, true, shown).await
+/// Follows an operation until it is idle, for a subcommand that prints its own result. Unless `verbose`, only
+/// phases and problems remain on the screen. With `--json`, nothing is printed.
+pub(super) async fn until_idle(connection: &Connection, out: &mut Out, operation: &str, verbose: bool) -> Outcome {
+    let view = (!out.json).then(|| View { terse: !verbose, ..View::default() });
+    observe(connection, out, operation, true, view).await
 }
 
-/// The whole status of one operation.
+/// The full status of one operation.
 pub(super) async fn status_of(
     connection: &Connection,
     out: &mut Out,
     operation: &str,
 ) -> Result<OperationStatus, Failure> {
-    let request = StatusRequest { name: operation.to_owned(), brief: false };
-    let reply = Look::new(connection).at(out, request).await?;
-    let found = reply.operations.into_iter().next();
-    found.ok_or_else(|| Failure::Refused(format!("operation {operation} is gone; see `pgleap status`")))
+    Poller::new(connection).operation(out, operation).await
 }
 
 async fn observe(
@@ -64,21 +62,20 @@ async fn observe(
     out: &mut Out,
     name: &str,
     until_idle: bool,
-    shown: bool,
+    mut view: Option<View>,
 ) -> Outcome {
-    let mut view = View::default();
-    let mut look = Look { interval: INTERVAL, ..Look::new(connection) };
+    let mut poller = Poller { interval: POLL_INTERVAL, ..Poller::new(connection) };
     loop {
-        let reply = look.at(out, StatusRequest { name: name.to_owned(), brief: !out.json }).await?;
-        view.ends = until_idle && reply.operations.iter().all(|operation| operation.idle);
-        if shown {
-            view.show(out, &reply)?;
+        let reply = poller.poll(out, StatusRequest { name: name.to_owned(), brief: !out.json }).await?;
+        let is_last = until_idle && reply.operations.iter().all(|operation| operation.idle);
+        if let Some(view) = &mut view {
+            view.show(out, &reply, is_last)?;
         }
         if !until_idle && out.is_closed() {
             return Ok(());
         }
-        if view.ends {
-            let stopped = reply.operations.iter().any(|o| o.state == "stopped");
+        if is_last {
+            let stopped = reply.operations.iter().any(|operation| operation.is(OperationState::Stopped));
             let attention = reply.operations.iter().any(|operation| operation.needs_attention);
             return match (stopped, attention) {
                 (true, _) => Err(Failure::Stopped),
@@ -86,59 +83,69 @@ async fn observe(
                 (false, false) => Ok(()),
             };
         }
-        look.pause().await;
+        poller.sleep().await;
     }
 }
 
 type Client = pgleap_proto::fleet::fleet_client::FleetClient<pgleap_coordinator::leading::Leading>;
 
-/// Asks for the status again and again, and tolerates a coordinator that is unreachable for a while.
-pub(super) struct Look<'c> {
+/// Polls the status, and reconnects if the coordinators are temporarily unreachable.
+pub(super) struct Poller<'c> {
     connection: &'c Connection,
     client: Option<Client>,
     interval: Duration,
 }
 
-impl<'c> Look<'c> {
-    /// Asks as often as a switchover needs.
-    pub(super) fn new(connection: &'c Connection) -> Look<'c> {
-        Look { connection, client: None, interval: SOON }
+impl<'c> Poller<'c> {
+    /// Polls at the interval for a switchover.
+    pub(super) fn new(connection: &'c Connection) -> Poller<'c> {
+        Poller { connection, client: None, interval: SWITCHOVER_POLL_INTERVAL }
+    }
+
+    /// Waits until a coordinator returns the full status of one operation.
+    pub(super) async fn operation(&mut self, out: &mut Out, name: &str) -> Result<OperationStatus, Failure> {
+        let reply = self.poll(out, StatusRequest { name: name.to_owned(), brief: false }).await?;
+        reply.operations.into_iter().next().ok_or_else(|| {
+            Diagnostic::new(Code::NoSuchOperation, format!("operation \"{name}\" does not exist"))
+                .with_hint("Run \"pgleap status\" to list the operations.")
+                .into()
+        })
     }
 
     /// Waits until a coordinator returns the status.
-    pub(super) async fn at(&mut self, out: &mut Out, request: StatusRequest) -> Result<StatusReply, Failure> {
-        let mut away_since: Option<tokio::time::Instant> = None;
+    pub(super) async fn poll(&mut self, out: &mut Out, request: StatusRequest) -> Result<StatusReply, Failure> {
+        let mut unreachable_since: Option<tokio::time::Instant> = None;
         loop {
-            match self.ask(request.clone()).await {
+            match self.fetch(request.clone()).await {
                 // The coordinator may be restarting; the operation continues without it.
-                Err(Failure::Unreachable(why)) => {
+                Err(Failure::Unreachable(error)) => {
                     self.client = None;
-                    let since = *away_since.get_or_insert_with(|| {
-                        out.talk(&format!("{why}; trying again"));
+                    let since = *unreachable_since.get_or_insert_with(|| {
+                        out.talk(&format!("{}; retrying", error.message));
                         tokio::time::Instant::now()
                     });
-                    if since.elapsed() > PATIENCE {
-                        return Err(Failure::Unreachable(why));
+                    if since.elapsed() > RECONNECT_TIMEOUT {
+                        return Err(Failure::Unreachable(error));
                     }
                 }
                 other => return other,
             }
-            tokio::time::sleep(INTERVAL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Waits until the next request is due.
-    pub(super) async fn pause(&self) {
+    pub(super) async fn sleep(&self) {
         tokio::time::sleep(self.interval).await;
     }
 
-    async fn ask(&mut self, request: StatusRequest) -> Result<StatusReply, Failure> {
+    async fn fetch(&mut self, request: StatusRequest) -> Result<StatusReply, Failure> {
         let mut client = match self.client.take() {
             Some(client) => client,
             None => self.connection.open().await?,
         };
         let reply = match request.brief {
-            true => status::ask(&mut client, request.name, false).await?,
+            true => status::fetch(&mut client, request.name, false).await?,
             false => client.status(request).await?.into_inner(),
         };
         self.client = Some(client);
@@ -150,15 +157,16 @@ impl<'c> Look<'c> {
 #[derive(Default)]
 struct View {
     screen: Screen,
-    /// No other status follows.
-    ends: bool,
+    /// Omit the steps that succeed, and the final status if there is no problem.
+    terse: bool,
+    phase: String,
     steps: BTreeMap<(String, String), String>,
     states: BTreeMap<String, String>,
     last: Option<StatusReply>,
 }
 
 impl View {
-    fn show(&mut self, out: &mut Out, reply: &StatusReply) -> std::io::Result<()> {
+    fn show(&mut self, out: &mut Out, reply: &StatusReply, is_last: bool) -> std::io::Result<()> {
         if out.json {
             if self.last.as_ref() != Some(reply) {
                 out.value(reply)?;
@@ -167,25 +175,31 @@ impl View {
             return Ok(());
         }
         if out.terminal {
-            let text = status::render(out, reply, false);
-            return out.repaint(&mut self.screen, &text, self.ends);
+            let is_cleared = self.terse && is_last && !reply.operations.iter().any(has_problem);
+            let text = if is_cleared { String::new() } else { status::render(out, reply, false) };
+            return out.repaint(&mut self.screen, &text, is_last);
         }
         reply.operations.iter().try_for_each(|operation| self.show_changes(out, operation))
     }
 
     fn show_changes(&mut self, out: &mut Out, operation: &OperationStatus) -> std::io::Result<()> {
-        // If the operation is already ending when `watch` begins, steps that are done are no news.
+        // If the operation is already ending when `watch` starts, omit the steps that were done before.
         let is_ending =
-            matches!(operation.state.as_str(), "cancelling" | "cancelled" | "finishing" | "finished");
+            matches!(operation.state(), Some(OperationState::Cancelling | OperationState::Cancelled | OperationState::Finishing | OperationState::Finished));
         let is_new = !self.states.contains_key(&operation.operation);
+        if self.terse && !is_ending && self.phase != operation.phase {
+            self.phase.clone_from(&operation.phase);
+            out.line(&format!("{}  phase {}", operation.cluster, operation.phase))?;
+        }
         for step in &operation.steps {
             let key = (operation.operation.clone(), step.id.clone());
             let before = self.steps.insert(key, step.state.clone());
-            let is_old = is_new && is_ending && step.state == "done";
-            if before.as_deref().unwrap_or("pending") == step.state || is_old {
+            let is_old = is_new && is_ending && step.is(StepState::Done);
+            let is_omitted = self.terse && !matches!(step.state(), Some(StepState::Failed | StepState::Blocked));
+            if before.as_deref().unwrap_or(StepState::Pending.as_str()) == step.state || is_old || is_omitted {
                 continue;
             }
-            let took = if matches!(step.state.as_str(), "done" | "failed" | "undone") {
+            let took = if matches!(step.state(), Some(StepState::Done | StepState::Failed | StepState::Undone)) {
                 format!("  {}", format::seconds(step.seconds))
             } else {
                 String::new()
@@ -200,7 +214,9 @@ impl View {
             ))?;
         }
         let state = format!("{} {}", operation.state, operation.reason);
-        if self.states.insert(operation.operation.clone(), state.clone()) != Some(state) {
+        let has_changed = self.states.insert(operation.operation.clone(), state.clone()) != Some(state);
+        let is_omitted = self.terse && !has_problem(operation) && matches!(operation.state(), Some(OperationState::Waiting | OperationState::Cancelled));
+        if has_changed && !is_omitted {
             let reason = if operation.reason.is_empty() {
                 String::new()
             } else {
@@ -216,12 +232,16 @@ impl View {
             for left in &operation.left {
                 out.line(&format!("    to do: {left}"))?;
             }
-            if !operation.next.is_empty() && !matches!(operation.state.as_str(), "running" | "switching") {
+            if !operation.next.is_empty() && !matches!(operation.state(), Some(OperationState::Running | OperationState::Switching)) {
                 out.line(&format!("    next: {}", operation.next))?;
             }
         }
         Ok(())
     }
+}
+
+fn has_problem(operation: &OperationStatus) -> bool {
+    operation.is(OperationState::Stopped) || operation.needs_attention || !operation.held.is_empty()
 }
 
 #[cfg(test)]
@@ -230,9 +250,9 @@ mod tests {
 
     use super::*;
 
-    fn printed(states: &[(&str, [&str; 2])]) -> String {
-        let mut view = View::default();
-        let mut out = Out::kept(false);
+    fn printed(terse: bool, states: &[(&str, [&str; 2])]) -> String {
+        let mut view = View { terse, ..View::default() };
+        let mut out = Out::captured(false);
         for (state, steps) in states {
             let step = |(title, state): (&str, &str)| StepStatus {
                 id: title.into(),
@@ -241,19 +261,27 @@ mod tests {
                 ..StepStatus::default()
             };
             let steps = ["first", "second"].into_iter().zip(steps.iter().copied()).map(step).collect();
-            let operation = OperationStatus { state: (*state).into(), steps, ..OperationStatus::default() };
-            view.show(&mut out, &StatusReply { operations: vec![operation], ..StatusReply::default() })
+            let operation = OperationStatus { state: (*state).into(), phase: "seed".into(), steps, ..OperationStatus::default() };
+            view.show(&mut out, &StatusReply { operations: vec![operation], ..StatusReply::default() }, false)
                 .unwrap();
         }
         out.data()
     }
 
     #[test]
-    fn of_a_cancel_it_tells_what_happens_from_now_on() {
-        let text = printed(&[("cancelling", ["done", "undoing"]), ("cancelling", ["done", "undone"])]);
+    fn terse_view_prints_only_phases_and_problems() {
+        let text = printed(true, &[("running", ["done", "running"]), ("waiting", ["done", "done"])]);
+        assert_eq!(text, "  phase seed\n  running\n");
+        let text = printed(true, &[("stopped", ["done", "failed"])]);
+        assert!(text.contains("failed   second") && text.contains("stopped") && !text.contains("first"), "{text}");
+    }
+
+    #[test]
+    fn cancellation_omits_the_steps_done_before() {
+        let text = printed(false, &[("cancelling", ["done", "undoing"]), ("cancelling", ["done", "undone"])]);
         assert!(!text.contains("done     first") && text.contains("undoing  second"), "{text}");
         assert!(text.contains("undone   second"), "{text}");
-        // On the way forward it says what there was.
-        assert!(printed(&[("running", ["done", "running"])]).contains("done     first"));
+        // A running operation shows the steps done before.
+        assert!(printed(false, &[("running", ["done", "running"])]).contains("done     first"));
     }
 }

@@ -4,7 +4,7 @@ use clap::Args;
 use pgleap_proto::fleet::{EndSessionsRequest, LinkRequest};
 
 use super::output::Out;
-use super::{Connection, Outcome};
+use super::{Connection, Outcome, values};
 use pgleap_core::state::sessions::LINK_LIFE;
 
 #[derive(Debug, Args)]
@@ -12,8 +12,8 @@ pub struct Web {
     /// Create a read-only session, for example for a wall display
     #[arg(long)]
     view_only: bool,
-    /// Session lifetime in hours: at most 24, or 720 with --view-only
-    #[arg(long, default_value_t = 12)]
+    /// Session lifetime: a number of hours, or a duration such as 7d. At most 24h, or 30d with --view-only
+    #[arg(long, default_value_t = 12, value_parser = values::hours)]
     hours: u32,
     /// Revoke all users' sessions and links instead of creating a link. Operators only
     #[arg(long, conflicts_with_all = ["view_only", "hours"])]
@@ -25,7 +25,7 @@ impl Web {
         let mut client = connection.web().await?;
         if self.end_sessions {
             client.end_sessions(EndSessionsRequest {}).await?;
-            out.talk("all sessions and links have ended");
+            out.talk("all sessions and links were revoked");
             return Ok(());
         }
         let reply =
@@ -35,7 +35,7 @@ impl Web {
         }
         out.line(&reply.url)?;
         out.talk(&format!(
-            "it works once, within {} minutes; the session ends at {}",
+            "the link can be used once, within {} minutes; the session expires at {}",
             LINK_LIFE.as_mins(),
             reply.ends
         ));

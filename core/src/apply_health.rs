@@ -1,68 +1,70 @@
-//! PURE: judges whether the side that follows applies what the other side writes, from the report of its
-//! leader's agent. The status shows the result, and a switchover checks it before it pauses clients. What the
-//! agent does not report is unknown, and never counts as a problem.
+//! Evaluates whether the subscriber applies the publisher's changes, from the report of the subscriber's agent.
+//! The status shows the result, and a switchover checks it before it pauses clients. What the agent does not
+//! report is unknown, and never counts as a problem.
 
 use std::time::Duration;
 
 use pgleap_common::quote::{ident, sh};
 use pgleap_common::statements::ddl::{COMPARE, HAZARD, RESYNC};
-use pgleap_proto::fleet::FollowerProblem;
+use pgleap_common::units::count;
+use pgleap_proto::fleet::{Blocker, FollowerProblem};
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{ApplyState, LeftDdl, ObserveReply};
+use pgleap_proto::{Code, Diagnostic, Lsn};
 
-use crate::codes::{Occasion, code};
 use crate::fleet::TrafficSpec;
 use crate::plan::Side;
 
-/// The name for `--accept`: changes found no row to change on the side that will take the writes.
+/// The value of `--accept` for changes whose target row was missing on the subscriber.
 pub const CONFLICTS: &str = "conflicts";
-/// The name for `--accept`: the other side has more left to apply than fits into the pause.
+/// The value of `--accept` for a subscriber that has more left to apply than fits into the pause.
 pub const LAG: &str = "lag";
-
-/// The name for `--accept`: DDL of the write owner did not run on the side that will take the writes.
+/// The value of `--accept` for DDL that has not run on the subscriber.
 pub const DDL: &str = "ddl";
-/// The name for `--accept` of unlogged tables. Nobody is asked if they are empty on both clusters.
+/// The value of `--accept` for unlogged tables. It is not needed if they are empty on both clusters.
 pub const UNLOGGED: &str = "unlogged-tables";
 
-/// A failure is certain after this many in a row over one table, or after this time. A broken connection is
+/// A failure is certain after this many in a row on one table, or after this time. A broken connection is
 /// restored after five seconds (`wal_retrieve_retry_interval`).
 const CERTAIN_FAILURES: u64 = 2;
 const CERTAIN_MS: u64 = 6_000;
-/// A heartbeat comes once a second, and agents look twice a second. So a change that is applied at once is
-/// seen within this time.
-const SEEN_WITHIN: Duration = Duration::from_secs(3);
+/// The heartbeat is written once a second, and agents poll twice a second. So a change that is applied
+/// immediately is observed within this time.
+const OBSERVATION_DELAY: Duration = Duration::from_secs(3);
 /// At least this much time is allowed, however short the pause is.
-const LEAST: Duration = Duration::from_secs(3);
+const MIN_APPLY_TIME: Duration = Duration::from_secs(3);
 
 /// The kind of a problem.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// The apply worker fails, or there is none.
     Failing,
-    /// A person, or the subscription's own error, has disabled the subscription.
+    /// The subscription was disabled manually or by `disable_on_error`.
     Disabled,
-    /// The worker applies changes but has many left.
+    /// The worker applies changes but lags behind.
     Slow,
-    /// Changes found no row to change.
+    /// The target rows of changes were missing.
     Conflicts,
     /// A DDL statement did not run.
     Ddl,
-    /// The agent is running a DDL statement that takes long.
+    /// The agent is running a long DDL statement.
     DdlRunning,
-    /// A setting was changed of which each side has its own value. This keeps nobody from taking over.
+    /// A setting was changed that each cluster has its own value of. This does not block a switchover.
     Setting,
-    /// A table that DDL has rewritten is being compared. A switchover waits for that by itself.
+    /// A table that DDL has rewritten is being compared. A switchover waits for that automatically.
     Comparing,
     /// An object will stop replication, or make it write other rows, when it is used.
     Hazard,
 }
 
-/// One problem that keeps a side from taking over, in one database.
+/// One replication problem in one database.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
     /// Its kind.
     pub kind: Kind,
-    /// True: it will not disappear in a moment. False: another look may find it gone.
+    /// Its code, for `pgleap explain`.
+    pub code: Code,
+    /// False: it may be transient.
     pub certain: bool,
     /// The database.
     pub database: String,
@@ -72,18 +74,18 @@ pub struct Problem {
     pub message: String,
     /// Lines of the server's log, and numbers.
     pub evidence: Vec<String>,
-    /// What to do.
+    /// The hint.
     pub cure: String,
 }
 
-/// The side that follows, with its leader.
+/// The subscriber.
 #[derive(Debug, Clone, Copy)]
 pub struct Follower<'a> {
     /// The cluster's name, or the operation's, for commands.
     pub cluster: &'a str,
-    /// The side.
+    /// Which of the two clusters it is.
     pub side: Side,
-    /// Its leader.
+    /// Its primary.
     pub node: &'a Node,
 }
 
@@ -103,8 +105,7 @@ impl Kind {
         }
     }
 
-    /// The name for `--accept`. None: accepting it would be useless, because the writes could not move
-    /// anyway.
+    /// The value of `--accept`. None: the problem blocks nothing, or the switchover would fail anyway.
     fn accepted_as(self) -> Option<&'static str> {
         match self {
             Kind::Failing | Kind::Disabled | Kind::Setting | Kind::Comparing | Kind::Hazard => None,
@@ -116,15 +117,29 @@ impl Kind {
 }
 
 impl Problem {
-    /// Whether the problem is no obstacle to a switchover, or the operator has accepted it.
+    /// Whether the problem does not block a switchover, or the operator has accepted it.
     pub fn is_accepted(&self, accepted: &[String]) -> bool {
         matches!(self.kind, Kind::Setting | Kind::Comparing | Kind::Hazard)
             || self.kind.accepted_as().is_some_and(|name| accepted.iter().any(|accepted| accepted == name))
     }
 
-    /// Whether the problem needs a person because it does not pass by itself.
+    /// Whether the problem needs the operator because it does not resolve automatically.
     pub fn needs_attention(&self) -> bool {
         !matches!(self.kind, Kind::Slow | Kind::DdlRunning | Kind::Setting | Kind::Comparing | Kind::Hazard)
+    }
+
+    /// The problem as an error, without its evidence.
+    pub fn diagnostic(&self) -> Diagnostic {
+        Diagnostic::new(self.code, &self.message).with_hint(&self.cure)
+    }
+
+    /// The problem as a reason to refuse a switchover.
+    pub fn blocker(&self) -> Blocker {
+        Blocker {
+            diagnostic: Some(self.diagnostic()),
+            accept: self.kind.accepted_as().into_iter().map(str::to_owned).collect(),
+            items: self.evidence.clone(),
+        }
     }
 
     /// The problem in the form for the status.
@@ -132,7 +147,7 @@ impl Problem {
         FollowerProblem {
             kind: self.kind.name().to_owned(),
             needs_attention: self.needs_attention(),
-            code: code(Occasion::Operation, &self.message),
+            code: self.code.to_string(),
             database: self.database,
             table: self.table,
             message: self.message,
@@ -147,157 +162,222 @@ impl Problem {
 pub fn time_to_apply(traffic: &TrafficSpec) -> Duration {
     let hold = Duration::from_millis(traffic.hold_ms);
     let left = (hold - hold / 5).saturating_sub(Duration::from_millis(traffic.acquire_ms));
-    left.max(LEAST) + SEEN_WITHIN
+    left.max(MIN_APPLY_TIME) + OBSERVATION_DELAY
 }
 
-/// All problems, by database. `late`: how old the newest applied write may be.
-pub fn problems(follower: Follower<'_>, seen: &ObserveReply, late: Duration) -> Vec<Problem> {
-    let applied = seen.apply.iter().flat_map(|state| of_database(follower, state, late));
-    applied.chain(seen.ddl.iter().map(|left| left_ddl(follower, left))).collect()
+/// All problems, by database. `max_age`: how old the newest applied write may be.
+pub fn problems(follower: Follower<'_>, observation: &ObserveReply, max_age: Duration) -> Vec<Problem> {
+    let applied = observation.apply.iter().flat_map(|state| of_database(follower, state, max_age));
+    applied.chain(observation.ddl.iter().map(|left| left_ddl(follower, left))).collect()
 }
 
 fn left_ddl(follower: Follower<'_>, left: &LeftDdl) -> Problem {
     let (name, writer) = (&follower.node.name, follower.side.other());
     let LeftDdl { database, id, tag, object, reason, schema, only_told } = left;
     let what = if object.is_empty() { tag.clone() } else { format!("{tag} of {object}") };
-    let wait = || "wait until it is done".to_owned();
-    let (kind, message, cure) = if tag == HAZARD {
-        (
-            Kind::Hazard,
-            format!("hazard to replication: {object}"),
-            format!("on the {writer} cluster: {reason}"),
-        )
+    let wait = || "Wait until it has completed.".to_owned();
+    let (kind, code, message, hint) = if tag == HAZARD {
+        let hint = format!("On the {writer} cluster: {}.", reason.trim_end_matches('.'));
+        (Kind::Hazard, Code::ReplicationHazard, format!("hazard to replication: {object}"), hint)
     } else if tag == COMPARE {
-        (Kind::Comparing, format!("table {object} was rewritten, and its rows are being compared"), wait())
+        let message = format!("table {object} was rewritten, and its rows are being compared");
+        (Kind::Comparing, Code::ResyncInProgress, message, wait())
     } else if tag == RESYNC && reason.is_empty() {
-        (Kind::DdlRunning, format!("table {object} is being resynchronized on {name}"), wait())
+        let message = format!("table {object} is being resynchronized on {name}");
+        (Kind::DdlRunning, Code::ResyncInProgress, message, wait())
     } else if tag == RESYNC {
-        let message = format!("table {object} could not be resynchronized on {name}: {reason}");
-        (Kind::Ddl, message, format!("remove the cause, then: {}", resync(follower, database, object)))
+        let message = format!("could not resynchronize table {object} on {name}: {reason}");
+        let hint = format!("Fix the cause, and then run \"{}\".", resync(follower, database, object));
+        (Kind::Ddl, Code::TableResyncFailed, message, hint)
     } else if reason.is_empty() {
-        let message = format!("{name} is still running {what}, which the {writer} cluster has done already");
-        (Kind::DdlRunning, message, wait())
+        let message = format!("{name} is still running {what}, which has completed on the {writer} cluster");
+        (Kind::DdlRunning, Code::DdlStillRunning, message, wait())
     } else if tag == "INSERT" {
-        let message = format!("rows of {object} on the {writer} cluster do not reach {name}: {reason}");
-        let cure = format!("add a primary key to {object} on the {writer} cluster; its rows come along then");
-        (Kind::Ddl, message, cure)
+        let message = format!("rows of {object} on the {writer} cluster are not replicated to {name}: {reason}");
+        let hint = format!("Add a primary key to {object} on the {writer} cluster. Its rows are then copied.");
+        (Kind::Ddl, Code::TableNotPublished, message, hint)
     } else {
         let table = format!("{}.ddl", ident(schema));
-        let message = format!("{what} was done on the {writer} cluster and not on {name}: {reason}");
-        let cure = if id.is_empty() {
+        let message = format!("{what} ran on the {writer} cluster but not on {name}: {reason}");
+        let hint = if id.is_empty() {
             format!(
-                "remove the cause, make the same change on {name} after {WRITABLE}, or undo it on the {writer} cluster; the agent \
-             checks again within seconds"
+                "Fix the cause, make the same change on {name} after {WRITABLE}, or undo it on the {writer} \
+                 cluster. The agent checks again within seconds."
             )
         } else {
             format!(
-                "on {name}, in database \"{database}\", after {WRITABLE}: read it (SELECT statement FROM {table} WHERE id = '{id}'), run it or \
-             what replaces it, then: UPDATE {table} SET outcome = 'done' WHERE id = '{id}';"
+                "On {name}, in database \"{database}\", after {WRITABLE}: read the statement (SELECT statement \
+                 FROM {table} WHERE id = '{id}'), run it or an equivalent, and then run: UPDATE {table} SET \
+                 outcome = 'done' WHERE id = '{id}';"
             )
         };
-        (if *only_told { Kind::Setting } else { Kind::Ddl }, message, cure)
+        (if *only_told { Kind::Setting } else { Kind::Ddl }, Code::DdlNotReplicated, message, hint)
     };
     Problem {
         kind,
+        code,
         // The agent's list is up to three seconds old.
         certain: tag != RESYNC,
         database: database.clone(),
         table: String::new(),
         message: format!("database \"{database}\": {message}"),
         evidence: Vec::new(),
-        cure,
+        cure: hint,
     }
 }
 
-fn of_database(follower: Follower<'_>, state: &ApplyState, late: Duration) -> Vec<Problem> {
+fn of_database(follower: Follower<'_>, state: &ApplyState, max_age: Duration) -> Vec<Problem> {
     let Follower { side, node, .. } = follower;
     let (database, name) = (&state.database, &node.name);
     let writer = side.other();
-    let problem = |kind, certain, what: String, evidence, cure| {
-        let closed = if side == Side::Old { "the way back is closed: " } else { "" };
+    let problem = |kind, code, message: String, evidence, hint| {
+        let prefix = if side == Side::Old { "rollback is blocked: " } else { "" };
         Problem {
             kind,
-            certain,
+            code,
+            certain: true,
             database: database.clone(),
             table: state.table.clone(),
-            message: format!("{closed}database \"{database}\": {what}"),
+            message: format!("{prefix}database \"{database}\": {message}"),
             evidence,
-            cure,
+            cure: hint,
         }
     };
     let mut found = Vec::new();
-    let said = state.error.first().cloned();
-    let why = said.clone().unwrap_or_else(|| format!("its server's log says why: {}", state.log));
-    let more = || state.error.iter().skip(1).cloned();
+    let reason = state.error.first().cloned().unwrap_or_else(|| format!("see the server log: {}", state.log));
+    let log_lines = || state.error.iter().skip(1).cloned();
     if state.disabled {
-        let what = format!("subscription {} of {name} is disabled: {why}", state.subscription);
+        let message = format!("subscription \"{}\" on {name} is disabled: {reason}", state.subscription);
         let enable = format!("ALTER SUBSCRIPTION {} ENABLE", ident(&state.subscription));
-        let cure = format!("remove the cause, then on {name}, in database \"{database}\": {enable};");
-        found.push(problem(Kind::Disabled, true, what, more().collect(), cure));
+        let hint = format!("Fix the cause, and then run on {name}, in database \"{database}\": {enable};");
+        found.push(problem(Kind::Disabled, Code::ReplicationDisabled, message, log_lines().collect(), hint));
     } else if state.failing_ms > 0 {
-        let again = !state.table.is_empty() && state.failures >= CERTAIN_FAILURES;
-        let certain = again || state.failing_ms >= CERTAIN_MS;
-        let what = match (state.failures, said) {
-            (0, None) => format!("{name} has no worker that applies what the {writer} cluster writes; {why}"),
-            _ => format!("{name} cannot apply what the {writer} cluster writes: {why}"),
+        let repeated = !state.table.is_empty() && state.failures >= CERTAIN_FAILURES;
+        let certain = repeated || state.failing_ms >= CERTAIN_MS;
+        let cause = Cause::of(state);
+        let (code, message) = if state.failures == 0 && state.error.is_empty() {
+            let message = format!("{name} has no apply worker for the changes of the {writer} cluster; {reason}");
+            (Code::NoApplyWorker, message)
+        } else {
+            (cause.code(side), format!("{name} cannot apply the changes of the {writer} cluster: {reason}"))
         };
         let times = match state.failures {
             0 => String::new(),
             1 => ", once".to_owned(),
             times => format!(", {times} times"),
         };
-        let since = format!("failing for {} s{times}", state.failing_ms / 1000);
-        found.push(problem(
-            Kind::Failing,
-            certain,
-            what,
-            more().chain([since]).collect(),
-            cure(follower, state),
-        ));
-    } else if let Some(behind) = state.behind_ms.map(Duration::from_millis).filter(|behind| *behind > late) {
-        let what = format!("{name} is still applying what the {writer} cluster wrote before");
-        let evidence = vec![format!("everything older than {} s has arrived", behind.as_secs())];
-        let cure = "wait until it has come nearer; a change of many rows in a table with REPLICA IDENTITY FULL takes long".to_owned();
-        found.push(problem(Kind::Slow, true, what, evidence, cure));
+        let evidence = log_lines().chain([format!("failing for {} s{times}", state.failing_ms / 1000)]);
+        let hint = failure_hint(follower, state, cause);
+        found.push(Problem { certain, ..problem(Kind::Failing, code, message, evidence.collect(), hint) });
+    } else if let Some(lag) = state.behind_ms.map(Duration::from_millis).filter(|lag| *lag > max_age) {
+        let message = format!("{name} is still applying earlier changes of the {writer} cluster");
+        let evidence = vec![format!("all changes older than {} s have been applied", lag.as_secs())];
+        let hint = "Wait until it has caught up. Changing many rows of a table with REPLICA IDENTITY FULL takes \
+                    a long time to apply.";
+        found.push(problem(Kind::Slow, Code::SubscriberLagging, message, evidence, hint.to_owned()));
     }
     for conflict in &state.conflicts {
         let table = conflict.tables.first().cloned().unwrap_or_default();
         let of = match conflict.tables.as_slice() {
             [] => String::new(),
-            tables => format!(" of {}", tables.join(", ")),
+            tables => format!(" in {}", tables.join(", ")),
         };
-        let what = format!(
-            "{name} had no such row for {} of the {writer} cluster's changes{of} (conflict {}): rows were deleted or changed there",
-            conflict.count, conflict.kind
+        let message = format!(
+            "{name} did not find the target row for {} of the {writer} cluster{of} (conflict {}): rows were \
+             deleted or changed on the subscriber",
+            count(conflict.count, "change", "changes"),
+            conflict.kind
         );
-        let evidence = vec![format!("each of them is in its server's log: {}", state.log)];
-        let cure = "compare these rows on both sides, and repair them there as the runbook says (Repair rows on the side that follows)"
-            .to_owned();
-        found.push(Problem { table, ..problem(Kind::Conflicts, true, what, evidence, cure) });
+        let evidence = vec![format!("each conflict is in the server log: {}", state.log)];
+        let hint = "Compare these rows on both clusters, and repair them on the subscriber as the runbook \
+                    describes.";
+        let problem = problem(Kind::Conflicts, Code::ApplyRowsMissing, message, evidence, hint.to_owned());
+        found.push(Problem { table, ..problem });
     }
     found
 }
 
-/// Begins a session that may change a table on the side that follows.
+/// Lets a session change a table on the subscriber.
 const WRITABLE: &str = "SET default_transaction_read_only = off";
 
-/// Errors of apply workers that DDL after `start` can cause, and how to fix them on the subscriber.
-const FIXES: [(&str, &str); 5] = [
-    (
-        "row-level security enabled",
-        "run ALTER TABLE … NO FORCE ROW LEVEL SECURITY, and force it again after the switchover",
-    ),
-    ("value for domain", "drop that constraint of the domain, and add it again before the switchover"),
-    ("permission denied for table", "grant the table's owner all privileges on it"),
-    (
-        "could not identify an equality operator",
-        "add a primary key to the table (or add one on the publisher, and run pgleap resync for the table)",
-    ),
-    (
-        "cannot truncate a table referenced in a foreign key",
-        "drop that foreign key, and add it again when the TRUNCATE has been applied",
-    ),
+/// Markers in the errors that `apply.sql` raises, in every release and server language: the prefix of the
+/// message, and the texts around the name of a table that can be resynchronized.
+const REPLAY_PREFIX: &str = "pgleap: ";
+const REPLAY_TABLE: (&str, &str) = ("Or resynchronize table ", ": pgleap resync");
+
+/// Why an apply worker fails. It selects the code and the hint, never whether a switchover is blocked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Cause {
+    /// Replicated DDL could not be replayed.
+    Replay,
+    MissingColumn,
+    MissingTable,
+    /// An object on the subscriber rejects the change, and would reject a new copy of the table too.
+    Schema {
+        fix: &'static str,
+    },
+    /// Only the SQLSTATE is known, which other errors share.
+    Possibly {
+        fix: &'static str,
+    },
+    Unknown,
+}
+
+/// Causes with their SQLSTATE. PostgreSQL uses each of these for several errors, and omits it from a text log by
+/// default, so the fragment of the English message tells them apart.
+const CAUSES: [(&str, &str, Cause); 7] = [
+    ("0A000", "row-level security enabled", Cause::Schema { fix: FIX_ROW_SECURITY }),
+    ("0A000", "cannot truncate a table referenced in a foreign key", Cause::Schema { fix: FIX_TRUNCATE }),
+    ("23514", "value for domain", Cause::Schema { fix: FIX_DOMAIN }),
+    ("42501", "permission denied for table", Cause::Schema { fix: FIX_PRIVILEGES }),
+    ("42883", "could not identify an equality operator", Cause::Schema { fix: FIX_KEY }),
+    ("55000", "missing replicated column", Cause::MissingColumn),
+    ("55000", "\" does not exist", Cause::MissingTable),
 ];
+
+const FIX_ROW_SECURITY: &str =
+    "run ALTER TABLE … NO FORCE ROW LEVEL SECURITY, and force it again after the switchover";
+const FIX_TRUNCATE: &str = "drop the foreign key, and add it again when the TRUNCATE has been applied";
+const FIX_DOMAIN: &str = "drop the constraint of the domain, and add it again before the switchover";
+const FIX_PRIVILEGES: &str = "grant the table's owner all privileges on it";
+const FIX_KEY: &str =
+    "add a primary key to the table (or add one on the publisher, and run \"pgleap resync\" for the table)";
+
+impl Cause {
+    fn of(state: &ApplyState) -> Cause {
+        let message = state.error.first().map_or("", String::as_str);
+        if message.contains(REPLAY_PREFIX) {
+            return Cause::Replay;
+        }
+        let sqlstate = state.sqlstate.as_str();
+        let matches = |(expected, fragment, cause): &&(&str, &str, Cause)| {
+            (sqlstate.is_empty() || sqlstate == *expected)
+                && message.contains(fragment)
+                && (*cause != Cause::MissingTable || message.contains("target relation"))
+        };
+        if let Some((.., cause)) = CAUSES.iter().find(matches) {
+            return *cause;
+        }
+        let fix = match sqlstate {
+            "0A000" => "check for forced row-level security, and for a foreign key that prevents a TRUNCATE",
+            "23514" => "check for a constraint of the table or of a domain that the publisher does not have",
+            "42501" => "check that the table's owner has all privileges on it",
+            "42883" => "add a primary key if the table has a column without an equality operator",
+            "55000" => "check that the table exists and has all columns of the publisher's table",
+            _ => return Cause::Unknown,
+        };
+        Cause::Possibly { fix }
+    }
+
+    fn code(self, subscriber: Side) -> Code {
+        match (self, subscriber) {
+            (Cause::MissingColumn, _) => Code::ApplyColumnMissing,
+            (Cause::MissingTable, _) => Code::ApplyTableMissing,
+            (_, Side::New) => Code::ApplyFailed,
+            (_, Side::Old) => Code::ReverseApplyFailed,
+        }
+    }
+}
 
 /// The command that resynchronizes a table. Patterns have no quotes, so those of identifiers are removed.
 fn resync(follower: Follower<'_>, database: &str, table: &str) -> String {
@@ -305,75 +385,68 @@ fn resync(follower: Follower<'_>, database: &str, table: &str) -> String {
     format!("pgleap resync {} --database {database} --tables {table}", follower.cluster)
 }
 
-/// What to do about a worker that fails.
-fn cure(follower: Follower<'_>, state: &ApplyState) -> String {
-    let said = state.error.join(" ");
-    // A copy would have the same definition, and fail again.
-    let fails_again = FIXES.iter().any(|(error, _)| said.contains(error));
-    let table = match said.split_once(RESYNC_HINT) {
-        Some((_, rest)) => rest.split_once(": pgleap resync").map_or("", |(table, _)| table),
-        None if fails_again || said.contains("pgleap: this ") => "",
-        None => &state.table,
-    };
-    match table {
-        "" => manual_fix(follower, state),
-        table => format!("{}; or {}", resync(follower, &state.database, table), manual_fix(follower, state)),
-    }
-}
-
-/// Begins the part of a replay's hint that names its table (`apply.sql`).
-const RESYNC_HINT: &str = "Or resynchronize table ";
-
-fn manual_fix(follower: Follower<'_>, state: &ApplyState) -> String {
-    let Follower { side, node, .. } = follower;
-    let (name, database) = (&node.name, &state.database);
-    let there = format!("on {name}, in database \"{database}\"");
-    let said = state.error.join(" ");
-    // The context of these errors names pgleap's own table as the target relation.
-    if said.contains("pgleap: this ") {
-        return format!("{there}, follow the hint in the server's log; replication then continues");
-    }
-    if let Some((_, fix)) = FIXES.iter().find(|(error, _)| said.contains(error)) {
-        return format!("{there}, after {WRITABLE}: {fix}; replication then continues");
-    }
-    if said.contains("missing replicated column") {
-        return format!(
-            "add the column to table {} {there}, of the same type, after {WRITABLE}; replication then goes on by itself",
-            state.table
-        );
-    }
-    if said.contains("target relation") && said.contains("does not exist") {
-        let refresh = format!("ALTER SUBSCRIPTION {} REFRESH PUBLICATION", ident(&state.subscription));
-        return format!(
-            "make table {} {there}, empty, after {WRITABLE}; then: {refresh}; which copies its rows",
-            state.table
-        );
-    }
-    let finished = said.split_once("finished at ").map(|(_, rest)| rest);
-    let lsn = finished.and_then(|rest| rest.split(|c: char| !c.is_ascii_hexdigit() && c != '/').next());
-    match lsn.filter(|lsn| side == Side::Old && lsn.contains('/')) {
-        Some(lsn) => {
-            let skip = format!("ALTER SUBSCRIPTION {} SKIP (lsn = '{lsn}')", ident(&state.subscription));
-            format!(
-                "change table {} {there}, after {WRITABLE}, so that it can hold this (a wider type, for example); where PostgreSQL {} has \
-                 no such value, leave out that one transaction, and repair its rows there as the runbook says, by hand: {skip};",
-                state.table, node.major
-            )
+/// What to do about a failing apply worker.
+fn failure_hint(follower: Follower<'_>, state: &ApplyState, cause: Cause) -> String {
+    let table = match cause {
+        // The context of these errors names pgleap's own table as the target relation.
+        Cause::Replay => {
+            let mut lines = state.error.iter();
+            let table = lines.find_map(|line| line.split_once(REPLAY_TABLE.0)?.1.split_once(REPLAY_TABLE.1));
+            table.map_or("", |(table, _)| table)
         }
-        None => format!("remove the cause {there}; replication then goes on by itself"),
+        Cause::Schema { .. } => "",
+        _ => &state.table,
+    };
+    let manual = manual_fix(follower, state, cause);
+    match table {
+        "" => format!("On {manual}"),
+        table => format!("Run \"{}\". Or, on {manual}", resync(follower, &state.database, table)),
     }
 }
 
-/// The text of a refusal because of these problems.
+/// A sentence without its first word, "on".
+fn manual_fix(follower: Follower<'_>, state: &ApplyState, cause: Cause) -> String {
+    let Follower { side, node, .. } = follower;
+    let (table, subscription) = (&state.table, ident(&state.subscription));
+    let resumes = "Replication then resumes automatically.";
+    let finish_lsn = finish_lsn(state).filter(|_| side == Side::Old);
+    let fix = match (cause, finish_lsn) {
+        (Cause::Replay, _) => format!("follow the hint in the server log. {resumes}"),
+        (Cause::Schema { fix }, _) | (Cause::Possibly { fix }, None) => {
+            format!("after {WRITABLE}, {fix}. {resumes}")
+        }
+        (Cause::MissingColumn, _) => {
+            format!("after {WRITABLE}, add the column to table {table} with the same type. {resumes}")
+        }
+        (Cause::MissingTable, _) => format!(
+            "after {WRITABLE}, create table {table} without rows. Then copy its rows with: ALTER SUBSCRIPTION \
+             {subscription} REFRESH PUBLICATION;"
+        ),
+        (Cause::Possibly { .. } | Cause::Unknown, Some(lsn)) => format!(
+            "after {WRITABLE}, change table {table} so that it can store the row (with a wider type, for \
+             example). If PostgreSQL {} has no such value, skip that one transaction, and repair its rows \
+             manually as the runbook describes: ALTER SUBSCRIPTION {subscription} SKIP (lsn = '{lsn}');",
+            node.major
+        ),
+        (Cause::Unknown, None) => format!("fix the cause. {resumes}"),
+    };
+    format!("{}, in database \"{}\", {fix}", node.name, state.database)
+}
+
+/// The finish LSN of the failed transaction. In every language, the error's context is the last line that names
+/// the replication origin (`pg_OID`), and it ends with that LSN.
+fn finish_lsn(state: &ApplyState) -> Option<Lsn> {
+    let names_origin =
+        |line: &&String| line.split("pg_").skip(1).any(|rest| rest.starts_with(|c: char| c.is_ascii_digit()));
+    let context = state.error.iter().skip(1).rfind(names_origin)?;
+    let words = context.rsplit(|c: char| !c.is_ascii_hexdigit() && c != '/');
+    words.filter(|word| word.contains('/')).find_map(|word| word.parse().ok())
+}
+
+/// These problems as indented lines.
 pub fn refusal(found: &[Problem]) -> String {
-    let mut lines = Vec::new();
-    for problem in found {
-        lines.push(format!("  {}", problem.message));
-        lines.extend(problem.evidence.iter().map(|line| format!("      {line}")));
-        let accept = problem.kind.accepted_as().map(|name| format!("; or accept it with --accept {name}"));
-        lines.push(format!("      cure: {}{}", problem.cure, accept.unwrap_or_default()));
-    }
-    lines.join("\n")
+    let lines = found.iter().flat_map(|problem| crate::format::blocker_lines(&problem.blocker()));
+    lines.map(|line| format!("  {line}")).collect::<Vec<_>>().join("\n")
 }
 
 #[cfg(test)]

@@ -1,16 +1,16 @@
-//! Which problems of a side that follows are reported, and which the operator can accept.
+//! Which problems of a subscriber are reported, and which the operator can accept.
 
 use pgleap_proto::traffic::ApplyConflict;
 
 use super::*;
 
-const LATE: Duration = Duration::from_secs(12);
+const MAX_AGE: Duration = Duration::from_secs(12);
 
-fn judge(side: Side, state: ApplyState) -> Vec<Problem> {
+fn evaluate(side: Side, state: ApplyState) -> Vec<Problem> {
     let node = Node { name: "n1".into(), major: 15, ..Node::default() };
     let state = ApplyState { database: "shop".into(), subscription: "pgleap_a".into(), ..state };
-    let seen = ObserveReply { apply: vec![state], ..ObserveReply::default() };
-    problems(Follower { cluster: "shop", side, node: &node }, &seen, LATE)
+    let observation = ObserveReply { apply: vec![state], ..ObserveReply::default() };
+    problems(Follower { cluster: "shop", side, node: &node }, &observation, MAX_AGE)
 }
 
 fn failing(error: &[&str]) -> ApplyState {
@@ -24,70 +24,83 @@ fn failing(error: &[&str]) -> ApplyState {
 }
 
 #[test]
-fn what_is_not_known_is_no_problem() {
+fn unknown_state_is_no_problem() {
     let node = Node::default();
     let silent =
-        problems(Follower { cluster: "shop", side: Side::New, node: &node }, &ObserveReply::default(), LATE);
+        problems(Follower { cluster: "shop", side: Side::New, node: &node }, &ObserveReply::default(), MAX_AGE);
     assert_eq!(silent, []);
-    assert_eq!(judge(Side::New, ApplyState { running: true, ..ApplyState::default() }), []);
+    assert_eq!(evaluate(Side::New, ApplyState { running: true, ..ApplyState::default() }), []);
 }
 
 #[test]
-fn a_worker_that_fails_is_told_in_the_servers_words() {
+fn failing_worker_is_reported_with_the_server_error() {
     let missing =
         "ERROR: logical replication target relation \"public.coupon\" is missing replicated column: \"note\"";
-    let found = judge(Side::New, failing(&[missing, "CONTEXT: processing"]));
+    let found = evaluate(Side::New, failing(&[missing, "CONTEXT: processing"]));
     let [problem] = found.as_slice() else { panic!("{found:?}") };
     assert!(problem.certain && problem.needs_attention());
-    assert_eq!(
-        problem.message,
-        format!("database \"shop\": n1 cannot apply what the old cluster writes: {missing}")
-    );
+    assert_eq!(problem.code, Code::ApplyColumnMissing);
+    assert!(problem.message.contains("n1") && problem.message.ends_with(missing), "{problem:?}");
     assert_eq!(problem.evidence, ["CONTEXT: processing", "failing for 5 s, 2 times"]);
-    assert!(problem.cure.starts_with(
-        "pgleap resync shop --database shop --tables public.coupon; or add the column to table public.coupon on n1, in database \"shop\""
-    ));
+    assert!(problem.cure.contains("pgleap resync shop --database shop --tables public.coupon"), "{problem:?}");
+    assert!(problem.cure.contains("add the column"), "{problem:?}");
     assert!(!problem.is_accepted(&[CONFLICTS.into(), LAG.into()]), "it could not succeed");
 
-    let unsaid = judge(Side::New, ApplyState { log: "/log/a".into(), ..failing(&[]) });
-    assert!(unsaid[0].message.ends_with("its server's log says why: /log/a"), "{unsaid:?}");
+    let unlogged = evaluate(Side::New, ApplyState { log: "/log/a".into(), ..failing(&[]) });
+    assert!(unlogged[0].code == Code::ApplyFailed && unlogged[0].message.ends_with("/log/a"), "{unlogged:?}");
 }
 
 #[test]
-fn one_failure_alone_may_pass() {
+fn single_failure_may_be_transient() {
     let once = ApplyState { failures: 1, failing_ms: 900, ..failing(&["ERROR: x"]) };
-    assert!(!judge(Side::New, once.clone())[0].certain);
-    assert!(judge(Side::New, ApplyState { failing_ms: CERTAIN_MS, ..once })[0].certain);
-    // The other side restarts: the worker fails at once again, and comes back.
+    assert!(!evaluate(Side::New, once.clone())[0].certain);
+    assert!(evaluate(Side::New, ApplyState { failing_ms: CERTAIN_MS, ..once })[0].certain);
+    // The publisher restarts: the worker fails again immediately, and then recovers.
     assert!(
-        !judge(Side::New, ApplyState { table: String::new(), ..failing(&["ERROR: no connection"]) })[0]
+        !evaluate(Side::New, ApplyState { table: String::new(), ..failing(&["ERROR: no connection"]) })[0]
             .certain
     );
 }
 
 #[test]
-fn the_way_back_has_a_cure_even_for_a_value_that_the_old_major_lacks() {
-    let error = [
+fn only_reverse_replication_may_skip_a_transaction() {
+    let english = [
         "ERROR: invalid input syntax for type interval: \"infinity\"",
         "CONTEXT: processing remote data for replication origin \"pg_5\" in transaction 7, finished at 0/1AB2",
     ];
-    let found = judge(Side::Old, failing(&error));
-    assert!(found[0].message.starts_with("the way back is closed: database \"shop\""), "{found:?}");
-    assert!(found[0].cure.ends_with("ALTER SUBSCRIPTION \"pgleap_a\" SKIP (lsn = '0/1AB2');"), "{found:?}");
-    // Forward nothing may be left out: everybody would miss it.
-    assert!(!judge(Side::New, failing(&error))[0].cure.contains("SKIP"));
+    let german = [
+        "FEHLER: ungültige Eingabesyntax für Typ interval: »1/2«",
+        "ZUSAMMENHANG: Verarbeiten empfangener Daten für Replication-Origin »pg_5«, beendet bei 0/1AB2",
+    ];
+    for error in [english, german] {
+        let found = evaluate(Side::Old, failing(&error));
+        assert_eq!(found[0].code, Code::ReverseApplyFailed);
+        assert!(found[0].cure.ends_with("\"pgleap_a\" SKIP (lsn = '0/1AB2');"), "{found:?}");
+        // The new cluster would lack the transaction permanently.
+        assert!(!evaluate(Side::New, failing(&error))[0].cure.contains("SKIP"));
+    }
 }
 
 #[test]
-fn much_to_apply_and_conflicts_can_be_accepted() {
+fn sqlstate_selects_the_hint_in_any_language() {
+    let hint = |sqlstate: &str, error: &str| {
+        evaluate(Side::New, ApplyState { sqlstate: sqlstate.into(), ..failing(&[error]) }).remove(0).cure
+    };
+    assert!(hint("42501", "FEHLER: keine Berechtigung für Tabelle coupon").contains("privileges"));
+    // The fragment is part of a rejected value here.
+    assert!(!hint("22P02", "ERROR: invalid input: \"permission denied for table\"").contains("privileges"));
+}
+
+#[test]
+fn lag_and_conflicts_can_be_accepted() {
     let behind = |seconds: u64| ApplyState { behind_ms: Some(seconds * 1000), ..ApplyState::default() };
-    assert_eq!(judge(Side::New, behind(12)), []);
-    let slow = judge(Side::New, behind(13));
+    assert_eq!(evaluate(Side::New, behind(12)), []);
+    let slow = evaluate(Side::New, behind(13));
     assert!(!slow[0].needs_attention() && slow[0].is_accepted(&[LAG.into()]), "{slow:?}");
 
     let conflict =
         ApplyConflict { kind: "update_missing".into(), count: 2, tables: vec!["public.coupon".into()] };
-    let found = judge(Side::New, ApplyState { conflicts: vec![conflict], ..ApplyState::default() });
+    let found = evaluate(Side::New, ApplyState { conflicts: vec![conflict], ..ApplyState::default() });
     assert_eq!((found[0].kind, found[0].table.as_str()), (Kind::Conflicts, "public.coupon"));
     assert!(found[0].is_accepted(&[CONFLICTS.into()]) && found[0].needs_attention());
     assert!(refusal(&found).contains("--accept conflicts"), "{}", refusal(&found));
@@ -97,7 +110,7 @@ fn much_to_apply_and_conflicts_can_be_accepted() {
 fn the_time_to_apply_is_what_the_pause_leaves() {
     let traffic = TrafficSpec::default();
     assert_eq!(time_to_apply(&traffic), Duration::from_secs(13));
-    assert_eq!(time_to_apply(&TrafficSpec { hold_ms: 2_000, ..traffic }), LEAST + SEEN_WITHIN);
+    assert_eq!(time_to_apply(&TrafficSpec { hold_ms: 2_000, ..traffic }), MIN_APPLY_TIME + OBSERVATION_DELAY);
 }
 
 #[test]
@@ -111,22 +124,19 @@ fn failures_caused_by_ddl_get_a_fix_for_their_cause() {
         ("user \"a\" cannot replicate into relation with row-level security enabled: \"t\"", "NO FORCE"),
         ("could not identify an equality operator for type json", "primary key"),
     ] {
-        let found = judge(Side::New, failing(&[&format!("ERROR: {error}"), context]));
+        let found = evaluate(Side::New, failing(&[&format!("ERROR: {error}"), context]));
         assert!(found[0].cure.contains(fix), "{found:?}");
     }
 }
 
 #[test]
-fn a_stopped_table_gets_a_resync_command_that_a_shell_accepts() {
+fn resync_command_is_quoted_for_a_shell() {
     let duplicate =
         ApplyState { table: "public.my table".into(), ..failing(&["ERROR: duplicate key value"]) };
     let replay =
         failing(&["ERROR: pgleap: this ALTER TABLE …", "HINT: … Or resynchronize table a.b: pgleap resync."]);
     for (state, table) in [(duplicate, "'public.my table'"), (replay, "a.b")] {
-        let cure = judge(Side::New, state).remove(0).cure;
-        assert!(
-            cure.starts_with(&format!("pgleap resync shop --database shop --tables {table}; or ")),
-            "{cure}"
-        );
+        let hint = evaluate(Side::New, state).remove(0).cure;
+        assert!(hint.contains(&format!("\"pgleap resync shop --database shop --tables {table}\"")), "{hint}");
     }
 }

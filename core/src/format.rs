@@ -1,21 +1,10 @@
-//! PURE: numbers in a form that people read easily.
+//! Formats durations, amounts and parts of the status, for the command line and the web page.
 
-use pgleap_proto::fleet::{HeldClients, WalStatus};
+use pgleap_common::units::bytes;
+use pgleap_proto::fleet::{Blocker, HeldClients, WalStatus};
 
-/// A disk that lasts for so many seconds (60 days) is not worth a word.
-const FAR_AWAY: u64 = 60 * 86_400;
-
-/// A size such as `1.4 GB`, in powers of 1024 like PostgreSQL's `pg_size_pretty`.
-pub fn bytes(count: u64) -> String {
-    const UNITS: [&str; 6] = ["bytes", "kB", "MB", "GB", "TB", "PB"];
-    let mut value = count as f64;
-    let mut unit = 0;
-    while value >= 1024.0 && unit + 1 < UNITS.len() {
-        value /= 1024.0;
-        unit += 1;
-    }
-    if unit == 0 { format!("{count} bytes") } else { format!("{value:.1} {}", UNITS[unit]) }
-}
+/// The time until a disk is full is shown only below this many seconds (60 days).
+const FORECAST_HORIZON: u64 = 60 * 86_400;
 
 /// A duration such as `850 ms`, `12.4 s`, `3m 05s`, `2h 07m` or `3d 04h`.
 pub fn seconds(value: f64) -> String {
@@ -40,25 +29,36 @@ pub fn amount(done: u64, total: u64, unit: &str) -> String {
     }
 }
 
-/// What the slots keep, and how long the disk lasts.
+/// How much WAL the slots retain, and when the disk will be full.
 pub fn kept_wal(wal: &WalStatus) -> String {
     let kept = wal.kept.clone().unwrap_or_default();
-    let what = format!("WAL kept for the {} cluster", wal.kept_for);
+    let what = format!("WAL retained for the {} cluster", wal.kept_for);
     if !kept.unknown.is_empty() {
         return format!("{what}: unknown: {}", kept.unknown);
     }
     let free = bytes(kept.free_bytes);
     let mut text = format!("{what}: {}, {free} free", bytes(kept.bytes));
-    if let Some(seconds) = kept.full_in_seconds.filter(|seconds| *seconds < FAR_AWAY) {
+    if let Some(seconds) = kept.full_in_seconds.filter(|seconds| *seconds < FORECAST_HORIZON) {
         text.push_str(&format!(", full in {} at this rate", self::seconds(seconds as f64)));
     }
     text
 }
 
-/// How many clients wait, and at which poolers. None: no pooler tells.
+/// How many clients wait, and at which poolers. None: no pooler reports it.
 pub fn held_clients(held: &[HeldClients]) -> Option<String> {
     let each: Vec<String> = held.iter().map(|one| format!("{} at {}", one.waiting, one.pooler)).collect();
     (!each.is_empty()).then(|| format!("waiting now: {}", each.join(", ")))
+}
+
+/// A blocker of a switchover: its message and code, followed by indented lines with everything else.
+pub fn blocker_lines(blocker: &Blocker) -> Vec<String> {
+    let diagnostic = blocker.diagnostic.clone().unwrap_or_default();
+    let flags: Vec<String> = blocker.accept.iter().map(|value| format!("--accept {value}")).collect();
+    let labeled = [("detail", diagnostic.detail), ("hint", diagnostic.hint), ("override", flags.join(" "))];
+    let labeled = labeled.into_iter().filter(|(_, text)| !text.is_empty());
+    let rest = blocker.items.iter().cloned().chain(labeled.map(|(label, text)| format!("{label}: {text}")));
+    let first = crate::codes::with_code(&diagnostic.message, &diagnostic.code);
+    std::iter::once(first).chain(rest.map(|line| format!("  {line}"))).collect()
 }
 
 #[cfg(test)]
@@ -66,10 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_well() {
-        assert_eq!(bytes(999), "999 bytes");
-        assert_eq!(bytes(1536), "1.5 kB");
-        assert_eq!(bytes(u64::MAX), "16384.0 PB");
+    fn formats_durations_and_amounts() {
         assert_eq!(seconds(0.85), "850 ms");
         assert_eq!(seconds(12.44), "12.4 s");
         assert_eq!(seconds(185.0), "3m 05s");

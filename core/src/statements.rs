@@ -1,21 +1,22 @@
-//! Compares the plans of statements on both majors. PURE.
+//! Compares the query plans of statements on both major versions.
 
 use pgleap_proto::agent::PlannedStatement;
 use pgleap_proto::fleet::StatementComparison;
 use serde_json::Value;
 
-/// A plan counts as dearer from this ratio of the estimated costs on. Smaller differences come from statistics.
-const DEARER: f64 = 2.0;
-/// Plans cheaper than this are never called dearer: nobody notices them.
-const TRIFLE: f64 = 100.0;
+/// A plan counts as more expensive from this ratio of the estimated costs. Smaller differences come from
+/// statistics.
+const COST_RATIO_THRESHOLD: f64 = 2.0;
+/// Plans below this cost are never reported as more expensive.
+const NEGLIGIBLE_COST: f64 = 100.0;
 
 /// What a plan does, without figures: a line for each node.
 #[derive(Debug, Default, PartialEq)]
 struct Shape {
     lines: Vec<String>,
     cost: f64,
-    /// It reads a table of a user.
-    of_users: bool,
+    /// The plan reads a user table.
+    reads_user_table: bool,
 }
 
 /// Compares a statement's plans. None: it concerns only the catalogs.
@@ -34,16 +35,16 @@ pub fn compare(before: &PlannedStatement, after: &PlannedStatement) -> Option<St
         return Some(StatementComparison { problem: problem.clone(), ..comparison });
     }
     let (old, new) = (shape(&before.plan), shape(&after.plan));
-    if !old.of_users && !new.of_users {
+    if !old.reads_user_table && !new.reads_user_table {
         return None;
     }
     let changed = old.lines != new.lines;
     Some(StatementComparison {
         changed,
-        dearer: changed && new.cost > TRIFLE && new.cost > old.cost * DEARER,
+        dearer: changed && new.cost > NEGLIGIBLE_COST && new.cost > old.cost * COST_RATIO_THRESHOLD,
         cost_before: old.cost,
         cost_after: new.cost,
-        // Equal plans need no room.
+        // Equal plans are omitted.
         plan_before: if changed { old.lines } else { Vec::new() },
         plan_after: if changed { new.lines } else { Vec::new() },
         ..comparison
@@ -70,12 +71,12 @@ fn add(plan: &Value, depth: usize, shape: &mut Shape) {
         ("Relation Name", "on "),
     ] {
         let value = text(key);
-        // The usual ones say nothing.
+        // The defaults are omitted.
         if !value.is_empty() && !["Inner", "Plain"].contains(&value) {
             line.push_str(&format!(" {word}{value}"));
         }
     }
-    shape.of_users |= !text("Relation Name").is_empty() && text("Schema") != "pg_catalog";
+    shape.reads_user_table |= !text("Relation Name").is_empty() && text("Schema") != "pg_catalog";
     shape.lines.push(line);
     for child in plan["Plans"].as_array().into_iter().flatten() {
         add(child, depth + 1, shape);
@@ -95,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn another_plan_is_told_and_a_dearer_one_is_marked() {
+    fn reports_changed_plans_and_marks_more_expensive_ones() {
         let same = compare(&planned(INDEX), &planned(&INDEX.replace("8.5", "80.5"))).unwrap();
         assert!(!same.changed && !same.dearer && same.plan_before.is_empty());
         let worse = compare(&planned(INDEX), &planned(SEQUENTIAL)).unwrap();
@@ -106,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn statements_of_the_catalogs_are_left_out_and_problems_are_told() {
+    fn skips_catalog_queries_and_reports_problems() {
         let catalogs = SEQUENTIAL.replace("public", "pg_catalog");
         assert_eq!(compare(&planned(&catalogs), &planned(&catalogs)), None);
         let refused = PlannedStatement { problem: "no such table".into(), ..PlannedStatement::default() };

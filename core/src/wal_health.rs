@@ -1,94 +1,99 @@
-//! PURE: judges what the operation's slots do to the disk of a leader, from the report of its agent. The agent
-//! has compared the free space with the limits, and acts on its own. This says it to people.
+//! Reports the effect of the operation's replication slots on the disk of a primary. The agent compares the free
+//! space with the limits and acts on its own; this module only turns its report into messages.
 
+use pgleap_common::units::bytes;
 use pgleap_proto::fleet::FollowerProblem;
 use pgleap_proto::traffic::{KeptWal, ReleasedSlots};
+use pgleap_proto::{Code, Diagnostic};
 
-use crate::check::bytes;
-use crate::codes::{Occasion, code};
 use crate::fleet::GuardSpec;
 use crate::plan::Side;
 
-/// PostgreSQL refuses writes two billion transactions after the oldest one that vacuum had to leave alone.
-const OLD_TRANSACTIONS: u32 = 500_000_000;
+/// PostgreSQL rejects writes two billion transactions after the oldest one that vacuum could not clean up.
+const XID_AGE_WARNING: u32 = 500_000_000;
 
-/// A disk that is always rather full is nobody's concern here. A person is asked only when the slots keep at
-/// least this part of what is free.
-const MATTERS: u64 = 20;
+/// Low disk space is reported only if the slots retain at least one part in this many of the free space. A disk
+/// that is always nearly full has other causes.
+const MIN_RETAINED_DIVISOR: u64 = 20;
 
-/// Whether slots were given up, or a limit is passed: what needs a person most comes last.
+/// A sort key by whether slots were dropped or a limit is exceeded. The most urgent report is the greatest.
 pub fn urgency(kept: &KeptWal) -> (bool, usize, u64) {
     let levels = ["fine", "warn", "hold", "release"];
     let level = levels.iter().position(|level| *level == kept.level).unwrap_or(0);
     (kept.released.is_some(), level, kept.bytes)
 }
 
-/// Why the operation cannot go on after slots were given up, and what to do.
-pub fn gave_up(cluster: &str, writer: Side, kept: &KeptWal, released: &ReleasedSlots) -> String {
-    let what = format!(
-        "the agent of {} dropped this operation's slots there, before the WAL that they kept filled the disk ({} kept, {} free)",
+/// Why the operation cannot continue after its slots were dropped.
+pub fn slots_released(cluster: &str, writer: Side, kept: &KeptWal, released: &ReleasedSlots) -> Diagnostic {
+    let message = format!(
+        "the agent of {} dropped the operation's replication slots to keep the disk from filling up \
+         ({} of WAL retained, {} free)",
         kept.node,
         bytes(released.bytes),
         bytes(released.free_bytes)
     );
+    let error = Diagnostic::new(Code::SlotsReleased, message);
     match writer {
-        Side::Old => format!(
-            "{what}; the old cluster goes on, and the new one cannot follow it any more: pgleap cancel {cluster}, make room on that \
-             disk, then pgleap start {cluster}"
-        ),
-        Side::New => format!(
-            "{what}; the new cluster goes on, and there is no way back to the old one any more: pgleap finish {cluster}"
-        ),
+        Side::Old => error
+            .with_detail("The old cluster is unaffected, but the new cluster can no longer replicate from it.")
+            .with_hint(format!(
+                "Run \"pgleap cancel {cluster}\", free disk space, and then run \"pgleap start {cluster}\"."
+            )),
+        Side::New => error
+            .with_detail("The new cluster is unaffected, but rollback is no longer possible.")
+            .with_hint(format!("Run \"pgleap finish {cluster}\".")),
     }
 }
 
-/// The command to type after slots were given up.
+/// The next command after the slots were dropped.
 pub fn next(cluster: &str, writer: Side) -> String {
     match writer {
-        Side::Old => format!("pgleap cancel {cluster}   (then make room, and: pgleap start {cluster})"),
+        Side::Old => format!("pgleap cancel {cluster}   (then free disk space, and: pgleap start {cluster})"),
         Side::New => format!("pgleap finish {cluster}"),
     }
 }
 
-/// What needs a person. Empty: all is well, or the agent could not tell.
+/// The problems that need the operator. Empty also if the agent could not measure the disk.
 pub fn problems(cluster: &str, writer: Side, guard: &GuardSpec, kept: &KeptWal) -> Vec<FollowerProblem> {
-    let problem = |kind: &str, message: String, cure: String| FollowerProblem {
+    let problem = |kind: &str, code: Code, message: String, cure: String| FollowerProblem {
         kind: kind.to_owned(),
-        code: code(Occasion::Operation, &message),
+        code: code.to_string(),
         message,
         cure,
         needs_attention: true,
         ..FollowerProblem::default()
     };
-    let (node, reader) = (&kept.node, writer.other());
+    let (node, subscriber) = (&kept.node, writer.other());
     let mut found = Vec::new();
     if let Some(released) = &kept.released {
-        let message = gave_up(cluster, writer, kept, released);
-        found.push(problem("slots-released", message, next(cluster, writer)));
-    } else if urgency(kept).1 > 0 && kept.bytes >= kept.free_bytes / MATTERS {
+        let message = slots_released(cluster, writer, kept, released).to_string();
+        found.push(problem("slots-released", Code::SlotsReleased, message, next(cluster, writer)));
+    } else if urgency(kept).1 > 0 && kept.bytes >= kept.free_bytes / MIN_RETAINED_DIVISOR {
         let share = kept.free_bytes * 100 / kept.size_bytes.max(1);
         let message = format!(
-            "only {} ({share} %) are free on the disk of {node} that holds its WAL, and {} of WAL are kept there for the {reader} cluster",
+            "the WAL disk of {node} has only {} ({share}%) free, and {} of WAL is retained for the \
+             {subscriber} cluster",
             bytes(kept.free_bytes),
             bytes(kept.bytes)
         );
-        let end = if guard.release_free.is_never() {
-            "nobody drops the slots before the disk is full, because release_free is 0".to_owned()
+        let limit = if guard.release_free.is_never() {
+            "The slots are not dropped before the disk is full, because release_free is 0.".to_owned()
         } else {
-            format!("at {} free the agent drops the slots, and the operation is lost", guard.release_free)
+            format!("At {} free, the agent drops the slots and the operation fails.", guard.release_free)
         };
-        let cure = format!("make room there, or let the {reader} cluster catch up; {end}");
-        found.push(problem("disk", message, cure));
+        let hint = format!("Free disk space, or let the {subscriber} cluster catch up. {limit}");
+        found.push(problem("disk", Code::WalDiskLow, message, hint));
     }
-    if kept.vacuum_held_transactions > OLD_TRANSACTIONS {
+    if kept.vacuum_held_transactions > XID_AGE_WARNING {
         let message = format!(
-            "vacuum on {node} has had to keep rows for the {reader} cluster for {} million transactions",
+            "the slots for the {subscriber} cluster have held back vacuum on {node} for {} million transactions",
             kept.vacuum_held_transactions / 1_000_000
         );
-        let cure = format!(
-            "let the {reader} cluster catch up, or end the operation: {node} refuses writes at 2000 million"
+        let hint = format!(
+            "Let the {subscriber} cluster catch up, or cancel or finish the operation. {node} rejects writes \
+             at 2000 million transactions."
         );
-        found.push(problem("vacuum", message, cure));
+        found.push(problem("vacuum", Code::VacuumHeldBack, message, hint));
     }
     found
 }
@@ -111,30 +116,28 @@ mod tests {
     }
 
     #[test]
-    fn each_limit_asks_for_a_person() {
+    fn each_limit_needs_attention() {
         let released = ReleasedSlots { bytes: 95 << 30, free_bytes: 4 << 30, ..ReleasedSlots::default() };
-        let given_up = KeptWal { released: Some(released), ..kept("release") };
-        let old = KeptWal { vacuum_held_transactions: OLD_TRANSACTIONS + 1, ..kept("fine") };
-        let table = [
-            (Side::Old, kept("fine"), ""),
-            (Side::Old, KeptWal { unknown: "no answer".into(), ..KeptWal::default() }, ""),
-            (Side::Old, KeptWal { bytes: 64 << 20, ..kept("hold") }, ""),
-            (Side::Old, kept("warn"), "disk: only 9.0 GiB (9 %) are free"),
-            (Side::New, kept("hold"), "40.0 GiB of WAL are kept there for the old cluster"),
-            (Side::Old, old, "vacuum: vacuum on o1"),
-            (Side::Old, given_up.clone(), "slots-released: the agent of o1 dropped this operation's slots"),
-            (Side::Old, given_up.clone(), "pgleap cancel c, make room on that disk, then pgleap start c"),
-            (Side::New, given_up, "no way back to the old one any more: pgleap finish c"),
-        ];
-        for (writer, kept, wanted) in table {
+        let dropped = KeptWal { released: Some(released), ..kept("release") };
+        let old = KeptWal { vacuum_held_transactions: XID_AGE_WARNING + 1, ..kept("fine") };
+        let unknown = KeptWal { unknown: "timeout".into(), ..KeptWal::default() };
+        for kept in [kept("fine"), unknown, KeptWal { bytes: 64 << 20, ..kept("hold") }] {
+            assert_eq!(problems("c", Side::Old, &GuardSpec::default(), &kept), []);
+        }
+        for (writer, kept, kind, code, data) in [
+            (Side::Old, kept("warn"), "disk", Code::WalDiskLow, ["9.0 GB", "9%"]),
+            (Side::New, kept("hold"), "disk", Code::WalDiskLow, ["40.0 GB", "old cluster"]),
+            (Side::Old, old, "vacuum", Code::VacuumHeldBack, ["o1", "500 million"]),
+            (Side::Old, dropped.clone(), "slots-released", Code::SlotsReleased, ["cancel c", "start c"]),
+            (Side::New, dropped, "slots-released", Code::SlotsReleased, ["o1", "pgleap finish c"]),
+        ] {
             let found = problems("c", writer, &GuardSpec::default(), &kept);
-            let told: Vec<_> =
-                found.iter().map(|found| format!("{}: {}", found.kind, found.message)).collect();
-            assert_eq!(told.is_empty(), wanted.is_empty(), "{told:?}");
-            assert!(told.join("\n").contains(wanted), "{told:?} lacks {wanted}");
-            assert!(found.iter().all(|found| found.needs_attention && !found.cure.is_empty()));
+            let [problem] = found.as_slice() else { panic!("{found:?}") };
+            assert_eq!((problem.kind.as_str(), &problem.code), (kind, &code.to_string()));
+            assert!(data.iter().all(|part| problem.message.contains(part)), "{problem:?}");
+            assert!(problem.needs_attention && !problem.cure.is_empty());
         }
         let never = GuardSpec { release_free: FreeSpace::Percent(0), ..GuardSpec::default() };
-        assert!(problems("c", Side::Old, &never, &kept("warn"))[0].cure.contains("nobody drops the slots"));
+        assert!(problems("c", Side::Old, &never, &kept("warn"))[0].cure.contains("release_free is 0"));
     }
 }

@@ -9,6 +9,7 @@ pub mod fencing_token;
 pub mod lsn;
 mod pooler;
 pub mod side;
+pub mod states;
 
 pub use bounds::MAX_MESSAGE_BYTES;
 pub use code::{Code, UnknownCode};

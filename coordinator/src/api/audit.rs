@@ -1,13 +1,14 @@
-//! `audit`: who asked for what. Also the audit entry for each kind of request that a role may be refused.
+//! `audit`: shows the audit log. Also defines the audit entry of each kind of request.
 
 use jiff::Timestamp;
+use pgleap_proto::Diagnostic;
 use pgleap_proto::fleet::*;
 use pgleap_proto::raft::{AddRequest, ListRequest, RemoveRequest, TransferRequest};
 use pgleap_proto::traffic::Side;
 use tonic::Status;
 
 use super::Api;
-use super::error::refused;
+use super::error::{invalid, refused};
 use crate::raft::audit::Audited;
 use pgleap_core::state::audit::{Entry, Note};
 
@@ -17,7 +18,8 @@ impl Api {
         let since: Option<Timestamp> = match since.as_str() {
             "" => None,
             text => Some(text.parse().map_err(|_| {
-                Status::invalid_argument(format!("\"{text}\" is no time; write it as 2026-11-27T18:00:00Z"))
+                let error = Diagnostic::unspecified(format!("invalid timestamp \"{text}\""));
+                invalid(error.with_hint("Use a form such as 2026-11-27T18:00:00Z."))
             })?),
         };
         let state = self.raft.read().await.map_err(refused)?.state;

@@ -1,12 +1,13 @@
-//! The audit log over mutual TLS: who asked for what, when, and what was refused.
+//! The audit log over mutual TLS: who requested what, when, and what was refused.
 
 use pgleap_common::tls::Role;
 use pgleap_proto::fleet::*;
 use tonic::Code;
 
-use super::tests::{Fixture, events_until, start};
+use super::tests::{events_until, start};
+use crate::testing::fixture::{Fixture, Serving};
 
-async fn audit(fixture: &Fixture, serving: &super::tests::Serving, request: AuditRequest) -> Vec<AuditEntry> {
+async fn audit(fixture: &Fixture, serving: &Serving, request: AuditRequest) -> Vec<AuditEntry> {
     let mut client = fixture.client(serving, Role::Viewer).await;
     client.audit(request).await.unwrap().into_inner().entries
 }
@@ -20,7 +21,7 @@ fn summary(entries: &[AuditEntry]) -> Vec<(&str, &str, &str, &str, u64)> {
 }
 
 #[tokio::test]
-async fn actions_and_refusals_are_noted_and_survive_a_restart() {
+async fn actions_and_refusals_are_logged_and_survive_a_restart() {
     let fixture = Fixture::new().await;
     let serving = fixture.serve().await;
     let mut operator = fixture.client(&serving, Role::Operator).await;
@@ -74,7 +75,7 @@ async fn actions_and_refusals_are_noted_and_survive_a_restart() {
     let never = AuditRequest { since: "yesterday".into(), ..AuditRequest::default() };
     assert_eq!(operator.audit(never).await.unwrap_err().code(), Code::InvalidArgument);
 
-    // What was only counted is noted when it stops.
+    // Refusals that were only counted are logged at shutdown.
     serving.stop().await;
     let serving = fixture.serve().await;
     let again = audit(&fixture, &serving, AuditRequest::default()).await;

@@ -1,9 +1,10 @@
-//! `check`: collects facts from every agent and judges them. Unless `quick` is set, it then runs the
-//! rehearsal on the new leader's host and passes its log on live. If the cluster is in an operation, `check`
-//! judges that operation instead.
+//! `check`: collects facts from every agent and evaluates them. Unless `quick` is set, it then runs the schema
+//! rehearsal on the new primary's host and streams its log. If the cluster has an operation, `check` evaluates
+//! that operation instead.
 
 use std::sync::Arc;
 
+use pgleap_proto::Diagnostic;
 use pgleap_proto::agent::{Finished, finished, step_event};
 use pgleap_proto::fleet::finding::Severity;
 use pgleap_proto::fleet::{CheckEvent, CheckRequest, CheckSummary, Finding, check_event};
@@ -13,17 +14,17 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use super::error::{cluster, refused, spec};
-use super::operation_check::{Seen, judge};
+use super::operation_check::{Inputs, evaluate};
 use super::{Api, Events};
 use pgleap_core::check::owners::Owners;
 use pgleap_core::check::{Facts, rehearsal, run};
-use pgleap_core::codes::{Occasion, code};
+use pgleap_core::codes::{Occasion, shown};
 use crate::explain::explain_status;
 use pgleap_core::fleet::ClusterSpec;
 use pgleap_core::state::{Operation, Status as Stands};
 
 /// The rehearsal's name among the checks.
-pub(crate) const REHEARSAL: &str = "rehearsal";
+pub(super) const REHEARSAL: &str = "rehearsal";
 
 impl Api {
     pub(super) async fn run_check(&self, request: CheckRequest) -> Result<Events<CheckEvent>, Status> {
@@ -44,10 +45,10 @@ impl Api {
         tokio::spawn(async move {
             let closed = run.out.clone();
             tokio::select! {
-                // The caller has disconnected. The agents clean up by themselves.
+                // The caller has disconnected. The agents clean up automatically.
                 () = closed.closed() => {}
                 () = stop.cancelled() => {}
-                _ = run.go(request.quick) => {}
+                _ = run.execute(request.quick) => {}
             }
         });
         Ok(Box::pin(ReceiverStream::new(events)))
@@ -65,13 +66,13 @@ struct Run {
 }
 
 impl Run {
-    async fn go(mut self, quick: bool) -> Option<()> {
+    async fn execute(mut self, quick: bool) -> Option<()> {
         let facts = self.api.agents.facts(&self.cluster).await;
         if let Some(operation) = self.operation.clone() {
             let traffic = self.api.live.traffic_now(&operation.id);
-            let seen =
-                Seen { cluster: &self.cluster, facts: &facts, traffic: &traffic, owners: &self.owners };
-            for finding in judge(&operation, &seen) {
+            let inputs =
+                Inputs { cluster: &self.cluster, facts: &facts, traffic: &traffic, owners: &self.owners };
+            for finding in evaluate(&operation, &inputs) {
                 self.finding(finding).await?;
             }
             self.summary.next = format!("pgleap status {}", self.cluster.name);
@@ -90,37 +91,38 @@ impl Run {
 
     async fn rehearse(&mut self, facts: &Facts) -> Option<()> {
         let Some((host, rehearse)) = rehearsal(&self.cluster, facts) else {
-            let message = "not rehearsed, because it is not known where from".to_owned();
-            let cure = "cure the errors of the other checks and check again".to_owned();
-            return self.verdict(Severity::Note, self.cluster.name.clone(), message, cure).await;
+            let message = "the schema restore was not rehearsed because its source is unknown".to_owned();
+            let cure = "Fix the errors of the other checks, and run the check again.".to_owned();
+            return self.rehearsal_finding(Severity::Note, self.cluster.name.clone(), message, cure).await;
         };
         let subject = format!("host {host}");
-        match self.ask(&host, rehearse).await? {
+        match self.run_rehearsal(&host, rehearse).await? {
             Ok(Finished { outcome: Some(finished::Outcome::Done(_)) }) => {
-                self.verdict(Severity::Ok, subject, String::new(), String::new()).await
+                self.rehearsal_finding(Severity::Ok, subject, String::new(), String::new()).await
             }
             Ok(Finished { outcome: Some(finished::Outcome::Failed(failed)) }) => {
                 let message = [vec![failed.message], failed.evidence].concat().join("\n    ");
-                let cure = "correct what it names and check again".to_owned();
-                self.verdict(Severity::Error, subject, message, cure).await
+                let cure = "Correct the objects that the error names, and run the check again.".to_owned();
+                self.rehearsal_finding(Severity::Error, subject, message, cure).await
             }
             Ok(Finished { outcome: Some(finished::Outcome::Blocked(blocked)) }) => {
-                self.verdict(Severity::Error, subject, blocked.reason, "check again later".to_owned()).await
+                let cure = "Run the check again later.".to_owned();
+                self.rehearsal_finding(Severity::Error, subject, blocked.reason, cure).await
             }
             Ok(Finished { outcome: None }) => {
-                let message = "it ended without an outcome".to_owned();
-                self.verdict(Severity::Error, subject, message, "check again".to_owned()).await
+                let message = "the rehearsal ended without a result".to_owned();
+                self.rehearsal_finding(Severity::Error, subject, message, "Run the check again.".to_owned()).await
             }
             Err(why) => {
-                let message = format!("it could not be run: {why}");
-                let cure = "see that the agent runs there and check again".to_owned();
-                self.verdict(Severity::Error, subject, message, cure).await
+                let message = format!("could not run the rehearsal: {why}");
+                let cure = "Make sure that the agent is running on that host, and run the check again.".to_owned();
+                self.rehearsal_finding(Severity::Error, subject, message, cure).await
             }
         }
     }
 
-    /// Runs the rehearsal and passes its lines on as they come. The outer None: the caller has disconnected.
-    async fn ask(&self, host: &str, rehearse: Rehearse) -> Option<Result<Finished, String>> {
+    /// Runs the rehearsal and streams its log. The outer None: the caller has disconnected.
+    async fn run_rehearsal(&self, host: &str, rehearse: Rehearse) -> Option<Result<Finished, String>> {
         let address = self.cluster.agents().get(host).cloned().unwrap_or_default();
         let mut client = match self.api.agents.client(host, &address).await {
             Ok(client) => client,
@@ -137,13 +139,13 @@ impl Run {
                 }
                 Ok(Some(Some(step_event::Kind::Finished(finished)))) => return Some(Ok(finished)),
                 Ok(Some(_)) => {}
-                Ok(None) => return Some(Err("the agent ended it without an outcome".to_owned())),
+                Ok(None) => return Some(Err("the agent closed the stream without a result".to_owned())),
                 Err(status) => return Some(Err(explain_status(&status))),
             }
         }
     }
 
-    async fn verdict(
+    async fn rehearsal_finding(
         &mut self,
         severity: Severity,
         subject: String,
@@ -151,7 +153,7 @@ impl Run {
         cure: String,
     ) -> Option<()> {
         let why =
-            "pg_upgrade restores the schema into the new major; what fails there, stops the upgrade midway";
+            "pg_upgrade restores the schema on the new major version. An error there stops the upgrade midway.";
         self.finding(Finding {
             check: REHEARSAL.to_owned(),
             severity: severity.into(),
@@ -165,8 +167,8 @@ impl Run {
     }
 
     async fn finding(&mut self, mut finding: Finding) -> Option<()> {
-        if finding.severity() != Severity::Ok {
-            finding.code = code(Occasion::Check(&finding.check), &finding.message);
+        if finding.severity() != Severity::Ok && finding.code.is_empty() {
+            finding.code = shown(Occasion::Check(&finding.check), &Diagnostic::unspecified(&finding.message));
         }
         let CheckSummary { ok, notes, warnings, errors, .. } = &mut self.summary;
         *match finding.severity() {

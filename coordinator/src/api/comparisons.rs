@@ -1,82 +1,94 @@
-//! The comparisons that must pass before a switchover. A comparison without a complete result refuses it.
+//! Blockers of a switchover: differences in schemas and rows. A comparison without a complete result is a
+//! blocker too.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use pgleap_common::statements::ddl::COMPARE;
+use pgleap_common::units::count;
+use pgleap_proto::fleet::Blocker;
 use pgleap_proto::traffic::{Comparison, ObserveRequest};
+use pgleap_proto::{Code, Diagnostic};
 use tokio::time::Instant;
 
 use super::Api;
+use super::blockers::{MAX_ITEMS, blocker, first_items};
 use super::diff::{Compared, NotCompared};
+use crate::driver::{observe, observe_with};
 use pgleap_core::apply_health::DDL;
 use pgleap_core::definitions::{Class, Difference, accept};
-use crate::driver::{observe, observe_with};
 use pgleap_core::plan::TrafficTopology;
 use pgleap_core::state::Operation;
 use pgleap_core::state::audit::shortened;
 
-/// The name for `--accept`: a validation found tables whose rows differ.
+/// The value of `--accept` for tables in which a validation found differing rows.
 pub(super) const DIFFERING_ROWS: &str = "differing-rows";
 
 /// Longest wait for the validation results of one agent.
-const ANSWER: Duration = Duration::from_secs(5);
-/// Longest wait for the comparisons of rewritten tables, and the time between two questions.
-const COMPARISONS: Duration = Duration::from_secs(60);
-const AGAIN: Duration = Duration::from_millis(250);
-/// Number of objects that a refusal names.
-const NAMED: usize = 10;
-/// Longest description of one object, so that the end of a refusal is not cut off.
+const RPC_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longest wait for the comparisons of rewritten tables.
+const COMPARISON_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Longest description of one object.
 const DESCRIPTION_BYTES: usize = 150;
 
 impl Api {
-    /// Compares the schemas, unless all differences are accepted. The error is the refusal.
-    pub(super) async fn check_schema(
+    /// Compares the schemas, unless all differences are accepted.
+    pub(super) async fn schema_blockers(
         &self,
         operation: &Operation,
         topology: &TrafficTopology,
-        accept: &[String],
-    ) -> Result<(), String> {
-        if accept.iter().any(|accepted| accepted == DDL) {
-            return Ok(());
+        accepted: &[String],
+    ) -> Vec<Blocker> {
+        if accepted.iter().any(|value| value == DDL) {
+            return Vec::new();
         }
         let compared = self.compare_definitions(operation, topology).await;
-        if let Err(NotCompared { why, .. }) = &compared {
-            tracing::warn!(
-                operation = operation.id,
-                why,
-                "the schemas were not compared before a switchover"
-            );
+        if let Err(NotCompared { error, .. }) = &compared {
+            tracing::warn!(operation = operation.id, %error, "could not compare the schemas before a switchover");
         }
-        schema_verdict(compared, &operation.plan.cluster, operation.plan.records_definitions(), accept)
+        evaluate_schemas(compared, &operation.plan.cluster, operation.plan.records_definitions(), accepted)
     }
 
-    /// Reads the results of the latest validations, unless differing rows are accepted. The error is the refusal.
-    pub(super) async fn check_rows(
+    /// Reads the results of the latest validations, unless differing rows are accepted. `wait`: first wait for
+    /// the comparisons of rewritten tables.
+    pub(super) async fn row_blockers(
         &self,
         operation: &Operation,
         topology: &TrafficTopology,
-        accept: &[String],
-    ) -> Result<(), String> {
-        if accept.iter().any(|accepted| accepted == DIFFERING_ROWS) {
-            return Ok(());
+        accepted: &[String],
+        wait: bool,
+    ) -> Vec<Blocker> {
+        if accepted.iter().any(|value| value == DIFFERING_ROWS) {
+            return Vec::new();
         }
-        self.wait_for_comparisons(operation, topology).await?;
-        // A result stays on the host that ran the validation, which may be that of a former primary.
-        let mut by_host = HashMap::new();
-        let known = self.live.traffic_now(&operation.id).nodes;
-        for (_, at) in &topology.nodes {
-            if let Some(Ok(seen)) = known.get(&at.what.name) {
-                by_host.insert(&at.host, seen.comparisons.clone());
-            }
+        let unfinished = if wait { self.wait_for_comparisons(operation, topology).await.err() } else { None };
+        let mut by_host = self.validations(operation, topology);
+        // A validation may have completed since the monitor's last poll.
+        let poll = |at| observe(&self.agents, &operation.id, at, RPC_TIMEOUT);
+        let (old, new) = tokio::join!(poll(&topology.old), poll(&topology.new));
+        for (at, reply) in [(&topology.old, old), (&topology.new, new)] {
+            by_host.extend(reply.map(|reply| (at.host.clone(), reply.comparisons)));
         }
-        // Ask the primaries again: a validation may have ended a moment ago.
-        let ask = |at| observe(&self.agents, &operation.id, at, ANSWER);
-        let (old, new) = tokio::join!(ask(&topology.old), ask(&topology.new));
-        for (at, seen) in [(&topology.old, old), (&topology.new, new)] {
-            by_host.extend(seen.map(|seen| (&at.host, seen.comparisons)));
-        }
-        rows_verdict(by_host.into_values().flatten().collect(), &operation.plan.cluster)
+        let differing = evaluate_rows(by_host.into_values().flatten().collect(), &operation.plan.cluster);
+        unfinished.into_iter().chain(differing).collect()
+    }
+
+    /// As [`Api::row_blockers`], from the monitor's last poll.
+    pub(super) fn cached_row_blockers(&self, operation: &Operation, topology: &TrafficTopology) -> Vec<Blocker> {
+        let results = self.validations(operation, topology).into_values().flatten().collect();
+        evaluate_rows(results, &operation.plan.cluster).into_iter().collect()
+    }
+
+    /// The validation results by host. A result stays on the host that ran the validation, which may be that of
+    /// a former primary.
+    fn validations(&self, operation: &Operation, topology: &TrafficTopology) -> HashMap<String, Vec<Comparison>> {
+        let nodes = self.live.traffic_now(&operation.id).nodes;
+        let results = topology.nodes.iter().filter_map(|(_, at)| {
+            let reply = nodes.get(&at.what.name)?.as_ref().ok()?;
+            Some((at.host.clone(), reply.comparisons.clone()))
+        });
+        results.collect()
     }
 
     /// Waits until the subscriber's agent has compared the tables that DDL has rewritten so far.
@@ -84,82 +96,86 @@ impl Api {
         &self,
         operation: &Operation,
         topology: &TrafficTopology,
-    ) -> Result<(), String> {
+    ) -> Result<(), Blocker> {
         let at = topology.leader(operation.traffic.writer.other());
-        let due = async || {
+        let poll = async || {
             let request =
                 ObserveRequest { operation: operation.id.clone(), read_ddl: true, ..Default::default() };
-            let seen = observe_with(&self.agents, request, at, ANSWER).await.ok_or_else(|| {
-                format!(
-                    "the agent of {} did not say whether tables that DDL has rewritten are still being compared.\nNothing was \
-                     changed. Try again, or move the writes anyway with --accept {DIFFERING_ROWS}.",
+            let Some(reply) = observe_with(&self.agents, request, at, RPC_TIMEOUT).await else {
+                let message = format!(
+                    "the agent of host {} did not report whether tables rewritten by DDL have been compared",
                     at.host
-                )
-            })?;
-            Ok::<Vec<_>, String>(seen.ddl.into_iter().filter(|left| left.tag == COMPARE).collect())
+                );
+                let error = Diagnostic::new(Code::RewritesNotCompared, message).with_hint("Try again.");
+                return Err(blocker(error, Some(DIFFERING_ROWS), Vec::new()));
+            };
+            Ok(reply.ddl.into_iter().filter(|left| left.tag == COMPARE).collect::<Vec<_>>())
         };
-        let (mut left, deadline) = (due().await?, Instant::now() + COMPARISONS);
-        while !left.is_empty() {
+        let (mut pending, deadline) = (poll().await?, Instant::now() + COMPARISON_TIMEOUT);
+        while !pending.is_empty() {
             if Instant::now() >= deadline {
-                let tables =
-                    list(left.iter().map(|one| format!("{}: {}", one.database, one.object)), left.len());
-                return Err(format!(
-                    "tables that DDL has rewritten are still being compared:\n{tables}\nNothing was changed. Try again when `pgleap \
-                     status {}` no longer names them, or move the writes anyway with --accept {DIFFERING_ROWS}.",
+                let tables = pending.iter().map(|one| format!("{}: {}", one.database, one.object));
+                let message = "tables rewritten by DDL are still being compared";
+                let error = Diagnostic::new(Code::RewritesNotCompared, message).with_hint(format!(
+                    "Try again when \"pgleap status {}\" no longer lists them.",
                     operation.plan.cluster
                 ));
+                return Err(blocker(error, Some(DIFFERING_ROWS), first_items(tables, pending.len())));
             }
-            tokio::time::sleep(AGAIN).await;
-            let now = due().await?;
-            left.retain(|one| now.contains(one));
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let current = poll().await?;
+            pending.retain(|one| current.contains(one));
         }
         Ok(())
     }
 }
 
-/// PURE: refuses while tables differ according to the latest validation of everything, or to a later one.
-fn rows_verdict(mut results: Vec<Comparison>, cluster: &str) -> Result<(), String> {
-    let whole =
+/// A blocker while tables differ according to the latest complete validation, or to a later one.
+fn evaluate_rows(mut results: Vec<Comparison>, cluster: &str) -> Option<Blocker> {
+    let complete =
         results.iter().filter(|result| result.scope.is_empty()).map(|result| result.seconds_ago).min();
-    results.retain(|result| whole.is_none_or(|whole| result.seconds_ago <= whole));
+    results.retain(|result| complete.is_none_or(|complete| result.seconds_ago <= complete));
     let most = results.iter().map(|result| result.unresolved.unwrap_or(result.differing)).max().unwrap_or(0);
     if most == 0 {
-        return Ok(());
+        return None;
     }
     let names: BTreeSet<String> = results.into_iter().flat_map(|result| result.unresolved_tables).collect();
     let tables = match names.len() {
-        0 => format!("  {most} tables, whose names an older agent did not record"),
-        named => list(names.into_iter(), named.max(usize::try_from(most).unwrap_or(usize::MAX))),
+        0 => vec![format!("{} (an older agent did not record the names)", count(most, "table", "tables"))],
+        named => first_items(names.into_iter(), named.max(usize::try_from(most).unwrap_or(usize::MAX))),
     };
-    Err(format!(
-        "the last validation found tables whose rows differ between the two clusters:\n{tables}\nNothing was changed. See the keys \
-         with `pgleap evidence {cluster}`, copy the tables again with `pgleap resync {cluster} --tables TABLE`, or move the writes anyway with \
-         --accept {DIFFERING_ROWS}."
-    ))
+    let message = "the last validation found rows that differ between the two clusters";
+    let error = Diagnostic::new(Code::ValidationFoundDifferences, message).with_hint(format!(
+        "Run \"pgleap evidence {cluster}\" to see the keys, and \"pgleap resync {cluster} --tables TABLE\" to \
+         copy a table again."
+    ));
+    Some(blocker(error, Some(DIFFERING_ROWS), tables))
 }
 
-/// PURE: refuses unless the comparison is complete and found nothing that blocks a switchover.
+/// Empty only if the comparison is complete and found nothing that blocks a switchover.
 ///
-/// The first release can neither read nor record definitions. Its agents and its operations (`recorded` is
-/// false) must keep working, so neither counts as a failure.
-fn schema_verdict(
+/// The first release can neither read nor record schemas. Its agents and its operations (`recorded` is false)
+/// must keep working, so neither counts as a failure.
+fn evaluate_schemas(
     compared: Result<Compared, NotCompared>,
     cluster: &str,
     recorded: bool,
     accepted: &[String],
-) -> Result<(), String> {
-    let incomplete = |why: String| {
-        Err(format!(
-            "the schemas of the two clusters could not be compared: {why}\nNothing was changed. Try again when `pgleap diff \
-             {cluster}` gives a complete result, or move the writes without the comparison with --accept {DDL}."
-        ))
+) -> Vec<Blocker> {
+    let incomplete = |error: Diagnostic| {
+        let error = error
+            .context("could not compare the schemas of the two clusters")
+            .with_code(Code::SchemasNotCompared)
+            .with_hint(format!("Try again when \"pgleap diff {cluster}\" returns a complete result."));
+        vec![blocker(error, Some(DDL), Vec::new())]
     };
     let differences = match compared {
-        Err(NotCompared { agent_too_old: true, .. }) => return Ok(()),
-        Err(NotCompared { why, .. }) => return incomplete(why),
+        Err(NotCompared { agent_too_old: true, .. }) => return Vec::new(),
+        Err(NotCompared { error, .. }) => return incomplete(error),
         Ok(Compared { left_out: 0, differences, .. }) => differences,
         Ok(Compared { left_out, .. }) => {
-            return incomplete(format!("{left_out} differing objects were left out"));
+            let objects = count(left_out, "differing object was", "differing objects were");
+            return incomplete(Diagnostic::unspecified(format!("{objects} omitted")));
         }
     };
     let values = accept::values(&differences);
@@ -167,42 +183,41 @@ fn schema_verdict(
         .iter()
         .filter(|one| one.blocks_switchover() && (recorded || one.class != Class::Unexplained))
         .collect();
+    let mut blockers = Vec::new();
     for value in accepted.iter().filter(|value| value.starts_with(accept::PREFIX)) {
-        let object = accept::find(value, &values).map_err(|why| {
-            format!("\"{value}\" {why}; `pgleap diff {cluster}` prints the value for each one. Nothing was changed.")
-        })?;
-        blocking.retain(|one| one.object != *object);
+        match accept::find(value, &values) {
+            Ok(object) => blocking.retain(|one| one.object != *object),
+            Err(error) => {
+                let hint = format!("Run \"pgleap diff {cluster}\" to see the value for each difference.");
+                blockers.push(blocker(error.with_hint(hint), None, vec![value.clone()]));
+            }
+        }
     }
     if blocking.is_empty() {
-        return Ok(());
+        return blockers;
     }
-    let what = match blocking.iter().all(|one| one.class == Class::Missing) {
-        true => "the other side lacks definitions that were made or changed where the writes are",
+    let message = match blocking.iter().all(|one| one.class == Class::Missing) {
+        true => "the subscriber lacks schema changes of the publisher",
         false => "the schemas of the two clusters differ",
     };
+    let error = Diagnostic::new(Code::SchemasDiffer, message)
+        .with_hint(format!("Run \"pgleap diff {cluster}\" to see the differences, and correct them."));
     let lines = blocking.iter().map(|one| {
         format!("{}   (--accept {})", shortened(one.describe(), DESCRIPTION_BYTES), values[&one.object])
     });
-    Err(format!(
-        "{what}:\n{}\nNothing was changed. See them with `pgleap diff {cluster}` and correct them, accept each one by its value, or \
-         accept all of them with --accept {DDL}.",
-        list(lines, blocking.len())
-    ))
-}
-
-/// The first of `count` items, one on each line.
-fn list(items: impl Iterator<Item = String>, count: usize) -> String {
-    let mut lines: Vec<String> = items.take(NAMED).map(|item| format!("  {item}")).collect();
-    if count > lines.len() {
-        lines.push(format!("  and {} more", count - lines.len()));
-    }
-    lines.join("\n")
+    // Single values keep the comparison in effect for differences that arise later.
+    let single: BTreeSet<&String> = blocking.iter().map(|one| &values[&one.object]).collect();
+    let accept =
+        if blocking.len() <= MAX_ITEMS { single.into_iter().cloned().collect() } else { vec![DDL.to_owned()] };
+    blockers.push(Blocker { diagnostic: Some(error), accept, items: first_items(lines, blocking.len()) });
+    blockers
 }
 
 #[cfg(test)]
 mod tests {
     use pgleap_proto::agent::ObjectName;
 
+    use super::super::blockers::tests::summary;
     use super::*;
 
     fn difference(class: Class, database: &str, name: &str) -> Difference {
@@ -214,29 +229,37 @@ mod tests {
         Ok(Compared { differences: differences.to_vec(), unexplained: String::new(), left_out: 0 })
     }
 
+    fn failed(message: &str) -> Result<Compared, NotCompared> {
+        Err(NotCompared::failed(Diagnostic::unspecified(message)))
+    }
+
     #[test]
-    fn a_failed_or_partial_schema_comparison_refuses() {
-        let partial = found(&[]).map(|compared| Compared { left_out: 3, ..compared });
-        for (compared, why) in [
-            (Err(NotCompared::failed("no answer within 180 s".into())), "no answer within 180 s"),
-            (partial, "3 differing objects were left out"),
-            (found(&[difference(Class::Unexplained, "app", "public.t")]), "table public.t"),
-            (found(&[difference(Class::Missing, "app", "public.t")]), "lacks definitions"),
+    fn failed_or_partial_schema_comparison_is_a_blocker() {
+        let partial = found(&[]).map(|compared| Compared { left_out: 37, ..compared });
+        let table = |class| found(&[difference(class, "app", "public.t")]);
+        let many: Vec<_> = (0..12).map(|n| difference(Class::Missing, "app", &format!("public.t{n}"))).collect();
+        for (compared, code, accept, data) in [
+            (failed("lock timeout"), Code::SchemasNotCompared, "ddl", "lock timeout"),
+            (partial, Code::SchemasNotCompared, "ddl", "37"),
+            (table(Class::Unexplained), Code::SchemasDiffer, "ddl:public.t", "table public.t"),
+            (table(Class::Missing), Code::SchemasDiffer, "ddl:public.t", "lacks"),
+            (found(&many), Code::SchemasDiffer, "ddl", "2 more"),
         ] {
-            let refusal = schema_verdict(compared, "shop", true, &[]).unwrap_err();
-            assert!(refusal.contains(why) && refusal.ends_with("--accept ddl."), "{refusal}");
+            let blockers = evaluate_schemas(compared, "shop", true, &[]);
+            assert_eq!(summary(&blockers), [(code, accept.to_owned())]);
+            assert!(format!("{blockers:?}").contains(data), "{blockers:?}");
         }
         let harmless =
             [difference(Class::Maintenance, "app", "public.t"), difference(Class::Missing, "", "role")];
-        assert_eq!(schema_verdict(found(&harmless), "shop", true, &[]), Ok(()));
+        assert_eq!(evaluate_schemas(found(&harmless), "shop", true, &[]), []);
     }
 
     #[test]
     fn agents_and_operations_of_the_first_release_are_not_refused() {
-        let too_old = NotCompared { why: String::new(), agent_too_old: true };
-        assert_eq!(schema_verdict(Err(too_old), "shop", true, &[]), Ok(()));
+        let too_old = NotCompared { error: Diagnostic::default(), agent_too_old: true };
+        assert_eq!(evaluate_schemas(Err(too_old), "shop", true, &[]), []);
         let unexplained = found(&[difference(Class::Unexplained, "app", "public.t")]);
-        assert_eq!(schema_verdict(unexplained, "shop", false, &[]), Ok(()));
+        assert_eq!(evaluate_schemas(unexplained, "shop", false, &[]), []);
     }
 
     #[test]
@@ -257,29 +280,27 @@ mod tests {
             (vec![result(9, "", &[]), result(1, "tables t", &["app: public.t"])], Some("app: public.t")),
             (vec![result(9, "tables t", &["app: public.t"]), result(1, "", &[])], None),
             (vec![result(9, "", &["app: public.t"]), result(1, "", &[])], None),
-            (vec![of_older_agent], Some("1 tables")),
+            (vec![of_older_agent], Some("1 table")),
         ] {
-            match (rows_verdict(results.clone(), "shop"), named) {
-                (Ok(()), None) => {}
-                (Err(refusal), Some(named)) if refusal.contains(named) => {}
-                (verdict, _) => panic!("{results:?}: {verdict:?}"),
+            match (evaluate_rows(results.clone(), "shop"), named) {
+                (None, None) => {}
+                (Some(blocker), Some(named)) if blocker.items[0].contains(named) => {}
+                (blocker, _) => panic!("{results:?}: {blocker:?}"),
             }
         }
     }
 
     #[test]
-    fn a_named_difference_is_accepted_and_no_other() {
+    fn named_difference_is_accepted_and_no_other() {
         let both = ["public.t", "public.u"].map(|name| difference(Class::Missing, "app", name));
-        let verdict = |accepted: &[&str]| {
+        let evaluate = |accepted: &[&str]| {
             let accepted: Vec<String> = accepted.iter().map(|&value| value.into()).collect();
-            schema_verdict(found(&both), "shop", true, &accepted)
+            summary(&evaluate_schemas(found(&both), "shop", true, &accepted))
         };
-        let refusal = verdict(&["ddl:public.t"]).unwrap_err();
-        assert!(refusal.contains("(--accept ddl:public.u)") && !refusal.contains("public.t"), "{refusal}");
-        assert_eq!(verdict(&["ddl:public.t", "lag", "ddl:public.u"]), Ok(()));
-        let refusal = verdict(&["ddl:public.t", "ddl:public.u", "ddl:public.v"]).unwrap_err();
-        assert!(refusal.starts_with("\"ddl:public.v\" names no schema difference"), "{refusal}");
-        let failed = Err(NotCompared::failed(String::new()));
-        assert!(schema_verdict(failed, "shop", true, &["ddl:public.t".into()]).is_err());
+        assert_eq!(evaluate(&["ddl:public.t"]), [(Code::SchemasDiffer, "ddl:public.u".to_owned())]);
+        assert_eq!(evaluate(&["ddl:public.t", "lag", "ddl:public.u"]), []);
+        let unknown = evaluate(&["ddl:public.t", "ddl:public.u", "ddl:public.v"]);
+        assert_eq!(unknown, [(Code::AmbiguousAccept, String::new())]);
+        assert_ne!(evaluate_schemas(failed("timeout"), "shop", true, &["ddl:public.t".into()]), []);
     }
 }

@@ -5,10 +5,11 @@ use pgleap_proto::fleet::{
     AbandonReply, AbandonRequest, CancelReply, CancelRequest, CarriedRows, RetryReply, RetryRequest,
 };
 use pgleap_proto::traffic::StrayRows;
+use pgleap_proto::{Code, Diagnostic};
 use tonic::Status;
 
 use super::Api;
-use super::error::{find, refused};
+use super::error::{UNCHANGED, find, internal, precondition, refused};
 use super::propose::Target;
 use crate::driver::{FailoverVerdict, carry_over, observe_all_nodes};
 use pgleap_core::state::{Command, Status as Stands};
@@ -34,14 +35,14 @@ impl Api {
         request: RetryRequest,
     ) -> Result<RetryReply, Status> {
         let RetryRequest { name, request_id, carry } = request;
-        let goes_on = self.other_leader(peer, &name, &request_id).await?;
+        let redirect = self.adopt_failover(peer, &name, &request_id).await?;
         let carried = if carry { self.carry_over(peer, &name, &request_id).await? } else { Vec::new() };
-        let command = |operation| goes_on.unwrap_or(Command::Retry { operation });
+        let command = |operation| redirect.unwrap_or(Command::Retry { operation });
         let operation = self.propose_for(peer, Target::Operation(&name), &request_id, command).await?;
         Ok(RetryReply { operation, carried })
     }
 
-    /// Carries rows that were added on the side that follows over to the side that takes the writes.
+    /// Copies rows that were inserted on the subscriber to the publisher.
     async fn carry_over(
         &self,
         peer: &Peer,
@@ -55,38 +56,33 @@ impl Api {
         let operation = find(&state, name)?;
         let stopped = matches!(operation.status, Stands::Stopped(_));
         let Some(topology) = operation.plan.traffic_topology().filter(|_| stopped) else {
-            return Err(Status::failed_precondition(format!(
-                "there is nothing to carry over: operation {} is {}",
-                operation.id,
-                operation.status_name()
-            )));
+            let message = format!("no rows to copy: operation {} is {}", operation.id, operation.state());
+            return Err(precondition(Diagnostic::new(Code::RowsNotCopied, message)));
         };
         let writer = operation.traffic.writer;
         let (api, by) = (self.clone(), peer.to_string());
-        // Run to the end even if the caller disconnects: half-way, the rows are in no table.
-        let carrying =
+        // Complete even if the caller disconnects: midway, the rows are in no table.
+        let task =
             tokio::spawn(async move { carry_over(&api.raft, &api.agents, &by, (&topology, writer)).await });
-        let carried = carrying.await.map_err(|error| Status::internal(error.to_string()))?;
-        let carried = carried.map_err(|why| {
-            Status::failed_precondition(format!(
-                "rows could not be carried over to the {writer} cluster: {why}"
-            ))
+        let carried = task.await.map_err(internal)?.map_err(|error| {
+            let error = error.context(format!("could not copy rows to the {writer} cluster"));
+            precondition(error.with_code(Code::RowsNotCopied))
         })?;
-        let told =
+        let present =
             |rows: StrayRows| CarriedRows { database: rows.database, table: rows.table, rows: rows.rows };
-        Ok(carried.into_iter().map(told).collect())
+        Ok(carried.into_iter().map(present).collect())
     }
 
-    /// Returns the command to continue a stopped operation with another leader, if the old cluster has failed
+    /// Returns the command to continue a stopped operation with another primary, if the old cluster has failed
     /// over meanwhile. None: it has not.
-    async fn other_leader(
+    async fn adopt_failover(
         &self,
         peer: &Peer,
         name: &str,
         request_id: &str,
     ) -> Result<Option<Command>, Status> {
         let state = self.raft.read().await.map_err(refused)?.state;
-        // The request is repeated after it succeeded: give the same answer without asking the agents again.
+        // The request is repeated after it succeeded: return the same reply without calling the agents.
         if state.requests.get(request_id).is_some() {
             return Ok(None);
         }
@@ -96,21 +92,27 @@ impl Api {
             return Ok(None);
         };
         let by = peer.to_string();
-        let looked = observe_all_nodes(&self.raft, &self.agents, &by, &operation.id, &topology).await;
-        if !looked.has_failed_over(operation) {
+        let observations = observe_all_nodes(&self.raft, &self.agents, &by, &operation.id, &topology).await;
+        if !observations.has_failed_over(operation) {
             return Ok(None);
         }
-        match looked.failover_verdict(operation) {
+        match observations.failover_verdict(operation) {
             FailoverVerdict::GoesOn(_, command) => Ok(Some(command)),
-            FailoverVerdict::Lost(why) => Err(Status::failed_precondition(format!(
-                "the old cluster has failed over, and the operation cannot go on with its new leader: {why}. Nothing was changed: \
-                 cancel and start again, or make {} lead again, then retry",
-                topology.old.what.name
-            ))),
-            FailoverVerdict::Unclear(why) => Err(Status::failed_precondition(format!(
-                "the old cluster has failed over, and whether the operation can go on with its new leader is not known: {why}. Nothing \
-                 was changed: cure that and retry"
-            ))),
+            FailoverVerdict::Lost(error) => Err(precondition(
+                error
+                    .context("cannot continue with the new primary after a failover of the old cluster")
+                    .with_detail(UNCHANGED)
+                    .with_hint(format!(
+                        "Cancel the operation and start again, or make {} the primary again and retry.",
+                        topology.old.what.name
+                    )),
+            )),
+            FailoverVerdict::Unclear(error) => Err(precondition(
+                error
+                    .context("could not verify the new primary after a failover of the old cluster")
+                    .with_detail(UNCHANGED)
+                    .with_hint("Fix the cause, and retry."),
+            )),
         }
     }
 

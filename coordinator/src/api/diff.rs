@@ -1,5 +1,5 @@
-//! `diff`: the definitions on both sides. The coordinator reads digests of all objects from the agents of both
-//! leaders, then the definitions of those that differ, and stores nothing.
+//! `diff`: compares the schemas of both clusters. The coordinator reads digests of all objects from the agents of
+//! both primaries, then the definitions of those that differ, and stores nothing.
 
 use std::time::Duration;
 
@@ -8,34 +8,35 @@ use pgleap_proto::agent::definitions_request::State as Time;
 use pgleap_proto::fleet::{DiffReply, DiffRequest};
 use pgleap_proto::node::Node;
 use pgleap_proto::step::action::Kind;
+use pgleap_proto::{Code, Diagnostic};
 use prost::Message as _;
-use tonic::{Code, Request, Status};
+use tonic::{Request, Status};
 
 use super::Api;
-use super::error::{find, refused};
+use crate::driver::status_diagnostic;
+use super::error::{agent_too_old, find, no_response, plan_too_old, precondition, refused};
 use pgleap_core::definitions::{Difference, Earlier, Objects, States, accept};
-use crate::explain::explain_status;
 use pgleap_core::plan::{OnHost, TrafficTopology};
 use crate::raft::audit::Asked;
 use pgleap_core::state::{Operation, StepState};
 
-/// Longest wait for one agent's answer.
-const ANSWER: Duration = Duration::from_secs(180);
+/// Longest wait for one agent's reply.
+const RPC_TIMEOUT: Duration = Duration::from_secs(180);
 /// Differing objects whose definitions are read. Their names have to fit into one request.
-const MOST_OBJECTS: usize = 50_000;
+const MAX_OBJECTS: usize = 50_000;
 /// The differences have to fit into one reply.
-const MOST_BYTES: usize = 12 * 1024 * 1024;
+const MAX_REPLY_BYTES: usize = 12 * 1024 * 1024;
 
 /// Why the differences have no reasons.
-const NOT_KEPT: &str = "the agents have no definitions of the time of the conversion (or of the latest switchover): an older pgleap \
-    began this operation, or another host leads now";
+const NOT_RECORDED: &str = "the agents have no record of the schemas at the conversion or the latest switchover: \
+    an older pgleap started this operation, or the primary is on another host now";
 
 /// The result of a comparison.
 #[derive(Debug)]
 pub(super) struct Compared {
     /// Everything that differs.
     pub differences: Vec<Difference>,
-    /// Why nobody knows which side changed what. Empty: it is known.
+    /// Why it is unknown which cluster changed what. Empty: it is known.
     pub unexplained: String,
     /// Objects that differ and were not compared any further.
     pub left_out: usize,
@@ -44,15 +45,15 @@ pub(super) struct Compared {
 /// Why a comparison has no result.
 #[derive(Debug)]
 pub(super) struct NotCompared {
-    /// Which agent or server did not answer.
-    pub why: String,
+    /// Which agent or server failed.
+    pub error: Diagnostic,
     /// The agent is of a release that cannot read definitions.
     pub agent_too_old: bool,
 }
 
 impl NotCompared {
-    pub(super) fn failed(why: String) -> NotCompared {
-        NotCompared { why, agent_too_old: false }
+    pub(super) fn failed(error: Diagnostic) -> NotCompared {
+        NotCompared { error, agent_too_old: false }
     }
 }
 
@@ -63,15 +64,15 @@ struct Source<'a> {
 }
 
 impl Api {
-    pub(super) async fn show_diff(&self, asked: &Asked, request: DiffRequest) -> Result<DiffReply, Status> {
+    pub(super) async fn show_diff(&self, caller: &Asked, request: DiffRequest) -> Result<DiffReply, Status> {
         let state = self.raft.read().await.map_err(refused)?.state;
         let operation = find(&state, &request.name)?;
-        let topology = comparable(operation).map_err(Status::failed_precondition)?;
+        let topology = comparable(operation).map_err(precondition)?;
         // Write the audit entry first. If that fails, show nothing.
-        self.audit.done(asked).await?;
+        self.audit.done(caller).await?;
         let compared = self.compare_definitions(operation, &topology).await;
         let Compared { differences, unexplained, left_out } =
-            compared.map_err(|error| Status::failed_precondition(error.why))?;
+            compared.map_err(|failure| precondition(failure.error))?;
         let mut reply = DiffReply {
             operation: operation.id.clone(),
             old_major: operation.plan.old_major,
@@ -87,7 +88,7 @@ impl Api {
             let value = values.get(&difference.object).filter(|_| difference.blocks_switchover());
             let difference = difference.present(value.cloned().unwrap_or_default());
             bytes += difference.encoded_len();
-            if bytes > MOST_BYTES {
+            if bytes > MAX_REPLY_BYTES {
                 reply.left_out += 1;
             } else {
                 reply.differences.push(difference);
@@ -96,7 +97,7 @@ impl Api {
         Ok(reply)
     }
 
-    /// Compares the definitions on both sides of an operation. Changes nothing.
+    /// Compares the schemas of both clusters. Changes nothing.
     pub(super) async fn compare_definitions(
         &self,
         operation: &Operation,
@@ -124,9 +125,9 @@ impl Api {
         };
         let states = self.read(&sources, &request, old_major).await?;
         let mut objects = states.differing();
-        let left_out = objects.len().saturating_sub(MOST_OBJECTS);
-        objects.truncate(MOST_OBJECTS);
-        let unexplained = if states.earlier.is_some() { "" } else { NOT_KEPT }.to_owned();
+        let left_out = objects.len().saturating_sub(MAX_OBJECTS);
+        objects.truncate(MAX_OBJECTS);
+        let unexplained = if states.earlier.is_some() { "" } else { NOT_RECORDED }.to_owned();
         let differences = if objects.is_empty() {
             Vec::new()
         } else {
@@ -136,8 +137,8 @@ impl Api {
         Ok(Compared { differences, unexplained, left_out })
     }
 
-    /// Asks all sources at the same time: the old and the new cluster now and at the conversion, then, after a
-    /// switchover, the write owner when it took over.
+    /// Reads all sources concurrently: the old and the new cluster now and at the conversion, and, after a
+    /// switchover, the publisher at the time of that switchover.
     async fn read(
         &self,
         sources: &[Source<'_>],
@@ -162,10 +163,9 @@ impl Api {
     ) -> Result<Option<Objects>, NotCompared> {
         let OnHost { host, agent, what: node } = source.at;
         let is_now = source.time == Time::Now;
-        let ask = async {
-            let client =
-                self.agents.client(host, agent).await.map_err(|error| NotCompared::failed(error.to_string()));
-            // What was kept helps, but is not needed.
+        let call = async {
+            let client = self.agents.client(host, agent).await.map_err(|error| NotCompared::failed(error.diagnostic()));
+            // The recorded schemas are optional.
             let mut client = match client {
                 Err(_) if !is_now => return Ok(None),
                 client => client?.max_encoding_message_size(pgleap_proto::MAX_MESSAGE_BYTES),
@@ -173,18 +173,11 @@ impl Api {
             let request =
                 DefinitionsRequest { node: Some(node.clone()), state: source.time.into(), ..request };
             let explain = |status: Status| match status.code() {
-                Code::Unimplemented => NotCompared {
-                    why: format!("the agent of host {host} is too old for this: update it"),
-                    agent_too_old: true,
-                },
-                _ => NotCompared::failed(format!(
-                    "node {} on host {host}: {}",
-                    node.name,
-                    explain_status(&status)
-                )),
+                tonic::Code::Unimplemented => NotCompared { error: agent_too_old(host), agent_too_old: true },
+                _ => NotCompared::failed(status_diagnostic(&status).context(format!("node {} on host {host}", node.name))),
             };
             let replies = client.definitions(Request::new(request)).await;
-            if replies.as_ref().is_err_and(|status| status.code() == Code::Unavailable) {
+            if replies.as_ref().is_err_and(|status| status.code() == tonic::Code::Unavailable) {
                 // The agent may have restarted: connect again next time.
                 self.agents.forget(host, agent);
             }
@@ -205,27 +198,22 @@ impl Api {
             }
             Ok(Some(found))
         };
-        let late = |_| {
-            NotCompared::failed(format!(
-                "node {} on host {host}: no answer within {} s",
-                node.name,
-                ANSWER.as_secs()
-            ))
-        };
-        tokio::time::timeout(ANSWER, ask).await.map_err(late)?
+        tokio::time::timeout(RPC_TIMEOUT, call).await.map_err(|_| {
+            let message = format!("node {} on host {host}: {}", node.name, no_response(RPC_TIMEOUT));
+            NotCompared::failed(Diagnostic::unspecified(message))
+        })?
     }
 }
 
-/// PURE: both leaders, once both run.
-pub(super) fn comparable(operation: &Operation) -> Result<TrafficTopology, String> {
+/// The topology, if both primaries are running.
+pub(super) fn comparable(operation: &Operation) -> Result<TrafficTopology, Diagnostic> {
     let cluster = &operation.plan.cluster;
     if !operation.is_active() {
-        return Err(format!(
-            "the operation of cluster {cluster} is {}: one side is left",
-            operation.status_name()
-        ));
+        let message =
+            format!("nothing to compare: the operation of cluster \"{cluster}\" is {}", operation.status_name());
+        return Err(Diagnostic::new(Code::CannotCompare, message).with_detail("Only one cluster is left."));
     }
-    let topology = operation.plan.traffic_topology().ok_or("this plan was made by an older pgleap")?;
+    let topology = operation.plan.traffic_topology().ok_or_else(plan_too_old)?;
     let is_running = operation.plan.steps.iter().any(|step| {
         matches!(&step.action.kind, Some(Kind::CreateMarker(create)) if create.inherited)
             && operation.steps.get(&step.id).is_some_and(|record| record.state == StepState::Done)
@@ -233,13 +221,13 @@ pub(super) fn comparable(operation: &Operation) -> Result<TrafficTopology, Strin
     if is_running {
         return Ok(topology);
     }
-    Err(format!(
-        "the new cluster of {cluster} does not run yet, so there is nothing to compare; it runs after step upgrade.create_marker: \
-         pgleap watch {cluster}"
-    ))
+    let message = format!("nothing to compare: the new cluster of \"{cluster}\" is not running yet");
+    Err(Diagnostic::new(Code::CannotCompare, message)
+        .with_detail("It can be compared after step upgrade.create_marker.")
+        .with_hint(format!("Run \"pgleap watch {cluster}\" to follow the progress.")))
 }
 
-/// PURE: the node that was upgraded, with its host.
+/// The node that was upgraded, with its host.
 fn seed_of(operation: &Operation) -> Option<OnHost<Node>> {
     operation.plan.steps.iter().find_map(|step| match &step.action.kind {
         Some(Kind::CleanPromoted(clean)) => {

@@ -1,7 +1,10 @@
-//! Refusals as gRPC statuses: the code is for programs, the message for people.
+//! Refusals as gRPC statuses.
 
+use std::fmt::Display;
 use std::sync::Arc;
+use std::time::Duration;
 
+use pgleap_proto::{Code, Diagnostic};
 use tonic::Status;
 
 use pgleap_core::fleet::{self, ClusterSpec, FleetSpec};
@@ -9,7 +12,47 @@ use crate::raft::ProposeError;
 use pgleap_core::state::{Operation, Rejection, Reply, State};
 
 /// The most clusters that a message lists.
-const MOST_NAMED: usize = 20;
+const MAX_LISTED: usize = 20;
+
+/// The detail of a refusal.
+pub(super) const UNCHANGED: &str = "Nothing was changed.";
+
+pub(crate) fn precondition(error: Diagnostic) -> Status {
+    error.into_status(tonic::Code::FailedPrecondition)
+}
+
+pub(crate) fn invalid(error: Diagnostic) -> Status {
+    error.into_status(tonic::Code::InvalidArgument)
+}
+
+pub(crate) fn not_found(error: Diagnostic) -> Status {
+    error.into_status(tonic::Code::NotFound)
+}
+
+pub(super) fn internal(error: impl Display) -> Status {
+    Diagnostic::new(Code::Internal, error.to_string()).into_status(tonic::Code::Internal)
+}
+
+pub(super) fn stopping() -> Status {
+    Diagnostic::new(Code::CoordinatorBusy, "the coordinator is shutting down")
+        .with_hint("Use another coordinator.")
+        .into_status(tonic::Code::Unavailable)
+}
+
+pub(crate) fn no_response(timeout: Duration) -> String {
+    format!("no response within {} s", timeout.as_secs())
+}
+
+/// The error for an agent that does not implement a call.
+pub(super) fn agent_too_old(host: &str) -> Diagnostic {
+    Diagnostic::new(Code::AgentTooOld, format!("the agent of host {host} is too old for this command"))
+        .with_hint("Update the agent.")
+}
+
+/// The error for a plan without a traffic topology.
+pub(super) fn plan_too_old() -> Diagnostic {
+    Diagnostic::new(Code::PlanTooOld, "the operation was planned by an older version of pgleap")
+}
 
 /// Turns a refusal of the log or of the state into a status.
 pub(super) fn refused(error: ProposeError) -> Status {
@@ -27,7 +70,7 @@ pub(super) fn operation_of(reply: Reply, request_id: &str) -> Result<String, Sta
 
 /// The refusal of a request id that another request has used.
 pub(super) fn reused(request_id: &str) -> Status {
-    Status::invalid_argument(Rejection::RequestReused(request_id.to_owned()).to_string())
+    invalid(Rejection::RequestReused(request_id.to_owned()).diagnostic())
 }
 
 /// The request id, if there is one. An empty id means none.
@@ -39,30 +82,34 @@ pub(super) fn given(request_id: &str) -> Option<String> {
 pub(super) fn find<'s>(state: &'s State, name: &str) -> Result<&'s Arc<Operation>, Status> {
     state.find(name).ok_or_else(|| {
         if spec(state).is_ok_and(|fleet| fleet.cluster(name).is_some()) {
-            return Status::not_found(format!(
-                "cluster {name} is in the fleet file, and there was no operation of it yet; next: `pgleap check {name}`, then \
-                 `pgleap start {name}`"
-            ));
+            let message = format!("no upgrade has been started for cluster \"{name}\"");
+            let hint = format!("Run \"pgleap check {name}\", and then \"pgleap start {name}\".");
+            return not_found(Diagnostic::new(Code::NoOperationStarted, message).with_hint(hint));
         }
         let fleet = spec(state).ok();
         let clusters = fleet.iter().flat_map(|fleet| fleet.clusters.iter().map(|cluster| cluster.name.as_str()));
         let known: Vec<&str> = clusters.chain(state.operations.keys().map(|id| &**id)).collect();
-        let meant = fleet::nearest(name, &known).map(|meant| format!("; did you mean {meant}?")).unwrap_or_default();
-        Status::not_found(format!(
-            "there is no operation {name}, and none of a cluster called so{meant}; see `pgleap status` for all"
-        ))
+        let similar = fleet::nearest(name, &known).map(|similar| format!("Did you mean \"{similar}\"?"));
+        not_found(
+            Diagnostic::new(Code::NoSuchOperation, format!("operation or cluster \"{name}\" does not exist"))
+                .with_hint(similar.unwrap_or_default())
+                .with_hint("Run \"pgleap status\" to list all."),
+        )
     })
 }
 
-/// The fleet file in force.
+/// The active fleet file.
 pub(super) fn spec(state: &State) -> Result<Arc<FleetSpec>, Status> {
     let fleet = state.fleet.as_ref().ok_or_else(|| {
-        Status::failed_precondition("there is no fleet file yet; write one and `pgleap fleet apply FILE`")
+        let error = Diagnostic::new(Code::ClusterNotInFleet, "no fleet file has been applied");
+        precondition(error.with_hint("Write one, and run \"pgleap fleet apply FILE\"."))
     })?;
     fleet::in_force(&fleet.toml).map_err(|error| {
-        Status::failed_precondition(format!(
-            "{error}\nThis version of pgleap cannot use it; apply a corrected one"
-        ))
+        precondition(
+            Diagnostic::new(Code::ClusterNotInFleet, "this version of pgleap cannot use the active fleet file")
+                .with_detail(error.to_string())
+                .with_hint("Apply a corrected fleet file."),
+        )
     })
 }
 
@@ -70,12 +117,13 @@ pub(super) fn spec(state: &State) -> Result<Arc<FleetSpec>, Status> {
 pub(super) fn cluster<'f>(fleet: &'f FleetSpec, name: &str) -> Result<&'f ClusterSpec, Status> {
     fleet.cluster(name).ok_or_else(|| {
         let known: Vec<&str> = fleet.clusters.iter().map(|cluster| cluster.name.as_str()).collect();
-        let cure = match fleet::nearest(name, &known) {
-            Some(meant) => format!("did you mean {meant}?"),
+        let hint = match fleet::nearest(name, &known) {
+            Some(similar) => format!("Did you mean \"{similar}\"?"),
             // A fleet may have hundreds.
-            None if known.len() > MOST_NAMED => "`pgleap fleet show` has all".to_owned(),
-            None => format!("it has: {}", known.join(", ")),
+            None if known.len() > MAX_LISTED => "Run \"pgleap fleet show\" to list all clusters.".to_owned(),
+            None => format!("Its clusters are: {}.", known.join(", ")),
         };
-        Status::not_found(format!("the fleet file has no cluster \"{name}\"; {cure}"))
+        let message = format!("the fleet file has no cluster \"{name}\"");
+        not_found(Diagnostic::new(Code::ClusterNotInFleet, message).with_hint(hint))
     })
 }

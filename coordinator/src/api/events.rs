@@ -1,4 +1,4 @@
-//! `events`: sends the events kept, then, with `follow`, those to come. With `logs`, also the lines of tools.
+//! `events`: sends the stored events and, with `follow`, new ones. With `logs`, also the output of tools.
 
 use pgleap_proto::fleet::{EventsRequest, OperationEvent};
 use tokio::sync::broadcast::error::RecvError;
@@ -7,7 +7,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use super::error::{find, refused};
+use super::error::{find, refused, stopping};
 use super::{Api, Events};
 use crate::driver::LiveLine;
 use crate::raft::View;
@@ -26,14 +26,14 @@ impl Api {
             name => Some(find(&view.state, name)?.id.clone()),
         };
         let (out, events) = mpsc::channel(64);
-        let (kept, lines) = self.live.lines(only.as_deref());
-        let kept: Vec<OperationEvent> = match logs {
-            true => kept.iter().map(|line| from_line(line, &view.state)).collect(),
+        let (buffered, lines) = self.live.lines(only.as_deref());
+        let buffered: Vec<OperationEvent> = match logs {
+            true => buffered.iter().map(|line| from_line(line, &view.state)).collect(),
             false => Vec::new(),
         };
         let (view, stop) = (self.raft.watch(), self.stop.clone());
-        let follower = Follower { only, logs, seen: 0, over: false, view, lines, stop, out };
-        tokio::spawn(follower.run(kept, follow));
+        let follower = Follower { only, logs, sent_index: 0, over: false, view, lines, stop, out };
+        tokio::spawn(follower.run(buffered, follow));
         Ok(Box::pin(ReceiverStream::new(events)))
     }
 }
@@ -42,7 +42,7 @@ struct Follower {
     only: Option<String>,
     logs: bool,
     /// Index of the log entry up to which events were sent.
-    seen: u64,
+    sent_index: u64,
     /// The one operation that is followed has ended, and its last event was sent.
     over: bool,
     view: watch::Receiver<View>,
@@ -52,13 +52,13 @@ struct Follower {
 }
 
 /// The caller has disconnected.
-struct Gone;
+struct Disconnected;
 
 impl Follower {
-    async fn run(mut self, kept: Vec<OperationEvent>, follow: bool) {
-        let _gone: Result<(), Gone> = async {
-            let mut first = self.news();
-            first.extend(kept);
+    async fn run(mut self, buffered: Vec<OperationEvent>, follow: bool) {
+        let _gone: Result<(), Disconnected> = async {
+            let mut first = self.new_events();
+            first.extend(buffered);
             // Sort by the parsed time: as text, times of different precision sort wrongly.
             first.sort_by_cached_key(|event| event.at.parse::<jiff::Timestamp>().ok());
             self.send(first).await?;
@@ -70,13 +70,13 @@ impl Follower {
         .await;
     }
 
-    async fn next(&mut self) -> Result<(), Gone> {
+    async fn next(&mut self) -> Result<(), Disconnected> {
         tokio::select! {
             biased;
-            () = self.out.closed() => Err(Gone),
+            () = self.out.closed() => Err(Disconnected),
             () = self.stop.cancelled() => {
-                let _ = self.out.send(Err(Status::unavailable("the coordinator is stopping"))).await;
-                Err(Gone)
+                let _ = self.out.send(Err(stopping())).await;
+                Err(Disconnected)
             }
             line = self.lines.recv(), if self.logs => match line {
                 Ok(line) if self.is_shown(&line.operation) => {
@@ -85,42 +85,42 @@ impl Follower {
                 }
                 Ok(_) => Ok(()),
                 Err(RecvError::Lagged(count)) => {
-                    self.send(vec![left_out(count)]).await
+                    self.send(vec![skipped_lines(count)]).await
                 }
-                Err(RecvError::Closed) => Err(Gone),
+                Err(RecvError::Closed) => Err(Disconnected),
             },
             changed = self.view.changed() => {
-                changed.map_err(|_| Gone)?;
-                let news = self.news();
-                self.send(news).await
+                changed.map_err(|_| Disconnected)?;
+                let new_events = self.new_events();
+                self.send(new_events).await
             }
         }
     }
 
     /// Returns the events after those already sent, in the order of the log.
-    fn news(&mut self) -> Vec<OperationEvent> {
+    fn new_events(&mut self) -> Vec<OperationEvent> {
         let state = self.view.borrow_and_update().state.clone();
         let shown = state.operations.values().filter(|operation| self.is_shown(&operation.id));
-        let mut news: Vec<OperationEvent> = shown
+        let mut new_events: Vec<OperationEvent> = shown
             .flat_map(|operation| {
-                let after = operation.events.iter().filter(|event| event.index > self.seen);
+                let after = operation.events.iter().filter(|event| event.index > self.sent_index);
                 after.map(|event| from_event(event, operation)).collect::<Vec<_>>()
             })
             .collect();
-        news.sort_by_key(|event| event.index);
-        self.seen = state.applied;
+        new_events.sort_by_key(|event| event.index);
+        self.sent_index = state.applied;
         let active = |id: &String| state.operations.get(id).is_some_and(|operation| operation.is_active());
         self.over = self.only.as_ref().is_some_and(|id| !active(id));
-        news
+        new_events
     }
 
     fn is_shown(&self, operation: &str) -> bool {
         self.only.as_ref().is_none_or(|only| only == operation)
     }
 
-    async fn send(&self, events: Vec<OperationEvent>) -> Result<(), Gone> {
+    async fn send(&self, events: Vec<OperationEvent>) -> Result<(), Disconnected> {
         for event in events {
-            self.out.send(Ok(event)).await.map_err(|_| Gone)?;
+            self.out.send(Ok(event)).await.map_err(|_| Disconnected)?;
         }
         Ok(())
     }
@@ -137,6 +137,7 @@ fn from_event(event: &Event, operation: &Operation) -> OperationEvent {
         message: event.message.clone(),
         by: event.by.clone(),
         code: operation.events.code(event),
+        diagnostic: event.diagnostic(),
     }
 }
 
@@ -152,15 +153,17 @@ fn from_line(line: &LiveLine, state: &State) -> OperationEvent {
         message: format!("{}: {}", line.log.source, line.log.line),
         by: String::new(),
         code: String::new(),
+        diagnostic: None,
     }
 }
 
-fn left_out(count: u64) -> OperationEvent {
+fn skipped_lines(count: u64) -> OperationEvent {
     OperationEvent {
         at: jiff::Timestamp::now().to_string(),
         kind: "log".to_owned(),
         message: format!(
-            "pgleap: {count} lines were left out here, because they came faster than they were read"
+            "pgleap: skipped {} that arrived faster than the client read them",
+            pgleap_common::units::count(count, "line", "lines")
         ),
         ..OperationEvent::default()
     }

@@ -1,46 +1,46 @@
 //! `evidence`: what messages about an operation leave out because it contains rows of tables. The coordinator
-//! reads it from the operation's hosts for the person who asks, and stores it nowhere.
+//! reads it from the operation's hosts on request, and does not store it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
-use pgleap_proto::agent::EvidenceRequest as Ask;
+use pgleap_proto::agent::EvidenceRequest as AgentRequest;
 use pgleap_proto::fleet::{EvidenceReply, EvidenceRequest, HostEvidence};
 use pgleap_proto::node::Node;
 use pgleap_proto::step::action::Kind;
 use tonic::{Request, Status};
 
 use super::Api;
-use super::error::{find, refused};
+use super::error::{find, no_response, refused};
 use crate::explain::explain_status;
 use pgleap_core::plan::Plan;
 use crate::raft::audit::Asked;
 
 /// Longest wait for a host's agent.
-const ANSWER: Duration = Duration::from_secs(10);
+const RPC_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Api {
     pub(super) async fn show_evidence(
         &self,
-        asked: &Asked,
+        caller: &Asked,
         request: EvidenceRequest,
     ) -> Result<EvidenceReply, Status> {
         let state = self.raft.read().await.map_err(refused)?.state;
         let operation = find(&state, &request.name)?;
         // Write the audit entry first. If that fails, show nothing.
-        self.audit.done(asked).await?;
+        self.audit.done(caller).await?;
         let hosts = hosts(&operation.plan).into_iter().map(async |((host, agent), nodes)| {
-            let ask = async {
+            let call = async {
                 let mut client =
                     self.agents.client(&host, &agent).await.map_err(|error| error.to_string())?;
-                let mut request = Request::new(Ask { operation: operation.id.clone(), nodes });
-                request.set_timeout(ANSWER);
+                let mut request = Request::new(AgentRequest { operation: operation.id.clone(), nodes });
+                request.set_timeout(RPC_TIMEOUT);
                 let reply = client.evidence(request).await.map_err(|status| explain_status(&status))?;
                 Ok::<_, String>(reply.into_inner().lines)
             };
-            let late = || Err(format!("no answer within {} s", ANSWER.as_secs()));
-            match tokio::time::timeout(ANSWER, ask).await.unwrap_or_else(|_| late()) {
+            let late = || Err(no_response(RPC_TIMEOUT));
+            match tokio::time::timeout(RPC_TIMEOUT, call).await.unwrap_or_else(|_| late()) {
                 Ok(lines) => HostEvidence { host, lines, error: String::new() },
                 Err(error) => HostEvidence { host, lines: Vec::new(), error },
             }
@@ -49,8 +49,8 @@ impl Api {
     }
 }
 
-/// PURE: the hosts, with their agents' addresses, on which rows are compared or applied, and the nodes there
-/// that apply them.
+/// The hosts, with their agents' addresses, on which rows are compared or applied, and the nodes there that
+/// apply them.
 fn hosts(plan: &Plan) -> BTreeMap<(String, String), Vec<Node>> {
     let mut hosts: BTreeMap<_, Vec<Node>> = BTreeMap::new();
     for step in &plan.steps {

@@ -10,13 +10,13 @@ use pgleap_proto::fleet::{AgentStatus, ApplyFleetReply, ApplyFleetRequest, ShowF
 use tonic::Status;
 
 use super::Api;
-use super::error::{given, refused, reused};
+use super::error::{given, invalid, no_response, refused, reused};
 use crate::explain::explain_status;
 use pgleap_core::fleet::{FleetSpec, diff, parse, parse_new};
 use pgleap_core::state::{Command, Reply};
 
-/// Longest wait for one agent's greeting.
-const HELLO: Duration = Duration::from_secs(2);
+/// Longest wait for one agent's reply to `Hello`.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Api {
     pub(super) async fn apply(
@@ -25,17 +25,17 @@ impl Api {
         request: ApplyFleetRequest,
     ) -> Result<ApplyFleetReply, Status> {
         let ApplyFleetRequest { toml, source, request_id } = request;
-        let spec = parse_new(&toml, &source).map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let spec = parse_new(&toml, &source).map_err(|error| invalid(error.diagnostic()))?;
         let state = self.raft.read().await.map_err(refused)?.state;
         let before = match &state.fleet {
             None => FleetSpec::default(),
-            // The file is in force already, so a repeated request does no harm.
+            // The file is already active, so a repeated request does no harm.
             Some(fleet) if *fleet.toml == *toml => {
                 return Ok(ApplyFleetReply { generation: fleet.generation, changes: Vec::new() });
             }
             // A file of an older pgleap that this one cannot read counts as empty: everything in the new one
             // is new.
-            Some(fleet) => parse(&fleet.toml, "the fleet file in force").unwrap_or_default(),
+            Some(fleet) => parse(&fleet.toml, "the active fleet file").unwrap_or_default(),
         };
         let names = spec.clusters.iter().map(|cluster| cluster.name.clone());
         let keeps = names.filter(|name| !before.touches(&spec, name)).collect();
@@ -52,8 +52,8 @@ impl Api {
     pub(super) async fn show(&self) -> Result<ShowFleetReply, Status> {
         let state = self.raft.read().await.map_err(refused)?.state;
         let Some(fleet) = &state.fleet else { return Ok(ShowFleetReply::default()) };
-        let agents = parse(&fleet.toml, "the fleet file in force").unwrap_or_default().agents();
-        let agents = agents.into_iter().map(|(host, address)| self.greet(host, address));
+        let agents = parse(&fleet.toml, "the active fleet file").unwrap_or_default().agents();
+        let agents = agents.into_iter().map(|(host, address)| self.agent_status(host, address));
         Ok(ShowFleetReply {
             generation: fleet.generation,
             toml: fleet.toml.to_string(),
@@ -63,7 +63,7 @@ impl Api {
         })
     }
 
-    async fn greet(&self, host: String, address: String) -> AgentStatus {
+    async fn agent_status(&self, host: String, address: String) -> AgentStatus {
         let hello = async {
             let mut client = self.agents.client(&host, &address).await.map_err(|e| e.cause)?;
             let reply = client.hello(HelloRequest { known: None, offers: true }).await.map_err(|status| {
@@ -72,9 +72,9 @@ impl Api {
             })?;
             Ok::<String, String>(reply.into_inner().version)
         };
-        let answered = tokio::time::timeout(HELLO, hello).await;
-        let late = || Err(format!("no answer within {} s", HELLO.as_secs()));
-        let (reachable, version, error) = match answered.unwrap_or_else(|_| late()) {
+        let result = tokio::time::timeout(HELLO_TIMEOUT, hello).await;
+        let late = || Err(no_response(HELLO_TIMEOUT));
+        let (reachable, version, error) = match result.unwrap_or_else(|_| late()) {
             Ok(version) => (true, version, String::new()),
             Err(error) => (false, String::new(), error),
         };

@@ -1,46 +1,53 @@
-//! At the gate: adds problems that would keep the writes from moving now to the status.
+//! Adds replication problems to the status of an operation that is ready for switchover.
 
+use pgleap_proto::Diagnostic;
 use pgleap_proto::fleet::OperationStatus;
 
-use pgleap_core::apply_health::{CONFLICTS, DDL, Follower, Kind, Problem, problems, time_to_apply};
 use crate::driver::TrafficNow;
-use pgleap_core::plan::Side;
+use pgleap_core::apply_health::{CONFLICTS, DDL, Follower, Kind, Problem, problems, time_to_apply};
+use pgleap_core::plan::{Side, TrafficTopology};
 use pgleap_core::state::{Operation, Status as Stands};
 
-/// Adds the certain problems. One that needs a person replaces the reason for which the operation waits.
+/// Adds the certain problems. One that needs the operator replaces the reason for which the operation waits.
 pub(super) fn add(status: &mut OperationStatus, operation: &Operation, now: &TrafficNow) {
     let Some(topology) = operation.plan.traffic_topology().filter(|_| operation.status == Stands::AtGate)
     else {
         return;
     };
-    let side = operation.traffic.writer.other();
-    let answer =
-        |side: Side| now.nodes.get(&topology.leader(side).what.name).and_then(|seen| seen.as_ref().ok());
-    let Some(seen) = answer(side) else { return };
-    let node = &topology.leader(side).what;
-    let mut found = problems(
-        Follower { cluster: &operation.plan.cluster, side, node },
-        seen,
-        time_to_apply(&operation.plan.traffic),
-    );
-    // Without its agent the write owner writes no heartbeat, so nobody can tell how old the newest applied
-    // change is.
-    let beats = answer(side.other()).is_some();
-    found.retain(|problem| problem.certain && (beats || problem.kind != Kind::Slow));
+    let found = certain_problems(operation, &topology, now);
     if let Some(first) = found.iter().find(|problem| problem.needs_attention()) {
         status.needs_attention = true;
         status.reason.clone_from(&first.message);
-        status.evidence = first.evidence.iter().cloned().chain([format!("cure: {}", first.cure)]).collect();
+        status.diagnostic = Some(Diagnostic::new(first.code, &first.message));
+        status.evidence = first.evidence.iter().cloned().chain([format!("hint: {}", first.cure)]).collect();
         status.next = next(operation, &found);
     }
     status.problems = found.into_iter().map(Problem::present).collect();
+}
+
+/// The problems that the driver's monitor has observed, without those that may be transient.
+pub(super) fn certain_problems(
+    operation: &Operation,
+    topology: &TrafficTopology,
+    now: &TrafficNow,
+) -> Vec<Problem> {
+    let side = operation.traffic.writer.other();
+    let observation =
+        |side: Side| now.nodes.get(&topology.leader(side).what.name).and_then(|reply| reply.as_ref().ok());
+    let Some(subscriber) = observation(side) else { return Vec::new() };
+    let follower = Follower { cluster: &operation.plan.cluster, side, node: &topology.leader(side).what };
+    let mut found = problems(follower, subscriber, time_to_apply(&operation.plan.traffic));
+    // The publisher's agent writes the heartbeat. Without it, the age of the newest applied change is unknown.
+    let has_heartbeat = observation(side.other()).is_some();
+    found.retain(|problem| problem.certain && (has_heartbeat || problem.kind != Kind::Slow));
+    found
 }
 
 fn next(operation: &Operation, found: &[Problem]) -> String {
     let (cluster, writer) = (&operation.plan.cluster, operation.traffic.writer);
     let verb = if writer == Side::Old { "switchover" } else { "reverse" };
     if found.iter().all(|problem| matches!(problem.kind, Kind::Conflicts | Kind::Slow)) {
-        return format!("pgleap {verb} {cluster} --accept {}   (once these rows are right)", CONFLICTS);
+        return format!("pgleap {verb} {cluster} --accept {CONFLICTS}   (after repairing these rows)");
     }
     if found
         .iter()
@@ -49,6 +56,6 @@ fn next(operation: &Operation, found: &[Problem]) -> String {
         return format!("pgleap {verb} {cluster} --accept {DDL}   (if it is not needed there)");
     }
     format!(
-        "pgleap status {cluster}   (once the cause is gone, replication goes on by itself, and so can you: pgleap {verb} {cluster})"
+        "pgleap status {cluster}   (replication resumes when the cause is fixed; then: pgleap {verb} {cluster})"
     )
 }

@@ -1,15 +1,16 @@
-//! PURE: how long each phase took the last time, so that people know when an operation will be at its gate.
+//! Estimates when an operation will be ready for switchover, from the phases of the previous one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
 use pgleap_proto::fleet::{OperationStatus, PhaseTime};
+use pgleap_proto::states::OperationState;
 
 use pgleap_core::plan::Phase;
 use pgleap_core::state::{Operation, State};
 
-/// The phases of the newest other operation of the same cluster, between the same majors, that came to its gate.
-/// A rehearsal is one. Empty: there was none, or its first events are not kept any more.
+/// The phases of the newest other operation of the same cluster, between the same major versions, that became
+/// ready for switchover, such as a rehearsal. Empty: there was none, or its first events were discarded.
 pub(super) fn last_time(state: &State, operation: &Operation) -> Vec<PhaseTime> {
     let (plan, id) = (&operation.plan, &operation.id);
     let same = state.operations.values().filter(|other| {
@@ -19,12 +20,12 @@ pub(super) fn last_time(state: &State, operation: &Operation) -> Vec<PhaseTime> 
             && (other.plan.old_major, other.plan.new_major) == (plan.old_major, plan.new_major)
     });
     let mut known: Vec<(Timestamp, Vec<PhaseTime>)> =
-        same.filter_map(|other| Some((other.started_at, took(other)?))).collect();
+        same.filter_map(|other| Some((other.started_at, phase_times(other)?))).collect();
     known.sort_by_key(|(at, _)| *at);
     known.pop().map(|(_, phases)| phases).unwrap_or_default()
 }
 
-/// Seconds until the gate, going by the last operation.
+/// Seconds until the operation is ready for switchover, estimated from the previous one.
 pub(crate) fn seconds_left(operation: &OperationStatus) -> Option<f64> {
     let complete = |name: &str| operation.phases.iter().any(|phase| phase.name == name && phase.complete);
     let spent = |name: &str| {
@@ -32,11 +33,11 @@ pub(crate) fn seconds_left(operation: &OperationStatus) -> Option<f64> {
     };
     let open = operation.last_time.iter().filter(|phase| !complete(&phase.name));
     let left: Vec<f64> = open.map(|phase| (phase.seconds - spent(&phase.name)).max(0.0)).collect();
-    (operation.state == "running" && !left.is_empty()).then(|| left.iter().sum())
+    (operation.is(OperationState::Running) && !left.is_empty()).then(|| left.iter().sum())
 }
 
-/// Reads the events, because the records of steps change when the steps are taken back.
-fn took(operation: &Operation) -> Option<Vec<PhaseTime>> {
+/// Reads the events, because the records of steps change when the steps are undone.
+fn phase_times(operation: &Operation) -> Option<Vec<PhaseTime>> {
     let phase_of: BTreeMap<&str, Phase> =
         operation.plan.steps.iter().map(|step| (step.id.as_str(), step.phase)).collect();
     let mut open: BTreeSet<&str> = phase_of.keys().copied().collect();
@@ -71,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_operation_that_came_to_its_gate_says_how_long_it_takes() {
+    fn only_an_operation_that_became_ready_gives_an_estimate() {
         let steps = || vec![step("seed.a", "h1", "h1:1", &[]), step("seed.b", "h1", "h1:1", &["seed.a"])];
         let begin =
             |id: &str| Command::StartOperation { id: id.into(), plan: plan("c", steps()), generation: 0 };
@@ -86,7 +87,7 @@ mod tests {
         };
         apply(&mut state, [vec![cancel("c-1")], undo("c-1", "seed.a", 2).into()].concat());
         apply(&mut state, vec![begin("c-2")]);
-        assert_eq!(last_time(&state, &state.operations["c-2"]), [], "the first one never came to its gate");
+        assert_eq!(last_time(&state, &state.operations["c-2"]), [], "the first one never became ready");
 
         apply(&mut state, [run("c-2", "seed.a", 1), run("c-2", "seed.b", 2)].concat());
         let rest = [undo("c-2", "seed.b", 3), undo("c-2", "seed.a", 4)].concat();

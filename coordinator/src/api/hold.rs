@@ -2,9 +2,11 @@
 
 use pgleap_common::tls::Peer;
 use pgleap_proto::fleet::{HoldReply, HoldRequest, ProceedReply, ProceedRequest};
+use pgleap_proto::{Code, Diagnostic};
 use tonic::Status;
 
 use super::Api;
+use super::error::invalid;
 use super::propose::Target;
 use pgleap_core::plan::Phase;
 use pgleap_core::state::{Command, Operation, Status as Stands};
@@ -50,29 +52,27 @@ fn phase(text: &str) -> Result<Phase, Status> {
     let phases = [Phase::Check, Phase::Seed, Phase::Convert, Phase::Upgrade, Phase::Replicate, Phase::Route];
     phases.into_iter().find(|phase| phase.to_string() == text).ok_or_else(|| {
         let known: Vec<String> = phases.iter().map(Phase::to_string).collect();
-        Status::invalid_argument(format!(
-            "there is no phase \"{text}\" to hold before; use {}",
-            known.join(", ")
-        ))
+        let error = Diagnostic::new(Code::CannotHold, format!("invalid phase \"{text}\" for --at"));
+        invalid(error.with_hint(format!("Valid phases are {}.", known.join(", "))))
     })
 }
 
-/// What an operator should know who holds this operation.
+/// What the operator should know about this hold.
 fn notes(operation: &Operation) -> Vec<String> {
     let mut notes = Vec::new();
     let hold = operation.place.hold.as_ref();
     if operation.status == Stands::Running && hold.is_some_and(|hold| hold.at.is_none()) {
-        notes.push("steps that are under way go on to their end".to_owned());
+        notes.push("steps in progress will complete".to_owned());
     }
     if operation.status == Stands::Switching {
         notes.push(
-            "the try that is under way ends as it ends, and no other follows: clients are never left waiting"
+            "the current attempt will complete, so that no client is left waiting, and no other follows"
                 .to_owned(),
         );
     }
     if hold.is_some_and(|hold| matches!(hold.at, Some(Phase::Upgrade | Phase::Replicate))) {
-        let note = "from convert on its slots keep WAL on the old leader, and before replicate nothing consumes it: to let it \
-                    stand for long, hold before convert";
+        let note = "from phase convert on, the slots retain WAL on the old primary, and nothing consumes it before \
+                    phase replicate; for a long hold, hold before phase convert";
         notes.push(note.to_owned());
     }
     notes.extend(operation.retains().map(str::to_owned));

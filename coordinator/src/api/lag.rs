@@ -1,4 +1,4 @@
-//! How far the subscriptions are behind, as the old leader's agent reports it.
+//! How far the subscriptions are behind, as the old primary's agent reports it.
 
 use std::time::Duration;
 
@@ -11,10 +11,10 @@ use super::Api;
 use pgleap_core::plan::PlannedStep;
 use pgleap_core::state::{Operation, Status as Stands, StepState};
 
-/// Longest wait for the agent's answer.
-const ASK: Duration = Duration::from_secs(2);
-/// How long an answer is reused.
-pub(super) const KEEP: Duration = Duration::from_millis(1500);
+/// Longest wait for the agent's reply.
+const RPC_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a reply is cached.
+pub(super) const CACHE_TTL: Duration = Duration::from_millis(1500);
 
 impl Api {
     /// The lag of each database, from the moment its slot exists.
@@ -23,13 +23,13 @@ impl Api {
         if let Some(lag) = self.lag.get(&operation.id) {
             return lag;
         }
-        let reply = tokio::time::timeout(ASK, self.ask_lag(step, slots)).await;
+        let reply = tokio::time::timeout(RPC_TIMEOUT, self.fetch_lag(step, slots)).await;
         let lag = compare(slots, reply.ok().flatten().as_ref());
         self.lag.put(&operation.id, lag.clone());
         lag
     }
 
-    async fn ask_lag(&self, step: &PlannedStep, slots: &CreateSlots) -> Option<LagReply> {
+    async fn fetch_lag(&self, step: &PlannedStep, slots: &CreateSlots) -> Option<LagReply> {
         let mut client = self.agents.client(&step.host, &step.agent).await.ok()?;
         let request = Request::new(LagRequest { node: slots.node.clone() });
         client.lag(request).await.ok().map(tonic::Response::into_inner)
@@ -50,7 +50,7 @@ fn slots_of(operation: &Operation) -> Option<(&PlannedStep, &CreateSlots)> {
     })
 }
 
-/// Bytes from each slot's confirmed position to the leader's write position. -1: unknown.
+/// Bytes from each slot's confirmed position to the primary's write position. -1: unknown.
 fn compare(slots: &CreateSlots, reply: Option<&LagReply>) -> Vec<LagStatus> {
     let one = |database: &str, name: &str| {
         let found = reply.and_then(|reply| {
@@ -71,7 +71,7 @@ mod tests {
     use pgleap_proto::step::DatabaseSlot;
 
     #[test]
-    fn a_slot_that_is_not_told_of_is_unknown() {
+    fn unreported_slot_has_unknown_lag() {
         let slot = |name: &str| DatabaseSlot { database: name.into(), slot: name.into(), lsn: 0 };
         let slots = CreateSlots { slots: vec![slot("a"), slot("b")], ..CreateSlots::default() };
         let position =

@@ -5,14 +5,15 @@ use std::time::Duration;
 
 use pgleap_proto::raft::members_server::Members;
 use pgleap_proto::raft::{AddRequest, ChangeReply, ListReply, ListRequest, RemoveRequest, TransferRequest};
+use pgleap_proto::{Code, Diagnostic};
 use tonic::{Request, Response, Status};
 
-use super::error::refused;
+use super::error::{invalid, precondition, refused, stopping};
 use crate::raft::audit::{Asked, Audited, Auditor, CHANGE, LOOK};
 use crate::raft::{Raft, View, Wish};
 
-/// Longest wait for leadership to move. Raft itself gives up sooner.
-const TRANSFER: Duration = Duration::from_secs(5);
+/// Longest wait for a leadership transfer. Raft itself times out sooner.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest address: the longest host name and a port.
 const ADDRESS_BYTES: usize = 300;
 
@@ -29,8 +30,7 @@ impl MembersApi {
         MembersApi { raft, audit }
     }
 
-    /// Checks who asks to change the group. Only the leader judges the request, so that the audit log holds
-    /// the result.
+    /// Authorizes a membership change. Only the Raft leader does that, so that the audit log has the result.
     async fn admit<T: Audited>(&self, request: Request<T>, what: &str) -> Result<(Asked, T), Status> {
         match self.raft.latest().not_leading() {
             Some(error) => Err(refused(error)),
@@ -40,32 +40,33 @@ impl MembersApi {
 
     async fn change(
         &self,
-        asked: Asked,
+        caller: Asked,
         request_id: &str,
         wish: Wish,
     ) -> Result<Response<ChangeReply>, Status> {
-        let by = asked.peer.to_string();
-        tracing::info!(by, ?wish, "a change of the group is asked for");
+        let by = caller.peer.to_string();
+        tracing::info!(by, ?wish, "membership change requested");
         let changed = self.raft.change(&by, request_id, wish).await;
-        asked.answer(changed.map(|()| reply(&self.raft.latest())).map_err(refused)).await
+        caller.answer(changed.map(|()| reply(&self.raft.latest())).map_err(refused)).await
     }
 
-    async fn move_to(&self, asked: &Asked, to: u64) -> Result<ChangeReply, Status> {
+    async fn move_to(&self, caller: &Asked, to: u64) -> Result<ChangeReply, Status> {
         let mut view = self.raft.watch();
         // The request is repeated after leadership has moved: done.
         if view.borrow().leader != Some(to) {
             // A transfer of leadership is no entry of the log, so write the audit entry first.
-            self.audit.done(asked).await?;
+            self.audit.done(caller).await?;
             self.raft.transfer(to).await.map_err(refused)?;
         }
-        let moved = tokio::time::timeout(TRANSFER, view.wait_for(|view| view.leader == Some(to))).await;
+        let moved = tokio::time::timeout(TRANSFER_TIMEOUT, view.wait_for(|view| view.leader == Some(to))).await;
         match moved {
             Ok(Ok(view)) => Ok(reply(&view)),
-            Ok(Err(_)) => Err(Status::unavailable("the coordinator is stopping; ask another one")),
-            Err(_) => Err(Status::failed_precondition(format!(
-                "leadership did not move to member {to} within {} s; is it up? see `pgleap members list`",
-                TRANSFER.as_secs()
-            ))),
+            Ok(Err(_)) => Err(stopping()),
+            Err(_) => {
+                let message = format!("could not transfer leadership to member {to} within {} s", TRANSFER_TIMEOUT.as_secs());
+                let error = Diagnostic::new(Code::MembershipChangeRefused, message);
+                Err(precondition(error.with_hint("Run \"pgleap members list\" to see whether it is up.")))
+            }
         }
     }
 }
@@ -77,7 +78,7 @@ fn reply(view: &View) -> ChangeReply {
 #[tonic::async_trait]
 impl Members for MembersApi {
     async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListReply>, Status> {
-        self.audit.admit(request, LOOK, "see the members").await?;
+        self.audit.admit(request, LOOK, "list the members").await?;
         let members = self.raft.members().await.map_err(refused)?;
         let view = self.raft.latest();
         let leader = view.leader.unwrap_or_default();
@@ -87,25 +88,25 @@ impl Members for MembersApi {
     }
 
     async fn add(&self, request: Request<AddRequest>) -> Result<Response<ChangeReply>, Status> {
-        let (asked, request) = self.admit(request, "add a member").await?;
+        let (caller, request) = self.admit(request, "add a member").await?;
         let AddRequest { member, address, request_id } = request;
         if let Err(status) = check_address(&address) {
-            return asked.answer(Err(status)).await;
+            return caller.answer(Err(status)).await;
         }
-        self.change(asked, &request_id, Wish::Add { member, address }).await
+        self.change(caller, &request_id, Wish::Add { member, address }).await
     }
 
     async fn remove(&self, request: Request<RemoveRequest>) -> Result<Response<ChangeReply>, Status> {
-        let (asked, request) = self.admit(request, "remove a member").await?;
+        let (caller, request) = self.admit(request, "remove a member").await?;
         let RemoveRequest { member, request_id } = request;
-        self.change(asked, &request_id, Wish::Remove { member }).await
+        self.change(caller, &request_id, Wish::Remove { member }).await
     }
 
     async fn transfer(&self, request: Request<TransferRequest>) -> Result<Response<ChangeReply>, Status> {
-        let (asked, TransferRequest { to, .. }) = self.admit(request, "move leadership").await?;
-        tracing::info!(by = %asked.peer, to, "leadership is asked to move");
-        let moved = self.move_to(&asked, to).await;
-        asked.answer(moved).await
+        let (caller, TransferRequest { to, .. }) = self.admit(request, "transfer leadership").await?;
+        tracing::info!(by = %caller.peer, to, "leadership transfer requested");
+        let moved = self.move_to(&caller, to).await;
+        caller.answer(moved).await
     }
 }
 
@@ -120,7 +121,6 @@ fn check_address(address: &str) -> Result<(), Status> {
     if usable {
         return Ok(());
     }
-    Err(Status::invalid_argument(format!(
-        "\"{address}\" is no host:port; name the address at which other hosts reach the new member"
-    )))
+    let error = Diagnostic::unspecified(format!("invalid address \"{address}\": expected host:port"));
+    Err(invalid(error.with_hint("Specify the address at which other hosts reach the new member.")))
 }

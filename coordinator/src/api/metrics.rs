@@ -1,11 +1,12 @@
-//! PURE: the status as metrics for Prometheus. The leading coordinator shows all operations, and each member shows
-//! itself, so that no series has two sources.
+//! The status as metrics for Prometheus. The Raft leader reports all operations, and each member reports itself,
+//! so that no series has two sources.
 
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use pgleap_common::metrics::Page;
 use pgleap_proto::fleet::{CoordinatorStatus, OperationStatus, StatusReply, TrafficStatus};
+use pgleap_proto::states::{OperationState, StepState};
 
 /// The whole page. Only the leader knows the operations.
 pub(crate) fn page(status: &StatusReply, now: Timestamp) -> Page {
@@ -26,7 +27,7 @@ fn add_coordinator(page: &mut Page, status: &CoordinatorStatus) {
     if let Some(ends) = timestamp(&status.certificate_ends) {
         page.set("pgleap_coordinator_certificate_expiry_timestamp_seconds", &own, ends);
     }
-    page.set("pgleap_raft_is_leader", &own, yes(status.leader == status.member));
+    page.set("pgleap_raft_is_leader", &own, flag(status.leader == status.member));
     page.set("pgleap_raft_term", &own, status.term as f64);
     page.set("pgleap_raft_applied_entries", &own, status.applied as f64);
     for other in status.members.iter().filter(|other| other.seconds_since_contact >= 0.0) {
@@ -48,8 +49,8 @@ fn add_operation(page: &mut Page, operation: &OperationStatus, now: Timestamp) {
     ];
     page.set("pgleap_operation_info", &info, 1.0);
     page.set("pgleap_operation_state", &[cluster, ("state", &operation.state)], 1.0);
-    let attention = operation.needs_attention || operation.state == "stopped";
-    page.set("pgleap_operation_needs_attention", &[cluster], yes(attention));
+    let attention = operation.needs_attention || operation.is(OperationState::Stopped);
+    page.set("pgleap_operation_needs_attention", &[cluster], flag(attention));
     let codes = operation.problems.iter().map(|problem| &problem.code).chain([&operation.code]);
     for code in codes.filter(|code| !code.is_empty()) {
         page.set("pgleap_operation_code", &[cluster, ("code", code)], 1.0);
@@ -59,9 +60,8 @@ fn add_operation(page: &mut Page, operation: &OperationStatus, now: Timestamp) {
     }
     page.set("pgleap_operation_steps", &[cluster], f64::from(operation.steps_total));
     page.set("pgleap_operation_steps_done", &[cluster], f64::from(operation.steps_done));
-    for step in
-        operation.steps.iter().filter(|step| !["pending", "done", "undone"].contains(&step.state.as_str()))
-    {
+    let idle = [StepState::Pending, StepState::Done, StepState::Undone];
+    for step in operation.steps.iter().filter(|step| !idle.iter().any(|&state| step.is(state))) {
         page.set("pgleap_operation_step", &[cluster, ("step", &step.id), ("state", &step.state)], 1.0);
     }
     for phase in &operation.phases {
@@ -126,15 +126,15 @@ fn add_traffic(page: &mut Page, cluster: (&str, &str), traffic: &TrafficStatus) 
             &[labels[0], labels[1], labels[2], labels[3], ("role", &node.role)],
             1.0,
         );
-        page.set("pgleap_node_closed", &labels, yes(node.fenced));
-        page.set("pgleap_node_has_strays", &labels, yes(!node.strays.is_empty()));
+        page.set("pgleap_node_closed", &labels, flag(node.fenced));
+        page.set("pgleap_node_has_strays", &labels, flag(!node.strays.is_empty()));
     }
     for balancer in &traffic.balancers {
         let labels = [cluster, ("balancer", balancer.name.as_str())];
         page.set(
             "pgleap_balancer_is_fine",
             &labels,
-            yes(balancer.reason.is_empty() || balancer.being_looked_at),
+            flag(balancer.reason.is_empty() || balancer.being_looked_at),
         );
     }
     if let Some(last) = traffic.comparisons.first() {
@@ -143,7 +143,7 @@ fn add_traffic(page: &mut Page, cluster: (&str, &str), traffic: &TrafficStatus) 
     }
 }
 
-fn yes(is: bool) -> f64 {
+fn flag(is: bool) -> f64 {
     f64::from(u8::from(is))
 }
 
@@ -198,13 +198,13 @@ mod tests {
             cluster: "led\"ger".into(),
             old_major: 15,
             new_major: 18,
-            state: "stopped".into(),
+            state: OperationState::Stopped.into(),
             code: "PGL-2302".into(),
             phases: vec![PhaseTime { name: "seed".into(), seconds: 1.5, complete: true }],
             problems: vec![FollowerProblem { kind: "disk".into(), ..FollowerProblem::default() }; 2],
             steps: vec![StepStatus {
                 id: "seed.init_new".into(),
-                state: "failed".into(),
+                state: StepState::Failed.into(),
                 ..StepStatus::default()
             }],
             traffic: Some(traffic),

@@ -1,10 +1,8 @@
-//! PURE: `check` of a cluster that is in an operation. The operation has changed the cluster, so most
-//! preconditions for a start no longer hold, and they need not. This module checks instead that everything
-//! made by finished steps is still there, that the side that takes the writes is open to clients, and that
-//! the other side is closed.
+//! `check` of a cluster that has an operation. The operation has changed the cluster, so most preconditions for a
+//! start do not apply. This module checks instead that the objects created by completed steps still exist, that
+//! the publisher accepts clients, and that the subscriber is fenced.
 //!
-//! It does not check whether a PgBouncer or HAProxy itself works, only whether the agents of their hosts
-//! answer.
+//! It does not check whether a PgBouncer or HAProxy itself works, only whether the agents of their hosts respond.
 
 use std::collections::BTreeMap;
 
@@ -24,9 +22,8 @@ use pgleap_core::state::{Operation, Side, Status, StepState};
 
 /// Preconditions that matter throughout an operation.
 const ALWAYS: [&str; 3] = ["agents", "patroni", "wal-retention"];
-/// Preconditions that matter as long as the old leader takes the writes: a switchover away from it needs the
-/// additional ones.
-const OF_THE_OLD_LEADER: [&str; 7] = [
+/// Preconditions that matter as long as the old cluster accepts writes: a switchover needs the additional ones.
+const BEFORE_SWITCHOVER: [&str; 7] = [
     "agents",
     "patroni",
     "wal-retention",
@@ -38,52 +35,48 @@ const OF_THE_OLD_LEADER: [&str; 7] = [
 
 /// The checks of an operation: the name, and why the check matters.
 const OPERATION: (&str, &str) =
-    ("operation", "What an operation has made is judged here, not what one needs to begin.");
-const NODES: (&str, &str) = ("operation-nodes", "What does not run cannot follow, and serves nobody.");
+    ("operation", "During an operation, its objects are checked instead of the preconditions for a start.");
+const NODES: (&str, &str) = ("operation-nodes", "A node that is down neither replicates nor serves clients.");
 const SLOTS: (&str, &str) =
-    ("operation-slots", "From these slots the other side and the new replicas follow.");
+    ("operation-slots", "The subscriber and the new standbys replicate from these slots.");
 const PUBLICATIONS: (&str, &str) =
-    ("operation-publications", "What is not published does not arrive on the other side.");
+    ("operation-publications", "Changes that are not published do not reach the subscriber.");
 const SUBSCRIPTIONS: (&str, &str) =
-    ("operation-subscriptions", "By its subscriptions a side follows the other one.");
-const FENCE: (&str, &str) = ("operation-fence", "Clients may write to one side only.");
+    ("operation-subscriptions", "The subscriptions replicate one cluster to the other.");
+const FENCE: (&str, &str) = ("operation-fence", "Only one cluster may accept writes.");
 
-/// The checks that `docs/runbook.md` has to explain.
-#[cfg(test)]
-pub(crate) const NAMES: [&str; 6] = [OPERATION.0, NODES.0, SLOTS.0, PUBLICATIONS.0, SUBSCRIPTIONS.0, FENCE.0];
-
-/// What the agents found, next to what the operation knows.
-pub(super) struct Seen<'s> {
+/// The facts from the agents, and what the coordinator knows.
+pub(super) struct Inputs<'s> {
     pub cluster: &'s ClusterSpec,
     pub facts: &'s Facts,
-    /// What the watch at the gate has seen.
+    /// What the driver's monitor has observed.
     pub traffic: &'s TrafficNow,
     pub owners: &'s Owners,
 }
 
-/// Returns the operation's status first, then the findings about each kind of thing that it has made, then
+/// Returns the operation's status first, then the findings about each kind of object that it has created, then
 /// the preconditions that still matter.
-pub(super) fn judge(operation: &Operation, seen: &Seen<'_>) -> Vec<Finding> {
-    let names = if operation.traffic.writer == Side::Old { &OF_THE_OLD_LEADER[..] } else { &ALWAYS };
-    let health = Health { operation, servers: servers(seen), traffic: seen.traffic };
-    let mut findings = vec![where_it_stands(operation)];
-    for (check, wrong) in [
+pub(super) fn evaluate(operation: &Operation, inputs: &Inputs<'_>) -> Vec<Finding> {
+    let names = if operation.traffic.writer == Side::Old { &BEFORE_SWITCHOVER[..] } else { &ALWAYS };
+    let health = Health { operation, servers: servers(inputs), traffic: inputs.traffic };
+    let mut findings = vec![operation_finding(operation)];
+    for (check, faults) in [
         (NODES, health.nodes()),
         (SLOTS, health.slots()),
         (PUBLICATIONS, health.publications()),
         (SUBSCRIPTIONS, health.subscriptions()),
         (FENCE, health.fence()),
     ] {
-        if wrong.is_empty() {
+        if faults.is_empty() {
             let cluster = operation.plan.cluster.clone();
             findings.push(finding(check, (Severity::Ok, cluster, String::new()), String::new()));
         }
-        let cure = || "`pgleap status` tells more".to_owned();
-        findings.extend(wrong.into_iter().map(|Wrong { severity, subject, message, cure: how }| {
+        let cure = || "Run \"pgleap status\" for details.".to_owned();
+        findings.extend(faults.into_iter().map(|Fault { severity, subject, message, cure: how }| {
             finding(check, (severity, subject, message), how.unwrap_or_else(cure))
         }));
     }
-    findings.extend(run_some(seen.cluster, seen.facts, seen.owners, names));
+    findings.extend(run_some(inputs.cluster, inputs.facts, inputs.owners, names));
     findings
 }
 
@@ -96,28 +89,29 @@ fn finding(
     Finding { check, severity: severity.into(), subject, message, why, cure, ..Finding::default() }
 }
 
-fn where_it_stands(operation: &Operation) -> Finding {
+fn operation_finding(operation: &Operation) -> Finding {
     let (plan, writer) = (&operation.plan, operation.traffic.writer);
-    let (severity, stands) = match &operation.status {
+    let (severity, state) = match &operation.status {
         Status::Stopped(stop) => (Severity::Error, format!("has stopped: {}", stop.reason)),
-        Status::AtGate => (Severity::Note, "waits at the gate".to_owned()),
+        Status::AtGate if writer == Side::Old => (Severity::Note, "is ready for switchover".to_owned()),
+        Status::AtGate => (Severity::Note, "is ready for finish or rollback".to_owned()),
         _ => {
             let phase = operation.phase().map(|phase| format!(" (phase {phase})")).unwrap_or_default();
             (Severity::Note, format!("is {}{phase}", operation.status_name()))
         }
     };
     let message = format!(
-        "it is in operation {} ({} → {}), which {stands}; the {writer} cluster takes the writes",
+        "the {writer} cluster accepts writes; operation {} ({} → {}) {state}",
         operation.id, plan.old_major, plan.new_major
     );
     finding(OPERATION, (severity, format!("cluster {}", plan.cluster), message), next(operation))
 }
 
 /// Each running node's server, by the node's name.
-fn servers<'s>(seen: &Seen<'s>) -> BTreeMap<&'s str, &'s ServerFacts> {
-    let view = View::new(seen.cluster, seen.facts);
+fn servers<'s>(inputs: &Inputs<'s>) -> BTreeMap<&'s str, &'s ServerFacts> {
+    let view = View::new(inputs.cluster, inputs.facts);
     let old = view.old.iter().filter_map(|node| Some((node.spec.name.as_str(), node.server()?)));
-    let new = view.new.iter().filter_map(|node| {
+    // Before the upgrade the seed listens at this address, afterwards the new node.
         // Before the upgrade the seed answers at this address, afterwards the new node.
         let facts = node.node.or(node.seed).filter(|facts| facts.running)?;
         Some((node.spec.name.as_str(), facts.server.as_ref()?))
@@ -125,17 +119,17 @@ fn servers<'s>(seen: &Seen<'s>) -> BTreeMap<&'s str, &'s ServerFacts> {
     old.chain(new).collect()
 }
 
-struct Wrong {
+struct Fault {
     severity: Severity,
     subject: String,
     message: String,
     cure: Option<String>,
 }
 
-impl Wrong {
-    fn error(node: &Node, message: String, cure: Option<String>) -> Wrong {
+impl Fault {
+    fn error(node: &Node, message: String, cure: Option<String>) -> Fault {
         let subject = format!("node {} on {}", node.name, node.host);
-        Wrong { severity: Severity::Error, subject, message, cure }
+        Fault { severity: Severity::Error, subject, message, cure }
     }
 }
 
@@ -155,17 +149,17 @@ impl Health<'_> {
         steps.filter_map(|step| Some((step, step.action.kind.as_ref()?)))
     }
 
-    /// The cure for a missing thing that cannot be created again during an operation.
+    /// The hint for a missing object that cannot be recreated during an operation.
     fn lost(&self) -> Option<String> {
         let cluster = &self.operation.plan.cluster;
         Some(match self.operation.traffic.writer {
-            Side::Old => format!("`pgleap cancel {cluster}`, then start again"),
-            Side::New => format!("there is no way back without it: `pgleap finish {cluster}`"),
+            Side::Old => format!("Run \"pgleap cancel {cluster}\", and then start again."),
+            Side::New => format!("Rollback is not possible without it. Run \"pgleap finish {cluster}\"."),
         })
     }
 
-    fn nodes(&self) -> Vec<Wrong> {
-        let mut wrong = Vec::new();
+    fn nodes(&self) -> Vec<Fault> {
+        let mut faults = Vec::new();
         for (_, kind) in self.done() {
             let node = match kind {
                 Kind::StartLeader(start) => &start.node,
@@ -177,16 +171,16 @@ impl Health<'_> {
             else {
                 continue;
             };
-            let told = wrong.iter().any(|one: &Wrong| one.subject.contains(&format!("node {} ", node.name)));
-            if !told {
-                let cure = "start it; if its agent is away, that one first";
-                wrong.push(Wrong::error(node, "it does not answer".to_owned(), Some(cure.to_owned())));
+            let hint = "Start the server. If its agent is down, start the agent first.";
+            let fault = Fault::error(node, "the server is unreachable".to_owned(), Some(hint.to_owned()));
+            if faults.iter().all(|known: &Fault| known.subject != fault.subject) {
+                faults.push(fault);
             }
         }
-        wrong
+        faults
     }
 
-    fn slots(&self) -> Vec<Wrong> {
+    fn slots(&self) -> Vec<Fault> {
         let dropped: Vec<&str> = self
             .done()
             .filter_map(|(_, kind)| match kind {
@@ -195,9 +189,9 @@ impl Health<'_> {
             })
             .collect();
         let writer = self.operation.traffic.writer;
-        let mut wrong = Vec::new();
+        let mut faults = Vec::new();
         for (step, kind) in self.done() {
-            // `read`: whether somebody should be reading the slots now.
+            // `read`: whether the slots should be active.
             let (node, names, read) = match kind {
                 Kind::CreateSlots(create) => {
                     let side = if step.phase == Phase::Route { Side::New } else { Side::Old };
@@ -217,45 +211,47 @@ impl Health<'_> {
             let Some((node, server)) = self.server(node) else { continue };
             for name in names {
                 match server.slots.iter().find(|slot| slot.name == name) {
-                    None => wrong.push(Wrong::error(node, format!("slot {name} is missing"), self.lost())),
+                    None => {
+                        faults.push(Fault::error(node, format!("replication slot \"{name}\" is missing"), self.lost()));
+                    }
                     Some(slot) if read && !slot.active => {
-                        let message = format!("nobody reads slot {name} at the moment: it keeps WAL");
-                        let cure = "the log of the server that is to follow says why".to_owned();
-                        let error = Wrong::error(node, message, Some(cure));
-                        wrong.push(Wrong { severity: Severity::Warning, ..error });
+                        let message = format!("replication slot \"{name}\" is inactive and retains WAL");
+                        let cure = "See the log of the server that should be using it.".to_owned();
+                        let error = Fault::error(node, message, Some(cure));
+                        faults.push(Fault { severity: Severity::Warning, ..error });
                     }
                     Some(_) => {}
                 }
             }
         }
-        wrong
+        faults
     }
 
-    fn publications(&self) -> Vec<Wrong> {
-        let mut wrong = Vec::new();
+    fn publications(&self) -> Vec<Fault> {
+        let mut faults = Vec::new();
         for (_, kind) in self.done() {
             let Kind::Publish(publish) = kind else { continue };
             let databases = publish.databases.iter().map(String::as_str);
             let of = |database: &DatabaseFacts| database.publications.contains(&publish.publication);
-            wrong.extend(self.missing(&publish.node, databases, ("publication", &publish.publication), of));
+            faults.extend(self.missing(&publish.node, databases, ("publication", &publish.publication), of));
         }
-        wrong
+        faults
     }
 
-    fn subscriptions(&self) -> Vec<Wrong> {
-        let mut wrong = Vec::new();
+    fn subscriptions(&self) -> Vec<Fault> {
+        let mut faults = Vec::new();
         for (_, kind) in self.done() {
             let Kind::Subscribe(subscribe) = kind else { continue };
             let databases = subscribe.slots.iter().map(|slot| slot.database.as_str());
             let of = |database: &DatabaseFacts| database.subscriptions.contains(&subscribe.subscription);
-            wrong.extend(self.missing(
+            faults.extend(self.missing(
                 &subscribe.node,
                 databases,
                 ("subscription", &subscribe.subscription),
                 of,
             ));
         }
-        wrong
+        faults
     }
 
     fn missing<'d>(
@@ -264,7 +260,7 @@ impl Health<'_> {
         databases: impl Iterator<Item = &'d str>,
         (what, name): (&str, &str),
         is_there: impl Fn(&DatabaseFacts) -> bool,
-    ) -> Vec<Wrong> {
+    ) -> Vec<Fault> {
         // Agents do not look into the databases of a standby.
         let Some((node, server)) = self.server(node).filter(|(_, server)| !server.in_recovery) else {
             return Vec::new();
@@ -273,33 +269,33 @@ impl Health<'_> {
         let missing = databases.filter(|database| !found(database).is_some_and(&is_there));
         missing
             .map(|database| {
-                let message = format!("database \"{database}\" has no {what} {name} any more");
-                Wrong::error(node, message, self.lost())
+                let message = format!("{what} \"{name}\" is missing in database \"{database}\"");
+                Fault::error(node, message, self.lost())
             })
             .collect()
     }
 
-    /// Reports a leader that is open or closed to clients on the wrong side, as the watch at the gate saw it.
-    /// A leader that the watch has not seen, or whose agent did not answer, is no fault.
-    fn fence(&self) -> Vec<Wrong> {
+    /// Reports a fenced publisher or an unfenced subscriber, as the driver's monitor observed it. A primary without
+    /// an observation is not reported.
+    fn fence(&self) -> Vec<Fault> {
         let Some(topology) =
             self.operation.plan.traffic_topology().filter(|_| self.operation.status == Status::AtGate)
         else {
             return Vec::new();
         };
         let writer = self.operation.traffic.writer;
-        let mut wrong = Vec::new();
+        let mut faults = Vec::new();
         for side in [Side::Old, Side::New] {
             let node = &topology.leader(side).what;
-            let Some(Ok(seen)) = self.traffic.nodes.get(&node.name) else { continue };
-            let message = match (seen.fenced, seen.open) {
-                (true, _) if side == writer => "it takes the writes, and keeps clients out",
-                (false, true) if side != writer => "it lets clients in, and the other side takes the writes",
+            let Some(Ok(inputs)) = self.traffic.nodes.get(&node.name) else { continue };
+            let message = match (inputs.fenced, inputs.open) {
+                (true, _) if side == writer => "the node should accept writes, but is fenced",
+                (false, true) if side != writer => "the node is not fenced, although the other cluster accepts writes",
                 _ => continue,
             };
-            wrong.push(Wrong::error(node, message.to_owned(), None));
+            faults.push(Fault::error(node, message.to_owned(), None));
         }
-        wrong
+        faults
     }
 
     fn server<'n>(&self, node: &'n Option<Node>) -> Option<(&'n Node, &ServerFacts)> {
@@ -319,8 +315,8 @@ mod tests {
     use pgleap_core::state::samples::envelope;
     use pgleap_core::state::{Command, Position, State};
 
-    /// An operation at its gate, and facts that contain everything its steps have made.
-    fn at_the_gate() -> (Operation, Case) {
+    /// An operation that is ready for switchover, and facts with all objects that its steps have created.
+    fn ready_for_switchover() -> (Operation, Case) {
         let mut case = movable();
         let plan = build(&case.cluster, &case.facts, "ledger-1", "pgleap_aaaaaa").unwrap();
         for index in 0..case.cluster.new.nodes.len() {
@@ -368,9 +364,9 @@ mod tests {
     }
 
     fn bad(operation: &Operation, case: &Case, traffic: &TrafficNow) -> Vec<Finding> {
-        let seen = Seen { cluster: &case.cluster, facts: &case.facts, traffic, owners: &case.owners };
-        let findings = judge(operation, &seen);
-        assert!(findings[0].message.contains("in operation ledger-1 (15 → 18)"), "{:?}", findings[0]);
+        let inputs = Inputs { cluster: &case.cluster, facts: &case.facts, traffic, owners: &case.owners };
+        let findings = evaluate(operation, &inputs);
+        assert!(findings[0].message.contains("ledger-1 (15 → 18)"), "{:?}", findings[0]);
         let harm =
             |cure: &str| ["drop", "stop ", "move "].iter().any(|verb| cure.to_lowercase().contains(verb));
         assert!(!findings.iter().any(|finding| harm(&finding.cure)), "{findings:#?}");
@@ -378,34 +374,42 @@ mod tests {
     }
 
     #[test]
-    fn what_an_operation_has_made_is_as_it_should_be() {
-        let (operation, case) = at_the_gate();
+    fn healthy_operation_has_no_findings() {
+        let (operation, case) = ready_for_switchover();
         assert_eq!(bad(&operation, &case, &TrafficNow::default()), Vec::new());
+    }
+    #[test]
+    fn every_check_has_a_code() {
+        use pgleap_core::codes::{Occasion, shown};
+        let checks = [OPERATION, NODES, SLOTS, PUBLICATIONS, SUBSCRIPTIONS, FENCE].map(|(name, _)| name);
+        for name in checks.into_iter().chain([super::super::check::REHEARSAL]) {
+            assert_ne!(shown(Occasion::Check(name), &pgleap_proto::Diagnostic::unspecified("x")), "", "{name}");
+        }
     }
 
     #[test]
-    fn what_is_missing_is_told_and_nothing_is_to_be_taken_away() {
-        let (operation, healthy) = at_the_gate();
+    fn missing_objects_are_reported_without_destructive_hints() {
+        let (operation, healthy) = ready_for_switchover();
         let none = TrafficNow::default();
-        let spoilt = |spoil: &dyn Fn(&mut Case)| {
+        let damaged = |damage: &dyn Fn(&mut Case)| {
             let mut case = Case {
                 cluster: healthy.cluster.clone(),
                 facts: healthy.facts.clone(),
                 owners: healthy.owners.clone(),
             };
-            spoil(&mut case);
+            damage(&mut case);
             let found = bad(&operation, &case, &none);
             let [finding] = found.as_slice() else { panic!("{found:#?}") };
             format!("{}: {}; {}", finding.check, finding.message, finding.cure)
         };
-        let text = spoilt(&|case| drop(case.server(0).slots.pop()));
-        assert!(text.contains("is missing; `pgleap cancel ledger`, then start again"), "{text}");
-        let text = spoilt(&|case| case.server(0).slots.last_mut().unwrap().active = false);
-        assert!(text.contains("nobody reads slot pgleap_aaaaaa_"), "{text}");
-        let text = spoilt(&|case| case.database("app").publications.clear());
-        assert!(text.contains("has no publication pgleap_aaaaaa any more"), "{text}");
-        let text = spoilt(&|case| case.node(1).running = false);
-        assert!(text.starts_with("operation-nodes: it does not answer"), "{text}");
+        let text = damaged(&|case| drop(case.server(0).slots.pop()));
+        assert!(text.starts_with("operation-slots") && text.contains("pgleap cancel ledger"), "{text}");
+        let text = damaged(&|case| case.server(0).slots.last_mut().unwrap().active = false);
+        assert!(text.contains("\"pgleap_aaaaaa_") && text.contains("inactive"), "{text}");
+        let text = damaged(&|case| case.database("app").publications.clear());
+        assert!(text.starts_with("operation-publications") && text.contains("\"pgleap_aaaaaa\""), "{text}");
+        let text = damaged(&|case| case.node(1).running = false);
+        assert!(text.starts_with("operation-nodes"), "{text}");
         let open = ObserveReply { running: true, open: true, ..ObserveReply::default() };
         let leader = healthy.cluster.new.nodes[0].name.clone();
         let traffic = TrafficNow { nodes: [(leader, Ok(open))].into(), ..TrafficNow::default() };

@@ -1,13 +1,11 @@
-//! PURE: what the status says about an operation that is over: which side serves clients, and what a person
-//! still has to do.
+//! The status of an operation that has ended: which cluster serves clients, and what the operator still has to do.
 
 use std::collections::BTreeSet;
 
 use pgleap_core::plan::TrafficTopology;
 use pgleap_core::state::{Operation, Side, Status};
 
-/// Returns a sentence that says which side serves clients, and what is left to do by hand. Both are empty
-/// before the operation's end.
+/// Returns which cluster serves clients, and the remaining manual tasks. Both are empty before the operation ends.
 pub(super) fn over(operation: &Operation) -> (String, Vec<String>) {
     let (old, new) = (operation.plan.old_major, operation.plan.new_major);
     let topology = operation.plan.traffic_topology();
@@ -18,23 +16,23 @@ pub(super) fn over(operation: &Operation) -> (String, Vec<String>) {
             let left = (!hosts.is_empty()).then(|| {
                 let cluster = &operation.plan.cluster;
                 format!(
-                    "what was not taken back on {}, which was given up: pgleap events {cluster}",
+                    "clean up the steps that were not undone on {} (abandoned): see pgleap events {cluster}",
                     list(&hosts)
                 )
             });
-            let text = format!("everything is taken back, and PostgreSQL {old} serves as before");
+            let text = format!("all steps are undone, and PostgreSQL {old} serves clients as before");
             (text, left.into_iter().collect())
         }
         (Status::Finished, Side::New) => {
             let text = format!(
-                "PostgreSQL {new} serves on {}; the old cluster (PostgreSQL {old}) is closed to clients for good",
+                "PostgreSQL {new} serves clients on {}; the old cluster (PostgreSQL {old}) is permanently fenced",
                 nodes(Side::New)
             );
-            (text, left_by_hand(operation, topology.as_ref()))
+            (text, manual_tasks(operation, topology.as_ref()))
         }
         (Status::Finished, Side::Old) => {
             let text = format!(
-                "PostgreSQL {old} serves on {}, and goes on as before; the new cluster (PostgreSQL {new}) is given up",
+                "PostgreSQL {old} serves clients on {} as before; the new cluster (PostgreSQL {new}) is abandoned",
                 nodes(Side::Old)
             );
             (text, vec![servers(operation, &nodes(Side::New), "new")])
@@ -43,28 +41,31 @@ pub(super) fn over(operation: &Operation) -> (String, Vec<String>) {
     }
 }
 
-/// What is left to do by hand if the new cluster stays.
-fn left_by_hand(operation: &Operation, topology: Option<&TrafficTopology>) -> Vec<String> {
+/// The manual tasks if the new cluster stays.
+fn manual_tasks(operation: &Operation, topology: Option<&TrafficTopology>) -> Vec<String> {
     let Some(topology) = topology else { return Vec::new() };
     let new = names(topology, Side::New);
     let mut left = vec![
-        "backups and archive: none is taken of the new cluster until you set up its own (never in the archive of the old one)"
+        "backups and WAL archive: set them up for the new cluster (never use the archive of the old one)"
             .to_owned(),
     ];
     let (leader, major) = (&topology.new.what, operation.plan.new_major);
     left.push(if leader.patroni.is_some() {
-        format!("start at boot: enable the unit of Patroni on the hosts of {new}")
+        format!("start at boot: enable Patroni's unit on the hosts of {new}")
     } else if leader.config_file.starts_with(&format!("/etc/postgresql/{major}/")) {
-        format!("failover: nothing fails {new} over; they start at boot where start.conf beside their configuration says auto")
+        format!(
+            "failover: set it up for {new}; they start at boot if start.conf in their configuration directory \
+             says auto"
+        )
     } else if leader.data_dir == format!("/var/lib/pgsql/{major}/data") {
-        format!("start at boot: systemctl enable postgresql-{major} on the hosts of {new}; nothing fails them over")
+        format!("start at boot: run systemctl enable postgresql-{major} on the hosts of {new}, and set up failover")
     } else {
-        format!("start at boot, and failover: nothing does either for {new} until you set it up")
+        format!("start at boot and failover: set up both for {new}")
     });
     left.extend(poolers(topology));
     if !topology.balancers.is_empty() {
         left.push(
-            "HAProxy: write its weights into its configuration, and have it check the nodes by what watches them now"
+            "HAProxy: write the current weights into its configuration, and replace pgleap's health checks"
                 .to_owned(),
         );
     }
@@ -79,24 +80,25 @@ fn poolers(topology: &TrafficTopology) -> Vec<String> {
         let which = if endpoints.is_empty() { "they" } else { "those without new_endpoint" };
         let leader = &topology.new.what.name;
         format!(
-            "poolers: {which} point to {leader}, whoever leads; give them back to what follows the leader"
+            "poolers: {which} point to {leader}, even after a failover; configure them to follow the primary"
         )
     });
     let by_endpoint = (!endpoints.is_empty())
-        .then(|| format!("endpoints of poolers: keep {} on whoever leads", list(&Vec::from_iter(endpoints))));
+        .then(|| format!("endpoints of poolers: keep {} pointing to the primary", list(&Vec::from_iter(endpoints))));
     direct.into_iter().chain(by_endpoint).collect()
 }
 
-/// What to do about the servers of the side that is given up.
+/// What to do about the servers of the retired cluster.
 fn servers(operation: &Operation, nodes: &str, side: &str) -> String {
     let stopped = operation.traffic.finish.as_ref().is_some_and(|order| order.decommission);
     if stopped {
         format!(
-            "the {side} servers, {nodes}, are stopped: see that nothing starts them again; their directories are left"
+            "the {side} servers ({nodes}) are stopped: disable their automatic start; their data directories remain"
         )
     } else {
         format!(
-            "the {side} servers, {nodes}, still run: stop them, replicas first, and see that nothing starts them again"
+            "the {side} servers ({nodes}) are still running: stop them, standbys first, and disable their \
+             automatic start"
         )
     }
 }
@@ -125,7 +127,7 @@ mod tests {
     use pgleap_core::state::{Command, Position, State};
 
     #[test]
-    fn it_says_who_serves_and_what_is_left() {
+    fn reports_the_serving_cluster_and_remaining_tasks() {
         let case = movable();
         let plan = build(&case.cluster, &case.facts, "ledger-1", "pgleap_aaaaaa").unwrap();
         let begin = Command::StartOperation { id: "ledger-1".into(), plan: plan.into(), generation: 0 };
@@ -133,28 +135,28 @@ mod tests {
         state.apply(Position { index: 1, term: 1 }, &envelope(1, begin)).unwrap();
         let mut operation = (*state.operations["ledger-1"]).clone();
         assert_eq!(over(&operation), (String::new(), Vec::new()));
-        let mut told = String::new();
-        let mut tell = |what: &str, operation: &Operation| {
+        let mut report = String::new();
+        let mut add = |what: &str, operation: &Operation| {
             let (text, left) = over(operation);
-            told.push_str(&format!("{what}: {text}\n"));
-            told.extend(left.iter().map(|line| format!("  {line}\n")));
+            report.push_str(&format!("{what}: {text}\n"));
+            report.extend(left.iter().map(|line| format!("  {line}\n")));
         };
         operation.status = Status::Cancelled;
-        tell("cancelled", &operation);
+        add("cancelled", &operation);
         operation.abandoned.insert("db4".into());
-        tell("without a host", &operation);
+        add("without a host", &operation);
         operation.status = Status::Finished;
         operation.traffic.finish = Some(FinishOrder { decommission: false, by: "alice".into() });
-        tell("finished on the old side", &operation);
+        add("finished on the old side", &operation);
         operation.traffic.writer = Side::New;
-        tell("finished on the new side", &operation);
+        add("finished on the new side", &operation);
         operation.traffic.finish = Some(FinishOrder { decommission: true, by: "alice".into() });
-        tell("with --decommission", &operation);
-        pgleap_core::golden::check("coordinator/src/api/golden/over.txt", &told);
+        add("with --decommission", &operation);
+        pgleap_core::golden::check("coordinator/src/api/golden/over.txt", &report);
     }
 
     #[test]
-    fn only_poolers_without_an_endpoint_are_to_be_given_back() {
+    fn only_poolers_without_an_endpoint_need_reconfiguration() {
         let case = movable();
         let plan = build(&case.cluster, &case.facts, "ledger-1", "pgleap_aaaaaa").unwrap();
         let all = plan.traffic_topology().unwrap();
@@ -163,8 +165,8 @@ mod tests {
         {
             let mut topology = all.clone();
             topology.poolers.retain(|at| at.what.endpoints()[1].is_empty() != by_endpoint);
-            let told = poolers(&topology);
-            assert!(told.len() == 1 && told[0].starts_with(advice), "{told:?}");
+            let report = poolers(&topology);
+            assert!(report.len() == 1 && report[0].starts_with(advice), "{report:?}");
         }
     }
 }

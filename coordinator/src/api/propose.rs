@@ -1,4 +1,4 @@
-//! Proposes commands that a person asks for about an operation or a rollout.
+//! Proposes an operator's commands about an operation or a rollout.
 
 use pgleap_common::tls::Peer;
 use tonic::Status;
@@ -7,7 +7,7 @@ use super::Api;
 use super::error::{find, given, refused, reused};
 use pgleap_core::state::{Command, Reply, State};
 
-/// What a request is about, by the name that a person typed: a cluster or operation, or also a rollout.
+/// What a request is about, by the name given: a cluster or operation, or also a rollout.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Target<'n> {
     Operation(&'n str),

@@ -1,15 +1,17 @@
-//! Many operations over mutual TLS: three small clusters on four hosts, with agents that follow a script.
+//! Many operations over mutual TLS: three small clusters on four hosts, with scripted agents.
 
 use pgleap_common::tls::Role;
-use pgleap_proto::agent::Verb as Asked;
+use pgleap_proto::Code as ErrorCode;
+use pgleap_proto::agent::Verb;
 use pgleap_proto::fleet::fleet_client::FleetClient;
 use pgleap_proto::fleet::*;
+use pgleap_proto::states::{OperationState, RolloutState, WaveState};
 use tokio::sync::watch;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use crate::testing::fixture::{Fixture, WAVES, fixture, held_up};
-use super::tests::{events_until, named};
+use super::tests::{diagnostic, events_until, named};
+use crate::testing::fixture::{WAVES, fixture, held_up};
 use pgleap_core::check::testing::of;
 use crate::testing::Behaviour;
 
@@ -47,7 +49,7 @@ fn cancel(name: &str) -> CancelRequest {
 }
 
 #[tokio::test]
-async fn a_rollout_goes_in_waves_and_waits_for_hosts() {
+async fn rollout_runs_in_waves_and_waits_for_hosts() {
     let fixture = fixture(WAVES).await;
     let go = held_up(&fixture, 2, "upgrade.upgrade");
     let serving = fixture.serve().await;
@@ -60,50 +62,48 @@ async fn a_rollout_goes_in_waves_and_waits_for_hosts() {
     let again = client.start_rollout(all("r-1")).await.unwrap().into_inner();
     assert_eq!(again, started);
     let refused = client.start_rollout(all("r-2")).await.unwrap_err();
-    assert!(refused.message().contains("every cluster of the fleet file is in an operation"), "{refused}");
+    assert!(diagnostic(&refused).is(ErrorCode::NothingToStart), "{refused}");
 
     let rollout = started.rollout.as_str();
     events_until(&mut client, "canary", "admitted").await;
-    let seen = status(&mut client, rollout).await;
-    let (canary, shop) = (one(&seen, "canary"), one(&seen, "shop"));
-    assert_eq!((canary.state.as_str(), canary.wave, canary.idle), ("running", 1, false));
-    assert_eq!((shop.state.as_str(), shop.wave, shop.idle), ("queued", 2, false));
-    assert!(
-        shop.reason.contains("wave 1 of 2") && shop.reason.contains("on its way to the gate"),
-        "{}",
-        shop.reason
-    );
-    let summary = seen.summary.unwrap();
-    let counts: Vec<(&str, u32)> = summary.states.iter().map(|one| (one.state.as_str(), one.count)).collect();
-    assert_eq!(counts, [("queued", 2), ("running", 1)]);
+    let reply = status(&mut client, rollout).await;
+    let (canary, shop) = (one(&reply, "canary"), one(&reply, "shop"));
+    assert_eq!((canary.state(), canary.wave, canary.idle), (Some(OperationState::Running), 1, false));
+    assert_eq!((shop.state(), shop.wave, shop.idle), (Some(OperationState::Queued), 2, false));
+    assert_eq!(shop.code, ErrorCode::QueuedForWave.to_string());
+    assert!(shop.reason.contains("wave 1 of 2"), "{}", shop.reason);
+    let summary = reply.summary.unwrap();
+    let counts: Vec<_> = summary.states.iter().map(|one| (one.state().unwrap(), one.count)).collect();
+    assert_eq!(counts, [(OperationState::Queued, 2), (OperationState::Running, 1)]);
     assert_eq!((summary.working, summary.limit), (1, 20));
     assert_eq!((summary.waiting[0].count, summary.waiting[0].clusters.len()), (2, 2));
-    let states: Vec<&str> = summary.rollouts[0].waves.iter().map(|wave| wave.state.as_str()).collect();
-    assert_eq!(states, ["open", "waiting"]);
+    let states: Vec<_> = summary.rollouts[0].waves.iter().map(|wave| wave.state().unwrap()).collect();
+    assert_eq!(states, [WaveState::Open, WaveState::Waiting]);
 
     go.send(true).unwrap();
     events_until(&mut client, "ledger", "waiting").await;
-    let seen = status(&mut client, "").await;
-    let shop = one(&seen, "shop");
-    assert!(shop.reason.contains("host db1 belongs to operation canary-"), "{}", shop.reason);
-    // A canary that is taken back stops what has not begun, until somebody says otherwise.
+    let reply = status(&mut client, "").await;
+    let shop = one(&reply, "shop");
+    assert_eq!(shop.code, ErrorCode::QueuedForHost.to_string());
+    assert!(shop.reason.contains("db1") && shop.reason.contains("canary-"), "{}", shop.reason);
+    // A cancelled canary stops the later waves until the operator proceeds.
     client.cancel(cancel("canary")).await.unwrap();
     events_until(&mut client, "canary", "cancelled").await;
-    let seen = status(&mut client, rollout).await;
-    let told = &seen.summary.as_ref().unwrap().rollouts[0];
-    assert_eq!(told.state, "stopped");
-    assert!(told.next.starts_with("pgleap start canary"), "{}", told.next);
-    assert!(one(&seen, "shop").idle && one(&seen, "shop").reason.contains("pgleap proceed"));
+    let reply = status(&mut client, rollout).await;
+    let stopped = &reply.summary.as_ref().unwrap().rollouts[0];
+    assert_eq!(stopped.state(), Some(RolloutState::Stopped));
+    assert!(stopped.next.starts_with("pgleap start canary"), "{}", stopped.next);
+    assert!(one(&reply, "shop").idle && one(&reply, "shop").reason.contains("pgleap proceed"));
     client.proceed(proceed(rollout)).await.unwrap();
     client.cancel(cancel("ledger")).await.unwrap();
     events_until(&mut client, "shop", "waiting").await;
-    let seen = status(&mut client, rollout).await;
-    assert_eq!(seen.summary.unwrap().rollouts[0].state, "done");
+    let reply = status(&mut client, rollout).await;
+    assert_eq!(reply.summary.unwrap().rollouts[0].state(), Some(RolloutState::Done));
     serving.stop().await;
 }
 
 #[tokio::test]
-async fn a_single_start_on_a_busy_host_is_queued_and_begins_by_itself() {
+async fn start_on_a_busy_host_is_queued_and_starts_automatically() {
     let fixture = fixture("").await;
     let serving = fixture.serve().await;
     let mut client = fixture.client(&serving, Role::Operator).await;
@@ -111,44 +111,42 @@ async fn a_single_start_on_a_busy_host_is_queued_and_begins_by_itself() {
     let canary = client.start(start("canary")).await.unwrap().into_inner();
     assert_eq!(canary.waits_for, "");
     let shop = client.start(start("shop")).await.unwrap().into_inner();
-    assert!(
-        shop.waits_for.contains(&format!("host db1 belongs to operation {}", canary.operation)),
-        "{shop:?}"
-    );
+    assert!(shop.waits_for.contains("db1") && shop.waits_for.contains(&canary.operation), "{shop:?}");
     assert_eq!(client.start(start("shop")).await.unwrap().into_inner(), shop);
     events_until(&mut client, "canary", "waiting").await;
-    assert_eq!(one(&status(&mut client, "shop").await, "shop").state, "queued");
+    assert!(one(&status(&mut client, "shop").await, "shop").is(OperationState::Queued));
     client.cancel(cancel("canary")).await.unwrap();
     let events = events_until(&mut client, "shop", "waiting").await;
     let kinds: Vec<&str> =
         events.iter().map(|event| event.kind.as_str()).filter(|kind| *kind != "log").collect();
     assert_eq!(kinds[..3], ["queued", "admitted", "started"]);
     let shop = &status(&mut client, "shop").await.operations[0];
-    assert_eq!((shop.state.as_str(), shop.steps_done), ("waiting", shop.steps_total));
+    assert_eq!((shop.state(), shop.steps_done), (Some(OperationState::Waiting), shop.steps_total));
     serving.stop().await;
 }
 
 #[tokio::test]
-async fn what_is_not_ready_when_its_turn_comes_stops_and_can_be_retried() {
+async fn queued_operation_that_fails_its_check_stops_and_can_be_retried() {
     let fixture = fixture("").await;
     let serving = fixture.serve().await;
     let mut client = fixture.client(&serving, Role::Operator).await;
     client.apply_fleet(fixture.apply()).await.unwrap();
     client.start(start("canary")).await.unwrap();
     client.start(start("shop")).await.unwrap();
-    // Meanwhile somebody changes a setting.
+    // A setting changes meanwhile.
     let spec = pgleap_core::fleet::parse(&fixture.toml, "test").unwrap();
     let healthy = of(spec.cluster("shop").unwrap().clone()).facts.replies["db1"].clone();
-    let mut spoilt = healthy.clone();
-    spoilt.nodes[0].server.as_mut().unwrap().settings.insert("wal_level".into(), "replica".into());
+    let mut broken = healthy.clone();
+    broken.nodes[0].server.as_mut().unwrap().settings.insert("wal_level".into(), "replica".into());
     events_until(&mut client, "canary", "waiting").await;
-    fixture.agents[0].inspected(spoilt);
+    fixture.agents[0].inspected(broken);
     client.cancel(cancel("canary")).await.unwrap();
     events_until(&mut client, "shop", "not-ready").await;
     let shop = status(&mut client, "shop").await.operations.remove(0);
-    assert_eq!((shop.state.as_str(), shop.steps_total), ("stopped", 0));
+    assert_eq!((shop.state(), shop.steps_total), (Some(OperationState::Stopped), 0));
     assert!(shop.evidence.iter().any(|line| line.contains("wal_level")), "{:?}", shop.evidence);
-    assert!(shop.reason.contains("`pgleap retry shop`"), "{}", shop.reason);
+    assert_eq!(shop.code, ErrorCode::QueuedCheckFailed.to_string());
+    assert!(shop.reason.contains("pgleap retry shop"), "{}", shop.reason);
     fixture.agents[0].inspected(healthy);
     client.retry(RetryRequest { name: "shop".into(), ..RetryRequest::default() }).await.unwrap();
     events_until(&mut client, "shop", "waiting").await;
@@ -172,21 +170,22 @@ async fn hold_and_proceed_at_a_step_and_before_a_phase() {
     go.send(true).unwrap();
     let quiet = |status: &StatusReply| status.operations[0].idle;
     let held = until(&mut client, "canary", quiet).await.operations.remove(0);
-    assert_eq!((held.state.as_str(), held.phase.as_str()), ("running", "upgrade"));
-    assert!(held.reason.contains("before the phase upgrade by operator alice"), "{}", held.reason);
+    assert_eq!((held.state(), held.phase.as_str()), (Some(OperationState::Running), "upgrade"));
+    assert_eq!(held.code, ErrorCode::OnHold.to_string());
+    assert!(held.held.contains("upgrade") && held.reason.contains("operator alice"), "{}", held.reason);
     // The slots exist by now, and nothing consumes them.
-    assert!(held.reason.contains("keep WAL on the old leader"), "{}", held.reason);
+    assert!(held.reason.contains("WAL"), "{}", held.reason);
     assert!(held.next.starts_with("pgleap proceed canary"), "{}", held.next);
-    let begun =
-        |agent: usize| fixture.agents[agent].acts(Asked::Do).iter().any(|step| step.starts_with("upgrade."));
-    assert!(!begun(0) && !begun(1));
+    let started =
+        |agent: usize| fixture.agents[agent].acts(Verb::Do).iter().any(|step| step.starts_with("upgrade."));
+    assert!(!started(0) && !started(1));
     client.proceed(proceed("canary")).await.unwrap();
     events_until(&mut client, "canary", "waiting").await;
     let notes = client.hold(hold("canary", "")).await.unwrap().into_inner().notes;
     assert_eq!(notes, Vec::<String>::new());
     let finish = FinishRequest { name: "canary".into(), ..FinishRequest::default() };
     let refused = client.finish(finish).await.unwrap_err();
-    assert!(refused.message().contains("`pgleap proceed canary` first"), "{refused}");
+    assert!(refused.message().contains("pgleap proceed canary"), "{refused}");
 
     let mut viewer = fixture.client(&serving, Role::Viewer).await;
     for refused in [
@@ -199,7 +198,7 @@ async fn hold_and_proceed_at_a_step_and_before_a_phase() {
     serving.stop().await;
 }
 
-/// Asks for the status until it meets the condition.
+/// Polls the status until it meets the condition.
 async fn until(
     client: &mut FleetClient<Channel>,
     name: &str,
@@ -207,27 +206,29 @@ async fn until(
 ) -> StatusReply {
     let deadline = tokio::time::Instant::now() + std::time::Duration::from_secs(20);
     loop {
-        let seen = status(client, name).await;
-        if condition(&seen) {
-            return seen;
+        let reply = status(client, name).await;
+        if condition(&reply) {
+            return reply;
         }
-        assert!(tokio::time::Instant::now() < deadline, "never came about; the status is {seen:#?}");
+        assert!(tokio::time::Instant::now() < deadline, "timed out; the status is {reply:#?}");
         tokio::time::sleep(std::time::Duration::from_millis(10)).await;
     }
 }
 
 #[tokio::test]
-async fn unready_clusters_are_told_and_can_be_left_out() {
+async fn unready_clusters_are_reported_and_can_be_skipped() {
     let fixture = fixture("").await;
     let spec = pgleap_core::fleet::parse(&fixture.toml, "test").unwrap();
-    let mut spoilt = of(spec.cluster("ledger").unwrap().clone()).facts.replies["db3"].clone();
-    spoilt.nodes[0].server.as_mut().unwrap().settings.insert("wal_level".into(), "replica".into());
-    fixture.agents[2].inspected(spoilt);
+    let mut broken = of(spec.cluster("ledger").unwrap().clone()).facts.replies["db3"].clone();
+    broken.nodes[0].server.as_mut().unwrap().settings.insert("wal_level".into(), "replica".into());
+    fixture.agents[2].inspected(broken);
     let serving = fixture.serve().await;
     let mut client = fixture.client(&serving, Role::Operator).await;
     client.apply_fleet(fixture.apply()).await.unwrap();
     let refused = client.start_rollout(all("r-1")).await.unwrap_err();
-    assert!(refused.message().contains("1 of the clusters are not ready:\n  ledger: "), "{refused}");
+    let error = diagnostic(&refused);
+    assert!(error.is(ErrorCode::ClustersNotReady) && error.message.starts_with("1 "), "{error:?}");
+    assert!(error.detail.contains("ledger: "), "{error:?}");
     assert_eq!(status(&mut client, "").await.operations.len(), 0);
     let some = StartRolloutRequest { ready_only: true, ..all("r-2") };
     let started = client.start_rollout(some).await.unwrap().into_inner();
@@ -249,9 +250,9 @@ async fn outside_its_window_an_operation_is_queued_with_the_time() {
     let mut client = fixture.client(&serving, Role::Operator).await;
     client.apply_fleet(fixture.apply()).await.unwrap();
     let started = client.start(start("canary")).await.unwrap().into_inner();
-    assert!(started.waits_for.contains("outside the maintenance window, which opens"), "{started:?}");
-    assert!(started.waits_for.ends_with("12:00 UTC"), "{started:?}");
-    // Without the window it begins by itself.
+    assert_eq!(status(&mut client, "canary").await.operations[0].code, ErrorCode::QueuedForWindow.to_string());
+    assert!(started.waits_for.contains("12:00 UTC"), "{started:?}");
+    // Without the window it starts automatically.
     let toml = fixture.toml.replace(&window, "");
     let apply = ApplyFleetRequest { toml, request_id: "a-2".into(), ..fixture.apply() };
     let changes = client.apply_fleet(apply).await.unwrap().into_inner().changes;

@@ -1,29 +1,29 @@
-//! Keeps answers of agents for a moment, because several people may watch the same operation.
+//! Caches replies of agents briefly, because several users may watch the same operation.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// The newest answers, by subject.
+/// The latest replies, by subject.
 #[derive(Debug)]
 pub(super) struct Recent<T> {
-    keep: Duration,
-    kept: Mutex<HashMap<String, (Instant, T)>>,
+    ttl: Duration,
+    entries: Mutex<HashMap<String, (Instant, T)>>,
 }
 
 impl<T: Clone> Recent<T> {
-    pub(super) fn new(keep: Duration) -> Recent<T> {
-        Recent { keep, kept: Mutex::default() }
+    pub(super) fn new(ttl: Duration) -> Recent<T> {
+        Recent { ttl, entries: Mutex::default() }
     }
 
-    pub(super) fn get(&self, about: &str) -> Option<T> {
-        let kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
-        kept.get(about).filter(|(at, _)| at.elapsed() < self.keep).map(|(_, answer)| answer.clone())
+    pub(super) fn get(&self, key: &str) -> Option<T> {
+        let entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        entries.get(key).filter(|(at, _)| at.elapsed() < self.ttl).map(|(_, value)| value.clone())
     }
 
-    pub(super) fn put(&self, about: &str, answer: T) {
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
-        kept.retain(|_, (at, _)| at.elapsed() < self.keep);
-        kept.insert(about.to_owned(), (Instant::now(), answer));
+    pub(super) fn put(&self, key: &str, value: T) {
+        let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        entries.retain(|_, (at, _)| at.elapsed() < self.ttl);
+        entries.insert(key.to_owned(), (Instant::now(), value));
     }
 }

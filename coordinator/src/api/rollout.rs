@@ -3,11 +3,13 @@
 
 use futures::{StreamExt, stream};
 use pgleap_common::tls::Peer;
+use pgleap_common::units::count;
 use pgleap_proto::fleet::{QueuedStatus, StartRolloutReply, StartRolloutRequest, UnreadyStatus};
+use pgleap_proto::{Code, Diagnostic};
 use tonic::Status;
 
 use super::Api;
-use super::error::{cluster, given, refused, reused, spec};
+use super::error::{UNCHANGED, cluster, given, invalid, precondition, refused, reused, spec};
 use super::start::new_operation;
 use pgleap_core::check::{self, ready};
 use pgleap_core::fleet::{ClusterSpec, FleetSpec, divide};
@@ -16,7 +18,7 @@ use pgleap_core::state::{Command, NewOperation, NewRollout, Rejection, Reply, St
 
 /// How many clusters are inspected at the same time. Each has a few hosts, and the work is theirs, not the
 /// coordinator's.
-const SIDE_BY_SIDE: usize = 32;
+const MAX_CONCURRENT_CHECKS: usize = 32;
 
 impl Api {
     pub(super) async fn start_many(
@@ -26,9 +28,9 @@ impl Api {
     ) -> Result<StartRolloutReply, Status> {
         let StartRolloutRequest { clusters, all, request_id, accept_warnings, ready_only } = request;
         let state = self.raft.read().await.map_err(refused)?.state;
-        // The request is repeated after it succeeded: give the same answer without asking the agents again.
+        // The request is repeated after it succeeded: return the same reply without calling the agents.
         if let Some(reply) = state.requests.get(&request_id) {
-            return answer(&state, reply.clone(), &request_id, Vec::new());
+            return rollout_reply(&state, reply.clone(), &request_id, Vec::new());
         }
         let fleet = spec(&state)?;
         let chosen = choose(&state, &fleet, &clusters, all)?;
@@ -39,7 +41,7 @@ impl Api {
             let verdict = ready(&check::run(&cluster, &facts, owners, self.raft.now()), accept_warnings);
             (cluster, verdict)
         });
-        let checked: Vec<_> = stream::iter(checks).buffered(SIDE_BY_SIDE).collect().await;
+        let checked: Vec<_> = stream::iter(checks).buffered(MAX_CONCURRENT_CHECKS).collect().await;
         let (mut operations, mut unready) = (Vec::new(), Vec::new());
         for (cluster, verdict) in checked {
             match verdict {
@@ -50,13 +52,13 @@ impl Api {
             }
         }
         if operations.is_empty() || !(unready.is_empty() || ready_only) {
-            return Err(Status::failed_precondition(describe_unready(&unready)));
+            return Err(precondition(describe_unready(&unready)));
         }
         let rollout = in_waves(&fleet, &mut operations);
         let generation = state.generation();
         let command = Command::Queue { operations, rollout: Some(rollout), generation, accept_warnings };
         let reply = self.raft.propose(&peer.to_string(), given(&request_id), command).await;
-        answer(&self.raft.latest().state, reply.map_err(refused)?, &request_id, unready)
+        rollout_reply(&self.raft.latest().state, reply.map_err(refused)?, &request_id, unready)
     }
 }
 
@@ -69,14 +71,15 @@ fn choose<'f>(
     all: bool,
 ) -> Result<Vec<&'f ClusterSpec>, Status> {
     if all != names.is_empty() {
-        return Err(Status::invalid_argument("name clusters, or all of them with --all"));
+        let error = Diagnostic::new(Code::NoClusterGiven, "specify either cluster names or --all");
+        return Err(invalid(error));
     }
     if !all {
         for name in names {
             cluster(fleet, name)?;
             if let Some(busy) = state.active().find(|operation| operation.plan.cluster == *name) {
                 let busy = Rejection::ClusterBusy { cluster: name.clone(), operation: busy.id.clone() };
-                return Err(Status::failed_precondition(format!("{busy}. Nothing was changed.")));
+                return Err(precondition(busy.diagnostic().with_detail(UNCHANGED)));
             }
         }
         return Ok(fleet.clusters.iter().filter(|cluster| names.contains(&cluster.name)).collect());
@@ -87,9 +90,11 @@ fn choose<'f>(
     };
     let chosen: Vec<&ClusterSpec> = fleet.clusters.iter().filter(fresh).collect();
     if chosen.is_empty() {
-        let message =
-            "every cluster of the fleet file is in an operation, or was finished; see `pgleap status`";
-        return Err(Status::failed_precondition(message));
+        return Err(precondition(
+            Diagnostic::new(Code::NothingToStart, "no cluster is left to start")
+                .with_detail("Every cluster in the fleet file has an operation in progress or is finished.")
+                .with_hint("Run \"pgleap status\" to list them."),
+        ));
     }
     Ok(chosen)
 }
@@ -109,21 +114,22 @@ fn in_waves(fleet: &FleetSpec, operations: &mut Vec<NewOperation>) -> NewRollout
     NewRollout { id: new_id("rollout"), waves }
 }
 
-fn describe_unready(unready: &[UnreadyStatus]) -> String {
+fn describe_unready(unready: &[UnreadyStatus]) -> Diagnostic {
     let lines = unready.iter().map(|UnreadyStatus { cluster, problems }| {
         let (first, more) = (problems.first().map_or("", String::as_str), problems.len().saturating_sub(1));
         let more = if more == 0 { String::new() } else { format!(" (and {more} more)") };
         format!("  {cluster}: {first}{more}")
     });
-    format!(
-        "{} of the clusters are not ready:\n{}\nNothing was changed. `pgleap check CLUSTER` tells more; start the others with \
-         --ready-only, or accept warnings with --accept-warnings.",
-        unready.len(),
-        lines.collect::<Vec<_>>().join("\n")
-    )
+    let message = format!("{} not ready", count(unready.len(), "cluster is", "clusters are"));
+    Diagnostic::new(Code::ClustersNotReady, message)
+        .with_detail(format!("Findings:\n{}\n{UNCHANGED}", lines.collect::<Vec<_>>().join("\n")))
+        .with_hint(
+            "Run \"pgleap check CLUSTER\" for details. Use --ready-only to start the other clusters, or \
+             --accept-warnings to start despite warnings.",
+        )
 }
 
-fn answer(
+fn rollout_reply(
     state: &State,
     reply: Reply,
     request_id: &str,

@@ -1,15 +1,16 @@
-//! `plan` and `start` of one cluster: collects facts, checks them, makes the plan, and only then proposes. An
-//! operation that cannot begin now is queued.
+//! `plan` and `start` of one cluster: collects facts, checks them, builds the plan, and only then proposes. An
+//! operation that cannot start now is queued.
 
 use std::sync::Arc;
 
 use jiff::Timestamp;
 use pgleap_common::tls::Peer;
 use pgleap_proto::fleet::{PlanReply, PlanRequest, StartReply, StartRequest};
+use pgleap_proto::{Code, Diagnostic};
 use tonic::Status;
 
 use super::Api;
-use super::error::{cluster, given, operation_of, refused, spec};
+use super::error::{UNCHANGED, cluster, given, operation_of, precondition, refused, spec};
 use pgleap_core::check::{self, Unready, ready};
 use pgleap_core::fleet::{ClusterSpec, FleetSpec};
 use crate::names::{new_id, new_tag};
@@ -35,24 +36,24 @@ impl Api {
     ) -> Result<StartReply, Status> {
         let StartRequest { cluster: name, request_id, accept_warnings } = request;
         let state = self.raft.read().await.map_err(refused)?.state;
-        // The request is repeated after it succeeded: give the same answer without asking the agents again.
+        // The request is repeated after it succeeded: return the same reply without calling the agents.
         if let Some(reply) = state.requests.get(&request_id) {
             return Ok(started(&state, operation_of(reply.clone(), &request_id)?));
         }
         if let Some(busy) = state.active().find(|operation| operation.plan.cluster == name) {
             let busy = Rejection::ClusterBusy { cluster: name, operation: busy.id.clone() };
-            return Err(Status::failed_precondition(busy.to_string()));
+            return Err(precondition(busy.diagnostic()));
         }
         let fleet = spec(&state)?;
         let cluster = cluster(&fleet, &name)?;
-        let looking = self.agents.turn_to_inspect().await;
+        let permit = self.agents.turn_to_inspect().await;
         let facts = self.agents.facts(cluster).await;
         ready(&check::run(cluster, &facts, &state.owners(&fleet), self.raft.now()), accept_warnings)
             .map_err(|unready| not_ready(&name, &unready))?;
         let id = new_id(&name);
         let plan = build(cluster, &facts, &id, &new_tag()).map_err(no_plan)?;
         let plan = Arc::new(plan.for_log(fleet.shared_hosts(cluster)));
-        drop((facts, looking));
+        drop((facts, permit));
         let generation = state.generation();
         let command = Command::StartOperation { id: id.clone(), plan, generation };
         let by = peer.to_string();
@@ -86,7 +87,7 @@ fn started(state: &State, id: String) -> StartReply {
     let wait = queued.and_then(|operation| Admission::of(state, Timestamp::now()).wait(state, operation));
     let waits_for = match (queued, wait) {
         (Some(_), Some(wait)) => wait.to_string(),
-        (Some(_), None) => "it is its turn".to_owned(),
+        (Some(_), None) => "it is next in the queue".to_owned(),
         (None, _) => String::new(),
     };
     StartReply { operation: id, waits_for }
@@ -94,22 +95,18 @@ fn started(state: &State, id: String) -> StartReply {
 
 fn not_ready(cluster: &str, unready: &Unready) -> Status {
     let Unready { what, errors, lines } = unready;
-    let (says, cure) = match errors {
-        true => (
-            format!("cluster {cluster} is not ready"),
-            format!("`pgleap check {cluster}` tells why each matters."),
-        ),
-        false => (
-            format!("the check of cluster {cluster} warns"),
-            "Cure them, or start with --accept-warnings.".to_owned(),
-        ),
+    let error = match errors {
+        true => Diagnostic::new(Code::ClusterNotReady, format!("cluster \"{cluster}\" is not ready ({what})"))
+            .with_hint(format!("Run \"pgleap check {cluster}\" for details.")),
+        false => Diagnostic::new(Code::CheckWarnings, format!("the check of cluster \"{cluster}\" found {what}"))
+            .with_hint("Fix the warnings, or start with --accept-warnings."),
     };
     let lines = lines.iter().map(|line| format!("  {line}")).collect::<Vec<_>>().join("\n");
-    Status::failed_precondition(format!("{says} ({what}):\n{lines}\nNothing was changed. {cure}"))
+    precondition(error.with_detail(format!("Findings:\n{lines}\n{UNCHANGED}")))
 }
 
 fn no_plan(error: PlanError) -> Status {
-    Status::failed_precondition(error.to_string())
+    precondition(error.diagnostic())
 }
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
-//! `statements`: how both majors would carry out the statements that cost most.
+//! `statements`: the query plans of the most expensive statements on both major versions.
 
 use std::time::Duration;
 
+use pgleap_proto::Diagnostic;
 use pgleap_proto::agent::{StatementsReply, StatementsRequest};
 use pgleap_proto::fleet::{CompareStatementsReply, CompareStatementsRequest};
 use pgleap_proto::node::Node;
@@ -9,44 +10,44 @@ use tonic::{Code, Status};
 
 use super::Api;
 use super::diff::comparable;
-use super::error::{find, refused};
-use crate::explain::explain_status;
+use super::error::{agent_too_old, find, invalid, no_response, precondition, refused};
+use crate::driver::status_diagnostic;
 use pgleap_core::plan::{OnHost, Side};
 use crate::raft::audit::Asked;
 use pgleap_core::statements::compare;
 
-/// Longest wait for one agent. The given SQL may take its time.
-const ANSWER: Duration = Duration::from_secs(3600);
+/// Longest wait for one agent. The given SQL may run for a long time.
+const RPC_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Statements that are compared unless the request says otherwise.
-const TOP: u32 = 50;
-const MOST: u32 = 500;
+const DEFAULT_STATEMENTS: u32 = 50;
+const MAX_STATEMENTS: u32 = 500;
 
 impl Api {
     pub(super) async fn show_statements(
         &self,
-        asked: &Asked,
+        caller: &Asked,
         request: CompareStatementsRequest,
     ) -> Result<CompareStatementsReply, Status> {
         let state = self.raft.read().await.map_err(refused)?.state;
         let operation = find(&state, &request.name)?;
-        let topology = comparable(operation).map_err(Status::failed_precondition)?;
-        let top = if request.top == 0 { TOP } else { request.top };
-        if top > MOST {
-            return Err(Status::invalid_argument(format!("at most {MOST} statements are compared")));
+        let topology = comparable(operation).map_err(precondition)?;
+        let top = if request.top == 0 { DEFAULT_STATEMENTS } else { request.top };
+        if top > MAX_STATEMENTS {
+            return Err(invalid(Diagnostic::unspecified(format!("cannot compare more than {MAX_STATEMENTS} statements"))));
         }
-        self.audit.done(asked).await?;
-        // What clients run is known where they are.
+        self.audit.done(caller).await?;
+        // Only the cluster that accepts writes has the clients' statements in `pg_stat_statements`.
         let writer = operation.traffic.writer;
-        let ask = StatementsRequest { top, ..StatementsRequest::default() };
-        let known = self.planned(topology.leader(writer), ask).await?;
-        let ask = StatementsRequest {
+        let query = StatementsRequest { top, ..StatementsRequest::default() };
+        let known = self.planned(topology.leader(writer), query).await?;
+        let query = StatementsRequest {
             statements: known.statements.iter().filter_map(|one| one.statement.clone()).collect(),
             sql: request.sql,
             database: request.database,
             role: request.role,
             ..StatementsRequest::default()
         };
-        let other = self.planned(topology.leader(writer.other()), ask).await?;
+        let other = self.planned(topology.leader(writer.other()), query).await?;
         let pairs = known.statements.iter().zip(&other.statements);
         let compared = pairs.filter_map(|(here, there)| match writer {
             Side::Old => compare(here, there),
@@ -67,19 +68,18 @@ impl Api {
         request: StatementsRequest,
     ) -> Result<StatementsReply, Status> {
         let OnHost { host, agent, what: node } = at;
-        let ask = async {
-            let mut client = self.agents.client(host, agent).await.map_err(|error| error.to_string())?;
+        let context = format!("node {} on host {host}", node.name);
+        let call = async {
+            let mut client = self.agents.client(host, agent).await.map_err(|error| error.diagnostic())?;
             let request = StatementsRequest { node: Some(node.clone()), ..request };
             client.statements(request).await.map(tonic::Response::into_inner).map_err(|status| {
                 match status.code() {
-                    Code::Unimplemented => format!("the agent of host {host} is too old for this: update it"),
-                    _ => format!("node {} on host {host}: {}", node.name, explain_status(&status)),
+                    Code::Unimplemented => agent_too_old(host),
+                    _ => status_diagnostic(&status).context(&context),
                 }
             })
         };
-        let late =
-            || Err(format!("node {} on host {host}: no answer within {} s", node.name, ANSWER.as_secs()));
-        let answer = tokio::time::timeout(ANSWER, ask).await.unwrap_or_else(|_| late());
-        answer.map_err(Status::failed_precondition)
+        let timed_out = |_| Err(Diagnostic::unspecified(no_response(RPC_TIMEOUT)).context(&context));
+        tokio::time::timeout(RPC_TIMEOUT, call).await.unwrap_or_else(timed_out).map_err(precondition)
     }
 }

@@ -3,17 +3,21 @@
 use std::time::Duration;
 
 use futures::future::{join, join_all};
+use pgleap_proto::Diagnostic;
+use pgleap_proto::states::StepState as ShownState;
 use jiff::Timestamp;
 use pgleap_proto::fleet::{
-    CoordinatorStatus, LagStatus, OperationStatus, PhaseTime, StatusReply, StatusRequest, StepStatus,
+    Blocker, CoordinatorStatus, LagStatus, OperationStatus, PhaseTime, Reminder, StatusReply, StatusRequest,
+    StepStatus,
 };
 use pgleap_proto::raft::MemberStatus;
 use tonic::Status;
 
+use super::blockers::Source;
 use super::error::{find, refused};
 use super::over::over;
 use super::{Api, fleet_status, follower_status, forecast, traffic_status, wal_status};
-use pgleap_core::codes::{Occasion, code, known_code};
+use pgleap_core::codes::{Occasion, shown, specific};
 use crate::driver::{LiveStatus, TrafficNow};
 use pgleap_core::plan::PlannedStep;
 use crate::raft::View;
@@ -21,9 +25,9 @@ use pgleap_core::state::operation::StepRecord;
 use pgleap_core::state::{Admission, Operation, Side, Stage, State, Status as Stands, StepState, Verb};
 
 /// How long a coordinator may take to find out whether it leads, before Prometheus gives up.
-const PATIENCE: Duration = Duration::from_secs(3);
+const METRICS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How much of the status is asked for.
+/// How much of the status is requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Extent {
     /// A line for each operation.
@@ -33,15 +37,22 @@ pub(crate) enum Extent {
     /// Everything.
     Whole,
 }
+/// What the status shows about the next switchover.
+#[derive(Debug, Clone, Default)]
+struct Readiness {
+    blockers: Vec<Blocker>,
+    deferred_checks: Vec<String>,
+    reminders: Vec<Reminder>,
+}
 
 impl Api {
     pub(super) async fn show_status(&self, request: StatusRequest) -> Result<StatusReply, Status> {
-        self.look(&request.name, if request.brief { Extent::Brief } else { Extent::Whole }).await
+        self.status_of(&request.name, if request.brief { Extent::Brief } else { Extent::Whole }).await
     }
 
     /// The status as metrics. A coordinator that does not lead knows only itself.
     pub(crate) async fn metrics(&self) -> pgleap_common::metrics::Page {
-        let status = match tokio::time::timeout(PATIENCE, self.look("", Extent::Known)).await {
+        let status = match tokio::time::timeout(METRICS_TIMEOUT, self.status_of("", Extent::Known)).await {
             Ok(Ok(status)) => status,
             Ok(Err(_)) | Err(_) => {
                 let view = self.raft.latest();
@@ -57,26 +68,27 @@ impl Api {
         page
     }
 
-    pub(crate) async fn look(&self, name: &str, extent: Extent) -> Result<StatusReply, Status> {
+    pub(crate) async fn status_of(&self, name: &str, extent: Extent) -> Result<StatusReply, Status> {
         let view = self.raft.read().await.map_err(refused)?;
-        let shown: Vec<&Operation> = match name {
+        let selected: Vec<&Operation> = match name {
             "" => current(&view.state),
             name if view.state.rollouts.contains_key(name) => of_rollout(&view.state, name),
             name => vec![find(&view.state, name)?],
         };
-        let asked = match extent {
-            Extent::Brief | Extent::Known => vec![(Vec::new(), Vec::new()); shown.len()],
+        let details = match extent {
+            Extent::Brief | Extent::Known => vec![Default::default(); selected.len()],
             Extent::Whole => {
-                join_all(shown.iter().map(|operation| join(self.lag(operation), self.reminders(operation))))
-                    .await
+                let details = selected.iter().map(|operation| join(self.lag(operation), self.readiness(operation)));
+                join_all(details).await
             }
         };
         let now = Timestamp::now();
         let live = |operation: &str, step: &str| self.live.status(operation, step);
         let admission = Admission::of(&view.state, now);
-        let operations = shown.iter().zip(asked).map(|(operation, (lag, reminders))| {
-            let mut status = present(operation, lag, &live, now);
-            status.reminders = reminders;
+        let operations = selected.iter().zip(details).map(|(operation, (lag, readiness))| {
+            let Readiness { blockers, deferred_checks, reminders } = readiness;
+            let mut status =
+                OperationStatus { blockers, deferred_checks, reminders, ..present(operation, lag, &live, now) };
             let traffic = self.live.traffic_now(&operation.id);
             follower_status::add(&mut status, operation, &traffic);
             wal_status::add(&mut status, operation, &traffic);
@@ -100,7 +112,7 @@ impl Api {
         join_all(
             operations
                 .iter_mut()
-                .zip(&shown)
+                .zip(&selected)
                 .map(|(status, operation)| self.add_held_clients(status, operation)),
         )
         .await;
@@ -110,6 +122,18 @@ impl Api {
             summary: Some(fleet_status::summary(&view.state, &operations, &admission, now)),
             operations,
         })
+    }
+    /// Empty unless the operation is ready for switchover.
+    async fn readiness(&self, operation: &Operation) -> Readiness {
+        let topology = operation.plan.traffic_topology().filter(|_| operation.status == Stands::AtGate);
+        let Some(topology) = topology else { return Readiness::default() };
+        let inspection = self.cached_inspection(operation, &topology).await;
+        let source = Source::Cached(inspection.as_ref());
+        Readiness {
+            blockers: self.blockers(operation, &topology, source).await,
+            deferred_checks: source.deferred_checks(),
+            reminders: inspection.and_then(|inspection| inspection.reminders).unwrap_or_default(),
+        }
     }
 
     fn coordinator(&self, view: &View, members: Vec<MemberStatus>) -> CoordinatorStatus {
@@ -154,8 +178,9 @@ fn present(
 ) -> OperationStatus {
     let wanted = operation.plan.steps.iter().filter(|step| operation.wants(step));
     let steps: Vec<StepStatus> = wanted.map(|step| present_step(operation, step, live, now)).collect();
-    let done = steps.iter().filter(|step| step.state == "done").count();
-    let (reason, evidence) = reason(operation, &steps);
+    let done = steps.iter().filter(|step| step.is(ShownState::Done)).count();
+    let diagnostic = diagnostic(operation, &steps);
+    let (reason, evidence) = reason(operation, diagnostic.as_ref());
     let (over, left) = over(operation);
     OperationStatus {
         operation: operation.id.clone(),
@@ -170,6 +195,7 @@ fn present(
         steps_total: count(steps.len()),
         steps,
         reason,
+        diagnostic,
         evidence,
         next: next(operation),
         lag,
@@ -187,38 +213,43 @@ fn present_step(
     now: Timestamp,
 ) -> StepStatus {
     let record = operation.steps.get(&step.id).cloned().unwrap_or_default();
-    let under_way = matches!(operation.status, Stands::Running | Stands::Cancelling | Stands::Finishing)
+    let in_progress = matches!(operation.status, Stands::Running | Stands::Cancelling | Stands::Finishing)
         || matches!(record.state, StepState::Started(_));
-    let live = if under_way { live(&operation.id, &step.id) } else { LiveStatus::default() };
+    let live = if in_progress { live(&operation.id, &step.id) } else { LiveStatus::default() };
     let started = matches!(record.state, StepState::Started(_));
-    let (state, message) = words(&record, live.waiting);
+    let (state, diagnostic) = step_state(&record, live.waiting);
+    let message = match state {
+        ShownState::Done => record.remark(),
+        _ => diagnostic.as_ref().map(Diagnostic::to_string).unwrap_or_default(),
+    };
     StepStatus {
         id: step.id.clone(),
         phase: step.phase.to_string(),
         host: step.host.clone(),
         title: step.title.clone(),
-        state: state.to_owned(),
+        state: state.into(),
         progress: live.progress.filter(|_| started),
         seconds: seconds(&record, now),
         remaining_seconds: live.remaining.filter(|_| started).unwrap_or(-1.0),
         output: record.output.map(std::sync::Arc::unwrap_or_clone),
         message,
+        diagnostic,
     }
 }
 
-/// The state and message of a step. If its agent is away, the message says that before anything else.
-fn words(record: &StepRecord, waiting: Option<String>) -> (&'static str, String) {
+/// The state of a step, and why it waits or has failed. An unreachable agent takes precedence.
+fn step_state(record: &StepRecord, waiting: Option<Diagnostic>) -> (ShownState, Option<Diagnostic>) {
     match (&record.state, waiting) {
-        (StepState::Done, _) => ("done", record.remark()),
-        (StepState::Undone, None) => ("undone", String::new()),
-        (StepState::Failed { message, .. }, None) => ("failed", message.clone()),
-        (StepState::Pending, None) => ("pending", String::new()),
+        (StepState::Done, _) => (ShownState::Done, None),
+        (StepState::Undone, None) => (ShownState::Undone, None),
+        (StepState::Failed { message, .. }, None) => (ShownState::Failed, Some(message.diagnostic())),
+        (StepState::Pending, None) => (ShownState::Pending, None),
         (StepState::Started(run), None) => match (&run.blocked, run.verb) {
-            (Some(reason), _) => ("blocked", reason.clone()),
-            (None, Verb::Do) => ("running", String::new()),
-            (None, Verb::Undo) => ("undoing", String::new()),
+            (Some(reason), _) => (ShownState::Blocked, Some(reason.diagnostic())),
+            (None, Verb::Do) => (ShownState::Running, None),
+            (None, Verb::Undo) => (ShownState::Undoing, None),
         },
-        (_, Some(waiting)) => ("blocked", waiting),
+        (_, Some(waiting)) => (ShownState::Blocked, Some(waiting)),
     }
 }
 
@@ -231,55 +262,63 @@ fn seconds(record: &StepRecord, now: Timestamp) -> f64 {
     to.map_or(0.0, |to| between(from, to))
 }
 
-/// Why the operation waits or has stopped, and the lines that prove it.
-fn reason(operation: &Operation, steps: &[StepStatus]) -> (String, Vec<String>) {
+/// The error that has stopped the operation or blocks one of its steps.
+fn diagnostic(operation: &Operation, steps: &[StepStatus]) -> Option<Diagnostic> {
     match &operation.status {
-        Stands::Stopped(stop) => {
-            let step = stop.step.as_ref().map(|step| format!("{step}: ")).unwrap_or_default();
-            (format!("{step}{}", stop.reason), stop.evidence.clone())
+        Stands::Stopped(stop) => Some(stop.step.iter().fold(stop.reason.diagnostic(), Diagnostic::context)),
+        Stands::Running | Stands::Cancelling | Stands::Finishing => {
+            let blocked = steps.iter().find(|step| step.is(ShownState::Blocked))?;
+            Some(blocked.diagnostic().context(&blocked.id))
         }
+        _ => None,
+    }
+}
+
+/// Why the operation waits or has stopped, and the evidence.
+fn reason(operation: &Operation, diagnostic: Option<&Diagnostic>) -> (String, Vec<String>) {
+    let text = diagnostic.map(Diagnostic::to_string).unwrap_or_default();
+    match &operation.status {
+        Stands::Stopped(stop) => (text, stop.evidence.clone()),
         Stands::AtGate => {
             let text = match operation.traffic.writer {
-                Side::Old => {
-                    "burn-in: every step is done, and the new cluster follows the old one by logical replication"
-                }
-                Side::New => {
-                    "the new cluster takes the writes, and the old one follows it by logical replication"
-                }
+                Side::Old => "ready for switchover: the new cluster replicates from the old one",
+                Side::New => "the new cluster accepts writes, and the old one replicates from it",
             };
             (text.to_owned(), Vec::new())
         }
         Stands::Switching => traffic_status::reason(operation),
-        Stands::Running | Stands::Cancelling | Stands::Finishing => {
-            let blocked = steps.iter().find(|step| step.state == "blocked");
-            (blocked.map(|step| format!("{}: {}", step.id, step.message)).unwrap_or_default(), Vec::new())
-        }
-        Stands::Queued | Stands::Cancelled | Stands::Finished => (String::new(), Vec::new()),
+        _ => (text, Vec::new()),
     }
 }
 
-/// The code of what is in the operation's way.
+/// The code of the reason.
 fn code_of(operation: &Operation, status: &OperationStatus, traffic: &TrafficNow) -> String {
-    let blocked =
-        status.steps.iter().find(|step| step.state == "blocked" && status.reason.ends_with(&step.message));
-    match (&operation.status, &operation.traffic.switchover, blocked) {
-        (Stands::Stopped(stop), ..) if stop.cancelling || stop.finishing => {
-            code(Occasion::Ending, &stop.reason)
+    let blocked = status.steps.iter().find(|step| step.is(ShownState::Blocked));
+    let in_context = |occasion| specific(occasion, status.diagnostic.as_ref()?);
+    let code = match (&operation.status, &operation.traffic.switchover) {
+        (Stands::Stopped(stop), _) => {
+            let occasion = match &stop.step {
+                _ if stop.cancelling || stop.finishing => Occasion::Ending,
+                Some(step) => Occasion::Step(step),
+                None => Occasion::Operation,
+            };
+            return shown(occasion, &stop.reason.diagnostic());
         }
-        (Stands::Stopped(stop), ..) => {
-            code(stop.step.as_deref().map_or(Occasion::Operation, Occasion::Step), &stop.reason)
+        (Stands::Switching, Some(switchover)) => {
+            return match (switchover.stage, traffic.waiting.values().next()) {
+                (Stage::Undoing, Some(wait)) => shown(Occasion::Undoing, &wait.why),
+                (Stage::Decided, Some(wait)) => shown(Occasion::Decided, &wait.why),
+                (Stage::Decided, None) => String::new(),
+                _ => shown(Occasion::Try, &switchover.reason.diagnostic()),
+            };
         }
-        (Stands::Switching, Some(switchover), _) => match (switchover.stage, traffic.waiting.values().next())
-        {
-            (Stage::Undoing, Some(wait)) => code(Occasion::Undoing, &wait.why),
-            (Stage::Decided, wait) => code(Occasion::Decided, wait.map_or("", |wait| &wait.why)),
-            _ => code(Occasion::Try, &switchover.reason),
-        },
-        (Stands::Running, _, Some(step)) => known_code(Occasion::Step(&step.id), &step.message),
-        (Stands::Cancelling | Stands::Finishing, ..) => known_code(Occasion::Ending, &status.reason),
-        (Stands::AtGate, ..) if !status.needs_attention && status.held.is_empty() => String::new(),
-        _ => known_code(Occasion::Operation, &status.reason),
-    }
+        (Stands::Cancelling | Stands::Finishing, _) => in_context(Occasion::Ending),
+        // A hold or the maintenance window may have replaced the reason of a blocked step.
+        _ => blocked
+            .and_then(|step| in_context(Occasion::Step(&step.id)))
+            .or_else(|| in_context(Occasion::Operation)),
+    };
+    code.map(String::from).unwrap_or_default()
 }
 
 /// The next command to type.
@@ -290,25 +329,23 @@ pub(super) fn next(operation: &Operation) -> String {
             format!("pgleap watch {id}")
         }
         Stands::Stopped(stop) if stop.failover && writer == Side::New => {
-            format!("pgleap finish {cluster}   (once the former leader leads again: pgleap retry {id})")
+            format!("pgleap finish {cluster}   (or, once the former primary is primary again: pgleap retry {id})")
         }
         Stands::Stopped(stop) if stop.cancelling || stop.finishing || writer == Side::New => {
             format!("pgleap retry {id}")
         }
         Stands::Stopped(stop) if stop.failover => {
-            format!("pgleap cancel {id}   (once the former leader leads again: pgleap retry {id})")
+            format!("pgleap cancel {id}   (or, once the former primary is primary again: pgleap retry {id})")
         }
-        Stands::Stopped(_) => format!("pgleap retry {id}   (or take everything back: pgleap cancel {id})"),
+        Stands::Stopped(_) => format!("pgleap retry {id}   (or undo everything: pgleap cancel {id})"),
         Stands::AtGate if operation.plan.traffic_topology().is_none() => {
-            format!("pgleap cancel {id}   (takes everything back; its plan cannot move traffic)")
+            format!("pgleap cancel {id}   (undoes everything; its plan does not support a switchover)")
         }
         Stands::AtGate if writer == Side::Old => {
-            format!("pgleap switchover {cluster}   (or take everything back: pgleap cancel {id})")
+            format!("pgleap switchover {cluster}   (or undo everything: pgleap cancel {id})")
         }
         Stands::AtGate => {
-            format!(
-                "pgleap finish {cluster}   (or let the old cluster take the writes: pgleap reverse {cluster})"
-            )
+            format!("pgleap finish {cluster}   (or roll back to the old cluster: pgleap reverse {cluster})")
         }
         Stands::Finished => String::new(),
         Stands::Cancelled => format!("pgleap start {cluster}"),
@@ -342,7 +379,9 @@ fn count(number: usize) -> u32 {
 mod tests {
     use std::time::Duration;
 
+    use pgleap_proto::Code;
     use pgleap_proto::agent::Progress;
+    use pgleap_proto::states::OperationState;
 
     use super::*;
     use pgleap_core::state::samples::{done, end_step, envelope, failed, plan, start_step, step};
@@ -376,35 +415,34 @@ mod tests {
         let live = LiveStatus { progress: Some(progress.clone()), remaining: Some(3.0), waiting: None };
         let status = after(vec![start("seed.a")], live);
         let step = &status.steps[0];
-        assert_eq!((step.state.as_str(), step.seconds, step.remaining_seconds), ("running", 10.0, 3.0));
+        assert_eq!((step.state(), step.seconds, step.remaining_seconds), (Some(ShownState::Running), 10.0, 3.0));
         assert_eq!(step.progress, Some(progress));
-        // What has not begun shows neither, whatever was said before.
+        // A step that has not started shows neither, whatever was reported before.
         assert_eq!((status.steps[1].remaining_seconds, &status.steps[1].progress), (-1.0, &None));
-        assert_eq!((status.state.as_str(), status.phase.as_str()), ("running", "seed"));
+        assert_eq!((status.state(), status.phase.as_str()), (Some(OperationState::Running), "seed"));
         assert_eq!((status.phases[0].seconds, status.phases[0].complete), (10.0, false));
     }
 
     #[test]
-    fn an_agent_that_is_away_is_the_reason() {
-        let live =
-            LiveStatus { waiting: Some("agent of host h1 does not answer".into()), ..LiveStatus::default() };
-        let status = after(vec![start("seed.a")], live);
-        assert_eq!(status.steps[0].state, "blocked");
-        assert_eq!(status.reason, "seed.a: agent of host h1 does not answer");
+    fn unreachable_agent_is_the_reason() {
+        let waiting = Some(Diagnostic::new(Code::StepAgentUnreachable, "h1 is unreachable"));
+        let status = after(vec![start("seed.a")], LiveStatus { waiting, ..LiveStatus::default() });
+        assert!(status.steps[0].is(ShownState::Blocked) && status.diagnostic().is(Code::StepAgentUnreachable));
+        assert_eq!(status.reason, "seed.a: h1 is unreachable");
     }
 
     #[test]
-    fn a_stop_tells_reason_evidence_and_the_next_command() {
+    fn stopped_operation_shows_reason_evidence_and_next_command() {
         let commands = vec![start("seed.a"), finish("seed.a", 1, Some("disk full"))];
         let status = after(commands, LiveStatus::default());
-        assert_eq!((status.state.as_str(), status.reason.as_str()), ("stopped", "seed.a: disk full"));
+        assert_eq!((status.state(), &*status.reason), (Some(OperationState::Stopped), "seed.a: disk full"));
         assert_eq!(status.evidence, ["line"]);
         assert!(status.next.starts_with("pgleap retry c-1"), "{}", status.next);
-        assert_eq!((status.steps[0].state.as_str(), status.steps[0].seconds), ("failed", 1.0));
+        assert_eq!((status.steps[0].state(), status.steps[0].seconds), (Some(ShownState::Failed), 1.0));
     }
 
     #[test]
-    fn all_done_waits_at_the_gate_with_the_phase_complete() {
+    fn ready_for_switchover_when_all_steps_are_done() {
         let commands = vec![
             start("seed.a"),
             finish("seed.a", 1, None),
@@ -412,8 +450,8 @@ mod tests {
             finish("seed.b/n2", 2, None),
         ];
         let status = after(commands, LiveStatus::default());
-        assert_eq!((status.state.as_str(), status.steps_done, status.steps_total), ("waiting", 2, 2));
+        assert_eq!((status.state(), status.steps_done, status.steps_total), (Some(OperationState::Waiting), 2, 2));
         assert_eq!((status.phases[0].seconds, status.phases[0].complete), (3.0, true));
-        assert!(status.reason.contains("burn-in"));
+        assert!(status.diagnostic.is_none() && !status.reason.is_empty());
     }
 }

@@ -1,23 +1,22 @@
-//! The whole coordinator over mutual TLS, with agents that follow a script, on a healthy cluster of four
-//! hosts.
+//! The whole coordinator over mutual TLS, with scripted agents, on a healthy cluster of four hosts.
 
-use std::path::PathBuf;
-
-use pgleap_common::tls::{self, Role, TlsIdentity};
-use pgleap_proto::agent::{InspectReply, Verb as Asked};
+use pgleap_common::tls::Role;
+use pgleap_proto::agent::Verb;
 use pgleap_proto::fleet::fleet_client::FleetClient;
 use pgleap_proto::fleet::*;
-use tokio::net::TcpListener;
-use tokio::sync::{oneshot, watch};
-use tokio::task::JoinHandle;
-use tonic::Code;
+use pgleap_proto::states::OperationState;
+use pgleap_proto::{Code as ErrorCode, Diagnostic};
+use tokio::sync::watch;
 use tonic::transport::Channel;
+use tonic::{Code, Status};
 
-use pgleap_core::check::testing::of;
-use pgleap_core::fleet::samples::{LEDGER, TRAFFIC};
-use crate::serve::{Coordinator, ServeConfig, ServeError};
 use crate::testing::fixture::Fixture;
-use crate::testing::{Behaviour, FakeAgent, Pki, poll};
+use crate::testing::{Behaviour, poll};
+use pgleap_core::check::testing::of;
+
+pub(super) fn diagnostic(status: &Status) -> Diagnostic {
+    Diagnostic::from_status(status).unwrap_or_else(|| panic!("no diagnostic in {status}"))
+}
 
 pub(super) fn start(request_id: &str) -> StartRequest {
     StartRequest { cluster: "ledger".into(), request_id: request_id.into(), accept_warnings: true }
@@ -51,13 +50,14 @@ pub(super) async fn events_until(
 }
 
 #[tokio::test]
-async fn an_upgrade_from_fleet_file_to_gate_and_all_the_way_back() {
+async fn upgrade_from_fleet_file_until_ready_and_cancel() {
     let fixture = Fixture::new().await;
     let serving = fixture.serve().await;
     let mut client = fixture.client(&serving, Role::Operator).await;
 
     let refused = client.start(start("s-0")).await.unwrap_err();
-    assert!(refused.message().contains("pgleap fleet apply"), "{refused}");
+    let error = diagnostic(&refused);
+    assert!(error.is(ErrorCode::ClusterNotInFleet) && error.hint.contains("pgleap fleet apply"), "{error:?}");
     let applied = client.apply_fleet(fixture.apply()).await.unwrap().into_inner();
     assert_eq!((applied.generation, applied.changes.is_empty()), (1, false));
     let again = client.apply_fleet(fixture.apply()).await.unwrap().into_inner();
@@ -96,26 +96,26 @@ async fn an_upgrade_from_fleet_file_to_gate_and_all_the_way_back() {
     assert!(events.iter().any(|event| event.kind == "log" && event.message == "fake: one"));
     let status = client.status(named("ledger")).await.unwrap().into_inner();
     let [upgrade] = &status.operations[..] else { panic!("{status:#?}") };
-    assert_eq!((upgrade.state.as_str(), upgrade.steps_done), ("waiting", upgrade.steps_total));
+    assert_eq!((upgrade.state(), upgrade.steps_done), (Some(OperationState::Waiting), upgrade.steps_total));
     assert!(!upgrade.lag.is_empty() && upgrade.lag.iter().all(|lag| lag.bytes == 100 && lag.active));
     assert!(upgrade.phases.iter().all(|phase| phase.complete));
 
     let other = fixture.toml.replace("parallel = 4", "parallel = 5");
     let change = ApplyFleetRequest { toml: other, request_id: "a-2".into(), ..fixture.apply() };
     let refused = client.apply_fleet(change).await.unwrap_err();
-    assert!(refused.message().contains("cancel the operation first"), "{refused}");
+    assert!(diagnostic(&refused).is(ErrorCode::ClusterDefinitionInUse), "{refused}");
 
     let cancel = CancelRequest { name: "ledger".into(), request_id: "c-1".into() };
     client.cancel(cancel.clone()).await.unwrap();
     client.cancel(cancel).await.unwrap();
     events_until(&mut client, &operation, "cancelled").await;
-    let undone: usize = fixture.agents.iter().map(|agent| agent.acts(Asked::Undo).len()).sum();
+    let undone: usize = fixture.agents.iter().map(|agent| agent.acts(Verb::Undo).len()).sum();
     assert_eq!(undone, plan.steps.len());
     serving.stop().await;
 }
 
 #[tokio::test]
-async fn a_coordinator_stopped_midway_goes_on_where_it_was() {
+async fn restarted_coordinator_resumes_a_running_step() {
     let fixture = Fixture::new().await;
     let (go, wait) = watch::channel(false);
     fixture.agents[2].script("upgrade.upgrade", [Behaviour::Hold(wait)]);
@@ -134,9 +134,9 @@ async fn a_coordinator_stopped_midway_goes_on_where_it_was() {
             break;
         }
     }
-    let called = || fixture.agents[2].acts(Asked::Do).iter().any(|step| step == "upgrade.upgrade");
+    let called = || fixture.agents[2].acts(Verb::Do).iter().any(|step| step == "upgrade.upgrade");
     poll("the agent acts", called).await;
-    // A follower does not keep it from stopping.
+    // An open event stream does not delay the shutdown.
     serving.stop().await;
     let serving = fixture.serve().await;
     let mut client = fixture.client(&serving, Role::Viewer).await;
@@ -145,13 +145,13 @@ async fn a_coordinator_stopped_midway_goes_on_where_it_was() {
     poll("the run is joined", joined).await;
     go.send(true).unwrap();
     events_until(&mut client, "ledger", "waiting").await;
-    let acts = fixture.agents[2].acts(Asked::Do);
+    let acts = fixture.agents[2].acts(Verb::Do);
     assert_eq!(acts.iter().filter(|step| *step == "upgrade.upgrade").count(), 1, "{acts:?}");
     serving.stop().await;
 }
 
 #[tokio::test]
-async fn roles_are_kept_apart() {
+async fn roles_are_enforced() {
     let fixture = Fixture::new().await;
     let serving = fixture.serve().await;
     let mut viewer = fixture.client(&serving, Role::Viewer).await;
@@ -184,11 +184,10 @@ async fn an_unready_cluster_is_refused_with_every_error() {
     let mut client = fixture.client(&serving, Role::Operator).await;
     client.apply_fleet(fixture.apply()).await.unwrap();
     let refused = client.start(start("s-1")).await.unwrap_err();
-    assert!(
-        refused.message().contains("wal_level") && refused.message().contains("Nothing was changed"),
-        "{refused}"
-    );
+    let error = diagnostic(&refused);
+    assert!(error.is(ErrorCode::ClusterNotReady) && error.detail.contains("wal_level"), "{error:?}");
     let unknown = client.status(named("nobody")).await.unwrap_err();
     assert_eq!(unknown.code(), Code::NotFound);
+    assert!(diagnostic(&unknown).is(ErrorCode::NoSuchOperation), "{unknown}");
     serving.stop().await;
 }

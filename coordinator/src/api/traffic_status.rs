@@ -1,32 +1,32 @@
-//! Which side takes writes and reads, and how far a switchover is, for the status screen.
+//! Which cluster receives writes and reads, and the progress of a switchover, for the status.
 
 use jiff::{SignedDuration, Timestamp};
 use pgleap_proto::fleet::{BalancerStatus, LastSwitchover, NodeStatus, SwitchoverStatus, TrafficStatus};
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{Comparison, ObserveReply, RouteReadsReply};
 
-use pgleap_core::codes::{Occasion, code};
+use pgleap_core::codes::{Occasion, shown};
 use crate::driver::{TrafficNow, strays};
 use pgleap_core::plan::{Phase, Side, TrafficTopology};
 use pgleap_core::state::{Operation, Status as Stands, StepState, Traffic};
 
-/// How long agents and HAProxy's checks may lack answers after the operation reached the gate or the writes
-/// moved.
-const SETTLES: SignedDuration = SignedDuration::from_secs(10);
+/// How long agents and HAProxy's checks may lack results after the operation became ready for switchover, or
+/// after a switchover.
+const GRACE_PERIOD: SignedDuration = SignedDuration::from_secs(10);
 
-/// None before the phase that makes traffic movable has begun, and for plans without that phase.
+/// None before the phase `route` has started, and for plans without that phase.
 pub(super) fn present(operation: &Operation, now: &TrafficNow, at: Timestamp) -> Option<TrafficStatus> {
     let topology = operation.plan.traffic_topology()?;
-    let begun = |step: &pgleap_core::plan::PlannedStep| {
+    let started = |step: &pgleap_core::plan::PlannedStep| {
         let record = operation.steps.get(&step.id);
         step.phase == Phase::Route && record.is_some_and(|record| record.state != StepState::Pending)
     };
-    if !operation.plan.steps.iter().any(begun) {
+    if !operation.plan.steps.iter().any(started) {
         return None;
     }
     let Traffic { writer, reads, count, .. } = operation.traffic;
-    // The coordinator watches the nodes only at the gate.
-    let settled = operation.status == Stands::AtGate && at.duration_since(operation.status_since) > SETTLES;
+    // The coordinator monitors the nodes only while the operation is ready for switchover.
+    let settled = operation.status == Stands::AtGate && at.duration_since(operation.status_since) > GRACE_PERIOD;
     Some(TrafficStatus {
         writer: writer.to_string(),
         switchovers: count,
@@ -45,24 +45,24 @@ pub(super) fn present(operation: &Operation, now: &TrafficNow, at: Timestamp) ->
     })
 }
 
-/// How far the switchover is, and why.
+/// The progress of the switchover, and the evidence of its latest failure.
 pub(super) fn reason(operation: &Operation) -> (String, Vec<String>) {
     let Some(switchover) = &operation.traffic.switchover else { return (String::new(), Vec::new()) };
     let (to, from) = (switchover.to, switchover.to.other());
     if switchover.served {
         let text = format!(
-            "writes go to the {to} cluster, which serves its clients, and the {from} one is to follow it; if it never does any more, \
-             `pgleap finish` gives up the way back"
+            "the {to} cluster accepts writes, and reverse replication to the {from} cluster has not started yet; \
+             if it cannot start, \"pgleap finish\" completes the operation without it"
         );
         return (text, switchover.evidence.clone());
     }
     let latest = if switchover.reason.is_empty() {
         String::new()
     } else {
-        format!("; the latest try: {}", switchover.reason)
+        format!("; latest attempt: {}", switchover.reason)
     };
     let text = format!(
-        "writes are to go to the {} cluster: try {} of {}, {}{latest}",
+        "switching over to the {} cluster: attempt {} of {}, {}{latest}",
         switchover.to,
         switchover.tries,
         switchover.most,
@@ -79,10 +79,11 @@ fn switchover(operation: &Operation, now: &TrafficNow) -> Option<SwitchoverStatu
         tries: known.tries,
         most: known.most,
         by: known.by.clone(),
-        reason: known.reason.clone(),
+        reason: known.reason.to_string(),
+        diagnostic: (!known.reason.is_empty()).then(|| known.reason.diagnostic()),
         evidence: known.evidence.clone(),
         clients: Vec::new(),
-        waiting: now.waiting.values().map(|waiting| waiting.why.clone()).collect(),
+        waiting: now.waiting.values().map(|waiting| waiting.why.to_string()).collect(),
     })
 }
 
@@ -93,10 +94,11 @@ fn last(known: &pgleap_core::state::traffic::LastSwitchover) -> LastSwitchover {
         at: known.at.to_string(),
         by: known.by.clone(),
         tries: known.tries,
-        reason: known.reason.clone(),
+        reason: known.reason.to_string(),
+        diagnostic: (!known.reason.is_empty()).then(|| known.reason.diagnostic()),
         evidence: known.evidence.clone(),
         pause_ms: known.pause_us.map_or(-1.0, |us| us as f64 / 1000.0),
-        code: code(Occasion::Try, &known.reason),
+        code: shown(Occasion::Try, &known.reason.diagnostic()),
         timings: known.timings.clone(),
         longest_wait_ms: known.longest_us.map(|us| us as f64 / 1000.0),
         connect_to: String::new(),
@@ -115,12 +117,12 @@ fn balancer(name: &str, now: &TrafficNow, settled: bool) -> BalancerStatus {
             (i32::try_from(*effective_percent).unwrap_or(-1), reason.clone(), servers.clone())
         }
         Some(Err(why)) => (-1, why.clone(), Vec::new()),
-        None => (-1, "not asked yet".to_owned(), Vec::new()),
+        None => (-1, "not polled yet".to_owned(), Vec::new()),
     };
     BalancerStatus { name: name.to_owned(), effective, reason, servers, being_looked_at }
 }
 
-/// The latest comparisons of everything and of a part. After a switchover, another host has made them.
+/// The latest complete and the latest partial comparison. After a switchover, they are on different hosts.
 fn comparisons(now: &TrafficNow) -> Vec<Comparison> {
     let all = now.nodes.values().flatten().flat_map(|reply| reply.comparisons.clone());
     let mut all: Vec<Comparison> = all.collect();
@@ -149,11 +151,11 @@ fn nodes(topology: &TrafficTopology, now: &TrafficNow, settled: bool) -> Vec<Nod
             scope: scope.clone(),
         };
         match now.nodes.get(name) {
-            None => NodeStatus { being_looked_at: true, ..unknown("not asked yet") },
+            None => NodeStatus { being_looked_at: true, ..unknown("not polled yet") },
             Some(Err(why)) => unknown(why),
-            Some(Ok(seen)) => {
+            Some(Ok(observation)) => {
                 let ObserveReply { running, in_recovery, fenced, lag_bytes, lag_ms, reason, strays, .. } =
-                    seen.clone();
+                    observation.clone();
                 let strays = strays::summary(&strays);
                 let role = match (running, in_recovery) {
                     (false, _) => "stopped",
@@ -180,7 +182,7 @@ fn nodes(topology: &TrafficTopology, now: &TrafficNow, settled: bool) -> Vec<Nod
     topology.nodes.iter().map(|(side, at)| one(*side, &at.what)).collect()
 }
 
-/// Patroni's name for the cluster of a node. Empty: no Patroni runs it.
+/// Patroni's name for the cluster of a node. Empty: it is not managed by Patroni.
 pub(super) fn scope(node: &Node) -> String {
     node.patroni.as_ref().map(|patroni| patroni.scope.clone()).unwrap_or_default()
 }

@@ -1,14 +1,17 @@
-//! The verbs that move traffic, over mutual TLS, with agents that follow a script.
+//! The commands that switch traffic, over mutual TLS, with scripted agents.
 
 use pgleap_common::tls::Role;
-use pgleap_proto::agent::Verb as Asked;
+use pgleap_proto::agent::Verb;
 use pgleap_proto::fleet::fleet_client::FleetClient;
 use pgleap_proto::fleet::*;
+use pgleap_proto::states::OperationState;
 use pgleap_proto::traffic::{Comparison, Side};
+use pgleap_proto::Code as ErrorCode;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::tests::{Fixture, Serving, events_until, named, start};
+use super::tests::{diagnostic, events_until, named, start};
+use crate::testing::fixture::{Fixture, Serving};
 
 async fn status(client: &mut FleetClient<Channel>) -> OperationStatus {
     client.status(named("ledger")).await.unwrap().into_inner().operations.remove(0)
@@ -29,7 +32,7 @@ async fn switch(client: &mut FleetClient<Channel>, request: SwitchoverRequest) -
     let deadline = tokio::time::Instant::now() + std::time::Duration::from_secs(20);
     loop {
         let status = status(client).await;
-        if status.state != "switching" {
+        if !status.is(OperationState::Switching) {
             return status;
         }
         assert!(tokio::time::Instant::now() < deadline, "{status:#?}");
@@ -46,6 +49,62 @@ async fn ready(fixture: &Fixture) -> (Serving, FleetClient<Channel>) {
     events_until(&mut client, "ledger", "waiting").await;
     (serving, client)
 }
+#[tokio::test]
+async fn status_dry_run_and_refusal_report_the_same_blockers() {
+    let fixture = Fixture::new().await;
+    let (serving, mut client) = ready(&fixture).await;
+    let mut facts = fixture.facts("db1");
+    let server = facts.nodes[0].server.as_mut().unwrap();
+    let app = server.databases.iter_mut().find(|database| database.name == "app").unwrap();
+    (app.large_objects, app.unlogged_tables) = (3, vec!["public.cache".into()]);
+    app.unlogged_tables_are_empty = false;
+    fixture.agents[0].inspected(facts);
+    let unresolved_tables = vec!["app: public.orders".into()];
+    fixture.agents[2].validated(Comparison { unresolved: Some(1), unresolved_tables, ..Comparison::default() });
+    fixture.agents[2].fails_definitions(Status::failed_precondition("lock timeout"));
+
+    let dry_run = |list_blockers| TrySwitchoverRequest {
+        name: "ledger".into(),
+        to: Side::New.into(),
+        accept: Vec::new(),
+        list_blockers,
+    };
+    let mut reply = client.try_switchover(dry_run(true)).await.unwrap().into_inner();
+    let expected = [
+        (ErrorCode::DataNotReplicated, "large-objects"),
+        (ErrorCode::DataNotReplicated, "unlogged-tables"),
+        (ErrorCode::DirectClients, "direct-clients"),
+        (ErrorCode::SchemasNotCompared, "ddl"),
+        (ErrorCode::ValidationFoundDifferences, "differing-rows"),
+    ];
+    let summary = super::blockers::tests::summary(&reply.blockers);
+    assert_eq!(summary, expected.map(|(code, value)| (code, value.to_owned())));
+
+    let refusal = diagnostic(&client.switchover(to(Side::New, "w-0", &[])).await.unwrap_err());
+    assert_eq!(refusal, reply.diagnostic());
+    assert_eq!(refusal, diagnostic(&client.try_switchover(dry_run(false)).await.unwrap_err()));
+    assert!(refusal.is(ErrorCode::DataNotReplicated), "{refusal:?}");
+    assert!(expected.iter().all(|(code, _)| refusal.detail.contains(&code.to_string())), "{refusal:?}");
+    let values = expected.map(|(_, value)| value);
+    let command = format!("pgleap switchover ledger --accept {}", values.join(","));
+    assert!(refusal.hint.contains(&command), "{refusal:?}");
+
+    // The status does not compare the schemas, and says so. It has the rest after the monitor's next poll.
+    reply.blockers.retain(|blocker| blocker.accept != ["ddl"]);
+    let deadline = tokio::time::Instant::now() + std::time::Duration::from_secs(20);
+    loop {
+        let status = status(&mut client).await;
+        assert!(status.deferred_checks.iter().any(|check| check.contains("schema")), "{status:#?}");
+        if status.blockers == reply.blockers {
+            break;
+        }
+        assert!(tokio::time::Instant::now() < deadline, "{:#?}", status.blockers);
+        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+    }
+
+    assert_eq!(switch(&mut client, to(Side::New, "w-1", &values)).await.traffic.unwrap().writer, "new");
+    serving.stop().await;
+}
 
 #[tokio::test]
 async fn a_failed_schema_comparison_needs_consent() {
@@ -54,13 +113,12 @@ async fn a_failed_schema_comparison_needs_consent() {
     fixture.agents[2].inspected(fixture.facts("db1"));
     fixture.agents[2].fails_definitions(Status::failed_precondition("lock timeout"));
     let refused = client.switchover(to(Side::New, "w-0", &[])).await.unwrap_err();
-    assert!(
-        refused.message().contains("lock timeout") && refused.message().contains("--accept ddl"),
-        "{refused}"
-    );
+    let error = diagnostic(&refused);
+    assert!(error.is(ErrorCode::SchemasNotCompared) && error.message.contains("lock timeout"), "{error:?}");
+    assert!(error.hint.contains("--accept ddl"), "{error:?}");
     let switched = switch(&mut client, to(Side::New, "w-1", &["ddl"])).await;
     assert_eq!(switched.traffic.unwrap().writer, "new");
-    // As an agent of the first release answers.
+    // The reply of an agent of the first release.
     fixture.agents[2].fails_definitions(Status::unimplemented(""));
     assert_eq!(switch(&mut client, to(Side::Old, "w-2", &[])).await.traffic.unwrap().writer, "old");
     serving.stop().await;
@@ -79,11 +137,9 @@ async fn differing_rows_need_consent_in_both_directions() {
     });
     for (side, name) in [(Side::New, "new"), (Side::Old, "old")] {
         let refused = client.switchover(to(side, &format!("{name}-0"), &["ddl"])).await.unwrap_err();
-        let message = refused.message();
-        assert!(
-            message.contains("app: public.orders") && message.contains("--accept differing-rows"),
-            "{message}"
-        );
+        let error = diagnostic(&refused);
+        assert!(error.is(ErrorCode::ValidationFoundDifferences), "{error:?}");
+        assert!(error.detail.contains("app: public.orders") && error.hint.contains("differing-rows"), "{error:?}");
         let switched = switch(&mut client, to(side, &format!("{name}-1"), &["differing-rows"])).await;
         assert_eq!(switched.traffic.unwrap().writer, name);
     }
@@ -96,6 +152,7 @@ async fn without_a_pooler_consent_is_needed_even_if_no_client_is_connected() {
     let (serving, mut client) = ready(&fixture).await;
     assert_eq!(fixture.facts("db1").nodes[0].server.as_ref().unwrap().sessions, []);
     let refused = client.switchover(to(Side::New, "w-0", &[])).await.unwrap_err();
+    assert!(diagnostic(&refused).is(ErrorCode::DirectClients), "{refused}");
     assert!(refused.message().contains("--accept direct-clients"), "{refused}");
     let switched = switch(&mut client, to(Side::New, "w-1", &["direct-clients"])).await;
     let address = switched.traffic.unwrap().last.unwrap().connect_to;
@@ -104,7 +161,7 @@ async fn without_a_pooler_consent_is_needed_even_if_no_client_is_connected() {
 }
 
 #[tokio::test]
-async fn there_and_back_and_there_for_good() {
+async fn switchover_rollback_switchover_and_finish() {
     let fixture = Fixture::movable().await;
     let (serving, mut client) = ready(&fixture).await;
 
@@ -118,7 +175,7 @@ async fn there_and_back_and_there_for_good() {
     let too_many = SwitchReadsRequest { name: "ledger".into(), percent: 300, request_id: "r-2".into() };
     assert_eq!(client.switch_reads(too_many).await.unwrap_err().code(), Code::FailedPrecondition);
 
-    // What replication does not carry is refused until it is accepted.
+    // Data that is not replicated blocks the switchover until it is accepted.
     let mut facts = fixture.facts("db1");
     let server = facts.nodes[0].server.as_mut().unwrap();
     server.databases.iter_mut().find(|database| database.name == "app").unwrap().large_objects = 3;
@@ -136,12 +193,12 @@ async fn there_and_back_and_there_for_good() {
     // The same request again is the same switchover.
     client.switchover(to(Side::New, "w-1", &["large-objects"])).await.unwrap();
     let refused = client.switchover(to(Side::New, "w-2", &[])).await.unwrap_err();
-    assert!(refused.message().contains("takes the writes already"), "{refused}");
+    assert!(diagnostic(&refused).is(ErrorCode::AlreadySwitched), "{refused}");
     let cancel = CancelRequest { name: "ledger".into(), request_id: "c-1".into() };
     let refused = client.cancel(cancel).await.unwrap_err();
-    assert!(refused.message().contains("`pgleap reverse` first, or `pgleap finish`"), "{refused}");
+    assert!(["pgleap reverse", "pgleap finish"].iter().all(|next| refused.message().contains(next)), "{refused}");
 
-    // The new leader runs by now.
+    // The new primary is running by now.
     facts.nodes[0].server.as_mut().unwrap().databases.iter_mut().for_each(|db| db.large_objects = 0);
     fixture.agents[2].inspected(facts.clone());
     fixture.agents[0].inspected(facts);
@@ -157,18 +214,18 @@ async fn there_and_back_and_there_for_good() {
     let decisions = events.iter().filter(|event| event.kind == "decided").count();
     assert_eq!(decisions, 3);
     let over = status(&mut client).await;
-    assert_eq!((over.state.as_str(), over.phase.as_str()), ("finished", "retire"));
-    let undone = fixture.agents[0].acts(Asked::Undo);
+    assert_eq!((over.state(), over.phase.as_str()), (Some(OperationState::Finished), "retire"));
+    let undone = fixture.agents[0].acts(Verb::Undo);
     assert_eq!(undone.last().map(String::as_str), Some("convert.publish"), "{undone:?}");
     assert!(undone.iter().any(|step| step == "convert.create_slots"), "{undone:?}");
-    assert!(fixture.agents[2].acts(Asked::Undo).iter().any(|step| step == "upgrade.fence_node"));
-    assert!(fixture.agents[0].acts(Asked::Do).iter().any(|step| step == "retire.stop_old:ledger-old-1"));
-    assert!(!fixture.agents[2].acts(Asked::Do).iter().any(|step| step.starts_with("retire.")));
+    assert!(fixture.agents[2].acts(Verb::Undo).iter().any(|step| step == "upgrade.fence_node"));
+    assert!(fixture.agents[0].acts(Verb::Do).iter().any(|step| step == "retire.stop_old:ledger-old-1"));
+    assert!(!fixture.agents[2].acts(Verb::Do).iter().any(|step| step.starts_with("retire.")));
     serving.stop().await;
 }
 
 #[tokio::test]
-async fn viewers_move_nothing() {
+async fn viewers_cannot_switch_traffic() {
     let fixture = Fixture::new().await;
     let serving = fixture.serve().await;
     let mut viewer = fixture.client(&serving, Role::Viewer).await;

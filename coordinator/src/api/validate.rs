@@ -1,6 +1,6 @@
-//! `validate`: has the leader that follows compare its rows with those of the one that takes the writes, and
-//! passes its progress on live. On request, it then has the indexes of the new cluster checked. Both end when
-//! the caller disconnects. `resync` has tables recreated before they are compared.
+//! `validate`: has the subscriber's agent compare its rows with the publisher's, and streams the progress. On
+//! request, the indexes of the new cluster are checked afterwards. Both are canceled when the caller disconnects.
+//! `resync` copies tables again before they are compared.
 
 use pgleap_proto::agent::compare_request::What;
 use pgleap_proto::agent::{CompareRequest, Finished, finished, step_event};
@@ -9,13 +9,14 @@ use pgleap_proto::fleet::{ComparedNodes, ResyncRequest, ValidateEvent, ValidateR
 use pgleap_proto::node::Node;
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::{CheckIndexes, DatabaseSlot, Validate, output};
+use pgleap_proto::{Code, Diagnostic};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Status};
+use tonic::Status;
 
-use super::error::{find, refused};
+use super::error::{agent_too_old, find, invalid, plan_too_old, precondition, refused};
 use super::{Api, Events};
-use crate::explain::explain_status;
+use crate::driver::status_diagnostic;
 use pgleap_core::plan::{OnHost, Side, TrafficTopology};
 use crate::raft::audit::Asked;
 use pgleap_core::state::{Operation, Status as Stands, StepState};
@@ -29,16 +30,15 @@ struct Call {
 impl Api {
     pub(super) async fn run_validate(
         &self,
-        asked: &Asked,
+        caller: &Asked,
         request: ValidateRequest,
     ) -> Result<Events<ValidateEvent>, Status> {
         let state = self.raft.read().await.map_err(refused)?.state;
         let operation = find(&state, &request.name)?;
         if request.sample_percent > 100 {
-            return Err(Status::invalid_argument("a sample has from 1 to 100 percent of the rows"));
+            return Err(invalid(Diagnostic::unspecified("the sample size must be between 1 and 100 percent")));
         }
-        let topology = comparable(operation, |kind| matches!(kind, Kind::Validate(_)))
-            .map_err(Status::failed_precondition)?;
+        let topology = comparable(operation, |kind| matches!(kind, Kind::Validate(_))).map_err(precondition)?;
         let writer = operation.traffic.writer;
         let mut calls = vec![to_subscriber(
             operation,
@@ -48,42 +48,43 @@ impl Api {
         if request.indexes {
             calls.push(indexes(operation, &topology, &request));
         }
-        self.relay(asked, &topology, writer, calls).await
+        self.relay(caller, &topology, writer, calls).await
     }
 
     pub(super) async fn run_resync(
         &self,
-        asked: &Asked,
+        caller: &Asked,
         ResyncRequest { name, tables, database }: ResyncRequest,
     ) -> Result<Events<ValidateEvent>, Status> {
         let state = self.raft.read().await.map_err(refused)?.state;
         let operation = find(&state, &name)?;
         if tables.is_empty() {
-            return Err(Status::invalid_argument("no tables are named for the resynchronization"));
+            return Err(invalid(Diagnostic::unspecified("no tables were specified for the resynchronization")));
         }
         // A table may be what keeps the new cluster from catching up.
         let topology = comparable(operation, |kind| matches!(kind, Kind::CatchUp(_)));
-        let (topology, writer) = (topology.map_err(Status::failed_precondition)?, operation.traffic.writer);
+        let (topology, writer) = (topology.map_err(precondition)?, operation.traffic.writer);
         let mut params =
             rows(operation, &topology, writer, &ValidateRequest { tables, ..Default::default() });
         params.slots.retain(|slot| database.is_empty() || slot.database == database);
         if params.slots.is_empty() {
-            return Err(Status::invalid_argument(format!("no replicated database is called \"{database}\"")));
+            let message = format!("database \"{database}\" does not exist or is not replicated");
+            return Err(invalid(Diagnostic::new(Code::ResyncFailed, message)));
         }
         let call = to_subscriber(operation, &topology, What::Resync(params));
-        self.relay(asked, &topology, writer, vec![call]).await
+        self.relay(caller, &topology, writer, vec![call]).await
     }
 
     /// Makes the calls one after another, and returns their events.
     async fn relay(
         &self,
-        asked: &Asked,
+        caller: &Asked,
         topology: &TrafficTopology,
         writer: Side,
         calls: Vec<Call>,
     ) -> Result<Events<ValidateEvent>, Status> {
         // The comparison loads the servers, so the audit log has it even if it is interrupted.
-        self.audit.done(asked).await?;
+        self.audit.done(caller).await?;
         let nodes = ComparedNodes {
             writer: topology.leader(writer).what.name.clone(),
             follower: topology.leader(writer.other()).what.name.clone(),
@@ -94,7 +95,7 @@ impl Api {
             let run = async {
                 out.send(Ok(event(validate_event::Kind::Nodes(nodes)))).await.ok()?;
                 for call in calls {
-                    if let Err(status) = api.pass_on(call, &out).await? {
+                    if let Err(status) = api.forward(call, &out).await? {
                         return out.send(Err(status)).await.ok();
                     }
                 }
@@ -109,16 +110,15 @@ impl Api {
         Ok(Box::pin(ReceiverStream::new(events)))
     }
 
-    /// Makes the call and passes its events on as they come. The outer None: the caller has disconnected.
-    async fn pass_on(
+    /// Makes the call and streams its events. The outer None: the caller has disconnected.
+    async fn forward(
         &self,
         Call { at, request }: Call,
         out: &mpsc::Sender<Result<ValidateEvent, Status>>,
     ) -> Option<Result<(), Status>> {
         let OnHost { host, agent, what: node } = at;
-        let failed = |why: String| {
-            Some(Err(Status::failed_precondition(format!("node {} on host {host}: {why}", node.name))))
-        };
+        let failed =
+            |error: Diagnostic| Some(Err(precondition(error.context(format!("node {} on host {host}", node.name)))));
         // A resynchronization changes something, so it names the agent that the log knows.
         let meant = self.raft.latest().state.agents.get(&host).map(Meant::from);
         let client = match meant.filter(|_| matches!(request.what, Some(What::Resync(_)))) {
@@ -127,14 +127,12 @@ impl Api {
         };
         let mut client = match client {
             Ok(client) => client,
-            Err(error) => return failed(error.to_string()),
+            Err(error) => return failed(error.diagnostic()),
         };
         let mut events = match client.compare(request).await {
             Ok(events) => events.into_inner(),
-            Err(status) if status.code() == Code::Unimplemented => {
-                return failed("its agent is too old for this: update it".to_owned());
-            }
-            Err(status) => return failed(explain_status(&status)),
+            Err(status) if status.code() == tonic::Code::Unimplemented => return failed(agent_too_old(&host)),
+            Err(status) => return failed(status_diagnostic(&status)),
         };
         loop {
             let kind = match events.message().await.map(|event| event.map(|event| event.kind)) {
@@ -147,8 +145,8 @@ impl Api {
                     Err(why) => return failed(why),
                 },
                 Ok(Some(None)) => continue,
-                Ok(None) => return failed("its agent ended without a result; run it again".to_owned()),
-                Err(status) => return failed(explain_status(&status)),
+                Ok(None) => return failed(no_result().with_hint("Run the command again.")),
+                Err(status) => return failed(status_diagnostic(&status)),
             };
             out.send(Ok(event(kind))).await.ok()?;
         }
@@ -159,37 +157,42 @@ fn event(kind: validate_event::Kind) -> ValidateEvent {
     ValidateEvent { kind: Some(kind) }
 }
 
-/// PURE: what an agent found, or why it found nothing.
-fn result(finished: Finished) -> Result<validate_event::Kind, String> {
+fn no_result() -> Diagnostic {
+    Diagnostic::unspecified("the agent returned no result")
+}
+
+/// The agent's result, or why there is none.
+fn result(finished: Finished) -> Result<validate_event::Kind, Diagnostic> {
     match finished.outcome {
         Some(finished::Outcome::Done(done)) => match done.output.and_then(|output| output.kind) {
             Some(output::Kind::Validated(found)) => Ok(validate_event::Kind::Rows(found)),
             Some(output::Kind::CheckedIndexes(found)) => Ok(validate_event::Kind::Indexes(found)),
-            _ => Err("its agent gave no result; install the same version everywhere".to_owned()),
+            _ => Err(no_result().with_hint("Install the same version of pgleap on all hosts.")),
         },
         Some(finished::Outcome::Failed(failed)) => {
-            Err([vec![failed.message], failed.evidence].concat().join("\n    "))
+            Err(failed.diagnostic().with_detail(failed.evidence.join("\n    ")))
         }
-        Some(finished::Outcome::Blocked(blocked)) => Err(blocked.reason),
-        None => Err("its agent gave no result; run it again".to_owned()),
+        Some(finished::Outcome::Blocked(blocked)) => Err(blocked.diagnostic()),
+        None => Err(no_result().with_hint("Run the command again.")),
     }
 }
 
-/// PURE: both leaders, if one follows the other and the step `from` may begin.
-fn comparable(operation: &Operation, from: fn(&Kind) -> bool) -> Result<TrafficTopology, String> {
+/// The topology, if one cluster replicates from the other and the step `from` may start.
+fn comparable(operation: &Operation, from: fn(&Kind) -> bool) -> Result<TrafficTopology, Diagnostic> {
     let cluster = &operation.plan.cluster;
     let (status, topology) = (operation.status_name(), operation.plan.traffic_topology());
-    let topology = topology.ok_or("this plan was made by an older pgleap")?;
+    let topology = topology.ok_or_else(plan_too_old)?;
+    let error = |reason: String| Diagnostic::new(Code::CannotCompare, format!("cannot compare rows: {reason}"));
     match &operation.status {
         Stands::Switching => {
-            return Err(format!(
-                "the writes of cluster {cluster} are moving; compare the rows afterwards: pgleap watch {cluster}"
-            ));
+            return Err(error(format!("a switchover of cluster \"{cluster}\" is in progress"))
+                .with_hint(format!("Run \"pgleap watch {cluster}\", and try again when it has ended.")));
         }
         Stands::Running | Stands::AtGate => {}
         Stands::Stopped(stop) if !stop.cancelling && !stop.finishing => {}
         _ => {
-            return Err(format!("the operation of cluster {cluster} is {status}: no side follows the other"));
+            return Err(error(format!("the operation of cluster \"{cluster}\" is {status}"))
+                .with_detail("Neither cluster replicates from the other."));
         }
     }
     let step = operation.plan.steps.iter().find(|step| step.action.kind.as_ref().is_some_and(from));
@@ -197,19 +200,18 @@ fn comparable(operation: &Operation, from: fn(&Kind) -> bool) -> Result<TrafficT
     if step.is_some_and(|step| step.after.iter().all(done)) {
         return Ok(topology);
     }
-    Err(format!(
-        "the new cluster of {cluster} does not follow the old one yet, so there is nothing to compare; step replicate.validate compares all \
-         rows as soon as it does: pgleap watch {cluster}"
-    ))
+    Err(error(format!("the new cluster of \"{cluster}\" does not replicate from the old one yet"))
+        .with_detail("Step replicate.validate compares all rows as soon as it does.")
+        .with_hint(format!("Run \"pgleap watch {cluster}\" to follow the progress.")))
 }
 
-/// PURE: a call to the subscriber's primary.
+/// A call to the subscriber's primary.
 fn to_subscriber(operation: &Operation, topology: &TrafficTopology, what: What) -> Call {
     let request = CompareRequest { operation: operation.id.clone(), what: Some(what) };
     Call { at: topology.leader(operation.traffic.writer.other()).clone(), request }
 }
 
-/// PURE: the parameters of a comparison of rows.
+/// The parameters of a comparison of rows.
 fn rows(
     operation: &Operation,
     topology: &TrafficTopology,
@@ -250,7 +252,7 @@ fn rows(
     }
 }
 
-/// PURE: the call to the new leader, whose indexes an upgrade may have damaged.
+/// The call to the new primary, whose indexes an upgrade may have damaged.
 fn indexes(operation: &Operation, topology: &TrafficTopology, request: &ValidateRequest) -> Call {
     let indexes = CheckIndexes {
         node: Some(topology.new.what.clone()),

@@ -1,24 +1,27 @@
-//! Adds to the status what the operation's slots do to the disk of the leader that takes the writes.
+//! Adds the disk usage of the operation's replication slots to the status.
 
+use pgleap_proto::Diagnostic;
 use pgleap_proto::fleet::{OperationStatus, WalStatus};
 
 use crate::driver::TrafficNow;
 use pgleap_core::state::{Operation, Status as Stands};
 use pgleap_core::wal_health::{next, problems, urgency};
 
-/// Adds the figures of the node that is nearest to a full disk, and its problems. At the gate the first
-/// problem becomes the reason for which the operation waits, unless there is one already.
+/// Adds the figures of the node that is nearest to a full disk, and its problems. If the operation is ready for
+/// switchover, the first problem becomes the reason for which it waits, unless there is one already.
 pub(super) fn add(status: &mut OperationStatus, operation: &Operation, now: &TrafficNow) {
     let Some(guard) = operation.plan.guard.as_ref().filter(|_| operation.is_on_its_way()) else { return };
     let (cluster, writer) = (&operation.plan.cluster, operation.traffic.writer);
-    // On a node that is closed to clients the slots are kept advanced.
+    // The agent keeps advancing the slots of a fenced node.
     let nodes = now.wal.values().filter(|kept| !kept.closed || kept.released.is_some());
     let Some(kept) = nodes.max_by_key(|kept| urgency(kept)) else { return };
     let found = problems(cluster, writer, guard, kept);
     if let Some(first) = found.first() {
         if operation.status == Stands::AtGate && !status.needs_attention {
             status.reason.clone_from(&first.message);
-            status.evidence = vec![format!("cure: {}", first.cure)];
+            let (code, message) = (first.code.clone(), first.message.clone());
+            status.diagnostic = Some(Diagnostic { code, message, ..Diagnostic::default() });
+            status.evidence = vec![format!("hint: {}", first.cure)];
         }
         status.needs_attention = true;
     }

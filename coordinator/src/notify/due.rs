@@ -1,22 +1,25 @@
-//! PURE: what there is to tell. An *event* has its place in the log; a *condition* lasts for a while.
+//! Which notifications are due. An *event* has an index in the log; a *condition* lasts for a while.
 
 use jiff::{SignedDuration, Timestamp};
 use pgleap_common::tls::ENDS_SOON;
+use pgleap_proto::Code;
 use pgleap_proto::fleet::StatusReply;
+use pgleap_proto::states::OperationState;
 use serde::Serialize;
 
-use pgleap_core::codes::{Occasion, code, with_code};
+use pgleap_core::codes::with_code;
 use pgleap_core::state::{Sent, State};
 
-/// Older events are not worth a notification any more.
-const STALE: SignedDuration = SignedDuration::from_hours(24);
-/// Begins the id of a certificate's end. Only its holder sees that condition, so other leaders do not take it for over.
+/// Older events are not notified.
+const MAX_EVENT_AGE: SignedDuration = SignedDuration::from_hours(24);
+/// The prefix of the id of an expiring certificate. Only its holder sees that condition, so other Raft leaders
+/// must not treat it as resolved.
 pub(super) const CERTIFICATE: &str = "certificate/";
 
 /// The body of a notification. Evidence is left out: it has lines of logs and statements.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(super) struct Notification {
-    /// The same in every try.
+    /// The same in every attempt.
     pub id: String,
     pub event: &'static str,
     pub fleet: String,
@@ -25,9 +28,9 @@ pub(super) struct Notification {
     pub at: Timestamp,
     /// For `pgleap explain`. Empty: nothing is wrong.
     pub code: String,
-    /// For people.
+    /// The human-readable text.
     pub text: String,
-    /// The next command to type, where a person is needed.
+    /// The next command to type, if the operator has to act.
     pub next: String,
     /// The event's place in the log. None: it is a condition.
     #[serde(skip)]
@@ -49,12 +52,12 @@ impl Notification {
 pub(super) fn events(fleet: &str, state: &State, after: u64, now: Timestamp) -> Vec<Notification> {
     let mut due = Vec::new();
     for operation in state.operations.values() {
-        let news = operation
+        let recent = operation
             .events
             .iter()
             .rev()
-            .take_while(|one| one.index > after && now.duration_since(one.at) < STALE);
-        for one in news {
+            .take_while(|one| one.index > after && now.duration_since(one.at) < MAX_EVENT_AGE);
+        for one in recent {
             let event = match one.kind.as_str() {
                 "waiting" => "gate-reached",
                 "switched" => "switched",
@@ -83,7 +86,7 @@ pub(super) fn events(fleet: &str, state: &State, after: u64, now: Timestamp) -> 
     due
 }
 
-/// The conditions that last now.
+/// The current conditions.
 pub(super) fn conditions(
     fleet: &str,
     state: &State,
@@ -91,12 +94,12 @@ pub(super) fn conditions(
     now: Timestamp,
 ) -> Vec<Notification> {
     let plain = Notification { fleet: fleet.to_owned(), at: now, ..Notification::default() };
-    let mut lasting = Vec::new();
+    let mut conditions = Vec::new();
     for operation in &status.operations {
         let mut add = |event, which: &str, message: &str, code: &str| {
             let id = format!("{}/{which}", operation.operation);
-            if lasting.iter().all(|known: &Notification| known.id != id) {
-                lasting.push(Notification {
+            if conditions.iter().all(|known: &Notification| known.id != id) {
+                conditions.push(Notification {
                     id,
                     event,
                     cluster: operation.cluster.clone(),
@@ -109,8 +112,8 @@ pub(super) fn conditions(
             }
         };
         let known =
-            state.operations.get(&operation.operation).filter(|known| known.status_name() == operation.state);
-        if let Some(known) = known.filter(|_| operation.state == "stopped") {
+                state.operations.get(&operation.operation).filter(|known| operation.is(known.state()));
+            if let Some(known) = known.filter(|_| operation.is(OperationState::Stopped)) {
             add(
                 "stopped",
                 &format!("stopped-{}", known.status_since.as_millisecond()),
@@ -135,12 +138,12 @@ pub(super) fn conditions(
         && ends < now + ENDS_SOON
     {
         let text = format!(
-            "the certificate of coordinator {} ends at {ends}; renew it, and those issued with it",
+            "the certificate of coordinator {} expires at {ends}; renew it, and those issued with it",
             own.member
         );
         let (id, next) = (format!("{CERTIFICATE}{}", ends.as_second()), "pgleap pki issue".to_owned());
-        let code = code(Occasion::Operation, &text);
-        lasting.push(Notification {
+        let code = Code::CoordinatorCertificateExpires.to_string();
+        conditions.push(Notification {
             id,
             event: "certificate-ending",
             text: with_code(&text, &code),
@@ -149,7 +152,7 @@ pub(super) fn conditions(
             ..plain
         });
     }
-    lasting
+    conditions
 }
 
 #[cfg(test)]
@@ -159,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_kind_of_lasting_trouble_is_one_condition() {
+    fn each_kind_of_problem_is_one_condition() {
         let problem = |kind: &str, needs_attention| FollowerProblem {
             kind: kind.into(),
             needs_attention,

@@ -1,5 +1,5 @@
-//! Tells the receivers of the fleet file what has happened. The leading coordinator records a notification as sent before it
-//! sends it, and takes that back if it fails. So the next leader sends everything that is due, and nothing twice.
+//! Sends notifications to the receivers in the fleet file. The Raft leader records a notification as sent before
+//! it sends it, and reverts that if it fails. So the next leader sends everything that is due, and nothing twice.
 
 mod due;
 mod send;
@@ -18,52 +18,52 @@ use crate::raft::{ProposeError, Raft};
 use pgleap_core::state::{Command, Sent};
 use due::Notification;
 
-/// Time between two looks, and the first wait after a failure.
-const LOOK: Duration = Duration::from_secs(1);
-/// The longest wait after a failure.
-const LONGEST: Duration = Duration::from_secs(300);
-/// A condition is over when this leader has not seen it for so long. A new leader knows none at first.
-const OVER: Duration = Duration::from_secs(120);
+/// Time between two polls, and the first delay after a failure.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The longest delay after a failure.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
+/// A condition is resolved when this leader has not seen it for so long. A new leader knows none at first.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) struct Notifier {
     pub api: Arc<Api>,
     pub raft: Raft,
     /// The name under which it proposes.
     pub by: String,
-    /// Where programs and secrets lie.
+    /// The directory with programs and secrets.
     pub directory: PathBuf,
 }
 
 /// What a leader remembers of one receiver.
 #[derive(Default)]
-struct Memory {
+struct ReceiverState {
     /// When it failed last, and how long to wait from then on.
     failed: Option<(Instant, Duration)>,
     /// When each condition that was sent was seen last.
-    seen: BTreeMap<String, Instant>,
+    last_seen: BTreeMap<String, Instant>,
 }
 
 impl Notifier {
     pub(crate) async fn run(self) {
         let mut memories = BTreeMap::new();
         loop {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             memories = self.round(memories).await.unwrap_or_default();
         }
     }
 
-    /// Serves all receivers side by side. None: there is none, or this coordinator does not lead.
-    async fn round(&self, mut memories: BTreeMap<String, Memory>) -> Option<BTreeMap<String, Memory>> {
+    /// Serves all receivers concurrently. None: there is none, or this coordinator is not the Raft leader.
+    async fn round(&self, mut memories: BTreeMap<String, ReceiverState>) -> Option<BTreeMap<String, ReceiverState>> {
         self.raft.latest().leading?;
         let spec = fleet::in_force(&self.raft.latest().state.fleet.as_ref()?.toml).ok()?;
         spec.receivers.first()?;
-        let status = self.api.look("", Extent::Brief).await.ok()?;
+        let status = self.api.status_of("", Extent::Brief).await.ok()?;
         let conditions = &due::conditions(&spec.name, &self.raft.latest().state, &status, self.raft.now());
         let served = spec.receivers.iter().map(|receiver| {
             let (mut memory, fleet) = (memories.remove(&receiver.name).unwrap_or_default(), &spec.name);
             async move {
                 if let Err(error) = self.serve(fleet, receiver, conditions, &mut memory).await {
-                    tracing::warn!(receiver = receiver.name, %error, "the log does not take what was notified");
+                    tracing::warn!(receiver = receiver.name, %error, "could not record a notification in the log");
                 }
                 (receiver.name.clone(), memory)
             }
@@ -76,20 +76,20 @@ impl Notifier {
         fleet: &str,
         receiver: &NotifySpec,
         conditions: &[Notification],
-        memory: &mut Memory,
+        memory: &mut ReceiverState,
     ) -> Result<(), ProposeError> {
         let state = self.raft.latest().state;
         let Some(known) = state.notified.get(&receiver.name) else {
-            // A new receiver hears no history.
+            // A new receiver gets no earlier events.
             return self.record(receiver, None, &Sent { index: state.applied, ..Sent::default() }).await;
         };
         let mut sent = known.clone();
-        memory.seen.extend(conditions.iter().map(|lasting| (lasting.id.clone(), Instant::now())));
+        memory.last_seen.extend(conditions.iter().map(|condition| (condition.id.clone(), Instant::now())));
         sent.conditions.retain(|id| {
             id.starts_with(due::CERTIFICATE)
-                || memory.seen.entry(id.clone()).or_insert_with(Instant::now).elapsed() < OVER
+                || memory.last_seen.entry(id.clone()).or_insert_with(Instant::now).elapsed() < RESOLVE_TIMEOUT
         });
-        memory.seen.retain(|id, _| sent.conditions.contains(id));
+        memory.last_seen.retain(|id, _| sent.conditions.contains(id));
         if sent != *known {
             self.record(receiver, Some(known), &sent).await?;
         }
@@ -98,7 +98,7 @@ impl Notifier {
         }
         let mut due = due::events(fleet, &state, sent.index, self.raft.now());
         drop(state);
-        due.extend(conditions.iter().filter(|lasting| !sent.conditions.contains(&lasting.id)).cloned());
+        due.extend(conditions.iter().filter(|condition| !sent.conditions.contains(&condition.id)).cloned());
         due.retain(|one| {
             receiver.events.is_empty() || receiver.events.iter().any(|wanted| wanted == one.event)
         });
@@ -110,10 +110,10 @@ impl Notifier {
                     receiver = receiver.name,
                     id = notification.id,
                     why,
-                    "a notification is tried again later"
+                    "could not send a notification; retrying later"
                 );
                 memory.failed =
-                    Some((Instant::now(), memory.failed.map_or(LOOK, |(_, wait)| LONGEST.min(wait * 2))));
+                    Some((Instant::now(), memory.failed.map_or(POLL_INTERVAL, |(_, wait)| MAX_RETRY_DELAY.min(wait * 2))));
                 return self.record(receiver, Some(&after), &sent).await;
             }
             (sent, memory.failed) = (after, None);
@@ -129,6 +129,6 @@ impl Notifier {
     ) -> Result<(), ProposeError> {
         let command =
             Command::Notified { receiver: receiver.name.clone(), known: known.cloned(), sent: sent.clone() };
-        crate::driver::propose(&self.raft, &self.by, command, (LOOK, LOOK)).await.map(drop)
+        crate::driver::propose(&self.raft, &self.by, command, (POLL_INTERVAL, POLL_INTERVAL)).await.map(drop)
     }
 }

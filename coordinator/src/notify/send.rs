@@ -1,4 +1,5 @@
-//! Hands one notification to a URL or a program. No error repeats the URL or what the receiver said: either may be a secret.
+//! Sends one notification to a URL or a program. No error includes the URL or the receiver's response: either may
+//! be a secret.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -19,10 +20,10 @@ use tokio::process::Command;
 use super::due::Notification;
 use pgleap_core::fleet::{NotifySpec, receiver_url};
 
-/// Longest time for one try.
-const LIMIT: Duration = Duration::from_secs(10);
-/// Longest answer.
-const ANSWER_BYTES: usize = 1 << 20;
+/// Longest time for one attempt.
+const SEND_TIMEOUT: Duration = Duration::from_secs(10);
+/// Longest response.
+const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
 pub(super) async fn send(
     directory: &Path,
@@ -33,20 +34,20 @@ pub(super) async fn send(
         let path = directory.join(name);
         std::fs::read_to_string(&path)
             .map(|text| text.trim().to_owned())
-            .map_err(|error| format!("{}: {error}", path.display()))
+            .map_err(|error| format!("could not read file \"{}\": {error}", path.display()))
     };
     let body = serde_json::to_string(notification).map_err(|error| error.to_string())?;
     let sent = async {
         if let Some(program) = &receiver.program {
             return run(directory, program, &body)
                 .await
-                .map_err(|error| format!("program {program}: {error}"));
+                .map_err(|error| format!("program \"{program}\" failed: {error}"));
         }
         let url =
             receiver.url_file.as_ref().map(read).transpose()?.or(receiver.url.clone()).unwrap_or_default();
         post(&url, receiver.secret_file.as_ref().map(read).transpose()?, body).await
     };
-    tokio::time::timeout(LIMIT, sent).await.map_err(|_| format!("no answer within {} s", LIMIT.as_secs()))?
+    tokio::time::timeout(SEND_TIMEOUT, sent).await.map_err(|_| crate::api::no_response(SEND_TIMEOUT))?
 }
 
 async fn run(directory: &Path, program: &str, body: &str) -> std::io::Result<()> {
@@ -79,12 +80,13 @@ async fn post(url: &str, secret: Option<String>, body: String) -> Result<(), Str
     let (tls, host) =
         (url.scheme_str() == Some("https"), url.host().unwrap_or_default().trim_matches(['[', ']']));
     let port = url.port_u16().unwrap_or(if tls { 443 } else { 80 });
-    let tcp = TcpStream::connect((host, port)).await.map_err(|error| format!("{host}: {error}"))?;
+    let tcp =
+        TcpStream::connect((host, port)).await.map_err(|error| format!("could not connect to {host}: {error}"))?;
     let (status, _) = if tls {
         let config = http::client(None, None).map_err(|(path, why)| format!("{}: {why}", path.display()))?;
-        http::exchange_over_tls(tcp, (Arc::new(config), host), request, ANSWER_BYTES).await?
+        http::exchange_over_tls(tcp, (Arc::new(config), host), request, MAX_RESPONSE_BYTES).await?
     } else {
-        http::exchange(tcp, request, ANSWER_BYTES).await?
+        http::exchange(tcp, request, MAX_RESPONSE_BYTES).await?
     };
-    if status.is_success() { Ok(()) } else { Err(format!("{host} answers {status}")) }
+    if status.is_success() { Ok(()) } else { Err(format!("{host} responded with {status}")) }
 }

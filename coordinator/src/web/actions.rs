@@ -1,17 +1,18 @@
-//! What buttons do. Each is a verb of the command line, and makes the same call.
+//! The actions of buttons. Each is a subcommand of the command line, and makes the same call.
 
 use pgleap_proto::fleet::fleet_server::Fleet as _;
 use pgleap_proto::fleet::{
     CancelRequest, FinishRequest, HoldRequest, OperationStatus, ProceedRequest, RetryRequest, StartRequest,
     SwitchoverRequest, TrySwitchoverReply, TrySwitchoverRequest,
 };
+use pgleap_proto::states::OperationState;
 use pgleap_proto::traffic::Side;
 use tonic::Status;
 
 use super::login::Visitor;
 use crate::api::Api;
 
-/// What `start` has to accept, beside the names that a switchover knows.
+/// The checkbox for `--accept-warnings`. The others are values of `--accept`.
 pub(super) const WARNINGS: &str = "warnings";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,7 +27,7 @@ pub(super) enum Action {
     Cancel,
 }
 
-/// What a person has confirmed.
+/// What the user has confirmed.
 #[derive(Debug, Default)]
 pub(super) struct Order {
     pub request_id: String,
@@ -46,7 +47,8 @@ impl Action {
             .find(|action| action.verb() == verb)
     }
 
-    /// PURE: those that the status recommends for this very operation, in its order. One that runs can be held or cancelled.
+    /// The actions that the status recommends for this operation, in its order. A running operation can be held or
+    /// cancelled.
     pub fn offered(status: &OperationStatus) -> Vec<Action> {
         let commands = status.next.split("pgleap ").filter_map(|command| {
             let mut words = command.split([' ', ')']);
@@ -54,56 +56,60 @@ impl Action {
             Action::named(verb).filter(|_| name == status.cluster || name == status.operation)
         });
         match commands.collect::<Vec<_>>() {
-            none if none.is_empty() && status.state == "running" => vec![Action::Hold, Action::Cancel],
+            none if none.is_empty() && status.is(OperationState::Running) => vec![Action::Hold, Action::Cancel],
             some => some,
         }
     }
 
-    /// PURE: the words on the button, and what a person should know before pressing it.
-    pub fn words(self, status: &OperationStatus) -> (String, String) {
+    /// The label of the button, and the consequence of pressing it.
+    pub fn label_and_consequence(self, status: &OperationStatus) -> (String, String) {
         let OperationStatus { cluster, old_major: old, new_major: new, .. } = status;
         let (writes, follows) = majors(status);
         let moved = |from, to| {
             format!(
-                "Clients of {cluster} wait for a moment, and write to PostgreSQL {to} from then on. PostgreSQL {from} is closed to them and follows."
+                "Clients of {cluster} are paused briefly, and then write to PostgreSQL {to}. PostgreSQL {from} is \
+                 fenced and replicates from it."
             )
         };
         match self {
             Action::Start => (
                 format!("Start the upgrade to PostgreSQL {new}"),
                 format!(
-                    "The data of {cluster} are copied to the new hosts. PostgreSQL {old} goes on serving, and keeps WAL for the copy."
+                    "The data of {cluster} is copied to the new hosts. PostgreSQL {old} keeps serving clients, and \
+                     retains WAL for the copy."
                 ),
             ),
             Action::Hold => (
                 "Hold".into(),
-                "No further step begins. Those under way go on to their end, and slots keep WAL meanwhile."
+                "No further step starts. Steps in progress complete, and the slots retain WAL meanwhile."
                     .into(),
             ),
-            Action::Proceed => ("Proceed".into(), "The operation goes on where it was held.".into()),
+            Action::Proceed => ("Proceed".into(), "The operation resumes where it was held.".into()),
             Action::Retry => (
                 "Retry".into(),
-                "What has failed is tried again. Each step looks first, and does only what is missing."
+                "The failed step is retried. Each step checks the current state, and does only what is missing."
                     .into(),
             ),
-            Action::Switchover => (format!("Move the writes to PostgreSQL {new}"), moved(old, new)),
-            Action::Reverse => (format!("Move the writes back to PostgreSQL {old}"), moved(new, old)),
+            Action::Switchover => (format!("Switch over to PostgreSQL {new}"), moved(old, new)),
+            Action::Reverse => (format!("Roll back to PostgreSQL {old}"), moved(new, old)),
             Action::Finish => (
                 format!("Finish on PostgreSQL {writes}"),
                 format!(
-                    "{cluster} stays on PostgreSQL {writes}. The side with PostgreSQL {follows} follows no more: there is no way back after this."
+                    "{cluster} stays on PostgreSQL {writes}. Replication to PostgreSQL {follows} is dropped, so \
+                     writes can no longer be switched to it. This cannot be undone."
                 ),
             ),
             Action::Cancel => (
                 format!("Cancel and stay on PostgreSQL {old}"),
                 format!(
-                    "The new cluster of PostgreSQL {new} is removed, and a later upgrade copies everything again. {cluster} is left as it was found."
+                    "The new PostgreSQL {new} cluster is removed, and a later upgrade copies everything again. \
+                     {cluster} is restored to its original state."
                 ),
             ),
         }
     }
 
-    /// Calls the fleet service, which judges the visitor's role. Only a dry run has something to show.
+    /// Calls the fleet service, which checks the visitor's role. Only a dry run has a result to show.
     pub async fn perform(
         self,
         api: &Api,
@@ -119,46 +125,46 @@ impl Action {
             Action::Start => {
                 let (cluster, accept_warnings) =
                     (status.cluster.clone(), accept.iter().any(|name| name == WARNINGS));
-                api.start(visitor.asks(StartRequest { cluster, request_id, accept_warnings }))
+                api.start(visitor.request(StartRequest { cluster, request_id, accept_warnings }))
                     .await
                     .map(|_| None)
             }
             Action::Hold => api
-                .hold(visitor.asks(HoldRequest { name, at: String::new(), request_id }))
+                .hold(visitor.request(HoldRequest { name, at: String::new(), request_id }))
                 .await
                 .map(|_| None),
             Action::Proceed => {
-                api.proceed(visitor.asks(ProceedRequest { name, request_id })).await.map(|_| None)
+                api.proceed(visitor.request(ProceedRequest { name, request_id })).await.map(|_| None)
             }
             Action::Retry => {
-                api.retry(visitor.asks(RetryRequest { name, request_id, carry: false })).await.map(|_| None)
+                api.retry(visitor.request(RetryRequest { name, request_id, carry: false })).await.map(|_| None)
             }
             Action::Switchover | Action::Reverse if dry_run => api
-                .try_switchover(visitor.asks(TrySwitchoverRequest { name, to, accept }))
+                .try_switchover(visitor.request(TrySwitchoverRequest { name, to, accept, list_blockers: false }))
                 .await
                 .map(|reply| Some(reply.into_inner())),
             Action::Switchover | Action::Reverse => api
-                .switchover(visitor.asks(SwitchoverRequest { name, to, accept, request_id }))
+                .switchover(visitor.request(SwitchoverRequest { name, to, accept, request_id }))
                 .await
                 .map(|_| None),
             Action::Finish => {
                 let request =
                     FinishRequest { name, decommission: false, request_id, stay_on: majors(status).0 };
-                api.finish(visitor.asks(request)).await.map(|_| None)
+                api.finish(visitor.request(request)).await.map(|_| None)
             }
             Action::Cancel => {
-                api.cancel(visitor.asks(CancelRequest { name, request_id })).await.map(|_| None)
+                api.cancel(visitor.request(CancelRequest { name, request_id })).await.map(|_| None)
             }
         }
     }
 }
 
-/// PURE: whether the new side takes the writes.
+/// Whether the new cluster accepts writes.
 pub(super) fn has_moved(status: &OperationStatus) -> bool {
     status.traffic.as_ref().is_some_and(|traffic| traffic.writer == "new")
 }
 
-/// PURE: the major that takes the writes, and the other one.
+/// The major version that accepts writes, and the other one.
 pub(super) fn majors(status: &OperationStatus) -> (u32, u32) {
     if has_moved(status) {
         (status.new_major, status.old_major)
@@ -167,7 +173,7 @@ pub(super) fn majors(status: &OperationStatus) -> (u32, u32) {
     }
 }
 
-/// PURE: what the words of a question depend on. An answer counts only as long as this is the same.
+/// What the text of a confirmation depends on. A confirmation is valid only as long as this is unchanged.
 pub(super) fn situation(status: &OperationStatus) -> String {
     format!(
         "{} {} {}",
@@ -177,7 +183,7 @@ pub(super) fn situation(status: &OperationStatus) -> String {
     )
 }
 
-/// PURE: what a refusal offers to accept: `--accept NAME`, `--accept-warnings`.
+/// The flags that a refusal names: `--accept NAME`, `--accept-warnings`.
 pub(super) fn acceptable(refusal: &str) -> impl Iterator<Item = &str> {
     let names = refusal.split("--accept").skip(1).filter_map(|rest| {
         rest.get(1..)?.split(|c: char| !c.is_alphanumeric() && !"-_.:@".contains(c)).next()

@@ -1,4 +1,4 @@
-//! HTTPS toward browsers: limits, headers, the cookie, and the two files that pages load.
+//! The HTTPS listener for browsers: limits, headers, the cookie, and the two static files.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -24,7 +24,7 @@ use super::login::VIEWER_HOURS;
 use super::pages;
 use crate::leading::Leading;
 
-/// With this prefix, browsers take the cookie only from this very host, over TLS.
+/// With this prefix, browsers accept the cookie only from this host, over TLS.
 const COOKIE: &str = "__Host-pgleap=";
 /// The largest form, and how long it may take to arrive.
 const FORM: (usize, Duration) = (8 << 10, HANDSHAKE);
@@ -74,7 +74,7 @@ impl Door {
         Ok(Door { listener, tls, url: format!("https://{host}") })
     }
 
-    /// Answers until it is cancelled.
+    /// Serves requests until it is cancelled.
     pub(crate) async fn serve(self, leader: Leading, ended: CancellationToken) {
         let limit = ConnectionLimit::new(MAX_CONNECTIONS, MAX_CONNECTIONS_OF_ONE);
         let leader = WebClient::new(leader).max_decoding_message_size(MAX_MESSAGE_BYTES);
@@ -93,7 +93,7 @@ async fn respond(mut leader: WebClient<Leading>, request: Request<Incoming>) -> 
         }
         (&Method::GET | &Method::HEAD, _) => head.uri.query().unwrap_or_default().into(),
         (&Method::POST, _) if foreign => {
-            return page(pages::refusal(StatusCode::FORBIDDEN, "This form came from another site."));
+            return page(pages::refusal(StatusCode::FORBIDDEN, "This form was submitted from another site."));
         }
         (&Method::POST, _) => {
             match tokio::time::timeout(FORM.1, Limited::new(body, FORM.0).collect()).await {
@@ -106,7 +106,7 @@ async fn respond(mut leader: WebClient<Leading>, request: Request<Incoming>) -> 
                 }
             }
         }
-        _ => return page(pages::refusal(StatusCode::METHOD_NOT_ALLOWED, "This page takes GET and POST.")),
+        _ => return page(pages::refusal(StatusCode::METHOD_NOT_ALLOWED, "Only GET and POST are allowed.")),
     };
     let (post, path) = (head.method == Method::POST, head.uri.path().to_owned());
     let session = cookie(&head.headers).unwrap_or_default().to_owned();
@@ -114,7 +114,7 @@ async fn respond(mut leader: WebClient<Leading>, request: Request<Incoming>) -> 
         Ok(reply) => reply.into_inner(),
         Err(status) => {
             let why = format!(
-                "No leading coordinator answers: {}. Databases and their clients go on.",
+                "The leader of the coordinators is unreachable: {}. Databases and their clients are not affected.",
                 status.message()
             );
             pages::refusal(StatusCode::SERVICE_UNAVAILABLE, &why)
@@ -132,7 +132,7 @@ fn page(PageReply { status, html, location, session }: PageReply) -> Response<Fu
     let status = u16::try_from(status).ok().and_then(|status| StatusCode::from_u16(status).ok());
     *response.status_mut() = status.unwrap_or(StatusCode::BAD_GATEWAY);
     let cookie = session.map(|value| {
-        // The log says when the session ends.
+        // The replicated log has the session's expiry time.
         let seconds = if value.is_empty() { 0 } else { VIEWER_HOURS * 3600 };
         format!("{COOKIE}{value}; Path=/; Secure; HttpOnly; SameSite=Lax; Max-Age={seconds}")
     });

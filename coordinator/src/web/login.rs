@@ -4,6 +4,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jiff::{SignedDuration, Timestamp};
 use pgleap_common::tls::{Peer, Role};
+use pgleap_proto::Diagnostic;
 use pgleap_proto::fleet::LinkRequest;
 use sha2::{Digest as _, Sha256};
 use tonic::{Request, Status};
@@ -14,11 +15,11 @@ use pgleap_core::state::sessions::Session;
 const OPERATOR_HOURS: u32 = 24;
 pub(super) const VIEWER_HOURS: u32 = 720;
 
-/// The person behind a browser.
+/// The user of a browser.
 #[derive(Debug)]
 pub(super) struct Visitor {
     pub peer: Peer,
-    /// Every form carries it. Only who has the cookie can know it.
+    /// Every form includes it. It can be derived only from the cookie.
     pub form_token: String,
 }
 
@@ -27,13 +28,13 @@ impl Visitor {
         Visitor { peer: person(session), form_token: digest(&format!("form {cookie}")) }
     }
 
-    /// Compares digests, so that the time of the answer tells nothing about the token.
+    /// Compares digests, so that the response time reveals nothing about the token.
     pub fn has_sent(&self, form_token: &str) -> bool {
         digest(form_token) == digest(&self.form_token)
     }
 
-    /// A request to the fleet service in this person's name.
-    pub fn asks<T>(&self, message: T) -> Request<T> {
+    /// A request to the fleet service on behalf of this user.
+    pub fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         request.extensions_mut().insert(self.peer.clone());
         request
@@ -52,7 +53,7 @@ pub(super) fn digest(secret: &str) -> String {
     URL_SAFE_NO_PAD.encode(Sha256::digest(secret))
 }
 
-/// The session that the caller asks for. It ends with the caller's certificate at the latest.
+/// The requested session. It expires with the caller's certificate at the latest.
 pub(super) fn session(
     peer: &Peer,
     request: &Request<LinkRequest>,
@@ -61,9 +62,10 @@ pub(super) fn session(
     let LinkRequest { view_only, hours } = *request.get_ref();
     let operator = peer.role == Role::Operator && !view_only;
     if hours == 0 || hours > if operator { OPERATOR_HOURS } else { VIEWER_HOURS } {
-        return Err(Status::invalid_argument(format!(
-            "a session lasts from 1 to {OPERATOR_HOURS} hours, or up to {VIEWER_HOURS} with --view-only"
-        )));
+        let error = Diagnostic::unspecified(format!("invalid session duration of {hours} hours")).with_hint(format!(
+            "A session lasts from 1 to {OPERATOR_HOURS} hours, or up to {VIEWER_HOURS} with --view-only."
+        ));
+        return Err(error.into_status(tonic::Code::InvalidArgument));
     }
     let certified = request.peer_certs().and_then(|chain| {
         let (_, own) = X509Certificate::from_der(chain.first()?).ok()?;

@@ -1,6 +1,6 @@
-//! The web page. Any coordinator takes a browser's request ([`Door`]) and passes it on to the leader ([`Site`]). The leader
-//! finds the session, calls the fleet service as that person, and renders the answer. So roles, refusals and the audit log are
-//! those of the command line.
+//! The web page. Any coordinator accepts a browser's request ([`Door`]) and forwards it to the Raft leader
+//! ([`Site`]). The leader finds the session, calls the fleet service as that user, and renders the reply. So roles,
+//! refusals and the audit log are those of the command line.
 
 mod actions;
 mod door;

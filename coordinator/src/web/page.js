@@ -1,6 +1,6 @@
-// Fetches the page again and again, and changes only what differs: focus, selections and open details stay.
-const AGAIN_MS = 1500;
-const PATIENCE_MS = 20000;
+// Polls the page, and changes only what differs: focus, selections and open details stay.
+const POLL_INTERVAL_MS = 1500;
+const REQUEST_TIMEOUT_MS = 20000;
 
 function update(shown, fresh) {
   // A link that leads elsewhere is another link, and must not inherit the focus.
@@ -16,18 +16,18 @@ function update(shown, fresh) {
   before.slice(after.length).forEach((child) => child.remove());
 }
 
-for (let seen = new Date(); ; ) {
-  await new Promise((resolve) => setTimeout(resolve, AGAIN_MS));
+for (let updatedAt = new Date(); ; ) {
+  await new Promise((resolve) => setTimeout(resolve, POLL_INTERVAL_MS));
   try {
-    const answer = await fetch(location.href, { signal: AbortSignal.timeout(PATIENCE_MS) });
-    if (answer.status >= 500) throw new Error(answer.statusText);
-    const fresh = new DOMParser().parseFromString(await answer.text(), "text/html");
-    // A form is a person's to change.
+    const response = await fetch(location.href, { signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS) });
+    if (response.status >= 500) throw new Error(response.statusText);
+    const fresh = new DOMParser().parseFromString(await response.text(), "text/html");
+    // Never overwrite a form that the user may be editing.
     if (fresh.querySelector("main form")) location.replace(location.href);
     document.title = fresh.title;
     update(document.body, fresh.body);
-    seen = new Date();
+    updatedAt = new Date();
   } catch {
-    document.getElementById("stale").textContent = `No coordinator answers. This is the state of ${seen.toLocaleString()}.`;
+    document.getElementById("stale").textContent = `No coordinator is reachable. Last updated ${updatedAt.toLocaleString()}.`;
   }
 }

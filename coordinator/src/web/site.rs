@@ -1,9 +1,10 @@
-//! The leader's side of the web page: it makes links, and answers each path.
+//! The Raft leader's part of the web page: it creates login links, and handles each path.
 
 use std::sync::Arc;
 
 use hyper::StatusCode;
 use pgleap_common::tls::Role;
+use pgleap_proto::Diagnostic;
 use pgleap_proto::fleet::web_server::Web;
 use pgleap_proto::fleet::{
     EndSessionsReply, EndSessionsRequest, LinkReply, LinkRequest, OperationStatus, PageReply, PageRequest,
@@ -51,7 +52,7 @@ impl Web for Site {
     ) -> Result<Response<EndSessionsReply>, Status> {
         let peer = self
             .audit
-            .require(&request, CHANGE, "end sessions", Note::new("web", "", "sessions", ""))
+            .require(&request, CHANGE, "revoke sessions", Note::new("web", "", "sessions", ""))
             .await?;
         // A group that never had a session may have members that are too old for the entry.
         if self.raft.read().await?.state.sessions != Default::default() {
@@ -62,7 +63,7 @@ impl Web for Site {
 
     async fn page(&self, request: Request<PageRequest>) -> Result<Response<PageReply>, Status> {
         let note = Note::new("web", "", "page", "");
-        self.audit.require(&request, &[Role::Coordinator], "pass on a browser's request", note).await?;
+        self.audit.require(&request, &[Role::Coordinator], "forward a browser's request", note).await?;
         Ok(Response::new(match self.answer(request.into_inner()).await {
             Ok(reply) => reply,
             // The caller looks for the next leader.
@@ -75,9 +76,9 @@ impl Web for Site {
 impl Site {
     fn url(&self) -> Result<&str, Status> {
         self.url.as_deref().ok_or_else(|| {
-            Status::failed_precondition(
-                "the leading coordinator serves no web page; set PGLEAP_WEB=ADDRESS:7443 in coordinator.conf of each one, and restart it",
-            )
+            Diagnostic::unspecified("the leader of the coordinators does not serve the web page")
+                .with_hint("Set PGLEAP_WEB=ADDRESS:7443 in coordinator.conf of each coordinator, and restart it.")
+                .into_status(Code::FailedPrecondition)
         })
     }
 
@@ -95,17 +96,18 @@ impl Site {
         }
         let session = state.sessions.of_cookie(&digest(&cookie), self.raft.now());
         let session = session
-            .ok_or_else(|| Status::unauthenticated("You are not logged in. `pgleap web` prints a link."))?;
+            .ok_or_else(|| refuse(Code::Unauthenticated, "You are not logged in. Run `pgleap web` to get a link."))?;
         let visitor = Visitor::of(session, &cookie);
         if post && !visitor.has_sent(form.one("token")) {
-            return Err(Status::permission_denied(
-                "This form is not of your session. Nothing was changed; open its page again.",
+            return Err(refuse(
+                Code::PermissionDenied,
+                "This form does not belong to your session. Nothing was changed. Reload the page.",
             ));
         }
-        let unknown = || Status::not_found("There is no such page.");
+        let unknown = || refuse(Code::NotFound, "This page does not exist.");
         match (post, path.split('/').skip(1).collect::<Vec<_>>().as_slice()) {
             (false, [""]) => {
-                let (mut status, spec) = (self.api.look("", Extent::Known).await?, spec(&state));
+                let (mut status, spec) = (self.api.status_of("", Extent::Known).await?, spec(&state));
                 let waiting = spec.clusters.iter().filter(|cluster| state.find(&cluster.name).is_none());
                 status.operations.extend(waiting.map(not_started));
                 Ok(pages::fleet(&visitor, &spec.name, status))
@@ -141,11 +143,11 @@ impl Site {
         }
     }
 
-    /// Only the button uses a link up, because chat programs fetch links to show them.
+    /// Only the button consumes a link, because chat programs fetch links for previews.
     async fn log_in(&self, state: &State, link: &str, pressed: bool) -> Result<PageReply, Status> {
         let session = state.sessions.of_link(&digest(link), self.raft.now());
-        let person =
-            login::person(session.ok_or_else(|| Status::unauthenticated(Rejection::LinkVoid.to_string()))?);
+        let session = session.ok_or_else(|| Rejection::LinkVoid.diagnostic().into_status(Code::Unauthenticated))?;
+        let person = login::person(session);
         if !pressed {
             return Ok(pages::login(&person, link));
         }
@@ -157,10 +159,10 @@ impl Site {
     async fn status(&self, state: &State, name: &str, extent: Extent) -> Result<OperationStatus, Status> {
         match (state.find(name), spec(state).cluster(name)) {
             (Some(known), _) => {
-                Ok(self.api.look(&known.id, extent).await?.operations.pop().unwrap_or_default())
+                Ok(self.api.status_of(&known.id, extent).await?.operations.pop().unwrap_or_default())
             }
             (None, Some(declared)) => Ok(not_started(declared)),
-            (None, None) => Err(Status::not_found("The fleet has no such cluster.")),
+            (None, None) => Err(refuse(Code::NotFound, "The fleet has no such cluster.")),
         }
     }
 
@@ -180,16 +182,18 @@ impl Site {
         let outcome = if form.one("situation") == situation(status) {
             action.perform(&self.api, visitor, status, order).await
         } else {
-            Err(Status::aborted(
-                "The writes have moved, or another operation has begun, since you were asked. Nothing was changed; read the question again.",
+            Err(refuse(
+                Code::Aborted,
+                "A switchover has happened, or another operation has started, since this page was loaded. Nothing \
+                 was changed. Review the action, and confirm it again.",
             ))
         };
-        let asked_again = || pages::question(visitor, action, status, &accept, &outcome);
+        let confirmation = || pages::question(visitor, action, status, &accept, &outcome);
         match &outcome {
             Ok(None) => Ok(pages::go_to(&pages::path(status))),
-            Ok(Some(_)) => Ok(asked_again()),
+            Ok(Some(_)) => Ok(confirmation()),
             Err(refusal) if refusal.metadata().contains_key(crate::raft::LEADER_KEY) => Err(refusal.clone()),
-            Err(refusal) => Ok(PageReply { status: http_status(refusal).as_u16().into(), ..asked_again() }),
+            Err(refusal) => Ok(PageReply { status: http_status(refusal).as_u16().into(), ..confirmation() }),
         }
     }
 }
@@ -207,7 +211,12 @@ impl Form {
     }
 }
 
-/// The fleet file in force; an empty one if there is none.
+/// An error that only the page shows, and that is therefore written as sentences.
+fn refuse(code: Code, text: &str) -> Status {
+    Diagnostic::unspecified(text).into_status(code)
+}
+
+/// The active fleet file; an empty one if there is none.
 fn spec(state: &State) -> Arc<FleetSpec> {
     state.fleet.as_ref().and_then(|file| fleet::in_force(&file.toml).ok()).unwrap_or_default()
 }
@@ -217,7 +226,7 @@ fn not_started(cluster: &ClusterSpec) -> OperationStatus {
         cluster: cluster.name.clone(),
         old_major: cluster.old.version,
         new_major: cluster.new.version,
-        state: "not started".into(),
+        state: pages::NOT_STARTED.into(),
         next: format!("pgleap start {}", cluster.name),
         ..OperationStatus::default()
     }

@@ -1,14 +1,13 @@
-//! PURE: clients that connect to the leader without a declared pooler. Nobody leads them to the other side
-//! when the writes move.
+//! Clients that connect to the primary without a declared pooler. A switchover does not redirect them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use pgleap_proto::agent::{PoolerFacts, ServerFacts, SessionFacts};
 
-/// Younger sessions are ignored: a pooler may have been asked a moment before or after the server, and not
-/// know them.
-const YOUNG_MS: u64 = 5_000;
+/// Younger sessions are ignored: the pooler and the server are not queried at the same instant, so the pooler
+/// may not list them.
+const MIN_SESSION_AGE_MS: u64 = 5_000;
 
 /// Sessions that agree in everything a person would search by.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -42,8 +41,8 @@ impl fmt::Display for Group {
     }
 }
 
-/// Counts the client sessions that belong to no pooler, by group. None: a pooler cannot say which sessions it
-/// owns, because it is a hook, does not answer, or has an agent that does not know the question.
+/// Counts the client sessions that belong to no pooler, by group. None: a pooler cannot list its sessions,
+/// because it is a hook, is unreachable, or has an older agent.
 pub fn direct_clients(
     server: &ServerFacts,
     poolers: &[PoolerFacts],
@@ -54,15 +53,15 @@ pub fn direct_clients(
     }
     let pooled: BTreeSet<i32> =
         poolers.iter().flat_map(|pooler| pooler.server_pids.iter().copied()).collect();
-    let ways: BTreeSet<(&str, &str)> = server
+    let origins: BTreeSet<(&str, &str)> = server
         .sessions
         .iter()
         .filter(|session| pooled.contains(&session.pid))
         .map(|session| (session.user.as_str(), session.client_addr.as_str()))
         .collect();
     let is_direct = |session: &&SessionFacts| {
-        let way = (session.user.as_str(), session.client_addr.as_str());
-        !pooled.contains(&session.pid) && (session.age_ms >= YOUNG_MS || !ways.contains(&way))
+        let origin = (session.user.as_str(), session.client_addr.as_str());
+        !pooled.contains(&session.pid) && (session.age_ms >= MIN_SESSION_AGE_MS || !origins.contains(&origin))
     };
     let mut groups = BTreeMap::new();
     for session in server.sessions.iter().filter(is_direct) {
@@ -76,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_no_pooler_knows_is_direct() {
+    fn sessions_of_no_pooler_are_direct() {
         let session = |pid, user: &str, from: &str, age_ms| SessionFacts {
             pid,
             user: user.into(),
@@ -86,7 +85,7 @@ mod tests {
         };
         let sessions = vec![
             session(1, "app", "10.0.0.1", 60_000),
-            // Opened by the pooler since it was asked.
+            // Opened by the pooler after it was queried.
             session(2, "app", "10.0.0.1", 10),
             // As old as the pooler's own, from its host, and not its own.
             session(3, "app", "10.0.0.1", 60_000),
@@ -96,10 +95,10 @@ mod tests {
         let server = ServerFacts { sessions, ..ServerFacts::default() };
         let pooler = PoolerFacts { server_pids: vec![1], ..PoolerFacts::default() };
         let found = direct_clients(&server, std::slice::from_ref(&pooler), 1).unwrap();
-        let told: Vec<(String, usize)> =
+        let groups: Vec<(String, usize)> =
             found.into_iter().map(|(group, count)| (group.to_string(), count)).collect();
         assert_eq!(
-            told,
+            groups,
             [
                 ("user \"app\" from 10.0.0.1, in database \"\"".to_owned(), 1),
                 ("user \"bill\" from 10.0.0.9, in database \"\"".to_owned(), 2)
@@ -107,7 +106,7 @@ mod tests {
         );
         let hook = PoolerFacts { unknown: "a hook".into(), ..pooler.clone() };
         assert_eq!(direct_clients(&server, &[hook], 1), None);
-        assert_eq!(direct_clients(&server, &[], 1), None, "an agent that knows no such question");
+        assert_eq!(direct_clients(&server, &[], 1), None, "an older agent");
         assert_eq!(direct_clients(&server, &[], 0).map(|found| found.values().sum::<usize>()), Some(5));
     }
 }

@@ -16,9 +16,9 @@ use crate::fleet::{ClusterSpec, NewNodeSpec, OldNodeSpec};
 pub struct Facts {
     /// By host name.
     pub replies: BTreeMap<String, InspectReply>,
-    /// Host name -> why its agent did not answer.
+    /// Host name -> why its agent is unreachable.
     pub unreachable: BTreeMap<String, String>,
-    /// How the poolers log in to the old leader, and would to the new one.
+    /// How the poolers log in to the old primary, and would to the new one.
     #[serde(default)]
     pub logins: Logins,
 }
@@ -42,22 +42,22 @@ pub fn queries(cluster: &ClusterSpec) -> BTreeMap<String, InspectRequest> {
     for balancer in &cluster.balancers {
         requests.entry(balancer.host.clone()).or_default().balancers.push(balancer.message());
     }
-    let mut ask = |host: &str, query: NodeQuery| {
+    let mut add_query = |host: &str, query: NodeQuery| {
         requests.entry(host.to_owned()).or_default().nodes.push(query);
     };
     for node in &cluster.old.nodes {
-        // The old leader will follow the new one, which mostly does not run yet. A refused connection proves
-        // here, too, that the network is open.
+        // Reverse replication connects to the new primary, which usually is not running yet. A refused
+        // connection proves that the network allows it.
         let reach = cluster.new_leader().map(|leader| cluster.reach_back(leader)).into_iter().collect();
         let fence_logins = vec![cluster.old.replication.user.clone(), cluster.new.replication.user.clone()];
         let query =
             NodeQuery { node: Some(cluster.old_node(node)), reach, fence_logins, ..NodeQuery::default() };
-        ask(&node.host, query);
+        add_query(&node.host, query);
     }
     for (index, node) in cluster.new.nodes.iter().enumerate() {
         let mut reach: Vec<_> = cluster.old.nodes.iter().map(|old| cluster.reach_old(old)).collect();
-        // Replicas will stream from the new leader, which mostly does not run yet. Any answer from its
-        // address, even a refusal, proves that the network lets them through.
+        // Standbys will stream from the new primary, which usually is not running yet. Any response from
+        // its address, even a refusal, proves that the network allows it.
         reach.extend(cluster.new_leader().filter(|_| index > 0).map(|leader| cluster.reach_new(leader)));
         let seed = NodeQuery {
             node: Some(cluster.seed(node)),
@@ -68,8 +68,8 @@ pub fn queries(cluster: &ClusterSpec) -> BTreeMap<String, InspectRequest> {
         };
         let new =
             NodeQuery { node: Some(cluster.served_node(node)), expect_absent: true, ..NodeQuery::default() };
-        ask(&node.host, seed);
-        ask(&node.host, new);
+        add_query(&node.host, seed);
+        add_query(&node.host, new);
     }
     requests
 }
@@ -82,20 +82,20 @@ pub struct View<'a> {
     pub facts: &'a Facts,
     /// The old nodes in the order of the fleet file.
     pub old: Vec<OldView<'a>>,
-    /// The new nodes in the order of the fleet file. The first becomes the new leader.
+    /// The new nodes in the order of the fleet file. The first becomes the new primary.
     pub new: Vec<NewView<'a>>,
     /// Which operation or cluster needs what is on the hosts.
     pub owners: &'a Owners,
 }
 
 /// For views that only look up where things are.
-static NOBODY: Owners = Owners { operations: Vec::new(), clusters: Vec::new() };
+static NO_OWNERS: Owners = Owners { operations: Vec::new(), clusters: Vec::new() };
 
 /// An old node.
 pub struct OldView<'a> {
     /// The declaration.
     pub spec: &'a OldNodeSpec,
-    /// The node's facts. None: its agent did not answer.
+    /// The node's facts. None: its agent is unreachable.
     pub facts: Option<&'a NodeFacts>,
 }
 
@@ -103,9 +103,9 @@ pub struct OldView<'a> {
 pub struct NewView<'a> {
     /// The declaration.
     pub spec: &'a NewNodeSpec,
-    /// Facts about the seed, the standby of the old major. None: its agent did not answer.
+    /// Facts about the seed, the standby of the old major. None: its agent is unreachable.
     pub seed: Option<&'a NodeFacts>,
-    /// Facts about the new node itself. None: its agent did not answer.
+    /// Facts about the new node itself. None: its agent is unreachable.
     pub node: Option<&'a NodeFacts>,
 }
 
@@ -125,7 +125,7 @@ impl<'a> View<'a> {
             let (seed, node) = (take(&spec.host), take(&spec.host));
             new.push(NewView { spec, seed, node });
         }
-        View { cluster, facts, old, new, owners: &NOBODY }
+        View { cluster, facts, old, new, owners: &NO_OWNERS }
     }
 
     /// The old node that runs and is not in recovery. None: there is no such node, or more than one.
@@ -139,8 +139,8 @@ impl<'a> View<'a> {
         self.leader().and_then(OldView::server)
     }
 
-    /// The old node that the new leader is cloned from: the one from which its seed already streams, else the
-    /// first replica that streams, else the leader.
+    /// The old node that the new primary is cloned from: the one from which its seed already streams, else the
+    /// first replica that streams, else the primary.
     pub fn upstream(&self) -> Option<&OldView<'a>> {
         let leader = self.leader()?;
         let adopted = self.new.first().and_then(NewView::seed_server).and_then(|server| {
@@ -156,7 +156,7 @@ impl<'a> View<'a> {
         Some(adopted.or_else(replica).unwrap_or(leader))
     }
 
-    /// Whether Patroni already runs the seed as a standby cluster, so that pgleap does not make one.
+    /// Whether Patroni already runs the seed as a standby cluster, so that pgleap does not create one.
     pub fn adopts_seed(&self) -> bool {
         let scope = self.cluster.new.patroni.as_ref().map(|patroni| patroni.seed_scope.as_str());
         let leader = self.new.first().and_then(NewView::seed_patroni);
@@ -177,7 +177,7 @@ impl<'a> OldView<'a> {
 }
 
 impl<'a> NewView<'a> {
-    /// The Patroni of the seed. None: Patroni does not run the seed, or the agent did not answer.
+    /// The Patroni of the seed. None: Patroni does not run the seed, or the agent is unreachable.
     pub fn seed_patroni(&self) -> Option<&'a PatroniSeed> {
         self.seed.and_then(|facts| facts.patroni_seed.as_ref())
     }

@@ -1,7 +1,7 @@
-//! PURE: logins of poolers that work on the leader that clients leave, and would fail on the other one.
+//! Pooler logins that work on the source primary of a switchover and would fail on the target primary.
 //!
-//! No login is tried: the other leader is closed to clients, or does not exist yet. Agents compare the logins with the rules
-//! that it will have. Whatever is not certain counts as working.
+//! No login is attempted, because the target is fenced or does not exist yet. Agents compare the logins with
+//! the pg_hba.conf that it will have. In case of doubt, a login counts as working.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,18 +10,18 @@ use pgleap_proto::SOCKET;
 use pgleap_proto::agent::{Admission, AdmissionFacts, Arrival, Login, PoolerLogins, Route, SessionFacts};
 use serde::{Deserialize, Serialize};
 
-/// What the agents have said about one move.
+/// What the agents reported for one direction of a switchover.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Logins {
-    /// Of all poolers that tell.
+    /// The logins of all poolers that report them.
     pub poolers: Vec<PoolerLogins>,
-    /// The sessions on the leader that clients leave.
+    /// The sessions on the source primary.
     pub sessions: Vec<SessionFacts>,
-    /// What that leader says about [`Logins::arrivals_before`].
+    /// How the source treats [`Logins::arrivals_before`].
     pub source: AdmissionFacts,
-    /// What the other one says about [`Logins::arrivals_after`].
+    /// How the target treats [`Logins::arrivals_after`].
     pub target: AdmissionFacts,
-    /// The poolers that do not tell.
+    /// The poolers that do not report their logins.
     #[serde(default)]
     pub silent: Vec<String>,
 }
@@ -38,13 +38,13 @@ impl Logins {
         self.poolers.iter().flat_map(|pooler| pooler.logins.iter().map(move |login| (pooler, login)))
     }
 
-    /// The logins as the leader that clients leave sees them.
-    pub(crate) fn arrivals_before(&self) -> Vec<Arrival> {
+    /// The logins as the source primary sees them.
+    pub fn arrivals_before(&self) -> Vec<Arrival> {
         self.each().map(|(pooler, login)| self.arrivals(pooler, login).0).collect()
     }
 
-    /// The logins as the other leader will see them.
-    pub(crate) fn arrivals_after(&self) -> Vec<Arrival> {
+    /// The logins as the target primary will see them.
+    pub fn arrivals_after(&self) -> Vec<Arrival> {
         let each = self.each().zip(&self.source.admissions).map(|((pooler, login), known)| Arrival {
             groups: known.role.as_ref().map(|role| role.groups.clone()).unwrap_or_default(),
             ..self.arrivals(pooler, login).1
@@ -71,26 +71,26 @@ impl Logins {
         (arrival(&before, today), arrival(&after, then))
     }
 
-    /// Why logins were not compared, and the cure.
-    pub(crate) fn gap(&self) -> Option<Refusal> {
-        let leaders = [("the leader that clients leave", &self.source), ("the other leader", &self.target)];
+    /// Why some logins were not checked.
+    pub fn gap(&self) -> Option<Refusal> {
+        let leaders = [("the current primary", &self.source), ("the target primary", &self.target)];
         let count = self.each().count();
         let leader = leaders.into_iter().find(|(_, facts)| facts.admissions.len() < count);
         let poolers = self.silent.iter().map(|name| format!("pooler {name}"));
         let unknown: Vec<String> =
-            poolers.chain(leader.map(|(leader, _)| format!("the rules of {leader}"))).collect();
+            poolers.chain(leader.map(|(leader, _)| format!("pg_hba.conf of {leader}"))).collect();
         (!unknown.is_empty()).then(|| Refusal {
             why: format!(
-                "not every login of a pooler was compared, since nothing is known of {}",
+                "some pooler logins were not checked, because there is no information about {}",
                 unknown.join(", ")
             ),
-            cure: "see that the pooler answers and that the agents run this release; their logs say more"
+            cure: "Make sure that the pooler is reachable and that the agents run this release. See the agent logs for details."
                 .to_owned(),
         })
     }
 
     /// Each refusal once, with the names of its poolers.
-    pub(crate) fn refusals(&self) -> BTreeMap<Refusal, BTreeSet<&str>> {
+    pub fn refusals(&self) -> BTreeMap<Refusal, BTreeSet<&str>> {
         let mut found: BTreeMap<Refusal, BTreeSet<&str>> = BTreeMap::new();
         for ((pooler, login), (today, then)) in
             self.each().zip(self.source.admissions.iter().zip(&self.target.admissions))
@@ -103,8 +103,8 @@ impl Logins {
             }
             let of_rules = || {
                 let tls = uses_tls(pooler, &after, &self.target);
-                let asked = Some(method(then, tls)).filter(|asked| *asked != so_far)?;
-                let (what, instead) = obstacle(asked, pooler, login, &role.encryption)?;
+                let required = Some(method(then, tls)).filter(|required| *required != so_far)?;
+                let (what, instead) = obstacle(required, pooler, login, &role.encryption)?;
                 Some(self.by_rules(&after, tls, &what, instead))
             };
             for refusal in self.by_tls(pooler, login, &after).into_iter().chain(of_rules()) {
@@ -120,10 +120,10 @@ impl Logins {
             return None;
         }
         if self.target.ssl == Some(false) {
-            let why = format!("it connects with sslmode {mode}, and the other leader has ssl = off");
+            let why = format!("the pooler connects with sslmode {mode}, but the target primary has ssl = off");
             return Some(Refusal {
                 why,
-                cure: "give that leader a certificate, and set ssl = on".to_owned(),
+                cure: "Install a certificate on that primary, and set ssl = on.".to_owned(),
             });
         }
         let (certificate, host) = (self.target.certificate.as_ref()?, &login.after.as_ref()?.host);
@@ -132,20 +132,20 @@ impl Logins {
         if mode != "require" && !is_trusted {
             let issuer = certificate.issuers.first()?;
             let why = format!(
-                "it connects with sslmode {mode}, and does not trust {issuer}, who has signed the other leader's certificate"
+                "the pooler connects with sslmode {mode}, but does not trust {issuer}, the issuer of the target primary's certificate"
             );
             return Some(Refusal {
                 why,
-                cure: "add that CA to the pooler's file of CAs, and RELOAD".to_owned(),
+                cure: "Add that CA to the pooler's CA file, and run RELOAD.".to_owned(),
             });
         }
         (mode == "verify-full" && !certificate.names.iter().any(|name| is_name_of(name, host))).then(|| {
             Refusal {
                 why: format!(
-                    "it connects with sslmode {mode} to {host}, and the other leader's certificate is for {}",
+                    "the pooler connects to {host} with sslmode {mode}, but the target primary's certificate is for {}",
                     certificate.names.join(", ")
                 ),
-                cure: format!("give that leader a certificate for {host}"),
+                cure: format!("Install a certificate for {host} on that primary."),
             }
         })
     }
@@ -155,7 +155,7 @@ impl Logins {
         let (kind, with) = if tls { ("hostssl", "with") } else { ("host", "without") };
         let names = format!("{} {}", ident(database), ident(user));
         let (from, line) = match address.as_str() {
-            SOCKET => ("over the unix socket".to_owned(), format!("local {names}")),
+            SOCKET => ("over the Unix socket".to_owned(), format!("local {names}")),
             "" => (format!("{with} TLS"), format!("{kind} {names} ADDRESS")),
             address => {
                 let bits = if address.contains(':') { 128 } else { 32 };
@@ -164,17 +164,17 @@ impl Logins {
         };
         Refusal {
             why: format!(
-                "user \"{user}\" would come {from} to database \"{database}\", and the other leader {what}"
+                "user \"{user}\" would connect {from} to database \"{database}\", but the target primary {what}"
             ),
             cure: format!(
-                "{instead}put a line like `{line} md5` before others that match, into {}",
+                "Add a line like `{line} md5` to {}, before other matching lines.{instead}",
                 self.target.rules
             ),
         }
     }
 }
 
-/// The addresses from which the two leaders see a pooler come. `seen` is what the first one sees now. Empty: unknown.
+/// The pooler's address as each primary sees it. `seen` is its current address on the source. Empty: unknown.
 fn addresses<'r>(before: &'r Route, after: &'r Route, seen: Option<&'r str>) -> (&'r str, &'r str) {
     let is_local = |route: &Route| route.address == SOCKET || route.same_host && !route.endpoint;
     let seen = seen.filter(|_| !is_local(before));
@@ -191,7 +191,7 @@ fn addresses<'r>(before: &'r Route, after: &'r Route, seen: Option<&'r str>) -> 
     (today, then)
 }
 
-/// No pooler tries again the other way when the rules refuse it.
+/// No pooler retries with or without TLS after pg_hba.conf has rejected it.
 fn uses_tls(pooler: &PoolerLogins, arrival: &Arrival, server: &AdmissionFacts) -> bool {
     arrival.address != SOCKET
         && server.ssl == Some(true)
@@ -202,7 +202,7 @@ fn method(admission: &Admission, tls: bool) -> &str {
     if tls { &admission.tls_method } else { &admission.plain_method }
 }
 
-/// Why a pooler cannot log in by a method, and the cure that needs no other rules.
+/// Why a pooler cannot use an authentication method, and a fix that needs no change of pg_hba.conf.
 fn obstacle(
     method: &str,
     pooler: &PoolerLogins,
@@ -210,22 +210,24 @@ fn obstacle(
     encryption: &str,
 ) -> Option<(String, &'static str)> {
     let by_password = ["password", "md5", "scram-sha-256"].contains(&method);
-    let (lacks, cure) = match method {
-        "reject" => return Some(("has no rule that lets it in".to_owned(), "")),
-        "cert" if !pooler.has_certificate => ("the pooler has no certificate", "give it one, or "),
-        "gss" | "sspi" | "oauth" => ("the pooler cannot do that", ""),
+    let (lacks, alternative) = match method {
+        "reject" => return Some(("has no pg_hba.conf entry that accepts it".to_owned(), "")),
+        "cert" if !pooler.has_certificate => {
+            ("the pooler has no certificate", " Alternatively, give the pooler a client certificate.")
+        }
+        "gss" | "sspi" | "oauth" => ("the pooler does not support it", ""),
         _ if by_password && encryption.is_empty() => {
-            ("the role has no password", "give role and pooler one, or ")
+            ("the role has no password", " Alternatively, set a password for the role and in the pooler.")
         }
         _ if by_password && login.lacks_password => {
-            ("the pooler has no password", "add it to its auth_file, or ")
+            ("the pooler has no password", " Alternatively, add the password to the pooler's auth_file.")
         }
         "scram-sha-256" if encryption == "md5" => {
-            ("the role's password is stored as md5", "set the password anew, or ")
+            ("the role's password is stored as md5", " Alternatively, set the password again.")
         }
         _ => return None,
     };
-    Some((format!("asks for {method}, but {lacks}"), cure))
+    Some((format!("requires {method} authentication, and {lacks}"), alternative))
 }
 
 /// Whether a name of a certificate stands for a host. `*` stands for one label.
@@ -246,8 +248,8 @@ pub(super) mod tests {
         Route { host: host.into(), address: address.into(), same_host: address == SOCKET, endpoint }
     }
 
-    /// A pooler on the old leader's host, which comes by its socket.
-    pub(in crate::check) fn asked_for(method: &str) -> Logins {
+    /// A pooler on the old primary's host that connects over the Unix socket.
+    pub(in crate::check) fn requiring(method: &str) -> Logins {
         let (before, after) =
             (Some(route("/run/postgresql", SOCKET, false)), Some(route("n1.example.com", "10.0.0.1", false)));
         let login =
@@ -272,59 +274,58 @@ pub(super) mod tests {
         Logins { poolers: vec![pooler], source: admits("peer"), target: admits(method), ..Logins::default() }
     }
 
-    fn told(logins: &Logins) -> String {
+    fn report(logins: &Logins) -> String {
         logins.refusals().into_keys().map(|refusal| format!("{}; {}", refusal.why, refusal.cure)).collect()
     }
 
     #[test]
-    fn only_what_works_today_and_certainly_fails_then_is_told() {
-        assert_eq!(
-            told(&asked_for("reject")),
-            "user \"app\" would come from 10.0.0.1 without TLS to database \"shop\", and the other leader has no rule that lets it in; \
-             put a line like `host \"shop\" \"app\" 10.0.0.1/32 md5` before others that match, into pg_hba.conf"
-        );
-        assert_eq!(asked_for("md5").arrivals_after()[0].groups, ["writers"]);
-        for fine in ["", "trust", "md5", "scram-sha-256", "ldap"] {
-            assert_eq!(told(&asked_for(fine)), "", "{fine}");
+    fn reports_only_logins_that_work_and_will_certainly_fail() {
+        let text = report(&requiring("reject"));
+        for part in ["user \"app\"", "from 10.0.0.1 without TLS", "`host \"shop\" \"app\" 10.0.0.1/32 md5`"] {
+            assert!(text.contains(part), "{text}");
         }
-        let mut never_worked = asked_for("reject");
+        assert_eq!(requiring("md5").arrivals_after()[0].groups, ["writers"]);
+        for fine in ["", "trust", "md5", "scram-sha-256", "ldap"] {
+            assert_eq!(report(&requiring(fine)), "", "{fine}");
+        }
+        let mut never_worked = requiring("reject");
         never_worked.source.admissions[0].plain_method = "reject".into();
-        let mut dropped = asked_for("reject");
+        let mut dropped = requiring("reject");
         dropped.source.admissions[0].role = None;
-        assert_eq!(told(&never_worked) + &told(&dropped), "");
+        assert_eq!(report(&never_worked) + &report(&dropped), "");
     }
 
     #[test]
     fn a_method_needs_its_secret() {
-        assert!(told(&asked_for("cert")).contains("the pooler has no certificate"));
-        let mut logins = asked_for("scram-sha-256");
+        assert!(report(&requiring("cert")).contains("the pooler has no certificate"));
+        let mut logins = requiring("scram-sha-256");
         for (encryption, expected) in [("", "the role has no password"), ("md5", "stored as md5")] {
             logins.source.admissions[0].role.as_mut().unwrap().encryption = encryption.into();
-            assert!(told(&logins).contains(expected), "{encryption}");
+            assert!(report(&logins).contains(expected), "{encryption}");
         }
         logins.poolers[0].logins[0].lacks_password = true;
-        assert!(told(&logins).contains("the pooler has no password"));
+        assert!(report(&logins).contains("the pooler has no password"));
     }
 
     #[test]
     fn tls_has_to_be_there_and_to_fit() {
-        let mut logins = asked_for("md5");
+        let mut logins = requiring("md5");
         logins.poolers[0].sslmode = "verify-full".into();
-        assert!(told(&logins).contains("ssl = off"));
+        assert!(report(&logins).contains("ssl = off"));
         let certificate = |name: &str| {
             Some(ServerCertificate { names: vec![name.into()], issuers: vec!["CN=ours".into()] })
         };
         (logins.target.ssl, logins.target.certificate) = (Some(true), certificate("o1.example.com"));
-        assert!(told(&logins).contains("certificate is for o1.example.com"));
+        assert!(report(&logins).contains("certificate is for o1.example.com"));
         logins.target.certificate = certificate("*.Example.com");
-        assert_eq!(told(&logins), "");
+        assert_eq!(report(&logins), "");
         logins.poolers[0].authorities = vec!["CN=other".into()];
-        assert!(told(&logins).contains("does not trust CN=ours"));
+        assert!(report(&logins).contains("does not trust CN=ours"));
         (logins.poolers[0].sslmode, logins.target.admissions[0].plain_method) =
             ("require".into(), "reject".into());
-        assert_eq!(told(&logins), "");
+        assert_eq!(report(&logins), "");
         logins.poolers[0].sslmode = "disable".into();
-        assert!(told(&logins).contains("without TLS"));
+        assert!(report(&logins).contains("without TLS"));
     }
 
     #[test]

@@ -1,13 +1,12 @@
-//! PURE: checks every precondition of an upgrade, from what the agents reported. It calls no agent and
-//! changes nothing.
+//! Checks the preconditions of an upgrade, using the facts that the agents reported.
 //!
 //! Each check has its own file in `checks/`; [`TABLE`] lists them.
 
 mod checks;
 mod describe;
 mod direct_clients;
+mod evaluate;
 mod facts;
-mod judge;
 mod logins;
 pub mod owners;
 mod ready;
@@ -20,9 +19,8 @@ pub use describe::describe;
 pub use direct_clients::{Group, direct_clients};
 pub use facts::{Facts, NewView, OldView, View, queries, replicated};
 #[cfg(test)]
-pub(crate) use judge::NOT_CHECKED;
-pub use judge::bytes;
-pub use judge::{Check, Problem, Verdict, run, run_some};
+pub(crate) use evaluate::NOT_CHECKED;
+pub use evaluate::{Check, Problem, Verdict, run, run_some};
 pub use logins::Logins;
 pub use ready::{Unready, ready};
 pub use rehearsal::rehearsal;

@@ -1,6 +1,6 @@
-//! PURE: finds out which operation or cluster needs a thing on a host. A cure that removes a slot,
-//! publication, subscription, directory or server names that thing. [`super::run`] asks here before it gives
-//! the cure, so that things which an active operation has made, or on which a cluster runs, are left alone.
+//! Finds the operation or cluster that uses an object on a host. [`super::run`] consults it before it gives a
+//! hint that removes a slot, publication, subscription, directory or server, so that no hint harms an active
+//! operation or a running cluster.
 
 use std::fmt;
 
@@ -9,7 +9,7 @@ pub const PREFIX: &str = "pgleap_";
 /// The number of hexadecimal digits after [`PREFIX`]. They are the same in all names of one operation.
 const DIGITS: usize = 6;
 
-/// A thing that a cure would remove.
+/// An object that a hint would remove.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Thing {
     /// A slot, publication, subscription or schema.
@@ -30,7 +30,7 @@ pub enum Thing {
     },
 }
 
-/// An operation and the things that it has made.
+/// An operation and the objects that it created.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Maker {
     /// Its id.
@@ -39,11 +39,11 @@ pub struct Maker {
     pub cluster: String,
     /// Its status, in a word.
     pub status: String,
-    /// The operation is over: nobody needs the things that it has left.
+    /// The operation has ended, so its remaining objects are unused.
     pub over: bool,
     /// Its object prefix. Empty: it is not planned yet.
     pub tag: String,
-    /// The servers that it has made.
+    /// The servers that it created.
     pub nodes: Vec<Instance>,
 }
 
@@ -89,7 +89,7 @@ impl fmt::Display for Owner<'_> {
     }
 }
 
-/// The object prefix of a name: `pgleap_` and six digits. None: pgleap did not give this name.
+/// The object prefix of a name: `pgleap_` and six digits. None: it is not one of pgleap's names.
 pub fn tag(name: &str) -> Option<&str> {
     let digits = name.strip_prefix(PREFIX)?.get(..DIGITS)?;
     let rest = name.get(PREFIX.len() + DIGITS..)?;
@@ -100,15 +100,15 @@ pub fn tag(name: &str) -> Option<&str> {
 impl Owners {
     /// The operation or cluster that needs the thing. None: neither the log nor the fleet file knows one.
     pub fn of(&self, thing: &Thing) -> Option<Owner<'_>> {
-        let living = || self.operations.iter().filter(|maker| !maker.over);
+        let active = || self.operations.iter().filter(|maker| !maker.over);
         match thing {
             Thing::Named(name) => {
                 let tag = tag(name)?;
-                living().find(|maker| maker.tag == tag).map(Owner::Operation)
+                active().find(|maker| maker.tag == tag).map(Owner::Operation)
             }
-            Thing::Server { host, port } => self.keeper(|place| place.host == *host && place.port == *port),
+            Thing::Server { host, port } => self.owner_of_instance(|place| place.host == *host && place.port == *port),
             Thing::Directory { host, path } => {
-                self.keeper(|place| place.host == *host && overlap(&place.data_dir, path))
+                self.owner_of_instance(|place| place.host == *host && overlap(&place.data_dir, path))
             }
         }
     }
@@ -118,15 +118,15 @@ impl Owners {
         self.operations.iter().find(|maker| maker.over && maker.tag == tag)
     }
 
-    fn keeper(&self, is_there: impl Fn(&Instance) -> bool) -> Option<Owner<'_>> {
+    fn owner_of_instance(&self, is_there: impl Fn(&Instance) -> bool) -> Option<Owner<'_>> {
         let cluster = self.clusters.iter().find(|(_, place)| is_there(place));
-        let living = || self.operations.iter().filter(|maker| !maker.over);
-        let operation = || living().find(|maker| maker.nodes.iter().any(&is_there)).map(Owner::Operation);
+        let active = || self.operations.iter().filter(|maker| !maker.over);
+        let operation = || active().find(|maker| maker.nodes.iter().any(&is_there)).map(Owner::Operation);
         cluster.map(|(name, place)| Owner::Cluster(name, place)).or_else(operation)
     }
 }
 
-/// Whether the paths are equal, or one of them lies below the other.
+/// Whether the paths are equal, or one contains the other.
 fn overlap(one: &str, other: &str) -> bool {
     let inside = |inner: &str, outer: &str| {
         inner
@@ -171,18 +171,18 @@ mod tests {
     }
 
     #[test]
-    fn what_a_living_operation_or_a_cluster_needs_has_an_owner() {
+    fn objects_of_an_active_operation_or_a_cluster_have_an_owner() {
         let named = |name: &str| Thing::Named(name.into());
         let server = |host: &str, port| Thing::Server { host: host.into(), port };
         let directory = |host: &str, path: &str| Thing::Directory { host: host.into(), path: path.into() };
-        let (living, over) = (owners(false), owners(true));
+        let (active, over) = (owners(false), owners(true));
         for (thing, words) in [
             (named("pgleap_aaaaaa_n1"), "operation shop-1 of cluster shop, which is stopped"),
             (server("db3", 5432), "operation shop-1"),
             (directory("db3", "/pg/18/base"), "operation shop-1"),
             (directory("db3", "/pg"), "operation shop-1"),
         ] {
-            let owner = living.of(&thing).unwrap_or_else(|| panic!("{thing:?}")).to_string();
+            let owner = active.of(&thing).unwrap_or_else(|| panic!("{thing:?}")).to_string();
             assert!(owner.contains(words), "{owner}");
             assert_eq!(over.of(&thing), None, "{thing:?}");
         }
@@ -191,8 +191,8 @@ mod tests {
         }
         for thing in [named("pgleap_bbbbbb"), named("mine"), server("db4", 5432), directory("db3", "/pg/180")]
         {
-            assert_eq!(living.of(&thing), None, "{thing:?}");
+            assert_eq!(active.of(&thing), None, "{thing:?}");
         }
-        assert_eq!((living.ended("pgleap_aaaaaa"), over.ended("pgleap_aaaaaa").is_some()), (None, true));
+        assert_eq!((active.ended("pgleap_aaaaaa"), over.ended("pgleap_aaaaaa").is_some()), (None, true));
     }
 }

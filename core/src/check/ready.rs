@@ -1,45 +1,39 @@
-//! Whether an operation may begin, by what the check found.
+//! Decides from the findings whether an operation may start.
 
+use pgleap_common::units::count;
 use pgleap_proto::fleet::Finding;
 use pgleap_proto::fleet::finding::Severity;
 
-/// The findings that keep an operation from beginning.
+/// The findings that prevent an operation from starting.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unready {
     /// `2 errors`, or `1 warning`.
     pub what: String,
     /// True: they are errors. False: they are warnings, which a person can accept.
     pub errors: bool,
-    /// Each finding with its cure.
+    /// Each finding with its hint.
     pub lines: Vec<String>,
 }
 
-/// Refuses if there are errors, or warnings that were not accepted.
-///
-/// # Errors
-/// The findings that keep the operation from beginning.
+/// Fails if there are errors, or warnings that were not accepted.
 pub fn ready(findings: &[Finding], accept_warnings: bool) -> Result<(), Unready> {
     let of = |severity: Severity| -> Vec<String> {
         findings.iter().filter(|finding| finding.severity() == severity).map(line).collect()
     };
     let (errors, warnings) = (of(Severity::Error), of(Severity::Warning));
     if !errors.is_empty() {
-        return Err(Unready { what: counted(errors.len(), "error"), errors: true, lines: errors });
+        return Err(Unready { what: count(errors.len(), "error", "errors"), errors: true, lines: errors });
     }
     if !warnings.is_empty() && !accept_warnings {
-        return Err(Unready { what: counted(warnings.len(), "warning"), errors: false, lines: warnings });
+        return Err(Unready { what: count(warnings.len(), "warning", "warnings"), errors: false, lines: warnings });
     }
     Ok(())
 }
 
-fn counted(count: usize, what: &str) -> String {
-    format!("{count} {what}{}", if count == 1 { "" } else { "s" })
-}
-
 fn line(finding: &Finding) -> String {
-    let Finding { check, subject, message, cure, .. } = finding;
-    let cure = if cure.is_empty() { String::new() } else { format!("; {cure}") };
-    format!("{check}: {subject}: {message}{cure}")
+    let Finding { check, subject, message, cure: hint, .. } = finding;
+    let text = pgleap_proto::Diagnostic::unspecified(message).with_hint(hint);
+    format!("{check}: {subject}: {text}")
 }
 
 #[cfg(test)]
@@ -53,19 +47,19 @@ mod tests {
             subject: "node o1".into(),
             message: "no free slot".into(),
             why: String::new(),
-            cure: "raise max_replication_slots".into(),
+            cure: "Increase max_replication_slots.".into(),
             ..Finding::default()
         }
     }
 
     #[test]
-    fn errors_always_keep_it_and_warnings_until_accepted() {
+    fn errors_always_block_and_warnings_block_until_accepted() {
         let [note, warning, error] = [Severity::Note, Severity::Warning, Severity::Error].map(finding);
         assert_eq!(ready(std::slice::from_ref(&note), false), Ok(()));
         assert_eq!(ready(&[note, warning.clone()], true), Ok(()));
         let unready = ready(std::slice::from_ref(&warning), false).unwrap_err();
         assert_eq!((unready.errors, unready.what.as_str()), (false, "1 warning"));
         let unready = ready(&[warning, error], true).unwrap_err();
-        assert_eq!(unready.lines, ["slots: node o1: no free slot; raise max_replication_slots"]);
+        assert_eq!(unready.lines, ["slots: node o1: no free slot. Increase max_replication_slots."]);
     }
 }

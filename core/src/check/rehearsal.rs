@@ -5,7 +5,7 @@ use pgleap_proto::step::Rehearse;
 use super::facts::{Facts, View};
 use crate::fleet::ClusterSpec;
 
-/// The new leader's host and the request for its agent. None: the facts do not show exactly one old leader.
+/// The new primary's host and the request for its agent. None: the facts do not show exactly one old primary.
 pub fn rehearsal(cluster: &ClusterSpec, facts: &Facts) -> Option<(String, Rehearse)> {
     let view = View::new(cluster, facts);
     let node = cluster.new_leader()?;
@@ -27,7 +27,7 @@ mod tests {
     use crate::check::testing::healthy;
 
     #[test]
-    fn it_is_that_of_the_plan_and_reads_the_replica() {
+    fn matches_the_plan_and_reads_from_the_standby() {
         let case = healthy();
         let (host, rehearse) = rehearsal(&case.cluster, &case.facts).unwrap();
         assert_eq!(host, "db3");
@@ -39,7 +39,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_leader_there_is_none() {
+    fn needs_a_primary() {
         let mut case = healthy();
         case.server(0).in_recovery = true;
         assert_eq!(rehearsal(&case.cluster, &case.facts), None);

@@ -2,7 +2,7 @@
 //! something into the catalogs that a newer major of an older set does not understand.
 
 /// The sets, oldest first, each with its date and the minor of each major. The dates come from the release
-/// notes. The last set is incomplete, because not all of its minors were known when this was written.
+/// notes. The last set is incomplete: not all of its minors are known.
 const SETS: &[(&str, &[(u32, u32)])] = &[
     ("2024-08-08", &[(13, 16), (14, 13), (15, 8), (16, 4)]),
     ("2024-11-14", &[(13, 17), (14, 14), (15, 9), (16, 5), (17, 1)]),
@@ -23,22 +23,22 @@ const SETS: &[(&str, &[(u32, u32)])] = &[
 /// upgrade from 15.20 or 17.12 to 18.6 fails when pg_upgrade restores the schema.
 const FIRST_WITH_COLUMN_OPTIONS: usize = 12;
 
-/// Faults of standbys that replay WAL of an older minor: the first set that has one, the set that mended it, and what
-/// happens. From the release notes of 15.17, 15.18 and 15.19, and the same in the other majors of these days.
+/// Bugs in standbys that replay WAL of an older minor: the first affected set, the set with the fix, and the
+/// symptom. From the release notes of 15.17, 15.18 and 15.19; the other majors of those dates have them too.
 const REPLAY_FAULTS: [(usize, usize, &str); 3] = [
-    (8, 9, "end with \"could not access status of transaction\""),
-    (8, 10, "end with \"could not access status of transaction\" again and again"),
+    (8, 9, "exit with \"could not access status of transaction\""),
+    (8, 10, "exit repeatedly with \"could not access status of transaction\""),
     (10, 11, "hang"),
 ];
 
-/// What can happen to a standby, and when that was mended.
+/// A bug that affects a standby, and the date of its fix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ReplayFault {
     pub what: &'static str,
     pub fixed: &'static str,
 }
 
-/// The fault of a standby of this version when the primary's is `writer`. None: none is known.
+/// The known bug of a standby of this version whose primary has version `writer`.
 pub(super) fn replay_fault(writer: u32, standby: u32) -> Option<ReplayFault> {
     let (writer, standby) = (release(writer)?, release(standby)?);
     let has = |(since, fixed, _): &&(usize, usize, &str)| (*since..*fixed).contains(&standby.set);
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn pairs_that_were_tried() {
+    fn orders_tested_version_pairs() {
         for (old, new) in [(150_018, 180_006), (150_018, 170_011), (130_016, 180_006)] {
             assert!(!older(old, new), "{old} -> {new}");
         }
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_listed_is_counted_on_or_between() {
+    fn estimates_the_set_of_unlisted_minors() {
         assert_eq!(release(180_005), Some(Release { set: 11, known: false }));
         assert_eq!(release(180_007), Some(Release { set: 12, known: false }));
         assert_eq!(release(150_001), Some(Release { set: 0, known: false }));

@@ -1,4 +1,4 @@
-//! Facts about a healthy cluster. Each test spoils them in one place.
+//! Facts about a healthy cluster. Each test changes them in one place.
 
 use pgleap_proto::agent::{
     BinariesFacts, DatabaseFacts, DirectoryFacts, ExtensionFacts, HostFacts, InspectReply, NodeFacts,
@@ -11,7 +11,7 @@ use pgleap_proto::node::{ControlData, Node};
 use pgleap_proto::traffic::Pooler;
 
 use super::facts::{Facts, queries};
-use super::judge::run;
+use super::evaluate::run;
 use super::owners::Owners;
 use crate::fleet::ClusterSpec;
 use crate::fleet::samples::{LEDGER, TRAFFIC};
@@ -53,7 +53,7 @@ pub fn of_a_move(mut cluster: ClusterSpec) -> ClusterSpec {
     cluster
 }
 
-/// Healthy facts for any cluster. The first old node is the leader.
+/// Healthy facts for any cluster. The first old node is the primary.
 pub fn of(cluster: ClusterSpec) -> Case {
     let mut facts = Facts::default();
     for (host, request) in queries(&cluster) {
@@ -102,6 +102,7 @@ fn node(cluster: &ClusterSpec, query: &NodeQuery) -> NodeFacts {
             target: Some(target.clone()),
             sql_error: refused.into(),
             replication_error: refused.into(),
+            ..ReachFacts::default()
         }
     };
     NodeFacts {
@@ -241,7 +242,7 @@ impl Case {
         self.facts.replies.get_mut(&host).unwrap().nodes.first_mut().unwrap()
     }
 
-    /// The same cluster with Patroni on its old side.
+    /// The same cluster, with Patroni on the old nodes.
     pub fn under_patroni(mut self) -> Case {
         self.cluster.old.patroni =
             Some(crate::fleet::PatroniSpec { scope: "ledger".into(), ..Default::default() });
@@ -268,7 +269,7 @@ impl Case {
         self
     }
 
-    /// The same cluster, whose new side Patroni will take over.
+    /// The same cluster, with a Patroni that will take over the new nodes.
     pub fn handed_to_patroni(mut self) -> Case {
         let patroni = crate::fleet::PatroniSpec { scope: "ledger18".into(), ..Default::default() };
         self.cluster.new.patroni = Some(patroni);
@@ -287,7 +288,7 @@ impl Case {
         self
     }
 
-    /// The same cluster, whose seed Patroni will make.
+    /// The same cluster, with a seed that Patroni will create.
     pub fn seeded_by_patroni(mut self) -> Case {
         self.cluster.new.patroni.as_mut().unwrap().seed_scope = "ledger-seed".into();
         for index in 0..self.cluster.new.nodes.len() {
@@ -301,7 +302,7 @@ impl Case {
         self
     }
 
-    /// The same cluster, whose seed Patroni has made already.
+    /// The same cluster, with a seed that Patroni has created.
     pub fn adopted_from_patroni(mut self) -> Case {
         let nodes = self.cluster.new.nodes.clone();
         let role = |index: usize| if index == 0 { "standby_leader" } else { "replica" };
@@ -340,7 +341,7 @@ impl Case {
         self.old(index).patroni.as_mut().unwrap()
     }
 
-    /// The server of an old node; 0 is the leader.
+    /// The server of an old node; 0 is the primary.
     pub fn server(&mut self, index: usize) -> &mut ServerFacts {
         self.old(index).server.as_mut().unwrap()
     }
@@ -350,24 +351,24 @@ impl Case {
         self.server(index).settings.insert(name.into(), value.into());
     }
 
-    /// A database of the old leader.
+    /// A database of the old primary.
     pub fn database(&mut self, name: &str) -> &mut DatabaseFacts {
         self.server(0).databases.iter_mut().find(|db| db.name == name).unwrap()
     }
 
     /// The seed of a new node.
     pub fn seed(&mut self, index: usize) -> &mut NodeFacts {
-        self.new_face(index, 0)
+        self.new_facts(index, 0)
     }
 
     /// A new node itself.
     pub fn node(&mut self, index: usize) -> &mut NodeFacts {
-        self.new_face(index, 1)
+        self.new_facts(index, 1)
     }
 
-    fn new_face(&mut self, index: usize, face: usize) -> &mut NodeFacts {
+    fn new_facts(&mut self, index: usize, position: usize) -> &mut NodeFacts {
         let host = self.cluster.new.nodes[index].host.clone();
-        &mut self.facts.replies.get_mut(&host).unwrap().nodes[face]
+        &mut self.facts.replies.get_mut(&host).unwrap().nodes[position]
     }
 
     /// Facts of a host.
@@ -400,15 +401,21 @@ impl Case {
         findings.filter(|f| f.check == check && f.severity() != Severity::Ok).collect()
     }
 
-    /// Asserts that this check has exactly one finding, with this severity, whose words contain `text`.
+    /// Asserts that this check has exactly one finding, with this severity, that contains `text`.
     #[track_caller]
     pub fn expect(&self, check: &str, severity: Severity, text: &str) {
         let findings = self.findings(check);
         let [finding] = findings.as_slice() else { panic!("{check}: {findings:#?}") };
-        let words = format!("{}: {}; {}", finding.subject, finding.message, finding.cure);
+        let words = format!("{}: {}. {}", finding.subject, finding.message, finding.cure);
         assert_eq!(finding.severity(), severity, "{words}");
         assert!(words.contains(text), "{text:?} is not in: {words}");
         assert!(!finding.cure.is_empty() && !finding.message.is_empty(), "{finding:?}");
+    }
+    /// Asserts that this check has exactly one finding, with this code.
+    #[track_caller]
+    pub fn expect_code(&self, check: &str, code: pgleap_proto::Code) {
+        let codes: Vec<String> = self.findings(check).into_iter().map(|finding| finding.code).collect();
+        assert_eq!(codes, [code.to_string()]);
     }
 
     /// Asserts that this check finds no problem.

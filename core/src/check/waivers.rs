@@ -10,32 +10,32 @@ use crate::fleet::WaiverSpec;
 /// Name of the findings about waivers that have no effect.
 const WAIVERS: &str = "waivers";
 
-/// Turns warnings with a waiver into notes, and adds a note for each waiver without effect. An error stays
-/// one: what would fail, fails whoever accepts it.
+/// Turns waived warnings into notes, and adds a note for each unused waiver. Errors cannot be waived, because
+/// the operation would fail anyway.
 pub(super) fn apply(findings: &mut Vec<Finding>, waivers: &[WaiverSpec], today: Date) {
-    let mut idle = Vec::new();
+    let mut unused = Vec::new();
     for waiver in waivers {
         let mut matched = false;
         for finding in findings.iter_mut().filter(|finding| covers(waiver, finding)) {
             matched = true;
-            let said = match finding.severity() {
+            let remark = match finding.severity() {
                 Severity::Warning if waiver.until >= today => {
                     finding.severity = Severity::Note.into();
                     format!("accepted until {}: {}", waiver.until, waiver.reason)
                 }
-                Severity::Warning => format!("its waiver ended on {}", waiver.until),
+                Severity::Warning => format!("the waiver expired on {}", waiver.until),
                 _ => "an error cannot be waived".to_owned(),
             };
-            finding.message = format!("{} ({said})", finding.message);
+            finding.message = format!("{} ({remark})", finding.message);
         }
         if !matched {
-            idle.push(without_effect(waiver));
+            unused.push(without_effect(waiver));
         }
     }
-    findings.extend(idle);
+    findings.extend(unused);
 }
 
-/// Whether the waiver speaks of a problem.
+/// Whether the waiver applies to a finding.
 fn covers(waiver: &WaiverSpec, finding: &Finding) -> bool {
     finding.check == waiver.check
         && matches!(finding.severity(), Severity::Warning | Severity::Error)
@@ -44,11 +44,11 @@ fn covers(waiver: &WaiverSpec, finding: &Finding) -> bool {
 
 fn without_effect(waiver: &WaiverSpec) -> Finding {
     let known = TABLE.iter().any(|check| check.name == waiver.check);
-    let (message, cure) = match known {
+    let (message, hint) = match known {
         true => {
-            ("there is nothing that it would accept", "remove the [[cluster.waiver]], or correct its subject")
+            ("the waiver matches no warning", "Remove the [[cluster.waiver]], or correct its subject.")
         }
-        false => ("there is no check of this name", "write the name as `pgleap check` prints it"),
+        false => ("there is no check with this name", "Use the name that \"pgleap check\" prints."),
     };
     let subject = if waiver.subject.is_empty() { String::new() } else { format!(" of {}", waiver.subject) };
     Finding {
@@ -56,8 +56,8 @@ fn without_effect(waiver: &WaiverSpec) -> Finding {
         severity: Severity::Note.into(),
         subject: format!("waiver for {}{subject}", waiver.check),
         message: message.to_owned(),
-        why: "A waiver that accepts nothing today may hide something tomorrow.".to_owned(),
-        cure: cure.to_owned(),
+        why: "An unused waiver could hide a future problem.".to_owned(),
+        cure: hint.to_owned(),
         ..Finding::default()
     }
 }
@@ -91,22 +91,22 @@ mod tests {
     #[test]
     fn a_warning_is_accepted_up_to_the_last_day() {
         let found = [finding("large-objects", "database a", Severity::Warning)];
-        let told = after(&found, waiver("large-objects", "", TODAY));
-        assert_eq!(told, [(Severity::Note, "3 of them (accepted until 2027-03-31: a job)".to_owned())]);
-        let told = after(&found, waiver("large-objects", "database a", jiff::civil::date(2027, 3, 30)));
-        assert_eq!(told, [(Severity::Warning, "3 of them (its waiver ended on 2027-03-30)".to_owned())]);
+        let result = after(&found, waiver("large-objects", "", TODAY));
+        assert_eq!(result, [(Severity::Note, "3 of them (accepted until 2027-03-31: a job)".to_owned())]);
+        let result = after(&found, waiver("large-objects", "database a", jiff::civil::date(2027, 3, 30)));
+        assert_eq!(result, [(Severity::Warning, "3 of them (the waiver expired on 2027-03-30)".to_owned())]);
     }
 
     #[test]
-    fn it_accepts_neither_errors_nor_what_it_does_not_name() {
+    fn errors_and_other_subjects_are_not_waived() {
         let found = [finding("slots", "node o1", Severity::Error)];
-        let told = after(&found, waiver("slots", "", TODAY));
-        assert_eq!(told, [(Severity::Error, "3 of them (an error cannot be waived)".to_owned())]);
+        let result = after(&found, waiver("slots", "", TODAY));
+        assert_eq!(result, [(Severity::Error, "3 of them (an error cannot be waived)".to_owned())]);
         let found = [finding("large-objects", "database a", Severity::Warning)];
-        let told = after(&found, waiver("large-objects", "database b", TODAY));
-        assert_eq!(told[0].0, Severity::Warning);
-        assert_eq!(told[1], (Severity::Note, "there is nothing that it would accept".to_owned()));
-        let told = after(&found, waiver("big-objects", "", TODAY));
-        assert_eq!(told[1].1, "there is no check of this name");
+        let result = after(&found, waiver("large-objects", "database b", TODAY));
+        assert_eq!(result[0].0, Severity::Warning);
+        assert_eq!(result[1], (Severity::Note, "the waiver matches no warning".to_owned()));
+        let result = after(&found, waiver("big-objects", "", TODAY));
+        assert_eq!(result[1].1, "there is no check with this name");
     }
 }

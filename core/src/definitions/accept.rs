@@ -1,4 +1,4 @@
-//! PURE: the values of `--accept` that name the differences of one object: `ddl:public.orders`.
+//! The values of `--accept` that name the differences of one object: `ddl:public.orders`.
 //!
 //! A value needs no quoting in a shell and has no comma, which separates values. If the same value would name
 //! several objects, each one gets a suffix that depends only on the object: `ddl:public.orders@1f0c93d2`.

@@ -1,11 +1,10 @@
-//! PURE: whether one side can hold every value that a change of the other side lets in. If not, replication
-//! from that side to this one stops, or stores something else, as soon as such a value is written.
+//! Whether one cluster can store every value that a change on the other allows. If not, replication to it stops,
+//! or stores something else, as soon as such a value is written.
 
 use super::{Key, Parts};
 use crate::plan::Side;
 
-/// Whether the side that follows cannot apply rows at all, because it lacks the table or the column that this
-/// part belongs to.
+/// Whether the subscriber cannot apply rows at all, because it lacks the table or column of this part.
 pub(super) fn cannot_apply(kind: &str, (subject, _): Key, follower: &Parts) -> bool {
     kind == "table"
         && (follower.is_empty() || is_column(subject) && follower.get((subject, "type")).is_none())
@@ -15,8 +14,8 @@ fn is_column(subject: &str) -> bool {
     subject.starts_with("column ")
 }
 
-/// Why the side `there` cannot hold what the changed side `here` may contain. None: this part lets in nothing
-/// new.
+/// Why the cluster `there` cannot store what the changed cluster `here` may contain. None: this part allows no
+/// new values.
 pub(super) fn misfit(kind: &str, key: Key, here: &Parts, there: &Parts, side: Side) -> Option<String> {
     let (subject, aspect) = key;
     let (new, kept) = (here.text(key), there.text(key));
@@ -61,7 +60,7 @@ fn column((subject, aspect): Key, here: &Parts, there: &Parts, side: Side) -> Op
     let has = |parts: &Parts, aspect: &str| parts.get((subject, aspect)).is_some();
     let (new, kept) = (here.text((subject, "type")), there.text((subject, "type")));
     match (aspect, new, kept) {
-        // The other side computes a generated column itself, or does without it.
+        // The other cluster computes a generated column itself, or does without it.
         ("type", Some(_), None) if !has(here, "generated") => {
             Some(format!("the {side} cluster has no {subject}"))
         }

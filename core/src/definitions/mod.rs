@@ -1,10 +1,9 @@
-//! PURE: compares the definitions on both sides of an operation, object by object, and says what has to be
-//! done about each difference.
+//! Compares the schemas of the two clusters of an operation, object by object, and classifies each difference.
 //!
-//! Three states tell who changed what: the definitions at the conversion, those of the old cluster now, and
-//! those of the new cluster now. A definition that neither side has changed since the conversion is equal,
-//! however the two majors print it. After a switchover there is a fourth state: what the write owner had when
-//! it took over. What it changed before that, it changed as the side that follows.
+//! Three snapshots show which cluster changed what: the schema at the conversion, and the current schemas of
+//! the old and the new cluster. An object that neither cluster has changed since the conversion is equal, even
+//! if the two majors print it differently. After a switchover there is a fourth snapshot: the publisher's
+//! schema when it took over. What it changed before that, it changed as the subscriber.
 
 pub mod accept;
 mod fit;
@@ -24,11 +23,11 @@ use crate::plan::Side;
 pub enum Class {
     /// A role can do more on the subscriber than on the publisher.
     Permissive,
-    /// Changed on the side that takes the writes, and not on the other one: it has to come along.
+    /// Changed on the publisher but not on the subscriber, which needs the change.
     Missing,
-    /// Nobody knows which side changed it.
+    /// It is unknown which cluster changed it.
     Unexplained,
-    /// Changed as maintenance; one side may then have values that the other one cannot hold.
+    /// Changed as maintenance; one cluster may then have values that the other cannot store.
     ClosesWayBack,
     /// Changed as maintenance. Nothing has to be done.
     Maintenance,
@@ -47,7 +46,7 @@ impl Class {
     }
 }
 
-/// The objects of one side at one time.
+/// The objects of one cluster at one time.
 pub type Objects = HashMap<ObjectName, Definition>;
 
 /// All objects in every state that matters.
@@ -57,7 +56,7 @@ pub struct States {
     pub old: Objects,
     /// On the new cluster now.
     pub new: Objects,
-    /// What is known of earlier times. None: nobody kept it.
+    /// The earlier snapshots. None: they were not stored.
     pub earlier: Option<Earlier>,
     /// The major version of the old cluster.
     pub old_major: u32,
@@ -186,7 +185,7 @@ fn key(part: &DefinitionPart) -> Key<'_> {
     (&part.subject, &part.aspect)
 }
 
-/// One object on both sides, now and earlier.
+/// One object on both clusters, now and earlier.
 struct Compared<'a> {
     kind: &'a str,
     writer: Side,
@@ -205,8 +204,8 @@ impl<'a> Compared<'a> {
         }
     }
 
-    /// The class of one property, and why it closes the way back. None: it is equal.
-    fn judge(&self, key: Key) -> Option<(Class, String)> {
+    /// The class of one property, and why it would break reverse replication. None: it is equal.
+    fn classify(&self, key: Key) -> Option<(Class, String)> {
         let digests =
             |side| self.now(side).get(key).map(|one| [one.digest, one.normal_digest, one.plain_digest]);
         if is_equal(digests(Side::Old), digests(Side::New))
@@ -273,7 +272,7 @@ impl States {
         let mut lines: Vec<(Class, fleet::Change)> = Vec::new();
         for part in old.iter().chain(only_new) {
             let key = key(part);
-            let Some((class, reason)) = compared.judge(key) else { continue };
+            let Some((class, reason)) = compared.classify(key) else { continue };
             let (old, new) = (compared.old.text(key), compared.new.text(key));
             match lines.iter_mut().find(|(_, line)| line.what == part.subject) {
                 Some((known, line)) => {

@@ -1,4 +1,4 @@
-//! PURE: whether a difference lets a role do more on the subscriber than on the publisher.
+//! Whether a difference lets a role do more on the subscriber than on the publisher.
 
 use super::{Key, Parts};
 

@@ -1,4 +1,4 @@
-//! What a new fleet file changes, as text for people. Also tells whether it changes a cluster that must not
+//! What a new fleet file changes, as text. Also tells whether it changes a cluster that must not
 //! change now.
 
 use super::spec::{ClusterSpec, FleetSpec};
@@ -142,7 +142,7 @@ fn cluster_changes(name: &str, old: &ClusterSpec, new: &ClusterSpec, changes: &m
     }
     let (before, after) = (leader(old), leader(new));
     if before != after {
-        changes.push(format!("cluster {name}: new leader {} -> {}", shown(before), shown(after)));
+        changes.push(format!("cluster {name}: new primary {} -> {}", shown(before), shown(after)));
     }
 }
 

@@ -1,9 +1,10 @@
-//! Reports the faults of a fleet file: all of them at once, each with its place, key and cure.
+//! The errors of a fleet file: all of them at once, each with its position, key and hint.
 
 use std::fmt;
 use std::ops::Range;
+use pgleap_proto::{Code, Diagnostic};
 
-/// Why a fleet file cannot be used: all its faults, in the order of the file.
+/// Why a fleet file cannot be used: all its errors, in the order of the file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FleetError {
     /// Name of the file.
@@ -22,10 +23,16 @@ pub struct Fault {
     /// The dotted key as in the reference, for example `cluster.new.node.seed_dir`. Empty: the fault concerns
     /// the file itself.
     pub key: String,
-    /// What is wrong, and why unless that is obvious.
+    /// What is wrong, as a lower-case clause.
     pub message: String,
-    /// What to do about it.
-    pub cure: String,
+    /// What to do, in complete sentences.
+    pub hint: String,
+}
+impl FleetError {
+    /// All faults as one error, one in each line.
+    pub fn diagnostic(&self) -> Diagnostic {
+        Diagnostic::new(Code::InvalidFleetFile, self.to_string())
+    }
 }
 
 impl fmt::Display for FleetError {
@@ -33,8 +40,8 @@ impl fmt::Display for FleetError {
         for (index, fault) in self.faults.iter().enumerate() {
             let newline = if index == 0 { "" } else { "\n" };
             let key = if fault.key.is_empty() { String::new() } else { format!("{}: ", fault.key) };
-            let Fault { line, column, message, cure, .. } = fault;
-            write!(f, "{newline}{}:{line}:{column}: {key}{message}; {cure}", self.source)?;
+            let Fault { line, column, message, hint, .. } = fault;
+            write!(f, "{newline}{}:{line}:{column}: {key}{message}. {hint}", self.source)?;
         }
         Ok(())
     }

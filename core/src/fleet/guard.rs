@@ -1,19 +1,20 @@
-//! `[cluster.guard]`: how much room the operation's slots leave on the disk of a leader.
+//! `[cluster.guard]`: how much disk space the operation's slots must leave free on a primary.
 
 use std::fmt;
 
+use pgleap_common::units::parse_size;
 use pgleap_proto::traffic::{Room, WalGuard};
 use serde::{Deserialize, Serialize};
 
 use super::section::Section;
 
-/// Limits for the free space of the file system that holds a leader's WAL.
+/// Limits for the free space of the file system that holds a primary's WAL.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct GuardSpec {
-    /// The status asks for a person.
+    /// The status shows "needs attention".
     pub warn_free: FreeSpace,
-    /// No step begins that would keep more WAL.
+    /// Steps that would retain more WAL do not start.
     pub hold_free: FreeSpace,
     /// The agent drops the operation's slots.
     pub release_free: FreeSpace,
@@ -46,18 +47,16 @@ impl Default for GuardSpec {
 }
 
 impl FreeSpace {
-    /// Reads a text such as `20%` or `50GB`. None: it is neither.
+    /// Parses a text such as `20%` or `50GB`. A number without a unit is ambiguous and is rejected.
     pub(super) fn parse(text: &str) -> Option<FreeSpace> {
-        let end = text.find(|c: char| !c.is_ascii_digit())?;
-        let (number, unit) = text.split_at(end);
-        let shift = match unit.trim() {
-            "%" => return number.parse().ok().filter(|share| *share <= 100).map(FreeSpace::Percent),
-            "MB" => 20,
-            "GB" => 30,
-            "TB" => 40,
-            _ => return None,
-        };
-        number.parse::<u64>().ok()?.checked_mul(1 << shift).map(FreeSpace::Bytes)
+        let text = text.trim();
+        if !text.starts_with(|c: char| c.is_ascii_digit()) || text.ends_with(|c: char| c.is_ascii_digit()) {
+            return None;
+        }
+        match text.strip_suffix('%') {
+            Some(share) => share.trim().parse().ok().filter(|share| *share <= 100).map(FreeSpace::Percent),
+            None => parse_size(text).ok().map(FreeSpace::Bytes),
+        }
     }
 
     /// Whether the limit is never passed.
@@ -87,7 +86,9 @@ impl fmt::Display for FreeSpace {
         match self {
             FreeSpace::Percent(share) => write!(f, "{share}%"),
             FreeSpace::Bytes(bytes) if bytes.trailing_zeros() >= 30 => write!(f, "{}GB", bytes >> 30),
-            FreeSpace::Bytes(bytes) => write!(f, "{}MB", bytes >> 20),
+            FreeSpace::Bytes(bytes) if bytes.trailing_zeros() >= 20 => write!(f, "{}MB", bytes >> 20),
+            FreeSpace::Bytes(bytes) if bytes.trailing_zeros() >= 10 => write!(f, "{}kB", bytes >> 10),
+            FreeSpace::Bytes(bytes) => write!(f, "{bytes}B"),
         }
     }
 }
@@ -105,11 +106,11 @@ impl GuardSpec {
 
 /// Reads the section.
 pub(super) fn guard(mut section: Section<'_, '_>) -> GuardSpec {
-    let usual = GuardSpec::default();
+    let defaults = GuardSpec::default();
     let guard = GuardSpec {
-        warn_free: section.optional_free_space("warn_free").unwrap_or(usual.warn_free),
-        hold_free: section.optional_free_space("hold_free").unwrap_or(usual.hold_free),
-        release_free: section.optional_free_space("release_free").unwrap_or(usual.release_free),
+        warn_free: section.optional_free_space("warn_free", defaults.warn_free),
+        hold_free: section.optional_free_space("hold_free", defaults.hold_free),
+        release_free: section.optional_free_space("release_free", defaults.release_free),
     };
     section.finish();
     guard
@@ -123,7 +124,9 @@ mod tests {
     fn a_share_or_an_amount() {
         assert_eq!(FreeSpace::parse("20%"), Some(FreeSpace::Percent(20)));
         assert_eq!(FreeSpace::parse("50 GB"), Some(FreeSpace::Bytes(50 << 30)));
-        assert_eq!(FreeSpace::parse("512MB").map(|free| free.to_string()), Some("512MB".into()));
+        for (text, shown) in [("512MB", "512MB"), ("2 gib", "2GB"), ("1536kB", "1536kB"), ("7B", "7B"), ("5 % ", "5%")] {
+            assert_eq!(FreeSpace::parse(text).map(|free| free.to_string()).as_deref(), Some(shown));
+        }
         for text in ["", "20", "101%", "-1%", "1.5GB", "5 gigabytes", "99999999999999999999TB", "%"] {
             assert_eq!(FreeSpace::parse(text), None, "{text}");
         }

@@ -1,13 +1,10 @@
-//! Parses the fleet file in force once for all who ask.
+//! Caches the parsed form of the active fleet file.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
 use super::{FleetError, FleetSpec, parse};
 
-/// The fleet file in force, from its text in the state.
-///
-/// # Errors
-/// As [`parse`].
+/// The active fleet file, parsed from its text in the state.
 pub fn in_force(toml: &Arc<str>) -> Result<Arc<FleetSpec>, FleetError> {
     LAST.read(toml)
 }
@@ -29,7 +26,7 @@ impl LastRead {
             return Ok(spec.clone());
         }
         // Parse under the lock, so that callers who wait for the same text do not parse it as well.
-        let spec = Arc::new(parse(toml, "the fleet file in force")?);
+        let spec = Arc::new(parse(toml, "the active fleet file")?);
         *last = Some((toml.clone(), spec.clone()));
         Ok(spec)
     }
@@ -40,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_text_is_read_once_and_another_one_anew() {
+    fn parses_each_text_once() {
         let last = LastRead(Mutex::new(None));
         let text: Arc<str> = crate::fleet::samples::LEDGER.into();
         let other: Arc<str> = text.replace("production", "staging").into();

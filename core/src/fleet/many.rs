@@ -25,7 +25,7 @@ pub struct WindowSpec {
 pub struct WaveSpec {
     /// The clusters in it.
     pub who: Who,
-    /// How long its operations must stand at their gate before the next wave begins, in milliseconds.
+    /// How long its operations must be ready for switchover before the next wave starts, in milliseconds.
     pub soak_ms: u64,
 }
 
@@ -93,7 +93,7 @@ mod tests {
         assert_eq!(divided[1], (vec!["c00".to_owned(), "c01".to_owned(), "c02".to_owned()], 8));
         assert_eq!(divided.iter().map(|(clusters, _)| clusters.len()).sum::<usize>(), 41);
         assert_eq!(divided[2].0[0], "c04");
-        // Waves without anybody are none.
+        // Empty waves are omitted.
         assert_eq!(divide(&waves, &names(3..4)), [(names(3..4), 7)]);
         assert_eq!(divide(&[], &names(0..3)), [(names(0..3), 0)]);
     }

@@ -1,6 +1,6 @@
-//! PURE: reads the fleet file. It turns the text into a valid specification or the full list of its faults.
+//! Parses the fleet file into a valid specification, or the full list of its errors.
 //!
-//! It never asks a host. [`crate::check`] finds out what the declared nodes really are.
+//! It contacts no host. [`crate::check`] compares the declared nodes with the real ones.
 
 mod diff;
 mod error;
@@ -32,22 +32,17 @@ pub use spec::{
     ClusterSpec, DdlSpec, FleetSpec, HostSpec, LoginSpec, NewNodeSpec, NewSpec, OldNodeSpec, OldSpec,
     OptionsSpec, PatroniSpec, TablespaceSpec, ValidateSpec,
 };
+pub(crate) use rules::{MAX_LABEL_LENGTH, MAX_NODE_NAME_LENGTH};
 pub use suggest::nearest;
 pub use traffic::{BalancerSpec, PoolerKind, PoolerSpec, TrafficSpec};
 pub use waiver::WaiverSpec;
 
-/// Reads and validates the fleet file in force. `source` is its name in messages.
-///
-/// # Errors
-/// All faults at once, each with line, column, key and cure.
+/// Parses and validates the active fleet file. `source` is its name in messages.
 pub fn parse(toml: &str, source: &str) -> Result<FleetSpec, FleetError> {
     read(toml, source, false)
 }
 
-/// Reads and validates a new fleet file. Further rules apply to it.
-///
-/// # Errors
-/// As [`parse`].
+/// Parses and validates a new fleet file. Additional rules apply to it.
 pub fn parse_new(toml: &str, source: &str) -> Result<FleetSpec, FleetError> {
     read(toml, source, true)
 }

@@ -101,7 +101,7 @@ impl ClusterSpec {
 }
 
 impl ClusterSpec {
-    /// How the old leader connects to the new one.
+    /// How the old primary connects to the new one.
     pub fn reach_back(&self, node: &NewNodeSpec) -> Conninfo {
         conninfo(&self.new.replication, &node.address, node.port)
     }

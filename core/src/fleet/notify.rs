@@ -1,12 +1,12 @@
-//! `[[notify]]`: who is told what. Programs and secrets are only named here: every viewer reads the fleet file, and an
-//! operator may start nothing of his own on a coordinator's host.
+//! `[[notify]]`: the receivers of notifications. Programs and secrets are referenced only by name, because every
+//! viewer can read the fleet file, and operators must not run arbitrary programs on a coordinator's host.
 
 use http::Uri;
 use serde::{Deserialize, Serialize};
 
 use super::section::Section;
 
-/// What receivers can be told.
+/// The events that receivers can subscribe to.
 pub const EVENTS: [&str; 9] = [
     "gate-reached",
     "stopped",
@@ -19,7 +19,7 @@ pub const EVENTS: [&str; 9] = [
     "finished",
 ];
 
-/// A receiver of notifications. It has one of `url`, `url_file` and `program`. Files lie in the coordinators' own directory.
+/// A receiver of notifications. It has one of `url`, `url_file` and `program`. Files are in the coordinator's notify directory.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct NotifySpec {
     /// The log remembers by this name what was sent.
@@ -36,17 +36,14 @@ pub struct NotifySpec {
     pub events: Vec<String>,
 }
 
-/// A URL that can be called, or why not. The reason does not repeat it.
-///
-/// # Errors
-/// When it is none of HTTP or HTTPS, or has a login.
+/// Parses an HTTP or HTTPS URL without credentials. The error does not repeat the URL, which may be secret.
 pub fn receiver_url(text: &str) -> Result<Uri, &'static str> {
     let url = text.parse::<Uri>().ok().filter(|url| matches!(url.scheme_str(), Some("http" | "https")));
-    let url = url.ok_or("is no URL of http or https")?;
+    let url = url.ok_or("is not an HTTP or HTTPS URL")?;
     match url.authority() {
-        Some(at) if at.as_str().contains('@') => Err("has a login, which is never sent"),
+        Some(at) if at.as_str().contains('@') => Err("contains credentials, which are never sent"),
         Some(at) if !at.host().is_empty() && (at.port().is_some() || at.as_str() == at.host()) => Ok(url),
-        _ => Err("has no host, or a wrong port"),
+        _ => Err("has no host or an invalid port"),
     }
 }
 
@@ -57,21 +54,21 @@ pub(super) fn receivers(sections: Vec<Section<'_, '_>>) -> Vec<NotifySpec> {
         if !name.is_empty() && all.iter().any(|other| other.name == name) {
             section.fault(
                 "name",
-                format!("\"{name}\" is there twice"),
-                "give each receiver a name of its own",
+                format!("duplicate receiver name \"{name}\""),
+                "Give each receiver its own name.",
             );
         }
         let url = section.optional_text("url", "\"https://hooks.example.com/pgleap\"");
         if let Some(Err(why)) = url.as_deref().map(receiver_url) {
-            section.fault("url", why, "write url = \"https://HOST/PATH\"");
+            section.fault("url", format!("the value {why}"), "Use url = \"https://HOST/PATH\".");
         }
         let [url_file, program, secret_file] = ["url_file", "program", "secret_file"].map(|key| {
             let file = section.optional_text(key, "\"on-call\"");
             if file.as_ref().is_some_and(|file| file.contains('/') || file.starts_with('.')) {
                 section.fault(
                     key,
-                    "is no plain name of a file",
-                    "put the file into /etc/pgleap/notify of each coordinator, and write only its name",
+                    "expected a file name without a directory",
+                    "Put the file in /etc/pgleap/notify on each coordinator, and specify only its name.",
                 );
             }
             file
@@ -79,16 +76,16 @@ pub(super) fn receivers(sections: Vec<Section<'_, '_>>) -> Vec<NotifySpec> {
         if [&url, &url_file, &program].into_iter().flatten().count() != 1 {
             section.reader.fault(
                 &section.path,
-                "needs exactly one of url, url_file and program",
-                "write a [[notify]] for each receiver",
+                "exactly one of url, url_file and program is required",
+                "Use a separate [[notify]] for each receiver.",
             );
         }
-        let events = section.list("events", "[\"stopped\"]");
+        let events: Vec<String> = section.list("events", "[\"stopped\"]").iter().map(|event| event.to_ascii_lowercase()).collect();
         if let Some(unknown) = events.iter().find(|event| !EVENTS.contains(&event.as_str())) {
             section.fault(
                 "events",
-                format!("\"{unknown}\" is not known"),
-                format!("write some of {}", EVENTS.join(", ")),
+                format!("unknown event \"{unknown}\""),
+                format!("Valid events are {}.", EVENTS.join(", ")),
             );
         }
         section.finish();

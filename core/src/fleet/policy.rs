@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::many::{DAYS, WindowSpec};
 use super::spec::FleetSpec;
 
-/// For how many seconds ahead the log lists the changes of a zone's offset. If a fleet file stays in force
+/// For how many seconds ahead the log lists the changes of a zone's offset. If a fleet file stays active
 /// for longer, its last offset remains.
 const RULES_SECONDS: i64 = 15 * 366 * DAY;
 const DAY: i64 = 86_400;
@@ -61,7 +61,7 @@ pub struct Window {
 /// The rules of a time zone.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Zone {
-    /// Its name for people: `Europe/Zurich`.
+    /// Its name: `Europe/Zurich`.
     pub name: String,
     /// Seconds east of Greenwich before the first change.
     pub offset: i32,
@@ -95,7 +95,7 @@ impl Policy {
 pub struct Opening {
     /// None: the window never opens.
     pub at: Option<Timestamp>,
-    /// The time by the window's own clock, for people.
+    /// The time by the window's own clock.
     pub shown: String,
 }
 
@@ -172,7 +172,7 @@ impl Zone {
         before.map_or(self.offset, |(_, offset)| *offset)
     }
 
-    /// The time for people: `Sat 2026-11-28 22:00 Europe/Zurich`.
+    /// The time for display: `Sat 2026-11-28 22:00 Europe/Zurich`.
     fn shown(&self, at: Timestamp) -> String {
         let offset = jiff::tz::Offset::from_seconds(self.offset_at(at.as_second()));
         let local = offset.unwrap_or(jiff::tz::Offset::UTC).to_datetime(at);

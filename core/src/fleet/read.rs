@@ -17,24 +17,24 @@ const SOCKET_DIR: &str = "/var/run/postgresql";
 const PORT: u16 = 5432;
 /// The oldest major with everything that pgleap needs. 13 has `FOR ALL TABLES` publications of partitioned
 /// tables and cascading slots. Older majors are neither supported nor tested.
-const OLDEST: u64 = 13;
+const OLDEST_MAJOR: u64 = 13;
 /// Well beyond any planned major, so a larger number must be a mistake.
-const NEWEST: u64 = 40;
+const NEWEST_MAJOR: u64 = 40;
 
 /// Reads the whole file. None: it is not TOML.
 pub(super) fn fleet(reader: &Reader<'_>) -> Option<FleetSpec> {
     let tree = reader.tree()?;
     let mut top = Section::top(reader, tree.get_ref());
-    let mut head = top.section("fleet", Some("begin the file with [fleet] and name = \"production\""));
+    let mut head = top.section("fleet", Some("Start the file with [fleet] and name = \"production\"."));
     let name = head.text("name", "\"production\"");
     head.finish();
     let hosts: Vec<HostSpec> = top
-        .sections("host", Some("add a [[host]] with name and agent for every host with an agent"))
+        .sections("host", Some("Add a [[host]] with name and agent for every host that runs an agent."))
         .into_iter()
         .map(host)
         .collect();
     let clusters = top
-        .sections("cluster", Some("add a [[cluster]] with its old and new nodes"))
+        .sections("cluster", Some("Add a [[cluster]] with its old and new nodes."))
         .into_iter()
         .map(|section| cluster(section, &hosts))
         .collect();
@@ -59,8 +59,8 @@ fn host(mut section: Section<'_, '_>) -> HostSpec {
 fn cluster(mut section: Section<'_, '_>, hosts: &[HostSpec]) -> ClusterSpec {
     let name = section.text("name", "\"ledger\"");
     let old =
-        old(section.section("old", Some("add [cluster.old] with version, bin_dir and its nodes")), hosts);
-    let new = section.section("new", Some("add [cluster.new] with version, bin_dir and its nodes"));
+        old(section.section("old", Some("Add [cluster.old] with version, bin_dir and its nodes.")), hosts);
+    let new = section.section("new", Some("Add [cluster.new] with version, bin_dir and its nodes."));
     let new = new_cluster(new, hosts, &old);
     let poolers = section.sections("pooler", None).into_iter().map(|one| pooler(one, hosts)).collect();
     let balancers = section.sections("balancer", None).into_iter().map(|one| balancer(one, hosts)).collect();
@@ -73,17 +73,17 @@ fn cluster(mut section: Section<'_, '_>, hosts: &[HostSpec]) -> ClusterSpec {
 }
 
 fn old(mut section: Section<'_, '_>, hosts: &[HostSpec]) -> OldSpec {
-    let version = small(section.number("version", OLDEST, NEWEST, "15"));
+    let version = small(section.number("version", OLDEST_MAJOR, NEWEST_MAJOR, "15"));
     let bin_dir = section.required_path("bin_dir", "\"/usr/lib/postgresql/15/bin\"");
     let superuser = section.optional_text("superuser", "\"postgres\"").unwrap_or_else(|| "postgres".into());
     let replication = section
-        .section("replication", Some("add replication = { user = \"replicator\", passfile = \"...\" }"));
+        .section("replication", Some("Add replication = { user = \"ROLE\", passfile = \"...\" } with an existing replication role."));
     let replication = login(replication).unwrap_or_default();
     let rehearsal = login(section.section("rehearsal", None)).unwrap_or_else(|| replication.clone());
     let environment = section.texts("environment");
     let patroni = patroni(section.section("patroni", None), false);
     let nodes =
-        section.sections("node", Some("add a [[cluster.old.node]] for every node of the old cluster"));
+        section.sections("node", Some("Add a [[cluster.old.node]] for every node of the old cluster."));
     let nodes = nodes.into_iter().map(|node| old_node(node, hosts)).collect();
     section.finish();
     OldSpec { version, bin_dir, superuser, replication, rehearsal, environment, patroni, nodes }
@@ -157,7 +157,7 @@ fn old_node(mut section: Section<'_, '_>, hosts: &[HostSpec]) -> OldNodeSpec {
 }
 
 fn new_cluster(mut section: Section<'_, '_>, hosts: &[HostSpec], old: &OldSpec) -> NewSpec {
-    let version = small(section.number("version", OLDEST, NEWEST, "18"));
+    let version = small(section.number("version", OLDEST_MAJOR, NEWEST_MAJOR, "18"));
     let bin_dir = section.required_path("bin_dir", "\"/usr/lib/postgresql/18/bin\"");
     let is_move = version > 0 && version == old.version;
     let old_bin_dir = section
@@ -168,7 +168,7 @@ fn new_cluster(mut section: Section<'_, '_>, hosts: &[HostSpec], old: &OldSpec) 
     let replication = login(section.section("replication", None)).unwrap_or_else(|| old.replication.clone());
     let patroni = patroni(section.section("patroni", None), true);
     let nodes =
-        section.sections("node", Some("add a [[cluster.new.node]]; the first becomes the new leader"));
+        section.sections("node", Some("Add a [[cluster.new.node]]. The first becomes the new primary."));
     let nodes = nodes.into_iter().map(|node| new_node(node, hosts, is_move)).collect();
     section.finish();
     NewSpec { version, bin_dir, old_bin_dir, jobs, environment, replication, patroni, nodes }
@@ -226,9 +226,9 @@ fn tablespace(mut section: Section<'_, '_>) -> TablespaceSpec {
 }
 
 fn options(mut section: Section<'_, '_>) -> OptionsSpec {
-    let usual = OptionsSpec::default();
-    let slot_timeout_ms = section.optional_duration_ms("slot_timeout").unwrap_or(usual.slot_timeout_ms);
-    let long = section.optional_duration_ms("long_transaction").unwrap_or(usual.long_transaction_ms);
+    let defaults = OptionsSpec::default();
+    let slot_timeout_ms = section.optional_duration_ms("slot_timeout", "10m").unwrap_or(defaults.slot_timeout_ms);
+    let long = section.optional_duration_ms("long_transaction", "5m").unwrap_or(defaults.long_transaction_ms);
     let sample = section.optional_number("verify_sample_percent", 1, 100);
     let margin = section.optional_number("disk_margin_percent", 0, 1000);
     let ddl = section.optional_choice("ddl", &DdlSpec::NAMES.map(|(name, _)| name));
@@ -236,22 +236,22 @@ fn options(mut section: Section<'_, '_>) -> OptionsSpec {
     let resync = section.optional_choice("resync", &["automatic", "manual"]);
     let mut validate = section.section("validate", None);
     let rows = ValidateSpec {
-        parallel: validate.optional_number("parallel", 1, 64).map_or(usual.validate.parallel, small),
+        parallel: validate.optional_number("parallel", 1, 64).map_or(defaults.validate.parallel, small),
         chunk_rows: validate
             .optional_number("chunk_rows", 1, 1_000_000)
-            .map_or(usual.validate.chunk_rows, small),
+            .map_or(defaults.validate.chunk_rows, small),
         rows_per_second: validate
             .optional_number("rows_per_second", 1, u64::MAX)
-            .unwrap_or(usual.validate.rows_per_second),
+            .unwrap_or(defaults.validate.rows_per_second),
     };
     validate.finish();
     section.finish();
     OptionsSpec {
         slot_timeout_ms,
         long_transaction_ms: long,
-        verify_sample_percent: sample.map_or(usual.verify_sample_percent, small),
-        disk_margin_percent: margin.map_or(usual.disk_margin_percent, small),
-        ddl: ddl.unwrap_or(usual.ddl),
+        verify_sample_percent: sample.map_or(defaults.verify_sample_percent, small),
+        disk_margin_percent: margin.map_or(defaults.disk_margin_percent, small),
+        ddl: ddl.unwrap_or(defaults.ddl),
         manual_resync: resync == Some("manual"),
         validate: rows,
     }

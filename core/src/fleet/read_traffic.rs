@@ -26,18 +26,17 @@ pub(super) fn pooler(mut section: Section<'_, '_>, hosts: &[HostSpec]) -> Pooler
             kinds.push((key, read(kind)));
         }
     }
-    let cure = "give it one of pgbouncer = { config = \"...\", socket_dir = \"...\", port = 6432, user = \"...\" }, \
-                pgcat = { config = \"...\" }, pgdog = { config = \"...\" } and hook = { name = \"...\" }";
+    let hint = "Use one of pgbouncer = { config = \"...\", socket_dir = \"...\", port = 6432, user = \"...\" }, pgcat = { config = \"...\" }, pgdog = { config = \"...\" } and hook = { name = \"...\" }.";
     if section.has_refused("odyssey") {
         section.fault(
             "odyssey",
-            "cannot be moved: after a RELOAD, Odyssey leads only new clients to another server",
-            "put a proxy between it and the leader, and declare a hook that pauses Odyssey and turns the proxy: hook = { name = \"...\" }",
+            "cannot switch over Odyssey: after a RELOAD, it sends only new clients to another server",
+            "Put a proxy between Odyssey and the primary, and declare a hook that pauses Odyssey and redirects the proxy: hook = { name = \"...\" }.",
         );
     } else if let [(first, _), (second, _), ..] = kinds.as_slice() {
-        section.fault(second, format!("stands beside {first}, and a pooler is one of them"), cure);
+        section.fault(second, format!("cannot be combined with {first}"), hint);
     } else if kinds.is_empty() {
-        section.fault("pgbouncer", "is required and missing, and so are pgcat, pgdog and hook", cure);
+        section.fault("pgbouncer", "one of pgbouncer, pgcat, pgdog and hook is required", hint);
     }
     let kind = kinds.into_iter().next().map(|(_, kind)| kind).unwrap_or_default();
     section.finish();
@@ -82,7 +81,7 @@ fn endpoints(section: &mut Section<'_, '_>) -> [String; 2] {
 fn read_hook(mut section: Section<'_, '_>) -> PoolerKind {
     let kind = PoolerKind::Hook {
         name: section.text("name", "\"flip-database\""),
-        drain_ms: section.optional_duration_or_none_ms("drain").unwrap_or(DRAIN_MS),
+        drain_ms: section.optional_duration_or_none_ms("drain", "1s").unwrap_or(DRAIN_MS),
     };
     section.finish();
     kind
@@ -91,9 +90,9 @@ fn read_hook(mut section: Section<'_, '_>) -> PoolerKind {
 pub(super) fn balancer(mut section: Section<'_, '_>, hosts: &[HostSpec]) -> BalancerSpec {
     let name = section.text("name", "\"reads\"");
     let host = section.text("host", "\"app1\"");
-    let cure =
-        "add haproxy = { socket = \"...\", backend = \"...\", old_servers = [...], new_servers = [...] }";
-    let mut haproxy = section.section("haproxy", Some(cure));
+    let hint =
+        "Add haproxy = { socket = \"...\", backend = \"...\", old_servers = [...], new_servers = [...] }.";
+    let mut haproxy = section.section("haproxy", Some(hint));
     let balancer = BalancerSpec {
         name,
         agent: agent_of(&host, hosts),
@@ -109,24 +108,22 @@ pub(super) fn balancer(mut section: Section<'_, '_>, hosts: &[HostSpec]) -> Bala
 }
 
 pub(super) fn traffic(mut section: Section<'_, '_>) -> TrafficSpec {
-    let usual = TrafficSpec::default();
+    let defaults = TrafficSpec::default();
     let session_pools = section.optional_choice("session_pools", &["refuse", "wait", "reconnect"]);
     let traffic = TrafficSpec {
-        acquire_ms: section.optional_duration_ms("acquire").unwrap_or(usual.acquire_ms),
-        hold_ms: section.optional_duration_ms("hold").unwrap_or(usual.hold_ms),
-        tries: section.optional_number("tries", 1, 100).map_or(usual.tries, small),
+        acquire_ms: section.optional_duration_ms("acquire", "2s").unwrap_or(defaults.acquire_ms),
+        hold_ms: section.optional_duration_ms("hold", "15s").unwrap_or(defaults.hold_ms),
+        tries: section.optional_number("tries", 1, 100).map_or(defaults.tries, small),
         terminate_blockers_ms: section
-            .optional_duration_or_none_ms("terminate_blockers")
-            .unwrap_or(usual.terminate_blockers_ms),
+            .optional_duration_or_none_ms("terminate_blockers", "10s")
+            .unwrap_or(defaults.terminate_blockers_ms),
         refuse_session_pools: !matches!(session_pools, Some("wait" | "reconnect")),
         close_session_pools: session_pools == Some("reconnect"),
-        max_lag_bytes: section.optional_number("max_lag_bytes", 1, u64::MAX).unwrap_or(usual.max_lag_bytes),
-        read_max_lag_bytes: section
-            .optional_number("read_max_lag_bytes", 0, u64::MAX)
-            .unwrap_or(usual.read_max_lag_bytes),
+        max_lag_bytes: section.optional_size("max_lag_bytes", 1).unwrap_or(defaults.max_lag_bytes),
+        read_max_lag_bytes: section.optional_size("read_max_lag_bytes", 0).unwrap_or(defaults.read_max_lag_bytes),
         read_max_age_ms: section
-            .optional_duration_or_none_ms("read_max_age")
-            .unwrap_or(usual.read_max_age_ms),
+            .optional_duration_or_none_ms("read_max_age", "5s")
+            .unwrap_or(defaults.read_max_age_ms),
     };
     section.finish();
     traffic

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use pgleap_common::units::{parse_duration, parse_size};
 use pgleap_proto::bounds::MAX_VALUE_BYTES;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
@@ -12,8 +13,12 @@ use super::suggest::nearest;
 
 /// The most elements in one list.
 const MAX_LIST: usize = 1000;
+/// The longest duration: 30 days.
+const MAX_DURATION_MS: u64 = 30 * 86_400_000;
+/// The message for a required key or table that is not in the file.
+pub(super) const MISSING: &str = "required key is missing";
 
-/// PURE: a path without what changes nothing in it. `..` stays, because it may lead through a link.
+/// Normalizes a path. `..` stays, because it may follow a symbolic link.
 fn plain(path: &str) -> String {
     let parts = path.split('/').filter(|part| !matches!(*part, "" | "."));
     let rest = parts.collect::<Vec<_>>().join("/");
@@ -40,8 +45,8 @@ impl<'r, 't> Section<'r, 't> {
     }
 
     /// Records a fault of a key in this table.
-    pub(super) fn fault(&self, key: &str, message: impl Into<String>, cure: impl Into<String>) {
-        self.reader.fault(&self.at(key), message, cure);
+    pub(super) fn fault(&self, key: &str, message: impl Into<String>, hint: impl Into<String>) {
+        self.reader.fault(&self.at(key), message, hint);
     }
 
     fn find(&mut self, key: &'static str) -> Option<&'r Spanned<DeValue<'t>>> {
@@ -53,31 +58,36 @@ impl<'r, 't> Section<'r, 't> {
 
     fn wrong_type(&self, key: &str, found: &DeValue<'_>, wanted: &str, example: &str) {
         let message = format!("expected {wanted}, found {} {}", article(found.type_str()), found.type_str());
-        self.fault(key, message, format!("write {key} = {example}"));
+        self.fault(key, message, format!("Use {key} = {example}."));
     }
 
     fn missing(&self, key: &str, example: &str) {
         // If the table itself is missing or has another type, that fault is reported already.
         if self.table.is_some() {
-            self.fault(key, "is required and missing", format!("add {key} = {example}"));
+            self.fault(key, MISSING, format!("Add {key} = {example}."));
         }
     }
 
     /// Reads an optional text.
     pub(super) fn optional_text(&mut self, key: &'static str, example: &str) -> Option<String> {
+        self.read_text(key, example, ", or omit the key")
+    }
+
+    /// Reads a text. `alternative` ends the hint for an empty one.
+    fn read_text(&mut self, key: &'static str, example: &str, alternative: &str) -> Option<String> {
         let value = self.find(key)?;
         let Some(text) = value.get_ref().as_str() else {
             self.wrong_type(key, value.get_ref(), "a text", example);
             return None;
         };
         if let Some(fault) = too_long(text) {
-            self.fault(key, fault, "shorten it");
+            self.fault(key, fault, "Shorten it.");
             return None;
         }
         if text.trim().is_empty() {
-            self.fault(key, "is empty", format!("write {key} = {example}, or leave the key out"));
+            self.fault(key, "the value is empty", format!("Use {key} = {example}{alternative}."));
         } else if text.chars().any(char::is_control) {
-            self.fault(key, "contains a control character", "remove it");
+            self.fault(key, "the value contains a control character", "Remove it.");
         }
         Some(text.to_owned())
     }
@@ -85,11 +95,21 @@ impl<'r, 't> Section<'r, 't> {
     /// Reads a required text. Empty after a fault.
     pub(super) fn text(&mut self, key: &'static str, example: &str) -> String {
         let there = self.table.is_some_and(|table| table.contains_key(key));
-        let text = self.optional_text(key, example);
+        let text = self.read_text(key, example, "");
         if !there {
             self.missing(key, example);
         }
         text.unwrap_or_default()
+    }
+    /// Reads a required text that may also be written as a TOML date or time, without quotes.
+    pub(super) fn text_or_datetime(&mut self, key: &'static str, example: &str) -> String {
+        match self.table.and_then(|table| table.get(key)).map(Spanned::get_ref) {
+            Some(DeValue::Datetime(datetime)) => {
+                self.find(key);
+                datetime.to_string()
+            }
+            _ => self.text(key, example),
+        }
     }
 
     /// Reads an optional path, in its plain form: without `//`, `/./` and a `/` at the end.
@@ -105,19 +125,22 @@ impl<'r, 't> Section<'r, 't> {
     /// Reads an optional whole number within these limits.
     pub(super) fn optional_number(&mut self, key: &'static str, least: u64, most: u64) -> Option<u64> {
         let value = self.find(key)?;
+        let range = match most {
+            u64::MAX => format!("Use {least} or more."),
+            _ => format!("Use a number from {least} to {most}."),
+        };
         let DeValue::Integer(integer) = value.get_ref() else {
-            // Whoever writes "5432" means that number.
+            // For a quoted number such as "5432", suggest that number.
             let meant = value.get_ref().as_str().and_then(|text| text.trim().parse().ok());
-            let meant = meant.filter(|number| (least..=most).contains(number)).unwrap_or(least);
-            self.wrong_type(key, value.get_ref(), "a whole number", &meant.to_string());
+            let meant = meant.filter(|number| (least..=most).contains(number));
+            let hint = meant.map_or(range, |number| format!("Use {key} = {number}."));
+            self.fault(key, format!("expected a whole number, found {}", described(value.get_ref())), hint);
             return None;
         };
         let number = i128::from_str_radix(integer.as_str(), integer.radix()).ok();
         let fits = number.and_then(|n| u64::try_from(n).ok()).filter(|n| (least..=most).contains(n));
         if fits.is_none() {
-            let bounds = format!("a number from {least} to {most}");
-            let bounds = if most == u64::MAX { format!("{least} or more") } else { bounds };
-            self.fault(key, format!("{integer} is out of range"), format!("write {bounds}"));
+            self.fault(key, format!("{integer} is out of range"), range);
         }
         fits
     }
@@ -132,49 +155,67 @@ impl<'r, 't> Section<'r, 't> {
         number.unwrap_or_default()
     }
 
-    /// Reads an optional duration such as "10m", in milliseconds. It must not be zero.
-    pub(super) fn optional_duration_ms(&mut self, key: &'static str) -> Option<u64> {
-        self.optional_duration(key, "a duration above zero", |ms| ms > 0)
+    /// Reads an optional duration above zero, in milliseconds. `example` must be a valid value for this key.
+    pub(super) fn optional_duration_ms(&mut self, key: &'static str, example: &str) -> Option<u64> {
+        self.optional_duration(key, 1, example)
     }
 
     /// As [`Section::optional_duration_ms`], but `"0s"` is allowed.
-    pub(super) fn optional_duration_or_none_ms(&mut self, key: &'static str) -> Option<u64> {
-        self.optional_duration(key, "a duration", |_| true)
+    pub(super) fn optional_duration_or_none_ms(&mut self, key: &'static str, example: &str) -> Option<u64> {
+        self.optional_duration(key, 0, example)
     }
 
-    fn optional_duration(&mut self, key: &'static str, wanted: &str, good: fn(u64) -> bool) -> Option<u64> {
-        let value = self.find(key)?;
-        let parsed = value.get_ref().as_str().and_then(duration_ms).filter(|ms| good(*ms));
+    fn optional_duration(&mut self, key: &'static str, least_ms: u64, example: &str) -> Option<u64> {
+        let value = self.find(key)?.get_ref();
+        let parsed = value.as_str().and_then(|text| parse_duration(text).ok());
+        let parsed = parsed.and_then(|duration| u64::try_from(duration.as_millis()).ok());
+        match parsed.filter(|ms| *ms >= least_ms) {
+            Some(ms) if ms <= MAX_DURATION_MS => return Some(ms),
+            Some(_) => self.fault(
+                key,
+                format!("{} is longer than 30 days", described(value)),
+                format!("Use a shorter duration, such as {key} = \"{example}\"."),
+            ),
+            None => self.fault(
+                key,
+                format!("expected a duration{}, found {}", above_zero(least_ms), described(value)),
+                format!("Use a whole number with a unit (ms, s, m, min, h or d), such as {key} = \"{example}\"."),
+            ),
+        }
+        None
+    }
+
+    /// Reads an optional size: a number of bytes, or a text such as "16MB". `least` is 0 or 1.
+    pub(super) fn optional_size(&mut self, key: &'static str, least: u64) -> Option<u64> {
+        let value = self.find(key)?.get_ref();
+        let parsed = match value {
+            DeValue::Integer(integer) => {
+                i128::from_str_radix(integer.as_str(), integer.radix()).ok().and_then(|n| u64::try_from(n).ok())
+            }
+            other => other.as_str().and_then(|text| parse_size(text).ok()),
+        };
+        let parsed = parsed.filter(|size| *size >= least);
         if parsed.is_none() {
-            let shown = value.get_ref().as_str().map_or_else(
-                || format!("{} {}", article(value.get_ref().type_str()), value.get_ref().type_str()),
-                |text| format!("\"{text}\""),
-            );
             self.fault(
                 key,
-                format!("expected {wanted}, found {shown}"),
-                format!("write {key} = \"10m\" (units: ms, s, m, h)"),
+                format!("expected a size{}, found {}", above_zero(least), described(value)),
+                format!("Use a number of bytes, or a whole number with a unit (kB, MB, GB or TB), such as {key} = \"16MB\"."),
             );
         }
         parsed
     }
 
     /// Reads an optional share or amount of free space, such as "20%" or "50GB".
-    pub(super) fn optional_free_space(&mut self, key: &'static str) -> Option<FreeSpace> {
-        let value = self.find(key)?;
-        let parsed = value.get_ref().as_str().and_then(FreeSpace::parse);
-        if parsed.is_none() {
-            let shown = value.get_ref().as_str().map_or_else(
-                || format!("{} {}", article(value.get_ref().type_str()), value.get_ref().type_str()),
-                |text| format!("\"{text}\""),
-            );
+    pub(super) fn optional_free_space(&mut self, key: &'static str, default: FreeSpace) -> FreeSpace {
+        let Some(value) = self.find(key).map(Spanned::get_ref) else { return default };
+        value.as_str().and_then(FreeSpace::parse).unwrap_or_else(|| {
             self.fault(
                 key,
-                format!("expected a free space, found {shown}"),
-                format!("write {key} = \"20%\" or \"50GB\" (units: MB, GB, TB)"),
+                format!("expected a free space, found {}", described(value)),
+                format!("Use a percentage or a size with a unit (kB, MB, GB or TB), such as {key} = \"{default}\"."),
             );
-        }
-        parsed
+            default
+        })
     }
 
     /// Reads a table inside this one. A missing table reads as an empty one without faults of its own.
@@ -187,8 +228,8 @@ impl<'r, 't> Section<'r, 't> {
                 None
             }
             None => {
-                if let Some(cure) = required.filter(|_| self.table.is_some()) {
-                    self.fault(key, "is required and missing", cure);
+                if let Some(hint) = required.filter(|_| self.table.is_some()) {
+                    self.fault(key, MISSING, hint);
                 }
                 None
             }
@@ -196,7 +237,7 @@ impl<'r, 't> Section<'r, 't> {
         Section { reader: self.reader, path, table, known: Vec::new() }
     }
 
-    /// Reads a list of tables inside this one. `required` is the cure to report if the list is empty; None:
+    /// Reads a list of tables inside this one. `required` is the hint to report if the list is empty; None:
     /// it may be empty.
     pub(super) fn sections(&mut self, key: &'static str, required: Option<&str>) -> Vec<Section<'r, 't>> {
         let path = self.at(key);
@@ -214,9 +255,9 @@ impl<'r, 't> Section<'r, 't> {
             None => None,
         };
         if array.is_none_or(|array| array.is_empty())
-            && let Some(cure) = required.filter(|_| self.table.is_some())
+            && let Some(hint) = required.filter(|_| self.table.is_some())
         {
-            self.fault(key, "is required and missing", cure);
+            self.fault(key, MISSING, hint);
         }
         let mut sections = Vec::new();
         for (index, value) in array.into_iter().flat_map(|array| array.iter()).enumerate() {
@@ -232,7 +273,7 @@ impl<'r, 't> Section<'r, 't> {
                 other => {
                     let found =
                         format!("expected a table, found {} {}", article(other.type_str()), other.type_str());
-                    self.reader.fault(&path, found, "write { key = value, ... }");
+                    self.reader.fault(&path, found, "Use { key = value, ... }.");
                 }
             }
         }
@@ -250,7 +291,7 @@ impl<'r, 't> Section<'r, 't> {
                 Some(text) if name.len() + text.len() <= MAX_VALUE_BYTES => {
                     texts.insert(name, text.to_owned());
                 }
-                Some(_) => section.fault("", "has a name or text that is too long", "shorten it"),
+                Some(_) => section.fault("", "a name or value is too long", "Shorten it."),
                 None => section.wrong_type(&name, value.get_ref(), "a text", "\"...\""),
             }
         }
@@ -266,20 +307,20 @@ impl<'r, 't> Section<'r, 't> {
         };
         let mut texts = Vec::new();
         if array.len() > MAX_LIST {
-            let message = format!("lists {} things, at most {MAX_LIST} are possible", array.len());
-            self.fault(key, message, "shorten it");
+            let message = format!("the list has {} elements, but the maximum is {MAX_LIST}", array.len());
+            self.fault(key, message, "Shorten it.");
             return texts;
         }
         for element in array.iter().map(Spanned::get_ref) {
             match element.as_str() {
                 Some(text) if text.len() > MAX_VALUE_BYTES => {
-                    self.fault(key, "has an element that is too long", "shorten it");
+                    self.fault(key, "an element is too long", "Shorten it.");
                 }
                 Some(text) if !text.trim().is_empty() && !text.chars().any(char::is_control) => {
                     texts.push(text.to_owned());
                 }
                 Some(_) => {
-                    self.fault(key, "has an element that is empty or has a control character", "remove it")
+                    self.fault(key, "an element is empty or contains a control character", "Remove it.")
                 }
                 None => self.wrong_type(key, element, "a text in the list", example),
             }
@@ -287,7 +328,7 @@ impl<'r, 't> Section<'r, 't> {
         texts
     }
 
-    /// Reads an optional text that must be one of `choices`.
+    /// Reads an optional text that must be one of `choices`, in any case.
     pub(super) fn optional_choice(
         &mut self,
         key: &'static str,
@@ -295,15 +336,15 @@ impl<'r, 't> Section<'r, 't> {
     ) -> Option<&'static str> {
         let example = choices.first().map_or_else(String::new, |first| format!("\"{first}\""));
         let text = self.optional_text(key, &example)?;
-        let found = choices.iter().find(|choice| **choice == text).copied();
+        let found = choices.iter().find(|choice| choice.eq_ignore_ascii_case(&text)).copied();
         if found.is_none() {
             let known: Vec<String> = choices.iter().map(|choice| format!("\"{choice}\"")).collect();
-            self.fault(key, format!("\"{text}\" is not known"), format!("write {}", known.join(" or ")));
+            self.fault(key, format!("invalid value \"{text}\""), format!("Use {}.", known.join(" or ")));
         }
         found
     }
 
-    /// Reads an optional truth value. False if it is missing.
+    /// Reads an optional Boolean. False if it is missing.
     pub(super) fn optional_truth(&mut self, key: &'static str) -> bool {
         let Some(value) = self.find(key) else { return false };
         let truth = value.get_ref().as_bool();
@@ -318,7 +359,7 @@ impl<'r, 't> Section<'r, 't> {
         self.table.is_some()
     }
 
-    /// Whether a key is there that the caller refuses in words of its own.
+    /// Whether the table has a key that the caller rejects with its own message.
     pub(super) fn has_refused(&mut self, key: &'static str) -> bool {
         self.table.is_some_and(|table| table.contains_key(key)) && self.find(key).is_some()
     }
@@ -332,50 +373,32 @@ impl<'r, 't> Section<'r, 't> {
             }
             let path = self.at(name);
             self.reader.remember(&path, key.span());
-            let cure = match nearest(name, &self.known) {
-                Some(meant) => format!("did you mean {meant}?"),
-                None => format!("remove it; known here: {}", self.known.join(", ")),
+            let hint = match nearest(name, &self.known) {
+                Some(meant) => format!("Did you mean {meant}?"),
+                None => format!("Remove it. Valid keys are: {}.", self.known.join(", ")),
             };
-            self.reader.fault(&path, "unknown key", cure);
+            self.reader.fault(&path, "unknown key", hint);
         }
     }
 }
 
 fn too_long(text: &str) -> Option<String> {
     let length = text.len();
-    (length > MAX_VALUE_BYTES).then(|| format!("has {length} bytes, at most {MAX_VALUE_BYTES} are possible"))
+    (length > MAX_VALUE_BYTES).then(|| format!("the value has {length} bytes, but the maximum is {MAX_VALUE_BYTES}"))
 }
 
 fn article(noun: &str) -> &'static str {
     if noun.starts_with(['a', 'e', 'i', 'o', 'u']) { "an" } else { "a" }
 }
 
-/// Parses a duration such as `250ms`, `90s`, `10m` or `2h` into milliseconds. None: it is no duration, or
-/// unreasonably long.
-fn duration_ms(text: &str) -> Option<u64> {
-    let digits = text.find(|c: char| !c.is_ascii_digit())?;
-    let (number, unit) = text.split_at(digits);
-    let scale = match unit.trim() {
-        "ms" => 1,
-        "s" => 1_000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        _ => return None,
-    };
-    number.parse::<u64>().ok()?.checked_mul(scale).filter(|ms| *ms <= 86_400_000 * 30)
+/// A value for messages: a text in quotes, or else its type.
+fn described(value: &DeValue<'_>) -> String {
+    match value.as_str() {
+        Some(text) if too_long(text).is_none() => format!("\"{text}\""),
+        _ => format!("{} {}", article(value.type_str()), value.type_str()),
+    }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn durations() {
-        assert_eq!(duration_ms("10m"), Some(600_000));
-        assert_eq!(duration_ms("250 ms"), Some(250));
-        assert_eq!(duration_ms("0s"), Some(0));
-        for text in ["", "10", "m", "-1s", "1.5h", "10 weeks", "99999999999999999999s", "9000h"] {
-            assert_eq!(duration_ms(text), None, "{text}");
-        }
-    }
+fn above_zero(least: u64) -> &'static str {
+    if least == 0 { "" } else { " above zero" }
 }

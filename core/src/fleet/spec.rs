@@ -17,7 +17,7 @@ use super::waiver::WaiverSpec;
 /// A whole fleet file.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct FleetSpec {
-    /// Name of the fleet, for people.
+    /// Name of the fleet.
     pub name: String,
     /// In the order of the file.
     pub hosts: Vec<HostSpec>,
@@ -61,7 +61,7 @@ pub struct ClusterSpec {
     pub balancers: Vec<BalancerSpec>,
     /// Options for moving traffic.
     pub traffic: TrafficSpec,
-    /// When to protect a leader's disk from the slots.
+    /// When to protect a primary's disk from the slots.
     #[serde(default)]
     pub guard: GuardSpec,
     /// Warnings of the check that are accepted.
@@ -88,7 +88,7 @@ pub struct OldSpec {
     /// The Patroni that runs the cluster. None: Patroni does not run it.
     #[serde(default)]
     pub patroni: Option<PatroniSpec>,
-    /// The nodes. The check finds out which one is the leader; the file does not say it.
+    /// The nodes. The check finds out which one is the primary; the file does not say it.
     pub nodes: Vec<OldNodeSpec>,
 }
 
@@ -96,10 +96,10 @@ pub struct OldSpec {
 /// REST API.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct PatroniSpec {
-    /// Name of the cluster in Patroni's store.
+    /// Name of the cluster in the DCS.
     pub scope: String,
-    /// Only for the new cluster: the name of the standby cluster as which Patroni makes the new nodes, or has
-    /// made them. Empty: pgleap clones them.
+    /// Only for the new cluster: the name of the standby cluster in which Patroni creates or has created the new
+    /// nodes. Empty: pgleap clones them.
     #[serde(default)]
     pub seed_scope: String,
 }
@@ -152,17 +152,17 @@ pub struct NewSpec {
     pub bin_dir: String,
     /// Directory of the old major's binaries on the new hosts. In a move the same as `bin_dir`.
     pub old_bin_dir: String,
-    /// Parallel jobs of pg_upgrade and vacuumdb. None: as many as the new leader's host has processors.
+    /// Parallel jobs of pg_upgrade and vacuumdb. None: as many as the new primary's host has processors.
     pub jobs: Option<u32>,
     /// Environment variables for the new binaries.
     pub environment: BTreeMap<String, String>,
-    /// How the old leader connects to the new one. The same as [`OldSpec::replication`] unless the file says
+    /// How the old primary connects to the new one. The same as [`OldSpec::replication`] unless the file says
     /// otherwise.
     pub replication: LoginSpec,
     /// The Patroni that will take the cluster over. None: there is none.
     #[serde(default)]
     pub patroni: Option<PatroniSpec>,
-    /// The nodes. The first becomes the new leader.
+    /// The nodes. The first becomes the new primary.
     pub nodes: Vec<NewNodeSpec>,
 }
 
@@ -218,7 +218,7 @@ pub struct OptionsSpec {
     /// The space that must be left on every file system after seeding, as a percentage of the old cluster's
     /// size.
     pub disk_margin_percent: u32,
-    /// What happens to DDL on the side that takes the writes.
+    /// What happens to DDL on the cluster that accepts writes.
     #[serde(default)]
     pub ddl: DdlSpec,
     /// Tables are resynchronized only by `pgleap resync`.
@@ -232,10 +232,10 @@ pub struct OptionsSpec {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum DdlSpec {
-    /// It runs on the other side, too.
+    /// It is replicated to the subscriber.
     #[default]
     Carry,
-    /// It stays where it ran, and whoever typed it gets a warning.
+    /// It is not replicated, and the client gets a warning.
     Warn,
     /// It fails.
     Refuse,
@@ -279,7 +279,7 @@ pub struct ValidateSpec {
     pub parallel: u32,
     /// How many rows one chunk has.
     pub chunk_rows: u32,
-    /// The most rows that are read in a second on each side. 0: no limit.
+    /// The maximum number of rows read per second on each cluster. 0: no limit.
     pub rows_per_second: u64,
 }
 
@@ -341,12 +341,12 @@ impl ClusterSpec {
         old.chain(new).chain(poolers).chain(balancers).collect()
     }
 
-    /// The node that becomes the new leader. A parsed cluster always has one.
+    /// The node that becomes the new primary. A parsed cluster always has one.
     pub fn new_leader(&self) -> Option<&NewNodeSpec> {
         self.new.nodes.first()
     }
 
-    /// The nodes that become the new replicas.
+    /// The nodes that become the new standbys.
     pub fn new_replicas(&self) -> &[NewNodeSpec] {
         self.new.nodes.get(1..).unwrap_or_default()
     }

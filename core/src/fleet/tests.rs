@@ -1,6 +1,7 @@
 //! The reader reads a valid file completely, and reports what a new file changes.
 
 mod faults;
+mod forms;
 mod reference;
 
 use super::samples::{LEDGER, TRAFFIC};
@@ -18,7 +19,7 @@ fn broken(edits: &[(&str, &str)]) -> String {
 }
 
 #[test]
-fn a_sound_file_is_read_with_its_defaults() {
+fn valid_file_gets_its_defaults() {
     let spec = parse(LEDGER, "fleet.toml").unwrap();
     let cluster = spec.cluster("ledger").unwrap();
     assert_eq!(spec.agents().len(), 4);
@@ -58,8 +59,8 @@ fn what_moves_traffic_is_read_with_its_defaults() {
     let stored = serde_json::to_string(&cluster.poolers[4].kind).unwrap();
     assert!(stored.starts_with(r#"{"pgdog":{"config""#), "{stored}");
     assert_eq!(cluster.balancers[0].new_servers, ["new2"]);
-    let usual = TrafficSpec::default();
-    assert_eq!(cluster.traffic, TrafficSpec { hold_ms: 10_000, tries: 3, ..usual });
+    let defaults = TrafficSpec::default();
+    assert_eq!(cluster.traffic, TrafficSpec { hold_ms: 10_000, tries: 3, ..defaults });
     assert_eq!(cluster.new.replication, cluster.old.replication);
     let text = broken(&[("version = 18", "version = 18\nreplication = { user = \"back\" }")]);
     let spec = parse(&text, "fleet.toml").unwrap();
@@ -71,7 +72,7 @@ fn what_moves_traffic_is_read_with_its_defaults() {
 }
 
 #[test]
-fn what_is_said_of_many_operations_is_read() {
+fn reads_limits_windows_and_waves() {
     let more = "[limits]\nper_rack = 1\n[[window]]\nfrom = \"22:00\"\nto = \"24:00\"\nzone = \"Europe/Zurich\"\n\
                 [[wave]]\nclusters = [\"ledger\"]\nsoak = \"24h\"\n[[wave]]\nrest = true\n[cluster.options]";
     let racked = ("agent = \"10.0.0.2:7432\"", "agent = \"10.0.0.2:7432\"\nrack = \"r2\"");
@@ -84,7 +85,7 @@ fn what_is_said_of_many_operations_is_read() {
     assert!(policy.windows[0].days.iter().all(|day| *day) && !policy.windows[0].zone.changes.is_empty());
     let before = parse(LEDGER, "f").unwrap();
     assert_eq!(before.limits, Limits { operations: Some(20), per_rack: None });
-    // A cluster under way is not touched by any of it.
+    // None of it changes a cluster.
     assert!(!before.touches(&spec, "ledger"));
     let changes = [
         "host db2: rack (none) -> r2",
@@ -143,7 +144,7 @@ fn an_ipv6_agent_gives_a_bare_address() {
     assert_eq!(spec.cluster("ledger").unwrap().old.nodes.first().unwrap().address, "fd00::1");
 }
 
-/// A move's file need not repeat the data of the new side.
+/// A move's file need not repeat the keys of the seed.
 #[test]
 fn in_a_move_seed_and_node_are_one() {
     let edits = [
@@ -167,7 +168,7 @@ fn in_a_move_seed_and_node_are_one() {
 }
 
 #[test]
-fn changes_are_told_and_found() {
+fn diff_reports_changes() {
     let old = parse(LEDGER, "f").unwrap();
     let text = broken(
         &[

@@ -30,10 +30,10 @@ pub enum PoolerKind {
         port: u16,
         /// A user listed in `admin_users`.
         user: String,
-        /// What its entries name instead of the old leader's address, `host:port`. Empty: that address.
+        /// What its entries name instead of the old primary's address, `host:port`. Empty: that address.
         #[serde(default)]
         old_endpoint: String,
-        /// The same for the new leader.
+        /// The same for the new primary.
         #[serde(default)]
         new_endpoint: String,
     },
@@ -44,7 +44,7 @@ pub enum PoolerKind {
         config: String,
         /// As in [`PoolerKind::PgBouncer`].
         old_endpoint: String,
-        /// The same for the new leader.
+        /// The same for the new primary.
         new_endpoint: String,
     },
     /// A PgDog process.
@@ -54,14 +54,14 @@ pub enum PoolerKind {
         config: String,
         /// As in [`PoolerKind::PgBouncer`].
         old_endpoint: String,
-        /// The same for the new leader.
+        /// The same for the new primary.
         new_endpoint: String,
     },
     /// An application that moves its own connections by a hook of its host's agent.
     Hook {
         /// Name of the `[[hook]]` in agent.toml.
         name: String,
-        /// How long open requests may take before connections to the old side are cut, in milliseconds.
+        /// How long open requests may take before connections to the source cluster are closed, in milliseconds.
         drain_ms: u64,
     },
 }
@@ -90,18 +90,16 @@ pub struct BalancerSpec {
 pub struct TrafficSpec {
     /// Poolers have to acquire a pause within this time, in milliseconds.
     pub acquire_ms: u64,
-    /// The longest time that clients wait, in milliseconds. After it, poolers and the fence let them continue
-    /// without being told.
+    /// The longest time that clients wait, in milliseconds. After it, the pause and the fence end automatically.
     pub hold_ms: u64,
-    /// How many tries a switchover has.
+    /// The maximum number of switchover attempts.
     pub tries: u32,
-    /// The agent ends transactions that hold up a pause and are older than this, in milliseconds. 0: it ends
-    /// none.
+    /// The agent terminates transactions that block a pause and are older than this, in milliseconds. 0: never.
     pub terminate_blockers_ms: u64,
     /// Refuse a switchover if a pooler has databases in session mode. Otherwise the switchover waits for
     /// their clients like for others.
     pub refuse_session_pools: bool,
-    /// Close the connections of clients in session mode when they would have to wait. They connect anew.
+    /// Close the connections of clients in session mode when they would have to wait. They reconnect.
     #[serde(default)]
     pub close_session_pools: bool,
     /// How far the target may lag before a switchover, in bytes of WAL.
@@ -145,7 +143,7 @@ impl PoolerKind {
         }
     }
 
-    /// What its configuration names instead of the addresses of the old and the new leader.
+    /// What its configuration names instead of the addresses of the old and the new primary.
     pub fn endpoints(&self) -> [&str; 2] {
         match self {
             PoolerKind::PgBouncer { old_endpoint, new_endpoint, .. }

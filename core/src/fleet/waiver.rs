@@ -1,4 +1,4 @@
-//! `[[cluster.waiver]]`: a warning of `check` that somebody has accepted, for how long, and why.
+//! `[[cluster.waiver]]`: an accepted warning of `check`, with its reason and expiry date.
 
 use jiff::civil::Date;
 use serde::{Deserialize, Serialize};
@@ -10,22 +10,22 @@ use super::section::Section;
 pub struct WaiverSpec {
     /// Name of the check.
     pub check: String,
-    /// What the warning is about, as `check` prints it. Empty: everything.
+    /// The subject of the warning, as `check` prints it. Empty: all subjects.
     pub subject: String,
-    /// For those who read it later.
+    /// Why the warning is accepted.
     pub reason: String,
-    /// The last day on which it holds.
+    /// The last day on which it is valid.
     pub until: Date,
 }
 
 pub(super) fn waiver(mut section: Section<'_, '_>) -> WaiverSpec {
     let check = section.text("check", "\"large-objects\"");
-    let subject = section.optional_text("subject", "\"database app\"").unwrap_or_default();
-    let reason = section.text("reason", "\"the nightly job makes them anew\"");
-    let text = section.text("until", "\"2030-06-30\"");
+    let subject = section.optional_text("subject", "'database \"app\"'").unwrap_or_default();
+    let reason = section.text("reason", "\"the nightly job recreates them\"");
+    let text = section.text_or_datetime("until", "\"2030-06-30\"");
     let until = text.parse::<Date>();
     if until.is_err() && !text.is_empty() {
-        section.fault("until", format!("\"{text}\" is no day"), "write until = \"2030-06-30\"");
+        section.fault("until", format!("invalid date \"{text}\""), "Use until = \"2030-06-30\".");
     }
     section.finish();
     WaiverSpec { check, subject, reason, until: until.unwrap_or_default() }

@@ -1,7 +1,7 @@
-//! PURE: finds out how Patroni runs a cluster, from its configuration file and the answers of its REST API.
-//! Also writes the cluster's part of a fleet file. The command line sends the requests.
+//! Describes a cluster from Patroni's configuration file and the responses of its REST API, and writes the
+//! cluster's part of a fleet file. The command line sends the requests.
 
-mod found;
+mod discover;
 mod write;
 
 #[cfg(test)]
@@ -9,5 +9,5 @@ mod tests;
 
 pub use pgleap_common::patroni::{Config, ConfigError};
 
-pub use found::{Found, FoundMember, Told, find};
+pub use discover::{ImportedCluster, ImportedMember, Sources, discover};
 pub use write::toml;

@@ -3,7 +3,7 @@
 use pgleap_common::patroni::{Cluster, Status};
 use serde_json::{Value, json};
 
-use super::{Config, Told, find, toml};
+use super::{Config, Sources, discover, toml};
 use crate::fleet;
 
 /// A member's file, without the keys that pgleap does not read.
@@ -86,8 +86,8 @@ fn status(name: &str, role: &str) -> Status {
     .unwrap()
 }
 
-fn answers() -> Told {
-    Told {
+fn responses() -> Sources {
+    Sources {
         config: Some(Config::parse(FILE, "patroni.yml").unwrap()),
         cluster: Some(cluster()),
         dynamic: Some(
@@ -96,7 +96,7 @@ fn answers() -> Told {
         statuses: [("o1", "primary"), ("o2", "replica")]
             .map(|(name, role)| (name.to_owned(), status(name, role)))
             .into(),
-        ..Told::default()
+        ..Sources::default()
     }
 }
 
@@ -140,14 +140,14 @@ fn what_is_no_file_of_patroni_is_refused_with_the_reason() {
 }
 
 #[test]
-fn the_leader_stands_first_and_what_needs_a_look_is_told() {
-    let found = find(&answers()).unwrap();
-    let names: Vec<&str> = found.members.iter().map(|member| member.name.as_str()).collect();
+fn lists_the_leader_first_and_adds_notes() {
+    let imported = discover(&responses()).unwrap();
+    let names: Vec<&str> = imported.members.iter().map(|member| member.name.as_str()).collect();
     assert_eq!(names, ["o1", "o2"]);
-    assert_eq!((found.major, found.hba.as_str(), found.synchronous_mode.as_str()), (15, "file", "quorum"));
-    assert_eq!(found.members[0].config_file, "/etc/postgresql/15/main/postgresql.conf");
-    assert!(!found.members[0].assumed && found.members[1].assumed);
-    let notes = found.notes.join("\n");
+    assert_eq!((imported.major, imported.hba.as_str(), imported.synchronous_mode.as_str()), (15, "file", "quorum"));
+    assert_eq!(imported.members[0].config_file, "/etc/postgresql/15/main/postgresql.conf");
+    assert!(!imported.members[0].assumed && imported.members[1].assumed);
+    let notes = imported.notes.join("\n");
     assert!(
         notes.contains("member o2 is tagged nofailover") && notes.contains("synchronous_mode is quorum"),
         "{notes}"
@@ -156,23 +156,24 @@ fn the_leader_stands_first_and_what_needs_a_look_is_told() {
 }
 
 #[test]
-fn rules_for_clients_in_a_members_own_file_are_told() {
-    let mut told = answers();
+fn detects_pg_hba_in_the_members_own_file() {
+    let mut sources = responses();
     let file = FILE
         .replace("  create_replica_methods:", "  pg_hba:\n  - local all all peer\n  create_replica_methods:");
-    told.config = Some(Config::parse(&file, "patroni.yml").unwrap());
-    let found = find(&told).unwrap();
-    assert_eq!(found.hba, "local");
+    sources.config = Some(Config::parse(&file, "patroni.yml").unwrap());
+    let imported = discover(&sources).unwrap();
+    assert_eq!(imported.hba, "local");
 }
 
 #[test]
 fn a_file_and_a_rest_api_of_different_clusters_are_refused() {
-    let mut told = answers();
-    told.cluster = told.cluster.map(|cluster| Cluster { scope: "other".into(), ..cluster });
-    assert!(find(&told).unwrap_err().contains("answers for \"other\""));
+    let mut sources = responses();
+    sources.cluster = sources.cluster.map(|cluster| Cluster { scope: "other".into(), ..cluster });
+    let error = discover(&sources).unwrap_err();
+    assert!(error.is(pgleap_proto::Code::ImportFailed) && error.message.contains("\"other\""), "{error}");
 }
 
-/// An imported part of a fleet file, completed with the new side and the fleet's name.
+/// An imported part of a fleet file, completed with the new cluster and the fleet's name.
 fn completed(part: &str) -> String {
     format!(
         "[fleet]\nname = \"f\"\n[[host]]\nname = \"n1\"\nagent = \"10.0.0.9:7432\"\n{part}\n[cluster.new]\nversion = 18\n\
@@ -182,8 +183,8 @@ fn completed(part: &str) -> String {
 }
 
 #[test]
-fn the_written_part_is_a_sound_fleet_file_with_the_new_side_added() {
-    let part = toml(&find(&answers()).unwrap(), "patroni.yml");
+fn imported_part_is_valid_once_the_new_cluster_is_added() {
+    let part = toml(&discover(&responses()).unwrap(), "patroni.yml");
     let spec =
         fleet::parse(&completed(&part), "fleet.toml").unwrap_or_else(|error| panic!("{error}\n{part}"));
     let cluster = &spec.clusters[0];
@@ -199,31 +200,57 @@ fn the_written_part_is_a_sound_fleet_file_with_the_new_side_added() {
     assert_eq!(cluster.old_node(node).patroni.map(|patroni| patroni.scope), Some("ledger".to_owned()));
     assert!(!part.contains("secret") && !part.contains("1234"), "a password is printed:\n{part}");
 }
+#[test]
+fn imported_names_are_valid_and_unique() {
+    let mut imported = discover(&responses()).unwrap();
+    imported.scope = "Ledger.EU".into();
+    let long = "x".repeat(80);
+    for names in [["DB1.example.com", "db1-example_com"], ["15/main", "15/main"], ["☃", ""], [long.as_str(), long.as_str()]] {
+        for (member, name) in imported.members.iter_mut().zip(names) {
+            member.name = name.to_owned();
+        }
+        let part = toml(&imported, "patroni.yml");
+        let spec = fleet::parse(&completed(&part), "f").unwrap_or_else(|error| panic!("{error}\n{part}"));
+        assert_eq!(spec.clusters[0].name, "ledger-eu");
+        assert_eq!(spec.clusters[0].old.patroni.as_ref().unwrap().scope, "Ledger.EU");
+    }
+}
 
 #[test]
-fn what_a_rest_api_does_not_tell_is_a_comment_that_apply_asks_for() {
-    let told = Told { config: None, ..answers() };
-    let part = toml(&find(&told).unwrap(), "https://10.0.0.1:8008");
+fn members_with_one_address_share_a_host() {
+    let mut imported = discover(&responses()).unwrap();
+    let second = &mut imported.members[1];
+    (second.address, second.port, second.data_dir) = ("fd00::1".into(), 5434, "/srv/pg/15/second".into());
+    let part = toml(&imported, "patroni.yml");
+    let spec = fleet::parse(&completed(&part), "f").unwrap_or_else(|error| panic!("{error}\n{part}"));
+    assert!(spec.clusters[0].old.nodes.iter().all(|node| node.host == "o1"), "{part}");
+}
+
+#[test]
+fn unknown_values_are_comments_that_apply_requires() {
+    let sources = Sources { config: None, ..responses() };
+    let part = toml(&discover(&sources).unwrap(), "https://10.0.0.1:8008");
     assert!(part.contains("# data_dir = ") && part.contains("# bin_dir = "), "{part}");
     let faults = fleet::parse(&completed(&part), "fleet.toml").unwrap_err().to_string();
-    assert!(faults.contains("data_dir") && faults.contains("bin_dir"), "{faults}");
+    assert!(["data_dir", "bin_dir", "old.replication"].iter().all(|key| faults.contains(key)), "{faults}");
     let filled = part
         .replace("# data_dir", "data_dir")
         .replacen("# bin_dir", "bin_dir", 1)
+        .replace("# replication", "replication")
         .replace("# superuser", "superuser");
     fleet::parse(&completed(&filled), "fleet.toml").unwrap_or_else(|error| panic!("{error}\n{filled}"));
 }
 
 #[test]
-fn without_any_answer_the_file_alone_tells_of_one_member() {
-    let unanswered = [("o1".to_owned(), "connection refused".to_owned())].into();
-    let told = Told { config: answers().config, unanswered, ..Told::default() };
-    let found = find(&told).unwrap();
-    assert_eq!(found.members.len(), 1);
-    assert_eq!((found.members[0].address.as_str(), found.members[0].port), ("fd00::1", 5433));
-    let notes = found.notes.join("\n");
+fn without_a_rest_api_only_the_member_of_the_file_is_known() {
+    let unreachable = [("o1".to_owned(), "connection refused".to_owned())].into();
+    let sources = Sources { config: responses().config, unreachable, ..Sources::default() };
+    let imported = discover(&sources).unwrap();
+    assert_eq!(imported.members.len(), 1);
+    assert_eq!((imported.members[0].address.as_str(), imported.members[0].port), ("fd00::1", 5433));
+    let notes = imported.notes.join("\n");
     assert!(notes.contains("connection refused") && notes.contains("add the others"), "{notes}");
-    assert!(find(&Told::default()).is_err());
+    assert!(discover(&Sources::default()).is_err());
 }
 
 #[test]
@@ -237,14 +264,14 @@ fn answers_of_other_versions_are_read() {
 
 #[test]
 fn a_rest_key_and_the_section_go_together() {
-    let part = toml(&find(&answers()).unwrap(), "patroni.yml");
+    let part = toml(&discover(&responses()).unwrap(), "patroni.yml");
     let faults = |text: &str| fleet::parse(&completed(text), "f").unwrap_err().to_string();
     let without = part.replace("[cluster.old.patroni]\nscope = \"ledger\"\n", "");
     assert!(faults(&without).contains("does not run this cluster"));
     let missing = part.replace("rest = \"https://[fd00::2]:8008\"", "");
     assert!(faults(&missing).contains("because Patroni runs this cluster"));
     let twice = part.replace("[fd00::2]:8008", "10.0.0.1:8008");
-    assert!(faults(&twice).contains("give each member its own"));
+    assert!(faults(&twice).contains("already used"));
     let wrong = part.replace("https://[fd00::2]:8008", "ftp://x");
     assert!(faults(&wrong).contains("is not the address"));
 }

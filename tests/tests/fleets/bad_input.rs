@@ -1,7 +1,7 @@
-//! What operators get wrong, and what is wrong with their machines.
+//! Mistakes of operators, and problems of their hosts.
 //!
-//! Claims: each fault gives an error that names what, where and what to do, from `fleet apply` or from `check`; `start`
-//! refuses as well; and after all of them the old cluster is exactly as it was and the new hosts are untouched.
+//! For each one, `fleet apply` or `check` reports what is wrong, where, and what to do, and `start` refuses too.
+//! Afterwards the old cluster is unchanged and the new hosts are untouched.
 
 use std::path::Path;
 
@@ -15,12 +15,12 @@ use pgleap_tests::harness::{ClusterOptions, Fleet, FleetOptions};
 use pgleap_tests::schema;
 use pgleap_tests::snapshot::Snapshot;
 
-/// Applies the fleet file with one change; gives what `fleet apply` says when it refuses.
+/// Applies the fleet file with one change. Returns the error if `fleet apply` refuses it.
 async fn apply_changed(fleet: &mut Fleet, change: impl FnOnce(&mut FleetFile)) -> Result<Option<String>> {
-    let sound = fleet.file.clone();
+    let valid = fleet.file.clone();
     change(&mut fleet.file);
     let path = fleet.write_file()?.to_string_lossy().into_owned();
-    fleet.file = sound;
+    fleet.file = valid;
     let ran = fleet.pgleap(&["fleet", "apply", &path]).await?;
     ensure!(matches!(ran.code, 0 | 1), "fleet apply ended with {}: {}", ran.code, ran.text());
     Ok((ran.code == 1).then_some(ran.stderr))
@@ -37,16 +37,16 @@ async fn errors(fleet: &Fleet, quick: bool) -> Result<Vec<String>> {
     ensure!(start.code == 1, "start was not refused: {}", start.text());
     let errors = findings.iter().filter(|finding| finding.severity() == Severity::Error);
     let errors = errors.map(|f| {
-        ensure!(!f.cure.is_empty() && !f.why.is_empty(), "without a cure or a reason: {f:?}");
+        ensure!(!f.cure.is_empty() && !f.why.is_empty(), "without a hint or a reason: {f:?}");
         Ok(format!("{} [{}] {}; {}", f.check, f.subject, f.message, f.cure))
     });
     errors.collect()
 }
 
-/// One of the errors has to speak of all these.
+/// One of the errors must contain all these words.
 fn require(errors: &[String], words: &[&str]) -> Result<()> {
     let found = errors.iter().any(|error| words.iter().all(|word| error.contains(word)));
-    ensure!(found, "no error speaks of {words:?}: {errors:#?}");
+    ensure!(found, "no error contains {words:?}: {errors:#?}");
     Ok(())
 }
 
@@ -95,10 +95,10 @@ async fn apply_and_check_refuse_faulty_fleet_without_changes() -> Result<()> {
     access_rules(&fleet, &primary).await.context("access rules")?;
     foreign_name(&fleet, &primary).await.context("a name in LATIN1")?;
 
-    // All of it mended, the fleet is sound again and nothing was left on the new hosts.
+    // With everything fixed, the check passes again, and nothing was left on the new hosts.
     fleet.apply().await?;
     let (findings, ran) = fleet.check(&["--quick"]).await?;
-    ensure!(ran.code == 0, "mended: {findings:#?}");
+    ensure!(ran.code == 0, "after the fixes: {findings:#?}");
     before.require_same(&Snapshot::take(&fleet.base, &primary).await?)?;
     for node in &fleet.new {
         let parent = node.data_dir.parent().context("parent")?;
@@ -111,7 +111,7 @@ async fn apply_and_check_refuse_faulty_fleet_without_changes() -> Result<()> {
 
 async fn files(fleet: &mut Fleet) -> Result<()> {
     let ran = fleet.pgleap(&["fleet", "import", "partoni.yml"]).await?;
-    ensure!(ran.code == 1 && ran.stderr.contains("there is no file partoni.yml"), "{}", ran.text());
+    ensure!(ran.code == 1 && ran.stderr.contains("file \"partoni.yml\" does not exist"), "{}", ran.text());
     // One data directory twice, on one host.
     let again = fleet.file.old[0].clone();
     refused(fleet, &["data_dir", again.data_dir.as_str(), "fleet.toml:"], |file| {
@@ -153,12 +153,12 @@ async fn binaries(fleet: &mut Fleet) -> Result<()> {
 
 async fn directories(fleet: &mut Fleet) -> Result<()> {
     fleet.apply().await?;
-    // A data directory that holds somebody's file.
+    // A data directory that contains a foreign file.
     let data_dir = fleet.new_leader().data_dir.clone();
     fleet.base.user.make_dir(&data_dir, 0o700)?;
     fleet.base.user.write(&data_dir.join("precious.txt"), "mine\n", 0o600)?;
     require(&errors(fleet, true).await?, &[&text(&data_dir), "empty"])?;
-    ensure!(data_dir.join("precious.txt").exists(), "somebody's file is gone");
+    ensure!(data_dir.join("precious.txt").exists(), "the foreign file is gone");
     std::fs::remove_dir_all(&data_dir)?;
 
     // A seed of another cluster.
@@ -183,7 +183,7 @@ async fn directories(fleet: &mut Fleet) -> Result<()> {
     let found = errors(fleet, true).await;
     seed.stop(&fleet.base).await?;
     std::fs::remove_dir_all(&seed.data_dir)?;
-    require(&found?, &["n1", "no standby"])?;
+    require(&found?, &["adoption", "n1", "in production"])?;
 
     // Outside of what the agent may touch.
     let outside = text(&fleet.base.join("elsewhere/18"));
@@ -218,7 +218,7 @@ async fn lost_agent(fleet: &mut Fleet) -> Result<()> {
     fleet.start_agent("n2").await
 }
 
-/// Slots under the names that pgleap takes, which nobody but an earlier operation has given.
+/// Slots with pgleap's names, as an earlier operation would leave them.
 async fn slot_names(fleet: &mut Fleet, primary: &Server) -> Result<()> {
     fleet.apply().await?;
     let slots = [
@@ -234,7 +234,7 @@ async fn slot_names(fleet: &mut Fleet, primary: &Server) -> Result<()> {
         let found = found?;
         ensure!(found.len() == 1, "one fault, one error: {found:#?}");
         require(&found, &["leftovers", "o1", name, "pg_drop_replication_slot"])?;
-        ensure!(there.as_deref() == Some("1"), "somebody's slot is gone");
+        ensure!(there.as_deref() == Some("1"), "the leftover slot is gone");
     }
     Ok(())
 }
@@ -277,20 +277,20 @@ async fn databases(fleet: &mut Fleet, primary: &Server) -> Result<()> {
             &["prepared-transactions", "for'gotten"],
         ),
     ];
-    for (database, spoil, mend, words) in cases {
-        primary.execute(database, spoil).await?;
+    for (database, setup, fix, words) in cases {
+        primary.execute(database, setup).await?;
         let found = fleet.check(&["--quick"]).await;
-        primary.execute(database, mend).await?;
+        primary.execute(database, fix).await?;
         let findings = found?.0;
-        let told = findings.iter().filter(|finding| finding.severity() != Severity::Ok);
-        let told: Vec<String> =
-            told.map(|f| format!("{} [{}] {}; {}", f.check, f.subject, f.message, f.cure)).collect();
-        require(&told, words)?;
+        let reported = findings.iter().filter(|finding| finding.severity() != Severity::Ok);
+        let reported: Vec<String> =
+            reported.map(|f| format!("{} [{}] {}; {}", f.check, f.subject, f.message, f.cure)).collect();
+        require(&reported, words)?;
     }
     Ok(())
 }
 
-/// Rules from which no fence can be made.
+/// A pg_hba.conf that cannot be converted into a fence.
 async fn access_rules(fleet: &Fleet, primary: &Server) -> Result<()> {
     let file = primary.data_dir.join("pg_hba.conf");
     let rules = std::fs::read_to_string(&file)?;
@@ -302,13 +302,13 @@ async fn access_rules(fleet: &Fleet, primary: &Server) -> Result<()> {
     Ok(())
 }
 
-/// A database that was named from a session in LATIN1. The cure is its renaming.
+/// A database that was named in a LATIN1 session. The hint is to rename it.
 async fn foreign_name(fleet: &Fleet, primary: &Server) -> Result<()> {
     primary
         .execute("postgres", "CREATE DATABASE latin ENCODING 'LATIN1' LOCALE 'C' TEMPLATE template0")
         .await?;
     primary.execute("latin", "CREATE DATABASE \"café\"").await?;
-    require(&errors(fleet, true).await?, &["databases", "caf", "not stored in UTF-8", "rename it"])?;
+    require(&errors(fleet, true).await?, &["databases", "caf", "not stored in UTF-8"])?;
     primary.execute("latin", "DROP DATABASE \"café\"").await?;
     primary.execute("postgres", "DROP DATABASE latin").await
 }
@@ -328,7 +328,7 @@ async fn check_refuses_old_minor_newer_than_new_binaries() -> Result<()> {
     let version = primary.value("postgres", "SHOW server_version").await?.unwrap_or_default();
     let number = version.split(' ').next().unwrap_or_default();
     require(&errors, &["release-sets", number])?;
-    // And the rehearsal, which restores the real schema, finds it by itself.
+    // The schema restore finds it independently.
     require(&errors, &["rehearsal"])?;
     before.require_same(&Snapshot::take(&fleet.base, &primary).await?)?;
     fleet.passed();
@@ -355,7 +355,7 @@ async fn check_refuses_old_cluster_without_logical_decoding() -> Result<()> {
     Ok(())
 }
 
-/// Tables without a key come in hundreds, and a person cures them by one file.
+/// Hundreds of tables without a key are fixed with one SQL file.
 #[tokio::test(flavor = "multi_thread")]
 async fn check_lists_every_table_and_cures_them_by_one_file() -> Result<()> {
     let mut fleet = Fleet::make(small()).await?;
@@ -371,10 +371,10 @@ async fn check_lists_every_table_and_cures_them_by_one_file() -> Result<()> {
     }
     fleet.apply().await?;
     // As an editor of Windows saves it, and with a directory as a shell completes it.
-    let (sound, saved) = (std::fs::read_to_string(fleet.write_file()?)?, fleet.base.join("saved.toml"));
+    let (valid, saved) = (std::fs::read_to_string(fleet.write_file()?)?, fleet.base.join("saved.toml"));
     let data_dir = text(&primary.data_dir);
-    let typed = sound.replace(&format!("\"{data_dir}\""), &format!("\"{data_dir}/\""));
-    ensure!(typed != sound, "the file does not name {data_dir}");
+    let typed = valid.replace(&format!("\"{data_dir}\""), &format!("\"{data_dir}/\""));
+    ensure!(typed != valid, "the file does not name {data_dir}");
     let utf16 = format!("\u{feff}{typed}").encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>();
     std::fs::write(&saved, utf16)?;
     fleet.pgleap_ok(&["fleet", "apply", &text(&saved)]).await?;
@@ -389,15 +389,15 @@ async fn check_lists_every_table_and_cures_them_by_one_file() -> Result<()> {
         found == databases.iter().rev().map(|name| ((*name).to_owned(), 220)).collect::<Vec<_>>(),
         "{found:?}"
     );
-    let said = fleet.pgleap(&["check", &fleet.name, "--quick"]).await?;
+    let output = fleet.pgleap(&["check", &fleet.name, "--quick"]).await?;
     ensure!(
-        said.stdout.lines().filter(|line| line.trim() == "public.\"log 110\": no primary key").count() == 2,
+        output.stdout.lines().filter(|line| line.trim() == "public.\"log 110\": no primary key").count() == 2,
         "{}",
-        said.text()
+        output.text()
     );
 
     fleet.follow_cures(&[]).await?;
-    // Half of them have a column that cannot be compared: a key writes them anew, which nobody does by accident.
+    // Half of them have a column that cannot be compared. Adding a key rewrites them, which needs consent.
     let left = lacking(&fleet).await?;
     ensure!(left.iter().all(|(_, tables)| *tables == 110), "{left:?}");
     fleet.follow_cures(&["-v", "rewrite=on"]).await?;

@@ -1,8 +1,9 @@
-//! An upgrade seen from afar: in Chromium, by the keyboard alone, and by notifications. Three coordinators, and clients that write.
+//! An upgrade driven in Chromium by keyboard, with notifications, three coordinators, and clients that write.
 //!
-//! Claims: a link logs in once; the page leads from `start` over a stop, a switchover and back to `finish`, and keeps itself up to date
-//! across the death of the leader; the server refuses a viewer every action, a form without its token, and an answer to an outdated
-//! question; the page fits a phone and works without scripts; sessions end. Each notification arrives once, signed, after a failed try.
+//! Claims: a link logs in once; the page leads from `start` through a stop, a switchover and a rollback to
+//! `finish`, and keeps updating when the Raft leader is killed; the server refuses every action of a viewer, a form
+//! without its token, and an outdated confirmation; the page fits a phone and works without scripts; sessions can
+//! be revoked. Each notification arrives once, signed, after a failed attempt.
 //!
 //! Pictures of the pages are left in `target/pictures`.
 
@@ -17,8 +18,8 @@ use pgleap_tests::scenario::Scenario;
 use pgleap_tests::switching::{self, SWITCH_LIMIT, Side};
 use serde_json::json;
 
-const FORWARD: &str = "Move the writes to PostgreSQL 18";
-const BACK: &str = "Move the writes back to PostgreSQL 15";
+const FORWARD: &str = "Switch over to PostgreSQL 18";
+const BACK: &str = "Roll back to PostgreSQL 15";
 const SECRET: &str = "only-the-receiver-knows";
 
 #[tokio::test(flavor = "multi_thread")]
@@ -43,16 +44,16 @@ async fn upgrade_is_driven_in_a_browser_and_notified_once() -> Result<()> {
     browser.shows("not started").await?;
     ensure!(browser.value("document.cookie").await? == "", "scripts can read the cookie");
     browser.open(&link).await?;
-    browser.shows("this link was used already").await?;
+    browser.shows("Forbidden · LINK").await?;
     browser.press("pgleap").await?;
     browser.press("ledger").await?;
-    to_the_gate(&scenario.fleet, &browser, &receiver).await?;
+    start_until_ready(&scenario.fleet, &browser, &receiver).await?;
 
     notified(&receiver, &["stopped", "gate-reached"]).await?;
     scenario.fleet.pgleap_ok(&["members", "transfer", "--to", &(member % 3 + 1).to_string()]).await?;
-    ensure!(scenario.fleet.kill_leader().await? != member, "the page's own coordinator led");
-    there_and_back(&scenario, &browser, &page).await?;
-    viewer_only_looks(&scenario.fleet, &browser, &page, member).await?;
+    ensure!(scenario.fleet.kill_leader().await? != member, "the page's own coordinator was the leader");
+    switch_over_and_roll_back(&scenario, &browser, &page).await?;
+    viewer_is_read_only(&scenario.fleet, &browser, &page, member).await?;
 
     browser.emulate("setScriptExecutionDisabled", json!({ "value": true })).await?;
     browser.open(&scenario.fleet.web_link("operator", member).await?).await?;
@@ -61,7 +62,7 @@ async fn upgrade_is_driven_in_a_browser_and_notified_once() -> Result<()> {
     browser.open(&format!("{page}/finish")).await?;
     scenario.fleet.pgleap_ok(&["switchover", "ledger", "--accept", "large-objects"]).await?;
     browser.press("Finish on PostgreSQL 15").await?;
-    browser.shows("since you were asked").await?;
+    browser.shows("since this page was loaded").await?;
     browser.press("Finish on PostgreSQL 18").await?;
     notified(
         &receiver,
@@ -69,7 +70,7 @@ async fn upgrade_is_driven_in_a_browser_and_notified_once() -> Result<()> {
     )
     .await?;
     browser.open(&page).await?;
-    browser.shows("PostgreSQL 18 serves on").await?;
+    browser.shows("PostgreSQL 18 serves clients").await?;
     browser.press("Log out").await?;
     browser.shows("You are not logged in").await?;
 
@@ -82,18 +83,18 @@ async fn upgrade_is_driven_in_a_browser_and_notified_once() -> Result<()> {
     Ok(())
 }
 
-/// Opens the question of an action, meets its refusal, and accepts what that names.
-async fn ask_and_accept(browser: &Browser, label: &str, what: &str) -> Result<()> {
+/// Opens the confirmation of an action, submits it, and accepts what the refusal names.
+async fn submit_and_accept(browser: &Browser, label: &str, what: &str) -> Result<()> {
     browser.press(label).await?;
     browser.shows(&format!("{label}?")).await?;
     browser.press(label).await?;
     browser.press(&format!("Accept {what}")).await
 }
 
-async fn to_the_gate(fleet: &Fleet, browser: &Browser, receiver: &Receiver) -> Result<()> {
+async fn start_until_ready(fleet: &Fleet, browser: &Browser, receiver: &Receiver) -> Result<()> {
     fleet.fail("n1", &format!("{}@upgrade.analyze", STEP_FAILPOINTS[3]))?;
     let start = "Start the upgrade to PostgreSQL 18";
-    ask_and_accept(browser, start, "warnings").await?;
+    submit_and_accept(browser, start, "warnings").await?;
     browser.press(start).await?;
     browser.shows("pgleap retry ledger").await?;
     browser.shows("[PGL-2129]").await?;
@@ -105,14 +106,15 @@ async fn to_the_gate(fleet: &Fleet, browser: &Browser, receiver: &Receiver) -> R
     browser.shows("pgleap switchover ledger").await.map(drop)
 }
 
-async fn there_and_back(scenario: &Scenario, browser: &Browser, page: &str) -> Result<()> {
+async fn switch_over_and_roll_back(scenario: &Scenario, browser: &Browser, page: &str) -> Result<()> {
     let fleet = &scenario.fleet;
     fleet.fail(COORDINATOR, "switchover.paused")?;
     let ran = fleet.pgleap(&["switchover", "ledger", "--accept", "large-objects"]).await?;
     ensure!(ran.code == 6, "{}", ran.text());
-    browser.shows("taken back").await?;
+    browser.shows("aborted: ").await?;
+    browser.shows("--accept large-objects").await?;
 
-    ask_and_accept(browser, FORWARD, "large-objects").await?;
+    submit_and_accept(browser, FORWARD, "large-objects").await?;
     browser.press(FORWARD).await?;
     browser.shows("pgleap reverse ledger").await?;
     ensure!(scenario.open_sides().await == [Side::New], "the writes have not moved");
@@ -120,11 +122,11 @@ async fn there_and_back(scenario: &Scenario, browser: &Browser, page: &str) -> R
     picture(fleet, browser, "operation", (1280, 704), "light").await?;
     picture(fleet, browser, "phone", (360, 900), "dark").await?;
 
-    ask_and_accept(browser, BACK, "large-objects").await?;
+    submit_and_accept(browser, BACK, "large-objects").await?;
     browser.press("Dry run").await?;
     let shown = browser.shows("Expected: about").await?;
     ensure!(
-        shown.matches("lock clients out").count() >= 2,
+        shown.matches("lock out").count() >= 2,
         "expected and measured, with their parts: {shown}"
     );
     ensure!(scenario.open_sides().await == [Side::New], "a dry run has moved the writes");
@@ -138,16 +140,16 @@ async fn there_and_back(scenario: &Scenario, browser: &Browser, page: &str) -> R
     fleet.held(COORDINATOR, "switchover.decided", SWITCH_LIMIT).await?;
     fleet.release(COORDINATOR, "switchover.decided")?;
     let shown = browser.shows("pgleap switchover ledger").await?;
-    ensure!(shown.matches("lock clients out").count() == 2, "both pauses with their parts: {shown}");
+    ensure!(shown.matches("lock out").count() == 2, "both pauses with their parts: {shown}");
     ensure!(scenario.open_sides().await == [Side::Old], "the writes have not come back");
 
     browser.open(&format!("{page}/cancel")).await?;
     browser.value("document.querySelector('main [name=token]').value = 'guessed'").await?;
     browser.press("Cancel and stay on PostgreSQL 15").await?;
-    browser.shows("This form is not of your session").await.map(drop)
+    browser.shows("This form does not belong to your session").await.map(drop)
 }
 
-async fn viewer_only_looks(fleet: &Fleet, browser: &Browser, page: &str, member: u64) -> Result<()> {
+async fn viewer_is_read_only(fleet: &Fleet, browser: &Browser, page: &str, member: u64) -> Result<()> {
     browser.open(&fleet.web_link("viewer", member).await?).await?;
     browser.press("Log in as viewer victor").await?;
     browser.shows("writes on 15").await?;

@@ -2,6 +2,7 @@
 
 use maud::{Markup, html};
 use pgleap_proto::fleet::{OperationStatus, PageReply, RolloutStatus, StateCount, StatusReply};
+use pgleap_proto::states::{OperationState, WaveState};
 
 use super::{Refresh, badge, needs_attention, page, path, prose};
 use crate::api::seconds_left;
@@ -10,29 +11,39 @@ use pgleap_core::format;
 use crate::web::actions::{has_moved, majors};
 use crate::web::login::Visitor;
 
+/// With more clusters, each one gets a small tile.
+const MAX_LARGE_TILES: usize = 12;
+
 /// The order of states on the page.
-const ORDER: [&str; 7] =
-    ["switching", "waiting", "running", "finishing", "cancelling", "queued", "not started"];
-/// With more clusters each one gets a small tile.
-const FEW: usize = 12;
+fn rank(status: &OperationStatus) -> u8 {
+    match status.state() {
+        Some(OperationState::Switching) => 0,
+        Some(OperationState::Waiting) => 1,
+        Some(OperationState::Running) => 2,
+        Some(OperationState::Finishing) => 3,
+        Some(OperationState::Cancelling) => 4,
+        Some(OperationState::Queued) => 5,
+        // The cluster has no operation yet.
+        None => 6,
+        Some(OperationState::Stopped | OperationState::Finished | OperationState::Cancelled) => 7,
+    }
+}
 
 pub(in crate::web) fn fleet(visitor: &Visitor, name: &str, status: StatusReply) -> PageReply {
     let StatusReply { coordinator, mut operations, summary } = status;
     let (coordinator, summary) = (coordinator.unwrap_or_default(), summary.unwrap_or_default());
-    operations.sort_by_key(|one| {
-        (!needs_attention(one), ORDER.iter().position(|state| *state == one.state).unwrap_or(ORDER.len()))
-    });
+    operations.sort_by_key(|one| (!needs_attention(one), rank(one)));
     let troubled = operations.iter().filter(|one| needs_attention(one)).count();
     let main = html! {
         h1 { "Fleet " (name) }
         p class="dim" {
-            "Coordinator " (coordinator.leader) " leads. " (counts(&summary.states))
+            "Coordinator " (coordinator.leader) " is the leader. " (counts(&summary.states))
             @for member in coordinator.members.iter().filter(|member| !member.problem.is_empty()) {
                 br; span class="bad" { "Coordinator " (member.id) ": " (member.problem) }
             }
         }
-        @if operations.is_empty() { p { (prose("There is no cluster yet: `pgleap fleet apply FILE`")) } }
-        ul.tiles.many[operations.len() > FEW] { @for one in &operations { (tile(one)) } }
+        @if operations.is_empty() { p { (prose("There are no clusters yet. Run `pgleap fleet apply FILE`.")) } }
+        ul.tiles.many[operations.len() > MAX_LARGE_TILES] { @for one in &operations { (tile(one)) } }
         @for one in &summary.rollouts { (rollout(one)) }
     };
     let title = if troubled > 0 { format!("({troubled}!) {name}") } else { name.to_owned() };
@@ -48,11 +59,11 @@ fn tile(status: &OperationStatus) -> Markup {
                 strong { (majors(status).0) @if has_moved(status) { " (new)" } @else { " (old)" } }
                 @if status.wave > 0 { " · wave " (status.wave) }
             }
-            @if status.state == "running" {
+            @if status.is(OperationState::Running) {
                 progress aria-label="steps done" value=(status.steps_done) max=(status.steps_total) {}
                 p {
                     (status.phase) ", " (status.steps_done) " of " (status.steps_total) " steps"
-                    @if let Some(left) = seconds_left(status) { ", at its gate in about " (format::seconds(left)) }
+                    @if let Some(left) = seconds_left(status) { ", ready for switchover in about " (format::seconds(left)) }
                 }
             }
             p class="why" { (prose(&with_code(&status.reason, &status.code))) (status.over) }
@@ -66,7 +77,7 @@ fn rollout(status: &RolloutStatus) -> Markup {
             h2 { (status.rollout) ": " (status.state) }
             ol class="phases" {
                 @for (number, wave) in (1..).zip(&status.waves) {
-                    li.done[wave.state == "passed"].now[wave.state == "open"] {
+                    li.done[wave.is(WaveState::Passed)].now[wave.is(WaveState::Open)] {
                         strong { "wave " (number) ": " (wave.state) } " " (counts(&wave.states))
                     }
                 }
@@ -88,7 +99,7 @@ mod tests {
     use pgleap_core::state::sessions::Session;
 
     #[test]
-    fn trouble_comes_first_and_its_words_stay_text() {
+    fn problems_come_first_and_are_escaped() {
         let one = |cluster: &str, state: &str, reason: &str| OperationStatus {
             cluster: cluster.into(),
             state: state.into(),

@@ -1,5 +1,5 @@
-//! Renders pages from the status. `maud` escapes every text. A page is whole without its script, which only replaces the
-//! parts that have changed.
+//! Renders pages from the status. `maud` escapes every text. A page works without its script, which only replaces
+//! the parts that have changed.
 
 mod fleet;
 mod operation;
@@ -10,12 +10,15 @@ use hyper::StatusCode;
 use maud::{DOCTYPE, Markup, html};
 use pgleap_common::tls::Peer;
 use pgleap_proto::fleet::{OperationStatus, PageReply};
+use pgleap_proto::states::OperationState;
 
 pub(super) use fleet::fleet;
 pub(super) use operation::operation;
 pub(super) use question::question;
 
 use super::login::Visitor;
+/// What the page shows as the state of a cluster without an operation.
+pub(super) const NOT_STARTED: &str = "not started";
 
 /// Whether a page keeps itself up to date.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -65,7 +68,7 @@ pub(super) fn go_to(path: &str) -> PageReply {
 }
 
 pub(super) fn refusal(status: StatusCode, why: &str) -> PageReply {
-    // A screen on the wall comes back with the coordinators.
+    // An unattended dashboard recovers when the coordinators do.
     let refresh = if status.is_server_error() { Refresh::Live } else { Refresh::Never };
     let main = html! { section { p { (prose(why)) } } };
     PageReply {
@@ -91,14 +94,15 @@ pub(super) fn path(status: &OperationStatus) -> String {
 }
 
 fn needs_attention(status: &OperationStatus) -> bool {
-    status.needs_attention || status.state == "stopped"
+    status.needs_attention || status.is(OperationState::Stopped)
 }
 
 fn badge(status: &OperationStatus) -> Markup {
-    let tone = match status.state.as_str() {
+    use OperationState::{Cancelling, Finished, Finishing, Running, Switching, Waiting};
+    let tone = match status.state() {
         _ if needs_attention(status) => "bad",
-        "waiting" | "finished" => "good",
-        "running" | "switching" | "finishing" | "cancelling" => "busy",
+        Some(Waiting | Finished) => "good",
+        Some(Running | Switching | Finishing | Cancelling) => "busy",
         _ => "idle",
     };
     html! {
@@ -110,7 +114,7 @@ fn badge(status: &OperationStatus) -> Markup {
     }
 }
 
-/// A message, with what stands in backticks as code.
+/// A message, with the parts in backticks as code.
 fn prose(text: &str) -> Markup {
     html! {
         @for (at, part) in text.split('`').enumerate() {

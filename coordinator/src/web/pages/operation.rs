@@ -1,8 +1,10 @@
-//! One cluster: what to do next, phases and steps, both sides, the pauses, and what has happened.
+//! One cluster: what to do next, phases and steps, the old and the new cluster, the pauses, and the events.
 
 use maud::{Markup, html};
 use pgleap_common::tls::Role;
+use pgleap_common::units::{bytes, count};
 use pgleap_proto::fleet::{NodeStatus, OperationStatus, PageReply, StepStatus};
+use pgleap_proto::states::{OperationState, StepState};
 
 use super::pauses::pauses;
 use super::{Refresh, badge, lines, needs_attention, page, path, prose, time};
@@ -49,6 +51,11 @@ pub(in crate::web) fn operation(
 
 fn next(visitor: &Visitor, status: &OperationStatus) -> Markup {
     let switchover = status.traffic.as_ref().and_then(|traffic| traffic.switchover.as_ref());
+    let is_blocker = |message: &str| {
+        status.blockers.iter().filter_map(|blocker| blocker.diagnostic.as_ref()).any(|one| one.message == message)
+    };
+    // Reminders with a value of `--accept` are among the blockers.
+    let tasks = status.reminders.iter().filter(|reminder| reminder.accept.is_empty());
     html! {
         section.attention[needs_attention(status)] {
             div {
@@ -58,21 +65,28 @@ fn next(visitor: &Visitor, status: &OperationStatus) -> Markup {
                     (lines(&switchover.waiting))
                     @if let Some(held) = format::held_clients(&switchover.clients) { p { strong { "Clients " (held) } } }
                 }
-                @for problem in status.problems.iter().filter(|problem| !status.reason.starts_with(&problem.message)) {
+                @for problem in status.problems.iter().filter(|one| !status.reason.starts_with(&one.message) && !is_blocker(&one.message)) {
                     p { strong { "Also: " } (with_code(&problem.message, &problem.code)) " " span class="dim" { (prose(&problem.cure)) } }
                 }
-                @for left in status.reminders.iter().map(|reminder| &reminder.message).chain(&status.left) {
+                @if !status.blockers.is_empty() {
+                    p { strong { @if has_moved(status) { "Rollback" } @else { "Switchover" } " blockers:" } }
+                    (lines(&status.blockers.iter().flat_map(format::blocker_lines).collect::<Vec<_>>()))
+                }
+                @if !status.deferred_checks.is_empty() {
+                    p class="dim" { "Checked only by a switchover or dry run: " (status.deferred_checks.join(", ")) }
+                }
+                @for left in tasks.map(|reminder| &reminder.message).chain(&status.left) {
                     p { strong { "To do: " } (prose(left)) }
                 }
                 // It says on which condition each command is right.
-                @if needs_attention(status) || status.state == "queued" { p { strong { "Next: " } code { (status.next) } } }
+                @if needs_attention(status) || status.is(OperationState::Queued) { p { strong { "Next: " } code { (status.next) } } }
             }
             ul class="actions" {
                 @for (at, action) in Action::offered(status).into_iter().enumerate() {
                     li {
                         @if visitor.peer.role == Role::Operator {
                             a.button.first[at == 0 && action != Action::Hold] href={ (path(status)) "/" (action.verb()) } {
-                                (action.words(status).0)
+                                (action.label_and_consequence(status).0)
                             }
                         }
                         " " code { "pgleap " (action.verb()) " " (status.cluster) }
@@ -84,21 +98,23 @@ fn next(visitor: &Visitor, status: &OperationStatus) -> Markup {
 }
 
 fn phases(status: &OperationStatus) -> Markup {
-    let under_way = |step: &&StepStatus| !matches!(step.state.as_str(), "pending" | "done" | "undone");
+    let in_progress = |step: &&StepStatus| {
+        !matches!(step.state(), Some(StepState::Pending | StepState::Done | StepState::Undone))
+    };
     html! {
         ol class="phases" {
             @for steps in status.steps.chunk_by(|one, next| one.phase == next.phase) {
                 @let name = steps.first().map_or("", |step| &step.phase);
-                @let done = steps.iter().filter(|step| step.state == "done").count();
-                li.done[done == steps.len()].now[steps.iter().any(|step| under_way(&step))] {
+                @let done = steps.iter().filter(|step| step.is(StepState::Done)).count();
+                li.done[done == steps.len()].now[steps.iter().any(|step| in_progress(&step))] {
                     strong { (name) } " " (done) " of " (steps.len())
                     @if let Some(took) = status.phases.iter().find(|phase| phase.name == name) { " · " (format::seconds(took.seconds)) }
                     div class="dots" aria-hidden="true" { @for step in steps { i class=(step.state) title=(step.title) {} } }
                 }
             }
         }
-        p { @if let Some(left) = seconds_left(status) { "About " (format::seconds(left)) " until writes can move, going by the last time." } }
-        ul class="rows" { @for one in status.steps.iter().filter(under_way) { (step(one)) } }
+        p { @if let Some(left) = seconds_left(status) { "Ready for switchover in about " (format::seconds(left)) ", based on the previous operation." } }
+        ul class="rows" { @for one in status.steps.iter().filter(in_progress) { (step(one)) } }
         details {
             summary { "All " (status.steps_total) " steps" }
             ul class="rows" { @for one in &status.steps { (step(one)) } }
@@ -110,7 +126,7 @@ fn step(step: &StepStatus) -> Markup {
     html! {
         li {
             strong { (step.state) } " " (step.title) " "
-            span class="dim" { "on " (step.host) @if step.state != "pending" { ", " (format::seconds(step.seconds)) } }
+            span class="dim" { "on " (step.host) @if !step.is(StepState::Pending) { ", " (format::seconds(step.seconds)) } }
             @if let Some(progress) = &step.progress {
                 @if progress.total > 0 { progress aria-label=(step.title) value=(progress.done) max=(progress.total) {} }
                 " " (format::amount(progress.done, progress.total, &progress.unit)) " " (progress.message)
@@ -125,12 +141,12 @@ fn side(status: &OperationStatus, new: bool) -> Markup {
     let writes = has_moved(status) == new;
     html! {
         section.writes[writes] {
-            h2 { "PostgreSQL " (major) " " span class="dim" { (name) } @if writes { " " span class="badge good" { "takes the writes" } } }
+            h2 { "PostgreSQL " (major) " " span class="dim" { (name) } @if writes { " " span class="badge good" { "accepts writes" } } }
             @if let Some(traffic) = &status.traffic {
                 @for one in traffic.nodes.iter().filter(|node| node.side == name) { (node(one, writes, traffic.max_lag_bytes)) }
             } @else if new {
                 @for lag in status.lag.iter().filter(|lag| lag.bytes >= 0) {
-                    p { (lag.database) ": " (format::bytes(lag.bytes.unsigned_abs())) " behind" }
+                    p { (lag.database) ": " (bytes(lag.bytes.unsigned_abs())) " behind" }
                 }
             }
         }
@@ -138,16 +154,16 @@ fn side(status: &OperationStatus, new: bool) -> Markup {
 }
 
 fn node(node: &NodeStatus, writes: bool, limit: u64) -> Markup {
-    let leads = node.role == "leader";
+    let is_primary = node.role == "leader";
     html! {
         p {
-            strong { (node.name) } " " (node.role)
-            @if node.fenced { ", closed to clients" }
-            @if node.lag_bytes >= 0 && !(writes && leads) {
-                ", " (format::bytes(node.lag_bytes.unsigned_abs())) " behind"
-                @if leads {
+            strong { (node.name) } " " @if is_primary { "primary" } @else { (node.role) }
+            @if node.fenced { ", fenced" }
+            @if node.lag_bytes >= 0 && !(writes && is_primary) {
+                ", " (bytes(node.lag_bytes.unsigned_abs())) " behind"
+                @if is_primary {
                     meter aria-label="lag" value=(node.lag_bytes) max=(limit) high=(limit / 2) optimum="0" {}
-                    span class="dim" { " a switchover allows " (format::bytes(limit)) }
+                    span class="dim" { " a switchover allows " (bytes(limit)) }
                 }
             }
             @if !node.being_looked_at { " " span class="bad" { (node.reason) " " (node.strays) } }
@@ -170,14 +186,14 @@ fn health(status: &OperationStatus) -> Markup {
             @if let Some(traffic) = &status.traffic {
                 @for last in &traffic.comparisons {
                     p.bad[last.differing > 0] {
-                        "Rows compared " (format::seconds(last.seconds_ago as f64)) " ago: " (last.differing) " of " (last.tables)
-                        " tables differ " (last.scope)
+                        "Rows compared " (format::seconds(last.seconds_ago as f64)) " ago: differences in " (last.differing)
+                        " of " (count(last.tables, "table", "tables")) " " (last.scope)
                     }
                 }
                 @for balancer in traffic.balancers.iter().filter(|balancer| !balancer.being_looked_at) {
                     p {
-                        "Reads by " (balancer.name) ": "
-                        @if balancer.effective >= 0 { (balancer.effective) " % on the new side " }
+                        "Reads through " (balancer.name) ": "
+                        @if balancer.effective >= 0 { (balancer.effective) "% on the new cluster " }
                         span class="bad" { (balancer.reason) }
                     }
                 }

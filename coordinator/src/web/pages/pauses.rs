@@ -8,10 +8,10 @@ use super::time;
 use pgleap_core::codes::with_code;
 use pgleap_core::format;
 
-/// The parts of a pause, in their order: the name of the timing, and the words for it.
+/// The parts of a pause, in their order: the name of the timing, and its label.
 const PARTS: [(&str, &str); 7] = [
     ("pause", "pause poolers"),
-    ("fence", "lock clients out"),
+    ("fence", "lock out"),
     ("settle", "catch up"),
     ("seal", "confirm"),
     ("decide", "decide"),
@@ -48,8 +48,8 @@ pub(super) fn pauses(status: &OperationStatus, tried: Option<&TrySwitchoverReply
             p.bad[!one.decided] {
                 (time(&one.at)) " to PostgreSQL " (if one.to == "new" { status.new_major } else { status.old_major })
                 @if one.pause_ms >= 0.0 { ": " strong { "clients waited " (words(one.pause_ms)) } }
-                @if one.tries > 1 { ", " (one.tries) " tries" }
-                @if !one.decided { ", taken back: " (with_code(&one.reason, &one.code)) }
+                @if one.tries > 1 { ", " (one.tries) " attempts" }
+                @if !one.decided { ", aborted: " (with_code(&one.reason, &one.code)) }
                 " " span class="dim" { (one.by) }
             }
             (bar(one.pause_ms, &one.timings))

@@ -1,14 +1,15 @@
-//! The question before an action, and the same with its refusal or its dry run.
+//! The confirmation of an action, and the same with its refusal or its dry run.
 
 use std::collections::BTreeSet;
 
 use maud::html;
+use pgleap_proto::Diagnostic;
 use pgleap_proto::fleet::{OperationStatus, PageReply, TrySwitchoverReply};
 use tonic::Status;
 
 use super::pauses::pauses;
 use super::{Refresh, lines, page, path};
-use pgleap_core::codes::{Occasion, code, with_code};
+use pgleap_core::codes::{Occasion, shown, with_code};
 use crate::web::actions::{Action, acceptable, situation};
 use crate::web::login::Visitor;
 
@@ -19,12 +20,17 @@ pub(in crate::web) fn question(
     accepted: &[String],
     outcome: &Result<Option<TrySwitchoverReply>, Status>,
 ) -> PageReply {
-    let (label, consequence) = action.words(status);
+    let (label, consequence) = action.label_and_consequence(status);
     let tried = outcome.as_ref().ok().and_then(Option::as_ref);
     let refusal = outcome.as_ref().map_or_else(Status::message, |_| tried.map_or("", |tried| &tried.reason));
     let offered: BTreeSet<&str> = acceptable(refusal).chain(accepted.iter().map(String::as_str)).collect();
-    let code =
-        tried.map_or_else(|| code(Occasion::Command(&action.verb()), refusal), |tried| tried.code.clone());
+    let code = match outcome {
+        Ok(_) => tried.map(|tried| tried.code.clone()).unwrap_or_default(),
+        Err(status) => {
+            let error = Diagnostic::or_text(Diagnostic::from_status(status).as_ref(), refusal);
+            shown(Occasion::Command(&action.verb()), &error)
+        }
+    };
     let moves = matches!(action, Action::Switchover | Action::Reverse);
     let main = html! {
         h1 { (status.cluster) ": " (label) "?" }
@@ -53,7 +59,7 @@ pub(in crate::web) fn question(
         }
         @if let Some(tried) = tried.filter(|tried| tried.reason.is_empty()) {
             section {
-                h2 { "Everything up to the pause works" }
+                h2 { "The dry run succeeded" }
                 ol { @for what in &tried.course { li { (what) } } }
                 @if !tried.in_the_way.is_empty() { p { "It would wait for these transactions first:" } (lines(&tried.in_the_way)) }
                 (lines(&tried.notes))

@@ -1,4 +1,4 @@
-//! A server that already is in a seed directory is a standby of this very cluster.
+//! An existing server in a seed directory is a standby of this cluster.
 
 use super::{Check, Problem, Verdict, View, seed_key};
 use crate::check::NewView;
@@ -6,12 +6,14 @@ use crate::check::owners::Thing;
 
 pub(super) const CHECK: Check = Check {
     name: "adoption",
-    why: "A seed directory with files in it is only used when it is a physical standby of the old cluster.",
+    verifies: "A seed directory that is not empty contains a physical standby of the old cluster.",
+    why: "pgleap uses an existing seed directory only if it contains a physical standby of the old cluster.",
+    hint: "Specify an empty directory, move its contents away, or make it a streaming standby of the old cluster.",
     run,
 };
 
-/// The cure if an operation or a cluster needs the directory.
-const ANOTHER: &str = "name another directory in the fleet file";
+/// The hint if an operation or a cluster uses the directory.
+const IN_USE_HINT: &str = "Specify another directory in the fleet file.";
 
 fn run(view: &View<'_>) -> Verdict {
     let leader = view.leader_server()?;
@@ -24,26 +26,26 @@ fn run(view: &View<'_>) -> Verdict {
         let Some(control) = &seed.control else {
             let problem = Problem::error(
                 subject,
-                "it is not empty, and is no data directory of the old major",
-                "name a directory that is empty or does not exist yet, or move its content away",
+                "the directory is not empty and is not a data directory of the old version",
+                "Specify an empty or nonexistent directory, or move its contents away.",
             );
-            problems.push(problem.taking(itself(), ANOTHER));
+            problems.push(problem.removing(itself(), IN_USE_HINT));
             continue;
         };
         if control.system_identifier != leader.system_identifier {
             let message = format!(
-                "it belongs to another cluster (system identifier {}, the old leader's is {})",
+                "the directory belongs to another cluster (system identifier {}, but the old primary has {})",
                 control.system_identifier, leader.system_identifier
             );
-            let problem = Problem::error(subject, message, "name another directory, or move this one away");
-            problems.push(problem.taking(itself(), ANOTHER));
+            let problem = Problem::error(subject, message, "Specify another directory, or move this one away.");
+            problems.push(problem.removing(itself(), IN_USE_HINT));
         } else if !matches!(control.state.as_str(), "in archive recovery" | "shut down in recovery") {
             let problem = Problem::error(
                 subject,
-                format!("it is no standby: its control file says \"{}\"", control.state),
-                "make it a standby of the old cluster again, or move it away and let pgleap clone it",
+                format!("the directory does not contain a standby: its control file has state \"{}\"", control.state),
+                "Make it a standby of the old cluster, or move it away and let pgleap clone the node.",
             );
-            problems.push(problem.taking(itself(), ANOTHER));
+            problems.push(problem.removing(itself(), IN_USE_HINT));
         } else if let Some(server) = node.seed_server() {
             problems.extend(direction(
                 view,
@@ -56,8 +58,8 @@ fn run(view: &View<'_>) -> Verdict {
         } else {
             problems.push(Problem::note(
                 subject,
-                "it holds a stopped standby of the old cluster, which will be started and adopted",
-                "nothing; or move it away to have it cloned anew",
+                "the directory contains a stopped standby of the old cluster, which will be started and adopted",
+                "No action is required. To clone the node again, move the directory away.",
             ));
         }
     }
@@ -75,15 +77,15 @@ fn direction(
     if !node.seed_server()?.in_recovery {
         return Some(Problem::error(
             subject,
-            "its server is not in recovery",
-            "make it a standby of the old cluster again, or move it away and let pgleap clone it",
+            "the server is not in recovery",
+            "Make it a standby of the old cluster, or move it away and let pgleap clone the node.",
         ));
     }
     if host.is_empty() {
         return Some(Problem::error(
             subject,
-            "its server is in recovery, but does not stream",
-            "see its log for why it has no WAL receiver, or move it away and let pgleap clone it",
+            "the server is in recovery, but is not streaming",
+            "See its log for why it has no WAL receiver, or move it away and let pgleap clone the node.",
         ));
     }
     let is = |address: &str, of: u16| address == host && u32::from(of) == port;
@@ -96,17 +98,17 @@ fn direction(
             Problem::error(
                 subject,
                 format!(
-                    "its server streams from {}, which is to be its replica, or beside it",
+                    "the server streams from {}, which will be a standby of the new cluster",
                     other.spec.name
                 ),
-                "let it stream from an old node; a new replica may also stream from the new leader",
+                "Make it stream from an old node. A new standby may also stream from the new primary.",
             )
         });
     }
     Some(Problem::warning(
         subject,
-        format!("its server streams from {host}:{port}, which the fleet file does not name"),
-        "nothing, if that is a node of the old cluster: it will be made to stream from a declared one",
+        format!("the server streams from {host}:{port}, which is not in the fleet file"),
+        "No action is required if that is a node of the old cluster. pgleap will point the server to a declared node.",
     ))
 }
 
@@ -123,7 +125,7 @@ mod tests {
         case.expect_none("adoption");
         case.seed(1).server.as_mut().unwrap().upstream_host = "10.0.0.3".into();
         case.expect_none("adoption");
-        // The new leader cannot follow its own replica.
+        // The new primary cannot follow its own replica.
         case.seed(0).server.as_mut().unwrap().upstream_host = "10.0.0.4".into();
         case.expect("adoption", Error, "streams from ledger-new-2");
         case.seed(0).server.as_mut().unwrap().upstream_host = "db9.example".into();
@@ -134,7 +136,7 @@ mod tests {
     fn anything_else_is_refused() {
         let mut case = healthy();
         case.seed(0).data_dir.as_mut().unwrap().exists = true;
-        case.expect("adoption", Error, "is no data directory of the old major");
+        case.expect("adoption", Error, "not a data directory");
 
         let mut case = healthy();
         case.adopt(0, 1);
@@ -149,7 +151,7 @@ mod tests {
         let mut case = healthy();
         case.adopt(0, 1);
         case.seed(0).server.as_mut().unwrap().upstream_host.clear();
-        case.expect("adoption", Error, "does not stream");
+        case.expect("adoption", Error, "not streaming");
     }
 
     #[test]

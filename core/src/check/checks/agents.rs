@@ -1,10 +1,12 @@
-//! Every host's agent answers.
+//! Every host's agent is reachable.
 
 use super::{Check, Problem, Verdict, View};
 
 pub(super) const CHECK: Check = Check {
     name: "agents",
-    why: "Agents do all the work on their hosts; without one nothing there can be checked or done.",
+    verifies: "The agent of every host is reachable.",
+    why: "Agents do all the work on their hosts. Without the agent, nothing on a host can be checked or changed.",
+    hint: "Start pgleap-agent on the host, and allow the coordinator to connect to the agent's address.",
     run,
 };
 
@@ -14,12 +16,12 @@ fn run(view: &View<'_>) -> Verdict {
         if view.facts.replies.contains_key(host) {
             return None;
         }
-        let reason = view.facts.unreachable.get(host).map_or("it did not answer", String::as_str);
+        let reason = view.facts.unreachable.get(host).map_or("no response", String::as_str);
         Some(Problem::error(
             format!("host {host}"),
-            format!("its agent at {address} cannot be reached: {reason}"),
+            format!("could not connect to the agent at {address}: {reason}"),
             format!(
-                "on {host}, see that pgleap-agent runs and that the coordinator may connect to {address}"
+                "Make sure that pgleap-agent is running on {host} and that the coordinator can connect to {address}."
             ),
         ))
     });
@@ -32,14 +34,14 @@ mod tests {
     use pgleap_proto::fleet::finding::Severity;
 
     #[test]
-    fn a_lost_agent_is_named() {
+    fn reports_an_unreachable_agent() {
         let mut case = healthy();
         case.facts.replies.remove("db3");
         case.facts.unreachable.insert("db3".into(), "connection refused".into());
         case.expect(
             "agents",
             Severity::Error,
-            "host db3: its agent at 10.0.0.3:7432 cannot be reached: connection refused",
+            "host db3: could not connect to the agent at 10.0.0.3:7432: connection refused",
         );
     }
 }

@@ -4,7 +4,9 @@ use super::{Check, Problem, Verdict, View};
 
 pub(super) const CHECK: Check = Check {
     name: "application-names",
-    why: "A new standby announces itself by its node's name; two of one name cannot be told apart in pg_stat_replication.",
+    verifies: "No existing standby uses the name of a new node as its application_name.",
+    why: "A new standby uses its node name as application_name. Two standbys with the same name cannot be told apart in pg_stat_replication.",
+    hint: "Rename the new node, or change the application_name of the existing standby.",
     run,
 };
 
@@ -20,8 +22,8 @@ fn run(view: &View<'_>) -> Verdict {
             problems.extend(clash.map(|new| {
                 Problem::warning(
                     format!("node {} on {}", old.spec.name, old.spec.host),
-                    format!("a standby at {} already calls itself {}", standby.client_addr, new.spec.name),
-                    "give the new node another name, or that standby another application_name",
+                    format!("a standby at {} already uses application_name {}", standby.client_addr, new.spec.name),
+                    "Rename the new node, or change the application_name of that standby.",
                 )
             }));
         }
@@ -35,10 +37,10 @@ mod tests {
     use pgleap_proto::fleet::finding::Severity::Warning;
 
     #[test]
-    fn a_namesake() {
+    fn reports_a_name_conflict() {
         let mut case = healthy();
         case.server(0).standbys[0].application_name = "ledger-new-1".into();
-        case.expect("application-names", Warning, "a standby at 10.0.0.2 already calls itself ledger-new-1");
+        case.expect("application-names", Warning, "10.0.0.2 already uses application_name ledger-new-1");
         case.adopt(0, 0);
         case.expect_none("application-names");
     }

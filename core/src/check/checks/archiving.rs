@@ -5,15 +5,16 @@
 
 use std::collections::HashMap;
 
+use pgleap_proto::Code;
 use pgleap_proto::agent::ServerFacts;
 
 use super::{Check, Problem, Verdict, View, setting};
 
 pub(super) const CHECK: Check = Check {
     name: "archiving",
-    why: "After pg_upgrade the new leader writes WAL on timeline 1 again, under names the old archive may hold already; after a \
-          move, on a timeline that the old cluster takes too when it fails over. Two clusters in one archive: neither can be restored \
-          from it.",
+    verifies: "The new cluster does not write to the WAL archive of the old cluster.",
+    why: "After pg_upgrade, the new primary writes WAL on timeline 1, with file names that the old archive may already contain. After a move, it uses the timeline that the old cluster would use after a failover. If two clusters share an archive, neither can be restored from it.",
+    hint: "Give the new cluster its own archive (another prefix or stanza), and take a base backup there.",
     run,
 };
 
@@ -26,31 +27,30 @@ fn run(view: &View<'_>) -> Verdict {
     let mut problems = Vec::new();
     let mut own = false;
     if view.cluster.new.patroni.is_some() {
-        // Patroni makes the dynamic configuration from the leader's file.
+        // Patroni creates the dynamic configuration from the primary's file.
         let first = &view.new.first()?.node?.patroni_to_come.as_ref()?.parameters;
         for (index, node) in view.new.iter().enumerate() {
             let facts = node.node?.patroni_to_come.as_ref()?;
-            let set = Set { own: &facts.own_parameters, first };
+            let set = MemberSettings { own: &facts.own_parameters, first };
             if set.get("archive_mode").is_none_or(is_off) {
                 continue;
             }
             own = true;
-            // Report a setting of the leader's file only for the leader.
-            let is_told = index > 0 && !set.own.keys().any(|name| name.starts_with("archive_"));
-            if !is_told && set.is_same_archive(server) {
+            // Report a setting of the primary's file only for the primary.
+            let is_reported = index > 0 && !set.own.keys().any(|name| name.starts_with("archive_"));
+            if !is_reported && set.is_same_archive(server) {
                 problems.push(Problem::error(
                     format!("node {} on {}", node.spec.name, node.spec.host),
                     format!(
-                        "Patroni would have the new cluster archive as the old one does (archive_mode = {}, archive_command = {})",
+                        "Patroni would configure the new cluster to use the old cluster's WAL archive (archive_mode = {}, archive_command = {})",
                         set.get("archive_mode").unwrap_or_default(),
-                        set.get("archive_command").unwrap_or("the old cluster's, which comes along")
+                        set.get("archive_command").unwrap_or("inherited from the old cluster")
                     ),
                     format!(
-                        "remove archive_mode from {} and set it after finish, or write an archive_command of the new cluster's own there: \
-                         another stanza, server or prefix",
+                        "Remove archive_mode from {} and set it after \"pgleap finish\", or set an archive_command there that uses another stanza, server or prefix.",
                         facts.config
                     ),
-                ));
+                ).with_code(Code::SharedWalArchive));
             }
         }
     }
@@ -62,17 +62,15 @@ fn run(view: &View<'_>) -> Verdict {
         Problem::note(
             subject,
             format!(
-                "archive_mode is {mode}; the new cluster starts with it off, and archives in its own way from the hand-over to Patroni on"
+                "archive_mode is {mode}; the new cluster starts with archiving off, and uses its own archive once Patroni takes over"
             ),
-            "make its archive (another prefix or stanza) when the operation waits at the gate, and take a base backup there: until then the \
-             new leader keeps its WAL",
-        )
+            "When the operation is ready for switchover, create that archive (another prefix or stanza) and take a base backup there. Until then, the new primary retains its WAL.",
+        ).with_code(Code::NewWalArchive)
     } else {
         Problem::note(
             subject,
-            format!("archive_mode is {mode}; the new cluster starts with it off and has no archive"),
-            "set up an archive of its own for the new cluster (another prefix or stanza) and take a base backup there \
-             once it has caught up",
+            format!("archive_mode is {mode}; the new cluster starts with archiving off and has no archive"),
+            "Set up a separate archive for the new cluster (another prefix or stanza), and take a base backup there once it has caught up.",
         )
     }])
 }
@@ -83,12 +81,12 @@ fn is_off(mode: &str) -> bool {
 }
 
 /// The settings that Patroni would give a member.
-struct Set<'v> {
+struct MemberSettings<'v> {
     own: &'v HashMap<String, String>,
     first: &'v HashMap<String, String>,
 }
 
-impl Set<'_> {
+impl MemberSettings<'_> {
     fn get(&self, name: &str) -> Option<&str> {
         self.own.get(name).or(self.first.get(name)).map(String::as_str)
     }
@@ -108,17 +106,18 @@ impl Set<'_> {
 #[cfg(test)]
 mod tests {
     use crate::check::testing::{Case, healthy};
+    use pgleap_proto::Code;
     use pgleap_proto::fleet::finding::Severity::{Error, Note};
 
     #[test]
     fn an_archive_is_noted() {
         let mut case = healthy();
         case.set(0, "archive_mode", "on");
-        case.expect("archiving", Note, "starts with it off and has no archive");
+        case.expect("archiving", Note, "has no archive");
         healthy().expect_none("archiving");
     }
 
-    /// The old cluster archives, and each new node's Patroni has these settings: `first` in the leader's
+    /// The old cluster archives, and each new node's Patroni has these settings: `first` in the primary's
     /// file, `own` for the node itself.
     fn archives(first: &[(&str, &str)], own: &[(&str, &str)]) -> Case {
         let mut case = healthy().handed_to_patroni();
@@ -134,16 +133,16 @@ mod tests {
     }
 
     #[test]
-    fn the_old_ones_archive_is_nobody_elses() {
+    fn the_old_archive_must_not_be_shared() {
         for same in [
             [("archive_mode", "on"), ("archive_command", "push %p ")].as_slice(),
             &[("archive_mode", "always")],
         ] {
-            archives(same, &[]).expect("archiving", Error, "node ledger-new-1 on db3: Patroni would have");
+            archives(same, &[]).expect("archiving", Error, "node ledger-new-1 on db3");
         }
         archives(&[], &[("archive_mode", "on")]).expect("archiving", Error, "node ledger-new-2 on db4");
         let own = [("archive_mode", "true"), ("archive_command", "push18 %p")];
-        archives(&own, &[]).expect("archiving", Note, "archives in its own way");
+        archives(&own, &[]).expect("archiving", Note, "its own archive");
         archives(&own, &[("archive_command", "push %p")]).expect(
             "archiving",
             Error,
@@ -172,7 +171,7 @@ mod tests {
             case.set(0, "basic_archive.archive_directory", "/archive/15");
             case
         };
-        library("/archive/15").expect("archiving", Error, "as the old one does");
-        library("/archive/18").expect("archiving", Note, "archives in its own way");
+        library("/archive/15").expect_code("archiving", Code::SharedWalArchive);
+        library("/archive/18").expect_code("archiving", Code::NewWalArchive);
     }
 }

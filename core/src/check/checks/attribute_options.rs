@@ -1,12 +1,13 @@
-//! No table carries column options that the new major's binaries do not know.
+//! No table has column options that the new binaries do not recognize.
 
 use super::super::releases::{knows_column_options, release};
 use super::{Check, Problem, Verdict, View, few, in_databases};
 
 pub(super) const CHECK: Check = Check {
     name: "attribute-options",
-    why: "pg_upgrade restores column options literally, and one that the new binaries do not know (unrecognized \
-          parameter) stops it in the middle.",
+    verifies: "No column has options that the new binaries do not recognize.",
+    why: "pg_upgrade restores column options verbatim, and fails midway on one that the new binaries do not recognize.",
+    hint: "Install a minor release of the new version from November 2026 or later.",
     run,
 };
 
@@ -24,14 +25,14 @@ fn run(view: &View<'_>) -> Verdict {
         view,
         |db| &db.foreign_attribute_options,
         |subject, columns| {
-            let message = format!("columns with options of a newer release set: {}", few(columns));
+            let message = format!("columns have options from a later minor release: {}", few(columns));
             if unknown {
-                return Problem::warning(subject, message, "see whether the rehearsal restores them");
+                return Problem::warning(subject, message, "Check whether the schema restore of \"pgleap check\" succeeds.");
             }
             Problem::error(
                 subject,
                 message,
-                "install new binaries of a release set that knows them (November 2026 or later)",
+                "Install a minor release of the new version that recognizes them (November 2026 or later).",
             )
         },
     )
@@ -49,12 +50,12 @@ mod tests {
         case.expect(
             "attribute-options",
             Error,
-            "database \"app\": columns with options of a newer release set: public.t.c",
+            "public.t.c",
         );
         for node in 0..2 {
             case.node(node).binaries.as_mut().unwrap().version_num = 190_000;
         }
-        case.expect("attribute-options", Warning, "rehearsal");
+        case.expect("schema restore", Warning, "rehearsal");
         for node in 0..2 {
             case.node(node).binaries.as_mut().unwrap().version_num = 180_007;
         }

@@ -1,27 +1,32 @@
 //! The programs that the steps start are installed.
 
-use super::{Check, Problem, Verdict, View, faces, few};
+use super::{Check, Problem, Verdict, View, installations, few};
 
-pub(super) const CHECK: Check =
-    Check { name: "binaries", why: "A program that is missing would stop the upgrade half way.", run };
+pub(super) const CHECK: Check = Check {
+    name: "binaries",
+    verifies: "The PostgreSQL binaries and rsync are installed on the hosts that need them.",
+    why: "A missing binary would stop the upgrade midway.",
+    hint: "Install the missing package, or correct bin_dir or old_bin_dir in the fleet file.",
+    run,
+};
 
 /// pgleap only inspects old nodes, and these programs suffice for that.
 const OF_OLD_NODES: [&str; 2] = ["pg_controldata", "postgres"];
 
 fn run(view: &View<'_>) -> Verdict {
     let mut problems = Vec::new();
-    let mut seen = false;
+    let mut has_facts = false;
     for node in &view.old {
         let Some(binaries) = node.facts.and_then(|facts| facts.binaries.as_ref()) else { continue };
-        seen = true;
+        has_facts = true;
         let needed = |name: &&String| OF_OLD_NODES.iter().any(|n| name.split(' ').next() == Some(n));
         let missing: Vec<&String> = binaries.missing.iter().filter(needed).collect();
         problems.extend(missing_in(&binaries.bin_dir, &node.spec.host, &missing, "cluster.old.bin_dir"));
     }
     for node in &view.new {
-        for (facts, key) in faces(view, node) {
+        for (facts, key) in installations(view, node) {
             let Some(binaries) = facts.binaries.as_ref() else { continue };
-            seen = true;
+            has_facts = true;
             let missing: Vec<&String> = binaries.missing.iter().collect();
             problems.extend(missing_in(
                 &binaries.bin_dir,
@@ -34,12 +39,12 @@ fn run(view: &View<'_>) -> Verdict {
         if rsync == Some(true) && view.new.len() > 1 && !view.cluster.is_move() {
             problems.push(Problem::error(
                 format!("host {}", node.spec.host),
-                "rsync is not installed, and replicas are relinked with it",
-                "install the package rsync",
+                "rsync is not installed, but is required to relink the standbys",
+                "Install the rsync package.",
             ));
         }
     }
-    seen.then_some(problems)
+    has_facts.then_some(problems)
 }
 
 fn missing_in(bin_dir: &str, host: &str, missing: &[&String], key: &str) -> Option<Problem> {
@@ -47,7 +52,7 @@ fn missing_in(bin_dir: &str, host: &str, missing: &[&String], key: &str) -> Opti
         Problem::error(
             format!("{bin_dir} on host {host}"),
             format!("missing or not executable: {}", few(missing)),
-            format!("install PostgreSQL's server package there, or correct {key}"),
+            format!("Install the PostgreSQL server package on that host, or correct {key}."),
         )
     })
 }
@@ -81,7 +86,7 @@ mod tests {
     fn rsync_only_for_replicas() {
         let mut case = healthy();
         case.host("db4").rsync_version.clear();
-        case.expect("binaries", Error, "install the package rsync");
+        case.expect("binaries", Error, "rsync package");
         case.cluster.new.nodes.truncate(1);
         case.host("db3").rsync_version.clear();
         case.expect_none("binaries");

@@ -4,7 +4,9 @@ use super::{Check, Problem, Verdict, View};
 
 pub(super) const CHECK: Check = Check {
     name: "checksums",
-    why: "pg_upgrade demands the same checksum setting on both sides; the new cluster takes that of the node it is copied from.",
+    verifies: "All nodes have the same data checksum setting. It also reports if checksums are disabled.",
+    why: "pg_upgrade requires the same checksum setting on both clusters. The new cluster inherits the setting of the node it is cloned from.",
+    hint: "If a node differs, stop it and run pg_checksums, or clone it again. If checksums are disabled everywhere, no action is required; pg_checksums can enable them before or after the upgrade.",
     run,
 };
 
@@ -19,19 +21,19 @@ fn run(view: &View<'_>) -> Verdict {
             problems.push(Problem::error(
                 format!("node {name}"),
                 format!(
-                    "its data checksums are {}, the old leader's are {}",
+                    "data checksums are {} on this node, but {} on the old primary",
                     shown(control.data_checksum_version),
                     shown(leader.data_checksum_version)
                 ),
-                "stop the node and run pg_checksums on it, or clone it again",
+                "Stop the node and run pg_checksums, or clone it again.",
             ));
         }
     }
     if leader.data_checksum_version == 0 {
         problems.push(Problem::note(
             format!("cluster {}", view.cluster.name),
-            "data checksums are off, and stay off in the new cluster",
-            "enable them on both clusters before, or on the new one after the upgrade, with pg_checksums",
+            "data checksums are off, and will stay off on the new cluster",
+            "To enable them, run pg_checksums on both clusters before the upgrade, or on the new cluster afterwards.",
         ));
     }
     Some(problems)
@@ -49,7 +51,7 @@ mod tests {
         case.expect(
             "checksums",
             Error,
-            "node ledger-old-2: its data checksums are off, the old leader's are on",
+            "node ledger-old-2: data checksums are off",
         );
     }
 

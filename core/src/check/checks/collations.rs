@@ -7,13 +7,13 @@ use crate::check::facts::NewView;
 
 pub(super) const CHECK: Check = Check {
     name: "collations",
-    why: "Indexes are copied as they are; under another C library or ICU version text sorts differently, and indexes on text \
-          miss rows or let duplicates in.",
+    verifies: "The old and new hosts have the same glibc and ICU versions.",
+    why: "Indexes are copied unchanged. With another glibc or ICU version, text sorts differently, so indexes on text can miss rows or accept duplicates.",
+    hint: "Allow time for step refresh_collations to rebuild the affected indexes. Review range partitions on text and CHECK constraints that compare text.",
     run,
 };
 
-const CURE: &str = "let the step refresh_collations rebuild every index that depends on it: plan the time, in which the old cluster \
-                    keeps its WAL; tables partitioned by ranges of text, and checks that compare text, are yours to look at";
+const HINT: &str = "Step refresh_collations rebuilds all affected indexes. Allow time for it; the old cluster retains WAL meanwhile. Review range partitions on text and CHECK constraints that compare text yourself.";
 
 fn run(view: &View<'_>) -> Verdict {
     let server = view.leader_server()?;
@@ -23,8 +23,8 @@ fn run(view: &View<'_>) -> Verdict {
         if !recorded.is_empty() && !actual.is_empty() && recorded != actual {
             problems.push(Problem::warning(
                 format!("database \"{}\"", db.name),
-                format!("its collation version was {recorded} when it was made, and is {actual} now on the old leader"),
-                format!("{CURE}; the old cluster has the same trouble already: REINDEX there, too"),
+                format!("the database was created with collation version {recorded}, but the old primary has version {actual}"),
+                format!("{HINT} The old cluster is already affected, so run REINDEX there too."),
             ));
         }
     }
@@ -38,8 +38,8 @@ fn run(view: &View<'_>) -> Verdict {
         if !here.is_empty() && !there.is_empty() && here != there {
             problems.push(Problem::warning(
                 format!("host {}", node.spec.host),
-                format!("it has glibc {here}, the old leader's host has {there}"),
-                CURE,
+                format!("the host has glibc {here}, but the old primary's host has {there}"),
+                HINT,
             ));
         }
     }
@@ -64,10 +64,10 @@ fn another_icu(view: &View<'_>) -> Vec<Problem> {
         Some(Problem::warning(
             format!("node {} on {}", node.spec.name, node.spec.host),
             format!(
-                "its programs use ICU {there}, those of the old leader ICU {here}, by which text is sorted in {}",
+                "the binaries use ICU {there}, but the old primary uses ICU {here}; ICU collations are used in {}",
                 names.join(", ")
             ),
-            CURE,
+            HINT,
         ))
     };
     view.new.iter().filter_map(problem).collect()
@@ -83,7 +83,7 @@ mod tests {
     fn another_glibc() {
         let mut case = healthy();
         case.host("db4").glibc_version = "2.41".into();
-        case.expect("collations", Warning, "host db4: it has glibc 2.41, the old leader's host has 2.36");
+        case.expect("collations", Warning, "host db4: the host has glibc 2.41, but the old primary's host has 2.36");
         for db in &mut case.server(0).databases {
             db.collate = "C".into();
         }
@@ -100,17 +100,17 @@ mod tests {
         case.expect(
             "collations",
             Warning,
-            "its programs use ICU 76, those of the old leader ICU 72, by which text is sorted in \"app\"",
+            "ICU 76, but the old primary uses ICU 72; ICU collations are used in \"app\"",
         );
-        // Linked statically: nobody knows before the step looks.
+        // Statically linked: the version is unknown until the step runs.
         case.node(1).binaries.as_mut().unwrap().icu_version.clear();
         case.expect_none("collations");
     }
 
     #[test]
-    fn a_recorded_version_that_passed() {
+    fn outdated_collation_version() {
         let mut case = healthy();
         case.database("app").collation_version = "2.31".into();
-        case.expect("collations", Warning, "was 2.31 when it was made, and is 2.36 now");
+        case.expect("collations", Warning, "version 2.31, but the old primary has version 2.36");
     }
 }

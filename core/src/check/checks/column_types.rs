@@ -5,7 +5,9 @@ use super::{Check, Problem, Verdict, View, few, in_databases};
 
 pub(super) const CHECK: Check = Check {
     name: "column-types",
-    why: "pg_upgrade refuses columns whose stored values mean something else, or cannot be read, in another major.",
+    verifies: "No column has a data type that pg_upgrade rejects.",
+    why: "pg_upgrade rejects columns whose stored values are unreadable or have another meaning in the new version.",
+    hint: "Change the type of these columns to text, or drop them.",
     run,
 };
 
@@ -16,8 +18,8 @@ fn run(view: &View<'_>) -> Verdict {
         |subject, columns| {
             Problem::error(
                 subject,
-                format!("pg_upgrade would refuse these columns: {}", few(columns)),
-                "ALTER TABLE ... ALTER COLUMN ... TYPE text USING column::text, or drop them",
+                format!("pg_upgrade would reject these columns: {}", few(columns)),
+                "Convert them with ALTER TABLE ... ALTER COLUMN ... TYPE text USING column::text, or drop them.",
             )
         },
     )
@@ -29,7 +31,7 @@ mod tests {
     use pgleap_proto::fleet::finding::Severity::Error;
 
     #[test]
-    fn they_are_named() {
+    fn reports_them() {
         let mut case = healthy();
         case.database("app").refused_columns.push("public.grants.acl (aclitem[])".into());
         case.expect("column-types", Error, "public.grants.acl (aclitem[])");

@@ -1,10 +1,15 @@
 //! Every database can be upgraded, inspected and replicated.
 
+use pgleap_common::units::count;
+use pgleap_proto::agent::DatabaseFacts;
+
 use super::{Check, Problem, Verdict, View};
 
 pub(super) const CHECK: Check = Check {
     name: "databases",
-    why: "pg_upgrade takes all databases or none, and every one that clients may write to has to be replicated.",
+    verifies: "Every database accepts connections and can be upgraded and replicated.",
+    why: "pg_upgrade upgrades all databases or none, and every database that clients can write to must be replicated.",
+    hint: "Allow connections to the database, or rename, create or drop it, as the finding says.",
     run,
 };
 
@@ -18,47 +23,47 @@ fn run(view: &View<'_>) -> Verdict {
             if db.allow_connections && !view.cluster.is_move() {
                 problems.push(Problem::error(
                     subject,
-                    "it allows connections, which pg_upgrade refuses",
-                    "ALTER DATABASE template0 WITH ALLOW_CONNECTIONS false",
+                    "the database allows connections, which pg_upgrade rejects",
+                    "Run: ALTER DATABASE template0 WITH ALLOW_CONNECTIONS false;",
                 ));
             }
         } else if !db.allow_connections {
             problems.push(Problem::error(
                 subject,
                 if view.cluster.is_move() {
-                    "it does not allow connections, so it cannot be replicated"
+                    "the database does not allow connections, so it cannot be replicated"
                 } else {
-                    "it does not allow connections, so pg_upgrade refuses the whole cluster"
+                    "the database does not allow connections, so pg_upgrade rejects the whole cluster"
                 },
                 format!(
-                    "ALTER DATABASE \"{}\" WITH ALLOW_CONNECTIONS true, or drop it",
+                    "Drop the database, or run: ALTER DATABASE \"{}\" WITH ALLOW_CONNECTIONS true;",
                     db.name.replace('"', "\"\"")
                 ),
             ));
-        } else if !db.name.is_ascii() && db.connect_error.contains("does not exist") {
+        } else if !db.name.is_ascii() && was_not_found(db) {
             // The server compares bytes, and the name was given in the encoding of another database.
             problems.push(Problem::error(
                 subject,
-                "its name is not stored in UTF-8, in which programs ask for it",
-                "rename it to one of ASCII letters (ALTER DATABASE, in psql from a database that can be reached); its clients have to follow",
+                "the database name is not stored in UTF-8, so pgleap cannot connect to it",
+                "Rename it to an ASCII name with ALTER DATABASE, in psql connected to another database. Update its clients accordingly.",
             ));
         } else if !db.connect_error.is_empty() {
             problems.push(Problem::error(
                 subject,
-                format!("it could not be inspected: {}", db.connect_error),
-                "see that the agents' superuser can connect to it and read its catalogs",
+                format!("could not inspect the database: {}", db.connect_error),
+                "Make sure that the agents' superuser can connect to it and read its catalogs.",
             ));
         } else if db.name.contains(['\n', '\r']) {
             problems.push(Problem::error(
                 subject,
-                "its name contains a line break, which pg_upgrade's commands cannot carry",
-                "rename it",
+                "the database name contains a line break, which pg_upgrade does not support",
+                "Rename the database.",
             ));
         } else if db.is_template && db.tables > 0 {
             problems.push(Problem::warning(
                 subject,
-                format!("it is a template with {} tables, so it is replicated too", db.tables),
-                "nothing, if so meant; but CREATE DATABASE from it fails while its subscription reads it",
+                format!("the database is a template with {}, so it is replicated too", count(db.tables, "table", "tables")),
+                "No action is required if this is intended. CREATE DATABASE with this template fails while it is being replicated.",
             ));
         }
     }
@@ -66,19 +71,26 @@ fn run(view: &View<'_>) -> Verdict {
         if !server.databases.iter().any(|db| db.name == name) {
             problems.push(Problem::error(
                 format!("cluster {}", view.cluster.name),
-                format!("there is no database \"{name}\", which pg_upgrade and the agents connect to"),
-                format!("CREATE DATABASE {name} TEMPLATE template0"),
+                format!("database \"{name}\" does not exist, but pg_upgrade and the agents connect to it"),
+                format!("Run: CREATE DATABASE {name} TEMPLATE template0;"),
             ));
         }
     }
     if super::databases(view).is_some_and(|databases| databases.is_empty()) {
         problems.push(Problem::error(
             format!("cluster {}", view.cluster.name),
-            "it has no database that could be replicated",
-            "see why every database is a template or refuses connections",
+            "the cluster has no database that can be replicated",
+            "Find out why every database is a template or does not allow connections.",
         ));
     }
     Some(problems)
+}
+/// Whether the connection failed with `invalid_catalog_name`. Released agents send only the text.
+fn was_not_found(db: &DatabaseFacts) -> bool {
+    match &db.connect_diagnostic {
+        Some(error) => error.sqlstate == "3D000",
+        None => db.connect_error.contains("does not exist"),
+    }
 }
 
 #[cfg(test)]
@@ -87,7 +99,7 @@ mod tests {
     use pgleap_proto::fleet::finding::Severity::{Error, Warning};
 
     #[test]
-    fn odd_names_are_welcome_but_line_breaks() {
+    fn unusual_names_are_accepted_except_line_breaks() {
         let mut case = healthy();
         case.server(0).databases.push(database("we\"ird ☃", 17_000, false));
         case.expect_none("databases");
@@ -108,7 +120,15 @@ mod tests {
         let mut case = healthy();
         case.database("app").name = "café".into();
         case.database("café").connect_error = "database \"café\" does not exist".into();
-        case.expect("databases", Error, "database \"café\": its name is not stored in UTF-8");
+        case.expect("databases", Error, "not stored in UTF-8");
+        let failure = |sqlstate: &str| {
+            Some(pgleap_proto::Diagnostic { sqlstate: sqlstate.into(), ..Default::default() })
+        };
+        case.database("café").connect_diagnostic = failure("42P01");
+        case.expect("databases", Error, "does not exist");
+        case.database("café").connect_error = "Datenbank »café« existiert nicht".into();
+        case.database("café").connect_diagnostic = failure("3D000");
+        case.expect("databases", Error, "not stored in UTF-8");
         case.database("café").name = "app".into();
         case.database("app").connect_error = "permission denied".into();
         case.expect("databases", Error, "permission denied");
@@ -122,6 +142,6 @@ mod tests {
 
         let mut case = healthy();
         case.server(0).databases.retain(|db| db.name != "template1");
-        case.expect("databases", Error, "no database \"template1\"");
+        case.expect("databases", Error, "database \"template1\" does not exist");
     }
 }

@@ -1,12 +1,13 @@
-//! Clients that no declared pooler leads to the other side when the writes move.
+//! Clients that a switchover cannot redirect, because they use no declared pooler.
 
 use super::{Check, Problem, Verdict, View, few};
 use crate::check::direct_clients::direct_clients;
 
 pub(super) const CHECK: Check = Check {
     name: "direct-clients",
-    why: "When the writes move, clients behind a declared pooler are led to the other side. Everybody else is locked out of the old leader, \
-          and has to find the new one by other means.",
+    verifies: "All clients connect through a declared pooler.",
+    why: "A switchover redirects only the clients of declared poolers. All others are locked out of the old primary and must find the new one by other means.",
+    hint: "Declare the poolers or hooks in the fleet file, or redirect these clients yourself and use --accept direct-clients.",
     run,
 };
 
@@ -17,24 +18,22 @@ fn run(view: &View<'_>) -> Verdict {
     let Some(found) = direct_clients(server, &facts, poolers.len()) else { return Some(Vec::new()) };
     let subject = format!("node {} on {}", leader.spec.name, leader.spec.host);
     let groups: Vec<String> = found.iter().map(|(group, count)| format!("{count} of {group}")).collect();
-    let cure = "put [[cluster.pooler]] into the fleet file for what they come through (PgBouncer, PgCat, PgDog, or a hook of your own), or lead them \
-                yourself when the writes move: switchover then wants --accept direct-clients";
+    let hint = "Add a [[cluster.pooler]] for what they connect through (PgBouncer, PgCat, PgDog or your own hook), or redirect them yourself. In that case, the switchover requires --accept direct-clients.";
     Some(match (poolers.is_empty(), groups.is_empty()) {
         (_, true) => Vec::new(),
         (true, false) => vec![Problem::note(
             subject,
             format!(
-                "no pooler is declared, so no client is led to the new cluster: every one is refused from the switchover on. Connected \
-                 now: {}",
+                "no pooler is declared, so all clients will be rejected after the switchover; currently connected: {}",
                 few(&groups)
             ),
-            cure,
+            hint,
         )],
         (false, false) => {
             vec![Problem::note(
                 subject,
-                format!("sessions around the declared poolers: {}", few(&groups)),
-                cure,
+                format!("sessions bypass the declared poolers: {}", few(&groups)),
+                hint,
             )]
         }
     })
@@ -48,7 +47,7 @@ mod tests {
     use crate::check::testing::{healthy, movable};
 
     #[test]
-    fn are_named() {
+    fn reports_them() {
         let session = SessionFacts {
             pid: 7,
             user: "bill".into(),
@@ -60,10 +59,10 @@ mod tests {
         let mut case = healthy();
         case.expect_none("direct-clients");
         case.server(0).sessions = vec![session.clone()];
-        case.expect("direct-clients", Note, "every one is refused from the switchover on");
+        case.expect("direct-clients", Note, "no pooler is declared");
         let mut case = movable();
         case.server(0).sessions = vec![session];
-        let told = "1 of user \"bill\" from 10.0.0.9, application \"invoices\", in database \"shop\"";
-        case.expect("direct-clients", Note, told);
+        let expected = "1 of user \"bill\" from 10.0.0.9, application \"invoices\", in database \"shop\"";
+        case.expect("direct-clients", Note, expected);
     }
 }

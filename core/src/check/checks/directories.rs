@@ -1,5 +1,4 @@
-//! pgleap can write the directories of new nodes, nobody else needs them, and those that it will fill are
-//! empty or absent.
+//! The directories of new nodes are writable and unused, and those that pgleap fills are empty or absent.
 
 use pgleap_proto::agent::DirectoryFacts;
 
@@ -8,7 +7,9 @@ use crate::check::owners::Thing;
 
 pub(super) const CHECK: Check = Check {
     name: "directories",
-    why: "pgleap never overwrites files that it did not make, and an agent touches only its allowed roots.",
+    verifies: "The directories of the new nodes are empty or absent, writable, and below the agent's roots.",
+    why: "pgleap never overwrites files that it did not create, and an agent modifies only directories below its roots.",
+    hint: "Specify an empty directory, correct its owner, or add its parent to \"roots\" in agent.toml.",
     run,
 };
 
@@ -30,18 +31,18 @@ fn run(view: &View<'_>) -> Verdict {
         } else if what == Fills::New && directory.exists && !directory.empty {
             let problem = Problem::error(
                 subject,
-                "it is not empty",
-                "name a directory that is empty or does not exist yet, or move its content away",
+                "the directory is not empty",
+                "Specify an empty or nonexistent directory, or move its contents away.",
             );
             let host = view.new.iter().find(|new| new.spec.name == node).map(|new| new.spec.host.clone());
             let itself = Thing::Directory { host: host.unwrap_or_default(), path: directory.path.clone() };
-            problems.push(problem.taking([itself], "name a directory that is empty or does not exist yet"));
+            problems.push(problem.removing([itself], "Specify an empty or nonexistent directory."));
         } else if what == Fills::Tablespace && directory.exists && !directory.empty && !is_adopted(view, node)
         {
             problems.push(Problem::error(
                 subject,
-                "it is not empty",
-                "name an empty directory, or adopt the standby it belongs to by naming that one's directory",
+                "the directory is not empty",
+                "Specify an empty directory. To adopt the standby that it belongs to, specify that standby's data directory.",
             ));
         }
     }
@@ -63,20 +64,20 @@ fn seed_config_key(view: &View<'_>) -> &'static str {
 
 /// Why the agent cannot write into a directory.
 fn unusable(subject: &str, directory: &DirectoryFacts) -> Option<Problem> {
-    let problem = |what: &str, cure: &str| Some(Problem::error(subject.to_owned(), what, cure));
+    let problem = |what: &str, hint: &str| Some(Problem::error(subject.to_owned(), what, hint));
     if !directory.hanging.is_empty() {
-        return problem(&directory.hanging, "see to that file system on its host (findmnt, dmesg)");
+        return problem(&directory.hanging, "Check that file system on its host (findmnt, dmesg).");
     }
     if !directory.allowed {
         return problem(
-            "it lies outside the directories its agent may touch",
-            "correct the path, or add its parent to `roots` in that host's agent.toml and restart the agent",
+            "the directory is outside the agent's roots",
+            "Correct the path, or add its parent to \"roots\" in that host's agent.toml and restart the agent.",
         );
     }
     if !directory.writable {
         return problem(
             "the agent's user cannot write there",
-            "give the directory, or its nearest existing parent, to the user that runs the agent",
+            "Make the agent's user the owner of the directory or of its nearest existing parent.",
         );
     }
     None
@@ -99,7 +100,7 @@ mod tests {
         case.expect(
             "directories",
             Error,
-            "seed_dir /var/lib/postgresql/15/ledger of ledger-new-1: it lies outside",
+            "seed_dir /var/lib/postgresql/15/ledger of ledger-new-1: the directory is outside",
         );
 
         let mut case = healthy();
@@ -115,7 +116,7 @@ mod tests {
         case.expect(
             "directories",
             Error,
-            "data_dir /var/lib/postgresql/18/ledger of ledger-new-2: it is not empty",
+            "data_dir /var/lib/postgresql/18/ledger of ledger-new-2: the directory is not empty",
         );
         case.node(1).data_dir.as_mut().unwrap().empty = true;
         case.expect_none("directories");
@@ -127,7 +128,7 @@ mod tests {
         case.expect(
             "directories",
             Error,
-            "config_file of ledger-new-2 in /etc/postgresql/18/ledger: it lies outside",
+            "config_file of ledger-new-2 in /etc/postgresql/18/ledger: the directory is outside",
         );
         case.node(1).config_dir.as_mut().unwrap().allowed = true;
         case.expect_none("directories");

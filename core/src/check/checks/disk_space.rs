@@ -1,4 +1,4 @@
-//! The new hosts have room for the copies.
+//! The new hosts have enough disk space for the copies.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,9 @@ use super::{Check, Problem, Verdict, View, bytes, number};
 
 pub(super) const CHECK: Check = Check {
     name: "disk-space",
-    why: "A seed is a full copy of the old cluster, and a full disk would stop it, or the servers beside it.",
+    verifies: "The new hosts have enough disk space and inodes for a copy of the cluster.",
+    why: "A seed is a full copy of the old cluster. A full disk would stop it, and other servers on that file system.",
+    hint: "Free disk space, use a larger file system, or lower cluster.options.disk_margin_percent.",
     run,
 };
 
@@ -16,7 +18,7 @@ const INODES_SPARE: u64 = 10_000;
 #[derive(Default)]
 struct Need<'a> {
     bytes: u64,
-    /// WAL that the new servers keep on top, as the old one does.
+    /// WAL that the new servers retain in addition, as the old one does.
     wal: u64,
     files: u64,
     free: u64,
@@ -65,27 +67,27 @@ fn run(view: &View<'_>) -> Verdict {
             problems.push(Problem::error(
                 subject,
                 format!(
-                    "{} are free, {} are needed ({margin} % margin included)",
+                    "{} free, but {} required (including a margin of {margin}%)",
                     bytes(need.free),
                     bytes(need.bytes)
                 ),
-                "make room, use a larger file system, or lower cluster.options.disk_margin_percent",
+                "Free disk space, use a larger file system, or lower cluster.options.disk_margin_percent.",
             ));
         } else if need.free < need.bytes + need.wal {
             problems.push(Problem::warning(
                 subject,
                 format!(
-                    "{} are free: enough for the data, but with the WAL that the old leader's max_wal_size allows, {} are needed",
+                    "{} free, which is enough for the data, but {} required with the WAL that max_wal_size allows",
                     bytes(need.free),
                     bytes(need.bytes + need.wal)
                 ),
-                "make room, use a larger file system, or lower max_wal_size on the old leader before the start; that needs only a reload",
+                "Free disk space, use a larger file system, or lower max_wal_size on the old primary before the start. A reload is sufficient.",
             ));
         } else if need.inodes < need.files && need.inodes > 0 {
             problems.push(Problem::warning(
                 subject,
-                format!("{} inodes are free, about {} may be needed", need.inodes, need.files),
-                "use a file system with more inodes",
+                format!("{} inodes free, but about {} may be required", need.inodes, need.files),
+                "Use a file system with more inodes.",
             ));
         }
     }
@@ -105,7 +107,7 @@ mod tests {
             let facts = if directory { seed.data_dir.as_mut() } else { seed.tablespace_dirs.first_mut() };
             facts.unwrap().free_bytes = 119 << 30;
         }
-        case.expect("disk-space", Error, "119.0 GiB are free, 120.0 GiB are needed (20 % margin included)");
+        case.expect("disk-space", Error, "119.0 GB free, but 120.0 GB required (including a margin of 20%)");
         case.cluster.options.disk_margin_percent = 10;
         case.expect_none("disk-space");
     }
@@ -120,8 +122,8 @@ mod tests {
         }
         case.expect_none("disk-space");
         case.server(0).settings.insert("max_wal_size".into(), "2048".into());
-        case.expect("disk-space", Warning, "121.0 GiB are free: enough for the data");
-        case.expect("disk-space", Warning, "122.0 GiB are needed");
+        case.expect("disk-space", Warning, "121.0 GB free");
+        case.expect("disk-space", Warning, "122.0 GB required");
     }
 
     #[test]
@@ -135,7 +137,7 @@ mod tests {
         case.cluster.new.nodes[1].host = "db3".into();
         let both = case.facts.replies.remove("db4").unwrap().nodes;
         case.facts.replies.get_mut("db3").unwrap().nodes.extend(both);
-        case.expect("disk-space", Error, "200.0 GiB are free, 240.0 GiB are needed");
+        case.expect("disk-space", Error, "200.0 GB free, but 240.0 GB required");
     }
 
     #[test]

@@ -4,8 +4,9 @@ use super::{Check, Problem, Verdict, View, few, in_databases};
 
 pub(super) const CHECK: Check = Check {
     name: "event-triggers",
-    why: "Event triggers also fire for the publications and subscriptions of the upgrade, and one that fails or forbids \
-          DDL stops it.",
+    verifies: "The databases have no event triggers that could reject pgleap's DDL.",
+    why: "Event triggers also fire for pgleap's publications and subscriptions. One that fails or forbids DDL stops the upgrade.",
+    hint: "Make sure that they allow the superuser to run CREATE PUBLICATION, CREATE SUBSCRIPTION and ALTER EXTENSION.",
     run,
 };
 
@@ -17,7 +18,7 @@ fn run(view: &View<'_>) -> Verdict {
             Problem::note(
                 subject,
                 format!("event triggers: {}", few(triggers)),
-                "see that they let CREATE PUBLICATION, CREATE SUBSCRIPTION and ALTER EXTENSION by the superuser pass",
+                CHECK.hint,
             )
         },
     )
@@ -29,7 +30,7 @@ mod tests {
     use pgleap_proto::fleet::finding::Severity::Note;
 
     #[test]
-    fn they_are_named() {
+    fn reports_them() {
         let mut case = healthy();
         case.database("app").event_triggers.push("no_ddl".into());
         case.expect("event-triggers", Note, "no_ddl");

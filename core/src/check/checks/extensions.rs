@@ -5,11 +5,13 @@ use std::collections::BTreeMap;
 use pgleap_common::extensions::{Decision, Outdated, Scripts};
 use pgleap_proto::agent::{BinariesFacts, DatabaseFacts, ExtensionContent};
 
-use super::{Check, Problem, Verdict, View, faces, few};
+use super::{Check, Problem, Verdict, View, installations, few};
 
 pub(super) const CHECK: Check = Check {
     name: "extensions",
-    why: "The standby needs an extension's library to work as a server, and pg_upgrade refuses when the new binaries lack it.",
+    verifies: "Every installed extension is available for both major versions on every new host, and can be updated.",
+    why: "The standby needs the libraries of all extensions, and pg_upgrade fails if the new binaries lack one.",
+    hint: "Install the extension's packages on the new hosts, or update or drop the extension on the old cluster.",
     run,
 };
 
@@ -20,16 +22,16 @@ fn run(view: &View<'_>) -> Verdict {
         used.extend(db.extensions.iter().map(|extension| (extension.name.as_str(), db.name.as_str())));
     }
     let mut problems = Vec::new();
-    let mut seen = false;
+    let mut has_facts = false;
     for node in &view.new {
-        for (facts, _) in faces(view, node) {
+        for (facts, _) in installations(view, node) {
             // An empty list means that the agent could not read the directory, because every installation has
             // plpgsql.
             let Some(binaries) = facts.binaries.as_ref().filter(|b| !b.extensions_available.is_empty())
             else {
                 continue;
             };
-            seen = true;
+            has_facts = true;
             let there = |name: &str| binaries.extensions_available.iter().any(|available| available == name);
             let missing: Vec<String> = used
                 .iter()
@@ -45,21 +47,21 @@ fn run(view: &View<'_>) -> Verdict {
                 problems.push(Problem::error(
                     format!("{} on host {}", binaries.bin_dir, node.spec.host),
                     format!(
-                        "extensions that are installed in the old cluster are not available: {}",
+                        "extensions of the old cluster are not available: {}",
                         few(&missing)
                     ),
                     format!(
-                        "install their packages for PostgreSQL {}, or DROP EXTENSION where unused",
+                        "Install their packages for PostgreSQL {}, or drop unused extensions.",
                         binaries.version_num / 10_000
                     ),
                 ));
             }
         }
     }
-    (seen || used.is_empty()).then_some(problems)
+    (has_facts || used.is_empty()).then_some(problems)
 }
 
-/// Extensions that the upgrade could neither update nor leave nor make anew.
+/// Extensions that the upgrade can neither update, keep nor recreate.
 fn without_update(databases: &[DatabaseFacts], binaries: &BinariesFacts, host: &str) -> Option<Problem> {
     let installed =
         databases.iter().flat_map(|db| db.extensions.iter().map(move |extension| (db, extension)));
@@ -86,13 +88,11 @@ fn without_update(databases: &[DatabaseFacts], binaries: &BinariesFacts, host: &
         Problem::error(
             format!("{} on host {host}", binaries.bin_dir),
             format!(
-                "the new binaries have neither these versions of extensions nor an update from them, and to make them anew would \
-                 lose rows or rights: {}",
+                "the new binaries have neither these extension versions nor an update path from them, and recreating the extensions would lose rows or privileges: {}",
                 few(&stuck)
             ),
             format!(
-                "install the extension's package for PostgreSQL {} at least as new as the old cluster's, or update or drop the \
-                 extension on the old cluster",
+                "Install the extension's package for PostgreSQL {} in at least the old cluster's version, or update or drop the extension on the old cluster.",
                 binaries.version_num / 10_000
             ),
         )
@@ -115,11 +115,11 @@ mod tests {
             case.seed(node).binaries.as_mut().unwrap().extensions_available.push("postgis".into());
         }
         case.node(0).binaries.as_mut().unwrap().extensions_available.push("postgis".into());
-        case.expect("extensions", Error, "/usr/lib/postgresql/18/bin on host db4: extensions that are installed in the old cluster are not available: postgis (database \"app\")");
+        case.expect("extensions", Error, "/usr/lib/postgresql/18/bin on host db4: extensions of the old cluster are not available: postgis (database \"app\")");
     }
 
     #[test]
-    fn one_without_an_update_is_an_error_only_if_making_it_anew_loses_something() {
+    fn missing_update_path_is_an_error_only_if_recreation_loses_data() {
         let mut case = healthy();
         case.database("app").extensions.push(ExtensionFacts {
             name: "geo".into(),

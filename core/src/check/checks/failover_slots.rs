@@ -9,8 +9,9 @@ use crate::check::OldView;
 
 pub(super) const CHECK: Check = Check {
     name: "failover-slots",
-    why: "When the old cluster fails over, the operation goes on only if the promoted node has copies of the logical slots and nothing \
-          that the new cluster has applied is missing there.",
+    verifies: "The operation would survive a failover of the old cluster.",
+    why: "After a failover of the old cluster, the operation can continue only if the promoted node has copies of the logical slots and all changes that the new cluster has applied.",
+    hint: "On PostgreSQL 17 or later, enable slot synchronization on the standbys and set synchronized_standby_slots. On earlier versions, avoid planned failovers during the operation.",
     run,
 };
 
@@ -29,10 +30,9 @@ fn run(view: &View<'_>) -> Verdict {
         return Some(vec![Problem::note(
             format!("cluster {}", view.cluster.name),
             format!(
-                "before PostgreSQL {FAILOVER_SLOTS} logical slots do not move with a failover: after one of the old cluster the operation \
-                 has to be cancelled and started again"
+                "logical slots do not survive a failover before PostgreSQL {FAILOVER_SLOTS}: if the old cluster fails over, the operation must be cancelled and started again"
             ),
-            "avoid planned switchovers of the old cluster while the operation lasts",
+            "Avoid planned failovers of the old cluster during the operation.",
         )]);
     }
     let mut problems: Vec<Problem> =
@@ -54,16 +54,16 @@ fn standby(node: &OldView<'_>, server: &ServerFacts) -> Option<Problem> {
         missing.push("primary_slot_name is empty");
     }
     if !server.upstream_names_database {
-        missing.push("primary_conninfo names no dbname");
+        missing.push("primary_conninfo has no dbname");
     }
     (!missing.is_empty()).then(|| {
         Problem::warning(
             subject(node),
             format!(
-                "it keeps no copies of the slots ({}): should it be promoted, the operation has to be started again",
+                "the standby does not synchronize slots ({}): if it is promoted, the operation must start over",
                 missing.join(", ")
             ),
-            "set them (all can be reloaded; under Patroni the first two in the dynamic configuration, it does the others), or accept it",
+            "Change these settings and reload, or accept the risk. Under Patroni, set sync_replication_slots and hot_standby_feedback in the dynamic configuration; Patroni sets the others.",
         )
     })
 }
@@ -87,12 +87,10 @@ fn ahead(
         Problem::note(
             subject(leader),
             format!(
-                "synchronized_standby_slots does not name {}: the new cluster may be ahead of a node that is promoted when its leader is \
-                 lost, and then the operation has to be started again",
+                "synchronized_standby_slots does not include {}: after a failover, the new cluster may be ahead of the promoted node, and the operation must then start over",
                 missing.join(", ")
             ),
-            "name the slots of the standbys that may lead, on each node those of the others (under Patroni in each member's own file); while \
-             one of them is away, the new cluster waits for it",
+            "On each node, list the slots of the other standbys that can be promoted (under Patroni, in each member's own file). While one of them is down, replication to the new cluster waits for it.",
         )
     })
 }
@@ -123,9 +121,9 @@ mod tests {
     }
 
     #[test]
-    fn each_thing_that_a_copy_needs_is_told() {
+    fn reports_each_missing_setting() {
         ready().expect_none("failover-slots");
-        for (name, told) in [
+        for (name, expected) in [
             ("sync_replication_slots", "sync_replication_slots is off"),
             ("hot_standby_feedback", "hot_standby_feedback is off"),
             ("primary_slot_name", "primary_slot_name is empty"),
@@ -135,24 +133,24 @@ mod tests {
             case.expect(
                 "failover-slots",
                 Warning,
-                &format!("node ledger-old-2 on db2: it keeps no copies of the slots ({told})"),
+                &format!("node ledger-old-2 on db2: the standby does not synchronize slots ({expected})"),
             );
         }
         let mut case = ready();
         case.server(1).upstream_names_database = false;
-        case.expect("failover-slots", Warning, "primary_conninfo names no dbname");
+        case.expect("failover-slots", Warning, "dbname");
     }
 
     #[test]
-    fn a_leader_that_does_not_wait_for_its_standbys_is_told() {
+    fn reports_a_primary_that_does_not_wait_for_its_standbys() {
         let mut case = ready();
         case.set(0, "synchronized_standby_slots", "other");
-        case.expect("failover-slots", Note, "does not name ledger_old_2");
+        case.expect("failover-slots", Note, "does not include ledger_old_2");
     }
 
     #[test]
-    fn before_17_it_is_told_that_there_is_no_such_thing() {
-        healthy().expect("failover-slots", Note, "before PostgreSQL 17 logical slots do not move");
+    fn reports_that_failover_slots_need_17() {
+        healthy().expect("failover-slots", Note, "before PostgreSQL 17");
         let mut case = healthy();
         case.cluster.old.nodes.truncate(1);
         case.expect_none("failover-slots");

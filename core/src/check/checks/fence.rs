@@ -1,10 +1,12 @@
-//! The old leader can be closed to clients, and so can the new one, which gets its client authentication file.
+//! The old primary can be fenced, and so can the new one, which inherits its pg_hba.conf.
 
 use super::{Check, Problem, Verdict, View};
 
 pub(super) const CHECK: Check = Check {
     name: "fence",
-    why: "The side that follows is closed to clients by a narrower form of its client authentication file.",
+    verifies: "The old primary's pg_hba.conf can be converted into a fence.",
+    why: "The subscriber is fenced with a restricted version of its pg_hba.conf.",
+    hint: "Correct the reported line of pg_hba.conf on every old node.",
     run,
 };
 
@@ -16,7 +18,7 @@ fn run(view: &View<'_>) -> Verdict {
         Problem::warning(
             format!("node {} on {}", leader.spec.name, leader.spec.host),
             refused,
-            "cure it on every old node: upgrade.fence_node or the switchover stops there",
+            "Fix this on every old node. Otherwise, step upgrade.fence_node or the switchover fails.",
         )
     });
     Some(problem.into_iter().collect())

@@ -4,27 +4,29 @@ use super::{Check, Problem, Verdict, View};
 
 pub(super) const CHECK: Check = Check {
     name: "file-systems",
-    why: "pg_upgrade --link makes hard links from the old data directory into the new one, which cannot cross file systems.",
+    verifies: "The seed_dir and data_dir of each new node are on the same file system.",
+    why: "pg_upgrade --link creates hard links between the two data directories, and hard links cannot cross file systems.",
+    hint: "Put both directories on the same file system.",
     run,
 };
 
 fn run(view: &View<'_>) -> Verdict {
     let mut problems = Vec::new();
-    let mut seen = false;
+    let mut has_facts = false;
     for node in &view.new {
         let seed = node.seed.and_then(|facts| facts.data_dir.as_ref());
         let data = node.node.and_then(|facts| facts.data_dir.as_ref());
         let Some((seed, data)) = seed.zip(data) else { continue };
-        seen = true;
+        has_facts = true;
         if seed.device != data.device {
             problems.push(Problem::error(
                 format!("node {} on {}", node.spec.name, node.spec.host),
                 format!("seed_dir {} and data_dir {} are on different file systems", seed.path, data.path),
-                "put both on one file system",
+                "Put both directories on the same file system.",
             ));
         }
     }
-    seen.then_some(problems)
+    has_facts.then_some(problems)
 }
 
 #[cfg(test)]

@@ -12,8 +12,9 @@ use crate::fleet::ClusterSpec;
 
 pub(super) const CHECK: Check = Check {
     name: "files",
-    why: "A server does not start without its certificate, and a query fails whose text search dictionary lacks its file. A base backup brings \
-          only what is in the data directory.",
+    verifies: "Every new host has the TLS, configuration and text search files that are located outside the data directory.",
+    why: "A server does not start without its certificate, and queries fail if a text search dictionary file is missing. A base backup copies only the data directory.",
+    hint: "Copy the files to the new hosts, and make them readable for the PostgreSQL user.",
     run,
 };
 
@@ -21,7 +22,7 @@ pub(super) const CHECK: Check = Check {
 const TLS: [&str; 6] =
     ["ssl_cert_file", "ssl_key_file", "ssl_ca_file", "ssl_crl_file", "ssl_crl_dir", "ssl_dh_params_file"];
 
-/// For each new host that has answered, the files outside the data directory that the old leader's settings
+/// For each new host that has answered, the files outside the data directory that the old primary's settings
 /// name.
 pub fn needed(cluster: &ClusterSpec, facts: &Facts) -> BTreeMap<String, Vec<String>> {
     // A Patroni that makes the nodes has settings of its own.
@@ -57,8 +58,8 @@ fn run(view: &View<'_>) -> Verdict {
         problems.extend(unreadable.unwrap_or_default().iter().map(|file| {
             Problem::error(
                 format!("{} on host {host}", file.path),
-                format!("settings of the old cluster name it, and it cannot be read there: {}", file.why),
-                "put that host's own file there, readable for the user of PostgreSQL",
+                format!("could not read this file, which the old cluster's settings refer to: {}", file.why),
+                "Install the file for that host, readable for the PostgreSQL user.",
             )
         }));
     }
@@ -67,7 +68,7 @@ fn run(view: &View<'_>) -> Verdict {
     for node in &view.new {
         let Some(binaries) = node.node.and_then(|facts| facts.binaries.as_ref()) else { continue };
         let there = &binaries.text_search_files;
-        // Every installation has some: an older agent does not tell them.
+        // Every installation has some, so an empty list means an older agent.
         if there.is_empty() {
             continue;
         }
@@ -76,9 +77,9 @@ fn run(view: &View<'_>) -> Verdict {
         if !missing.is_empty() {
             problems.push(Problem::error(
                 format!("{} on host {}", binaries.bin_dir, node.spec.host),
-                format!("files of text search dictionaries are not there: {}", few(&missing)),
+                format!("text search dictionary files are missing: {}", few(&missing)),
                 format!(
-                    "copy them from the old hosts into the directory tsearch_data below `{}/pg_config --sharedir`",
+                    "Copy them from the old hosts to tsearch_data in the directory that \"{}/pg_config --sharedir\" prints.",
                     binaries.bin_dir
                 ),
             ));
@@ -95,7 +96,7 @@ mod tests {
     use pgleap_proto::fleet::finding::Severity::Error;
 
     #[test]
-    fn only_what_a_base_backup_leaves_out_is_asked_for() {
+    fn requests_only_files_outside_the_base_backup() {
         let mut case = healthy();
         case.set(0, "data_directory", "/d/15");
         case.set(0, "ssl_cert_file", "/etc/tls/a.crt");
@@ -108,16 +109,16 @@ mod tests {
     }
 
     #[test]
-    fn what_one_host_lacks_is_named_with_the_host() {
+    fn reports_missing_files_with_their_host() {
         let mut case = healthy();
         case.expect_none("files");
         let file = UnreadableFile { path: "/etc/tls/a.crt".into(), why: "no such file".into() };
         case.facts.replies.get_mut("db4").unwrap().unreadable_files.push(file);
-        case.expect("files", Error, "/etc/tls/a.crt on host db4: settings of the old cluster name it");
+        case.expect("files", Error, "/etc/tls/a.crt on host db4");
 
         let mut case = healthy();
         case.database("app").text_search_files = vec!["ours.dict".into(), "english.stop".into()];
         case.node(0).binaries.as_mut().unwrap().text_search_files = vec!["english.stop".into()];
-        case.expect("files", Error, "files of text search dictionaries are not there: ours.dict");
+        case.expect("files", Error, "missing: ours.dict");
     }
 }

@@ -4,8 +4,9 @@ use super::{Check, Problem, Verdict, View, few, in_databases};
 
 pub(super) const CHECK: Check = Check {
     name: "generated-columns",
-    why: "From PostgreSQL 18 on a generated column cannot be part of a replica identity: after the switchover UPDATE and DELETE \
-          would fail in such a table, so the way back cannot be made.",
+    verifies: "No replica identity includes a generated column, if the new version is 18 or later.",
+    why: "Since PostgreSQL 18, a replica identity cannot include a generated column. With reverse replication, UPDATE and DELETE on such a table would fail after the switchover.",
+    hint: "Add a primary key without generated columns, or use REPLICA IDENTITY USING INDEX with such an index.",
     run,
 };
 
@@ -22,8 +23,8 @@ fn run(view: &View<'_>) -> Verdict {
         |subject, tables| {
             Problem::error(
                 subject,
-                format!("tables with generated columns and no primary key without them: {}", few(tables)),
-                "add a primary key of other columns, or REPLICA IDENTITY USING INDEX of such an index",
+                format!("tables have generated columns and no primary key without them: {}", few(tables)),
+                CHECK.hint,
             )
         },
     )

@@ -4,7 +4,9 @@ use super::{Check, Problem, Verdict, View};
 
 pub(super) const CHECK: Check = Check {
     name: "install-user",
-    why: "pg_upgrade insists that it runs as the role with oid 10 and that both clusters have the same one.",
+    verifies: "The superuser in the fleet file is the bootstrap superuser (OID 10).",
+    why: "pg_upgrade must run as the role with OID 10, and that role must be the same on both clusters.",
+    hint: "Set cluster.old.superuser to the name of the role with OID 10.",
     run,
 };
 
@@ -15,7 +17,7 @@ fn run(view: &View<'_>) -> Verdict {
         Problem::error(
             format!("node {} on {}", leader.spec.name, leader.spec.host),
             problem.clone(),
-            "set cluster.old.superuser to the name of the role with oid 10: SELECT rolname FROM pg_roles WHERE oid = 10",
+            "Set cluster.old.superuser to the result of: SELECT rolname FROM pg_roles WHERE oid = 10;",
         )
     });
     Some(found.into_iter().collect())

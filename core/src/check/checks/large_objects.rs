@@ -1,10 +1,13 @@
 //! Large objects.
 
+use pgleap_common::units::count;
 use super::{Check, Problem, Verdict, View, counted_in_databases};
 
 pub(super) const CHECK: Check = Check {
     name: "large-objects",
-    why: "Logical replication does not carry large objects: those written after the slots were made do not arrive.",
+    verifies: "The databases contain no large objects.",
+    why: "Logical replication does not replicate large objects. Changes made after the slots are created do not reach the new cluster.",
+    hint: "Prevent applications from writing large objects until the switchover, or move the data to bytea columns.",
     run,
 };
 
@@ -13,11 +16,11 @@ fn run(view: &View<'_>) -> Verdict {
         view,
         0,
         |db| db.large_objects,
-        |subject, count| {
+        |subject, number| {
             Problem::warning(
                 subject,
-                format!("it has {count} large objects; changes to them during the upgrade will be missing"),
-                "keep applications from writing large objects until the switchover, or move them to bytea columns",
+                format!("the database has {}; changes to large objects are not replicated", count(number, "large object", "large objects")),
+                CHECK.hint,
             )
         },
     )
@@ -29,9 +32,9 @@ mod tests {
     use pgleap_proto::fleet::finding::Severity::Warning;
 
     #[test]
-    fn they_are_counted() {
+    fn reports_them() {
         let mut case = healthy();
         case.database("app").large_objects = 12;
-        case.expect("large-objects", Warning, "it has 12 large objects");
+        case.expect("large-objects", Warning, "12 large objects");
     }
 }

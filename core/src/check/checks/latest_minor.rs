@@ -1,12 +1,13 @@
-//! Both sides run the newest minor releases that this version of pgleap knows.
+//! Both clusters run the latest minor releases that this version of pgleap knows.
 
 use super::super::releases::{newest, shown};
 use super::{Check, Problem, Verdict, View};
 
 pub(super) const CHECK: Check = Check {
     name: "latest-minor",
-    why: "Old minors have faults that lose changes: slots invalidated by a checkpoint (fixed 2026-02), parallel apply \
-          that skips transactions after a worker fails (16.12, 17.8, 18.2).",
+    verifies: "Both clusters run recent minor releases.",
+    why: "Older minor releases have bugs that lose changes: a checkpoint can invalidate slots (fixed in February 2026), and parallel apply can skip transactions after a worker fails (fixed in 16.12, 17.8 and 18.2).",
+    hint: "Update to the latest minor release before the upgrade, if possible. Use minor releases of the same date for both clusters.",
     run,
 };
 
@@ -21,11 +22,11 @@ fn run(view: &View<'_>) -> Verdict {
                 problems.push(Problem::note(
                     subject,
                     format!(
-                        "PostgreSQL {} is not the newest minor known ({})",
+                        "PostgreSQL {} is not the latest known minor release ({})",
                         shown(version),
                         shown(latest)
                     ),
-                    "update it before the upgrade, keeping both sides within one release set",
+                    "Update it before the upgrade. Use minor releases of the same date for both clusters.",
                 ));
             }
         }
@@ -48,7 +49,7 @@ mod tests {
     fn far_behind_is_noted() {
         let mut case = healthy();
         case.server(0).version_num = 150_015;
-        case.expect("latest-minor", Note, "15.15 is not the newest minor known (15.20)");
+        case.expect("latest-minor", Note, "15.15 is not the latest known minor release (15.20)");
         case.server(0).version_num = 150_099;
         case.expect_none("latest-minor");
     }

@@ -9,12 +9,14 @@ use crate::names::slot_of_node;
 
 pub(super) const CHECK: Check = Check {
     name: "leftovers",
-    why: "A forgotten slot keeps all WAL until the disk is full, and a name that is taken stops the upgrade half way.",
+    verifies: "The old cluster has no slots, publications, subscriptions or event triggers of an earlier operation.",
+    why: "An abandoned slot retains WAL until the disk is full, and a name conflict stops the upgrade midway.",
+    hint: "Run the statements that the finding shows. If the objects belong to an operation in progress, wait until it has ended.",
     run,
 };
 
-/// The cure while the operation that made the thing is not over.
-const WAIT: &str = "nothing, until that operation is over";
+/// The hint while the operation that created the object is in progress.
+const WAIT: &str = "Wait until that operation has ended.";
 
 fn run(view: &View<'_>) -> Verdict {
     let server = view.leader_server()?;
@@ -22,7 +24,7 @@ fn run(view: &View<'_>) -> Verdict {
     for node in &view.old {
         let slots = node.server().into_iter().flat_map(|server| &server.slots).map(|slot| &slot.name);
         for (tag, mut slots) in by_operation(slots) {
-            // An old replica may still stream by a slot that an earlier release of pgleap left there.
+            // An old standby may still stream through a slot that an earlier release of pgleap left there.
             slots.retain(|slot| match user(view, node, slot) {
                 Some(replica) => {
                     problems.push(in_use(node, replica, slot));
@@ -33,7 +35,7 @@ fn run(view: &View<'_>) -> Verdict {
             if !slots.is_empty() {
                 let names: Vec<String> = slots.iter().map(|name| format!("'{name}'")).collect();
                 let drop = format!(
-                    "on {}: SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name IN ({})",
+                    "Run on {}: SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name IN ({});",
                     node.spec.name,
                     names.join(", ")
                 );
@@ -43,8 +45,8 @@ fn run(view: &View<'_>) -> Verdict {
     }
     for db in &server.databases {
         let publications = |name: &&String| format!("DROP PUBLICATION \"{name}\"");
-        // Detach the slot first. Dropping the subscription would otherwise drop its slot on the other side,
-        // too, which may be gone or belong to something else by now.
+        // Detach the slot first. DROP SUBSCRIPTION would otherwise drop the slot on the publisher too, which may
+        // be gone or belong to something else.
         let subscriptions = |name: &&String| {
             format!(
                 "ALTER SUBSCRIPTION \"{name}\" DISABLE; ALTER SUBSCRIPTION \"{name}\" SET (slot_name = NONE); DROP SUBSCRIPTION \"{name}\""
@@ -53,29 +55,31 @@ fn run(view: &View<'_>) -> Verdict {
         for (tag, names) in by_operation(db.publications.iter()) {
             let drop: Vec<String> = names.iter().map(publications).collect();
             let subject = format!("database \"{}\"", db.name);
-            problems.push(left(view, subject, "publications", tag, &names, drop.join("; ")));
+            problems.push(left(view, subject, "publications", tag, &names, run_hint(&drop)));
         }
         for (tag, names) in by_operation(db.subscriptions.iter()) {
             let drop: Vec<String> = names.iter().map(subscriptions).collect();
             let subject = format!("database \"{}\"", db.name);
-            problems.push(left(view, subject, "subscriptions", tag, &names, drop.join("; ")));
+            problems.push(left(view, subject, "subscriptions", tag, &names, run_hint(&drop)));
         }
         for (tag, names) in by_operation(db.event_triggers.iter()) {
             let drop: Vec<String> =
                 names.iter().map(|name| format!("DROP EVENT TRIGGER \"{name}\"")).collect();
             let subject = format!("database \"{}\"", db.name);
-            problems.push(left(view, subject, "event triggers", tag, &names, drop.join("; ")));
+            problems.push(left(view, subject, "event triggers", tag, &names, run_hint(&drop)));
         }
     }
     Some(problems)
+}
+fn run_hint(statements: &[String]) -> String {
+    format!("Run: {};", statements.join("; "))
 }
 
 fn subject(node: &OldView<'_>) -> String {
     format!("node {} on {}", node.spec.name, node.spec.host)
 }
 
-/// Groups names that pgleap gave by the prefix of their operation. Names from which no operation can be told
-/// are grouped under pgleap's own prefix.
+/// Groups pgleap's names by the prefix of their operation. Names without one are grouped under [`PREFIX`].
 fn by_operation<'n>(names: impl Iterator<Item = &'n String>) -> BTreeMap<&'n str, Vec<&'n String>> {
     let mut found: BTreeMap<&str, Vec<&String>> = BTreeMap::new();
     for name in names.filter(|name| name.starts_with(PREFIX)) {
@@ -90,10 +94,10 @@ fn left(view: &View<'_>, subject: String, what: &str, tag: &str, names: &[&Strin
         None => "an earlier operation".to_owned(),
     };
     let takes = names.iter().map(|name| Thing::Named((*name).clone()));
-    Problem::error(subject, format!("{what} of {whose}: {}", few(names)), drop).taking(takes, WAIT)
+    Problem::error(subject, format!("{what} of {whose}: {}", few(names)), drop).removing(takes, WAIT)
 }
 
-/// The old node that streams from `node` by this slot.
+/// The old node that streams from `node` through this slot.
 fn user<'v, 'a>(view: &'v View<'a>, node: &OldView<'a>, slot: &str) -> Option<&'v OldView<'a>> {
     let streams = |other: &&OldView<'_>| {
         other.spec != node.spec
@@ -104,8 +108,8 @@ fn user<'v, 'a>(view: &'v View<'a>, node: &OldView<'a>, slot: &str) -> Option<&'
     view.old.iter().find(streams)
 }
 
-/// Reports a leftover slot that a replica uses. The cure copies the slot, and the copy keeps the same WAL.
-/// The replica takes the new slot with a reload: it misses nothing and keeps serving.
+/// Reports a leftover slot that a standby uses. The hint copies the slot, and the copy retains the same WAL.
+/// The standby changes to the new slot with a reload, so it loses nothing and keeps serving reads.
 fn in_use(node: &OldView<'_>, replica: &OldView<'_>, slot: &str) -> Problem {
     let taken =
         |name: &str| node.server().is_some_and(|server| server.slots.iter().any(|slot| slot.name == name));
@@ -113,14 +117,14 @@ fn in_use(node: &OldView<'_>, replica: &OldView<'_>, slot: &str) -> Problem {
     let mut free = (2..).map(|n| format!("{plain}_{n}"));
     let plain = if taken(&plain) { free.find(|name| !taken(name)).unwrap_or_default() } else { plain };
     let (leader, name) = (&node.spec.name, &replica.spec.name);
-    let cure = format!(
-        "give it a slot of its own name, in this order (the last works as soon as {name} has taken up the new one):\n\
+    let hint = format!(
+        "Give the standby its own slot. Run these in order; the last succeeds once {name} uses the new slot:\n\
          on {leader}: SELECT pg_copy_physical_replication_slot('{slot}', '{plain}')\n\
          on {name}: ALTER SYSTEM SET primary_slot_name = '{plain}'; SELECT pg_reload_conf()\n\
          on {leader}: SELECT pg_drop_replication_slot('{slot}')"
     );
-    let message = format!("{name} streams by a replication slot of an earlier operation: {slot}");
-    Problem::error(subject(node), message, cure).taking([Thing::Named(slot.to_owned())], WAIT)
+    let message = format!("{name} streams through a replication slot of an earlier operation: {slot}");
+    Problem::error(subject(node), message, hint).removing([Thing::Named(slot.to_owned())], WAIT)
 }
 
 #[cfg(test)]
@@ -141,8 +145,7 @@ mod tests {
         case.expect(
             "leftovers",
             Error,
-            "node ledger-old-2 on db2: replication slots of an earlier operation: pgleap_aaaaaa_n1; on ledger-old-2: SELECT \
-             pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name IN ('pgleap_aaaaaa_n1')",
+            "node ledger-old-2 on db2: replication slots of an earlier operation: pgleap_aaaaaa_n1. Run on ledger-old-2: SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name IN ('pgleap_aaaaaa_n1')",
         );
 
         let mut case = healthy();
@@ -158,10 +161,9 @@ mod tests {
         case.expect("leftovers", Error, "DROP EVENT TRIGGER");
     }
 
-    /// The operation may be another cluster's, stopped or half undone: as long as it is not over, it needs
-    /// what it has made.
+    /// The operation may be another cluster's, stopped or half undone: until it has ended, it needs its objects.
     #[test]
-    fn what_a_living_operation_has_made_is_never_to_be_dropped() {
+    fn never_advises_dropping_objects_of_an_active_operation() {
         let left = |over: bool| -> Case {
             let mut case = healthy();
             case.server(0).slots.extend([slot("pgleap_aaaaaa_16384"), slot("pgleap_aaaaaa_n1")]);
@@ -174,7 +176,7 @@ mod tests {
                 vec![Maker { operation, cluster: "shop".into(), status, over, tag, nodes: Vec::new() }];
             case
         };
-        let harmful = |cure: &str| cure.to_lowercase().contains("drop");
+        let harmful = |hint: &str| hint.to_lowercase().contains("drop");
         let findings = left(false).findings("leftovers");
         assert_eq!(findings.len(), 4, "{findings:#?}");
         for finding in findings {
@@ -188,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_that_uses_one_gets_another_first() {
+    fn standby_that_uses_a_leftover_slot_gets_another_first() {
         let mut case = healthy();
         case.server(0).slots.extend([slot("pgleap_aaaaaa_n2"), slot("ledger_old_2")]);
         case.set(1, "primary_slot_name", "pgleap_aaaaaa_n2");

@@ -4,8 +4,9 @@ use super::{Check, Problem, Verdict, View};
 
 pub(super) const CHECK: Check = Check {
     name: "locale",
-    why: "pg_upgrade demands the same encoding, provider and locale of both clusters' template0; initdb of the new major has \
-          to be able to give them.",
+    verifies: "The new version supports the encoding and locale provider of every database.",
+    why: "pg_upgrade requires the same encoding, locale provider and locale for template0 on both clusters, so initdb of the new version must support them.",
+    hint: "Choose a version that supports them, or dump the database and restore it with another encoding.",
     run,
 };
 
@@ -18,20 +19,20 @@ fn run(view: &View<'_>) -> Verdict {
         if db.locale_provider == "b" && new < 17 {
             problems.push(Problem::error(
                 subject,
-                format!("it uses the builtin locale provider, which PostgreSQL {new} does not have"),
-                "upgrade to 17 or later",
+                format!("the database uses the builtin locale provider, which PostgreSQL {new} does not have"),
+                "Upgrade to PostgreSQL 17 or later.",
             ));
         } else if db.encoding == "MULE_INTERNAL" && new >= 19 {
             problems.push(Problem::error(
                 subject,
-                format!("its encoding {} is gone in PostgreSQL {new}", db.encoding),
-                "dump it and restore it in UTF8 first",
+                format!("encoding {} is not supported by PostgreSQL {new}", db.encoding),
+                "Dump the database and restore it with encoding UTF8 first.",
             ));
         } else if db.encoding == "SQL_ASCII" {
             problems.push(Problem::note(
                 subject,
-                "its encoding SQL_ASCII lets any bytes in",
-                "nothing: bytes are copied as they are, and subscriptions use the same encoding on both sides",
+                "encoding SQL_ASCII accepts any bytes",
+                "No action is required. Bytes are copied unchanged, and both clusters use the same encoding.",
             ));
         }
     }

@@ -4,7 +4,9 @@ use super::{Check, Problem, Verdict, View};
 
 pub(super) const CHECK: Check = Check {
     name: "long-transactions",
-    why: "A logical slot becomes consistent only after every transaction that was open when it was begun has ended.",
+    verifies: "No transaction on the old primary is older than cluster.options.long_transaction.",
+    why: "A logical slot becomes consistent only after all transactions that were open at its creation have ended.",
+    hint: "Wait for the transaction to end, or terminate its session with pg_terminate_backend().",
     run,
 };
 
@@ -25,12 +27,12 @@ fn run(view: &View<'_>) -> Verdict {
         Problem::warning(
             format!("database \"{}\"", transaction.database),
             format!(
-                "the transaction of {who}, process {}, is open since {} s: {}",
+                "a transaction of {who} (process {}) has been open for {} s: {}",
                 transaction.pid,
                 transaction.age_seconds,
                 transaction.query.lines().next().unwrap_or_default()
             ),
-            format!("let it end, or SELECT pg_terminate_backend({})", transaction.pid),
+            format!("Wait for it to end, or run: SELECT pg_terminate_backend({});", transaction.pid),
         )
     };
     Some(old.map(problem).collect())
@@ -58,7 +60,7 @@ mod tests {
         case.expect(
             "long-transactions",
             Warning,
-            "report (psql), process 4711, is open since 300 s: SELECT; ",
+            "report (psql) (process 4711) has been open for 300 s: SELECT. ",
         );
     }
 }

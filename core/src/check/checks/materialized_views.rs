@@ -5,7 +5,9 @@ use crate::fleet::DdlSpec;
 
 pub(super) const CHECK: Check = Check {
     name: "materialized-views",
-    why: "A refresh on the old cluster does not come along if `ddl` in the fleet file is not \"carry\"; the views stay as old as at the slots.",
+    verifies: "Refreshes of materialized views are replicated.",
+    why: "REFRESH MATERIALIZED VIEW is replicated only if \"ddl\" in the fleet file is \"carry\". Otherwise, the views keep the contents they had when the slots were created.",
+    hint: "Refresh the views on the new cluster before it serves reads, or set ddl = \"carry\".",
     run,
 };
 
@@ -18,12 +20,12 @@ fn run(view: &View<'_>) -> Verdict {
             Problem::note(
                 subject,
                 format!("materialized views: {count}"),
-                "refresh them on the new cluster before it takes reads, after SET default_transaction_read_only = off",
+                "Refresh them on the new cluster before it serves reads. This requires SET default_transaction_read_only = off.",
             )
         },
     )?;
-    let is_carried = view.cluster.options.ddl == DdlSpec::Carry;
-    Some(if is_carried { Vec::new() } else { found })
+    let is_replicated = view.cluster.options.ddl == DdlSpec::Carry;
+    Some(if is_replicated { Vec::new() } else { found })
 }
 
 #[cfg(test)]
@@ -33,7 +35,7 @@ mod tests {
     use pgleap_proto::fleet::finding::Severity::Note;
 
     #[test]
-    fn they_are_counted_where_their_refreshes_stay_behind() {
+    fn reported_only_if_ddl_is_not_replicated() {
         let mut case = healthy();
         case.database("app").materialized_views = 2;
         case.expect_none("materialized-views");

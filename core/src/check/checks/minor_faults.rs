@@ -1,89 +1,89 @@
-//! Faults of minor releases that this way of upgrading meets. Each comes from the release notes of PostgreSQL 15 of the
-//! day on which it was mended. The other majors of that day are taken to have it, too.
+//! Bugs of minor releases that affect this upgrade method. Each comes from the PostgreSQL 15 release notes of
+//! its fix. The other majors released on that date are assumed to have it too.
 
 use super::super::releases::{is_before, shown};
 use super::{Check, Problem, Verdict, View, databases, few};
 
 pub(super) const CHECK: Check = Check {
     name: "minor-faults",
-    why: "The new cluster is a physical copy that follows by logical decoding. It inherits damaged indexes, and depends on parts of the old \
-          minor that the cluster may never have used.",
+    verifies: "The old minor release has no known bugs that affect this upgrade method.",
+    why: "The new cluster is a physical copy that replicates by logical decoding. It inherits corrupted indexes, and relies on code of the old version that the cluster may never have used.",
+    hint: "Update the old cluster to a minor release with the fix, or apply the workaround that the finding shows.",
     run,
 };
 
-struct Fault {
-    mended: &'static str,
+struct Bug {
+    fixed: &'static str,
     /// The release whose notes describe it.
     source: &'static str,
-    meets: Meets,
+    affects: Affects,
     what: &'static str,
-    cure: &'static str,
+    hint: &'static str,
 }
 
-enum Meets {
-    /// The old leader.
+enum Affects {
+    /// The old primary.
     Decoding,
-    /// A seed that pgleap does not start itself. Its own ones read no archive.
+    /// A seed that pgleap does not start itself. Those that it starts read no archive.
     ForeignSeed,
     /// The indexes that agents list under this name.
     Indexes(&'static str),
 }
 
-const REBUILD: &str = "REINDEX INDEX CONCURRENTLY each one on the new leader before the switchover; or update the old minor and rebuild them \
-                       there before the start";
+const REINDEX_HINT: &str = "Run REINDEX INDEX CONCURRENTLY for each on the new primary before the switchover, or update the old cluster's minor release and rebuild them there before the start.";
 
-const FAULTS: [Fault; 5] = [
-    Fault {
-        mended: "2026-08-13",
+const BUGS: [Bug; 5] = [
+    Bug {
+        fixed: "2026-08-13",
         source: "15.19",
-        meets: Meets::ForeignSeed,
-        what: "a standby of a standby may not connect again after it has read from the archive",
-        cure: "update the old major's packages on this host, or let the seed stream from the old leader",
+        affects: Affects::ForeignSeed,
+        what: "a cascading standby may fail to reconnect after reading from the archive",
+        hint: "Update the old version's packages on this host, or let the seed stream from the old primary.",
     },
-    Fault {
-        mended: "2026-11-12",
+    Bug {
+        fixed: "2026-11-12",
         source: "15.20",
-        meets: Meets::Decoding,
+        affects: Affects::Decoding,
         what: "logical decoding may send wrong rows after DDL was rolled back to a savepoint",
-        cure: "update the minors of both sides, or run `pgleap validate` between such a migration and the switchover",
+        hint: "Update the minor release of both clusters, or run \"pgleap validate\" between such a migration and the switchover.",
     },
-    Fault {
-        mended: "2026-11-12",
+    Bug {
+        fixed: "2026-11-12",
         source: "15.20",
-        meets: Meets::Indexes("gin-indexes"),
-        what: "VACUUM may have damaged GIN indexes",
-        cure: REBUILD,
+        affects: Affects::Indexes("gin-indexes"),
+        what: "VACUUM may have corrupted GIN indexes",
+        hint: REINDEX_HINT,
     },
-    Fault {
-        mended: "2026-11-12",
+    Bug {
+        fixed: "2026-11-12",
         source: "15.20",
-        meets: Meets::Indexes("bpchar-indexes"),
-        what: "B-tree indexes on bpchar without a length may return other blanks than the rows have",
-        cure: REBUILD,
+        affects: Affects::Indexes("bpchar-indexes"),
+        what: "B-tree indexes on bpchar without a length may return wrong trailing spaces",
+        hint: REINDEX_HINT,
     },
-    Fault {
-        mended: "2026-11-12",
+    Bug {
+        fixed: "2026-11-12",
         source: "15.20",
-        meets: Meets::Indexes("trigram-indexes"),
+        affects: Affects::Indexes("trigram-indexes"),
         what: "GiST indexes of pg_trgm may miss rows",
-        cure: REBUILD,
+        hint: REINDEX_HINT,
     },
 ];
 
 fn run(view: &View<'_>) -> Verdict {
     let old = view.leader_server()?.version_num;
     let mut problems = Vec::new();
-    for Fault { mended, source, meets, what, cure } in FAULTS {
+    for Bug { fixed, source, affects, what, hint } in BUGS {
         let note = |subject: String, version: u32, more: &str| {
             let message = format!(
-                "in PostgreSQL {}, {what} (mended on {mended}, notes of {source}){more}",
+                "in PostgreSQL {}, {what} (fixed on {fixed}, see the release notes of {source}){more}",
                 shown(version)
             );
-            is_before(version, mended).then(|| Problem::note(subject, message, cure))
+            is_before(version, fixed).then(|| Problem::note(subject, message, hint))
         };
-        match meets {
-            Meets::Decoding => problems.extend(note(format!("cluster {}", view.cluster.name), old, "")),
-            Meets::ForeignSeed => {
+        match affects {
+            Affects::Decoding => problems.extend(note(format!("cluster {}", view.cluster.name), old, "")),
+            Affects::ForeignSeed => {
                 let seeds = view
                     .new
                     .iter()
@@ -93,7 +93,7 @@ fn run(view: &View<'_>) -> Verdict {
                     note(format!("node {} on {}", node.spec.name, node.spec.host), version, "")
                 }));
             }
-            Meets::Indexes(question) => problems.extend(databases(view)?.into_iter().filter_map(|db| {
+            Affects::Indexes(question) => problems.extend(databases(view)?.into_iter().filter_map(|db| {
                 let names = &db.refusals.iter().find(|found| found.question == question)?.items;
                 Some(
                     note(format!("database \"{}\"", db.name), old, &format!(": {}", few(names)))?
@@ -112,7 +112,7 @@ mod tests {
     use crate::check::testing::healthy;
 
     #[test]
-    fn a_fault_is_told_until_the_minor_that_mends_it() {
+    fn reports_a_bug_until_the_minor_that_fixes_it() {
         let mut case = healthy();
         case.server(0).version_num = 150_019;
         case.expect("minor-faults", Note, "15.19, logical decoding may send wrong rows");
@@ -121,6 +121,6 @@ mod tests {
         case.expect_none("minor-faults");
         case.adopt(0, 1);
         case.seed(0).binaries.as_mut().unwrap().version_num = 150_018;
-        case.expect("minor-faults", Note, "15.18, a standby of a standby");
+        case.expect("minor-faults", Note, "15.18, a cascading standby");
     }
 }

@@ -1,9 +1,10 @@
 //! One check per file.
 
-use pgleap_proto::agent::{DatabaseFacts, DirectoryFacts, NodeFacts, ServerFacts};
+use pgleap_common::units::bytes;
+use pgleap_proto::agent::{Complaint, DatabaseFacts, DirectoryFacts, NodeFacts, ServerFacts};
 
 use super::facts::{NewView, View, replicated};
-use super::judge::{Check, Problem, Verdict, bytes, few};
+use super::evaluate::{Check, Problem, Verdict, few};
 
 mod adoption;
 mod agents;
@@ -161,7 +162,7 @@ fn number(server: &ServerFacts, name: &str) -> Option<i64> {
     setting(server, name).parse().ok()
 }
 
-/// The databases of the old leader that will be replicated. None: there is no leader.
+/// The databases of the old primary that will be replicated. None: there is no primary.
 fn databases<'a>(view: &View<'a>) -> Option<Vec<&'a DatabaseFacts>> {
     Some(replicated(view.leader_server()?).collect())
 }
@@ -198,6 +199,16 @@ fn without_patroni(view: &View<'_>) -> Verdict {
     view.old.iter().any(|node| node.facts.is_some()).then(Vec::new)
 }
 
+/// An error that an agent found in Patroni's configuration.
+fn patroni_problem(subject: String, complaint: &Complaint) -> Problem {
+    let problem = Problem::error(subject, &complaint.what, &complaint.cure);
+    let code = complaint.diagnostic.as_ref().and_then(pgleap_proto::Diagnostic::code);
+    match code {
+        Some(code) => problem.with_code(code),
+        None => problem,
+    }
+}
+
 /// What pgleap fills a directory with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fills {
@@ -213,7 +224,7 @@ fn seed_key(view: &View<'_>) -> &'static str {
 
 /// The seed and the new node itself, each with the fleet file's name for its directory of programs. A move
 /// has only one of them.
-fn faces<'a>(view: &View<'a>, node: &NewView<'a>) -> Vec<(&'a NodeFacts, &'static str)> {
+fn installations<'a>(view: &View<'a>, node: &NewView<'a>) -> Vec<(&'a NodeFacts, &'static str)> {
     let seed = node.seed.filter(|_| !view.cluster.is_move()).map(|facts| (facts, "old_bin_dir"));
     seed.into_iter().chain(node.node.map(|facts| (facts, "bin_dir"))).collect()
 }

@@ -4,7 +4,9 @@ use super::{Check, Problem, Verdict, View, few};
 
 pub(super) const CHECK: Check = Check {
     name: "other-replication",
-    why: "Consumers of other logical slots do not follow to the new cluster by themselves.",
+    verifies: "The old cluster has no logical slots or publications of other tools.",
+    why: "Consumers of other logical slots do not move to the new cluster automatically.",
+    hint: "Plan how to move these consumers at the switchover. Publications need no action.",
     run,
 };
 
@@ -17,8 +19,8 @@ fn run(view: &View<'_>) -> Verdict {
     if !names.is_empty() {
         problems.push(Problem::note(
             format!("cluster {}", view.cluster.name),
-            format!("logical slots of others: {}", few(&names)),
-            "plan how their consumers move to the new cluster at the switchover; pgleap leaves the slots alone",
+            format!("logical slots of other tools: {}", few(&names)),
+            "Plan how to move their consumers to the new cluster at the switchover. pgleap does not change these slots.",
         ));
     }
     for db in &server.databases {
@@ -27,8 +29,8 @@ fn run(view: &View<'_>) -> Verdict {
         if !names.is_empty() {
             problems.push(Problem::note(
                 format!("database \"{}\"", db.name),
-                format!("publications of others: {}", few(&names)),
-                "nothing: they come along with the copy",
+                format!("publications of other tools: {}", few(&names)),
+                "No action is required. They are copied to the new cluster.",
             ));
         }
     }
@@ -42,7 +44,7 @@ mod tests {
     use pgleap_proto::fleet::finding::Severity::Note;
 
     #[test]
-    fn they_are_noted() {
+    fn reports_them() {
         let mut case = healthy();
         case.server(0).slots.push(SlotFacts {
             name: "debezium".into(),
@@ -52,6 +54,6 @@ mod tests {
         case.expect("other-replication", Note, "debezium");
         case.server(0).slots.clear();
         case.database("app").publications.push("dbz".into());
-        case.expect("other-replication", Note, "publications of others: dbz");
+        case.expect("other-replication", Note, "publications of other tools: dbz");
     }
 }

@@ -1,10 +1,12 @@
-//! The fleet file names every member that Patroni could make the leader.
+//! The fleet file lists every member that Patroni could promote.
 
 use super::{Check, Problem, Verdict, View, without_patroni};
 
 pub(super) const CHECK: Check = Check {
     name: "patroni-members",
-    why: "A member without an agent can neither be fenced when Patroni lets it lead, nor be found by the way back.",
+    verifies: "The fleet file lists every member that Patroni could promote.",
+    why: "If Patroni promotes a member without an agent, pgleap can neither fence it nor set up reverse replication to it.",
+    hint: "Add the member to the fleet file and run an agent on its host, or tag it nofailover.",
     run,
 };
 
@@ -28,14 +30,14 @@ fn run(view: &View<'_>) -> Verdict {
         missing
             .map(|member| {
                 let subject = format!("member {} at {}:{}", member.name, member.address, member.port);
-                let cure = "add it to the old nodes of the fleet file, with an agent on its host";
+                let hint = "Add it to the old nodes in the fleet file, and run an agent on its host.";
                 if member.nofailover {
                     let message =
-                        "it is not in the fleet file; it is tagged nofailover, so that it never leads";
-                    return Problem::note(subject, message, cure);
+                        "the member is not in the fleet file; it is tagged nofailover, so it is never promoted";
+                    return Problem::note(subject, message, hint);
                 }
-                let cure = format!("{cure}, or tag it nofailover");
-                Problem::warning(subject, "it is not in the fleet file, and Patroni could let it lead", cure)
+                let hint = format!("{hint} Alternatively, tag it nofailover.");
+                Problem::warning(subject, "the member is not in the fleet file, and Patroni could promote it", hint)
             })
             .collect(),
     )
@@ -54,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_is_not() {
+    fn unlisted_member() {
         let mut case = healthy().under_patroni();
         let far = PatroniMember {
             name: "far".into(),
@@ -63,8 +65,8 @@ mod tests {
             ..Default::default()
         };
         case.patroni(0).members.push(far);
-        case.expect("patroni-members", Warning, "member far at 10.9.0.1:5432: it is not in the fleet file");
+        case.expect("patroni-members", Warning, "member far at 10.9.0.1:5432");
         case.patroni(0).members.last_mut().unwrap().nofailover = true;
-        case.expect("patroni-members", Note, "never leads");
+        case.expect("tagged nofailover", Note, "never leads");
     }
 }

@@ -1,11 +1,12 @@
-//! How Patroni runs the old cluster now: paused, synchronous, with members that never lead. pgleap changes
-//! none of it.
+//! Reports Patroni's pause mode, synchronous mode and nofailover tags. pgleap changes none of them.
 
 use super::{Check, Problem, Verdict, View, without_patroni};
 
 pub(super) const CHECK: Check = Check {
     name: "patroni-mode",
-    why: "Patroni stays in charge of the old cluster all the time; what it would do when a host dies should be known before.",
+    verifies: "Patroni is not paused. It also reports synchronous mode and members tagged nofailover.",
+    why: "Patroni manages the old cluster throughout the operation, so its behavior after a host failure matters.",
+    hint: "Run \"patronictl resume\" if Patroni is paused. Enable synchronous mode on the new cluster too, if you need it there.",
     run,
 };
 
@@ -20,18 +21,18 @@ fn run(view: &View<'_>) -> Verdict {
     if patroni.paused {
         problems.push(Problem::warning(
             &subject,
-            "its Patroni is paused: when the old leader dies, nobody leads instead, and the operation stops",
-            "patronictl resume, or accept it",
+            "Patroni is paused: if the old primary fails, no standby is promoted and the operation stops",
+            "Run \"patronictl resume\", or accept the risk.",
         ));
     }
     if !matches!(patroni.synchronous_mode.as_str(), "" | "false" | "\"off\"") {
         problems.push(Problem::note(
             &subject,
             format!(
-                "synchronous_mode is {}; commits go on waiting for standbys of the old cluster",
+                "synchronous_mode is {}; commits continue to wait for standbys of the old cluster",
                 patroni.synchronous_mode
             ),
-            "set it on the new cluster as well before it takes the writes, if that is wanted there",
+            "If the new cluster needs it too, enable it there before the switchover.",
         ));
     }
     let never: Vec<&str> = patroni
@@ -44,7 +45,7 @@ fn run(view: &View<'_>) -> Verdict {
         problems.push(Problem::note(
             &subject,
             format!("tagged nofailover: {}", never.join(", ")),
-            "see that enough members are left that may lead",
+            "Make sure that enough members remain that can be promoted.",
         ));
     }
     Some(problems)
@@ -56,7 +57,7 @@ mod tests {
     use pgleap_proto::fleet::finding::Severity::{Note, Warning};
 
     #[test]
-    fn what_should_be_known() {
+    fn reports_pause_synchronous_mode_and_nofailover() {
         healthy().expect_none("patroni-mode");
         let mut case = healthy().under_patroni();
         case.patroni(0).synchronous_mode = "false".into();

@@ -1,7 +1,8 @@
-//! Patroni does not open a node that pgleap has closed to clients. Its authentication rules may come from the
+//! Patroni does not lift a fence. Its authentication rules may come from the
 //! dynamic configuration; pgleap removes them there. They may also come from the member's own file. The agent
 //! then restores the fence whenever Patroni writes pg_hba.conf.
 
+use pgleap_proto::Code;
 use pgleap_proto::agent::PatroniFacts;
 
 use super::{Check, Problem, Verdict, View, without_patroni};
@@ -9,7 +10,9 @@ use crate::check::OldView;
 
 pub(super) const CHECK: Check = Check {
     name: "patroni-rules",
-    why: "A fence lies in the client authentication file; Patroni writes that anew at every reload when postgresql.pg_hba is set.",
+    verifies: "A fence stays in effect when Patroni rewrites pg_hba.conf.",
+    why: "The fence is part of pg_hba.conf. If postgresql.pg_hba is set, Patroni rewrites that file at every reload.",
+    hint: "Upgrade pgleap-agent on that host, and keep it running whenever Patroni runs.",
     run,
 };
 
@@ -28,17 +31,15 @@ fn run(view: &View<'_>) -> Verdict {
         if patroni.puts_fence_back {
             return Problem::note(
                 subject,
-                "postgresql.pg_hba stands in the member's own file: while clients are kept out of it, its agent puts the fence back \
-                 whenever Patroni writes pg_hba.conf, and what Patroni wrote comes in force afterwards",
-                "nothing; let the agent run whenever Patroni does",
+                "postgresql.pg_hba is set in the member's own file: while the node is fenced, the agent restores the fence whenever Patroni writes pg_hba.conf, and Patroni's version takes effect afterwards",
+                "No action is required. Keep the agent running whenever Patroni runs.",
             );
         }
         Problem::error(
             subject,
-            "postgresql.pg_hba stands in the member's own configuration file, and the agent of that host does not put a fence back that \
-             Patroni writes over",
-            "upgrade pgleap-agent on that host and restart it",
-        )
+            "postgresql.pg_hba is set in the member's own file, and the agent on that host cannot restore a fence that Patroni overwrites",
+            "Upgrade pgleap-agent on that host and restart it.",
+        ).with_code(Code::PatroniWouldOverwriteFence)
     };
     Some(local.map(problem).collect())
 }
@@ -49,7 +50,7 @@ mod tests {
     use pgleap_proto::fleet::finding::Severity::{Error, Note};
 
     #[test]
-    fn rules_of_a_members_own_file_want_an_agent_that_stands_by() {
+    fn local_pg_hba_needs_an_agent_that_restores_the_fence() {
         healthy().expect_none("patroni-rules");
         let mut case = healthy().under_patroni();
         for fine in ["file", "dynamic"] {
@@ -57,8 +58,9 @@ mod tests {
             case.expect_none("patroni-rules");
         }
         case.patroni(1).hba = "local".into();
-        case.expect("patroni-rules", Error, "node ledger-old-2 on db2: postgresql.pg_hba stands in");
+        case.expect("patroni-rules", Error, "node ledger-old-2 on db2");
+        case.expect_code("patroni-rules", pgleap_proto::Code::PatroniWouldOverwriteFence);
         case.patroni(1).puts_fence_back = true;
-        case.expect("patroni-rules", Note, "puts the fence back");
+        case.expect("patroni-rules", Note, "restores the fence");
     }
 }

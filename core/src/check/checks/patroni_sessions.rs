@@ -1,11 +1,12 @@
-//! Patroni can still connect to its own server when clients are kept out: over TCP, or over the unix socket
-//! as a superuser.
+//! Patroni can still connect to its server while it is fenced: over TCP, or over the Unix socket as a superuser.
 
 use super::{Check, Problem, Verdict, View, without_patroni};
 
 pub(super) const CHECK: Check = Check {
     name: "patroni-sessions",
-    why: "A Patroni that is kept out together with the clients takes its server for dead. Agents before this one let it in by the unix socket only.",
+    verifies: "Patroni can still connect to its server while the node is fenced.",
+    why: "If the fence rejects Patroni, it considers its server dead. Older agents allow it to connect only over the Unix socket.",
+    hint: "Upgrade pgleap-agent on that host, and make Patroni's role a superuser.",
     run,
 };
 
@@ -15,10 +16,10 @@ fn run(view: &View<'_>) -> Verdict {
     }
     let superuser = &view.cluster.old.superuser;
     let mut problems = Vec::new();
-    let mut seen = false;
+    let mut has_facts = false;
     for node in &view.old {
         for session in node.server().into_iter().flat_map(|server| &server.patroni_sessions) {
-            seen = true;
+            has_facts = true;
             let is_usual = session.client_addr.is_empty() && session.user == *superuser;
             if session.let_in || is_usual {
                 continue;
@@ -30,14 +31,14 @@ fn run(view: &View<'_>) -> Verdict {
             problems.push(Problem::error(
                 format!("node {} on {}", node.spec.name, node.spec.host),
                 format!(
-                    "its Patroni connects as \"{}\"{way}, and the agent's fence would keep it out",
+                    "Patroni connects as \"{}\"{way}, and the fence would reject it",
                     session.user
                 ),
-                "upgrade pgleap-agent on that host and restart it; Patroni's role has to be a superuser",
+                "Upgrade pgleap-agent on that host and restart it. Patroni's role must be a superuser.",
             ));
         }
     }
-    seen.then_some(problems)
+    has_facts.then_some(problems)
 }
 
 #[cfg(test)]
@@ -46,13 +47,13 @@ mod tests {
     use pgleap_proto::fleet::finding::Severity::Error;
 
     #[test]
-    fn a_fence_has_to_let_it_in() {
+    fn the_fence_must_accept_patroni() {
         healthy().expect_none("patroni-sessions");
         let mut case = healthy().under_patroni();
         case.expect_none("patroni-sessions");
         case.server(1).patroni_sessions[0].client_addr = "127.0.0.1".into();
-        // An agent of before.
-        case.expect("patroni-sessions", Error, "node ledger-old-2 on db2: its Patroni connects as");
+        // An older agent.
+        case.expect("patroni-sessions", Error, "node ledger-old-2 on db2: Patroni connects as");
         case.server(1).patroni_sessions[0].let_in = true;
         case.server(1).patroni_sessions[0].user = "patroni".into();
         case.expect_none("patroni-sessions");

@@ -4,7 +4,9 @@ use super::{Check, Problem, Verdict, View, few};
 
 pub(super) const CHECK: Check = Check {
     name: "pending-restart",
-    why: "New nodes start from the configuration files, so they would run with settings that the old ones do not use yet.",
+    verifies: "No setting of an old node is pending a restart.",
+    why: "New nodes start from the configuration files, so they would run with settings that the old nodes do not use yet.",
+    hint: "Restart the node or revert the changes before the upgrade.",
     run,
 };
 
@@ -17,8 +19,8 @@ fn run(view: &View<'_>) -> Verdict {
         };
         problems.push(Problem::warning(
             format!("node {} on {}", node.spec.name, node.spec.host),
-            format!("settings wait for a restart: {}", few(&server.pending_restart)),
-            "restart the node, or take the changes back, before the upgrade",
+            format!("settings are pending a restart: {}", few(&server.pending_restart)),
+            CHECK.hint,
         ));
     }
     Some(problems)
@@ -36,7 +38,7 @@ mod tests {
         case.expect(
             "pending-restart",
             Warning,
-            "node ledger-old-2 on db2: settings wait for a restart: shared_buffers",
+            "node ledger-old-2 on db2: settings are pending a restart: shared_buffers",
         );
     }
 }

@@ -5,7 +5,9 @@ use super::{Check, Problem, Verdict, View, databases, few};
 
 pub(super) const CHECK: Check = Check {
     name: "pg-upgrade",
-    why: "pg_upgrade refuses clusters with things that the new major does not know or stores otherwise.",
+    verifies: "The databases contain no objects that pg_upgrade rejects between these major versions.",
+    why: "pg_upgrade rejects objects that the new version does not support or stores differently.",
+    hint: "Change or drop the objects as the finding says.",
     run,
 };
 
@@ -15,7 +17,7 @@ struct Refused {
     question: &'static str,
     since: u32,
     what: &'static str,
-    cure: &'static str,
+    hint: &'static str,
 }
 
 const REFUSED: [Refused; 7] = [
@@ -23,43 +25,43 @@ const REFUSED: [Refused; 7] = [
         question: "names",
         since: 19,
         what: "names with line breaks",
-        cure: "rename them: ALTER DATABASE, ROLE or TABLESPACE ... RENAME TO ...",
+        hint: "Rename them with ALTER DATABASE, ALTER ROLE or ALTER TABLESPACE.",
     },
     Refused {
         question: "encodings",
         since: 19,
-        what: "an encoding that is gone",
-        cure: "dump these databases into ones with another encoding, and drop them",
+        what: "encodings that are no longer supported",
+        hint: "Dump these databases, restore them with another encoding, and drop the originals.",
     },
     Refused {
         question: "inet-indexes",
         since: 19,
         what: "indexes with btree_gist's operator classes for inet and cidr",
-        cure: "make them anew with the operator class inet_ops, which PostgreSQL itself has",
+        hint: "Recreate them with the built-in operator class inet_ops.",
     },
     Refused {
         question: "not-null",
         since: 18,
-        what: "columns of children that may be NULL, though those of their parents may not",
-        cure: "ALTER TABLE ... ALTER COLUMN ... SET NOT NULL on the children, or DROP NOT NULL on the parents",
+        what: "nullable columns of child tables whose parent column is NOT NULL",
+        hint: "Use ALTER TABLE ... ALTER COLUMN ... SET NOT NULL on the children, or DROP NOT NULL on the parents.",
     },
     Refused {
         question: "conversions",
         since: 14,
-        what: "conversions between encodings",
-        cure: "DROP CONVERSION, and make them anew after the upgrade",
+        what: "user-defined encoding conversions",
+        hint: "Drop them with DROP CONVERSION, and recreate them after the upgrade.",
     },
     Refused {
         question: "postfix-operators",
         since: 14,
         what: "postfix operators",
-        cure: "replace them by functions, and DROP OPERATOR",
+        hint: "Replace them with function calls, and drop them with DROP OPERATOR.",
     },
     Refused {
         question: "polymorphic-functions",
         since: 14,
-        what: "aggregates and operators on functions for arrays whose arguments have other types now",
-        cure: "drop them, and make them anew after the upgrade with anycompatible types",
+        what: "aggregates and operators that use array functions whose argument types have changed",
+        hint: "Drop them, and recreate them with anycompatible types after the upgrade.",
     },
 ];
 
@@ -72,8 +74,8 @@ fn run(view: &View<'_>) -> Verdict {
             let Some(known) = known.filter(|known| old < known.since && known.since <= new) else { continue };
             let problem = Problem::error(
                 format!("database \"{}\"", db.name),
-                format!("pg_upgrade refuses {}: {}", known.what, few(&refusal.items)),
-                known.cure,
+                format!("pg_upgrade rejects {}: {}", known.what, few(&refusal.items)),
+                known.hint,
             );
             problems.push(problem.listing(db, &refusal.items));
         }
@@ -88,7 +90,7 @@ mod tests {
     use pgleap_proto::fleet::finding::Severity::Error;
 
     #[test]
-    fn only_what_the_new_major_refuses_is_told() {
+    fn reports_only_what_the_new_major_rejects() {
         let mut case = healthy();
         let refusal =
             |question: &str| Refusal { question: question.into(), items: vec!["public.c.a".into()] };
@@ -96,7 +98,7 @@ mod tests {
             vec![refusal("names"), refusal("conversions"), refusal("of-tomorrow")];
         case.expect_none("pg-upgrade");
         case.database("app").refusals.push(refusal("not-null"));
-        case.expect("pg-upgrade", Error, "though those of their parents may not: public.c.a");
+        case.expect("pg-upgrade", Error, "NOT NULL: public.c.a");
         case.cluster.new.version = 17;
         case.expect_none("pg-upgrade");
     }

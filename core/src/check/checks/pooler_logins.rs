@@ -1,11 +1,12 @@
-//! The new leader will let in whom the poolers log in today.
+//! The new primary will accept the logins that the poolers currently use.
 
 use super::{Check, Problem, Verdict, View, few};
 
 pub(super) const CHECK: Check = Check {
     name: "pooler-logins",
-    why: "After a switchover, poolers log in to another server, perhaps from another address. If that fails, their clients get errors when \
-          the writes have moved already.",
+    verifies: "The new primary will accept the logins that the poolers currently use.",
+    why: "After a switchover, poolers connect to another server, possibly from another address. If that fails, clients get errors when writes have already moved.",
+    hint: "Correct pg_hba.conf, the certificate or the pooler's credentials as the finding says.",
     run,
 };
 
@@ -23,26 +24,26 @@ fn run(view: &View<'_>) -> Verdict {
 mod tests {
     use pgleap_proto::fleet::finding::Severity::{Note, Warning};
 
-    use crate::check::logins::tests::asked_for;
+    use crate::check::logins::tests::requiring;
     use crate::check::testing::movable;
 
     #[test]
-    fn a_login_that_would_fail_is_told_with_its_pooler() {
+    fn reports_a_failing_login_with_its_pooler() {
         let mut case = movable();
-        case.facts.logins = asked_for("md5");
+        case.facts.logins = requiring("md5");
         case.expect_none("pooler-logins");
-        case.facts.logins = asked_for("reject");
-        case.expect("pooler-logins", Warning, "pooler p: user \"app\" would come from 10.0.0.1");
+        case.facts.logins = requiring("reject");
+        case.expect("pooler-logins", Warning, "pooler p: user \"app\" would connect from 10.0.0.1");
     }
 
     #[test]
-    fn what_was_not_compared_is_told() {
+    fn reports_unchecked_logins() {
         let mut case = movable();
-        case.facts.logins = asked_for("md5");
+        case.facts.logins = requiring("md5");
         case.facts.logins.target.admissions.clear();
-        case.expect("pooler-logins", Note, "nothing is known of the rules of the other leader");
-        case.facts.logins = asked_for("md5");
+        case.expect("pooler-logins", Note, "pg_hba.conf of the target primary");
+        case.facts.logins = requiring("md5");
         case.facts.logins.silent.push("q".into());
-        case.expect("pooler-logins", Note, "nothing is known of pooler q");
+        case.expect("pooler-logins", Note, "pooler q");
     }
 }

@@ -6,8 +6,9 @@ use super::{Check, Problem, Verdict, View, few};
 
 pub(super) const CHECK: Check = Check {
     name: "poolers",
-    why: "Poolers and balancers are prepared after the data is copied, hours later on a large cluster. What would stop the operation there can \
-          be cured now.",
+    verifies: "pgleap can control the declared poolers and load balancers, and the poolers can reach the new primary.",
+    why: "Poolers and load balancers are prepared after the data is copied, which can take hours. Problems that would stop the operation at that point can be fixed in advance.",
+    hint: "Correct the configuration of the pooler or load balancer before phase \"route\".",
     run,
 };
 
@@ -24,9 +25,9 @@ fn run(view: &View<'_>) -> Verdict {
                 problems.push(problem(subject.clone(), &facts.refused));
             }
             problems.extend(unreached(subject.clone(), pooler));
-            let cure = "tell those who own the applications, or take a PgBouncer before 1.26 for the time of the operation";
+            let hint = "Inform the application owners, or use a PgBouncer older than 1.26 during the operation.";
             problems
-                .extend(facts.notes.iter().map(|note| Problem::note(subject.clone(), note.clone(), cure)));
+                .extend(facts.notes.iter().map(|note| Problem::note(subject.clone(), note.clone(), hint)));
         }
         for balancer in &reply.balancers {
             let subject = format!("balancer {} on {host}", balancer.name);
@@ -36,10 +37,10 @@ fn run(view: &View<'_>) -> Verdict {
                 problems.push(Problem::warning(
                     subject,
                     format!(
-                        "servers that the fleet file does not list would keep their reads: {}",
+                        "servers that are not in the fleet file would keep receiving reads: {}",
                         few(&balancer.unlisted)
                     ),
-                    "add them to old_servers or new_servers, or give them weight 0",
+                    "Add them to old_servers or new_servers, or set their weight to 0.",
                 ));
             }
         }
@@ -47,21 +48,20 @@ fn run(view: &View<'_>) -> Verdict {
     Some(problems)
 }
 
-/// A virtual address is on no host, and a name of Consul's has no address, until the new cluster has a leader.
+/// A virtual address or a Consul name may not resolve to a host until the new cluster has a primary.
 fn unreached(subject: String, pooler: &PoolerFacts) -> Option<Problem> {
     let why = Some(pooler.unreached.clone()).filter(|why| !why.is_empty())?;
     Some(if pooler.by_endpoint {
-        let cure = "nothing, if this address or name comes with the new cluster's leader; otherwise correct new_endpoint, or open the \
-                    way. At the gate, `pgleap switchover --dry-run` tries it again";
-        Problem::note(subject, why, cure)
+        let hint = "No action is required if this address becomes available with the new primary. Otherwise, correct new_endpoint or allow the connection. When the operation is ready for switchover, \"pgleap switchover --dry-run\" tests it again.";
+        Problem::note(subject, why, hint)
     } else {
-        Problem::warning(subject, why, "open the way from this host; a switchover is refused until then")
+        Problem::warning(subject, why, "Allow connections from this host. Until then, a switchover is refused.")
     })
 }
 
-/// A warning, because whoever sets poolers up while the data is copied may start now.
+/// Only a warning, because the poolers can be set up while the data is copied.
 fn problem(subject: String, refused: &str) -> Problem {
-    Problem::warning(subject, refused.to_owned(), "cure it before the phase \"route\", which stops there")
+    Problem::warning(subject, refused.to_owned(), "Fix this before phase \"route\", which would fail.")
 }
 
 #[cfg(test)]
@@ -72,7 +72,7 @@ mod tests {
     use crate::check::testing::movable;
 
     #[test]
-    fn what_would_stop_a_later_phase_is_told() {
+    fn reports_what_would_stop_a_later_phase() {
         let mut case = movable();
         case.expect_none("poolers");
         let moves = |source: &str| MoveFacts {
@@ -85,9 +85,9 @@ mod tests {
         case.expect("poolers", Warning, "not from ledger-old-1");
         let mut case = movable();
         let pooler = case.facts.replies.values_mut().find_map(|reply| reply.poolers.first_mut()).unwrap();
-        let notes = vec!["it closes connections on the way back".to_owned()];
+        let notes = vec!["it closes connections on rollback".to_owned()];
         pooler.moves = vec![MoveFacts { source: "ledger-old-1".into(), notes, ..MoveFacts::default() }];
-        case.expect("poolers", Note, "it closes connections on the way back");
+        case.expect("poolers", Note, "it closes connections on rollback");
         let mut case = movable();
         let refused =
             BalancerFacts { name: "lb1".into(), refused: "no runtime socket".into(), unlisted: Vec::new() };
@@ -96,11 +96,11 @@ mod tests {
         let mut case = movable();
         let partly = BalancerFacts { unlisted: vec!["o3".into()], ..BalancerFacts::default() };
         case.facts.replies.values_mut().next().unwrap().balancers.push(partly);
-        case.expect("poolers", Warning, "would keep their reads: o3");
+        case.expect("poolers", Warning, "receiving reads: o3");
     }
 
     #[test]
-    fn only_an_endpoint_may_be_silent_before_the_new_cluster_runs() {
+    fn only_an_endpoint_may_be_unreachable_before_the_new_cluster_runs() {
         for (by_endpoint, severity) in [(false, Warning), (true, Note)] {
             let mut case = movable();
             let pooler = case.facts.replies.values_mut().find_map(|reply| reply.poolers.first_mut()).unwrap();

@@ -5,41 +5,43 @@ use crate::check::owners::Thing;
 
 pub(super) const CHECK: Check = Check {
     name: "ports",
-    why: "A server whose port is taken does not start, and a stranger on it would be taken for the node.",
+    verifies: "The port and socket of each new node are free.",
+    why: "A server does not start if its port is in use, and another server on that port could be mistaken for the node.",
+    hint: "Give the node another port in the fleet file, or stop the process that uses it.",
     run,
 };
 
 fn run(view: &View<'_>) -> Verdict {
     let mut problems = Vec::new();
-    let mut seen = false;
+    let mut has_facts = false;
     for node in &view.new {
         let Some(seed) = node.seed else { continue };
-        seen = true;
+        has_facts = true;
         let subject = format!("node {} on {}", node.spec.name, node.spec.host);
         let server = Thing::Server { host: node.spec.host.clone(), port: node.spec.port };
-        let instead = "give the node another port in the fleet file";
+        let instead = "Give the node another port in the fleet file.";
         if !seed.port_conflict.is_empty() {
-            let cure = "give the node another port in the fleet file, or stop what holds it";
+            let hint = "Give the node another port in the fleet file, or stop the process that uses it.";
             problems
-                .push(Problem::error(subject, seed.port_conflict.clone(), cure).taking([server], instead));
+                .push(Problem::error(subject, seed.port_conflict.clone(), hint).removing([server], instead));
             continue;
         }
-        let stranger = node
+        let other_directory = node
             .seed_server()
             .and_then(|server| server.settings.get("data_directory"))
             .filter(|directory| **directory != node.spec.seed_dir);
-        if let Some(directory) = stranger {
-            let message = format!("on its port {} runs another server, in {directory}", node.spec.port);
+        if let Some(directory) = other_directory {
+            let message = format!("port {} is used by another server, with data directory {directory}", node.spec.port);
             let directory = Thing::Directory { host: node.spec.host.clone(), path: directory.clone() };
             let problem = Problem::error(
                 subject,
                 message,
-                "give the node another port in the fleet file, or stop that server",
+                "Give the node another port in the fleet file, or stop that server.",
             );
-            problems.push(problem.taking([server, directory], instead));
+            problems.push(problem.removing([server, directory], instead));
         }
     }
-    seen.then_some(problems)
+    has_facts.then_some(problems)
 }
 
 #[cfg(test)]
@@ -55,12 +57,12 @@ mod tests {
     }
 
     #[test]
-    fn a_stranger_on_the_socket() {
+    fn another_server_on_the_socket() {
         let mut case = healthy();
         case.adopt(0, 1);
         case.expect_none("ports");
         let server = case.seed(0).server.as_mut().unwrap();
         server.settings.insert("data_directory".into(), "/srv/other".into());
-        case.expect("ports", Error, "another server, in /srv/other");
+        case.expect("ports", Error, "another server, with data directory /srv/other");
     }
 }

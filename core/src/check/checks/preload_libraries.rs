@@ -1,10 +1,12 @@
 //! Preloaded libraries exist for both majors on every new host.
 
-use super::{Check, Problem, Verdict, View, faces, few, setting};
+use super::{Check, Problem, Verdict, View, installations, few, setting};
 
 pub(super) const CHECK: Check = Check {
     name: "preload-libraries",
-    why: "A server whose preload libraries are missing does not start.",
+    verifies: "All preloaded libraries are installed for both major versions on every new host.",
+    why: "A server does not start if a preloaded library is missing.",
+    hint: "Install the packages, or remove the libraries from shared_preload_libraries.",
     run,
 };
 
@@ -22,13 +24,13 @@ fn run(view: &View<'_>) -> Verdict {
         .map(str::to_owned)
         .collect();
     let mut problems = Vec::new();
-    let mut seen = false;
+    let mut has_facts = false;
     for node in &view.new {
-        for (facts, _) in faces(view, node) {
+        for (facts, _) in installations(view, node) {
             let Some(binaries) = facts.binaries.as_ref().filter(|b| !b.libraries_available.is_empty()) else {
                 continue;
             };
-            seen = true;
+            has_facts = true;
             let missing: Vec<&String> =
                 wanted.iter().filter(|library| !binaries.libraries_available.contains(library)).collect();
             if !missing.is_empty() {
@@ -36,14 +38,14 @@ fn run(view: &View<'_>) -> Verdict {
                     format!("{} on host {}", binaries.bin_dir, node.spec.host),
                     format!("preloaded libraries are not installed: {}", few(&missing)),
                     format!(
-                        "install their packages for PostgreSQL {}, or take them out of shared_preload_libraries",
+                        "Install their packages for PostgreSQL {}, or remove them from shared_preload_libraries.",
                         binaries.version_num / 10_000
                     ),
                 ));
             }
         }
     }
-    (seen || wanted.is_empty()).then_some(problems)
+    (has_facts || wanted.is_empty()).then_some(problems)
 }
 
 #[cfg(test)]

@@ -1,11 +1,12 @@
-//! The old leader has no prepared transaction.
+//! The old primary has no prepared transaction.
 
 use super::{Check, Problem, Verdict, View};
 
 pub(super) const CHECK: Check = Check {
     name: "prepared-transactions",
-    why: "A prepared transaction keeps slots from becoming consistent, and one that straddles them blocks apply until it is \
-          rolled back on the new leader.",
+    verifies: "The old primary has no prepared transactions.",
+    why: "A prepared transaction prevents slots from becoming consistent. One that spans their creation blocks replication until it is rolled back on the new primary.",
+    hint: "Run COMMIT PREPARED or ROLLBACK PREPARED.",
     run,
 };
 
@@ -15,15 +16,15 @@ fn run(view: &View<'_>) -> Verdict {
     let problem = |prepared: &pgleap_proto::agent::PreparedFacts| {
         let subject = format!("database \"{}\"", prepared.database);
         let message = format!(
-            "transaction \"{}\" of {} is prepared since {} s",
+            "transaction \"{}\" of {} has been prepared for {} s",
             prepared.gid, prepared.owner, prepared.age_seconds
         );
-        let cure = format!("COMMIT PREPARED or ROLLBACK PREPARED '{}'", prepared.gid.replace('\'', "''"));
+        let hint = format!("Run COMMIT PREPARED or ROLLBACK PREPARED '{}'.", prepared.gid.replace('\'', "''"));
         // A transaction that is older than the timeout will most likely outlast it again.
         if prepared.age_seconds > limit {
-            Problem::error(subject, message, cure)
+            Problem::error(subject, message, hint)
         } else {
-            Problem::warning(subject, message, cure)
+            Problem::warning(subject, message, hint)
         }
     };
     Some(server.prepared.iter().map(problem).collect())
@@ -43,6 +44,6 @@ mod tests {
         case.server(0).prepared.push(prepared);
         case.expect("prepared-transactions", Warning, "ROLLBACK PREPARED 'it''s'");
         case.server(0).prepared[0].age_seconds = 601;
-        case.expect("prepared-transactions", Error, "prepared since 601 s");
+        case.expect("601 s", Error, "prepared since 601 s");
     }
 }

@@ -1,33 +1,39 @@
-//! New hosts can connect to the old nodes, new replicas to the new leader, and the old leader to the new one
+//! New hosts can connect to the old nodes, new standbys to the new primary, and the old primary to the new one
 //! for reverse replication.
 
+use std::collections::BTreeSet;
+
+use pgleap_common::quote::ident;
 use pgleap_proto::agent::ReachFacts;
 
 use super::{Check, Problem, Verdict, View};
 
 pub(super) const CHECK: Check = Check {
     name: "reach",
-    why: "Base backups, streaming and subscriptions connect from the new hosts to the old nodes, with the replication login.",
+    verifies: "The new hosts can connect to the old nodes, and the address of the new primary is reachable.",
+    why: "Base backups, streaming replication and subscriptions connect from the new hosts to the old nodes with the replication login.",
+    hint: "Check that the replication role exists, and check pg_hba.conf, the password file, sslmode and the firewall.",
     run,
 };
 
 fn run(view: &View<'_>) -> Verdict {
-    let mut problems = Vec::new();
-    let mut seen = false;
+    let missing = missing_roles(view);
+    let mut problems: Vec<Problem> = missing.iter().map(|role| missing_role(view, role)).collect();
+    let mut has_facts = false;
     let leader = view.new.first().map(|node| (node.spec.address.as_str(), u32::from(node.spec.port)));
     for node in &view.new {
         for reach in node.seed.into_iter().flat_map(|facts| &facts.reach) {
-            seen = true;
+            has_facts = true;
             let Some(target) = &reach.target else { continue };
             let subject = format!("from host {} to {}:{}", node.spec.host, target.host, target.port);
             if leader == Some((target.host.as_str(), target.port)) {
                 problems.extend(to_new_leader(subject, reach));
-            } else {
+            } else if !missing.contains(&target.user) {
                 problems.extend(to_old_node(subject, reach));
             }
         }
     }
-    // Reverse replication connects from the old leader, on whichever host that is.
+    // Reverse replication connects from the old primary, on whichever host that is.
     for old in view.old.iter().filter(|old| old.server().is_some_and(|server| !server.in_recovery)) {
         for reach in old.facts.into_iter().flat_map(|facts| &facts.reach) {
             let Some(target) = &reach.target else { continue };
@@ -35,7 +41,28 @@ fn run(view: &View<'_>) -> Verdict {
             problems.extend(to_new_leader(subject, reach));
         }
     }
-    seen.then_some(problems)
+    has_facts.then_some(problems)
+}
+
+/// The replication roles of the fleet file that do not exist. libpq's errors do not show this: the server checks
+/// pg_hba.conf first, and reports an unknown role as a wrong password.
+fn missing_roles<'a>(view: &View<'a>) -> BTreeSet<&'a String> {
+    view.leader().and_then(|leader| leader.facts).into_iter().flat_map(|facts| &facts.missing_logins).collect()
+}
+
+fn missing_role(view: &View<'_>, role: &str) -> Problem {
+    let subject = format!("cluster {}", view.cluster.name);
+    let message = format!("replication role \"{role}\" does not exist");
+    let hint = format!(
+        "Correct \"user\" of the replication login in the fleet file, or create the role on the old primary: CREATE ROLE {} LOGIN REPLICATION PASSWORD '...';",
+        ident(role)
+    );
+    // The role for reverse replication is needed only at the switchover.
+    if role == view.cluster.old.replication.user {
+        Problem::error(subject, message, hint)
+    } else {
+        Problem::warning(subject, message, hint)
+    }
 }
 
 fn to_old_node(subject: String, reach: &ReachFacts) -> Option<Problem> {
@@ -43,31 +70,34 @@ fn to_old_node(subject: String, reach: &ReachFacts) -> Option<Problem> {
     if !reach.replication_error.is_empty() {
         return Some(Problem::error(
             subject,
-            format!("a replication connection as {user} fails: {}", reach.replication_error),
-            "let pg_hba.conf of the old nodes admit it (database `replication`), and see passfile, sslmode and firewall",
+            format!("could not open a replication connection as {user}: {}", reach.replication_error),
+            format!("Make sure that role \"{user}\" exists with LOGIN and REPLICATION, and that pg_hba.conf on the old nodes accepts it for database \"replication\". Also check passfile, sslmode and the firewall."),
         ));
     }
     (!reach.sql_error.is_empty()).then(|| {
         Problem::error(
             subject,
-            format!("a connection to a database as {user} fails: {}", reach.sql_error),
-            "let pg_hba.conf of the old nodes admit it (database `all`): subscriptions connect to each database",
+            format!("could not connect to a database as {user}: {}", reach.sql_error),
+            "Make sure that pg_hba.conf on the old nodes accepts it for all databases, because subscriptions connect to each database.",
         )
     })
 }
 
-/// Reports whether the network blocks the way to the new leader. That server mostly does not run yet: a
-/// refused connection proves that the way is open, and silence does not.
+/// Reports if the network blocks connections to the new primary. That server usually is not running yet, so
+/// a refused connection proves that the address is reachable.
 fn to_new_leader(subject: String, reach: &ReachFacts) -> Option<Problem> {
-    let error = reach.replication_error.to_lowercase();
-    let silent = ["timeout", "timed out", "no route", "unreachable", "could not translate", "not known"]
-        .iter()
-        .any(|sign| error.contains(sign));
-    silent.then(|| {
+    // Released agents send only libpq's text.
+    let by_text = || {
+        let error = reach.replication_error.to_lowercase();
+        ["timeout", "timed out", "no route", "unreachable", "could not translate", "not known"]
+            .iter()
+            .any(|sign| error.contains(sign))
+    };
+    reach.unreachable.unwrap_or_else(by_text).then(|| {
         Problem::error(
             subject,
-            format!("the new leader's address does not answer: {}", reach.replication_error),
-            "correct its address in the fleet file, or open the port in the firewall",
+            format!("the new primary's address is unreachable: {}", reach.replication_error),
+            "Correct its address in the fleet file, or open the port in the firewall.",
         )
     })
 }
@@ -84,12 +114,22 @@ mod tests {
         case.expect(
             "reach",
             Error,
-            "from host db1 to 10.0.0.3:5432: the new leader's address does not answer",
+            "from host db1 to 10.0.0.3:5432: the new primary's address is unreachable",
         );
-        // A replica that cannot is no leader yet.
+        // Only the primary needs it.
         let mut case = healthy();
         case.old(1).reach[0].replication_error = "connection timed out".into();
         case.expect_none("reach");
+    }
+
+    #[test]
+    fn missing_role_is_reported_instead_of_pg_hba() {
+        let mut case = healthy();
+        case.old(0).missing_logins = vec!["replicator".into(), "replicator".into()];
+        for node in 0..2 {
+            case.seed(node).reach[0].replication_error = "no pg_hba.conf entry".into();
+        }
+        case.expect("reach", Error, "CREATE ROLE \"replicator\"");
     }
 
     #[test]
@@ -99,7 +139,7 @@ mod tests {
         case.expect(
             "reach",
             Error,
-            "from host db3 to 10.0.0.2:5432: a replication connection as replicator fails",
+            "from host db3 to 10.0.0.2:5432: could not open a replication connection as replicator",
         );
 
         let mut case = healthy();
@@ -108,11 +148,17 @@ mod tests {
     }
 
     #[test]
-    fn the_new_leader_may_refuse_but_not_be_silent() {
+    fn the_new_primary_may_refuse_but_must_be_reachable() {
         let mut case = healthy();
         case.expect_none("reach");
         case.seed(1).reach[2].replication_error =
             "connection to server at 10.0.0.3 failed: timeout expired".into();
+        case.expect("reach", Error, "from host db4 to 10.0.0.3:5432");
+        // The agent's verdict takes precedence over the text.
+        case.seed(1).reach[2].unreachable = Some(false);
+        case.expect_none("reach");
+        case.seed(1).reach[2].replication_error = "Zeitüberschreitung".into();
+        case.seed(1).reach[2].unreachable = Some(true);
         case.expect("reach", Error, "from host db4 to 10.0.0.3:5432");
     }
 }

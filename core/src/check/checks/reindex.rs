@@ -1,18 +1,19 @@
-//! Indexes that the new major reads otherwise than the old one has written them.
+//! Indexes that the new major interprets differently than the old one.
 
 use super::{Check, Problem, Verdict, View};
 
 pub(super) const CHECK: Check = Check {
     name: "reindex",
-    why: "From PostgreSQL 18 on, full-text search and pg_trgm sort letters by the database's own locale provider, not by libc. Their indexes come \
-          along as they were written, and may then miss rows.",
+    verifies: "No index depends on locale behavior that changes in the new version.",
+    why: "Since PostgreSQL 18, full-text search and pg_trgm use the database's locale provider instead of libc. Their indexes are copied unchanged and may then miss rows.",
+    hint: "Run REINDEX for the affected indexes on the new primary before the switchover.",
     run,
 };
 
 /// The first major in which the provider counts.
 const SINCE: u32 = 18;
 
-const FOUND: &str = "SELECT i.indexrelid::regclass FROM pg_index i JOIN pg_opclass o ON o.oid = ANY (i.indclass) \
+const AFFECTED_INDEXES_SQL: &str = "SELECT i.indexrelid::regclass FROM pg_index i JOIN pg_opclass o ON o.oid = ANY (i.indclass) \
     WHERE o.opcname ~ 'trgm|tsvector|tsquery'";
 
 /// From this major on, databases can have the provider `builtin`, whose Unicode comes with the server.
@@ -26,10 +27,8 @@ fn run(view: &View<'_>) -> Verdict {
         let note = |name: &str| {
             Problem::note(
                 format!("database \"{name}\""),
-                "its locale provider is builtin, and the new major comes with a newer Unicode: lower(), upper(), initcap(), casefold(), \
-                 normalize() and regular expressions may treat some letters otherwise",
-                "before the switchover, REINDEX on the new leader the indexes that use them, if users write letters that Unicode has \
-                 gained lately",
+                "the database uses the builtin locale provider, and the new version has a newer Unicode version: lower(), upper(), initcap(), casefold(), normalize() and regular expressions may treat some characters differently",
+                "If the data contains characters that were recently added to Unicode, run REINDEX on the new primary before the switchover for the indexes that use these functions.",
             )
         };
         return Some(builtin.map(|db| note(&db.name)).collect());
@@ -41,8 +40,8 @@ fn run(view: &View<'_>) -> Verdict {
     let note = |name: &str| {
         Problem::note(
             format!("database \"{name}\""),
-            "its locale provider is not libc: indexes for full-text search and pg_trgm may miss rows in the new major",
-            format!("before the switchover, REINDEX on the new leader what this finds: {FOUND}"),
+            "the locale provider is not libc, so full-text search and pg_trgm indexes may miss rows in the new version",
+            format!("Before the switchover, run REINDEX on the new primary for the indexes that this query returns: {AFFECTED_INDEXES_SQL};"),
         )
     };
     Some(others.map(|db| note(&db.name)).collect())
@@ -54,17 +53,17 @@ mod tests {
     use pgleap_proto::fleet::finding::Severity::Note;
 
     #[test]
-    fn only_other_providers_are_told() {
+    fn reports_only_providers_other_than_libc() {
         let mut case = healthy();
         case.expect_none("reindex");
         case.database("app").locale_provider = "i".into();
-        case.expect("reindex", Note, "database \"app\": its locale provider is not libc");
+        case.expect("reindex", Note, "database \"app\": the locale provider is not libc");
         case.cluster.new.version = 17;
         case.expect_none("reindex");
         case.database("app").locale_provider = "b".into();
         (case.cluster.old.version, case.cluster.new.version) = (18, 18);
         case.expect_none("reindex");
         case.cluster.new.version = 19;
-        case.expect("reindex", Note, "comes with a newer Unicode");
+        case.expect("reindex", Note, "newer Unicode");
     }
 }

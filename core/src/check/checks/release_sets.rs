@@ -5,18 +5,19 @@ use super::{Check, Problem, Verdict, View};
 
 pub(super) const CHECK: Check = Check {
     name: "release-sets",
-    why: "Minors are released in sets, and catalogs written by a newer set may not restore into an older one, which \
-          pg_upgrade --check does not see.",
+    verifies: "The minor release of the new binaries is not older than that of the old server, by release date.",
+    why: "Catalogs written by a later minor release may not restore into a new major version that was released earlier. pg_upgrade --check does not detect this.",
+    hint: "Install a minor release of the new version from the same date as the old server's, or later.",
     run,
 };
 
 fn run(view: &View<'_>) -> Verdict {
     let old = view.leader_server()?.version_num;
     let mut problems = Vec::new();
-    let mut seen = false;
+    let mut has_facts = false;
     for node in &view.new {
         let Some(binaries) = node.node.and_then(|facts| facts.binaries.as_ref()) else { continue };
-        seen = true;
+        has_facts = true;
         let new = binaries.version_num;
         let (Some(of_old), Some(of_new)) = (release(old), release(new)) else { continue };
         if of_new.set >= of_old.set || new == 0 {
@@ -25,26 +26,26 @@ fn run(view: &View<'_>) -> Verdict {
         let subject = format!("{} on host {}", binaries.bin_dir, node.spec.host);
         let since = date(of_old.set).map_or(String::new(), |date| format!(" of {date}"));
         let message = format!(
-            "PostgreSQL {} is of an older release set than the old server's {}{since}",
+            "PostgreSQL {} was released before the old server's {}{since}",
             shown(new),
             shown(old)
         );
-        let cure = format!(
-            "install the minor of PostgreSQL {} that was released with {}, or a later one",
+        let hint = format!(
+            "Install the minor release of PostgreSQL {} that was published with {}, or a later one.",
             new / 10_000,
             shown(old)
         );
         problems.push(
             if of_old.known && of_new.known && knows_column_options(of_old) && !knows_column_options(of_new) {
-                Problem::error(subject, message, cure)
+                Problem::error(subject, message, hint)
             } else {
-                let rehearsed = "; the rehearsal tells whether this schema restores anyway";
+                let rehearsed = " The schema restore of \"pgleap check\" shows whether this schema is affected.";
                 let rehearsed = if view.cluster.is_move() { "" } else { rehearsed };
-                Problem::warning(subject, message, format!("{cure}{rehearsed}"))
+                Problem::warning(subject, message, format!("{hint}{rehearsed}"))
             },
         );
     }
-    seen.then_some(problems)
+    has_facts.then_some(problems)
 }
 
 #[cfg(test)]
@@ -60,7 +61,7 @@ mod tests {
         case.expect(
             "release-sets",
             Error,
-            "PostgreSQL 18.6 is of an older release set than the old server's 15.20 of 2026-11-12",
+            "PostgreSQL 18.6 was released before the old server's 15.20 of 2026-11-12",
         );
     }
 
@@ -69,13 +70,13 @@ mod tests {
         let mut case = healthy();
         case.cluster.new.nodes.truncate(1);
         case.node(0).binaries.as_mut().unwrap().version_num = 180_003;
-        case.expect("release-sets", Warning, "the rehearsal tells");
+        case.expect("release-sets", Warning, "schema restore");
         case.server(0).version_num = 150_030;
         case.expect("release-sets", Warning, "15.30");
     }
 
     #[test]
-    fn a_major_too_new_to_be_known_is_not_judged() {
+    fn unknown_major_is_not_checked() {
         let mut case = healthy();
         case.node(0).binaries.as_mut().unwrap().version_num = 190_000;
         case.expect_none("release-sets");

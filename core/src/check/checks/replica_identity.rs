@@ -4,7 +4,9 @@ use super::{Check, Problem, Verdict, View, few, in_databases};
 
 pub(super) const CHECK: Check = Check {
     name: "replica-identity",
-    why: "As soon as it is published, a table without a usable replica identity refuses UPDATE and DELETE on production.",
+    verifies: "Every table has a primary key or another usable replica identity.",
+    why: "As soon as it is published, a table without a usable replica identity rejects UPDATE and DELETE in production.",
+    hint: "Add a primary key, or set REPLICA IDENTITY USING INDEX or FULL. \"pgleap check CLUSTER --fix-sql\" prints the statements.",
     run,
 };
 
@@ -15,10 +17,9 @@ fn run(view: &View<'_>) -> Verdict {
         |subject, tables| {
             Problem::error(
                 subject,
-                format!("tables whose UPDATE and DELETE would fail: {}", few(tables)),
+                format!("UPDATE and DELETE would fail on these tables: {}", few(tables)),
                 format!(
-                    "add a primary key, or ALTER TABLE ... REPLICA IDENTITY USING INDEX / FULL (FULL is slow on large tables); \
-                     a statement for each table: pgleap check {} --cures",
+                    "Add a primary key, or use ALTER TABLE ... REPLICA IDENTITY USING INDEX or FULL (FULL is slow on large tables). \"pgleap check {} --fix-sql\" prints a statement for each table.",
                     view.cluster.name
                 ),
             )
@@ -38,7 +39,7 @@ mod tests {
         case.expect(
             "replica-identity",
             Error,
-            "database \"app\": tables whose UPDATE and DELETE would fail: public.log",
+            "database \"app\": UPDATE and DELETE would fail on these tables: public.log",
         );
     }
 }

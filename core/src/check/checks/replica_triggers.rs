@@ -4,8 +4,9 @@ use super::{Check, Problem, Verdict, View, few, in_databases};
 
 pub(super) const CHECK: Check = Check {
     name: "replica-triggers",
-    why: "ENABLE REPLICA and ENABLE ALWAYS triggers fire when the new cluster applies a change, so what they write is \
-          written twice or conflicts with its own replicated copy.",
+    verifies: "No trigger is set to ENABLE REPLICA or ENABLE ALWAYS.",
+    why: "Such triggers fire when the new cluster applies a change, so the rows they write are duplicated or conflict with the replicated ones.",
+    hint: "Use ALTER TABLE ... ENABLE TRIGGER for those that write to replicated tables.",
     run,
 };
 
@@ -16,8 +17,8 @@ fn run(view: &View<'_>) -> Verdict {
         |subject, triggers| {
             Problem::warning(
                 subject,
-                format!("triggers that fire on apply: {}", few(triggers)),
-                "ALTER TABLE ... ENABLE TRIGGER (plain) for those that write to replicated tables",
+                format!("triggers fire when changes are applied: {}", few(triggers)),
+                CHECK.hint,
             )
         },
     )
@@ -29,7 +30,7 @@ mod tests {
     use pgleap_proto::fleet::finding::Severity::Warning;
 
     #[test]
-    fn they_are_named() {
+    fn reports_them() {
         let mut case = healthy();
         case.database("app").replica_triggers.push("public.t.audit".into());
         case.expect("replica-triggers", Warning, "public.t.audit");

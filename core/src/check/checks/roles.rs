@@ -1,11 +1,13 @@
-//! Exactly one old node is the leader, and every other one is a healthy physical standby of it.
+//! Exactly one old node is the primary, and every other one is a healthy physical standby of it.
 
 use super::{Check, Problem, Verdict, View};
 use crate::check::OldView;
 
 pub(super) const CHECK: Check = Check {
     name: "roles",
-    why: "Publications and slots go to the one leader, and the new cluster is copied from what really is its standby.",
+    verifies: "Exactly one old node is the primary, and all others are its streaming standbys.",
+    why: "Publications and slots are created on the primary, and the new cluster must be cloned from a standby of that primary.",
+    hint: "Start or repair the node, or correct its entry in the fleet file.",
     run,
 };
 
@@ -19,8 +21,8 @@ fn run(view: &View<'_>) -> Verdict {
         let reason = node.facts.map(|facts| facts.connect_error.as_str()).unwrap_or_default();
         problems.push(Problem::error(
             subject(node),
-            format!("no server answers in {} on port {} ({reason})", node.spec.socket_dir, node.spec.port),
-            "start it, or correct socket_dir and port in the fleet file",
+            format!("could not connect to the server in {} on port {} ({reason})", node.spec.socket_dir, node.spec.port),
+            "Start the server, or correct socket_dir and port in the fleet file.",
         ));
     }
     let leaders: Vec<_> = known.iter().filter(|node| node.server().is_some_and(|s| !s.in_recovery)).collect();
@@ -30,8 +32,8 @@ fn run(view: &View<'_>) -> Verdict {
         ),
         [] if known.len() == view.old.len() => problems.push(Problem::error(
             format!("cluster {}", view.cluster.name),
-            "every old node is in recovery, so there is no leader",
-            "add the leader to the fleet file, or see why it is down",
+            "all old nodes are in recovery, so there is no primary",
+            "Add the primary to the fleet file, or find out why it is down.",
         )),
         [] => {}
         several => {
@@ -39,10 +41,10 @@ fn run(view: &View<'_>) -> Verdict {
             problems.push(Problem::error(
                 format!("cluster {}", view.cluster.name),
                 format!(
-                    "{} are all not in recovery, but only one node can be the leader",
+                    "{} are not in recovery, but only one node can be the primary",
                     names.join(" and ")
                 ),
-                "make the others standbys again, or give each cluster its own entry in the fleet file",
+                "Make the others standbys again, or give each cluster its own entry in the fleet file.",
             ));
         }
     }
@@ -52,8 +54,8 @@ fn run(view: &View<'_>) -> Verdict {
         if let Some(actual) = actual.filter(|actual| *actual != declared) {
             problems.push(Problem::error(
                 subject(node),
-                format!("the server on its port runs in {actual}, not in the declared {declared}"),
-                "correct data_dir, port or socket_dir in the fleet file",
+                format!("the server on this port has data directory {actual}, but the fleet file says {declared}"),
+                "Correct data_dir, port or socket_dir in the fleet file.",
             ));
         }
     }
@@ -69,24 +71,24 @@ fn standby(node: &OldView<'_>, leader: &OldView<'_>, view: &View<'_>) -> Option<
         return Some(Problem::error(
             subject(node),
             format!(
-                "its system identifier {} is not that of the leader {} ({})",
+                "system identifier {} differs from that of primary {} ({})",
                 server.system_identifier, leader.spec.name, of.system_identifier
             ),
-            "it is a standby of another cluster: remove it from this cluster in the fleet file",
+            "The node is a standby of another cluster. Remove it from this cluster in the fleet file.",
         ));
     }
     if server.upstream_host.is_empty() {
         return Some(Problem::error(
             subject(node),
-            "it is in recovery, but does not stream",
-            "see its log for why it has no WAL receiver, or leave it out of the fleet file",
+            "the node is in recovery, but is not streaming",
+            "See its log for why it has no WAL receiver, or omit it from the fleet file.",
         ));
     }
     if server.timeline != of.timeline {
         return Some(Problem::error(
             subject(node),
-            format!("it is on timeline {}, the leader on {}", server.timeline, of.timeline),
-            "let it follow the leader first, or clone it again",
+            format!("the node is on timeline {}, but the primary is on timeline {}", server.timeline, of.timeline),
+            "Let it follow the primary first, or clone it again.",
         ));
     }
     let declared = |host: &str, port: u32| {
@@ -96,10 +98,10 @@ fn standby(node: &OldView<'_>, leader: &OldView<'_>, view: &View<'_>) -> Option<
         Problem::note(
             subject(node),
             format!(
-                "it streams from {}:{}, which the fleet file does not name",
+                "the node streams from {}:{}, which is not in the fleet file",
                 server.upstream_host, server.upstream_port
             ),
-            "nothing, if that is another address of a declared node; else add the node",
+            "No action is required if that is another address of a declared node. Otherwise, add the node.",
         )
     })
 }
@@ -114,14 +116,14 @@ mod tests {
     use pgleap_proto::fleet::finding::Severity::{Error, Note};
 
     #[test]
-    fn roles_that_cannot_be() {
+    fn needs_exactly_one_running_primary() {
         let mut case = healthy();
         case.server(1).in_recovery = false;
-        case.expect("roles", Error, "ledger-old-1 and ledger-old-2 are all not in recovery");
+        case.expect("roles", Error, "ledger-old-1 and ledger-old-2 are not in recovery");
 
         let mut case = healthy();
         case.server(0).in_recovery = true;
-        case.expect("roles", Error, "there is no leader");
+        case.expect("roles", Error, "there is no primary");
 
         let mut case = healthy();
         case.old(1).running = false;
@@ -129,7 +131,7 @@ mod tests {
         case.expect(
             "roles",
             Error,
-            "node ledger-old-2 on db2: no server answers in /var/run/postgresql on port 5432",
+            "node ledger-old-2 on db2: could not connect to the server in /var/run/postgresql on port 5432",
         );
     }
 
@@ -141,11 +143,11 @@ mod tests {
 
         let mut case = healthy();
         case.server(1).upstream_host.clear();
-        case.expect("roles", Error, "does not stream");
+        case.expect("roles", Error, "not streaming");
 
         let mut case = healthy();
         case.server(0).timeline = 4;
-        case.expect("roles", Error, "it is on timeline 1, the leader on 4");
+        case.expect("roles", Error, "timeline 1, but the primary is on timeline 4");
 
         let mut case = healthy();
         case.server(1).upstream_host = "10.9.9.9".into();
@@ -156,6 +158,6 @@ mod tests {
     fn a_server_of_another_directory() {
         let mut case = healthy();
         case.set(0, "data_directory", "/elsewhere");
-        case.expect("roles", Error, "runs in /elsewhere, not in the declared /var/lib/postgresql/15/ledger");
+        case.expect("roles", Error, "/elsewhere, but the fleet file says /var/lib/postgresql/15/ledger");
     }
 }

@@ -4,8 +4,9 @@ use super::{Check, Problem, Verdict, View, few, in_databases};
 
 pub(super) const CHECK: Check = Check {
     name: "row-security",
-    why: "From PostgreSQL 16 on a subscription writes to a table as its owner, and stops for good where FORCE ROW LEVEL SECURITY \
-          binds the owner.",
+    verifies: "No table forces row-level security on its owner, if the new version is 16 or later.",
+    why: "Since PostgreSQL 16, a subscription writes to a table as its owner, and fails permanently if FORCE ROW LEVEL SECURITY applies to that owner.",
+    hint: "Until the upgrade is finished, use NO FORCE ROW LEVEL SECURITY, or give the owner BYPASSRLS.",
     run,
 };
 
@@ -22,9 +23,8 @@ fn run(view: &View<'_>) -> Verdict {
         |subject, tables| {
             Problem::error(
                 subject,
-                format!("tables into which nothing could be replicated: {}", few(tables)),
-                "until the upgrade is finished, ALTER TABLE ... NO FORCE ROW LEVEL SECURITY, or ALTER ROLE ... BYPASSRLS for the \
-                 owner",
+                format!("row-level security would block replication into these tables: {}", few(tables)),
+                "Until the upgrade is finished, use ALTER TABLE ... NO FORCE ROW LEVEL SECURITY, or ALTER ROLE ... BYPASSRLS for the owner.",
             )
         },
     )

@@ -1,4 +1,4 @@
-//! Job schedulers inside the database. No fence keeps out what they write. A scheduler that cannot be stopped
+//! Job schedulers inside the database. A fence does not block their writes. A scheduler that cannot be stopped
 //! therefore prevents the upgrade, and the operator has to stop any other one before each switchover.
 
 use pgleap_proto::agent::ServerFacts;
@@ -7,7 +7,9 @@ use super::{Check, Problem, Verdict, View, setting};
 
 pub(super) const CHECK: Check = Check {
     name: "schedulers",
-    why: "What a scheduler inside the server writes is kept out by no fence: jobs must run on the side that takes the writes only.",
+    verifies: "No job scheduler inside the server can write to the subscriber.",
+    why: "A fence does not block a scheduler that runs inside the server. Jobs must run only on the cluster that accepts writes.",
+    hint: "Disable the scheduler as the finding says.",
     run,
 };
 
@@ -30,14 +32,14 @@ fn run(view: &View<'_>) -> Verdict {
             if name == "timescaledb" {
                 problems.push(Problem::error(
                     place,
-                    "the extension timescaledb makes tables (chunks) by itself as rows arrive, and its jobs cannot be stopped",
-                    "pgleap cannot upgrade it; DROP EXTENSION where it is unused",
+                    "extension timescaledb creates tables (chunks) automatically as rows arrive, and its jobs cannot be stopped",
+                    "pgleap cannot upgrade this extension. Drop it where it is unused.",
                 ));
             } else if EXTENSIONS.contains(&name) && !preloaded(name) {
                 problems.push(Problem::warning(
                     place,
-                    format!("the extension {name} can run jobs by itself"),
-                    "have its jobs come through the poolers, as all clients do, and preload no library of it before finish",
+                    format!("extension {name} can run jobs automatically"),
+                    "Make its jobs connect through the poolers like other clients, and do not preload its library before \"pgleap finish\".",
                 ));
             }
         }
@@ -53,15 +55,13 @@ fn cron(server: &ServerFacts, cluster: &str) -> Option<Problem> {
         "off" => None,
         "" => Some(Problem::error(
             cluster,
-            "the preloaded library pg_cron is older than 1.6, so that its jobs cannot be stopped when the old cluster follows the new one",
-            "install pg_cron 1.6 or later on every old node, or take it out of shared_preload_libraries until finish; either needs a \
-             restart",
+            "the preloaded pg_cron is older than 1.6, so its jobs cannot be stopped while the old cluster is the subscriber",
+            "Install pg_cron 1.6 or later on every old node, or remove it from shared_preload_libraries until \"pgleap finish\". Both require a restart.",
         )),
         _ => Some(Problem::warning(
             cluster,
-            "pg_cron launches jobs; in the new cluster pgleap starts it with cron.launch_active_jobs = off",
-            "before each switchover or reverse: ALTER SYSTEM SET cron.launch_active_jobs = off; SELECT pg_reload_conf(); on the leader \
-             that takes the writes (it is refused otherwise), and on again afterwards on the other one",
+            "pg_cron launches jobs; pgleap starts the new cluster with cron.launch_active_jobs = off",
+            "Before each switchover or rollback, run \"ALTER SYSTEM SET cron.launch_active_jobs = off; SELECT pg_reload_conf();\" on the primary that accepts writes; otherwise the switchover is refused. Afterwards, enable it on the other primary.",
         )),
     }
 }
@@ -70,19 +70,18 @@ fn partman(server: &ServerFacts, cluster: &str) -> Option<Problem> {
     if !preloads(server, "pg_partman_bgw") {
         return None;
     }
-    let what = "the preloaded library pg_partman_bgw makes and drops partitions by itself";
+    let what = "the preloaded library pg_partman_bgw creates and drops partitions automatically";
     Some(if setting(server, "pg_partman_bgw.dbname").trim().is_empty() {
         Problem::warning(
             cluster,
-            format!("{what} once it has a database"),
-            "leave pg_partman_bgw.dbname empty until finish",
+            format!("{what} once a database is configured"),
+            "Leave pg_partman_bgw.dbname empty until \"pgleap finish\".",
         )
     } else {
         Problem::error(
             cluster,
-            format!("{what}, on the side that follows, too, and replication would stop"),
-            "make the partitions that are needed until finish beforehand (premake), then on the leader: ALTER SYSTEM SET \
-             pg_partman_bgw.dbname = ''; SELECT pg_reload_conf();",
+            format!("{what}, on the subscriber too, which would stop replication"),
+            "Create all partitions that are needed until \"pgleap finish\" in advance (premake). Then run on the primary: ALTER SYSTEM SET pg_partman_bgw.dbname = ''; SELECT pg_reload_conf();",
         )
     })
 }
@@ -111,7 +110,7 @@ mod tests {
         case.database("app")
             .extensions
             .push(ExtensionFacts { name: "pg_cron".into(), ..ExtensionFacts::default() });
-        case.expect("schedulers", Warning, "database \"app\": the extension pg_cron");
+        case.expect("schedulers", Warning, "database \"app\": extension pg_cron");
     }
 
     #[test]
@@ -120,16 +119,16 @@ mod tests {
         case.set(0, "shared_preload_libraries", "$libdir/pg_cron");
         case.expect("schedulers", Error, "older than 1.6");
         case.set(0, "cron.launch_active_jobs", "on");
-        case.expect("schedulers", Warning, "before each switchover");
+        case.expect("schedulers", Warning, "Before each switchover");
         case.set(0, "cron.launch_active_jobs", "off");
         case.expect_none("schedulers");
         case.set(0, "shared_preload_libraries", "pg_partman_bgw");
         case.set(0, "pg_partman_bgw.dbname", "app");
-        case.expect("schedulers", Error, "on the side that follows, too");
+        case.expect("schedulers", Error, "on the subscriber too");
         let mut case = healthy();
         case.database("app")
             .extensions
             .push(ExtensionFacts { name: "timescaledb".into(), ..ExtensionFacts::default() });
-        case.expect("schedulers", Error, "timescaledb makes tables");
+        case.expect("schedulers", Error, "timescaledb");
     }
 }

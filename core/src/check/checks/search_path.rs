@@ -4,8 +4,9 @@ use super::{Check, Problem, Verdict, View, few, in_databases};
 
 pub(super) const CHECK: Check = Check {
     name: "search-path",
-    why: "Replicated rows are written, and indexes rebuilt, with an empty search_path: a function of a constraint, an index or a \
-          generated column that names a table, function or type without its schema fails there, and replication stops.",
+    verifies: "Functions in constraints, indexes and generated columns do not depend on search_path.",
+    why: "Replicated rows are written and indexes are rebuilt with an empty search_path. A function in a constraint, index or generated column that uses an unqualified name then fails, and replication stops.",
+    hint: "Set search_path on the function, or schema-qualify the names in it.",
     run,
 };
 
@@ -16,8 +17,8 @@ fn run(view: &View<'_>) -> Verdict {
         |subject, functions| {
             Problem::warning(
                 subject,
-                format!("functions that seem to need a search_path: {}", few(functions)),
-                "ALTER FUNCTION ... SET search_path = SCHEMA, pg_temp; or write the schema in front of the name",
+                format!("functions appear to depend on search_path: {}", few(functions)),
+                "Use ALTER FUNCTION ... SET search_path = SCHEMA, pg_temp, or schema-qualify the names in the function.",
             )
         },
     )

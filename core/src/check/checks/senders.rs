@@ -1,16 +1,19 @@
 //! Enough WAL senders are free for subscriptions, base backups and standbys.
 
+use pgleap_common::units::count;
 use super::{Check, Problem, Verdict, View, databases, number};
 use crate::check::OldView;
 
 pub(super) const CHECK: Check = Check {
     name: "senders",
-    why: "Each subscription holds a WAL sender of the old leader for good; a base backup takes two of its upstream.",
+    verifies: "Enough WAL senders are available.",
+    why: "Each subscription permanently occupies a WAL sender of the old primary, and a base backup needs two on its source.",
+    hint: "Increase max_wal_senders, on the standbys first. This requires a restart.",
     run,
 };
 
 /// pg_basebackup uses one for the files and one for the WAL. Afterwards the standby uses one of them.
-const BASE_BACKUP: i64 = 2;
+const SENDERS_PER_BASE_BACKUP: i64 = 2;
 
 fn run(view: &View<'_>) -> Verdict {
     let (leader, upstream) = (view.leader()?, view.upstream()?);
@@ -18,19 +21,17 @@ fn run(view: &View<'_>) -> Verdict {
     let mut problems = Vec::new();
     // Base backup and subscriptions do not run at the same time.
     let same = upstream.spec == leader.spec;
-    problems.extend(free(leader, if same { logical.max(BASE_BACKUP) } else { logical }));
+    problems.extend(free(leader, if same { logical.max(SENDERS_PER_BASE_BACKUP) } else { logical }));
     if !same {
-        problems.extend(free(upstream, BASE_BACKUP));
+        problems.extend(free(upstream, SENDERS_PER_BASE_BACKUP));
     }
     let replicas = view.new.len() as i64 - 1;
     let most = number(view.leader_server()?, "max_wal_senders")?;
-    if replicas * BASE_BACKUP > most {
+    if replicas * SENDERS_PER_BASE_BACKUP > most {
         problems.push(Problem::error(
             format!("cluster {}", view.cluster.name),
-            format!(
-                "max_wal_senders = {most} is too few to clone {replicas} new replicas from the new leader"
-            ),
-            "raise max_wal_senders on the old nodes (needs a restart)",
+            format!("max_wal_senders = {most} is too low to clone {} from the new primary", count(replicas, "standby", "standbys")),
+            "Increase max_wal_senders on the old nodes. This requires a restart.",
         ));
     }
     Some(problems)
@@ -43,8 +44,8 @@ fn free(node: &OldView<'_>, needed: i64) -> Option<Problem> {
     (free < needed).then(|| {
         Problem::error(
             format!("node {} on {}", node.spec.name, node.spec.host),
-            format!("{needed} WAL senders are needed, {free} of max_wal_senders = {most} are free"),
-            "raise max_wal_senders (needs a restart), on replicas first",
+            format!("{} required, but only {free} of max_wal_senders = {most} available", count(needed, "WAL sender", "WAL senders")),
+            CHECK.hint,
         )
     })
 }
@@ -61,7 +62,7 @@ mod tests {
         case.expect(
             "senders",
             Error,
-            "node ledger-old-1 on db1: 2 WAL senders are needed, 1 of max_wal_senders = 2",
+            "node ledger-old-1 on db1: 2 WAL senders required, but only 1 of max_wal_senders = 2",
         );
 
         let mut case = healthy();

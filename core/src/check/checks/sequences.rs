@@ -1,26 +1,28 @@
-//! A switchover can carry the sequences over.
+//! The number of sequences, which a switchover copies.
 
 use super::{Check, Problem, Verdict, View, counted_in_databases};
 
 pub(super) const CHECK: Check = Check {
     name: "sequences",
-    why: "Logical replication does not carry sequences; they are set one by one while clients wait at the switchover.",
+    verifies: "No database has so many sequences that the switchover takes noticeably longer.",
+    why: "Logical replication does not replicate sequences. They are copied one by one while clients wait during the switchover.",
+    hint: "Drop unused sequences, or plan for a longer pause.",
     run,
 };
 
 /// A few hundred sequences take about a millisecond. Beyond this number the pause becomes noticeably longer.
-const MANY: u64 = 10_000;
+const MANY_SEQUENCES: u64 = 10_000;
 
 fn run(view: &View<'_>) -> Verdict {
     counted_in_databases(
         view,
-        MANY,
+        MANY_SEQUENCES,
         |db| db.sequences,
         |subject, count| {
             Problem::note(
                 subject,
-                format!("it has {count} sequences, which lengthens the switchover"),
-                "drop unused ones",
+                format!("the database has {count} sequences, which lengthens the switchover"),
+                "Drop unused sequences.",
             )
         },
     )

@@ -1,12 +1,15 @@
-//! Enough replication slots are free: logical ones on the old leader, and physical ones on every node from
+//! Enough replication slots are free: logical ones on the old primary, and physical ones on every node from
 //! which new nodes stream.
 
+use pgleap_common::units::count;
 use super::{Check, Problem, Verdict, View, databases, number};
 use crate::check::OldView;
 
 pub(super) const CHECK: Check = Check {
     name: "slots",
-    why: "Every database needs a logical slot on the old leader, and every new node a physical one on its upstream.",
+    verifies: "Enough replication slots are available.",
+    why: "Every database needs a logical slot on the old primary, and every new node needs a physical slot on its upstream node.",
+    hint: "Increase max_replication_slots, which requires a restart, or drop unused slots.",
     run,
 };
 
@@ -19,14 +22,14 @@ fn run(view: &View<'_>) -> Verdict {
     if !same {
         problems.extend(free(upstream, 1));
     }
-    // The new leader's seed inherits the old leader's configuration and holds a slot for each new replica.
+    // The new primary's seed inherits the old primary's configuration and holds a slot for each new standby.
     let replicas = view.new.len() as i64 - 1;
     let most = number(view.leader_server()?, "max_replication_slots")?;
     if replicas > most {
         problems.push(Problem::error(
             format!("cluster {}", view.cluster.name),
-            format!("max_replication_slots = {most} is too few for {replicas} new replicas"),
-            "raise max_replication_slots on the old nodes (needs a restart)",
+            format!("max_replication_slots = {most} is too low for {}", count(replicas, "new standby", "new standbys")),
+            "Increase max_replication_slots on the old nodes. This requires a restart.",
         ));
     }
     Some(problems)
@@ -39,10 +42,8 @@ fn free(node: &OldView<'_>, needed: i64) -> Option<Problem> {
     (free < needed).then(|| {
         Problem::error(
             format!("node {} on {}", node.spec.name, node.spec.host),
-            format!(
-                "{needed} replication slots are needed, {free} of max_replication_slots = {most} are free"
-            ),
-            "raise max_replication_slots (needs a restart), or drop slots that nobody needs (those of an operation go with it)",
+            format!("{} required, but only {free} of max_replication_slots = {most} available", count(needed, "replication slot", "replication slots")),
+            "Increase max_replication_slots, which requires a restart, or drop unused slots. The slots of an operation are removed when it ends.",
         )
     })
 }
@@ -56,14 +57,14 @@ mod tests {
     fn logical_slots_of_the_leader() {
         let mut case = healthy();
         case.set(0, "max_replication_slots", "1");
-        case.expect("slots", Error, "node ledger-old-1 on db1: 2 replication slots are needed, 1 of");
+        case.expect("slots", Error, "node ledger-old-1 on db1: 2 replication slots required, but only 1 of");
     }
 
     #[test]
     fn a_physical_slot_of_the_replica() {
         let mut case = healthy();
         case.set(1, "max_replication_slots", "0");
-        case.expect("slots", Error, "node ledger-old-2 on db2: 1 replication slots are needed, 0 of");
+        case.expect("slots", Error, "node ledger-old-2 on db2: 1 replication slot required, but only 0 of");
     }
 
     #[test]
@@ -71,6 +72,6 @@ mod tests {
         let mut case = healthy();
         case.cluster.old.nodes.truncate(1);
         case.set(0, "max_replication_slots", "2");
-        case.expect("slots", Error, "3 replication slots are needed");
+        case.expect("slots", Error, "3 replication slots required");
     }
 }

@@ -4,8 +4,9 @@ use super::{Check, Problem, Verdict, View, few, in_databases};
 
 pub(super) const CHECK: Check = Check {
     name: "subscriptions",
-    why: "Subscriptions of the old cluster come along with the copy; on the new leader they are dropped, lest both apply \
-          the same changes.",
+    verifies: "The old cluster has no subscriptions of its own.",
+    why: "Subscriptions are copied with the cluster. They are dropped on the new primary, so that changes are not applied twice.",
+    hint: "Recreate the subscriptions on the new primary after the switchover.",
     run,
 };
 
@@ -16,9 +17,8 @@ fn run(view: &View<'_>) -> Verdict {
         |subject, names| {
             Problem::warning(
                 subject,
-                format!("it subscribes elsewhere: {}", few(names)),
-                "nothing for now: what they apply to the old cluster reaches the new one; after the switchover they have to \
-                 be made anew on the new leader",
+                format!("the database has its own subscriptions: {}", few(names)),
+                "No action is required before the switchover: what they apply to the old cluster is replicated to the new one. After the switchover, recreate them on the new primary.",
             )
         },
     )
@@ -30,9 +30,9 @@ mod tests {
     use pgleap_proto::fleet::finding::Severity::Warning;
 
     #[test]
-    fn they_are_named() {
+    fn reports_them() {
         let mut case = healthy();
         case.database("app").subscriptions.push("from_billing".into());
-        case.expect("subscriptions", Warning, "it subscribes elsewhere: from_billing");
+        case.expect("subscriptions", Warning, "from_billing");
     }
 }

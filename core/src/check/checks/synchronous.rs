@@ -4,8 +4,9 @@ use super::{Check, Problem, Verdict, View, setting};
 
 pub(super) const CHECK: Check = Check {
     name: "synchronous",
-    why: "New standbys and subscriptions are stopped during the upgrade; if they counted as synchronous, every commit \
-          of the old cluster would wait for them.",
+    verifies: "No new node or subscription matches synchronous_standby_names of the old primary.",
+    why: "New standbys and subscriptions are stopped during the upgrade. If they counted as synchronous standbys, every commit on the old cluster would wait for them.",
+    hint: "List only the old standbys in synchronous_standby_names, by name.",
     run,
 };
 
@@ -19,8 +20,8 @@ fn run(view: &View<'_>) -> Verdict {
     let problem = if let Some(name) = clash {
         Some(Problem::error(
             subject,
-            format!("synchronous_standby_names = {names} names the new node {name}"),
-            "take it out, or give the new node another name",
+            format!("synchronous_standby_names = {names} includes the new node {name}"),
+            "Remove it from the setting, or rename the new node.",
         ))
     } else if listed.iter().any(|word| word == "*") {
         Some(Problem::warning(
@@ -28,7 +29,7 @@ fn run(view: &View<'_>) -> Verdict {
             format!(
                 "synchronous_standby_names = {names} lets any standby and any subscription count as synchronous"
             ),
-            "list the old replicas by name until the upgrade is finished",
+            "List the old standbys by name until the upgrade is finished.",
         ))
     } else {
         None

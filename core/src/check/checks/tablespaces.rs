@@ -4,7 +4,9 @@ use super::{Check, Problem, Verdict, View};
 
 pub(super) const CHECK: Check = Check {
     name: "tablespaces",
-    why: "A base backup writes each tablespace to its mapped directory, or to the same path as on the old node.",
+    verifies: "Every tablespace has a usable location on each new host.",
+    why: "A base backup writes each tablespace to its mapped directory, or else to the same path as on the old node.",
+    hint: "Correct \"tablespaces\" of the new node in the fleet file. Move tablespaces out of the data directory.",
     run,
 };
 
@@ -17,8 +19,8 @@ fn run(view: &View<'_>) -> Verdict {
         if location.starts_with(&format!("{}/", leader.spec.data_dir)) {
             problems.push(Problem::error(
                 subject,
-                "it lies inside the data directory, where a base backup would copy it twice and pg_upgrade warns",
-                "move its tables to a tablespace outside, and drop it",
+                "the tablespace is inside the data directory, so a base backup would copy it twice and pg_upgrade would warn",
+                "Move its tables to a tablespace outside the data directory, and drop it.",
             ));
             continue;
         }
@@ -29,8 +31,8 @@ fn run(view: &View<'_>) -> Verdict {
             }
             let shared = view.old.iter().any(|old| old.spec.host == node.spec.host)
                 || view.new.iter().any(|other| other.spec != node.spec && other.spec.host == node.spec.host);
-            let cure = format!(
-                "add tablespaces = [{{ from = \"{location}\", to = ... }}] to node {}",
+            let hint = format!(
+                "Add tablespaces = [{{ from = \"{location}\", to = ... }}] to node {}.",
                 node.spec.name
             );
             problems.push(if shared {
@@ -40,13 +42,13 @@ fn run(view: &View<'_>) -> Verdict {
                         "host {} has another node of this cluster, which uses the same directory",
                         node.spec.host
                     ),
-                    cure,
+                    hint,
                 )
             } else {
                 Problem::note(
                     subject.clone(),
-                    format!("it will be at the same path on {}, which was not checked", node.spec.host),
-                    format!("{cure} to have the directory checked, also for the same path"),
+                    format!("the tablespace will use the same path on {}, which was not checked", node.spec.host),
+                    format!("{hint} The directory is then checked, even if the path is the same."),
                 )
             });
         }
@@ -57,8 +59,8 @@ fn run(view: &View<'_>) -> Verdict {
             if !server.tablespaces.is_empty() && !server.tablespaces.iter().any(|t| t.location == map.from) {
                 problems.push(Problem::warning(
                     format!("node {} on {}", node.spec.name, node.spec.host),
-                    format!("it maps {}, where the old cluster has no tablespace", map.from),
-                    "correct `from`: SELECT pg_tablespace_location(oid) FROM pg_tablespace",
+                    format!("the node maps {}, but the old cluster has no tablespace there", map.from),
+                    "Correct \"from\". To list the locations, run: SELECT pg_tablespace_location(oid) FROM pg_tablespace;",
                 ));
             }
         }

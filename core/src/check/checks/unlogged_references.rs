@@ -4,8 +4,9 @@ use super::{Check, Problem, Verdict, View, few, in_databases};
 
 pub(super) const CHECK: Check = Check {
     name: "unlogged-references",
-    why: "TRUNCATE ... CASCADE of a table reaches the unlogged tables that refer to it, but is replicated without them: the new \
-          cluster then refuses it, and replication stops.",
+    verifies: "No unlogged table has a foreign key to a replicated table.",
+    why: "TRUNCATE ... CASCADE includes the unlogged tables that reference a table, but is replicated without them. The new cluster then rejects it, and replication stops.",
+    hint: "Do not truncate the referenced tables until the upgrade is finished, or drop the foreign key, or make the table logged.",
     run,
 };
 
@@ -16,9 +17,8 @@ fn run(view: &View<'_>) -> Verdict {
         |subject, references| {
             Problem::warning(
                 subject,
-                format!("unlogged tables with foreign keys to replicated ones: {}", few(references)),
-                "until the upgrade is finished, truncate none of the tables referred to; or drop the foreign key, or ALTER TABLE ... \
-                 SET LOGGED",
+                format!("unlogged tables have foreign keys to replicated tables: {}", few(references)),
+                "Do not truncate the referenced tables until the upgrade is finished, or drop the foreign key, or use ALTER TABLE ... SET LOGGED.",
             )
         },
     )

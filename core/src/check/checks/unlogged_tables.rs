@@ -4,7 +4,9 @@ use super::{Check, Problem, Verdict, View, few, in_databases};
 
 pub(super) const CHECK: Check = Check {
     name: "unlogged-tables",
-    why: "Unlogged tables are not in the WAL: they arrive empty and are not replicated.",
+    verifies: "The databases contain no unlogged tables.",
+    why: "Unlogged tables are not written to WAL, so they are not replicated and are empty on the new cluster.",
+    hint: "Use ALTER TABLE ... SET LOGGED for tables whose rows you need, or refill them after the switchover.",
     run,
 };
 
@@ -15,8 +17,8 @@ fn run(view: &View<'_>) -> Verdict {
         |subject, tables| {
             Problem::warning(
                 subject,
-                format!("unlogged tables, which will be empty on the new cluster: {}", few(tables)),
-                "ALTER TABLE ... SET LOGGED what has to survive, or plan to fill them after the switchover",
+                format!("unlogged tables will be empty on the new cluster: {}", few(tables)),
+                CHECK.hint,
             )
         },
     )
@@ -28,7 +30,7 @@ mod tests {
     use pgleap_proto::fleet::finding::Severity::Warning;
 
     #[test]
-    fn they_are_named() {
+    fn reports_them() {
         let mut case = healthy();
         case.database("app").unlogged_tables.push("public.cache".into());
         case.expect("unlogged-tables", Warning, "public.cache");

@@ -1,10 +1,12 @@
-//! The old leader writes the WAL that logical decoding and a copy of its replica need.
+//! The old primary writes the WAL that logical decoding and a copy of its replica need.
 
 use super::{Check, Problem, Verdict, View, setting};
 
 pub(super) const CHECK: Check = Check {
     name: "wal-level",
-    why: "Before PostgreSQL 19, logical slots need wal_level = logical, which takes a restart of the primary to change.",
+    verifies: "The old primary's WAL settings allow logical decoding and base backups from a standby.",
+    why: "Before PostgreSQL 19, logical slots require wal_level = logical, and changing it requires a restart of the primary.",
+    hint: "Set wal_level = logical and restart. Keep full_page_writes on, and allow pgoutput in output_plugin_libraries.",
     run,
 };
 
@@ -16,19 +18,18 @@ fn run(view: &View<'_>) -> Verdict {
         Problem::error(
             format!("node {} on {}", leader.spec.name, leader.spec.host),
             format!("wal_level is {level}"),
-            "ALTER SYSTEM SET wal_level = 'logical' on every old node (under Patroni, which gives it on the command line: \
-             patronictl edit-config), then restart the primary at a quiet moment (replicas before it), or switch over to a restarted replica",
+            "Set wal_level = logical on every old node, with ALTER SYSTEM or, under Patroni, with \"patronictl edit-config\". Then restart the standbys, and either restart the primary at a quiet time or switch over to a restarted standby.",
         )
     });
-    // Else it is known before the copy only: a replica refuses to be copied.
+    // Otherwise this would only appear when the base backup from a standby fails.
     let copied =
         view.new.iter().any(|node| node.seed.is_none_or(|seed| seed.control.is_none() && !seed.running));
     let of_replica = view.upstream().is_some_and(|upstream| upstream.spec != leader.spec);
     let partly = (copied && of_replica && setting(server, "full_page_writes") == "off").then(|| {
         Problem::error(
             format!("node {} on {}", leader.spec.name, leader.spec.host),
-            "full_page_writes is off, so its replicas cannot be copied",
-            "set it to on, reload, and CHECKPOINT there; once the new nodes are cloned it may be off again",
+            "full_page_writes is off, so a base backup cannot be taken from a standby",
+            "Set it to on, reload, and run CHECKPOINT on that node. It can be turned off again once the new nodes are cloned.",
         )
     });
     // Minors know this setting since August 2026.
@@ -38,7 +39,7 @@ fn run(view: &View<'_>) -> Verdict {
         Problem::error(
             format!("node {} on {}", leader.spec.name, leader.spec.host),
             format!("output_plugin_libraries = '{allowed}' does not allow pgoutput"),
-            "add pgoutput and test_decoding to it on every old node, and reload",
+            "Add pgoutput and test_decoding to it on every old node, and reload.",
         )
     });
     Some(found.into_iter().chain(partly).chain(forbidden).collect())
@@ -53,7 +54,7 @@ mod tests {
     fn replica_is_not_enough() {
         let mut case = healthy();
         case.set(0, "wal_level", "replica");
-        case.expect("wal-level", Error, "wal_level is replica; ALTER SYSTEM");
+        case.expect("wal-level", Error, "wal_level is replica");
         case.cluster.old.version = 19;
         case.expect_none("wal-level");
         case.set(0, "output_plugin_libraries", "wal2json");

@@ -1,11 +1,13 @@
-//! The slots keep their WAL until the other side has it, and something gives them up before it fills the disk.
-//! pgleap's guard does the second by the free space, so no setting of the server has to.
+//! The slots retain their WAL until the subscriber has it, and something drops them before they fill the disk.
+//! pgleap's WAL guard does the latter based on free space, so no server setting has to.
 
 use super::{Check, Problem, Verdict, View, number};
 
 pub(super) const CHECK: Check = Check {
     name: "wal-retention",
-    why: "A slot that loses its WAL or is invalidated takes the upgrade back to its beginning.",
+    verifies: "No setting invalidates pgleap's slots, and something prevents them from filling the disk.",
+    why: "If a slot loses its WAL or is invalidated, the upgrade must start over.",
+    hint: "Increase max_slot_wal_keep_size, set idle_replication_slot_timeout to 0, and keep release_free above 0.",
     run,
 };
 
@@ -23,31 +25,29 @@ fn run(view: &View<'_>) -> Verdict {
         // The value is in MB; -1 means no limit.
         let limit = number(server, "max_slot_wal_keep_size").filter(|limit| *limit >= 0);
         if let Some(limit) = limit {
-            let cure = if release.is_never() {
-                "make it more than the WAL written while the new cluster is upgraded, but keep a limit: release_free is 0, so nothing \
-                 else protects the disk; it needs only a reload"
+            let hint = if release.is_never() {
+                "Set it above the amount of WAL written during the upgrade, but keep a limit: release_free is 0, so nothing else protects the disk. A reload is sufficient."
                     .to_owned()
             } else {
                 format!(
-                    "make it more than the WAL written while the new cluster is upgraded, or -1 until then: pgleap itself drops its slots \
-                     when only {release} of the disk is free; it needs only a reload"
+                    "Set it above the amount of WAL written during the upgrade, or to -1 until then: pgleap drops its slots when only {release} of the disk is free. A reload is sufficient."
                 )
             };
             let message =
                 format!("max_slot_wal_keep_size = {limit} MB invalidates slots that fall further behind");
-            problems.push(Problem::warning(subject.clone(), message, cure));
+            problems.push(Problem::warning(subject.clone(), message, hint));
         } else if release.is_never() && node.spec == leader.spec {
             problems.push(Problem::warning(
                 subject.clone(),
-                "nothing keeps the upgrade's slots from filling its disk: release_free is 0, and max_slot_wal_keep_size is -1",
-                "leave release_free out of [cluster.guard], or set max_slot_wal_keep_size; that needs only a reload",
+                "nothing prevents pgleap's slots from filling the disk: release_free is 0, and max_slot_wal_keep_size is -1",
+                "Omit release_free from [cluster.guard], or set max_slot_wal_keep_size. A reload is sufficient.",
             ));
         }
         if let Some(limit) = number(server, "idle_replication_slot_timeout").filter(|limit| *limit > 0) {
             problems.push(Problem::warning(
                 subject,
-                format!("idle_replication_slot_timeout = {limit} s invalidates slots that nobody reads for so long"),
-                "set it to 0 until the upgrade is finished; it needs only a reload",
+                format!("idle_replication_slot_timeout = {limit} s invalidates slots that are inactive for that long"),
+                "Set it to 0 until the upgrade is finished. A reload is sufficient.",
             ));
         }
     }
@@ -65,8 +65,8 @@ mod tests {
         let mut case = healthy();
         case.set(0, "max_slot_wal_keep_size", "10240");
         case.expect("wal-retention", Warning, "max_slot_wal_keep_size = 10240 MB");
-        case.expect("wal-retention", Warning, "or -1 until then: pgleap itself drops its slots when only 5%");
-        // Without the guard nobody is told to remove the limit.
+        case.expect("wal-retention", Warning, "or to -1 until then: pgleap drops its slots when only 5%");
+        // Without the guard, the hint must not advise removing the limit.
         case.cluster.guard.release_free = FreeSpace::Percent(0);
         case.expect("wal-retention", Warning, "but keep a limit");
 
@@ -79,6 +79,6 @@ mod tests {
     fn a_disk_that_nothing_protects_is_warned_of() {
         let mut case = healthy();
         case.cluster.guard.release_free = FreeSpace::Percent(0);
-        case.expect("wal-retention", Warning, "nothing keeps the upgrade's slots from filling its disk");
+        case.expect("wal-retention", Warning, "release_free is 0, and max_slot_wal_keep_size is -1");
     }
 }

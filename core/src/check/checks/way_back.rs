@@ -1,11 +1,13 @@
-//! Reverse replication has the workers, origins, slots and senders that it needs, on the old leader and on
+//! Reverse replication has the workers, origins, slots and senders that it needs, on the old primary and on
 //! the new one.
 
 use super::{Check, Problem, Verdict, View, databases, number};
 
 pub(super) const CHECK: Check = Check {
     name: "way-back",
-    why: "After the switchover the old cluster follows the new one, database by database, so that it can take the writes back.",
+    verifies: "Both primaries have enough workers, origins, slots and WAL senders for reverse replication.",
+    why: "After the switchover, the old cluster replicates each database from the new one, so that a rollback is possible.",
+    hint: "Increase the reported setting on the old nodes. This requires a restart.",
     run,
 };
 
@@ -23,16 +25,16 @@ fn run(view: &View<'_>) -> Verdict {
         (&old, "max_worker_processes", needed + 1, "background workers of subscriptions"),
         // Before 18 this setting also limits origins; since 18 max_active_replication_origins does.
         (&old, "max_replication_slots", needed + origins, "replication origins"),
-        (&new, "max_replication_slots", needed + replicas, "slots of the new leader"),
-        (&new, "max_wal_senders", needed + replicas, "WAL senders of the new leader"),
+        (&new, "max_replication_slots", needed + replicas, "slots of the new primary"),
+        (&new, "max_wal_senders", needed + replicas, "WAL senders of the new primary"),
     ];
     let too_few = rules.into_iter().filter_map(|(subject, setting, needed, what)| {
         let most = number(server, setting)?;
         (most < needed).then(|| {
             Problem::error(
                 subject.clone(),
-                format!("{setting} = {most} is too few for the way back: {needed} are needed ({what})"),
-                format!("raise {setting} on the old nodes (needs a restart)"),
+                format!("{setting} = {most} is too low for reverse replication: {needed} required ({what})"),
+                format!("Increase {setting} on the old nodes. This requires a restart."),
             )
         })
     });
@@ -52,20 +54,20 @@ mod tests {
         case.expect(
             "way-back",
             Error,
-            "node ledger-old-1 on db1: max_logical_replication_workers = 1 is too few for the way back: 2 are needed",
+            "node ledger-old-1 on db1: max_logical_replication_workers = 1 is too low for reverse replication: 2 required",
         );
         let mut case = healthy();
         case.set(0, "max_worker_processes", "2");
-        case.expect("way-back", Error, "max_worker_processes = 2 is too few for the way back: 3 are needed");
+        case.expect("way-back", Error, "max_worker_processes = 2 is too low for reverse replication: 3 required");
         let mut case = healthy();
         case.server(0).replication_origins = 19;
         case.expect(
             "way-back",
             Error,
-            "max_replication_slots = 20 is too few for the way back: 21 are needed",
+            "max_replication_slots = 20 is too low for reverse replication: 21 required",
         );
         let mut case = healthy();
         case.set(0, "max_wal_senders", "2");
-        case.expect("way-back", Error, "cluster ledger: max_wal_senders = 2 is too few");
+        case.expect("way-back", Error, "cluster ledger: max_wal_senders = 2 is too low");
     }
 }

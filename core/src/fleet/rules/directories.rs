@@ -59,7 +59,7 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
                 format!("{} on host {host} is already the {}", later.directory, earlier.owner)
             } else if is_inside(later.directory, earlier.directory) {
                 format!(
-                    "{} lies inside {}, the {} on the same host {host}",
+                    "{} is inside {}, the {} on the same host {host}",
                     later.directory, earlier.directory, earlier.owner
                 )
             } else {
@@ -69,7 +69,7 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
                 )
             };
             let message = format!("{how} ({})", reader.line(&earlier.key));
-            reader.fault(&later.key, message, "give each its own directory, none inside another");
+            reader.fault(&later.key, message, "Use separate directories, none inside another.");
         }
     }
 }

@@ -17,16 +17,16 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
         for (host, address, port, node) in old.chain(new) {
             check_address(reader, &format!("{node}.address"), address);
             let path = format!("{node}.port");
-            let cure = "give each node its own port";
+            let hint = "Give each node its own port.";
             let by_host = hosts.get(&(host.as_str(), port)).filter(|_| !host.is_empty());
             let by_address = addresses.get(&(address.as_str(), port)).filter(|_| !address.is_empty());
             if let Some(other) = by_host {
                 let message =
-                    format!("port {port} on host {host} is taken by the node on {}", reader.line(other));
-                reader.fault(&path, message, cure);
+                    format!("port {port} on host {host} is already used by the node on {}", reader.line(other));
+                reader.fault(&path, message, hint);
             } else if let Some(other) = by_address {
-                let message = format!("{address}:{port} is taken by the node on {}", reader.line(other));
-                reader.fault(&path, message, cure);
+                let message = format!("{address}:{port} is already used by the node on {}", reader.line(other));
+                reader.fault(&path, message, hint);
             } else {
                 hosts.insert((host, port), node.clone());
                 addresses.insert((address, port), node);
@@ -38,7 +38,7 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
 fn check_address(reader: &Reader<'_>, path: &str, address: &str) {
     let bad = |c: char| !(c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_' | ':' | '%'));
     if !address.is_empty() && !reader.is_faulty(path) && address.contains(bad) {
-        let message = format!("\"{address}\" is neither an address nor a DNS name");
-        reader.fault(path, message, "write only the address or name; the port is a key of its own");
+        let message = format!("\"{address}\" is not an IP address or DNS name");
+        reader.fault(path, message, "Specify only the address or name. The port has its own key.");
     }
 }

@@ -1,5 +1,5 @@
 //! `environment` is for variables that help tools find their files. It must not contain secrets, because
-//! everybody who may look can see the fleet file. It must not load code, because the programs run as the
+//! every viewer can read the fleet file. It must not load code, because the programs run as the
 //! owner of the data.
 //!
 //! The rule applies only to new files. A file that was stored before the rule existed stays valid.
@@ -50,14 +50,14 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
 fn check(reader: &Reader<'_>, key: &str, environment: &BTreeMap<String, String>) {
     for (name, value) in environment {
         if loads_code(name) {
-            let message = format!("{name} decides which code runs as the owner of the data");
-            let cure =
-                "leave it out; LD_LIBRARY_PATH can be set for the agent's own service, which hands it on";
-            reader.fault(&format!("{key}.{name}"), message, cure);
+            let message = format!("{name} controls which code runs as the owner of the data");
+            let hint =
+                "Remove it. LD_LIBRARY_PATH can be set for the agent's service, whose child processes inherit it.";
+            reader.fault(&format!("{key}.{name}"), message, hint);
         } else if is_secret(name, value) {
-            let message = format!("{name} holds a secret, and everybody who may look sees the fleet file");
-            let cure = "leave it out: PostgreSQL's passwords belong into passfile, those of other tools into their own files on the host";
-            reader.fault(&format!("{key}.{name}"), message, cure);
+            let message = format!("{name} contains a secret, but every viewer can read the fleet file");
+            let hint = "Remove it. Put PostgreSQL passwords in passfile, and those of other tools in their own files on the host.";
+            reader.fault(&format!("{key}.{name}"), message, hint);
         }
     }
 }

@@ -1,5 +1,4 @@
-//! The limits of `[cluster.guard]` follow each other: a person is asked before steps are held back, and that
-//! happens before slots are given up.
+//! The thresholds of `[cluster.guard]` are in order: first the warning, then the hold, then dropping the slots.
 
 use super::super::reader::Reader;
 use super::super::spec::FleetSpec;
@@ -18,11 +17,11 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
                 && before.is_less_than(*after) == Some(true)
                 && !reader.is_faulty(&path(later))
             {
-                let message = format!("{after} is passed before {earlier} = {before}");
+                let message = format!("{after} would be reached before {earlier} = {before}");
                 reader.fault(
                     &path(later),
                     message,
-                    format!("write at most \"{before}\", or raise {earlier}"),
+                    format!("Use at most \"{before}\", or increase {earlier}."),
                 );
             }
         }

@@ -16,16 +16,16 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
             continue;
         }
         if !is_endpoint(&host.agent) {
-            let message = format!("\"{}\" is no agent address", host.agent);
+            let message = format!("invalid agent address \"{}\"", host.agent);
             reader.fault(
                 &path,
                 message,
-                "write host:port, for example \"10.0.0.1:7432\" or \"[fd00::1]:7432\"",
+                "Use host:port, for example \"10.0.0.1:7432\" or \"[fd00::1]:7432\".",
             );
         } else if let Some(other) = agents.get(host.agent.as_str()) {
             let message =
-                format!("{} is the agent of another host already, on {}", host.agent, reader.line(other));
-            reader.fault(&path, message, "give each host the address of its own agent");
+                format!("{} is already the agent of another host, on {}", host.agent, reader.line(other));
+            reader.fault(&path, message, "Give each host the address of its own agent.");
         } else {
             agents.insert(&host.agent, path);
         }
@@ -43,11 +43,11 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
             if host.is_empty() || known.is_empty() || known.contains(&host.as_str()) {
                 continue;
             }
-            let cure = match nearest(host, &known) {
-                Some(meant) => format!("did you mean {meant}?"),
-                None => format!("add a [[host]] with this name, or use one of: {}", known.join(", ")),
+            let hint = match nearest(host, &known) {
+                Some(meant) => format!("Did you mean {meant}?"),
+                None => format!("Add a [[host]] with this name, or use one of: {}.", known.join(", ")),
             };
-            reader.fault(&format!("{path}.host"), format!("there is no host \"{host}\""), cure);
+            reader.fault(&format!("{path}.host"), format!("host \"{host}\" is not declared"), hint);
         }
     }
 }

@@ -18,8 +18,8 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
             }
             let Some((seed, data)) = below_parent(&node.seed_dir, &node.data_dir) else {
                 let message =
-                    format!("{} and the seed_dir {} have no parent but /", node.data_dir, node.seed_dir);
-                reader.fault(&key, message, "put both below one directory of one file system");
+                    format!("{} and the seed_dir {} have no common parent other than /", node.data_dir, node.seed_dir);
+                reader.fault(&key, message, "Put both under one directory on the same file system.");
                 continue;
             };
             match &first {
@@ -28,15 +28,14 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
                     if (&seed, &data) != (seed_of_first, data_of_first) =>
                 {
                     let message = format!(
-                        "seed_dir and data_dir lie at {} and {} below their common parent, but at {} and {} for the new \
-                         leader ({})",
+                        "seed_dir and data_dir are at {} and {} under their common parent, but at {} and {} on the new primary ({})",
                         seed.join("/"),
                         data.join("/"),
                         seed_of_first.join("/"),
                         data_of_first.join("/"),
                         reader.line(leader),
                     );
-                    reader.fault(&key, message, "use the same layout below the parent on every new node");
+                    reader.fault(&key, message, "Use the same relative layout on every new node.");
                 }
                 Some(_) => {}
             }
@@ -44,7 +43,7 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
             for (t, tablespace) in node.tablespaces.iter().enumerate() {
                 if froms.contains(&tablespace.from.as_str()) {
                     let message = format!("{} is mapped twice", tablespace.from);
-                    reader.fault(&format!("{path}.tablespaces[{t}].from"), message, "keep one of them");
+                    reader.fault(&format!("{path}.tablespaces[{t}].from"), message, "Remove one of the mappings.");
                 }
                 froms.push(&tablespace.from);
             }

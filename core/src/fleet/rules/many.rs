@@ -11,21 +11,21 @@ use super::super::suggest::nearest;
 
 pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
     if spec.limits.per_rack.is_some() && spec.hosts.iter().all(|host| host.rack.is_none()) {
-        let cure = "add rack = \"...\" to the hosts, or remove it";
-        reader.fault("limits.per_rack", "no host has a rack, so this would bound nothing", cure);
+        let hint = "Add rack = \"...\" to the hosts, or remove the key.";
+        reader.fault("limits.per_rack", "no host has a rack, so this limit has no effect", hint);
     }
     for (n, window) in spec.windows.iter().enumerate() {
         exist(spec, reader, &format!("window[{n}].clusters"), &window.clusters);
         let path = format!("window[{n}].zone");
         if !window.zone.is_empty() && !reader.is_faulty(&path) && zone(&window.zone).is_none() {
-            let message = format!("\"{}\" is no time zone", window.zone);
-            reader.fault(&path, message, "write an IANA name, for example \"Europe/Zurich\" or \"UTC\"");
+            let message = format!("unknown time zone \"{}\"", window.zone);
+            reader.fault(&path, message, "Use an IANA name, for example \"Europe/Zurich\" or \"UTC\".");
         }
         let path = format!("window[{n}].to");
         let faulty = reader.is_faulty(&path) || reader.is_faulty(&format!("window[{n}].from"));
         if window.from == window.to && !faulty {
-            let cure = "write from = \"00:00\" and to = \"24:00\" for whole days";
-            reader.fault(&path, "it closes when it opens", cure);
+            let hint = "For whole days, use from = \"00:00\" and to = \"24:00\".";
+            reader.fault(&path, "the window closes when it opens", hint);
         }
     }
     let mut named: BTreeMap<&str, String> = BTreeMap::new();
@@ -40,22 +40,22 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
                     match named.get(cluster.as_str()) {
                         Some(other) => {
                             let message =
-                                format!("{cluster} is in the wave on {} already", reader.line(other));
-                            reader.fault(&path, message, "name each cluster in one wave");
+                                format!("{cluster} is already in the wave on {}", reader.line(other));
+                            reader.fault(&path, message, "List each cluster in only one wave.");
                         }
                         None => drop(named.insert(cluster.as_str(), path.clone())),
                     }
                 }
             }
             Who::Rest if !last => {
-                let cure = "move it to the end, or use percent";
-                reader.fault(&format!("{path}.rest"), "after the rest nobody is left for later waves", cure);
+                let hint = "Move this wave to the end, or use percent.";
+                reader.fault(&format!("{path}.rest"), "no clusters remain for later waves", hint);
             }
             Who::Percent(_) | Who::Rest => {}
         }
         if last && wave.who != Who::Rest && !reader.is_faulty(&format!("{path}.clusters")) {
-            let cure = "end with [[wave]] and rest = true";
-            reader.fault(&path, "the last wave is not the rest, so clusters might be in no wave", cure);
+            let hint = "End with a [[wave]] that has rest = true.";
+            reader.fault(&path, "the last wave does not have rest = true, so some clusters might be in no wave", hint);
         }
     }
 }
@@ -63,9 +63,9 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
 fn exist(spec: &FleetSpec, reader: &Reader<'_>, path: &str, clusters: &[String]) {
     let known: Vec<&str> = spec.clusters.iter().map(|cluster| cluster.name.as_str()).collect();
     let Some(unknown) = clusters.iter().find(|name| !known.contains(&name.as_str())) else { return };
-    let cure = match nearest(unknown, &known) {
-        Some(meant) => format!("did you mean {meant}?"),
-        None => "name a [[cluster]] of this file".to_owned(),
+    let hint = match nearest(unknown, &known) {
+        Some(meant) => format!("Did you mean {meant}?"),
+        None => "Specify a [[cluster]] of this file.".to_owned(),
     };
-    reader.fault(path, format!("there is no cluster \"{unknown}\""), cure);
+    reader.fault(path, format!("cluster \"{unknown}\" is not declared"), hint);
 }

@@ -13,6 +13,7 @@ mod patroni;
 mod traffic;
 mod versions;
 
+pub(crate) use names::{MAX_LABEL_LENGTH, MAX_NODE_NAME_LENGTH};
 use super::reader::Reader;
 use super::spec::FleetSpec;
 
@@ -31,7 +32,7 @@ const RULES: [fn(&FleetSpec, &Reader<'_>); 11] = [
     many::apply,
 ];
 
-/// Reports every broken rule to the reader. `new`: the file is not in force yet. A file in force may be older
+/// Reports every violated rule to the reader. `new`: the file is not active yet. An active file may be older
 /// than some rule.
 pub(super) fn apply(spec: &FleetSpec, new: bool, reader: &Reader<'_>) {
     for rule in RULES {

@@ -9,45 +9,45 @@ use super::{balancer_path, new_path, old_path, pooler_path};
 
 /// The name of a node's slot is `pgleap_`, six hexadecimal digits, `_` and the node's name. PostgreSQL limits
 /// it to 63 bytes (`NAMEDATALEN`).
-const NODE_NAME_MAX: usize = 63 - "pgleap_000000_".len();
+pub(crate) const MAX_NODE_NAME_LENGTH: usize = 63 - "pgleap_000000_".len();
 /// The longest label in a DNS name.
-const LABEL_MAX: usize = 63;
+pub(crate) const MAX_LABEL_LENGTH: usize = 63;
 
 pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
-    let mut hosts = Seen::new("host", reader);
+    let mut hosts = UniqueNames::new("host", reader);
     for (index, host) in spec.hosts.iter().enumerate() {
         let path = format!("host[{index}].name");
         let shape = "lower-case letters, digits, '-' and '.', beginning and ending with a letter or digit";
-        check(reader, &path, &host.name, LABEL_MAX, "-.", shape);
+        check(reader, &path, &host.name, MAX_LABEL_LENGTH, "-.", shape);
         hosts.add(&host.name, path);
     }
-    let mut clusters = Seen::new("cluster", reader);
-    let mut nodes = Seen::new("node", reader);
+    let mut clusters = UniqueNames::new("cluster", reader);
+    let mut nodes = UniqueNames::new("node", reader);
     let shape = "lower-case letters, digits, '-' and '_', beginning and ending with a letter or digit";
     for (c, cluster) in spec.clusters.iter().enumerate() {
         let path = format!("cluster[{c}].name");
         // The operation's id consists of this name, '-' and six digits, and is used as a name of directories.
-        check(reader, &path, &cluster.name, LABEL_MAX, "-_", shape);
+        check(reader, &path, &cluster.name, MAX_LABEL_LENGTH, "-_", shape);
         clusters.add(&cluster.name, path);
         // One slot for each new node, and only on nodes of this cluster.
-        let mut slots = Seen::new("slot", reader);
-        let mut poolers = Seen::new("pooler", reader);
+        let mut slots = UniqueNames::new("slot", reader);
+        let mut poolers = UniqueNames::new("pooler", reader);
         for (n, pooler) in cluster.poolers.iter().enumerate() {
             let path = format!("{}.name", pooler_path(c, n));
-            check(reader, &path, &pooler.name, LABEL_MAX, "-_", shape);
+            check(reader, &path, &pooler.name, MAX_LABEL_LENGTH, "-_", shape);
             poolers.add(&pooler.name, path);
         }
-        let mut balancers = Seen::new("balancer", reader);
+        let mut balancers = UniqueNames::new("balancer", reader);
         for (n, balancer) in cluster.balancers.iter().enumerate() {
             let path = format!("{}.name", balancer_path(c, n));
-            check(reader, &path, &balancer.name, LABEL_MAX, "-_", shape);
+            check(reader, &path, &balancer.name, MAX_LABEL_LENGTH, "-_", shape);
             balancers.add(&balancer.name, path);
         }
         let old = cluster.old.nodes.iter().enumerate().map(|(n, node)| (&node.name, old_path(c, n)));
         let new = cluster.new.nodes.iter().enumerate().map(|(n, node)| (&node.name, new_path(c, n)));
         for (name, path) in old.chain(new) {
             let path = format!("{path}.name");
-            check(reader, &path, name, NODE_NAME_MAX, "-_", shape);
+            check(reader, &path, name, MAX_NODE_NAME_LENGTH, "-_", shape);
             nodes.add(name, path.clone());
             if !reader.is_faulty(&path) {
                 slots.add_as(&name.replace('-', "_"), name, path);
@@ -65,23 +65,23 @@ fn check(reader: &Reader<'_>, path: &str, name: &str, longest: usize, marks: &st
         && name.starts_with(alphanumeric)
         && name.ends_with(alphanumeric);
     if !good {
-        reader.fault(path, format!("\"{name}\" cannot be used as a name"), format!("use {shape}"));
+        reader.fault(path, format!("invalid name \"{name}\""), format!("Use {shape}."));
     } else if name.len() > longest {
-        let message = format!("\"{name}\" has {} characters, at most {longest} are possible", name.len());
-        reader.fault(path, message, "shorten it");
+        let message = format!("\"{name}\" has {} characters, but the maximum is {longest}", name.len());
+        reader.fault(path, message, "Shorten it.");
     }
 }
 
-struct Seen<'r, 't> {
+struct UniqueNames<'r, 't> {
     what: &'static str,
     reader: &'r Reader<'t>,
     /// The compared form of each name, with the name as written and its place.
     first: BTreeMap<String, (String, String)>,
 }
 
-impl<'r, 't> Seen<'r, 't> {
+impl<'r, 't> UniqueNames<'r, 't> {
     fn new(what: &'static str, reader: &'r Reader<'t>) -> Self {
-        Seen { what, reader, first: BTreeMap::new() }
+        UniqueNames { what, reader, first: BTreeMap::new() }
     }
 
     fn add(&mut self, name: &str, path: String) {
@@ -98,14 +98,14 @@ impl<'r, 't> Seen<'r, 't> {
         };
         let line = self.reader.line(place);
         if other == written {
-            let message = format!("the {} name \"{written}\" is used already on {line}", self.what);
-            self.reader.fault(&path, message, "give each its own name");
+            let message = format!("the {} name \"{written}\" is already used on {line}", self.what);
+            self.reader.fault(&path, message, "Use a unique name.");
         } else {
             let message = format!(
                 "\"{written}\" and \"{other}\" on {line} would share the {} name {compared}",
                 self.what
             );
-            self.reader.fault(&path, message, "let them differ in more than '-' and '_'");
+            self.reader.fault(&path, message, "Use names that differ in more than '-' and '_'.");
         }
     }
 }

@@ -15,7 +15,7 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
             ("new.replication", &new.replication),
         ];
         for (at, login) in logins {
-            // If the login is left out, it is that of the old side, whose faults are reported there.
+            // An omitted login is that of the old cluster, whose faults are reported there.
             if at != "old.replication" && *login == old.replication {
                 continue;
             }
@@ -69,13 +69,13 @@ fn check(reader: &Reader<'_>, key: &str, path: &str) {
     }
     let Some(rest) = path.strip_prefix('/') else {
         let message = format!("\"{path}\" is not an absolute path");
-        return reader.fault(key, message, "begin it with /");
+        return reader.fault(key, message, "Start it with /.");
     };
     if rest.is_empty() {
-        reader.fault(key, "\"/\" cannot be used", "name a directory of its own");
+        reader.fault(key, "cannot use \"/\"", "Specify a dedicated directory.");
     } else if rest.split('/').any(|part| matches!(part, "" | "." | "..")) {
-        let message = format!("\"{path}\" is not in its plain form");
-        reader.fault(key, message, "write it without //, /./, /../ and without a / at the end");
+        let message = format!("\"{path}\" is not a normalized path");
+        reader.fault(key, message, "Write it without //, /./, /../ and a trailing /.");
     }
 }
 

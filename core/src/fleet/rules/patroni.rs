@@ -8,7 +8,7 @@ use super::super::reader::Reader;
 use super::super::spec::{ClusterSpec, FleetSpec, PatroniSpec};
 use super::{new_path, old_path};
 
-/// What differs between the two sides in messages.
+/// What differs between the old and the new cluster in messages.
 struct Side<'f> {
     patroni: Option<&'f PatroniSpec>,
     section: &'static str,
@@ -32,16 +32,16 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
             && before.scope == after.scope
             && !reader.is_faulty(&path)
         {
-            let message = format!("\"{}\" is the scope of the old cluster already", after.scope);
-            let cure =
-                "give the new cluster another one: in one store both would be the same cluster to Patroni";
-            reader.fault(&path, message, cure);
+            let message = format!("\"{}\" is already the scope of the old cluster", after.scope);
+            let hint =
+                "Use another scope for the new cluster. In the same DCS, Patroni would treat both as one cluster.";
+            reader.fault(&path, message, hint);
         }
         seed(cluster, c, reader);
     }
 }
 
-/// Checks the keys for a Patroni that makes the seed.
+/// Checks the keys for a Patroni that creates the seed.
 fn seed(cluster: &ClusterSpec, c: usize, reader: &Reader<'_>) {
     let path = format!("cluster[{c}].new.patroni.seed_scope");
     let Some(patroni) = cluster.new.patroni.as_ref().filter(|patroni| !patroni.seed_scope.is_empty()) else {
@@ -50,29 +50,28 @@ fn seed(cluster: &ClusterSpec, c: usize, reader: &Reader<'_>) {
     let old = cluster.old.patroni.as_ref().map(|old| &old.scope);
     if [Some(&patroni.scope), old].contains(&Some(&patroni.seed_scope)) && !reader.is_faulty(&path) {
         let message =
-            format!("\"{}\" is the scope of the old or the new cluster already", patroni.seed_scope);
-        reader.fault(&path, message, "give the seed another one: it is a cluster of its own, for a while");
+            format!("\"{}\" is already the scope of the old or the new cluster", patroni.seed_scope);
+        reader.fault(&path, message, "Use another scope for the seed, which is temporarily a separate cluster.");
     }
     if cluster.is_move() && !reader.is_faulty(&path) {
-        let message = "is there in a move (old and new version are the same), where the seed's directory becomes the new node's: two \
-                       Patronis would configure it one after the other";
+        let message = "not allowed in a move (old and new version are the same), because the seed and the new node share a directory that two Patroni instances would configure in turn";
         reader.fault(
             &path,
             message,
-            "remove the line: pgleap clones the nodes, and hands them over to Patroni as it does otherwise",
+            "Remove the key. pgleap then clones the nodes and hands them over to Patroni as usual.",
         );
     }
     for (n, node) in cluster.new.nodes.iter().enumerate() {
         let path = format!("{}.seed_config_file", new_path(c, n));
         if !cluster.is_move() && !node.seed_config_file.is_empty() && !reader.is_faulty(&path) {
             let message =
-                "is there, and Patroni makes the seed, whose configuration lies in its data directory";
-            reader.fault(&path, message, "remove the line");
+                "not allowed with seed_scope, because Patroni keeps the seed's configuration in its data directory";
+            reader.fault(&path, message, "Remove the key.");
         }
         let path = format!("{}.tablespaces", new_path(c, n));
         if node.tablespaces.iter().any(|map| map.from != map.to) && !reader.is_faulty(&path) {
-            let message = "puts tablespaces at other paths, and Patroni makes the seed, by methods of which pgleap knows nothing";
-            reader.fault(&path, message, "use the same paths as on the old nodes, or remove seed_scope");
+            let message = "cannot map tablespaces to other paths with seed_scope, because Patroni creates the seed by its own methods";
+            reader.fault(&path, message, "Use the same paths as on the old nodes, or remove seed_scope.");
         }
     }
 }
@@ -92,27 +91,27 @@ fn member(
     match (patroni, rest) {
         (None, "") => {}
         (None, _) => {
-            let cure = format!("add {section} with its scope, or remove the key");
-            reader.fault(&path, "is the REST API of Patroni, which does not run this cluster", cure);
+            let hint = format!("Add {section} with its scope, or remove the key.");
+            reader.fault(&path, "not allowed, because Patroni does not run this cluster", hint);
         }
         (Some(_), "") => {
-            let cure = "add rest = \"http://10.0.0.1:8008\": restapi.connect_address of this member";
+            let hint = "Add rest = \"http://10.0.0.1:8008\" with this member's restapi.connect_address.";
             reader.fault(
                 &path,
-                format!("is required and missing, because Patroni {runs} this cluster"),
-                cure,
+                format!("the key is required, because Patroni {runs} this cluster"),
+                hint,
             );
         }
         (Some(_), text) => match text.parse::<Address>() {
             Err(AddressError(_)) => {
-                let cure = "write it as http://10.0.0.1:8008, https://db1:8008 or http://[fd00::1]:8008";
-                reader.fault(&path, format!("\"{text}\" is not the address of a REST API"), cure);
+                let hint = "Use a form like http://10.0.0.1:8008, https://db1:8008 or http://[fd00::1]:8008.";
+                reader.fault(&path, format!("\"{text}\" is not the address of a REST API"), hint);
             }
             Ok(address) => {
                 if let Some(other) = places.insert(address.host_port(), path.clone()) {
                     let message =
-                        format!("{address} is the one of the node on {} already", reader.line(&other));
-                    reader.fault(&path, message, "give each member its own");
+                        format!("{address} is already used by the node on {}", reader.line(&other));
+                    reader.fault(&path, message, "Give each member its own address.");
                 }
             }
         },

@@ -1,5 +1,5 @@
 //! Moving traffic: the time limits of a switchover fit together, no pooler or balancer is declared twice, and
-//! every balancer has a server on both sides.
+//! every balancer has a server in both clusters.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use super::hosts::is_endpoint;
 use super::{balancer_path, pooler_path};
 
 /// After the pause is acquired, the rest of a switchover needs at least this long on a busy machine.
-const REST_MS: u64 = 1_000;
+const MIN_HOLD_AFTER_ACQUIRE_MS: u64 = 1_000;
 /// Clients give up after minutes (PgBouncer's `query_wait_timeout` is 120 s). Holding them for longer would
 /// be an outage.
 const HOLD_MAX_MS: u64 = 110_000;
@@ -23,17 +23,18 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
         let key = format!("cluster[{c}].traffic.hold");
         if traffic.hold_ms > HOLD_MAX_MS {
             let message = format!("clients would wait up to {} s", traffic.hold_ms / 1000);
-            reader.fault(&key, message, format!("write at most {} s", HOLD_MAX_MS / 1000));
-        } else if traffic.hold_ms < traffic.acquire_ms.saturating_add(REST_MS) {
+            reader.fault(&key, message, format!("Use at most \"{}s\".", HOLD_MAX_MS / 1000));
+        } else if traffic.hold_ms < traffic.acquire_ms.saturating_add(MIN_HOLD_AFTER_ACQUIRE_MS) {
             let message = format!(
-                "{} ms leave no room for anything after the {} ms in which the pause may be acquired",
+                "{} ms is too short, because acquiring the pause alone may take {} ms",
                 traffic.hold_ms, traffic.acquire_ms
             );
-            reader.fault(
-                &key,
-                message,
-                format!("write at least {} ms", traffic.acquire_ms.saturating_add(REST_MS)),
-            );
+            let least = traffic.acquire_ms.saturating_add(MIN_HOLD_AFTER_ACQUIRE_MS);
+            let hint = match least <= HOLD_MAX_MS {
+                true => format!("Use at least \"{least}ms\", or lower acquire."),
+                false => format!("Lower acquire. It must be at least {MIN_HOLD_AFTER_ACQUIRE_MS} ms shorter than hold."),
+            };
+            reader.fault(&key, message, hint);
         }
         for (n, pooler) in cluster.poolers.iter().enumerate() {
             let path = pooler_path(c, n);
@@ -60,23 +61,23 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
             {
                 let key = format!("{path}.{key}");
                 if servers.is_empty() && !balancer.backend.is_empty() {
-                    reader.fault(&key, "names no server", "name the backend's servers of this side");
+                    reader.fault(&key, "no server is listed", "List the backend's servers that belong to this cluster.");
                 }
             }
             if let Some(both) = balancer.old_servers.iter().find(|name| balancer.new_servers.contains(name)) {
-                let message = format!("\"{both}\" is also one of old_servers");
-                reader.fault(&format!("{path}.new_servers"), message, "a server belongs to one side");
+                let message = format!("\"{both}\" is also in old_servers");
+                reader.fault(&format!("{path}.new_servers"), message, "List each server for only one cluster.");
             }
         }
     }
 }
 
-/// A pooler reaches either both leaders by an endpoint, or none.
+/// A pooler reaches either both primaries by an endpoint, or none.
 fn endpoints(reader: &Reader<'_>, path: &str, [old_endpoint, new_endpoint]: [&str; 2]) {
-    let fault = |key: &str, message: String, cure: &str| {
+    let fault = |key: &str, message: String, hint: &str| {
         let key = format!("{path}.{key}");
         if !reader.is_faulty(&key) {
-            reader.fault(&key, message, cure);
+            reader.fault(&key, message, hint);
         }
     };
     let sides = [("old_endpoint", old_endpoint), ("new_endpoint", new_endpoint)];
@@ -84,20 +85,20 @@ fn endpoints(reader: &Reader<'_>, path: &str, [old_endpoint, new_endpoint]: [&st
         if !own.is_empty() && !is_endpoint(own) {
             fault(
                 key,
-                format!("\"{own}\" is no address"),
-                "write host:port, as the pooler's entries name it",
+                format!("invalid address \"{own}\""),
+                "Use host:port, as in the pooler's database entries.",
             );
         } else if own.is_empty() && !theirs.is_empty() {
             fault(
                 key,
-                format!("is missing beside {other}"),
-                "name what leads to this side's leader, host:port",
+                format!("the key is required together with {other}"),
+                "Specify the host:port that leads to this cluster's primary.",
             );
         }
     }
     if !old_endpoint.is_empty() && old_endpoint == new_endpoint {
-        let message = "is that of the old side, too, so a switchover could not tell them apart".to_owned();
-        fault("new_endpoint", message, "give each side an address or a port of its own");
+        let message = "the value equals old_endpoint, so a switchover could not tell the clusters apart".to_owned();
+        fault("new_endpoint", message, "Give each cluster its own address or port.");
     }
 }
 
@@ -112,8 +113,8 @@ fn once<'s>(
         return;
     }
     if let Some(other) = seen.get(&(host, process.clone())) {
-        let message = format!("the same one on host {host} is declared already on {}", reader.line(other));
-        reader.fault(&key, message, "declare each process once");
+        let message = format!("the same process on host {host} is already declared on {}", reader.line(other));
+        reader.fault(&key, message, "Declare each process only once.");
     } else {
         seen.insert((host, process), key);
     }

@@ -14,30 +14,30 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
             reader.fault(
                 &path,
                 message,
-                format!("write {old} for a move to other hosts, or a major above it"),
+                format!("Use {old} for a move to other hosts, or a later major version."),
             );
         }
         if cluster.is_move() {
-            one_face(c, cluster, reader);
+            check_move(c, cluster, reader);
             continue;
         }
         let bin_dir = &cluster.new.bin_dir;
         let path = format!("cluster[{c}].new.bin_dir");
         if !bin_dir.is_empty() && (bin_dir == &cluster.old.bin_dir || bin_dir == &cluster.new.old_bin_dir) {
             let message = format!("{bin_dir} is also given as the directory of the old binaries");
-            reader.fault(&path, message, format!("name the directory of PostgreSQL {new}'s programs"));
+            reader.fault(&path, message, format!("Specify the directory of the PostgreSQL {new} binaries."));
         }
     }
 }
 
 /// Keys that a move may leave out must agree with the others if they are there.
-fn one_face(c: usize, cluster: &ClusterSpec, reader: &Reader<'_>) {
+fn check_move(c: usize, cluster: &ClusterSpec, reader: &Reader<'_>) {
     let same = |key: String, seed: &str, node: &str, name: &str| {
         if seed != node && !seed.is_empty() && !reader.is_faulty(&key) {
             let message = format!(
-                "{seed} is not the {name}, and in a move (old and new version are the same) there is only one"
+                "{seed} differs from {name}, but a move (old and new version are the same) has only one"
             );
-            reader.fault(&key, message, "remove the line");
+            reader.fault(&key, message, "Remove the key.");
         }
     };
     let new = &cluster.new;

@@ -276,12 +276,12 @@ const CASES: &[(&str, &[(&str, &str)])] = &[
 ];
 
 #[test]
-fn broken_files_get_line_key_and_cure() {
+fn errors_have_line_key_and_hint() {
     let mut text = String::new();
     for (name, edits) in CASES {
         let error = parse(&broken(edits), "fleet.toml").expect_err(name);
         for fault in &error.faults {
-            assert!(fault.line > 0 && fault.column > 0 && !fault.cure.is_empty(), "{name}: {fault:?}");
+            assert!(fault.line > 0 && fault.column > 0 && !fault.hint.is_empty(), "{name}: {fault:?}");
         }
         text.push_str(&format!("# {name}\n{error}\n\n"));
     }
@@ -289,7 +289,7 @@ fn broken_files_get_line_key_and_cure() {
 }
 
 #[test]
-fn any_text_is_answered_and_never_panics() {
+fn parser_never_panics() {
     use proptest::prelude::*;
     proptest!(|(at in 0..LEDGER.len(), with in "[\\[\\]={}\"\\n a-z0-9.]{0,8}", cut in 0usize..20)| {
         let end = (at + cut).min(LEDGER.len());

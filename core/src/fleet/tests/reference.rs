@@ -42,7 +42,7 @@ impl Section {
         // No key is near to this one, so all are listed.
         let faults = self.read("\"???\" = 0.5").1;
         let unknown = faults.iter().find(|fault| fault.message == "unknown key");
-        let listed = unknown.and_then(|fault| fault.cure.split_once("known here: "));
+        let listed = unknown.and_then(|fault| fault.hint.trim_end_matches('.').split_once(": "));
         listed.map(|(_, keys)| keys.split(", ").map(str::to_owned).collect()).unwrap_or_default()
     }
 
@@ -55,13 +55,13 @@ impl Section {
         if kind != "whole number" {
             return kind.to_owned();
         }
-        let cure = self.fault(&format!("{key} = -1"), key).unwrap().cure;
-        let bounds = cure.strip_prefix("write ").unwrap();
+        let hint = self.fault(&format!("{key} = -1"), key).unwrap().hint;
+        let bounds = hint.strip_prefix("Use ").unwrap().trim_end_matches('.');
         format!("{kind}, {}", bounds.strip_prefix("a number from ").unwrap_or(bounds))
     }
 
     fn is_required(&self, key: &str) -> bool {
-        self.fault("", key).is_some_and(|fault| fault.message == "is required and missing")
+        self.fault("", key).is_some_and(|fault| fault.message == section::MISSING)
     }
 
     fn below(&self, key: &str, kind: &str) -> Option<Section> {
@@ -127,9 +127,9 @@ fn shown([section, key, kind, required]: &Row) -> String {
 #[test]
 fn the_reference_has_every_key_and_no_other() {
     let known: BTreeSet<String> = sections().iter().flat_map(|(_, rows)| rows.iter().map(shown)).collect();
-    let told: BTreeSet<String> = rows_of_page(&page()).iter().map(shown).collect();
-    let missing: Vec<_> = known.difference(&told).collect();
-    let unknown: Vec<_> = told.difference(&known).collect();
+    let documented: BTreeSet<String> = rows_of_page(&page()).iter().map(shown).collect();
+    let missing: Vec<_> = known.difference(&documented).collect();
+    let unknown: Vec<_> = documented.difference(&known).collect();
     assert!(
         missing.is_empty() && unknown.is_empty(),
         "{FILE} lacks what the parser knows: {missing:#?}\nand has what the parser does not know: {unknown:#?}"
@@ -139,9 +139,9 @@ fn the_reference_has_every_key_and_no_other() {
 /// Writing down a default value changes nothing. Defaults that are words are left out.
 #[test]
 fn defaults_in_the_reference_are_those_of_the_parser() {
-    let told = rows_of_page(&page());
+    let documented = rows_of_page(&page());
     for (section, _) in sections() {
-        for [_, key, _, default] in told.iter().filter(|[name, ..]| *name == section.name) {
+        for [_, key, _, default] in documented.iter().filter(|[name, ..]| *name == section.name) {
             let value = default.strip_prefix('`').and_then(|rest| rest.strip_suffix('`'));
             let Some(value) = value.filter(|value| !value.contains('`')) else { continue };
             assert!(

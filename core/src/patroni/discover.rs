@@ -1,17 +1,16 @@
-//! Combines what is known about a cluster: one member's file, if there is one, and the answers of the REST
-//! APIs that answered. Unknown values stay empty, and a note says so.
+//! Combines what is known about a cluster: one member's file, if there is one, and the responses of the REST
+//! APIs. Unknown values stay empty, and a note says so.
 
 use std::collections::BTreeMap;
 
-use pgleap_common::patroni::{Cluster, Status};
+use pgleap_common::patroni::{Cluster, Config, Status};
+use pgleap_proto::{Code, Diagnostic};
 use serde::Serialize;
 use serde_json::Value;
 
-use pgleap_common::patroni::Config;
-
-/// Everything that a file or a REST API has said.
+/// A configuration file and the responses of the REST APIs.
 #[derive(Debug, Clone, Default)]
-pub struct Told {
+pub struct Sources {
     /// The configuration file of one member.
     pub config: Option<Config>,
     /// The answer to `GET /cluster`. None: no REST API answered.
@@ -20,33 +19,33 @@ pub struct Told {
     pub dynamic: Option<Value>,
     /// The answer to `GET /patroni` of each member that answered.
     pub statuses: BTreeMap<String, Status>,
-    /// Why the other members did not answer.
-    pub unanswered: BTreeMap<String, String>,
+    /// Why the other members are unreachable.
+    pub unreachable: BTreeMap<String, String>,
 }
 
 /// A cluster, for people and programs.
 #[derive(Debug, Clone, PartialEq, Default, Serialize)]
-pub struct Found {
-    /// The cluster's name, with Patroni that in its store.
+pub struct ImportedCluster {
+    /// The cluster's name. With Patroni, its scope.
     pub scope: String,
-    /// Nobody runs it but the operating system.
+    /// Patroni does not manage it.
     pub without_patroni: bool,
-    /// Root of its keys in the store. Empty: only a REST API was asked.
+    /// Root of its keys in the DCS. Empty: only a REST API was queried.
     pub namespace: String,
-    /// Kind of the store. Empty: only a REST API was asked.
+    /// Kind of DCS. Empty: only a REST API was queried.
     pub store: String,
     /// Versions of Patroni that its members run.
     pub patroni_versions: Vec<String>,
     /// Major version of PostgreSQL. 0: no member runs.
     pub major: u32,
-    /// Directory of its programs. Empty: unknown.
+    /// Directory of its binaries. Empty: unknown.
     pub bin_dir: String,
     /// Name of the superuser. Empty: unknown.
     pub superuser: String,
     /// Name of the replication role. Empty: unknown.
     pub replicator: String,
     /// The leader first, then by name.
-    pub members: Vec<FoundMember>,
+    pub members: Vec<ImportedMember>,
     /// Patroni is paused: it only watches.
     pub paused: bool,
     /// `synchronous_mode` of the dynamic configuration: `off`, `on`, `quorum`, …
@@ -59,7 +58,7 @@ pub struct Found {
 
 /// One member.
 #[derive(Debug, Clone, PartialEq, Default, Serialize)]
-pub struct FoundMember {
+pub struct ImportedMember {
     /// Its name.
     pub name: String,
     /// `leader`, `replica`, …
@@ -82,61 +81,61 @@ pub struct FoundMember {
     pub assumed: bool,
 }
 
-/// Combines everything that is known.
-///
-/// # Errors
-/// When neither a file nor a REST API names the members, or when they contradict each other.
-pub fn find(told: &Told) -> Result<Found, String> {
-    let config = told.config.as_ref();
-    let mut found = Found { scope: scope(told)?, ..Found::default() };
-    found.notes.extend(told.unanswered.iter().map(|(name, why)| format!("member {name}: {why}")));
+/// Combines the sources. Fails if none of them lists a member, or if they contradict each other.
+pub fn discover(sources: &Sources) -> Result<ImportedCluster, Diagnostic> {
+    let config = sources.config.as_ref();
+    let mut imported = ImportedCluster { scope: scope(sources)?, ..ImportedCluster::default() };
+    imported.notes.extend(sources.unreachable.iter().map(|(name, why)| format!("member {name}: {why}")));
     if let Some(config) = config {
-        found.namespace.clone_from(&config.namespace);
-        found.store.clone_from(&config.store);
-        found.superuser.clone_from(&config.superuser);
-        found.replicator.clone_from(&config.replicator);
-        found.bin_dir.clone_from(&config.bin_dir);
+        imported.namespace.clone_from(&config.namespace);
+        imported.store.clone_from(&config.store);
+        imported.superuser.clone_from(&config.superuser);
+        imported.replicator.clone_from(&config.replicator);
+        imported.bin_dir.clone_from(&config.bin_dir);
     }
-    members(told, &mut found)?;
-    let majors: Vec<u32> = told
+    members(sources, &mut imported)?;
+    let majors: Vec<u32> = sources
         .statuses
         .values()
         .map(|status| status.server_version / 10_000)
         .filter(|major| *major > 0)
         .collect();
-    found.major = majors.first().copied().unwrap_or_default();
-    if majors.iter().any(|major| *major != found.major) {
-        found.notes.push("its members run different major versions of PostgreSQL".to_owned());
+    imported.major = majors.first().copied().unwrap_or_default();
+    if majors.iter().any(|major| *major != imported.major) {
+        imported.notes.push("the members run different major versions of PostgreSQL".to_owned());
     }
-    found.patroni_versions = told.statuses.values().map(|status| status.patroni.version.clone()).collect();
-    found.patroni_versions.retain(|version| !version.is_empty());
-    found.patroni_versions.sort();
-    found.patroni_versions.dedup();
-    dynamic(told, &mut found);
-    Ok(found)
+    imported.patroni_versions = sources.statuses.values().map(|status| status.patroni.version.clone()).collect();
+    imported.patroni_versions.retain(|version| !version.is_empty());
+    imported.patroni_versions.sort();
+    imported.patroni_versions.dedup();
+    dynamic(sources, &mut imported);
+    Ok(imported)
 }
 
-fn scope(told: &Told) -> Result<String, String> {
-    let of_file = told.config.as_ref().map(|config| config.scope.clone());
+fn scope(sources: &Sources) -> Result<String, Diagnostic> {
+    let of_file = sources.config.as_ref().map(|config| config.scope.clone());
     let of_rest =
-        told.cluster.as_ref().map(|cluster| cluster.scope.clone()).filter(|scope| !scope.is_empty());
+        sources.cluster.as_ref().map(|cluster| cluster.scope.clone()).filter(|scope| !scope.is_empty());
     let of_rest =
-        of_rest.or_else(|| told.statuses.values().map(|status| status.patroni.scope.clone()).next());
+        of_rest.or_else(|| sources.statuses.values().map(|status| status.patroni.scope.clone()).next());
     match (of_file, of_rest) {
-        (Some(file), Some(rest)) if file != rest => Err(format!(
-            "the configuration file is of cluster \"{file}\", but the REST API that it names answers for \"{rest}\"; name the right file or \
-             the right address"
-        )),
+        (Some(file), Some(rest)) if file != rest => Err(Diagnostic::new(
+            Code::ImportFailed,
+            format!("the configuration file belongs to cluster \"{file}\", but its REST API belongs to \"{rest}\""),
+        )
+        .with_hint("Specify the right file or address.")),
         (file, rest) => file.or(rest).filter(|scope| !scope.is_empty()).ok_or_else(|| {
-            "the REST API does not say to which cluster it belongs; is Patroni older than 3.0? Name its configuration file instead".to_owned()
+            Diagnostic::new(Code::ImportFailed, "the REST API does not report the name of its cluster")
+                .with_detail("Patroni may be older than 3.0.")
+                .with_hint("Specify its configuration file instead.")
         }),
     }
 }
 
-fn members(told: &Told, found: &mut Found) -> Result<(), String> {
-    let config = told.config.as_ref();
+fn members(sources: &Sources, imported: &mut ImportedCluster) -> Result<(), Diagnostic> {
+    let config = sources.config.as_ref();
     let setting = |name: &str| -> String {
-        let dynamic = told.dynamic.as_ref().map(|dynamic| &dynamic["postgresql"]["parameters"][name]);
+        let dynamic = sources.dynamic.as_ref().map(|dynamic| &dynamic["postgresql"]["parameters"][name]);
         dynamic.and_then(Value::as_str).unwrap_or_default().to_owned()
     };
     let socket_dirs = config.and_then(|config| config.parameters.get("unix_socket_directories").cloned());
@@ -144,7 +143,7 @@ fn members(told: &Told, found: &mut Found) -> Result<(), String> {
     // Debian's template for Patroni ends directories with a slash, and the fleet file has the plain form.
     let plain = |path: &str| path.trim().trim_end_matches('/').to_owned();
     let socket_dir = plain(socket_dirs.split(',').next().unwrap_or_default());
-    let directories = |member: &mut FoundMember| {
+    let directories = |member: &mut ImportedMember| {
         member.socket_dir.clone_from(&socket_dir);
         if let Some(config) = config {
             member.data_dir = plain(&config.data_dir);
@@ -154,10 +153,10 @@ fn members(told: &Told, found: &mut Found) -> Result<(), String> {
             member.assumed = member.name != config.name;
         }
     };
-    match (&told.cluster, config) {
+    match (&sources.cluster, config) {
         (Some(cluster), _) => {
             for one in &cluster.members {
-                let mut member = FoundMember {
+                let mut member = ImportedMember {
                     name: one.name.clone(),
                     role: one.role.clone(),
                     address: one.host.clone(),
@@ -169,76 +168,76 @@ fn members(told: &Told, found: &mut Found) -> Result<(), String> {
                         .filter(|(_, value)| !is_no(value))
                         .map(|(tag, value)| tag_text(tag, value))
                         .collect(),
-                    ..FoundMember::default()
+                    ..ImportedMember::default()
                 };
                 directories(&mut member);
-                found.members.push(member);
+                imported.members.push(member);
             }
         }
         (None, Some(config)) => {
             let (address, port) = split(&config.connect_address);
-            let mut member = FoundMember {
+            let mut member = ImportedMember {
                 name: config.name.clone(),
                 address,
                 port,
                 rest: config.rest.as_ref().map(ToString::to_string).unwrap_or_default(),
-                ..FoundMember::default()
+                ..ImportedMember::default()
             };
             directories(&mut member);
-            found.members.push(member);
-            found.notes.push(
-                "no REST API answered, so that only the member of the configuration file is known: add the others".to_owned(),
+            imported.members.push(member);
+            imported.notes.push(
+                "no REST API is reachable, so only the member of the configuration file is known; add the others".to_owned(),
             );
         }
-        (None, None) => return Err("no REST API answered".to_owned()),
+        (None, None) => return Err(Diagnostic::new(Code::ImportFailed, "no REST API is reachable")),
     }
     if let Some(config) =
-        config.filter(|config| found.members.iter().all(|member| member.name != config.name))
+        config.filter(|config| imported.members.iter().all(|member| member.name != config.name))
     {
-        found.notes.push(format!(
-            "member {} of the configuration file is not among those that the REST API tells",
+        imported.notes.push(format!(
+            "member {} of the configuration file is not among those that the REST API lists",
             config.name
         ));
     }
-    let leads = |member: &FoundMember| !matches!(member.role.as_str(), "leader" | "standby_leader");
-    found.members.sort_by(|a, b| leads(a).cmp(&leads(b)).then_with(|| a.name.cmp(&b.name)));
-    if found.members.iter().any(|member| member.role == "standby_leader") {
-        found.notes.push(
-            "it is a standby cluster of another one: pgleap upgrades clusters that take writes".to_owned(),
+    let leads = |member: &ImportedMember| !matches!(member.role.as_str(), "leader" | "standby_leader");
+    imported.members.sort_by(|a, b| leads(a).cmp(&leads(b)).then_with(|| a.name.cmp(&b.name)));
+    if imported.members.iter().any(|member| member.role == "standby_leader") {
+        imported.notes.push(
+            "this is a standby cluster, but pgleap upgrades only clusters that accept writes".to_owned(),
         );
     }
-    for member in &found.members {
+    for member in &imported.members {
         for tag in member
             .tags
             .iter()
             .filter(|tag| tag.starts_with("nofailover") || tag.starts_with("failover_priority=0"))
         {
-            found.notes.push(format!("member {} is tagged {tag}: Patroni never lets it lead", member.name));
+            imported.notes.push(format!("member {} is tagged {tag}, so Patroni never promotes it", member.name));
         }
     }
     Ok(())
 }
 
-fn dynamic(told: &Told, found: &mut Found) {
-    found.paused = told.cluster.as_ref().is_some_and(|cluster| cluster.pause);
-    if found.paused {
-        found.notes.push("Patroni is paused: nobody fails over while it is".to_owned());
+fn dynamic(sources: &Sources, imported: &mut ImportedCluster) {
+    imported.paused = sources.cluster.as_ref().is_some_and(|cluster| cluster.pause);
+    if imported.paused {
+        imported.notes.push("Patroni is paused, so there is no automatic failover".to_owned());
     }
-    let Some(dynamic) = &told.dynamic else { return };
-    found.synchronous_mode = match &dynamic["synchronous_mode"] {
+    let Some(dynamic) = &sources.dynamic else { return };
+    imported.synchronous_mode = match &dynamic["synchronous_mode"] {
         Value::Null | Value::Bool(false) => "off".to_owned(),
         Value::Bool(true) => "on".to_owned(),
         Value::String(mode) => mode.clone(),
         other => other.to_string(),
     };
-    if found.synchronous_mode != "off" {
-        found.notes.push(format!(
-            "synchronous_mode is {}: commits wait for a standby of the cluster itself, which stays so",
-            found.synchronous_mode
+    if imported.synchronous_mode != "off" {
+        imported.notes.push(format!(
+            "synchronous_mode is {}: commits wait for a standby of this cluster, and will continue to do so",
+            imported.synchronous_mode
         ));
     }
     let is_dynamic = dynamic["postgresql"]["pg_hba"].as_array().is_some_and(|lines| !lines.is_empty());
-    found.hba = match &told.config {
+    imported.hba = match &sources.config {
         Some(config) if config.has_hba => "local",
         _ if is_dynamic => "dynamic",
         Some(_) => "file",

@@ -1,9 +1,10 @@
-//! What a check is, and how its verdict becomes findings.
+//! Runs the checks and turns their verdicts into findings.
 
 use std::collections::HashMap;
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
+use pgleap_proto::Code;
 use pgleap_proto::agent::{CureFacts, DatabaseFacts};
 use pgleap_proto::fleet::finding::Severity;
 use pgleap_proto::fleet::{Finding, FindingItem};
@@ -18,9 +19,13 @@ use crate::fleet::ClusterSpec;
 pub struct Check {
     /// Its name in kebab case. Unique.
     pub name: &'static str,
-    /// Why it matters, in one sentence.
+    /// What it verifies, for `pgleap explain`.
+    pub verifies: &'static str,
+    /// Why it matters.
     pub why: &'static str,
-    /// Judges the facts.
+    /// What to do in general when it fails, for `pgleap explain`. A finding has a more specific hint.
+    pub hint: &'static str,
+    /// Evaluates the facts.
     pub run: fn(&View<'_>) -> Verdict,
 }
 
@@ -28,80 +33,86 @@ pub struct Check {
 /// says why.
 pub type Verdict = Option<Vec<Problem>>;
 
-/// One problem that a check found.
+/// One problem that a check found. The message is a lower-case clause; the hint is complete sentences.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
     severity: Severity,
     subject: String,
     message: String,
-    cure: String,
-    /// What the cure would remove, and what to do instead if somebody needs it.
-    takes: Vec<Thing>,
+    hint: String,
+    /// Set only if the check has several codes. Otherwise the code follows from the check's name.
+    code: Option<Code>,
+    /// The objects that the hint would remove, and the hint to give instead if one of them is in use.
+    removes: Vec<Thing>,
     instead: String,
-    /// Every single thing, and the database in which all of them are.
+    /// All affected objects, and their database.
     items: Vec<FindingItem>,
     database: String,
 }
 
 impl Problem {
     /// A problem that would make the upgrade fail or lose something.
-    pub fn error(subject: impl Into<String>, message: impl Into<String>, cure: impl Into<String>) -> Problem {
-        Problem::of(Severity::Error, subject, message, cure)
+    pub fn error(subject: impl Into<String>, message: impl Into<String>, hint: impl Into<String>) -> Problem {
+        Problem::of(Severity::Error, subject, message, hint)
     }
 
-    /// A problem about which a person has to decide.
+    /// A problem that needs the operator's decision.
     pub fn warning(
         subject: impl Into<String>,
         message: impl Into<String>,
-        cure: impl Into<String>,
+        hint: impl Into<String>,
     ) -> Problem {
-        Problem::of(Severity::Warning, subject, message, cure)
+        Problem::of(Severity::Warning, subject, message, hint)
     }
 
-    /// Something good to know.
-    pub fn note(subject: impl Into<String>, message: impl Into<String>, cure: impl Into<String>) -> Problem {
-        Problem::of(Severity::Note, subject, message, cure)
+    /// An informational finding.
+    pub fn note(subject: impl Into<String>, message: impl Into<String>, hint: impl Into<String>) -> Problem {
+        Problem::of(Severity::Note, subject, message, hint)
     }
 
     fn of(
         severity: Severity,
         subject: impl Into<String>,
         message: impl Into<String>,
-        cure: impl Into<String>,
+        hint: impl Into<String>,
     ) -> Problem {
         Problem {
             severity,
             subject: subject.into(),
             message: message.into(),
-            cure: cure.into(),
-            takes: Vec::new(),
+            hint: hint.into(),
+            code: None,
+            removes: Vec::new(),
             instead: String::new(),
             items: Vec::new(),
             database: String::new(),
         }
     }
 
-    /// Lists every single thing of one database, with the statements that cure them.
+    /// Sets the code, in a check that has several.
+    pub fn with_code(self, code: Code) -> Problem {
+        Problem { code: Some(code), ..self }
+    }
+
+    /// Lists all affected objects of one database, with the statements that fix them.
     pub fn listing(self, database: &DatabaseFacts, names: &[String]) -> Problem {
-        let cures: HashMap<&str, &CureFacts> =
-            database.cures.iter().map(|cure| (cure.entry.as_str(), cure)).collect();
+        let fixes: HashMap<&str, &CureFacts> = database.cures.iter().map(|fix| (fix.entry.as_str(), fix)).collect();
         let item = |name: &String| {
-            let cure = cures.get(name.as_str()).copied().cloned().unwrap_or_default();
-            FindingItem { name: name.clone(), statement: cure.statement, rewrites: cure.rewrites }
+            let fix = fixes.get(name.as_str()).copied().cloned().unwrap_or_default();
+            FindingItem { name: name.clone(), statement: fix.statement, rewrites: fix.rewrites }
         };
         Problem { items: names.iter().map(item).collect(), database: database.name.clone(), ..self }
     }
 
-    /// Names what the cure removes. If an operation or a cluster needs one of these things, `instead` becomes
-    /// the cure.
-    pub fn taking(self, takes: impl IntoIterator<Item = Thing>, instead: impl Into<String>) -> Problem {
-        Problem { takes: takes.into_iter().collect(), instead: instead.into(), ..self }
+    /// Declares what the hint would remove. If an operation or a cluster uses any of it, `instead` is the hint.
+    pub fn removing(self, removes: impl IntoIterator<Item = Thing>, instead: impl Into<String>) -> Problem {
+        Problem { removes: removes.into_iter().collect(), instead: instead.into(), ..self }
     }
 
-    /// Replaces a cure that would remove something an operation or a cluster needs.
-    fn sparing(mut self, owners: &Owners) -> Problem {
-        if let Some(owner) = self.takes.iter().find_map(|thing| owners.of(thing)) {
-            self.cure = format!("{}; leave what is there alone: {owner}", self.instead);
+    /// Replaces a hint that would remove something that an operation or a cluster uses.
+    fn protecting(mut self, owners: &Owners) -> Problem {
+        if let Some(owner) = self.removes.iter().find_map(|thing| owners.of(thing)) {
+            self.hint = format!("{} Do not change what is there: {owner}.", self.instead);
         }
         self
     }
@@ -113,17 +124,17 @@ pub(crate) const NOT_CHECKED: &str = "not-checked";
 /// Runs every check of [`TABLE`] that matters to the cluster, in order. Each gives at least one finding.
 /// Checks whose facts are missing share the last finding. Warnings that are waived at that time are notes.
 pub fn run(cluster: &ClusterSpec, facts: &Facts, owners: &Owners, now: Timestamp) -> Vec<Finding> {
-    let mut findings = judge(cluster, facts, owners, TABLE.iter());
+    let mut findings = evaluate(cluster, facts, owners, TABLE.iter());
     waivers::apply(&mut findings, &cluster.waivers, now.to_zoned(TimeZone::UTC).date());
     findings
 }
 
 /// Runs only the checks with these names.
 pub fn run_some(cluster: &ClusterSpec, facts: &Facts, owners: &Owners, names: &[&str]) -> Vec<Finding> {
-    judge(cluster, facts, owners, TABLE.iter().filter(|check| names.contains(&check.name)))
+    evaluate(cluster, facts, owners, TABLE.iter().filter(|check| names.contains(&check.name)))
 }
 
-fn judge<'t>(
+fn evaluate<'t>(
     cluster: &ClusterSpec,
     facts: &Facts,
     owners: &Owners,
@@ -131,58 +142,44 @@ fn judge<'t>(
 ) -> Vec<Finding> {
     let view = View { owners, ..View::new(cluster, facts) };
     let mut findings = Vec::new();
-    let mut unjudged = Vec::new();
+    let mut skipped = Vec::new();
     for check in checks.filter(|check| !cluster.is_move() || !OF_PG_UPGRADE.contains(&check.name)) {
         match (check.run)(&view) {
-            None => unjudged.push(check.name),
+            None => skipped.push(check.name),
             Some(problems) if problems.is_empty() => {
                 let fine = Problem::of(Severity::Ok, &cluster.name, "", "");
                 findings.push(finding(check.name, check.why, fine));
             }
             Some(problems) => {
-                let spared = problems.into_iter().map(|problem| problem.sparing(owners));
-                findings.extend(spared.map(|problem| finding(check.name, check.why, problem)));
+                let protected = problems.into_iter().map(|problem| problem.protecting(owners));
+                findings.extend(protected.map(|problem| finding(check.name, check.why, problem)));
             }
         }
     }
-    if !unjudged.is_empty() {
+    if !skipped.is_empty() {
         let missing = Problem::note(
             &cluster.name,
-            format!("facts are missing for: {}", unjudged.join(", ")),
-            "cure the errors of the other checks and check again",
+            format!("information is missing for these checks: {}", skipped.join(", ")),
+            "Fix the errors of the other checks, then run the check again.",
         );
-        findings.push(finding(NOT_CHECKED, "What could not be looked at may still be wrong.", missing));
+        findings.push(finding(NOT_CHECKED, "A check that could not run may hide a problem.", missing));
     }
     findings
 }
 
 fn finding(check: &str, why: &str, problem: Problem) -> Finding {
-    let Problem { severity, subject, message, cure, items, database, .. } = problem;
+    let Problem { severity, subject, message, hint, code, items, database, .. } = problem;
     Finding {
         check: check.to_owned(),
         severity: severity.into(),
         subject,
         message,
         why: why.to_owned(),
-        cure,
+        cure: hint,
         items,
         database,
-        ..Finding::default()
+        code: code.map(String::from).unwrap_or_default(),
     }
-}
-
-/// A size such as `12.3 GiB`, for messages.
-pub fn bytes(amount: u64) -> String {
-    let mut value = amount as f64;
-    let mut unit = "bytes";
-    for larger in ["KiB", "MiB", "GiB", "TiB"] {
-        if value < 1024.0 {
-            break;
-        }
-        value /= 1024.0;
-        unit = larger;
-    }
-    if unit == "bytes" { format!("{amount} bytes") } else { format!("{value:.1} {unit}") }
 }
 
 /// The first few names of a list, for messages.
@@ -200,9 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words() {
-        assert_eq!(bytes(1023), "1023 bytes");
-        assert_eq!(bytes(3 * 1024 * 1024 * 1024 / 2), "1.5 GiB");
+    fn long_lists_are_abbreviated() {
         assert_eq!(few(&["a", "b"]), "a, b");
         assert_eq!(few(&["a", "b", "c", "d", "e", "f", "g"]), "a, b, c, d, e and 2 more");
     }
@@ -220,8 +215,8 @@ mod tests {
         }
     }
 
-    /// The findings that are not ok. "failover-slots" is left out: a failover of major 15 always means to
-    /// start again, however healthy the cluster is. So is "minor-faults": no minor without them can go to 18.6.
+    /// The findings that are not ok, except those that a healthy cluster has too: "failover-slots", because
+    /// PostgreSQL 15 has no failover slots, and "minor-faults", because no fixed minor can be upgraded to 18.6.
     fn bad(case: &crate::check::testing::Case) -> Vec<Finding> {
         let findings = run(&case.cluster, &case.facts, &case.owners, Timestamp::UNIX_EPOCH).into_iter();
         findings
@@ -239,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_move_minds_nothing_of_pg_upgrade() {
+    fn move_skips_the_checks_for_pg_upgrade() {
         use crate::check::testing::{healthy, of, of_a_move};
         assert!(OF_PG_UPGRADE.iter().all(|name| TABLE.iter().any(|check| check.name == *name)));
         let mut case = of(of_a_move(healthy().cluster));
@@ -247,19 +242,19 @@ mod tests {
             case.host(host).rsync_version.clear();
         }
         case.database("app").refused_columns = vec!["public.t.a (regproc)".into()];
-        // What is adopted fills the one directory of its node.
+        // An adopted standby occupies the node's only directory.
         case.adopt(0, 1);
         let server = case.seed(0).clone();
         *case.node(0) = server;
         assert_eq!(bad(&case), Vec::new());
-        // And what is missing there is told once, by the one name it has.
+        // A missing binary is reported once.
         case.node(1).binaries.as_mut().unwrap().missing = vec!["pg_ctl".into()];
         case.seed(1).binaries.as_mut().unwrap().missing = vec!["pg_ctl".into()];
         case.expect("binaries", Severity::Error, "or correct cluster.new.bin_dir");
     }
 
     #[test]
-    fn without_facts_nothing_is_called_ok_that_needs_them() {
+    fn checks_without_facts_do_not_pass() {
         let case = crate::check::testing::healthy();
         let facts = Facts {
             unreachable: case

@@ -1,0 +1,156 @@
+//! Inspects both primaries and the poolers for blockers of a switchover, and caches the result for the status.
+
+use std::collections::HashMap;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use pgleap_core::format::blocker_lines;
+use pgleap_core::plan::{Side, TrafficTopology};
+use pgleap_core::state::Operation;
+use pgleap_proto::agent::{InspectRequest, NodeQuery, ServerFacts};
+use pgleap_proto::fleet::{Blocker, Reminder};
+use pgleap_proto::{Code, Diagnostic};
+use tokio::sync::watch;
+
+use super::consents::{DIRECT_CLIENTS, POOLER_LOGINS, lost_safeguards, refused_logins, safeguards};
+use super::error::no_response;
+use super::{Api, unreplicated};
+use crate::explain::explain_status;
+
+/// Longest wait for the facts of one node.
+const INSPECT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Longest wait of the status for the first inspection. If it takes longer, a later call gets the result.
+const FIRST_RESULT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time between two inspections while the status is being polled. One inspection may take seconds.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(8);
+/// How long a result is cached after the status was last requested.
+const CACHE_TTL: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Clone)]
+pub(super) struct Inspection {
+    /// An error: the primary that accepts writes could not be inspected.
+    pub blockers: Result<Vec<Blocker>, Diagnostic>,
+    /// None: one of the primaries could not be inspected.
+    pub reminders: Option<Vec<Reminder>>,
+}
+
+/// The latest inspections, by operation and number of switchovers.
+#[derive(Debug, Default)]
+pub(super) struct Inspections(Mutex<HashMap<(String, u64), CacheEntry>>);
+
+#[derive(Debug)]
+struct CacheEntry {
+    started: Instant,
+    /// None until the first inspection has completed.
+    result: watch::Receiver<Option<Inspection>>,
+}
+
+impl Api {
+    /// The latest inspection. None: the first one has not completed yet.
+    pub(super) async fn cached_inspection(
+        &self,
+        operation: &Operation,
+        topology: &TrafficTopology,
+    ) -> Option<Inspection> {
+        let mut result = self.refresh_inspection(operation, topology);
+        let _ = tokio::time::timeout(FIRST_RESULT_TIMEOUT, result.wait_for(Option::is_some)).await;
+        result.borrow().clone()
+    }
+
+    /// Starts another inspection in the background if the latest one is old.
+    fn refresh_inspection(
+        &self,
+        operation: &Operation,
+        topology: &TrafficTopology,
+    ) -> watch::Receiver<Option<Inspection>> {
+        // Each switchover swaps publisher and subscriber, so earlier results do not apply to the next one.
+        let key = (operation.id.clone(), operation.traffic.count);
+        let mut cache = self.inspections.0.lock().unwrap_or_else(PoisonError::into_inner);
+        cache.retain(|_, entry| entry.started.elapsed() < CACHE_TTL);
+        let cached = cache.get(&key);
+        let is_fresh =
+            |entry: &&CacheEntry| entry.started.elapsed() < REFRESH_INTERVAL || entry.result.borrow().is_none();
+        if let Some(entry) = cached.filter(is_fresh) {
+            return entry.result.clone();
+        }
+        let (sender, result) = watch::channel(cached.and_then(|entry| entry.result.borrow().clone()));
+        cache.insert(key, CacheEntry { started: Instant::now(), result: result.clone() });
+        let (api, operation, topology) = (self.clone(), operation.clone(), topology.clone());
+        tokio::spawn(async move {
+            let Inspection { blockers, reminders } = api.inspect_primaries(&operation, &topology, &[]).await;
+            sender.send_modify(|cached| {
+                let reminders = reminders.or_else(|| cached.take()?.reminders);
+                *cached = Some(Inspection { blockers, reminders });
+            });
+        });
+        result
+    }
+
+    /// Skips the calls to poolers whose result `accepted` overrides.
+    pub(super) async fn inspect_primaries(
+        &self,
+        operation: &Operation,
+        topology: &TrafficTopology,
+        accepted: &[String],
+    ) -> Inspection {
+        let to = operation.traffic.writer.other();
+        let is_open = |name: &str| !accepted.iter().any(|value| value == name);
+        let inspect = async {
+            let (source, target) =
+                tokio::join!(self.primary_facts(topology, to.other()), self.primary_facts(topology, to));
+            // If the target cannot be inspected, the switchover fails when it prepares the target, and
+            // reports the reason.
+            let (source, target) = (source?, target.ok());
+            let (mut consents, mut gap) = (Vec::new(), None);
+            if is_open(DIRECT_CLIENTS) {
+                consents.extend(self.direct_clients(topology, to, &source).await?);
+            }
+            if is_open(POOLER_LOGINS) {
+                let logins = self.agents.logins(topology, to, &source).await;
+                consents.extend(refused_logins(&logins));
+                gap = logins.gap().map(|gap| format!("{}. {}", gap.why, gap.cure));
+            }
+            consents.extend(target.iter().flat_map(|target| safeguards(&source, target)));
+            let reminders = target.as_ref().map(|target| {
+                let tasks = lost_safeguards(&source, target).into_iter().chain(gap);
+                let tasks = tasks.map(|message| Reminder { accept: String::new(), message });
+                tasks.chain(consents.iter().map(reminder)).collect()
+            });
+            let mut blockers =
+                unreplicated::blockers(topology, (&source, target.as_ref()), operation.plan.carries_ddl());
+            blockers.extend(consents);
+            Ok(Inspection { blockers: Ok(blockers), reminders })
+        };
+        inspect.await.unwrap_or_else(|error| Inspection { blockers: Err(error), reminders: None })
+    }
+
+    pub(super) async fn primary_facts(
+        &self,
+        topology: &TrafficTopology,
+        side: Side,
+    ) -> Result<ServerFacts, Diagnostic> {
+        let at = topology.leader(side);
+        let query = NodeQuery { node: Some(at.what.clone()), ..NodeQuery::default() };
+        let call = async {
+            let mut client = self.agents.client(&at.host, &at.agent).await.map_err(|e| e.to_string())?;
+            let request = InspectRequest { nodes: vec![query], ..InspectRequest::default() };
+            let reply = client.inspect(request).await.map_err(|status| {
+                self.agents.forget(&at.host, &at.agent);
+                explain_status(&status)
+            })?;
+            let node = reply.into_inner().nodes.into_iter().next();
+            let server = node.filter(|node| node.running).and_then(|node| node.server);
+            server.ok_or_else(|| "the server is not running".to_owned())
+        };
+        let result = tokio::time::timeout(INSPECT_TIMEOUT, call).await;
+        result.unwrap_or_else(|_| Err(no_response(INSPECT_TIMEOUT))).map_err(|reason| {
+            let (node, host) = (&at.what.name, &at.host);
+            let message = format!("could not inspect {node}, the {side} primary, on host {host}: {reason}");
+            Diagnostic::new(Code::PrimaryUnreachable, message)
+        })
+    }
+}
+
+fn reminder(blocker: &Blocker) -> Reminder {
+    Reminder { accept: blocker.accept.join(","), message: blocker_lines(blocker).join("\n") }
+}

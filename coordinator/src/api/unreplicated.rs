@@ -1,0 +1,163 @@
+//! Blockers of a switchover: data that logical replication does not replicate, and prepared transactions.
+
+use pgleap_common::units::count;
+use pgleap_core::apply_health::UNLOGGED;
+use pgleap_core::check;
+use pgleap_core::plan::TrafficTopology;
+use pgleap_proto::agent::{DatabaseFacts, ServerFacts};
+use pgleap_proto::fleet::Blocker;
+use pgleap_proto::{Code, Diagnostic};
+
+use super::blockers::{blocker, first_items};
+
+const LARGE_OBJECTS: &str = "large-objects";
+const MATERIALIZED_VIEWS: &str = "materialized-views";
+/// Databases created after the plan have no publication, slot and subscription.
+const NEW_DATABASES: &str = "new-databases";
+/// The values of `--accept` for this module's blockers.
+pub(super) const NAMES: [&str; 4] = [LARGE_OBJECTS, UNLOGGED, MATERIALIZED_VIEWS, NEW_DATABASES];
+
+/// The blockers for a switchover from `source` to `target`. `replicates_ddl`: refreshes of materialized views
+/// are replicated.
+pub(super) fn blockers(
+    topology: &TrafficTopology,
+    (source, target): (&ServerFacts, Option<&ServerFacts>),
+    replicates_ddl: bool,
+) -> Vec<Blocker> {
+    let to_blocker = |message: &str, accept, items: Vec<String>, complete: &dyn Fn(Diagnostic) -> Diagnostic| {
+        let diagnostic = complete(Diagnostic::new(Code::DataNotReplicated, message));
+        (!items.is_empty()).then(|| blocker(diagnostic, accept, items))
+    };
+    let is_replicated = |database: &&DatabaseFacts| {
+        topology.cluster.databases.iter().any(|known| known.database == database.name)
+    };
+    let databases = || source.databases.iter().filter(is_replicated);
+    let counted = |number: fn(&DatabaseFacts) -> u64, singular, plural| -> Vec<String> {
+        let affected = databases().filter(|database| number(database) > 0);
+        affected.map(|one| format!("{} in database \"{}\"", count(number(one), singular, plural), one.name)).collect()
+    };
+
+    let prepared = source.prepared.iter().map(|prepared| {
+        format!(
+            "transaction \"{}\" of role \"{}\" in database \"{}\", {} s old",
+            prepared.gid, prepared.owner, prepared.database, prepared.age_seconds
+        )
+    });
+    let prepared = to_blocker("prepared transactions are open", None, prepared.collect(), &|error| {
+        error.with_hint("Run COMMIT PREPARED or ROLLBACK PREPARED for each.")
+    });
+
+    let created = check::replicated(source).filter(|database| !is_replicated(database));
+    let created = created.map(|database| format!("database \"{}\"", database.name)).collect();
+    let message = "databases created after the operation started are not replicated";
+    let created = to_blocker(message, Some(NEW_DATABASES), created, &|error| {
+        error
+            .with_detail("Their data will be missing on the other cluster.")
+            .with_hint("Drop them, or cancel the operation and start it again to have them replicated.")
+    });
+
+    let large = counted(|database| database.large_objects, "large object", "large objects");
+    let large = to_blocker("large objects are not replicated", Some(LARGE_OBJECTS), large, &|error| {
+        error.with_detail(
+            "Those written since the conversion or the latest switchover will be missing or outdated on the \
+             other cluster.",
+        )
+    });
+
+    let unlogged = databases().flat_map(|database| {
+        database.unlogged_tables.iter().map(|table| format!("table {table} in database \"{}\"", database.name))
+    });
+    let total = databases().map(|database| database.unlogged_tables.len()).sum();
+    let unlogged = first_items(unlogged, total);
+    let unlogged = to_blocker("unlogged tables are not replicated", Some(UNLOGGED), unlogged, &|error| {
+        error.with_detail("They will be empty or outdated on the other cluster.")
+    });
+
+    let views = counted(|database| database.materialized_views, "materialized view", "materialized views");
+    let views = to_blocker("materialized views are not replicated", Some(MATERIALIZED_VIEWS), views, &|error| {
+        error
+            .with_detail("On the other cluster they have the contents of their latest refresh there.")
+            .with_hint("Refresh them after the switchover.")
+    });
+
+    let unlogged = unlogged.filter(|_| !unlogged_are_empty(source, target));
+    [prepared, created, large, unlogged, views.filter(|_| !replicates_ddl)].into_iter().flatten().collect()
+}
+
+/// Whether both clusters are known to have no row in any unlogged table.
+fn unlogged_are_empty(source: &ServerFacts, target: Option<&ServerFacts>) -> bool {
+    let are_empty =
+        |server: &ServerFacts| check::replicated(server).all(|database| database.unlogged_tables_are_empty);
+    are_empty(source) && target.is_some_and(are_empty)
+}
+
+#[cfg(test)]
+mod tests {
+    use pgleap_proto::agent::PreparedFacts;
+    use pgleap_proto::traffic::{Cluster, SideDatabase};
+
+    use super::super::blockers::tests::summary;
+    use super::*;
+
+    fn topology() -> TrafficTopology {
+        let at = |host: &str| pgleap_core::plan::OnHost {
+            host: host.into(),
+            agent: String::new(),
+            what: pgleap_proto::node::Node::default(),
+        };
+        let database = SideDatabase { database: "app".into(), ..SideDatabase::default() };
+        let cluster = Cluster { databases: vec![database], ..Cluster::default() };
+        let (old, new) = (at("a"), at("b"));
+        TrafficTopology { cluster, old, new, nodes: Vec::new(), poolers: Vec::new(), balancers: Vec::new() }
+    }
+
+    fn database(name: &str) -> DatabaseFacts {
+        DatabaseFacts {
+            name: name.into(),
+            large_objects: 3,
+            materialized_views: 2,
+            unlogged_tables: vec!["public.cache".into()],
+            ..DatabaseFacts::default()
+        }
+    }
+
+    fn of_databases(databases: Vec<DatabaseFacts>, replicates_ddl: bool) -> Vec<Blocker> {
+        blockers(&topology(), (&ServerFacts { databases, ..ServerFacts::default() }, None), replicates_ddl)
+    }
+
+    #[test]
+    fn unlogged_tables_count_unless_both_clusters_know_them_to_be_empty() {
+        let server = |unlogged_tables_are_empty| {
+            let app = DatabaseFacts { allow_connections: true, unlogged_tables_are_empty, ..database("app") };
+            ServerFacts { databases: vec![app], ..ServerFacts::default() }
+        };
+        let (empty, filled) = (server(true), server(false));
+        assert!(unlogged_are_empty(&empty, Some(&empty)));
+        for (source, target) in [(&empty, Some(&filled)), (&filled, Some(&empty)), (&empty, None)] {
+            assert!(!unlogged_are_empty(source, target));
+        }
+    }
+
+    #[test]
+    fn each_kind_of_unreplicated_data_is_a_blocker() {
+        let expected = |value: &str| (Code::DataNotReplicated, value.to_owned());
+        assert_eq!(of_databases(vec![database("postgres")], false), []);
+        let found = of_databases(vec![database("app")], false);
+        assert_eq!(summary(&found), [LARGE_OBJECTS, UNLOGGED, MATERIALIZED_VIEWS].map(expected));
+        assert!(found[1].items[0].contains("public.cache"), "{found:?}");
+        assert_eq!(summary(&of_databases(vec![database("app")], true)), [LARGE_OBJECTS, UNLOGGED].map(expected));
+
+        let created = DatabaseFacts { allow_connections: true, ..database("created") };
+        let template = DatabaseFacts { is_template: true, ..created.clone() };
+        let found = of_databases(vec![created, template], false);
+        assert_eq!((summary(&found), found[0].items.len()), (vec![expected(NEW_DATABASES)], 1));
+    }
+
+    #[test]
+    fn prepared_transactions_cannot_be_accepted() {
+        let prepared = PreparedFacts { gid: "x".into(), ..PreparedFacts::default() };
+        let server = ServerFacts { prepared: vec![prepared], ..ServerFacts::default() };
+        let found = blockers(&topology(), (&server, None), false);
+        assert_eq!(summary(&found), [(Code::DataNotReplicated, String::new())]);
+    }
+}

@@ -1,0 +1,209 @@
+//! The states in status messages. They are strings on the wire and in JSON, so an accessor returns `None` for a
+//! state that only a later release knows.
+
+use std::fmt::{self, Display};
+use std::str::FromStr;
+
+use crate::Diagnostic;
+use crate::fleet::{
+    LastSwitchover, OperationEvent, OperationStatus, RolloutStatus, StateCount, StepStatus, SwitchoverStatus,
+    TrySwitchoverReply, WaveStatus,
+};
+
+/// A text that is not the name of a state.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UnknownState(pub String);
+
+impl Display for UnknownState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "unrecognized state \"{}\"", self.0)
+    }
+}
+
+impl std::error::Error for UnknownState {}
+
+macro_rules! states {
+    ($(#[$doc:meta])* $name:ident { $($(#[$variant_doc:meta])* $variant:ident = $text:literal,)* }) => {
+        $(#[$doc])*
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+        pub enum $name {
+            $($(#[$variant_doc])* $variant,)*
+        }
+
+        impl $name {
+            /// All values, in the order of their declaration.
+            pub const ALL: &[$name] = &[$($name::$variant),*];
+
+            /// The value on the wire and in JSON.
+            pub const fn as_str(self) -> &'static str {
+                match self {
+                    $($name::$variant => $text,)*
+                }
+            }
+        }
+
+        impl FromStr for $name {
+            type Err = UnknownState;
+
+            fn from_str(text: &str) -> Result<$name, UnknownState> {
+                let state = $name::ALL.iter().find(|state| state.as_str() == text);
+                state.copied().ok_or_else(|| UnknownState(text.to_owned()))
+            }
+        }
+
+        impl Display for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.pad(self.as_str())
+            }
+        }
+
+        impl From<$name> for String {
+            fn from(state: $name) -> String {
+                state.as_str().to_owned()
+            }
+        }
+    };
+}
+
+states! {
+    /// The state of an operation, in the order in which summaries list them.
+    OperationState {
+        /// Waits for a wave, a limit, a host or the maintenance window.
+        Queued = "queued",
+        /// Its steps are running.
+        Running = "running",
+        /// Ready for switchover, rollback or `finish`.
+        Waiting = "waiting",
+        /// A switchover is in progress.
+        Switching = "switching",
+        /// `finish` is in progress.
+        Finishing = "finishing",
+        /// `finish` has completed.
+        Finished = "finished",
+        /// Stopped by an error.
+        Stopped = "stopped",
+        /// Its steps are being undone.
+        Cancelling = "cancelling",
+        /// Its steps were undone.
+        Cancelled = "cancelled",
+    }
+}
+
+states! {
+    /// The state of a step.
+    StepState {
+        /// Not started.
+        Pending = "pending",
+        /// In progress.
+        Running = "running",
+        /// Waits for its agent or for a precondition.
+        Blocked = "blocked",
+        /// Completed.
+        Done = "done",
+        /// Failed.
+        Failed = "failed",
+        /// Being undone.
+        Undoing = "undoing",
+        /// Undone.
+        Undone = "undone",
+    }
+}
+
+states! {
+    /// The state of a rollout.
+    RolloutState {
+        /// Some of its operations are queued or running.
+        Running = "running",
+        /// On hold.
+        Held = "held",
+        /// A wave has failed operations.
+        Stopped = "stopped",
+        /// Every operation is ready for switchover or has ended.
+        Done = "done",
+    }
+}
+
+states! {
+    /// The state of a wave of a rollout.
+    WaveState {
+        /// Later waves may start.
+        Passed = "passed",
+        /// The current wave.
+        Open = "open",
+        /// Waits for earlier waves.
+        Waiting = "waiting",
+    }
+}
+
+states! {
+    /// The stage of a switchover.
+    SwitchoverStage {
+        /// Waits for its next attempt.
+        Waiting = "waiting",
+        /// An attempt is in progress.
+        Trying = "trying",
+        /// An attempt is being aborted.
+        Undoing = "undoing",
+        /// The decision is committed.
+        Decided = "decided",
+    }
+}
+
+macro_rules! accessors {
+    ($($message:ident.$field:ident: $state:ident,)*) => {$(
+        impl $message {
+            /// The parsed value of the field of this name.
+            pub fn $field(&self) -> Option<$state> {
+                self.$field.parse().ok()
+            }
+
+            /// Whether it is in this state.
+            pub fn is(&self, state: $state) -> bool {
+                self.$field == state.as_str()
+            }
+        }
+    )*};
+}
+
+accessors! {
+    OperationStatus.state: OperationState,
+    StateCount.state: OperationState,
+    StepStatus.state: StepState,
+    RolloutStatus.state: RolloutState,
+    WaveStatus.state: WaveState,
+    SwitchoverStatus.stage: SwitchoverStage,
+}
+
+macro_rules! diagnostics {
+    ($($message:ident.$text:ident),*) => {$(
+        impl $message {
+            /// The diagnostic, or else the text that was sent without one.
+            pub fn diagnostic(&self) -> Diagnostic {
+                Diagnostic::or_text(self.diagnostic.as_ref(), &self.$text)
+            }
+        }
+    )*};
+}
+
+diagnostics!(
+    OperationStatus.reason,
+    StepStatus.message,
+    SwitchoverStatus.reason,
+    LastSwitchover.reason,
+    TrySwitchoverReply.reason,
+    OperationEvent.message
+);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_known_states_only() {
+        for &state in OperationState::ALL {
+            let status = OperationStatus { state: state.into(), ..OperationStatus::default() };
+            assert_eq!((status.state(), status.is(state)), (Some(state), true));
+        }
+        assert_eq!("paused".parse::<StepState>(), Err(UnknownState("paused".into())));
+    }
+}
