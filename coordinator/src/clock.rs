@@ -15,12 +15,12 @@ impl Clock {
         Clock(Arc::new(Timestamp::now))
     }
 
-    /// A clock that shows what the function returns.
+    /// A clock that reads its time from a function.
     pub fn of(now: impl Fn() -> Timestamp + Send + Sync + 'static) -> Clock {
         Clock(Arc::new(now))
     }
 
-    /// The time it shows.
+    /// The current time.
     pub fn now(&self) -> Timestamp {
         (self.0)()
     }

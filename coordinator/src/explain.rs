@@ -1,4 +1,4 @@
-//! Errors of connections and calls, in words.
+//! Formats the errors of connections and calls.
 
 use std::error::Error;
 

@@ -9,7 +9,7 @@ pub const MAX_MESSAGE_BYTES: usize = 16 * 1024 * 1024;
 pub const MAX_HEADER_BYTES: u32 = 32 * 1024;
 /// Running requests on one connection.
 pub const MAX_STREAMS: u32 = 256;
-/// Requests that a peer may begin and reset before the server has handled them. More of them end its
+/// Requests that a peer may start and reset before the server has handled them. More of them close its
 /// connection.
 pub const MAX_RESET_STREAMS: usize = 64;
 
@@ -43,10 +43,9 @@ pub const MAX_FLEET_BYTES: usize = 4 * 1024 * 1024;
 pub const MAX_VALUE_BYTES: usize = 4096;
 /// The text of a refusal, in bytes.
 pub const MAX_REFUSAL_BYTES: usize = 24 * 1024;
-/// The headers of one answer together, in bytes. They contain the text of a refusal, with its characters
-/// encoded.
+/// The headers of one response together, in bytes. They contain the percent-encoded text of a refusal.
 pub const MAX_ANSWER_HEADER_BYTES: u32 = 128 * 1024;
-/// How long an operator's request may take until its answer begins. A check of many hosts takes a minute.
+/// How long an operator's request may take until its response starts. A check of many hosts takes a minute.
 pub const OPERATOR_REQUEST: Duration = Duration::from_secs(600);
 
 /// A gRPC server with the limits that all servers share.

@@ -1,8 +1,5 @@
-//! What a coordinator's call says about itself, next to its message: which group of coordinators is calling,
-//! and which agent is meant.
-//!
-//! The information travels as metadata, so that every call carries it in the same way. The agent decides what
-//! to do with it.
+//! The metadata of a coordinator's call: which group of coordinators is calling, and for which agent the call
+//! is intended.
 
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::service::Interceptor;
@@ -14,17 +11,17 @@ const GROUP: &str = "pgleap-group";
 const JOURNAL: &str = "pgleap-journal";
 const INCARNATION: &str = "pgleap-incarnation";
 
-/// The code with which an agent refuses a call that was meant for another one. The coordinator then greets
-/// the agent and repeats the call. No other refusal of an agent uses this code.
+/// The code with which an agent rejects a call that was intended for another one. The coordinator then repeats
+/// the handshake and the call. No other error of an agent uses this code.
 pub const NOT_MEANT: Code = Code::NotFound;
 
-/// The agent that a call is meant for. An agent that has been restarted, restored or replaced by a copy since
-/// is another one.
+/// The agent for which a call is intended. An agent that has been restarted, restored or replaced by a copy
+/// since is another one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Meant {
     /// Identity of the agent's journal.
     pub journal: String,
-    /// Identity of the agent's present start.
+    /// Identity of the agent's current process.
     pub incarnation: String,
 }
 
@@ -34,43 +31,40 @@ impl From<&AgentIdentity> for Meant {
     }
 }
 
-/// Which group is calling, and which agent is meant.
+/// Which group is calling, and for which agent the call is intended.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Caller {
-    /// The group of coordinators. Empty: the call does not say.
+    /// The group of coordinators. Empty: not specified.
     pub group: String,
-    /// The agent that is meant. Calls that change something need it.
+    /// The intended agent. Calls that change something need it.
     pub meant: Option<Meant>,
 }
 
 impl Caller {
-    /// Reads the information from a call.
+    /// Reads the metadata of a call.
     pub fn of<T>(request: &Request<T>) -> Caller {
-        let said = |key| request.metadata().get(key).and_then(|value| value.to_str().ok()).map(str::to_owned);
-        let meant = said(JOURNAL).zip(said(INCARNATION));
+        let get = |key| request.metadata().get(key).and_then(|value| value.to_str().ok()).map(str::to_owned);
+        let meant = get(JOURNAL).zip(get(INCARNATION));
         Caller {
-            group: said(GROUP).unwrap_or_default(),
+            group: get(GROUP).unwrap_or_default(),
             meant: meant.map(|(journal, incarnation)| Meant { journal, incarnation }),
         }
     }
 
-    /// Adds the information to a call.
-    ///
-    /// # Errors
-    /// When metadata cannot contain a value: then pgleap did not make it.
+    /// Adds the metadata to a call.
     pub fn stamp(&self, metadata: &mut MetadataMap) -> Result<(), Status> {
-        let mut say = |key: &'static str, what: &str| {
-            let value = what.parse::<AsciiMetadataValue>();
-            let value = value.map_err(|_| Status::internal(format!("{key}: \"{what}\" cannot be sent")))?;
+        let mut insert = |key: &'static str, text: &str| {
+            let value = text.parse::<AsciiMetadataValue>();
+            let value = value.map_err(|_| Status::internal(format!("invalid value \"{text}\" for {key}")))?;
             metadata.insert(key, value);
             Ok::<(), Status>(())
         };
         if !self.group.is_empty() {
-            say(GROUP, &self.group)?;
+            insert(GROUP, &self.group)?;
         }
         if let Some(Meant { journal, incarnation }) = &self.meant {
-            say(JOURNAL, journal)?;
-            say(INCARNATION, incarnation)?;
+            insert(JOURNAL, journal)?;
+            insert(INCARNATION, incarnation)?;
         }
         Ok(())
     }
@@ -88,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_stamped_is_read() {
+    fn metadata_round_trips() {
         let meant = Meant { journal: "j".into(), incarnation: "i".into() };
         for caller in [
             Caller::default(),

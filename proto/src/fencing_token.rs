@@ -1,4 +1,4 @@
-//! The order of fencing tokens. An agent compares them to refuse outdated acts.
+//! The order of fencing tokens. An agent compares them to reject stale requests.
 
 use crate::agent::FencingToken;
 

@@ -1,5 +1,5 @@
-//! Everything in pgleap that crosses a wire: generated messages, the value types in them, what a call says
-//! about its caller, and the limits for input from outside. Other shared code belongs in `pgleap-common`.
+//! pgleap's wire protocol: generated messages, the value types in them, the metadata that identifies a caller,
+//! and the limits for external input. Other shared code belongs in `pgleap-common`.
 
 pub mod bounds;
 pub mod caller;
@@ -10,6 +10,7 @@ pub mod lsn;
 mod pooler;
 pub mod side;
 pub mod states;
+pub mod timing;
 
 pub use bounds::MAX_MESSAGE_BYTES;
 pub use code::{Code, UnknownCode};

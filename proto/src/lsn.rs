@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_is_no_lsn() {
+    fn rejects_invalid_text() {
         for text in ["", "/", "1/", "/1", "1/2/3", "G/0", "123456789/0", "+1/0", "-1/0", "0x1/0"] {
             assert!(text.parse::<Lsn>().is_err(), "{text:?}");
         }

@@ -4,7 +4,7 @@ use crate::traffic::Pooler;
 use crate::traffic::pooler::Kind;
 
 impl Pooler {
-    /// What it names instead of the addresses of the old and the new leader. Empty: that address.
+    /// The endpoints that it uses instead of the addresses of the old and the new primary. Empty: that address.
     pub fn endpoints(&self) -> [&str; 2] {
         match &self.kind {
             Some(Kind::Pgbouncer(own)) => [&own.old_endpoint, &own.new_endpoint],

@@ -1,4 +1,4 @@
-//! The two sides of an operation. Exactly one of them takes the writes.
+//! The two clusters of an operation. Exactly one of them accepts writes.
 
 use std::fmt;
 
@@ -13,7 +13,7 @@ pub enum Side {
     /// The cluster that ran before the operation.
     #[default]
     Old,
-    /// The cluster that the operation made.
+    /// The cluster that the operation created.
     New,
 }
 

@@ -36,7 +36,7 @@ async fn actions_and_refusals_are_logged_and_survive_a_restart() {
     let agent = fixture.client(&serving, Role::Agent).await.status(StatusRequest::default()).await;
     assert_eq!(agent.unwrap_err().code(), Code::PermissionDenied);
     assert_eq!(
-        operator.start(StartRequest { cluster: "nobody".into(), ..start("s-0") }).await.unwrap_err().code(),
+        operator.start(StartRequest { cluster: "unknown".into(), ..start("s-0") }).await.unwrap_err().code(),
         Code::NotFound
     );
     let operation = operator.start(start("s-1")).await.unwrap().into_inner().operation;
@@ -53,14 +53,14 @@ async fn actions_and_refusals_are_logged_and_survive_a_restart() {
         ("accepted", "operator alice", "fleet apply", "fleet file", 1),
         ("refused", "viewer alice", "cancel", "ledger", 1),
         ("refused", "agent alice", "status", "", 1),
-        ("refused", "operator alice", "start", "nobody", 1),
+        ("refused", "operator alice", "start", "unknown", 1),
         ("accepted", "operator alice", "start", operation.as_str(), 1),
         ("refused", "operator alice", "switch-reads", operation.as_str(), 1),
         ("accepted", "operator alice", "cancel", operation.as_str(), 1),
     ];
     assert_eq!(summary(&all), expected);
     assert!(
-        all[1].detail.contains("127.0.0.1") && all[1].reason.contains("operator is needed"),
+        all[1].detail.contains("127.0.0.1") && all[1].reason.contains("viewer") && all[1].reason.contains("operator"),
         "{:?}",
         all[1]
     );

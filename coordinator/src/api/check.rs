@@ -92,8 +92,8 @@ impl Run {
     async fn rehearse(&mut self, facts: &Facts) -> Option<()> {
         let Some((host, rehearse)) = rehearsal(&self.cluster, facts) else {
             let message = "the schema restore was not rehearsed because its source is unknown".to_owned();
-            let cure = "Fix the errors of the other checks, and run the check again.".to_owned();
-            return self.rehearsal_finding(Severity::Note, self.cluster.name.clone(), message, cure).await;
+            let hint = "Fix the errors of the other checks, and run the check again.".to_owned();
+            return self.rehearsal_finding(Severity::Note, self.cluster.name.clone(), message, hint).await;
         };
         let subject = format!("host {host}");
         match self.run_rehearsal(&host, rehearse).await? {
@@ -102,12 +102,12 @@ impl Run {
             }
             Ok(Finished { outcome: Some(finished::Outcome::Failed(failed)) }) => {
                 let message = [vec![failed.message], failed.evidence].concat().join("\n    ");
-                let cure = "Correct the objects that the error names, and run the check again.".to_owned();
-                self.rehearsal_finding(Severity::Error, subject, message, cure).await
+                let hint = "Correct the objects that the error names, and run the check again.".to_owned();
+                self.rehearsal_finding(Severity::Error, subject, message, hint).await
             }
             Ok(Finished { outcome: Some(finished::Outcome::Blocked(blocked)) }) => {
-                let cure = "Run the check again later.".to_owned();
-                self.rehearsal_finding(Severity::Error, subject, blocked.reason, cure).await
+                let hint = "Run the check again later.".to_owned();
+                self.rehearsal_finding(Severity::Error, subject, blocked.reason, hint).await
             }
             Ok(Finished { outcome: None }) => {
                 let message = "the rehearsal ended without a result".to_owned();
@@ -115,8 +115,8 @@ impl Run {
             }
             Err(why) => {
                 let message = format!("could not run the rehearsal: {why}");
-                let cure = "Make sure that the agent is running on that host, and run the check again.".to_owned();
-                self.rehearsal_finding(Severity::Error, subject, message, cure).await
+                let hint = "Make sure that the agent is running on that host, and run the check again.".to_owned();
+                self.rehearsal_finding(Severity::Error, subject, message, hint).await
             }
         }
     }
@@ -150,7 +150,7 @@ impl Run {
         severity: Severity,
         subject: String,
         message: String,
-        cure: String,
+        hint: String,
     ) -> Option<()> {
         let why =
             "pg_upgrade restores the schema on the new major version. An error there stops the upgrade midway.";
@@ -160,7 +160,7 @@ impl Run {
             subject,
             message,
             why: why.to_owned(),
-            cure,
+            cure: hint,
             ..Finding::default()
         })
         .await

@@ -187,7 +187,8 @@ fn evaluate_schemas(
     for value in accepted.iter().filter(|value| value.starts_with(accept::PREFIX)) {
         match accept::find(value, &values) {
             Ok(object) => blocking.retain(|one| one.object != *object),
-            Err(error) => {
+            Err(reason) => {
+                let error = Diagnostic::new(Code::AmbiguousAccept, format!("--accept value \"{value}\" {reason}"));
                 let hint = format!("Run \"pgleap diff {cluster}\" to see the value for each difference.");
                 blockers.push(blocker(error.with_hint(hint), None, vec![value.clone()]));
             }

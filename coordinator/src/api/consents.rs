@@ -31,7 +31,6 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(10);
 const RECHECK_DELAY: Duration = Duration::from_millis(500);
 
 impl Api {
-
     /// The clients that would lose access, because no declared pooler redirects them.
     pub(super) async fn direct_clients(
         &self,

@@ -26,7 +26,7 @@ pub(super) fn last_time(state: &State, operation: &Operation) -> Vec<PhaseTime> 
 }
 
 /// Seconds until the operation is ready for switchover, estimated from the previous one.
-pub(crate) fn seconds_left(operation: &OperationStatus) -> Option<f64> {
+pub fn seconds_left(operation: &OperationStatus) -> Option<f64> {
     let complete = |name: &str| operation.phases.iter().any(|phase| phase.name == name && phase.complete);
     let spent = |name: &str| {
         operation.phases.iter().find(|phase| phase.name == name).map_or(0.0, |phase| phase.seconds)

@@ -46,7 +46,7 @@ mod traffic_tests;
 
 pub use blockers::acceptable;
 pub(crate) use error::no_response;
-pub(crate) use forecast::seconds_left;
+pub use forecast::seconds_left;
 pub use members::MembersApi;
 pub(crate) use status::Extent;
 

@@ -60,20 +60,20 @@ pub(super) fn evaluate(operation: &Operation, inputs: &Inputs<'_>) -> Vec<Findin
     let names = if operation.traffic.writer == Side::Old { &BEFORE_SWITCHOVER[..] } else { &ALWAYS };
     let health = Health { operation, servers: servers(inputs), traffic: inputs.traffic };
     let mut findings = vec![operation_finding(operation)];
-    for (check, faults) in [
+    for (check, issues) in [
         (NODES, health.nodes()),
         (SLOTS, health.slots()),
         (PUBLICATIONS, health.publications()),
         (SUBSCRIPTIONS, health.subscriptions()),
         (FENCE, health.fence()),
     ] {
-        if faults.is_empty() {
+        if issues.is_empty() {
             let cluster = operation.plan.cluster.clone();
             findings.push(finding(check, (Severity::Ok, cluster, String::new()), String::new()));
         }
-        let cure = || "Run \"pgleap status\" for details.".to_owned();
-        findings.extend(faults.into_iter().map(|Fault { severity, subject, message, cure: how }| {
-            finding(check, (severity, subject, message), how.unwrap_or_else(cure))
+        let default_hint = || "Run \"pgleap status\" for details.".to_owned();
+        findings.extend(issues.into_iter().map(|Issue { severity, subject, message, hint }| {
+            finding(check, (severity, subject, message), hint.unwrap_or_else(default_hint))
         }));
     }
     findings.extend(run_some(inputs.cluster, inputs.facts, inputs.owners, names));
@@ -83,10 +83,10 @@ pub(super) fn evaluate(operation: &Operation, inputs: &Inputs<'_>) -> Vec<Findin
 fn finding(
     (check, why): (&str, &str),
     (severity, subject, message): (Severity, String, String),
-    cure: String,
+    hint: String,
 ) -> Finding {
     let (check, why) = (check.to_owned(), why.to_owned());
-    Finding { check, severity: severity.into(), subject, message, why, cure, ..Finding::default() }
+    Finding { check, severity: severity.into(), subject, message, why, cure: hint, ..Finding::default() }
 }
 
 fn operation_finding(operation: &Operation) -> Finding {
@@ -111,25 +111,25 @@ fn operation_finding(operation: &Operation) -> Finding {
 fn servers<'s>(inputs: &Inputs<'s>) -> BTreeMap<&'s str, &'s ServerFacts> {
     let view = View::new(inputs.cluster, inputs.facts);
     let old = view.old.iter().filter_map(|node| Some((node.spec.name.as_str(), node.server()?)));
-    // Before the upgrade the seed listens at this address, afterwards the new node.
-        // Before the upgrade the seed answers at this address, afterwards the new node.
+    let new = view.new.iter().filter_map(|node| {
+        // Before the upgrade the seed listens at this address, afterwards the new node.
         let facts = node.node.or(node.seed).filter(|facts| facts.running)?;
         Some((node.spec.name.as_str(), facts.server.as_ref()?))
     });
     old.chain(new).collect()
 }
 
-struct Fault {
+struct Issue {
     severity: Severity,
     subject: String,
     message: String,
-    cure: Option<String>,
+    hint: Option<String>,
 }
 
-impl Fault {
-    fn error(node: &Node, message: String, cure: Option<String>) -> Fault {
+impl Issue {
+    fn error(node: &Node, message: String, hint: Option<String>) -> Issue {
         let subject = format!("node {} on {}", node.name, node.host);
-        Fault { severity: Severity::Error, subject, message, cure }
+        Issue { severity: Severity::Error, subject, message, hint }
     }
 }
 
@@ -158,8 +158,8 @@ impl Health<'_> {
         })
     }
 
-    fn nodes(&self) -> Vec<Fault> {
-        let mut faults = Vec::new();
+    fn nodes(&self) -> Vec<Issue> {
+        let mut issues = Vec::new();
         for (_, kind) in self.done() {
             let node = match kind {
                 Kind::StartLeader(start) => &start.node,
@@ -172,15 +172,15 @@ impl Health<'_> {
                 continue;
             };
             let hint = "Start the server. If its agent is down, start the agent first.";
-            let fault = Fault::error(node, "the server is unreachable".to_owned(), Some(hint.to_owned()));
-            if faults.iter().all(|known: &Fault| known.subject != fault.subject) {
-                faults.push(fault);
+            let issue = Issue::error(node, "the server is unreachable".to_owned(), Some(hint.to_owned()));
+            if issues.iter().all(|known: &Issue| known.subject != issue.subject) {
+                issues.push(issue);
             }
         }
-        faults
+        issues
     }
 
-    fn slots(&self) -> Vec<Fault> {
+    fn slots(&self) -> Vec<Issue> {
         let dropped: Vec<&str> = self
             .done()
             .filter_map(|(_, kind)| match kind {
@@ -189,7 +189,7 @@ impl Health<'_> {
             })
             .collect();
         let writer = self.operation.traffic.writer;
-        let mut faults = Vec::new();
+        let mut issues = Vec::new();
         for (step, kind) in self.done() {
             // `read`: whether the slots should be active.
             let (node, names, read) = match kind {
@@ -212,46 +212,46 @@ impl Health<'_> {
             for name in names {
                 match server.slots.iter().find(|slot| slot.name == name) {
                     None => {
-                        faults.push(Fault::error(node, format!("replication slot \"{name}\" is missing"), self.lost()));
+                        issues.push(Issue::error(node, format!("replication slot \"{name}\" is missing"), self.lost()));
                     }
                     Some(slot) if read && !slot.active => {
                         let message = format!("replication slot \"{name}\" is inactive and retains WAL");
-                        let cure = "See the log of the server that should be using it.".to_owned();
-                        let error = Fault::error(node, message, Some(cure));
-                        faults.push(Fault { severity: Severity::Warning, ..error });
+                        let hint = "See the log of the server that should be using it.".to_owned();
+                        let error = Issue::error(node, message, Some(hint));
+                        issues.push(Issue { severity: Severity::Warning, ..error });
                     }
                     Some(_) => {}
                 }
             }
         }
-        faults
+        issues
     }
 
-    fn publications(&self) -> Vec<Fault> {
-        let mut faults = Vec::new();
+    fn publications(&self) -> Vec<Issue> {
+        let mut issues = Vec::new();
         for (_, kind) in self.done() {
             let Kind::Publish(publish) = kind else { continue };
             let databases = publish.databases.iter().map(String::as_str);
             let of = |database: &DatabaseFacts| database.publications.contains(&publish.publication);
-            faults.extend(self.missing(&publish.node, databases, ("publication", &publish.publication), of));
+            issues.extend(self.missing(&publish.node, databases, ("publication", &publish.publication), of));
         }
-        faults
+        issues
     }
 
-    fn subscriptions(&self) -> Vec<Fault> {
-        let mut faults = Vec::new();
+    fn subscriptions(&self) -> Vec<Issue> {
+        let mut issues = Vec::new();
         for (_, kind) in self.done() {
             let Kind::Subscribe(subscribe) = kind else { continue };
             let databases = subscribe.slots.iter().map(|slot| slot.database.as_str());
             let of = |database: &DatabaseFacts| database.subscriptions.contains(&subscribe.subscription);
-            faults.extend(self.missing(
+            issues.extend(self.missing(
                 &subscribe.node,
                 databases,
                 ("subscription", &subscribe.subscription),
                 of,
             ));
         }
-        faults
+        issues
     }
 
     fn missing<'d>(
@@ -260,8 +260,8 @@ impl Health<'_> {
         databases: impl Iterator<Item = &'d str>,
         (what, name): (&str, &str),
         is_there: impl Fn(&DatabaseFacts) -> bool,
-    ) -> Vec<Fault> {
-        // Agents do not look into the databases of a standby.
+    ) -> Vec<Issue> {
+        // Agents do not inspect the databases of a standby.
         let Some((node, server)) = self.server(node).filter(|(_, server)| !server.in_recovery) else {
             return Vec::new();
         };
@@ -270,32 +270,32 @@ impl Health<'_> {
         missing
             .map(|database| {
                 let message = format!("{what} \"{name}\" is missing in database \"{database}\"");
-                Fault::error(node, message, self.lost())
+                Issue::error(node, message, self.lost())
             })
             .collect()
     }
 
     /// Reports a fenced publisher or an unfenced subscriber, as the driver's monitor observed it. A primary without
     /// an observation is not reported.
-    fn fence(&self) -> Vec<Fault> {
+    fn fence(&self) -> Vec<Issue> {
         let Some(topology) =
             self.operation.plan.traffic_topology().filter(|_| self.operation.status == Status::AtGate)
         else {
             return Vec::new();
         };
         let writer = self.operation.traffic.writer;
-        let mut faults = Vec::new();
+        let mut issues = Vec::new();
         for side in [Side::Old, Side::New] {
             let node = &topology.leader(side).what;
-            let Some(Ok(inputs)) = self.traffic.nodes.get(&node.name) else { continue };
-            let message = match (inputs.fenced, inputs.open) {
+            let Some(Ok(observation)) = self.traffic.nodes.get(&node.name) else { continue };
+            let message = match (observation.fenced, observation.open) {
                 (true, _) if side == writer => "the node should accept writes, but is fenced",
                 (false, true) if side != writer => "the node is not fenced, although the other cluster accepts writes",
                 _ => continue,
             };
-            faults.push(Fault::error(node, message.to_owned(), None));
+            issues.push(Issue::error(node, message.to_owned(), None));
         }
-        faults
+        issues
     }
 
     fn server<'n>(&self, node: &'n Option<Node>) -> Option<(&'n Node, &ServerFacts)> {
@@ -368,7 +368,7 @@ mod tests {
         let findings = evaluate(operation, &inputs);
         assert!(findings[0].message.contains("ledger-1 (15 → 18)"), "{:?}", findings[0]);
         let harm =
-            |cure: &str| ["drop", "stop ", "move "].iter().any(|verb| cure.to_lowercase().contains(verb));
+            |hint: &str| ["drop", "stop ", "move "].iter().any(|verb| hint.to_lowercase().contains(verb));
         assert!(!findings.iter().any(|finding| harm(&finding.cure)), "{findings:#?}");
         findings.into_iter().filter(|f| matches!(f.severity(), Severity::Error | Severity::Warning)).collect()
     }
@@ -378,6 +378,7 @@ mod tests {
         let (operation, case) = ready_for_switchover();
         assert_eq!(bad(&operation, &case, &TrafficNow::default()), Vec::new());
     }
+
     #[test]
     fn every_check_has_a_code() {
         use pgleap_core::codes::{Occasion, shown};

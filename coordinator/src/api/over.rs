@@ -147,9 +147,9 @@ mod tests {
         add("without a host", &operation);
         operation.status = Status::Finished;
         operation.traffic.finish = Some(FinishOrder { decommission: false, by: "alice".into() });
-        add("finished on the old side", &operation);
+        add("finished on the old cluster", &operation);
         operation.traffic.writer = Side::New;
-        add("finished on the new side", &operation);
+        add("finished on the new cluster", &operation);
         operation.traffic.finish = Some(FinishOrder { decommission: true, by: "alice".into() });
         add("with --decommission", &operation);
         pgleap_core::golden::check("coordinator/src/api/golden/over.txt", &report);

@@ -6,14 +6,12 @@ use pgleap_proto::agent::Verb;
 use pgleap_proto::fleet::fleet_client::FleetClient;
 use pgleap_proto::fleet::*;
 use pgleap_proto::states::{OperationState, RolloutState, WaveState};
-use tokio::sync::watch;
 use tonic::Code;
 use tonic::transport::Channel;
 
 use super::tests::{diagnostic, events_until, named};
 use crate::testing::fixture::{WAVES, fixture, held_up};
 use pgleap_core::check::testing::of;
-use crate::testing::Behaviour;
 
 async fn status(client: &mut FleetClient<Channel>, name: &str) -> StatusReply {
     client.status(named(name)).await.unwrap().into_inner()

@@ -24,7 +24,7 @@ use crate::raft::View;
 use pgleap_core::state::operation::StepRecord;
 use pgleap_core::state::{Admission, Operation, Side, Stage, State, Status as Stands, StepState, Verb};
 
-/// How long a coordinator may take to find out whether it leads, before Prometheus gives up.
+/// Longest wait for the status. It has to be shorter than Prometheus's scrape timeout.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How much of the status is requested.
@@ -37,6 +37,7 @@ pub(crate) enum Extent {
     /// Everything.
     Whole,
 }
+
 /// What the status shows about the next switchover.
 #[derive(Debug, Clone, Default)]
 struct Readiness {
@@ -50,7 +51,7 @@ impl Api {
         self.status_of(&request.name, if request.brief { Extent::Brief } else { Extent::Whole }).await
     }
 
-    /// The status as metrics. A coordinator that does not lead knows only itself.
+    /// The status as metrics. A Raft follower reports only itself.
     pub(crate) async fn metrics(&self) -> pgleap_common::metrics::Page {
         let status = match tokio::time::timeout(METRICS_TIMEOUT, self.status_of("", Extent::Known)).await {
             Ok(Ok(status)) => status,
@@ -123,6 +124,7 @@ impl Api {
             operations,
         })
     }
+
     /// Empty unless the operation is ready for switchover.
     async fn readiness(&self, operation: &Operation) -> Readiness {
         let topology = operation.plan.traffic_topology().filter(|_| operation.status == Stands::AtGate);

@@ -186,7 +186,7 @@ async fn an_unready_cluster_is_refused_with_every_error() {
     let refused = client.start(start("s-1")).await.unwrap_err();
     let error = diagnostic(&refused);
     assert!(error.is(ErrorCode::ClusterNotReady) && error.detail.contains("wal_level"), "{error:?}");
-    let unknown = client.status(named("nobody")).await.unwrap_err();
+    let unknown = client.status(named("unknown")).await.unwrap_err();
     assert_eq!(unknown.code(), Code::NotFound);
     assert!(diagnostic(&unknown).is(ErrorCode::NoSuchOperation), "{unknown}");
     serving.stop().await;

@@ -107,7 +107,7 @@ fn last(known: &pgleap_core::state::traffic::LastSwitchover) -> LastSwitchover {
 
 fn balancer(name: &str, now: &TrafficNow, settled: bool) -> BalancerStatus {
     let found = now.balancers.get(name);
-    let being_looked_at = match found {
+    let is_pending = match found {
         Some(Ok(reply)) => !settled && !reply.reason.is_empty(),
         Some(Err(_)) => false,
         None => true,
@@ -119,7 +119,7 @@ fn balancer(name: &str, now: &TrafficNow, settled: bool) -> BalancerStatus {
         Some(Err(why)) => (-1, why.clone(), Vec::new()),
         None => (-1, "not polled yet".to_owned(), Vec::new()),
     };
-    BalancerStatus { name: name.to_owned(), effective, reason, servers, being_looked_at }
+    BalancerStatus { name: name.to_owned(), effective, reason, servers, being_looked_at: is_pending }
 }
 
 /// The latest complete and the latest partial comparison. After a switchover, they are on different hosts.

@@ -49,6 +49,7 @@ async fn ready(fixture: &Fixture) -> (Serving, FleetClient<Channel>) {
     events_until(&mut client, "ledger", "waiting").await;
     (serving, client)
 }
+
 #[tokio::test]
 async fn status_dry_run_and_refusal_report_the_same_blockers() {
     let fixture = Fixture::new().await;

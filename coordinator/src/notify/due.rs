@@ -75,7 +75,7 @@ pub(super) fn events(fleet: &str, state: &State, after: u64, now: Timestamp) -> 
                 cluster: operation.plan.cluster.clone(),
                 operation: operation.id.clone(),
                 at: one.at,
-                text: format!("{}: {event}: {}", operation.plan.cluster, with_code(&one.message, &code)),
+                text: format!("{}: {}: {}", operation.plan.cluster, title(event), with_code(&one.message, &code)),
                 code,
                 next: String::new(),
                 index: Some(one.index),
@@ -84,6 +84,17 @@ pub(super) fn events(fleet: &str, state: &State, after: u64, now: Timestamp) -> 
     }
     due.sort_by_key(|one| one.index);
     due
+}
+
+/// How the text of a notification names its event.
+fn title(event: &str) -> &str {
+    match event {
+        "gate-reached" => "ready",
+        "taken-back" => "switchover aborted",
+        "disk-in-danger" => "low disk space",
+        "needs-attention" => "needs attention",
+        other => other,
+    }
 }
 
 /// The current conditions.
@@ -104,16 +115,15 @@ pub(super) fn conditions(
                     event,
                     cluster: operation.cluster.clone(),
                     operation: operation.operation.clone(),
-                    text: format!("{}: {event}: {}", operation.cluster, with_code(message, code)),
+                    text: format!("{}: {}: {}", operation.cluster, title(event), with_code(message, code)),
                     code: code.to_owned(),
                     next: operation.next.clone(),
                     ..plain.clone()
                 });
             }
         };
-        let known =
-                state.operations.get(&operation.operation).filter(|known| operation.is(known.state()));
-            if let Some(known) = known.filter(|_| operation.is(OperationState::Stopped)) {
+        let known = state.operations.get(&operation.operation).filter(|known| operation.is(known.state()));
+        if let Some(known) = known.filter(|_| operation.is(OperationState::Stopped)) {
             add(
                 "stopped",
                 &format!("stopped-{}", known.status_since.as_millisecond()),

@@ -64,11 +64,11 @@ impl Action {
     /// The label of the button, and the consequence of pressing it.
     pub fn label_and_consequence(self, status: &OperationStatus) -> (String, String) {
         let OperationStatus { cluster, old_major: old, new_major: new, .. } = status;
-        let (writes, follows) = majors(status);
+        let (writes, subscriber) = majors(status);
         let moved = |from, to| {
             format!(
-                "Clients of {cluster} are paused briefly, and then write to PostgreSQL {to}. PostgreSQL {from} is \
-                 fenced and replicates from it."
+                "Poolers pause their clients of {cluster} briefly and redirect them to PostgreSQL {to}; other \
+                 clients are disconnected. PostgreSQL {from} is fenced and replicates from PostgreSQL {to}."
             )
         };
         match self {
@@ -95,7 +95,7 @@ impl Action {
             Action::Finish => (
                 format!("Finish on PostgreSQL {writes}"),
                 format!(
-                    "{cluster} stays on PostgreSQL {writes}. Replication to PostgreSQL {follows} is dropped, so \
+                    "{cluster} stays on PostgreSQL {writes}. Replication to PostgreSQL {subscriber} is dropped, so \
                      writes can no longer be switched to it. This cannot be undone."
                 ),
             ),
@@ -183,11 +183,12 @@ pub(super) fn situation(status: &OperationStatus) -> String {
     )
 }
 
-/// The flags that a refusal names: `--accept NAME`, `--accept-warnings`.
+/// The flags that a refusal names: `--accept NAME,NAME`, `--accept-warnings`.
 pub(super) fn acceptable(refusal: &str) -> impl Iterator<Item = &str> {
     let names = refusal.split("--accept").skip(1).filter_map(|rest| {
-        rest.get(1..)?.split(|c: char| !c.is_alphanumeric() && !"-_.:@".contains(c)).next()
+        rest.get(1..)?.split(|c: char| !c.is_alphanumeric() && !"-_.:@,".contains(c)).next()
     });
+    let names = names.flat_map(|list| list.split(','));
     names.map(|name| name.trim_end_matches(['.', ':'])).filter(|name| !name.is_empty())
 }
 
@@ -217,5 +218,7 @@ mod tests {
         assert_eq!(acceptable(refusal).collect::<Vec<_>>(), ["no-archive", WARNINGS]);
         let refusal = "(--accept ddl:public.t_1@0a1b2c3d) or --accept ddl.";
         assert_eq!(acceptable(refusal).collect::<Vec<_>>(), ["ddl:public.t_1@0a1b2c3d", "ddl"]);
+        let refusal = "\"pgleap reverse shop --accept lag,reads\", or --accept ddl, if needed";
+        assert_eq!(acceptable(refusal).collect::<Vec<_>>(), ["lag", "reads", "ddl"]);
     }
 }

@@ -44,7 +44,7 @@ async fn upgrade_is_driven_in_a_browser_and_notified_once() -> Result<()> {
     browser.shows("not started").await?;
     ensure!(browser.value("document.cookie").await? == "", "scripts can read the cookie");
     browser.open(&link).await?;
-    browser.shows("Forbidden · LINK").await?;
+    browser.shows("already used or has expired").await?;
     browser.press("pgleap").await?;
     browser.press("ledger").await?;
     start_until_ready(&scenario.fleet, &browser, &receiver).await?;

@@ -17,6 +17,7 @@ pub(super) use operation::operation;
 pub(super) use question::question;
 
 use super::login::Visitor;
+
 /// What the page shows as the state of a cluster without an operation.
 pub(super) const NOT_STARTED: &str = "not started";
 

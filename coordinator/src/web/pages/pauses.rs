@@ -2,26 +2,19 @@
 
 use maud::{Markup, html};
 use pgleap_proto::fleet::{LastSwitchover, OperationStatus, TrySwitchoverReply};
+use pgleap_proto::timing::part_name;
 use pgleap_proto::traffic::Timing;
 
 use super::time;
 use pgleap_core::codes::with_code;
 use pgleap_core::format;
 
-/// The parts of a pause, in their order: the name of the timing, and its label.
-const PARTS: [(&str, &str); 7] = [
-    ("pause", "pause poolers"),
-    ("fence", "lock out"),
-    ("settle", "catch up"),
-    ("seal", "confirm"),
-    ("decide", "decide"),
-    ("lead", "open"),
-    ("resume", "resume"),
-];
+/// The timings that make up a pause, in their order.
+const PARTS: [&str; 7] = ["pause", "fence", "settle", "seal", "decide", "lead", "resume"];
 
 /// Draws the expected pause above the measured ones. Nothing, if there is neither.
-pub(super) fn pauses(status: &OperationStatus, tried: Option<&TrySwitchoverReply>) -> Markup {
-    let expected_ms = tried.and_then(|tried| tried.expected_ms);
+pub(super) fn pauses(status: &OperationStatus, dry_run: Option<&TrySwitchoverReply>) -> Markup {
+    let expected_ms = dry_run.and_then(|dry_run| dry_run.expected_ms);
     let all: Vec<&LastSwitchover> =
         status.traffic.iter().flat_map(|traffic| traffic.last.iter().chain(&traffic.earlier)).collect();
     let lengths = all.iter().map(|one| one.pause_ms.max(parts(&one.timings).map(|part| part.ms).sum()));
@@ -35,19 +28,19 @@ pub(super) fn pauses(status: &OperationStatus, tried: Option<&TrySwitchoverReply
                 rect width=(share(ms)) height="100%" {}
                 @for part in parts(timings) { rect class=(part.name) x=(share(part.from)) width=(share(part.ms)) height="100%" {} }
             }
-            ul class="legend" { @for part in parts(timings) { li class=(part.name) { (part.words) " " (words(part.ms)) } } }
+            ul class="legend" { @for part in parts(timings) { li class=(part.name) { (part_name(part.name)) " " (duration(part.ms)) } } }
         }
     };
     html! {
         h2 { "Pauses" }
-        @if let Some((ms, tried)) = expected_ms.zip(tried) {
-            p { strong { "Expected: about " (words(ms)) } }
-            (bar(ms, &tried.expected_parts))
+        @if let Some((ms, dry_run)) = expected_ms.zip(dry_run) {
+            p { strong { "Expected: about " (duration(ms)) } }
+            (bar(ms, &dry_run.expected_parts))
         }
         @for one in all {
             p.bad[!one.decided] {
                 (time(&one.at)) " to PostgreSQL " (if one.to == "new" { status.new_major } else { status.old_major })
-                @if one.pause_ms >= 0.0 { ": " strong { "clients waited " (words(one.pause_ms)) } }
+                @if one.pause_ms >= 0.0 { ": " strong { "clients waited " (duration(one.pause_ms)) } }
                 @if one.tries > 1 { ", " (one.tries) " attempts" }
                 @if !one.decided { ", aborted: " (with_code(&one.reason, &one.code)) }
                 " " span class="dim" { (one.by) }
@@ -59,20 +52,19 @@ pub(super) fn pauses(status: &OperationStatus, tried: Option<&TrySwitchoverReply
 
 struct Part {
     name: &'static str,
-    words: &'static str,
     from: f64,
     ms: f64,
 }
 
 fn parts(timings: &[Timing]) -> impl Iterator<Item = Part> {
     let mut end = 0.0;
-    PARTS.into_iter().filter_map(move |(name, words)| {
+    PARTS.into_iter().filter_map(move |name| {
         let ms = timings.iter().find(|timing| timing.name == name)?.us as f64 / 1000.0;
         end += ms;
-        Some(Part { name, words, from: end - ms, ms })
+        Some(Part { name, from: end - ms, ms })
     })
 }
 
-fn words(ms: f64) -> String {
+fn duration(ms: f64) -> String {
     format::seconds(ms / 1000.0)
 }

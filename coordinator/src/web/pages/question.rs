@@ -21,11 +21,11 @@ pub(in crate::web) fn question(
     outcome: &Result<Option<TrySwitchoverReply>, Status>,
 ) -> PageReply {
     let (label, consequence) = action.label_and_consequence(status);
-    let tried = outcome.as_ref().ok().and_then(Option::as_ref);
-    let refusal = outcome.as_ref().map_or_else(Status::message, |_| tried.map_or("", |tried| &tried.reason));
+    let dry_run = outcome.as_ref().ok().and_then(Option::as_ref);
+    let refusal = outcome.as_ref().map_or_else(Status::message, |_| dry_run.map_or("", |dry_run| &dry_run.reason));
     let offered: BTreeSet<&str> = acceptable(refusal).chain(accepted.iter().map(String::as_str)).collect();
     let code = match outcome {
-        Ok(_) => tried.map(|tried| tried.code.clone()).unwrap_or_default(),
+        Ok(_) => dry_run.map(|dry_run| dry_run.code.clone()).unwrap_or_default(),
         Err(status) => {
             let error = Diagnostic::or_text(Diagnostic::from_status(status).as_ref(), refusal);
             shown(Occasion::Command(&action.verb()), &error)
@@ -37,7 +37,7 @@ pub(in crate::web) fn question(
         @if !refusal.is_empty() {
             section class="attention" role="alert" {
                 pre { (with_code(refusal, &code)) }
-                @if let Some(tried) = tried { (lines(&tried.evidence)) }
+                @if let Some(dry_run) = dry_run { (lines(&dry_run.evidence)) }
             }
         }
         section {
@@ -57,15 +57,15 @@ pub(in crate::web) fn question(
                 }
             }
         }
-        @if let Some(tried) = tried.filter(|tried| tried.reason.is_empty()) {
+        @if let Some(dry_run) = dry_run.filter(|dry_run| dry_run.reason.is_empty()) {
             section {
                 h2 { "The dry run succeeded" }
-                ol { @for what in &tried.course { li { (what) } } }
-                @if !tried.in_the_way.is_empty() { p { "It would wait for these transactions first:" } (lines(&tried.in_the_way)) }
-                (lines(&tried.notes))
+                ol { @for what in &dry_run.course { li { (what) } } }
+                @if !dry_run.in_the_way.is_empty() { p { "It would wait for these transactions first:" } (lines(&dry_run.in_the_way)) }
+                (lines(&dry_run.notes))
             }
         }
-        @if moves { section { (pauses(status, tried)) } }
+        @if moves { section { (pauses(status, dry_run)) } }
     };
     page(&label, Some(visitor), Refresh::Never, main)
 }

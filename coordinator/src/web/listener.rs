@@ -54,24 +54,24 @@ pub struct WebConfig {
 
 /// The socket for browsers.
 #[derive(Debug)]
-pub(crate) struct Door {
+pub(crate) struct Listener {
     listener: TcpListener,
     tls: BrowserTls,
     /// `https://host:port`
     pub(crate) url: String,
 }
 
-impl Door {
+impl Listener {
     pub(crate) fn new(
         (listener, address): (TcpListener, SocketAddr),
         config: WebConfig,
         own_tls: &Path,
         advertise: &str,
-    ) -> Result<Door, TlsError> {
+    ) -> Result<Listener, TlsError> {
         let tls = BrowserTls::load(TlsFiles::in_directory(config.tls_dir.as_deref().unwrap_or(own_tls)))?;
         let own = advertise.rsplit_once(':').map_or(advertise, |(host, _)| host);
         let host = config.host.map_or_else(|| format!("{own}:{}", address.port()), |host| host.to_string());
-        Ok(Door { listener, tls, url: format!("https://{host}") })
+        Ok(Listener { listener, tls, url: format!("https://{host}") })
     }
 
     /// Serves requests until it is cancelled.
