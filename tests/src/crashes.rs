@@ -12,7 +12,9 @@ use anyhow::{Context, Result, bail, ensure};
 use pgleap_common::failpoint::{STEP_FAILPOINTS, UNDO_FAILPOINTS};
 use pgleap_core::plan::Finish;
 use pgleap_core::plan::table::rows;
+use pgleap_proto::Code;
 use pgleap_proto::fleet::{OperationStatus, PlanReply, PlanStep};
+use pgleap_proto::states::OperationState;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -158,7 +160,7 @@ impl Storm {
                     return Ok(status);
                 }
                 ensure!(began.elapsed() < 2 * LIMIT, "it does not end: {}", describe(&status));
-                if status.state == "stopped" {
+                if status.is(OperationState::Stopped) {
                     self.go_on(fleet, &status).await?;
                 }
             }
@@ -205,14 +207,20 @@ impl Storm {
     /// retries the operation.
     async fn go_on(&mut self, fleet: &Fleet, status: &OperationStatus) -> Result<()> {
         ensure!(!status.reason.is_empty() && status.next.contains("retry"), "{}", describe(status));
-        let said = |what: String| status.reason.contains(&what);
-        // The server's own agent reports the dead server, or the agent of a node that streams from it. A seed has
-        // the name and the port of its new node, and cannot start any more once pg_upgrade has had it.
+        let code = status.diagnostic().code();
+        let names = |data: String| status.reason.contains(&data);
+        // The server's own agent reports the dead server, or the agent of a node that connects to it. A seed has
+        // the name and the port of its new node, and can no longer start after pg_upgrade.
         let missed = |server: &Server| {
+            let node = names(format!("node {} ", server.name));
             server.data_dir.join("global/pg_control").exists()
-                && (said("connecting to".into()) && said(format!("node {} ", server.name))
-                    || said("does not run".into()) && said(format!("port {} ", server.port))
-                    || said(format!("node {} ({}) is stopped", server.name, server.data_dir.display())))
+                && match code {
+                    Some(Code::ServerDown | Code::ConnectionFailed) => node,
+                    Some(Code::UpstreamConnectionFailed) => names(format!("port {} ", server.port)),
+                    Some(Code::CleanupServerDown) => node && names(format!("\"{}\"", server.data_dir.display())),
+                    // A step may give a failed connection a code of its own.
+                    _ => names(format!("node {} (port {},", server.name, server.port)),
+                }
         };
         // A server that seems to run may belong to pg_upgrade. If a crash has left a postmaster.pid,
         // pg_upgrade starts the server on trial and stops it again.
@@ -254,9 +262,9 @@ impl Storm {
         let missed: Vec<&Armed> = self.armed.iter().filter(|armed| !armed.met).collect();
         let events = fleet.events().await?;
         // A replica that was killed, and so stopped at another checkpoint, is not relinked, nor compared.
-        let said = |message: &str| message == "was done already" || message.contains("it was not relinked");
+        let skipped = |message: &str| message == "already done" || message.contains("not relinked");
         let found_done =
-            |step: &str| events.iter().any(|e| e.step == step && e.kind == "done" && said(&e.message));
+            |step: &str| events.iter().any(|e| e.step == step && e.kind == "done" && skipped(&e.message));
         let excused = |armed: &Armed| {
             armed.failpoint.contains("during-act")
                 || armed.failpoint.contains("after-act") && found_done(&armed.step)

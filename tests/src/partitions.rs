@@ -165,8 +165,9 @@ fn served_meanwhile((place, between, way): Partition) -> bool {
     }
 }
 
-/// Message of a pooler's agent that may end a pause but finds no side open.
-const NOBODY: &str = "nobody takes writes for certain";
+/// What a pooler's agent logs when a pause has expired and neither cluster is known to accept writes. Log lines
+/// have no error code.
+const WRITER_UNKNOWN: &str = "which cluster accepts writes";
 
 /// Cuts the network once in one switchover, and checks the result. The switchover moves writes away from the
 /// side that has them now, under a load of its own.
@@ -218,11 +219,11 @@ async fn meet(scenario: &mut Scenario, partition: Partition, number: i32) -> Res
     scenario.prove_both_sides(writer, &records).await
 }
 
-/// Returns how often the agent of each pooler host has logged [`NOBODY`] so far.
+/// Returns how often the agent of each pooler host has logged [`WRITER_UNKNOWN`] so far.
 fn said_by_poolers(scenario: &Scenario) -> Result<Vec<usize>> {
     let count = |host: &str| -> Result<usize> {
         let log = scenario.fleet.base.join(format!("log/agent-{host}.log"));
-        Ok(std::fs::read_to_string(log)?.matches(NOBODY).count())
+        Ok(std::fs::read_to_string(log)?.matches(WRITER_UNKNOWN).count())
     };
     scenario.fleet.poolers.iter().map(|pooler| count(&pooler.name)).collect()
 }

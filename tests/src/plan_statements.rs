@@ -65,8 +65,9 @@ impl Printed {
             .steps
             .iter()
             .flat_map(|step| &step.commands)
-            .find_map(|line| line.split_once("each second: "));
-        let (_, beat) = beat.context("the plan shows no heartbeat")?;
+            .filter(|line| line.starts_with('#') && line.contains(".marker "))
+            .find_map(|line| line.get(line.find("UPDATE ")?..));
+        let beat = beat.context("the plan shows no heartbeat")?;
         statements.push(("heartbeat".to_owned(), squeezed(beat)));
         Ok(Printed { statements })
     }

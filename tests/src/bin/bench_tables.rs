@@ -8,9 +8,10 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
+use pgleap_proto::fleet::TrySwitchoverReply;
 use pgleap_tests::applications::Applications;
 use pgleap_tests::scenario::{LIMIT, Scenario};
-use pgleap_tests::switching::{self, Side};
+use pgleap_tests::switching::{self, ACCEPT_WATCHED, Side};
 
 #[tokio::main]
 async fn main() -> ExitCode {
@@ -59,12 +60,11 @@ async fn bench() -> Result<()> {
         say(&format!("phase {}: {:.1} s", phase.name, phase.seconds))?;
     }
     for writer in [Side::New, Side::Old] {
-        let tried = scenario.dry_run(writer.other()).await?;
-        say(tried
-            .stdout
-            .lines()
-            .find(|line| line.contains("expect about"))
-            .with_context(|| tried.text())?)?;
+        let command = switching::verb(writer.other());
+        let dry_run = [command, &fleet.name, "--dry-run", "--json", "--accept", ACCEPT_WATCHED];
+        let reply: TrySwitchoverReply = serde_json::from_str(&fleet.pgleap_ok(&dry_run).await?)?;
+        let expected_ms = reply.expected_ms.with_context(|| format!("no estimate in {reply:?}"))?;
+        say(&format!("pause estimated by a dry run: {expected_ms:.0} ms"))?;
         scenario.switch().await?;
         let status = fleet.status(&fleet.name).await?;
         let last = status.and_then(|status| status.traffic?.last).context("no switchover in the status")?;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use pgleap_proto::fleet::{Finding, OperationEvent, OperationStatus, StatusReply};
+use pgleap_proto::states::{OperationState, StepState};
 
 use super::eventually::{PAUSE, eventually_every};
 use super::fleet::Fleet;
@@ -190,7 +191,7 @@ impl Fleet {
         let cluster = self.name.clone();
         let last = eventually_every(pause, what, limit, || async {
             let Some(status) = self.status(&cluster).await? else { return Ok(None) };
-            let over = holds(&status) || status.state == "stopped";
+            let over = holds(&status) || status.is(OperationState::Stopped);
             Ok(over.then_some(status))
         })
         .await;
@@ -213,7 +214,7 @@ impl Fleet {
     /// As [`Fleet::wait_for`].
     pub async fn wait_phase(&self, phase: &str, limit: Duration) -> Result<OperationStatus> {
         self.wait_for(&format!("phase {phase}"), limit, |status| {
-            status.steps.iter().any(|step| step.phase == phase && step.state != "pending")
+            status.steps.iter().any(|step| step.phase == phase && !step.is(StepState::Pending))
         })
         .await
     }
@@ -224,7 +225,7 @@ impl Fleet {
     /// As [`Fleet::wait_for`].
     pub async fn wait_step(&self, id: &str, limit: Duration) -> Result<OperationStatus> {
         self.wait_every(UNHURRIED, id, limit, |status| {
-            status.steps.iter().any(|step| step.id == id && step.state == "done")
+            status.steps.iter().any(|step| step.id == id && step.is(StepState::Done))
         })
         .await
     }
@@ -234,7 +235,7 @@ impl Fleet {
     /// # Errors
     /// When it has not stopped within `limit`.
     pub async fn wait_stopped(&self, what: &str, limit: Duration) -> Result<OperationStatus> {
-        let stopped = self.wait_every(UNHURRIED, what, limit, |status| status.state == "stopped").await?;
+        let stopped = self.wait_every(UNHURRIED, what, limit, |status| status.is(OperationState::Stopped)).await?;
         ensure!(!stopped.code.is_empty(), "a stop without a code: {}", stopped.reason);
         Ok(stopped)
     }
@@ -298,7 +299,7 @@ impl Fleet {
 
 /// Describes an operation that has stopped: its reason, its evidence and its unfinished steps.
 pub fn describe(status: &OperationStatus) -> String {
-    let steps = status.steps.iter().filter(|step| !matches!(step.state.as_str(), "pending" | "done"));
+    let steps = status.steps.iter().filter(|step| !step.is(StepState::Pending) && !step.is(StepState::Done));
     let steps: Vec<String> =
         steps.map(|step| format!("  {} {}: {}", step.id, step.state, step.message)).collect();
     format!(
