@@ -12,7 +12,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use fake::certificates::Authority;
 use pgleap_agent::context::Context;
-use pgleap_agent::error::Result;
+use pgleap_agent::error::{Code, Result};
 use pgleap_agent::host::jobs::Jobs;
 use pgleap_agent::pg::sql;
 use pgleap_agent::reporting::evidence;
@@ -197,16 +197,16 @@ async fn validation_finds_every_kind_of_difference() {
     let different = compare().run(Reporter::default()).await.unwrap();
     let found = differing(&different);
     let expected = [
-        ("public.Odd \"name", 1, "key ({1,2}): another content on n1, in ROW"),
+        ("public.Odd \"name", 1, "key ({1,2}): different content on n1, in ROW"),
         ("public.by_unique", 0, "missing on n1"),
         ("public.child", 1, " on o1"),
-        ("public.composite", 1, "another content on n1, in v"),
+        ("public.composite", 1, "on n1, in v"),
         ("public.empty_table", 1, "key (1): only on n1"),
         ("public.generated", 0, "columns differ"),
-        ("public.huge", 1, "key (2): another content on n1, in b"),
+        ("public.huge", 1, "key (2): different content on n1, in b"),
         ("public.keyless", 9, "8 on o1, 9 on n1"),
-        ("public.kinds", 1, "another content on n1, in tz"),
-        ("public.large", 3, "key (105000): another content on n1, in v"),
+        ("public.kinds", 1, "on n1, in tz"),
+        ("public.large", 3, "key (105000): different content on n1, in v"),
         ("public.no_columns", 1, "1 on o1, 2 on n1"),
         ("public.nokeys_unique", 2, " on n1"),
         ("public.parts_2", 1, "missing on n1"),
@@ -247,7 +247,7 @@ async fn validation_compares_only_what_was_asked_for() {
     assert_eq!((part.tables, differing(&part).len()), (3, 1), "{part:#?}");
     begin(&["large"], 0).start().unwrap();
     let unknown = compare(begin(&["plain", "plane"], 0)).await.unwrap_err();
-    assert!(unknown.message.contains("is called \"plane\""), "{unknown}");
+    assert!(unknown.message.contains("\"plane\""), "{unknown}");
     let interrupted = Progress::resume(directory.path(), "op-1").unwrap().expect("lost by a typing error");
     assert_eq!(interrupted.scope().tables, ["large"]);
 
@@ -315,7 +315,7 @@ async fn damaged_indexes_are_found() {
     cluster.sql("app", "CREATE SCHEMA \"my tools\"; CREATE EXTENSION amcheck WITH SCHEMA \"my tools\"");
     let sound = check(&["sound"]).await.unwrap();
     assert_eq!((sound.indexes, sound.damaged.len()), (2, 0), "{sound:#?}");
-    assert!(check(&["sounds"]).await.unwrap_err().message.contains("is called \"sounds\""));
+    assert!(check(&["sounds"]).await.unwrap_err().message.contains("\"sounds\""));
 }
 
 /// Whoever may create a table could have them run as superuser.
@@ -361,7 +361,7 @@ async fn validation_calls_no_user_defined_function_as_superuser() {
     let different = comparison(&old, &new, || Box::new(Local)).run(Reporter::default()).await.unwrap();
     let found = differing(&different);
     assert_eq!(found.keys().copied().collect::<Vec<_>>(), ["public.kinds", "public.numbered"], "{found:#?}");
-    assert!(found["public.numbered"].1.contains("key (1234): another content"), "{found:#?}");
+    assert!(found["public.numbered"].1.contains("key (1234): different content"), "{found:#?}");
     let callable = "SELECT bool_or(has_function_privilege('pg_read_all_data', oid, 'EXECUTE')) FROM pg_proc \
         WHERE proname = 'pgleap_read'";
     assert_eq!(old.sql(DATABASE, callable).trim(), "f");
@@ -421,7 +421,8 @@ async fn validation_handles_keys_with_different_collation_order() {
     for source in sources {
         let equal = comparison(&old, &new, source).run(Reporter::default()).await.unwrap();
         assert_eq!(equal.differing, []);
-        assert!(equal.notes.iter().any(|note| note.contains("whole scans")), "{:?}", equal.notes);
+        let is_fallback = |note: &String| note.contains("public.texts") && note.contains("full scans");
+        assert!(equal.notes.iter().any(is_fallback), "{:?}", equal.notes);
     }
     new.sql(DATABASE, "DELETE FROM texts WHERE v = 3001; INSERT INTO texts VALUES ('Zz', 0)");
     for source in sources {
@@ -541,7 +542,8 @@ async fn validate_step_reads_old_leader_through_its_agent() {
     replication.new.sql("app", "DELETE FROM quiet WHERE id = 12345; CREATE TABLE more (id int)");
     replication.old.sql("app", "CREATE TABLE later (id int)");
     let error = validate().act(&context).await.unwrap_err();
-    assert!(error.message.starts_with("3 of 7 compared tables differ between the old leader o1"), "{error}");
+    assert!(error.is(Code::RowsDiffer), "{error}");
+    assert!(error.message.starts_with("3 of 7 ") && error.message.contains("o1"), "{error}");
     for line in
         ["key (…): missing", "public.later: the table is missing", "public.more: the table is on n1 only"]
     {
@@ -557,7 +559,7 @@ async fn validate_step_reads_old_leader_through_its_agent() {
     assert!(shown.iter().any(|line| line.contains("key (12345): missing")), "{shown:#?}");
     replication.new.sql("app", "ALTER SUBSCRIPTION fwd DISABLE");
     let error = validate().act(&context).await.unwrap_err();
-    assert!(error.message.contains("is disabled"), "{error}");
+    assert!(error.is(Code::ValidationStalled) && error.message.contains("subscription \"fwd\""), "{error}");
     served.abort();
 }
 

@@ -102,15 +102,15 @@ mod tests {
     #[test]
     fn refuses_nested_relative_climbing_and_patterns() {
         for (old, new, part) in [
-            ("/n3", "/n3/18", "one another"),
-            ("/n3/18", "/n3/18", "one another"),
+            ("/n3", "/n3/18", "/n3 and /n3/18"),
+            ("/n3/18", "/n3/18", "/n3/18 and /n3/18"),
             ("n3/15", "/n3/18", "not absolute"),
             ("/n3/15", "/n3/../18", "\"..\""),
             ("/n3/1*5", "/n3/18", "pattern"),
             ("/n3/15\n", "/n3/18", "control"),
         ] {
             let error = Pair::of(Path::new(old), Path::new(new)).unwrap_err();
-            assert!(error.message.contains(part), "{old} {new}: {error}");
+            assert!(error.is(Code::RelinkLayout) && error.message.contains(part), "{old} {new}: {error}");
         }
     }
 

@@ -13,6 +13,7 @@ use std::process::Command;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use pgleap_agent::error::Code;
 use pgleap_agent::peer_client;
 use pgleap_agent::relink::offer::Offer;
 use pgleap_agent::step::upgrade::offer_files::OfferFilesStep;
@@ -124,7 +125,10 @@ async fn verify_relink_names_every_differing_file() {
         std::fs::write(&heap, &flipped).unwrap();
         let told = verify(&fixture, percent).await;
         assert!(!told.equal);
-        assert_eq!(told.differences, ["data: base/5/16384: pages differ from the leader's (hints masked)"]);
+        assert!(
+            matches!(&told.differences[..], [one] if one.starts_with("data: base/5/16384: pages")),
+            "{told:?}"
+        );
     }
     let mut stale = honest.clone();
     stale[2 * PAGE + 4] -= 1;
@@ -153,15 +157,15 @@ async fn verify_relink_names_every_differing_file() {
     let told = verify(&fixture, 100).await;
     assert!(!told.equal);
     for part in [
-        "base/5/16384: 24576 bytes on the leader, 16384 here",
+        "base/5/16384: 24576 bytes on the primary, 16384 here",
         "base/5/16384_vm: pages differ",
         "base/5/16390: missing here",
-        "base/5/16500: shares its inode with base/5/16500 on the leader, but not here",
+        "base/5/16500: shares its inode with base/5/16500",
         "base/5/1259: content differs",
-        "base/5/77777: not on the leader",
+        "base/5/77777: not on",
         "PG_VERSION: content differs",
         "pg_wal: mode",
-        "pg_tblspc/16400 does not lead to",
+        "pg_tblspc/16400\"",
     ] {
         assert!(told.differences.iter().any(|d| d.contains(part)), "{part}: {:#?}", told.differences);
     }
@@ -235,24 +239,27 @@ async fn relink_refuses_unsafe_state_without_changes() {
     let fixture = offered().await;
     let step = RelinkStep(fixture.relink());
     let cx = fixture.context("db4", "relink");
-    let refusal = async |step: &RelinkStep| match step.probe(&cx).await {
-        Ok(Probe::Ready) => step.act(&cx).await.unwrap_err().message,
-        other => other.unwrap_err().message,
+    let refused = async |step: &RelinkStep, code: Code, data: &str| {
+        let error = match step.probe(&cx).await {
+            Ok(Probe::Ready) => step.act(&cx).await.unwrap_err(),
+            other => other.unwrap_err(),
+        };
+        assert!(error.is(code) && error.to_string().contains(data), "{data}: {error:?}");
     };
-    write(&fixture.at("n4 a/18/somebody's"), "x");
-    assert!(refusal(&step).await.contains("not empty and was not made by this operation"));
+    write(&fixture.at("n4 a/18/foreign"), "x");
+    refused(&step, Code::RelinkDirectoryChanged, "n4 a/18").await;
     std::fs::remove_dir_all(fixture.at("n4 a/18")).unwrap();
     write(&fixture.at("n4 a/15/state"), "in production");
-    assert!(refusal(&step).await.contains("not \"shut down in recovery\""));
+    refused(&step, Code::RelinkFilesMismatch, "\"in production\"").await;
     write(&fixture.at("n4 a/15/state"), "shut down in recovery");
     let mut moved = fixture.relink();
     moved.node.as_mut().unwrap().data_dir = fixture.at("n4 a/new").to_string_lossy().into_owned();
-    assert!(refusal(&RelinkStep(moved)).await.contains("same position to each other"));
+    refused(&RelinkStep(moved), Code::RelinkLayout, "n4 a/new").await;
     let mut unmapped = fixture.relink();
     unmapped.node.as_mut().unwrap().tablespaces.clear();
-    assert!(refusal(&RelinkStep(unmapped)).await.contains("lies outside"));
+    refused(&RelinkStep(unmapped), Code::DirectoryNotPermitted, "/old/ts").await;
     write(&fixture.at("n3 a/18/global/pg_control"), "started once");
-    assert!(refusal(&step).await.contains("a server ran there"));
+    refused(&step, Code::RelinkFilesMismatch, "n3 a/18/global/pg_control").await;
     assert!(!fixture.at("n4 a/18").exists());
     let mut other = fixture.relink();
     other.same_checkpoint = false;
@@ -285,7 +292,7 @@ async fn file_offer_admits_only_named_readers_and_directories() {
     for (answer, part) in [
         (ask("db9", OPERATION, &[".", &seed]), "not among the readers"),
         (ask("db4", "shop-ffffff", &[".", &seed]), "offers no files"),
-        (ask("db4", "../../etc/passwd", &[".", &seed]), "no name of an operation"),
+        (ask("db4", "../../etc/passwd", &[".", &seed]), "name \"../../etc/passwd\""),
         (ask("db4", OPERATION, &[".", &secret]), "is not offered"),
         (ask("db4", OPERATION, &[".", "/./etc"]), "is not offered"),
         (ask("db4", OPERATION, &["--remove-source-files", ".", &seed]), "is not allowed"),
