@@ -21,9 +21,6 @@ pub struct Applications {
 
 impl Applications {
     /// Creates the database with this many tables, and writes rows into each.
-    ///
-    /// # Errors
-    /// When a statement fails.
     pub async fn create(primary: &Server, database: &str, tables: u32) -> Result<Applications> {
         primary.execute("postgres", &format!("CREATE DATABASE {}", ident(database))).await?;
         let applications = Applications { database: database.to_owned() };
@@ -42,9 +39,6 @@ impl Applications {
     }
 
     /// Inserts, changes and deletes rows in every table, as the applications would.
-    ///
-    /// # Errors
-    /// When a statement fails.
     pub async fn write(&self, writer: &Server) -> Result<()> {
         let schemas = writer
             .value(&self.database, "SELECT count(*) FROM pg_namespace WHERE nspname ~ '^app[0-9]+$'")

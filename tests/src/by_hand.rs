@@ -1,8 +1,6 @@
-//! Converts a cluster with PostgreSQL's tools alone, as a person at a shell would do it. The benchmark
-//! compares pgleap's times with these times.
+//! A manual upgrade with PostgreSQL's tools alone, as the baseline of the benchmark.
 //!
-//! This conversion does only the work that every upgrade needs. It verifies nothing, has no way back, and
-//! runs without load.
+//! It does only the work that every upgrade needs: no verification, no reverse replication and no load.
 
 use std::time::Instant;
 
@@ -34,9 +32,6 @@ impl Raw {
 }
 
 /// Converts the cluster and upgrades it to two nodes of the new major.
-///
-/// # Errors
-/// When a tool fails.
 pub async fn convert(
     base: &Base,
     old: &Cluster,

@@ -1,6 +1,6 @@
-//! Makes logical replication in both directions by hand, and moves writes as a good script does: with the steps that nobody can leave
-//! out, side by side, over connections that are held open. It has no deadline, no way back and no proof. The benchmark compares
-//! pgleap's stalls with these stalls, on the same fleet and with the same clients.
+//! A switchover as a well-written script would perform it: only the essential steps, in parallel, over connections
+//! that are already open. It has no timeout, no abort and no verification. The benchmark compares pgleap's downtime
+//! with it, on the same fleet and with the same clients.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -20,31 +20,28 @@ const FORWARD: &str = "by_hand_fwd";
 /// The same for replication from new to old.
 const BACKWARD: &str = "by_hand_bwd";
 
-/// The two leaders, and everything between them and the clients.
+/// The two primaries, and everything between them and the clients.
 #[derive(Debug)]
 pub struct ByHand<'a> {
     /// The fleet's directory.
     pub base: &'a Base,
-    /// The old leader.
+    /// The old primary.
     pub old: &'a Server,
-    /// The new leader, upgraded and stopped; see [`crate::by_hand::convert`].
+    /// The new primary, upgraded and stopped; see [`crate::by_hand::convert`].
     pub new: &'a Server,
-    /// The new leader's replica, relinked but never started.
+    /// The new primary's standby, relinked but never started.
     pub replica: &'a Server,
     /// Password file of the replication role.
     pub passfile: &'a Path,
     /// Names of the databases.
     pub databases: &'a [String],
-    /// The poolers in front of the old leader.
+    /// The poolers in front of the old primary.
     pub poolers: &'a [PoolerHost],
 }
 
 impl ByHand<'_> {
-    /// Starts the new side, and makes publications, slots and subscriptions in both directions. No client may
-    /// have written to the old side since its conversion.
-    ///
-    /// # Errors
-    /// When a statement fails.
+    /// Starts the new cluster, and creates publications, slots and subscriptions in both directions. No client may
+    /// have written to the old cluster since its conversion.
     pub async fn prepare(&self) -> Result<()> {
         let conninfo = |server: &Server| {
             let passfile = self.passfile.display();
@@ -105,10 +102,7 @@ impl ByHand<'_> {
         Ok(())
     }
 
-    /// Moves writes from the old side to the new one (`forward`), or back.
-    ///
-    /// # Errors
-    /// When a statement fails.
+    /// Moves writes from the old cluster to the new one (`forward`), or back.
     pub async fn switch(&self, forward: bool) -> Result<()> {
         let (source, target) = if forward { (self.old, self.new) } else { (self.new, self.old) };
         let (follows, back) = if forward { (FORWARD, BACKWARD) } else { (BACKWARD, FORWARD) };
@@ -122,54 +116,54 @@ impl ByHand<'_> {
         let (mut sources, mut targets) = (all(source)?, all(target)?);
         let mut consoles = self.consoles()?;
 
-        // Before anybody waits: every session has answered once, and the target follows closely. PostgreSQL 15 starts one apply worker
-        // in five seconds at most.
+        // Before the pause, warm up every session and wait for a small lag. PostgreSQL 15 starts at most one apply
+        // worker every five seconds.
         let slots = format!(
             "FROM pg_replication_slots WHERE slot_name LIKE '{follows}\\_%' AND database = current_database()"
         );
         let near = format!(
             "SELECT bool_and(active AND pg_current_wal_lsn() - confirmed_flush_lsn < 1000000) {slots}"
         );
-        try_join_all(targets.iter_mut().map(|one| one.ask("SELECT 1"))).await?;
-        try_join_all(consoles.iter_mut().map(|one| one.ask("SHOW VERSION"))).await?;
+        try_join_all(targets.iter_mut().map(|one| one.query("SELECT 1"))).await?;
+        try_join_all(consoles.iter_mut().map(|one| one.query("SHOW VERSION"))).await?;
         for one in &mut sources {
-            while one.ask(&near).await? != "t" {
+            while one.query(&near).await? != "t" {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         }
 
-        try_join_all(consoles.iter_mut().map(|one| one.ask("PAUSE"))).await?;
+        try_join_all(consoles.iter_mut().map(|one| one.query("PAUSE"))).await?;
         let first = sources.first_mut().context("no database")?;
         self.reject(source, true)?;
         let clients = format!("FROM pg_stat_activity WHERE usename = '{APP}'");
-        first.ask("SELECT pg_reload_conf()").await?;
-        first.ask(&format!("SELECT pg_terminate_backend(pid) {clients}")).await?;
-        while first.ask(&format!("SELECT count(*) {clients}")).await? != "0" {
-            moment().await;
+        first.query("SELECT pg_reload_conf()").await?;
+        first.query(&format!("SELECT pg_terminate_backend(pid) {clients}")).await?;
+        while first.query(&format!("SELECT count(*) {clients}")).await? != "0" {
+            poll_delay().await;
         }
 
-        // Everything written has arrived: a row of its own, and the slot confirmed past the last position.
+        // Wait until a marker row has arrived and the slot is confirmed past the last LSN.
         let settle = sources.iter_mut().zip(&mut targets).map(async |(from, to)| {
-            let mark = from.ask("INSERT INTO by_hand.marks DEFAULT VALUES RETURNING id").await?;
-            let end = from.ask("SELECT pg_current_wal_lsn()").await?;
-            while to.ask(&format!("SELECT count(*) FROM by_hand.marks WHERE id = '{mark}'")).await? != "1" {
-                moment().await;
+            let mark = from.query("INSERT INTO by_hand.marks DEFAULT VALUES RETURNING id").await?;
+            let end = from.query("SELECT pg_current_wal_lsn()").await?;
+            while to.query(&format!("SELECT count(*) FROM by_hand.marks WHERE id = '{mark}'")).await? != "1" {
+                poll_delay().await;
             }
             let confirmed = format!("SELECT bool_and(confirmed_flush_lsn >= '{end}') {slots}");
-            while from.ask(&confirmed).await? != "t" {
-                moment().await;
+            while from.query(&confirmed).await? != "t" {
+                poll_delay().await;
             }
-            let sequences = from.ask(SEQUENCES).await?;
-            to.ask(&sequences).await?;
-            to.ask(&format!("ALTER SUBSCRIPTION {follows} DISABLE")).await?;
-            while from.ask(&format!("SELECT count(*) {slots} AND active")).await? != "0" {
-                moment().await;
+            let sequences = from.query(SEQUENCES).await?;
+            to.query(&sequences).await?;
+            to.query(&format!("ALTER SUBSCRIPTION {follows} DISABLE")).await?;
+            while from.query(&format!("SELECT count(*) {slots} AND active")).await? != "0" {
+                poll_delay().await;
             }
             let advance = format!(
                 "SELECT pg_replication_slot_advance(slot_name, pg_current_wal_flush_lsn()) FROM pg_replication_slots \
                  WHERE slot_name LIKE '{back}\\_%' AND database = current_database()"
             );
-            to.ask(&advance).await
+            to.query(&advance).await
         });
         try_join_all(settle).await?;
         for file in pooler_files(&poolers) {
@@ -178,43 +172,37 @@ impl ByHand<'_> {
             self.base.user.write(&file, &text, 0o600)?;
         }
         self.reject(target, false)?;
-        targets.first_mut().context("no database")?.ask("SELECT pg_reload_conf()").await?;
+        targets.first_mut().context("no database")?.query("SELECT pg_reload_conf()").await?;
         try_join_all(consoles.iter_mut().map(async |one| {
-            one.ask("RELOAD").await?;
-            one.ask("RESUME").await
+            one.query("RELOAD").await?;
+            one.query("RESUME").await
         }))
         .await?;
         let follow = format!("ALTER SUBSCRIPTION {back} ENABLE");
-        try_join_all(sources.iter_mut().map(|one| one.ask(&follow))).await.map(drop)
+        try_join_all(sources.iter_mut().map(|one| one.query(&follow))).await.map(drop)
     }
 
-    /// Pauses the poolers and resumes them at once, toward the same leader: the least that any switchover through
-    /// them costs. From then on they keep no spare server connections, which pgleap closes before its pause.
-    ///
-    /// # Errors
-    /// When a pooler refuses.
+    /// Pauses the poolers and resumes them immediately, with the same primary: the minimum cost of any switchover.
+    /// Afterwards they keep no spare server connections, which pgleap also closes before its pause.
     pub async fn pause_alone(consoles: &mut [Session]) -> Result<()> {
         for command in ["SET min_pool_size = 0", "SET server_login_retry = 0", "PAUSE", "RESUME"] {
-            try_join_all(consoles.iter_mut().map(|one| one.ask(command))).await?;
+            try_join_all(consoles.iter_mut().map(|one| one.query(command))).await?;
         }
         Ok(())
     }
 
     /// Opens the admin console of every pooler.
-    ///
-    /// # Errors
-    /// When psql does not start.
     pub fn consoles(&self) -> Result<Vec<Session>> {
         let poolers = self.poolers.iter().flat_map(|host| &host.poolers);
         poolers.map(|pooler| self.session(&pooler.socket_dir, pooler.port, CONSOLE, "pgbouncer")).collect()
     }
 
-    /// Writes rules that keep clients out of a server, or removes them.
-    fn reject(&self, server: &Server, keep_out: bool) -> Result<()> {
+    /// Adds or removes rules that reject the application's connections.
+    fn reject(&self, server: &Server, fenced: bool) -> Result<()> {
         let file = server.data_dir.join("pg_hba.conf");
         let rules = format!("local all {APP} reject\nhost all {APP} all reject\n");
         let rest = std::fs::read_to_string(&file)?.replace(&rules, "");
-        let text = if keep_out { rules + &rest } else { rest };
+        let text = if fenced { rules + &rest } else { rest };
         self.base.user.write(&file, &text, 0o600)
     }
 
@@ -225,21 +213,21 @@ impl ByHand<'_> {
         psql.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut psql = tokio::process::Command::from(psql).kill_on_drop(true).spawn()?;
         let (input, output) = (psql.stdin.take(), psql.stdout.take());
-        let answers = BufReader::new(output.context("no output")?).lines();
-        Ok(Session { psql, questions: input.context("no input")?, answers })
+        let output = BufReader::new(output.context("no output")?).lines();
+        Ok(Session { psql, input: input.context("no input")?, output })
     }
 }
 
-/// Between two questions of a loop.
-async fn moment() {
+/// Waits between two polls.
+async fn poll_delay() {
     tokio::time::sleep(Duration::from_millis(1)).await;
 }
 
-/// Prints the statements that set the sequences of the other side.
+/// Prints the statements that set the sequences of the other cluster.
 const SEQUENCES: &str = "SELECT format('SELECT format(''SELECT setval(%%L, %%s, %%L);'', %L, last_value, is_called) FROM %s', \
     oid::regclass::text, oid::regclass) FROM pg_class WHERE relkind = 'S' AND relpersistence = 'p' \\gexec";
 
-/// The files that have the poolers' database entries. Some include a file, which lies above their own directory.
+/// The files that have the poolers' database entries. Some include a file, which is above their own directory.
 fn pooler_files(poolers: &[&Pooler]) -> Vec<PathBuf> {
     let mut files: Vec<PathBuf> = poolers.iter().map(|pooler| pooler.config.clone()).collect();
     let shared = poolers.iter().filter_map(|p| p.socket_dir.parent().map(|d| d.join("databases.ini")));
@@ -253,19 +241,19 @@ fn pooler_files(poolers: &[&Pooler]) -> Vec<PathBuf> {
 #[derive(Debug)]
 pub struct Session {
     psql: Child,
-    questions: ChildStdin,
-    answers: Lines<BufReader<ChildStdout>>,
+    input: ChildStdin,
+    output: Lines<BufReader<ChildStdout>>,
 }
 
 impl Session {
     /// Returns what psql prints for a statement.
-    async fn ask(&mut self, sql: &str) -> Result<String> {
+    async fn query(&mut self, sql: &str) -> Result<String> {
         const END: &str = "end of the answer";
         // psql ends a statement at a semicolon or at its own command.
         let end = if sql.ends_with("gexec") { "" } else { ";" };
-        self.questions.write_all(format!("{sql}{end}\n\\echo {END}\n").as_bytes()).await?;
+        self.input.write_all(format!("{sql}{end}\n\\echo {END}\n").as_bytes()).await?;
         let mut answer = Vec::new();
-        while let Some(line) = self.answers.next_line().await? {
+        while let Some(line) = self.output.next_line().await? {
             if line == END {
                 return Ok(answer.join("\n"));
             }

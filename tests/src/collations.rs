@@ -1,4 +1,4 @@
-//! Tests what happens when the new side has another version of a collation than the old catalogs recorded:
+//! Tests what happens when the new cluster has another version of a collation than the old catalogs recorded:
 //! pgleap must rebuild the index.
 
 use anyhow::{Context, Result, bail, ensure};
@@ -8,9 +8,6 @@ use crate::scenario::Scenario;
 
 /// Creates a table of names in the first database of the old cluster, and records a version of their
 /// collation that no host has. Returns false and creates nothing if PostgreSQL was built without ICU.
-///
-/// # Errors
-/// When the table cannot be created.
 pub async fn sorted_by_an_old_version(scenario: &Scenario) -> Result<bool> {
     let database = scenario.databases.first().context("no database")?;
     let icu = "SELECT count(*)::text FROM pg_collation WHERE collname = 'en-x-icu'";
@@ -26,9 +23,6 @@ pub async fn sorted_by_an_old_version(scenario: &Scenario) -> Result<bool> {
 
 /// Checks that each new node has recorded its host's version of the collation, and that the operation reports
 /// the rebuilt index.
-///
-/// # Errors
-/// When either is not so.
 pub async fn sorted_by_the_new_version(scenario: &Scenario) -> Result<()> {
     let database = scenario.databases.first().context("no database")?;
     let sql = "SELECT (collversion = pg_collation_actual_version(oid))::text FROM pg_collation WHERE collname = 'en-x-icu'";
@@ -36,7 +30,7 @@ pub async fn sorted_by_the_new_version(scenario: &Scenario) -> Result<()> {
         let recorded = node.value(database, sql).await?;
         ensure!(recorded.as_deref() == Some("true"), "{} has another version than its host", node.name);
     }
-    let status = scenario.fleet.status(&scenario.fleet.name).await?.context("no operation shows")?;
+    let status = scenario.fleet.status(&scenario.fleet.name).await?.context("no operation in the status")?;
     let step = status.steps.iter().find(|step| step.id == "upgrade.refresh_collations");
     let output = step.and_then(|step| step.output.as_ref()?.kind.clone());
     let Some(output::Kind::Collations(found)) = output else { bail!("{output:?}") };

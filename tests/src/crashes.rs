@@ -2,7 +2,7 @@
 //!
 //! The failpoints of the crashes come from the plan, so that new steps are covered without changes here.
 //!
-//! Agents, coordinators and old servers are restarted at once, as systemd does. New servers are restarted
+//! Agents, coordinators and old servers are restarted immediately, as systemd does. New servers are restarted
 //! only after the operation has stopped because of them, as an operator would do it.
 
 use std::collections::BTreeMap;
@@ -24,10 +24,10 @@ use crate::harness::{Fleet, Server};
 use crate::scenario::LIMIT;
 
 /// Environment variable that limits the crashes to steps whose id contains its value.
-const ONLY: &str = "PGLEAP_CRASH_STEP";
+const STEP_FILTER_VARIABLE: &str = "PGLEAP_CRASH_STEP";
 
 /// How often an operation may stop and be retried.
-const PATIENCE: u32 = 40;
+const MAX_STOPS: u32 = 40;
 
 /// What to kill. The signal is always SIGKILL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,8 +65,8 @@ pub fn all() -> Vec<Crash> {
 
 /// Returns a function that chooses a crash for each step. The seed determines the choices.
 pub fn mixed(seed: u64) -> impl FnMut(&str) -> Crash {
-    let (mut dice, all) = (StdRng::seed_from_u64(seed), all());
-    move |_| all.choose(&mut dice).copied().unwrap_or(Crash { victim: Victim::Agent, failpoint: 0 })
+    let (mut rng, all) = (StdRng::seed_from_u64(seed), all());
+    move |_| all.choose(&mut rng).copied().unwrap_or(Crash { victim: Victim::Agent, failpoint: 0 })
 }
 
 /// What an operation does while processes are killed.
@@ -76,13 +76,13 @@ pub enum Course {
     Upgrade,
     /// It undoes every step.
     Cancel,
-    /// It undoes only the steps that were needed for two sides. The old side stays.
+    /// It undoes only the steps that were needed for two clusters. The old cluster stays.
     Finish,
 }
 
 impl Course {
     /// Whether the operation reaches a step of the plan, according to the step table.
-    fn comes_to(self, phase: &str, step: &str) -> bool {
+    fn reaches(self, phase: &str, step: &str) -> bool {
         let name = step.trim_start_matches(phase).trim_start_matches('.').split('/').next();
         let mut named = rows().filter(|row| row.phase.to_string() == phase && Some(row.name) == name);
         self != Course::Finish || named.any(|row| row.finish == Finish::TakeBack)
@@ -107,24 +107,21 @@ pub struct Storm {
     armed: Vec<Armed>,
     /// The reason of each time that the operation stopped and was retried.
     pub stops: Vec<String>,
-    /// Killed servers of the new side that have not been restarted.
+    /// Killed servers of the new cluster that have not been restarted.
     killed: Vec<Server>,
 }
 
 impl Storm {
     /// Prepares a crash for every step that the operation will run or undo. Call this before the operation
     /// begins to do so.
-    ///
-    /// # Errors
-    /// When there is no plan.
     pub async fn arm(fleet: &Fleet, course: Course, mut choose: impl FnMut(&str) -> Crash) -> Result<Storm> {
         let printed = fleet.pgleap_ok(&["plan", &fleet.name, "--json"]).await?;
         let plan: PlanReply = serde_json::from_str(&printed)?;
         ensure!(!plan.steps.is_empty(), "the plan has no steps");
         let failpoints = if course == Course::Upgrade { STEP_FAILPOINTS } else { UNDO_FAILPOINTS };
-        let only = std::env::var(ONLY).unwrap_or_default();
+        let only = std::env::var(STEP_FILTER_VARIABLE).unwrap_or_default();
         let mut armed = Vec::new();
-        let met = |step: &PlanStep| course.comes_to(&step.phase, &step.id) && step.id.contains(&only);
+        let met = |step: &PlanStep| course.reaches(&step.phase, &step.id) && step.id.contains(&only);
         for step in plan.steps.into_iter().filter(met) {
             let crash = choose(&step.id);
             let failpoint = format!("{}@{}", failpoints[crash.failpoint], step.id.replace('/', ":"));
@@ -134,42 +131,39 @@ impl Storm {
             }
             armed.push(Armed { step: step.id, host: step.host, crash, failpoint, met: false });
         }
-        ensure!(armed.len() > 2 || !only.is_empty(), "{course:?} comes to {armed:?} only");
+        ensure!(armed.len() > 2 || !only.is_empty(), "{course:?} reaches {armed:?} only");
         Ok(Storm { armed, stops: Vec::new(), killed: Vec::new() })
     }
 
     /// Kills and restarts processes until the operation satisfies `over`. Retries the operation when it
     /// stops.
-    ///
-    /// # Errors
-    /// When the operation does not end, or stops too often.
     pub async fn rage(
         &mut self,
         fleet: &mut Fleet,
         over: impl Fn(&OperationStatus) -> bool,
     ) -> Result<OperationStatus> {
         let name = fleet.name.clone();
-        let (began, mut looked) = (Instant::now(), None::<Instant>);
+        let (began, mut polled) = (Instant::now(), None::<Instant>);
         loop {
-            self.strike(fleet).await?;
-            if looked.is_none_or(|at| at.elapsed() > Duration::from_millis(300)) {
-                looked = Some(Instant::now());
-                let status = fleet.status(&name).await?.context("no operation shows")?;
+            self.kill_and_restart(fleet).await?;
+            if polled.is_none_or(|at| at.elapsed() > Duration::from_millis(300)) {
+                polled = Some(Instant::now());
+                let status = fleet.status(&name).await?.context("no operation in the status")?;
                 if over(&status) {
-                    self.start_what_lies(fleet).await?;
+                    self.start_killed_servers(fleet).await?;
                     return Ok(status);
                 }
-                ensure!(began.elapsed() < 2 * LIMIT, "it does not end: {}", describe(&status));
+                ensure!(began.elapsed() < 2 * LIMIT, "it did not complete: {}", describe(&status));
                 if status.is(OperationState::Stopped) {
-                    self.go_on(fleet, &status).await?;
+                    self.retry(fleet, &status).await?;
                 }
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
 
-    /// Restarts agents that have died, and kills every other process whose time has come.
-    async fn strike(&mut self, fleet: &mut Fleet) -> Result<()> {
+    /// Restarts agents that have died, and kills every other process whose failpoint is held.
+    async fn kill_and_restart(&mut self, fleet: &mut Fleet) -> Result<()> {
         for host in fleet.host_names() {
             if fleet.has_ended(&host) {
                 fleet.start_agent(&host).await?;
@@ -203,9 +197,9 @@ impl Storm {
         Ok(())
     }
 
-    /// Does what an operator does who reads `status`: starts a dead server if the status names one, and
+    /// Acts like an operator who reads `status`: starts a dead server if the status names one, and
     /// retries the operation.
-    async fn go_on(&mut self, fleet: &Fleet, status: &OperationStatus) -> Result<()> {
+    async fn retry(&mut self, fleet: &Fleet, status: &OperationStatus) -> Result<()> {
         ensure!(!status.reason.is_empty() && status.next.contains("retry"), "{}", describe(status));
         let code = status.diagnostic().code();
         let names = |data: String| status.reason.contains(&data);
@@ -230,14 +224,14 @@ impl Storm {
             self.killed.remove(at).start(&fleet.base).await?;
         }
         self.stops.push(status.reason.clone());
-        if self.stops.len() as u32 > PATIENCE {
-            bail!("it stopped {PATIENCE} times:\n{}", self.stops.join("\n"));
+        if self.stops.len() as u32 > MAX_STOPS {
+            bail!("it stopped {MAX_STOPS} times:\n{}", self.stops.join("\n"));
         }
         fleet.pgleap_ok(&["retry", &fleet.name]).await.map(drop)
     }
 
     /// Starts the killed servers of the new cluster that no later step needed, as an operator would.
-    async fn start_what_lies(&mut self, fleet: &Fleet) -> Result<()> {
+    async fn start_killed_servers(&mut self, fleet: &Fleet) -> Result<()> {
         let is_new = |server: &Server| fleet.new.iter().any(|node| node.data_dir == server.data_dir);
         for server in self.killed.drain(..).filter(|server| is_new(server) && !server.is_running()) {
             server.start(&fleet.base).await?;
@@ -261,7 +255,7 @@ impl Storm {
         }
         let missed: Vec<&Armed> = self.armed.iter().filter(|armed| !armed.met).collect();
         let events = fleet.events().await?;
-        // A replica that was killed, and so stopped at another checkpoint, is not relinked, nor compared.
+        // A standby that was killed, and so stopped at another checkpoint, is not relinked, nor compared.
         let skipped = |message: &str| message == "already done" || message.contains("not relinked");
         let found_done =
             |step: &str| events.iter().any(|e| e.step == step && e.kind == "done" && skipped(&e.message));
@@ -271,8 +265,8 @@ impl Storm {
         };
         let spared = missed.iter().find(|armed| !excused(armed)).map(|armed| &armed.failpoint);
         let missed: Vec<&String> = missed.iter().map(|armed| &armed.failpoint).collect();
-        let text = format!("met {met:?}; stopped: {:#?}; not met: {missed:?}", self.stops);
-        ensure!(spared.is_none(), "{spared:?} was spared: {text}");
+        let text = format!("reached {met:?}; stopped: {:#?}; not reached: {missed:?}", self.stops);
+        ensure!(spared.is_none(), "{spared:?} was never reached: {text}");
         Ok(text)
     }
 }

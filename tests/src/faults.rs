@@ -1,5 +1,5 @@
-//! Faults in the middle of a switchover. A process is held or ended at a named place, and possibly another
-//! process is killed meanwhile.
+//! Faults during a switchover. A process is held or aborted at a failpoint, and another process may be killed
+//! in the meantime.
 
 use std::time::Duration;
 
@@ -12,8 +12,8 @@ use crate::ledger;
 use crate::scenario::Scenario;
 use crate::switching::{ACCEPT_WATCHED, SWITCH_LIMIT, Side, verb};
 
-/// Places of the coordinator, in the order in which a switchover reaches them.
-pub const COORDINATOR_PLACES: [&str; 9] = [
+/// Failpoints of the coordinator, in the order in which a switchover reaches them.
+pub const COORDINATOR_FAILPOINTS: [&str; 9] = [
     "switchover.armed",
     "switchover.paused",
     "switchover.fenced",
@@ -25,25 +25,25 @@ pub const COORDINATOR_PLACES: [&str; 9] = [
     "switchover.followed",
 ];
 
-/// Places of agents, each with the host whose agent reaches it.
-pub const AGENT_PLACES: [(&str, Whose); 9] = [
-    ("pooler.paused", Whose::Pooler),
-    ("side.fenced", Whose::Source),
-    ("side.marked", Whose::Source),
-    ("side.settled", Whose::Target),
-    ("side.sealed", Whose::Source),
-    ("side.led", Whose::Target),
-    ("pooler.resumed", Whose::Pooler),
-    ("side.followed", Whose::Source),
-    ("side.aborted", Whose::Source),
+/// Failpoints of agents, each with the host whose agent reaches it.
+pub const AGENT_FAILPOINTS: [(&str, HostRole); 9] = [
+    ("pooler.paused", HostRole::Pooler),
+    ("side.fenced", HostRole::Source),
+    ("side.marked", HostRole::Source),
+    ("side.settled", HostRole::Target),
+    ("side.sealed", HostRole::Source),
+    ("side.led", HostRole::Target),
+    ("pooler.resumed", HostRole::Pooler),
+    ("side.followed", HostRole::Source),
+    ("side.aborted", HostRole::Source),
 ];
 
-/// A host, identified by its part in the switchover.
+/// A host, identified by its role in the switchover.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Whose {
-    /// The host of the leader that takes writes at the beginning.
+pub enum HostRole {
+    /// The host of the primary that accepts writes at the beginning.
     Source,
-    /// The host of the other leader.
+    /// The host of the other primary.
     Target,
     /// A host with poolers.
     Pooler,
@@ -51,7 +51,7 @@ pub enum Whose {
     SecondPooler,
     /// The host of the balancer.
     Balancer,
-    /// The host of a replica on the side that is to take writes.
+    /// The host of a standby in the cluster that is to accept writes.
     Replica,
 }
 
@@ -61,32 +61,31 @@ pub enum Victim {
     /// The coordinator.
     Coordinator,
     /// An agent.
-    Agent(Whose),
+    Agent(HostRole),
     /// A PgBouncer process.
     Pooler,
-    /// The server that takes writes at the beginning.
+    /// The server that accepts writes at the beginning.
     Source,
-    /// The server that is to take writes.
+    /// The server that is to accept writes.
     Target,
 }
 
 /// One fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// The coordinator is held at a place. Then a process is killed and restarted, and the coordinator goes
-    /// on.
+    /// The coordinator is held at a failpoint while a process is killed and restarted.
     Kill {
-        /// Place of the coordinator.
+        /// Failpoint of the coordinator.
         place: &'static str,
         /// What to kill.
         victim: Victim,
     },
-    /// An agent dies at one of its own places, and is restarted.
+    /// An agent dies at one of its own failpoints, and is restarted.
     AgentDies {
-        /// Place of the agent.
+        /// Failpoint of the agent.
         place: &'static str,
         /// Which agent dies.
-        whose: Whose,
+        role: HostRole,
     },
 }
 
@@ -95,21 +94,21 @@ impl Fault {
     pub fn name(self) -> String {
         match self {
             Fault::Kill { place, victim } => format!("{place} {victim:?}"),
-            Fault::AgentDies { place, whose } => format!("{place} dies {whose:?}"),
+            Fault::AgentDies { place, role } => format!("{place} dies {role:?}"),
         }
     }
 }
 
 /// Returns every possible fault.
 pub fn all() -> Vec<Fault> {
-    use Whose::{Balancer, Pooler, Replica, SecondPooler, Source, Target};
+    use HostRole::{Balancer, Pooler, Replica, SecondPooler, Source, Target};
     let agents = [Source, Target, Pooler, SecondPooler, Balancer, Replica].map(Victim::Agent);
     let victims = [Victim::Coordinator, Victim::Pooler, Victim::Source, Victim::Target];
     let victims: Vec<Victim> = victims.into_iter().chain(agents).collect();
-    let kills = COORDINATOR_PLACES
+    let kills = COORDINATOR_FAILPOINTS
         .iter()
         .flat_map(|place| victims.iter().map(|victim| Fault::Kill { place, victim: *victim }));
-    let deaths = AGENT_PLACES.iter().map(|(place, whose)| Fault::AgentDies { place, whose: *whose });
+    let deaths = AGENT_FAILPOINTS.iter().map(|(place, role)| Fault::AgentDies { place, role: *role });
     kills.chain(deaths).collect()
 }
 
@@ -122,28 +121,28 @@ pub fn seed(variable: &str) -> u64 {
 pub fn sample(seed: u64, count: usize) -> Vec<Fault> {
     use rand::SeedableRng;
     use rand::seq::IteratorRandom;
-    let mut dice = rand::rngs::StdRng::seed_from_u64(seed);
+    let mut rng = rand::rngs::StdRng::seed_from_u64(seed);
     let all = all();
-    let mut chosen = (0..all.len()).choose_multiple(&mut dice, count);
+    let mut chosen = (0..all.len()).choose_multiple(&mut rng, count);
     chosen.sort_unstable();
     chosen.into_iter().map(|index| all[index]).collect()
 }
 
-/// Longest time until clients are served again after the killed process was restarted.
+/// Timeout until clients are served again after the killed process was restarted.
 pub const SERVED: Duration = Duration::from_secs(30);
 
-/// Causes one fault in one switchover, and checks the result. The switchover moves writes away from the side
+/// Causes one fault in one switchover, and checks the result. The switchover moves writes away from the cluster
 /// that has them now, under a load of its own.
 ///
 /// # Errors
-/// When clients are not served again in time, when not exactly one side serves them, or when a transaction is
+/// When clients are not served again in time, when not exactly one cluster serves them, or when a transaction is
 /// lost or doubled.
 pub async fn survive(scenario: &mut Scenario, fault: Fault, number: i32) -> Result<()> {
-    let survived = meet(scenario, fault, number).await;
+    let survived = inject(scenario, fault, number).await;
     scenario.explain(survived).await
 }
 
-async fn meet(scenario: &mut Scenario, fault: Fault, number: i32) -> Result<()> {
+async fn inject(scenario: &mut Scenario, fault: Fault, number: i32) -> Result<()> {
     let from = scenario.writer(Duration::from_secs(30)).await?;
     let watch = scenario.watch_sides();
     scenario.load(load(number)).await?;
@@ -160,14 +159,13 @@ async fn meet(scenario: &mut Scenario, fault: Fault, number: i32) -> Result<()> 
             held(scenario, place, &verb).await?;
             kill_and_start(scenario, from, victim).await?;
             scenario.fleet.release(COORDINATOR, place)?;
-            // The place of the fault decides whether the switchover succeeds or is taken back. Both are
-            // correct.
+            // Depending on the failpoint, the switchover succeeds or is aborted. Both are correct.
             verb.end(SWITCH_LIMIT).await?;
         }
-        Fault::AgentDies { place, whose } => {
-            let host = host(scenario, from, whose)?;
+        Fault::AgentDies { place, role } => {
+            let host = host(scenario, from, role)?;
             if place == "side.aborted" {
-                // Make the switchover fail, because only then does the agent reach this place.
+                // Make the switchover fail, because only then does the agent reach this failpoint.
                 scenario.fleet.fail(COORDINATOR, "switchover.fenced")?;
             }
             scenario.fleet.abort(&host, place)?;
@@ -199,51 +197,45 @@ pub fn load(number: i32) -> ledger::Options {
     }
 }
 
-/// Starts the command that moves writes away from a side.
+/// Starts the command that moves writes away from a cluster.
 pub fn begin(scenario: &Scenario, from: Side) -> Running {
     scenario.fleet.begin(&[verb(from), &scenario.fleet.name, "--accept", ACCEPT_WATCHED])
 }
 
-fn host(scenario: &Scenario, from: Side, whose: Whose) -> Result<String> {
+fn host(scenario: &Scenario, from: Side, role: HostRole) -> Result<String> {
     let fleet = &scenario.fleet;
-    let name = match whose {
-        Whose::Source => Some(&scenario.leader(from).name),
-        Whose::Target => Some(&scenario.leader(from.other()).name),
-        Whose::Pooler => fleet.poolers.first().map(|host| &host.name),
-        Whose::SecondPooler => fleet.poolers.get(1).map(|host| &host.name),
-        Whose::Balancer => fleet.balancer.as_ref().map(|balancer| &balancer.host),
-        Whose::Replica => {
+    let name = match role {
+        HostRole::Source => Some(&scenario.leader(from).name),
+        HostRole::Target => Some(&scenario.leader(from.other()).name),
+        HostRole::Pooler => fleet.poolers.first().map(|host| &host.name),
+        HostRole::SecondPooler => fleet.poolers.get(1).map(|host| &host.name),
+        HostRole::Balancer => fleet.balancer.as_ref().map(|balancer| &balancer.host),
+        HostRole::Replica => {
             let nodes = if from == Side::Old { &fleet.new } else { &fleet.old.nodes };
             nodes.get(1).map(|node| &node.name)
         }
     };
-    name.cloned().with_context(|| format!("the fleet has no host for {whose:?}"))
+    name.cloned().with_context(|| format!("the fleet has no host for {role:?}"))
 }
 
-/// Waits until the coordinator is held. Fails at once if the command ends before.
-///
-/// # Errors
-/// When the coordinator does not reach the place.
+/// Waits until the coordinator is held. Fails immediately if the command exits before.
 pub async fn held(scenario: &Scenario, place: &str, verb: &Running) -> Result<()> {
-    let come = eventually(&format!("the coordinator to come to {place}"), SWITCH_LIMIT, || async {
+    let come = eventually(&format!("the coordinator to reach {place}"), SWITCH_LIMIT, || async {
         let held = scenario.fleet.is_held(COORDINATOR, place)?;
         Ok((held || verb.has_ended()).then_some(held))
     })
     .await?;
-    ensure!(come, "pgleap {} ended before the coordinator came to {place}", verb.name);
+    ensure!(come, "pgleap {} ended before the coordinator reached {place}", verb.name);
     Ok(())
 }
 
-/// Waits until the process has ended at its place, restarts it, and waits until the command ends.
-///
-/// # Errors
-/// When the process does not reach the place, or the command does not end.
+/// Waits until the process has exited at its failpoint, restarts it, and waits until the command exits.
 pub async fn dies(scenario: &mut Scenario, process: &str, place: &str, verb: Running) -> Result<()> {
     let began = std::time::Instant::now();
     while !scenario.fleet.has_ended(process) {
         if began.elapsed() > SWITCH_LIMIT || (verb.has_ended() && began.elapsed() > Duration::from_secs(20)) {
             let ran = verb.end(SWITCH_LIMIT).await?;
-            bail!("{process} never came to {place}; the verb ended with {}: {}", ran.code, ran.text());
+            bail!("{process} never reached {place}; the command exited with {}: {}", ran.code, ran.text());
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
@@ -254,8 +246,8 @@ pub async fn dies(scenario: &mut Scenario, process: &str, place: &str, verb: Run
 async fn kill_and_start(scenario: &mut Scenario, from: Side, victim: Victim) -> Result<()> {
     match victim {
         Victim::Coordinator => bail!("the coordinator is not killed while it is held"),
-        Victim::Agent(whose) => {
-            let host = host(scenario, from, whose)?;
+        Victim::Agent(role) => {
+            let host = host(scenario, from, role)?;
             scenario.fleet.kill_agent(&host);
             scenario.fleet.start_agent(&host).await
         }
@@ -273,11 +265,8 @@ async fn kill_and_start(scenario: &mut Scenario, from: Side, victim: Victim) -> 
     }
 }
 
-/// Waits until everything is as it should be after any switchover: one side takes writes, all poolers point
-/// to it, none is paused, and the other side follows. Returns the side that takes writes.
-///
-/// # Errors
-/// When this does not happen.
+/// Waits for the state after any switchover: one cluster accepts writes, all poolers point to it, none is paused,
+/// and the other cluster replicates from it. Returns the cluster that accepts writes.
 pub async fn at_rest(scenario: &Scenario) -> Result<Side> {
     eventually("poolers, fences and replication to agree", SWITCH_LIMIT, || async {
         let writer = scenario.writer(Duration::from_secs(5)).await?;
@@ -296,7 +285,7 @@ mod tests {
     #[test]
     fn samples_differ_by_seed_and_keep_the_order_of_the_matrix() {
         let all = all();
-        assert_eq!(all.len(), COORDINATOR_PLACES.len() * 10 + AGENT_PLACES.len());
+        assert_eq!(all.len(), COORDINATOR_FAILPOINTS.len() * 10 + AGENT_FAILPOINTS.len());
         let names: std::collections::BTreeSet<String> = all.iter().map(|fault| fault.name()).collect();
         assert_eq!(names.len(), all.len(), "two faults of one name");
         let place = |fault: &Fault| all.iter().position(|other| other == fault).unwrap();

@@ -2,11 +2,12 @@
 //!
 //! | module | purpose |
 //! | --- | --- |
-//! | `harness` | starts and ends processes |
-//! | `ledger` | writes a load, and looks for every acknowledged commit afterwards |
+//! | `harness` | starts and terminates processes |
+//! | `ledger` | writes a load, and verifies every acknowledged commit afterwards |
 //! | `schema` | creates databases with many kinds of objects |
 //! | `snapshot` | checks whether a cluster is exactly as it was |
 //! | `world` | checks the same for a whole fleet |
+//! | `cleanup` | checks what remains after `cancel` and `finish` |
 //! | `scenario` | combines these modules |
 //! | `switching` | common parts of scenarios that move traffic |
 //! | `patroni_fleets` | common parts of scenarios with Patroni |
@@ -15,6 +16,7 @@
 pub mod applications;
 pub mod by_hand;
 pub mod by_hand_switchover;
+pub mod cleanup;
 pub mod collations;
 pub mod crashes;
 pub mod faults;
@@ -33,5 +35,4 @@ pub mod snapshot;
 pub mod stalls;
 pub mod swarm;
 pub mod switching;
-pub mod taken_back;
 pub mod world;

@@ -1,4 +1,4 @@
-//! Cuts the network between hosts: at random while something runs, or at a named place of a switchover.
+//! Cuts the network between hosts: at random while something runs, or at a failpoint of a switchover.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
 
-use crate::faults::{COORDINATOR_PLACES, SERVED, at_rest, begin, held, load};
+use crate::faults::{COORDINATOR_FAILPOINTS, SERVED, at_rest, begin, held, load};
 use crate::harness::coordinators::member_host;
 use crate::harness::eventually;
 use crate::harness::failpoints::COORDINATOR;
@@ -26,10 +26,10 @@ fn between(from: &[String], to: &[String], both: bool) -> Vec<Link> {
     pairs.flat_map(back).collect()
 }
 
-/// Random network failures: cuts a random part of the network for a random time, mends it, and starts over.
+/// Random network failures: cuts a random part of the network for a random time, restores it, and starts over.
 #[derive(Debug)]
 pub struct Weather {
-    dice: StdRng,
+    rng: StdRng,
     hosts: Vec<String>,
     /// Number of cuts so far, for messages.
     pub cuts: u32,
@@ -38,13 +38,10 @@ pub struct Weather {
 impl Weather {
     /// Creates random failures. The same seed gives the same failures.
     pub fn new(seed: u64, hosts: Vec<String>) -> Weather {
-        Weather { dice: StdRng::seed_from_u64(seed), hosts, cuts: 0 }
+        Weather { rng: StdRng::seed_from_u64(seed), hosts, cuts: 0 }
     }
 
-    /// Causes failures until the future `disturbed` has ended, and then mends the network.
-    ///
-    /// # Errors
-    /// When the future fails, or the network cannot be cut.
+    /// Causes failures until the future `disturbed` has ended, and then restores the network.
     pub async fn during<T>(
         &mut self,
         network: &Network,
@@ -52,35 +49,35 @@ impl Weather {
     ) -> Result<T> {
         let ended = tokio::select! {
             ended = disturbed => ended,
-            broken = self.rage(network) => broken.map(|never| match never {}),
+            broken = self.inject_cuts(network) => broken.map(|never| match never {}),
         };
-        network.mend_all()?;
+        network.restore_all()?;
         ended
     }
 
-    async fn rage(&mut self, network: &Network) -> Result<std::convert::Infallible> {
+    async fn inject_cuts(&mut self, network: &Network) -> Result<std::convert::Infallible> {
         loop {
-            tokio::time::sleep(Duration::from_millis(self.dice.random_range(200..2500))).await;
+            tokio::time::sleep(Duration::from_millis(self.rng.random_range(200..2500))).await;
             let links = self.next();
             for (from, to) in &links {
                 network.cut(from, to)?;
             }
             self.cuts += 1;
-            tokio::time::sleep(Duration::from_millis(self.dice.random_range(300..6000))).await;
-            network.mend_all()?;
+            tokio::time::sleep(Duration::from_millis(self.rng.random_range(300..6000))).await;
+            network.restore_all()?;
         }
     }
 
     /// Returns the next links to cut: between two hosts, or between one host and all others; in one direction
     /// or in both.
     fn next(&mut self) -> Vec<Link> {
-        self.hosts.shuffle(&mut self.dice);
-        let others = if self.dice.random_bool(0.5) { 1 } else { self.hosts.len() - 1 };
-        between(&self.hosts[..1], &self.hosts[1..=others], self.dice.random_bool(0.6))
+        self.hosts.shuffle(&mut self.rng);
+        let others = if self.rng.random_bool(0.5) { 1 } else { self.hosts.len() - 1 };
+        between(&self.hosts[..1], &self.hosts[1..=others], self.rng.random_bool(0.6))
     }
 }
 
-/// Which hosts are cut off from each other while a switchover is held at a place.
+/// Which hosts are cut off from each other while a switchover is held at a failpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Between {
     /// The leading coordinator and all other hosts.
@@ -93,9 +90,9 @@ pub enum Between {
     Source,
     /// All coordinators and the host to which writes are moved.
     Target,
-    /// The old and the new write owner: their agents and their databases.
+    /// The two primaries: their agents and their databases.
     Sides,
-    /// One host with poolers, and the agents and databases of both sides.
+    /// One host with poolers, and the agents and databases of both clusters.
     PoolerAndSides,
 }
 
@@ -110,29 +107,29 @@ pub const BETWEEN: [Between; 7] = [
     Between::PoolerAndSides,
 ];
 
-/// In which direction nothing arrives. The first-named group of [`Between`] is the point of view.
+/// The direction in which packets are dropped. The first-named group of [`Between`] is the point of view.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Way {
+pub enum Direction {
     /// In both directions.
     Both,
     /// The first group can receive but not send.
-    Muted,
+    Outbound,
     /// The first group can send but not receive.
-    Deaf,
+    Inbound,
 }
 
-/// All variants of [`Way`].
-pub const WAYS: [Way; 3] = [Way::Both, Way::Muted, Way::Deaf];
+/// All variants of [`Direction`].
+pub const DIRECTIONS: [Direction; 3] = [Direction::Both, Direction::Outbound, Direction::Inbound];
 
-/// A cut at a place.
-pub type Partition = (&'static str, Between, Way);
+/// A cut at a failpoint.
+pub type Partition = (&'static str, Between, Direction);
 
-/// Returns every cut at every place.
+/// Returns every cut at every failpoint.
 pub fn all() -> Vec<Partition> {
     let mut all = Vec::new();
-    for place in COORDINATOR_PLACES {
+    for place in COORDINATOR_FAILPOINTS {
         for between in BETWEEN {
-            all.extend(WAYS.map(|way| (place, between, way)));
+            all.extend(DIRECTIONS.map(|direction| (place, between, direction)));
         }
     }
     all
@@ -140,27 +137,27 @@ pub fn all() -> Vec<Partition> {
 
 /// Returns `count` cuts that the seed selects.
 pub fn sample(seed: u64, count: usize) -> Vec<Partition> {
-    let mut dice = StdRng::seed_from_u64(seed);
-    all().choose_multiple(&mut dice, count).copied().collect()
+    let mut rng = StdRng::seed_from_u64(seed);
+    all().choose_multiple(&mut rng, count).copied().collect()
 }
 
 /// Longest time that clients may wait while a cut lasts: the deadline of the pause in this scenario, plus the
-/// time in which the agents find out which side is open.
+/// time in which the agents find out which cluster is open.
 pub const DEADLINE: Duration = Duration::from_secs(30);
 
 /// Whether clients must be served while the cut lasts.
 ///
-/// They must, except when the side that has to open cannot be told so:
-/// - The target is cut off after the source was sealed. The coordinator still asks the target whether it is
-///   there while it seals the source, so an earlier cut is noticed in time.
-/// - The source is sealed, but its answer does not arrive, and so no new connection to it succeeds either.
-///   The source must not open by itself, because it cannot know the decision.
+/// They must, except when the cluster that has to open cannot be notified:
+/// - The target is cut off after the source was sealed. The coordinator still checks that the target is
+///   reachable while it seals the source, so an earlier cut is noticed in time.
+/// - The source is sealed, but its response does not arrive, and so no new connection to it succeeds either.
+///   The source must not open on its own, because it cannot know the decision.
 ///
 /// In these cases clients wait, or are served if the message arrived before the cut.
-fn served_meanwhile((place, between, way): Partition) -> bool {
+fn served_meanwhile((place, between, direction): Partition) -> bool {
     match between {
         Between::Target => !["switchover.sealed", "switchover.decided"].contains(&place),
-        Between::Source if way == Way::Muted => !["switchover.fenced", "switchover.settled"].contains(&place),
+        Between::Source if direction == Direction::Outbound => !["switchover.fenced", "switchover.settled"].contains(&place),
         _ => true,
     }
 }
@@ -170,19 +167,19 @@ fn served_meanwhile((place, between, way): Partition) -> bool {
 const WRITER_UNKNOWN: &str = "which cluster accepts writes";
 
 /// Cuts the network once in one switchover, and checks the result. The switchover moves writes away from the
-/// side that has them now, under a load of its own.
+/// cluster that has them now, under a load of its own.
 ///
 /// # Errors
-/// When clients are not served again in time, when not exactly one side serves them, or when a transaction is
+/// When clients are not served again in time, when not exactly one cluster serves them, or when a transaction is
 /// lost or doubled.
 pub async fn survive(scenario: &mut Scenario, partition: Partition, number: i32) -> Result<()> {
-    let survived = meet(scenario, partition, number).await;
-    let mended = scenario.fleet.base.network.mend_all();
-    scenario.explain(survived).await.and(mended)
+    let survived = inject(scenario, partition, number).await;
+    let restored = scenario.fleet.base.network.restore_all();
+    scenario.explain(survived).await.and(restored)
 }
 
-async fn meet(scenario: &mut Scenario, partition: Partition, number: i32) -> Result<()> {
-    let (place, between, way) = partition;
+async fn inject(scenario: &mut Scenario, partition: Partition, number: i32) -> Result<()> {
+    let (place, between, direction) = partition;
     let from = scenario.writer(Duration::from_secs(30)).await?;
     let watch = scenario.watch_sides();
     scenario.load(load(number)).await?;
@@ -190,8 +187,8 @@ async fn meet(scenario: &mut Scenario, partition: Partition, number: i32) -> Res
     scenario.fleet.hold(COORDINATOR, place)?;
     let verb = begin(scenario, from);
     held(scenario, place, &verb).await?;
-    let said = said_by_poolers(scenario)?;
-    for (sender, receiver) in links(scenario, from, between, way).await? {
+    let warnings = warnings_of_poolers(scenario)?;
+    for (sender, receiver) in links(scenario, from, between, direction).await? {
         scenario.fleet.base.network.cut(&sender, &receiver)?;
     }
     scenario.fleet.release(COORDINATOR, place)?;
@@ -199,18 +196,18 @@ async fn meet(scenario: &mut Scenario, partition: Partition, number: i32) -> Res
         scenario.write_more_within(30, DEADLINE).await.context("while the cut lasts")?;
     } else {
         let (before, poolers) = (scenario.acknowledged(), scenario.fleet.poolers.len());
-        let ended = eventually("the poolers to ask who is open, or clients to be served", DEADLINE, || {
+        let ended = eventually("the poolers to poll both clusters, or clients to be served", DEADLINE, || {
             let now = scenario.acknowledged();
-            let said =
-                said_by_poolers(scenario).map(|now| now.iter().zip(&said).filter(|(a, b)| a > b).count());
-            async move { Ok((said? == poolers || now > before + 30).then_some(())) }
+            let warnings =
+                warnings_of_poolers(scenario).map(|now| now.iter().zip(&warnings).filter(|(a, b)| a > b).count());
+            async move { Ok((warnings? == poolers || now > before + 30).then_some(())) }
         });
         ended.await.context("while the cut lasts")?;
     }
-    scenario.fleet.base.network.mend_all()?;
-    // The place of the cut decides whether the switchover succeeds or is taken back. Both are correct.
+    scenario.fleet.base.network.restore_all()?;
+    // The failpoint of the cut decides whether the switchover succeeds or is aborted. Both are correct.
     verb.end(SWITCH_LIMIT).await?;
-    scenario.write_more_within(30, SERVED).await.context("after the cut was mended")?;
+    scenario.write_more_within(30, SERVED).await.context("after the network was restored")?;
     let writer = at_rest(scenario).await?;
     scenario.write_more(30).await?;
     watch.end().await?;
@@ -220,7 +217,7 @@ async fn meet(scenario: &mut Scenario, partition: Partition, number: i32) -> Res
 }
 
 /// Returns how often the agent of each pooler host has logged [`WRITER_UNKNOWN`] so far.
-fn said_by_poolers(scenario: &Scenario) -> Result<Vec<usize>> {
+fn warnings_of_poolers(scenario: &Scenario) -> Result<Vec<usize>> {
     let count = |host: &str| -> Result<usize> {
         let log = scenario.fleet.base.join(format!("log/agent-{host}.log"));
         Ok(std::fs::read_to_string(log)?.matches(WRITER_UNKNOWN).count())
@@ -228,11 +225,11 @@ fn said_by_poolers(scenario: &Scenario) -> Result<Vec<usize>> {
     scenario.fleet.poolers.iter().map(|pooler| count(&pooler.name)).collect()
 }
 
-async fn links(scenario: &Scenario, from: Side, cut: Between, way: Way) -> Result<Vec<Link>> {
+async fn links(scenario: &Scenario, from: Side, cut: Between, direction: Direction) -> Result<Vec<Link>> {
     let fleet = &scenario.fleet;
     let leader = member_host(fleet.leading_member().await?);
-    let everybody: Vec<String> = fleet.host_names().into_iter().chain(fleet.member_hosts()).collect();
-    ensure!(everybody.contains(&leader), "{leader} is not among {everybody:?}");
+    let all_hosts: Vec<String> = fleet.host_names().into_iter().chain(fleet.member_hosts()).collect();
+    ensure!(all_hosts.contains(&leader), "{leader} is not among {all_hosts:?}");
     let coordinators = fleet.member_hosts();
     let source = [scenario.leader(from).name.clone()];
     let target = [scenario.leader(from.other()).name.clone()];
@@ -240,7 +237,7 @@ async fn links(scenario: &Scenario, from: Side, cut: Between, way: Way) -> Resul
     let pooler = [poolers.first().context("no pooler")?.clone()];
     let sides = [source.clone(), target.clone()].concat();
     let (these, those) = match cut {
-        Between::Leader => (vec![leader], everybody),
+        Between::Leader => (vec![leader], all_hosts),
         Between::Group => (vec![leader], coordinators),
         Between::Poolers => (poolers, coordinators),
         Between::Source => (source.into(), coordinators),
@@ -248,10 +245,10 @@ async fn links(scenario: &Scenario, from: Side, cut: Between, way: Way) -> Resul
         Between::Sides => (source.into(), target.into()),
         Between::PoolerAndSides => (pooler.into(), sides),
     };
-    Ok(match way {
-        Way::Both => between(&these, &those, true),
-        Way::Muted => between(&these, &those, false),
-        Way::Deaf => between(&those, &these, false),
+    Ok(match direction {
+        Direction::Both => between(&these, &those, true),
+        Direction::Outbound => between(&these, &those, false),
+        Direction::Inbound => between(&those, &these, false),
     })
 }
 
@@ -260,7 +257,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn weather_and_samples_come_from_the_seed() {
+    fn cuts_and_samples_are_determined_by_the_seed() {
         let hosts = || ["a", "b", "c", "d"].map(String::from).to_vec();
         let days = |seed| {
             let mut weather = Weather::new(seed, hosts());
@@ -274,6 +271,6 @@ mod tests {
         assert!(days(1).iter().all(|links| !links.is_empty() && links.iter().all(|(a, b)| a != b)));
         assert_eq!(sample(1, 4), sample(1, 4));
         assert_ne!(sample(1, 4), sample(2, 4));
-        assert_eq!(all().len(), COORDINATOR_PLACES.len() * BETWEEN.len() * WAYS.len());
+        assert_eq!(all().len(), COORDINATOR_FAILPOINTS.len() * BETWEEN.len() * DIRECTIONS.len());
     }
 }

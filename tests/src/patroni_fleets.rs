@@ -1,5 +1,5 @@
-//! Common parts of scenarios with clusters that Patroni runs: their options, requests to Patroni, and checks
-//! of which Patroni runs which node.
+//! Common parts of scenarios with clusters that Patroni manages: their options, requests to Patroni, and checks
+//! of which Patroni manages which node.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -15,10 +15,10 @@ use crate::switching::{self, Side};
 
 /// Scope of the Patroni that takes over new clusters.
 const NEW_SCOPE: &str = "ledger18";
-/// Longest time until pgleap has noticed and reported a failover.
+/// Timeout until pgleap has noticed and reported a failover.
 pub const NOTICED: Duration = Duration::from_secs(120);
-/// Longest time until a daemon has done what it was asked to do.
-const LIMIT: Duration = Duration::from_secs(60);
+/// Timeout for a reload of the configuration.
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl PatroniOptions {
     /// Returns options with a long `ttl`, so that the leader keeps leading when a busy machine pauses.
@@ -34,7 +34,7 @@ impl PatroniOptions {
     }
 }
 
-/// Returns the options of a scenario with traffic and few rows. Patroni runs its old cluster, which has this
+/// Returns the options of a scenario with traffic and few rows. Patroni manages its old cluster, which has this
 /// many members.
 pub fn options(members: usize, patroni: PatroniOptions) -> Options {
     let mut options = switching::options(&[]);
@@ -61,67 +61,49 @@ pub async fn superuser_from_elsewhere(server: &Server) -> bool {
 }
 
 impl Scenario {
-    /// Returns the Patroni that runs a side, or will run it.
-    ///
-    /// # Errors
-    /// When the side has no Patroni.
+    /// Returns the Patroni that runs a cluster, or will run it.
     pub fn patroni(&self, side: Side) -> Result<&Patroni> {
         let patroni = match side {
             Side::Old => &self.fleet.old.patroni,
             Side::New => &self.fleet.new_patroni,
         };
-        patroni.as_ref().with_context(|| format!("no Patroni runs the {side:?} side"))
+        patroni.as_ref().with_context(|| format!("no Patroni manages the {side:?} cluster"))
     }
 
     /// Like [`Scenario::patroni`], for callers that start, stop or wait for daemons.
-    ///
-    /// # Errors
-    /// When the side has no Patroni.
     pub fn patroni_mut(&mut self, side: Side) -> Result<&mut Patroni> {
         let patroni = match side {
             Side::Old => &mut self.fleet.old.patroni,
             Side::New => &mut self.fleet.new_patroni,
         };
-        patroni.as_mut().with_context(|| format!("no Patroni runs the {side:?} side"))
+        patroni.as_mut().with_context(|| format!("no Patroni manages the {side:?} cluster"))
     }
 
     /// Starts the daemon of a member of the old cluster.
-    ///
-    /// # Errors
-    /// When it cannot be started.
     pub fn start_member(&mut self, index: usize) -> Result<()> {
-        let patroni = self.fleet.old.patroni.as_mut().context("no Patroni runs the old side")?;
+        let patroni = self.fleet.old.patroni.as_mut().context("no Patroni manages the old cluster")?;
         patroni.start(&self.fleet.base, index)
     }
 
-    /// Makes Patroni on a side's first member read its configuration again, and waits until the side's
+    /// Makes Patroni on a cluster's first member read its configuration again, and waits until the cluster's
     /// leading PostgreSQL has done so too.
-    ///
-    /// # Errors
-    /// When PostgreSQL does not do it.
     pub async fn reload_patroni(&self, side: Side) -> Result<()> {
         let load_time = "SELECT pg_conf_load_time()";
         let loaded = self.leader(side).value("postgres", load_time).await?;
         self.patroni(side)?.reload(0).await?;
-        eventually("the reload", LIMIT, || async {
+        eventually("the reload", RELOAD_TIMEOUT, || async {
             Ok((self.leader(side).value("postgres", load_time).await? != loaded).then_some(()))
         })
         .await
     }
 
-    /// Returns the names of pgleap's slots on the leader of a side.
-    ///
-    /// # Errors
-    /// When the query fails.
+    /// Returns the names of pgleap's slots on the leader of a cluster.
     pub async fn pgleap_slots(&self, side: Side) -> Result<String> {
         let sql = "SELECT string_agg(slot_name, ' ' ORDER BY slot_name) FROM pg_replication_slots WHERE slot_name LIKE 'pgleap%' AND NOT temporary";
         Ok(self.leader(side).value("postgres", sql).await?.unwrap_or_default())
     }
 
     /// Checks that the Patroni that took over the new cluster has started every new node.
-    ///
-    /// # Errors
-    /// When it has not started one.
     pub async fn is_handed_over(&self) -> Result<()> {
         for node in &self.fleet.new {
             let started = node.value("postgres", "SHOW cluster_name").await?;
@@ -130,11 +112,8 @@ impl Scenario {
         Ok(())
     }
 
-    /// Moves writes to the new side, back, and to the new side again. Clients write more after each
-    /// switchover. Checks that the two sides are never open at the same time.
-    ///
-    /// # Errors
-    /// When a switchover fails, or both sides were open.
+    /// Moves writes to the new cluster, back, and to the new cluster again. Clients write more after each
+    /// switchover. Checks that the two clusters are never open at the same time.
     pub async fn there_back_and_there(&self) -> Result<()> {
         let watch = self.watch_sides();
         for _ in 0..3 {

@@ -1,4 +1,4 @@
-//! Checks that agents run what `pgleap plan` prints: looks for the statements of the plan's commands in the
+//! Checks that agents run what `pgleap plan` prints: searches for the statements of the plan's commands in the
 //! logs of the servers.
 
 use std::path::Path;
@@ -37,9 +37,6 @@ pub struct Printed {
 
 impl Printed {
     /// Reads the plan, and makes the servers log what the superuser runs.
-    ///
-    /// # Errors
-    /// When there is no plan, or the shell does not understand a command.
     pub async fn read(fleet: &Fleet) -> Result<Printed> {
         let log = format!("ALTER ROLE {SUPERUSER} SET log_statement = 'all'");
         fleet.old.primary().execute("postgres", &log).await?;
@@ -74,9 +71,6 @@ impl Printed {
 
     /// Checks that some server of the fleet has run each statement. The text must match exactly, except for
     /// the operation's object prefix.
-    ///
-    /// # Errors
-    /// When a statement was not run; the error names the first one.
     pub async fn was_run(&self, fleet: &Fleet) -> Result<()> {
         let prefix = |text: &str| {
             let at = text.find("\"pgleap_")? + 1;

@@ -18,66 +18,63 @@ use crate::harness::{Fleet, eventually};
 use crate::scenario::{Options, Scenario};
 use crate::switching;
 
-/// Longest wait until everything has ended and is removed.
-const ENDING: Duration = Duration::from_secs(120);
+/// Timeout for stopping the playground and removing its files.
+const STOP_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A whole fleet on this machine, to try pgleap on: clients, poolers, an old cluster, and hosts for the new
-/// one.
+/// Run a complete fleet on this machine for trying out pgleap: clients, poolers, an old cluster, and hosts for
+/// the new one
 #[derive(Debug, Clone, Parser)]
 #[command(
     name = "make playground",
     override_usage = "make playground OPTIONS=\"…\"",
     disable_version_flag = true
 )]
-pub struct Wanted {
-    /// Major of the old cluster
+pub struct Args {
+    /// Major version of the old cluster
     #[arg(long, default_value_t = 15, value_name = "MAJOR")]
     pub old: u32,
-    /// Major of the new one
+    /// Major version of the new cluster
     #[arg(long, default_value_t = 18, value_name = "MAJOR")]
     pub new: u32,
-    /// Transactions a second that clients write to each database; 0 for none
+    /// Transactions per second that clients write to each database; 0 disables the load
     #[arg(long, default_value_t = 20.0, value_name = "RATE")]
     pub rate: f64,
-    /// How many coordinators form the group
+    /// Number of coordinators
     #[arg(long, default_value_t = 1, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=5))]
     pub coordinators: u64,
-    /// No poolers and no balancer: clients connect to the old leader
+    /// Run without poolers and load balancer; clients connect directly to the old primary
     #[arg(long)]
     pub no_traffic: bool,
-    /// The old cluster has no data checksums
+    /// Disable data checksums in the old cluster
     #[arg(long)]
     pub no_checksums: bool,
-    /// A setting of the old cluster's postgresql.conf; may be given again
+    /// Set a parameter in the old cluster's postgresql.conf; can be repeated
     #[arg(long = "set", value_name = "NAME=VALUE", value_parser = setting)]
     pub settings: Vec<(String, String)>,
-    /// Ends the one that runs
+    /// Stop the running playground
     #[arg(long)]
     pub stop: bool,
-    /// Where env.sh is written
+    /// Directory for env.sh
     #[arg(long, hide = true, default_value = "target/playground")]
     pub directory: PathBuf,
 }
 
 fn setting(text: &str) -> Result<(String, String), String> {
-    let (name, value) = text.split_once('=').ok_or("it has to be NAME=VALUE")?;
+    let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
     let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '.');
     if name.is_empty() || !name.chars().all(plain) {
-        return Err(format!("\"{name}\" is not the name of a setting"));
+        return Err(format!("invalid parameter name \"{name}\""));
     }
     Ok((name.to_owned(), value.to_owned()))
 }
 
-impl Wanted {
-    /// Refuses impossible options before anything is made.
-    ///
-    /// # Errors
-    /// When an option is impossible; the error says what is wrong.
+impl Args {
+    /// Validates the options before anything is created.
     pub fn check(&self) -> Result<()> {
         ensure!(self.new >= self.old, "--new {} is older than --old {}", self.new, self.old);
         ensure!(
             self.rate.is_finite() && self.rate >= 0.0,
-            "--rate {} is no number of transactions",
+            "invalid value {} for --rate: expected a number that is not negative",
             self.rate
         );
         Ok(())
@@ -100,7 +97,7 @@ impl Wanted {
     }
 }
 
-/// The right to run the playground of this checkout. Only one program can hold it.
+/// Ensures that only one playground runs in a checkout.
 #[derive(Debug)]
 pub struct PlaygroundLock {
     directory: PathBuf,
@@ -108,16 +105,13 @@ pub struct PlaygroundLock {
 }
 
 impl PlaygroundLock {
-    /// Acquires the right to run the playground, and removes what a killed playground has left.
-    ///
-    /// # Errors
-    /// When a playground runs already.
+    /// Acquires the lock, and removes what a killed playground has left.
     pub async fn acquire(directory: &Path) -> Result<PlaygroundLock> {
-        std::fs::create_dir_all(directory).with_context(|| format!("making {}", directory.display()))?;
+        std::fs::create_dir_all(directory).with_context(|| format!("creating {}", directory.display()))?;
         let mut file = open(directory)?;
         if file.try_lock().is_err() {
             bail!(
-                "a playground runs already: source {}, or end it with `make playground-stop`",
+                "a playground is already running: source {}, or stop it with \"make playground-stop\"",
                 env_file(directory).display()
             );
         }
@@ -129,9 +123,6 @@ impl PlaygroundLock {
 
     /// Writes the file that tells a shell how to reach the fleet. The file also names the fleet's directory,
     /// so that a later run can remove it if this program is killed.
-    ///
-    /// # Errors
-    /// When the file cannot be written.
     pub fn write_env(&self, scenario: &Scenario) -> Result<PathBuf> {
         let path = env_file(&self.directory);
         let text = env(&scenario.fleet)?;
@@ -158,10 +149,7 @@ fn env_file(directory: &Path) -> PathBuf {
     directory.join("env.sh")
 }
 
-/// Ends the running playground, and waits until nothing is left of it. Returns false if there was none.
-///
-/// # Errors
-/// When the playground does not end.
+/// Stops the running playground, and waits until its files are removed. Returns false if there was none.
 pub async fn stop(directory: &Path) -> Result<bool> {
     if !directory.exists() {
         return Ok(false);
@@ -171,10 +159,10 @@ pub async fn stop(directory: &Path) -> Result<bool> {
     if runs {
         let pid = std::fs::read_to_string(directory.join("pid"))?.trim().parse::<i32>();
         kill(
-            Pid::from_raw(pid.context("the playground that runs has not said yet who it is: try again")?),
+            Pid::from_raw(pid.context("the running playground has not written its process ID yet; try again")?),
             Signal::SIGTERM,
         )?;
-        eventually("the end of the playground", ENDING, || async {
+        eventually("the playground to stop", STOP_TIMEOUT, || async {
             Ok(lock.try_lock().is_ok().then_some(()))
         })
         .await?;
@@ -196,7 +184,7 @@ async fn clear(directory: &Path) -> Result<bool> {
                 .await;
         if watched.is_err() {
             let left = reap(&lab);
-            ensure!(left.is_empty(), "processes of an earlier playground would not end: {left:?}");
+            ensure!(left.is_empty(), "could not terminate processes of an earlier playground: {left:?}");
             remove_namespaces(&lab);
             std::fs::remove_dir_all(&lab).with_context(|| format!("removing {}", lab.display()))?;
         }
@@ -223,11 +211,11 @@ fn env(fleet: &Fleet) -> Result<String> {
         lines.push((format!("{name}_BIN"), path(node.bin_dir.clone())));
     }
     lines.push(("APP".to_owned(), application(fleet)?));
-    let mut text = String::from("# how a shell reaches the playground; gone when it ends\n");
+    let mut text = String::from("# Environment of the playground. This file is removed when it stops.\n");
     for (name, value) in lines {
         text.push_str(&format!("export {name}={}\n", shell(&value)));
     }
-    // Put the old cluster's programs last, so that a `psql` that the user already has comes first.
+    // Put the old cluster's binaries last, so that a `psql` that the user already has comes first.
     text.push_str("export PATH=\"$LAB/bin:$PATH:$O1_BIN\"\n");
     Ok(text)
 }
@@ -240,7 +228,7 @@ fn superuser(node: &Server) -> String {
     ])
 }
 
-/// Returns how the application connects: through the first pooler, or to the old leader if there are no
+/// Returns how the application connects: through the first pooler, or to the old primary if there are no
 /// poolers.
 fn application(fleet: &Fleet) -> Result<String> {
     let config = match fleet.pooled("shop").into_iter().next() {
@@ -280,7 +268,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shell_gives_back_what_was_quoted() {
+    fn quoted_value_survives_the_shell() {
         let value = conninfo(&[("host", "/run/x"), ("password", PASSWORD)]);
         let printed =
             std::process::Command::new("sh").arg("-c").arg(format!("printf %s {}", shell(&value))).output();
@@ -290,12 +278,12 @@ mod tests {
     }
 
     #[test]
-    fn options_are_judged_before_anything_is_made() {
-        let parse = |line: &str| Wanted::try_parse_from(["x"].into_iter().chain(line.split_whitespace()));
-        let wanted =
+    fn options_are_validated() {
+        let parse = |line: &str| Args::try_parse_from(["x"].into_iter().chain(line.split_whitespace()));
+        let args =
             parse("--old 16 --set work_mem=8MB --set a.b=c=d --no-checksums --coordinators 3").unwrap();
-        wanted.check().unwrap();
-        let options = wanted.options();
+        args.check().unwrap();
+        let options = args.options();
         assert_eq!((options.fleet.old.version.as_str(), options.fleet.old.checksums), ("16", false));
         assert!(
             options.fleet.old.settings.contains(&("a.b".into(), "c=d".into()))

@@ -1,8 +1,8 @@
-//! Clients that only read, and know how outdated each answer is.
+//! Clients that only read, and know how stale each result is.
 //!
 //! A writer increases a counter in each database, and notes when each increase was acknowledged. A reader
 //! notes when it sends its query. Suppose that the reader gets a count, and that the next higher count was
-//! acknowledged before the reader asked. Then the answer was outdated, by the time between that
+//! acknowledged before the query was sent. Then the result was stale, by the time between that
 //! acknowledgement and the query.
 //!
 //! This is exact, because both times come from one clock. Pauses of the writer do not falsify it.
@@ -21,13 +21,13 @@ use crate::harness::eventually;
 use crate::harness::postgres::connect;
 
 /// How many connections in a row must find the row. HAProxy distributes connections in turn, so they include
-/// every replica.
-const LOOKS: usize = 8;
+/// every standby.
+const CONNECTIONS_TO_CHECK: usize = 8;
 
-/// Waits until every replica has the row. Replicas may still be replaying the creation of its database.
+/// Waits until every standby has the row. Standbys may still be replaying the creation of its database.
 async fn arrived(read: &Config) -> Result<()> {
     eventually("the row that is read on every replica", Duration::from_secs(60), || async {
-        for _ in 0..LOOKS {
+        for _ in 0..CONNECTIONS_TO_CHECK {
             let client = connect(read).await?;
             client.query_one("SELECT n FROM load.beats WHERE id = 1", &[]).await?;
         }
@@ -41,7 +41,7 @@ async fn arrived(read: &Config) -> Result<()> {
 pub struct ReadTarget {
     /// Name of the database.
     pub database: String,
-    /// How to connect to the side that takes writes.
+    /// How to connect to the cluster that accepts writes.
     pub write: Config,
     /// How to connect through the balancer.
     pub read: Config,
@@ -54,9 +54,9 @@ pub struct Options {
     pub readers: usize,
     /// Number of queries on one connection. After them the reader connects again.
     pub queries: u32,
-    /// Pause after each query.
+    /// Delay after each query.
     pub pause: Duration,
-    /// Pause after each increase of the counter.
+    /// Delay after each increase of the counter.
     pub beat: Duration,
 }
 
@@ -67,14 +67,14 @@ impl Default for Options {
     }
 }
 
-/// What the readers saw.
+/// What the readers observed.
 #[derive(Debug, Default, Clone)]
 pub struct Reads {
-    /// Number of answers.
+    /// Number of successful queries.
     pub answered: u64,
     /// Failed queries and refused connections: time since the start, and reason.
     pub failures: Vec<(Duration, String)>,
-    /// The most outdated answer: its age, when it came (since the start), and the TCP port of the server.
+    /// The stalest result: its age, when it came (since the start), and the TCP port of the server.
     pub oldest: (Duration, Duration, i32),
     /// Number of connections to each server, by the server's TCP port.
     pub connections: BTreeMap<i32, u64>,
@@ -98,7 +98,7 @@ struct Shared {
     options: Options,
     started: Instant,
     stop: AtomicBool,
-    seen: Mutex<Reads>,
+    observed: Mutex<Reads>,
 }
 
 impl Shared {
@@ -106,8 +106,8 @@ impl Shared {
         self.stop.load(Ordering::Relaxed)
     }
 
-    fn see(&self, reads: Reads) {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner).add(reads);
+    fn record(&self, reads: Reads) {
+        self.observed.lock().unwrap_or_else(PoisonError::into_inner).add(reads);
     }
 }
 
@@ -124,17 +124,14 @@ pub struct Readers {
 }
 
 impl Readers {
-    /// Creates the row in each database, and waits until every replica has it. Then starts the writer and the
+    /// Creates the row in each database, and waits until every standby has it. Then starts the writer and the
     /// readers.
-    ///
-    /// # Errors
-    /// When the row cannot be created.
     pub async fn start(targets: Vec<ReadTarget>, options: Options) -> Result<Readers> {
         let shared = Arc::new(Shared {
             options,
             started: Instant::now(),
             stop: AtomicBool::new(false),
-            seen: Mutex::default(),
+            observed: Mutex::default(),
         });
         let mut readers = Readers { shared: shared.clone(), tasks: Vec::new(), beats: Vec::new() };
         for target in targets {
@@ -152,21 +149,18 @@ impl Readers {
         Ok(readers)
     }
 
-    /// Returns what the readers have seen since the last call.
+    /// Returns what the readers have observed since the last call.
     pub fn take(&self) -> Reads {
-        std::mem::take(&mut *self.shared.seen.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.shared.observed.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Ends the readers, and returns what they have seen since the last [`Readers::take`].
-    ///
-    /// # Errors
-    /// When a reader panicked.
+    /// Stops the readers, and returns what they have observed since the last [`Readers::take`].
     pub async fn stop(self) -> Result<Reads> {
         self.shared.stop.store(true, Ordering::Relaxed);
         for task in self.tasks {
             task.await?;
         }
-        let mut reads = self.shared.seen.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let mut reads = self.shared.observed.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let count = |beats: &Beats| beats.lock().unwrap_or_else(PoisonError::into_inner).len() as u64 - 1;
         reads.beats = self.beats.iter().map(count).sum();
         Ok(reads)
@@ -197,12 +191,12 @@ async fn beat(shared: Arc<Shared>, first: Client, config: Config, beats: Beats) 
 
 async fn read(shared: Arc<Shared>, config: Config, beats: Beats) {
     while !shared.stopped() {
-        let mut seen = Reads::default();
-        if let Err(why) = read_once(&shared, &config, &beats, &mut seen).await {
-            seen.failures.push((shared.started.elapsed(), why));
+        let mut observed = Reads::default();
+        if let Err(why) = read_once(&shared, &config, &beats, &mut observed).await {
+            observed.failures.push((shared.started.elapsed(), why));
             tokio::time::sleep(shared.options.pause).await;
         }
-        shared.see(seen);
+        shared.record(observed);
     }
 }
 
@@ -211,7 +205,7 @@ async fn read_once(
     shared: &Shared,
     config: &Config,
     beats: &Beats,
-    seen: &mut Reads,
+    observed: &mut Reads,
 ) -> std::result::Result<(), String> {
     let failed = |error: tokio_postgres::Error| match error.as_db_error() {
         Some(db) => format!("{}: {}", db.code().code(), db.message()),
@@ -222,20 +216,20 @@ async fn read_once(
         if shared.stopped() {
             break;
         }
-        let asked = Instant::now();
+        let sent = Instant::now();
         let sql = "SELECT n, inet_server_port() FROM load.beats WHERE id = 1";
         let row = client.query_typed_opt(sql, &[]).await.map_err(failed)?;
-        // The row is created shortly before the readers start, so a replica may not have it yet.
+        // The row is created shortly before the readers start, so a standby may not have it yet.
         let Some(row) = row else { continue };
         let (count, port): (i64, i32) = (row.get(0), row.get(1));
         if query == 0 {
-            *seen.connections.entry(port).or_default() += 1;
+            *observed.connections.entry(port).or_default() += 1;
         }
         let next = usize::try_from(count + 1).unwrap_or_default();
         let next = beats.lock().unwrap_or_else(PoisonError::into_inner).get(next).copied();
-        let age = next.map(|next| asked.saturating_duration_since(next)).unwrap_or_default();
-        seen.answered += 1;
-        seen.oldest = seen.oldest.max((age, shared.started.elapsed(), port));
+        let age = next.map(|next| sent.saturating_duration_since(next)).unwrap_or_default();
+        observed.answered += 1;
+        observed.oldest = observed.oldest.max((age, shared.started.elapsed(), port));
         tokio::time::sleep(shared.options.pause).await;
     }
     Ok(())

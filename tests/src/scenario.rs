@@ -14,7 +14,7 @@ use crate::ledger::{self, Ledger, Record, Target, Verdict, verify};
 use crate::schema;
 use crate::switching::{self, Side};
 
-/// Longest time for the whole upgrade of a small fleet.
+/// Timeout for the whole upgrade of a small fleet.
 pub const LIMIT: Duration = Duration::from_secs(600);
 /// Name of the tablespace, in scenarios that have one.
 pub const TABLESPACE: &str = "fast space";
@@ -26,7 +26,7 @@ pub struct Options {
     pub fleet: FleetOptions,
     /// Number of orders in each database.
     pub rows: u32,
-    /// Transactions a second in each database; 0 for no load.
+    /// Transactions per second in each database; 0 for no load.
     pub rate: f64,
     /// Starts a second load, whose transactions stay open for this long. They start one after another, so
     /// that one is always open.
@@ -56,7 +56,7 @@ pub struct Scenario {
 pub struct Proof {
     /// The records of the loads. The load of transactions that were held open comes last.
     pub records: Vec<Record>,
-    /// Results for the new leader, then for each new replica, with the name of the server. Each server has
+    /// Results for the new primary, then for each new standby, with the name of the server. Each server has
     /// one result for each record, in the order of the records.
     pub verdicts: Vec<(String, Verdict)>,
     /// The operation at its end.
@@ -66,10 +66,7 @@ pub struct Proof {
 }
 
 impl Scenario {
-    /// Makes the fleet and its databases, applies the fleet file, and starts the load.
-    ///
-    /// # Errors
-    /// When something does not start.
+    /// Creates the fleet and its databases, applies the fleet file, and starts the load.
     pub async fn begin(options: Options) -> Result<Scenario> {
         let fleet = Fleet::make(options.fleet.clone()).await?;
         let tablespace = options.fleet.old.tablespaces.first().map(String::as_str);
@@ -90,9 +87,6 @@ impl Scenario {
     /// Returns a fleet with poolers and a balancer whose operation is ready for switchover, without load.
     /// `settings` are lines of `[cluster.traffic]`. Only the first scenario of a test run performs the upgrade; later
     /// ones with the same settings get a saved copy. Either way, every process has been restarted since.
-    ///
-    /// # Errors
-    /// When the upgrade fails, or the fleet is not healthy after the restart.
     pub async fn ready(settings: &[(&str, &str)]) -> Result<Scenario> {
         let options = switching::options(settings);
         let saved = SavedFleets::open(format!("{options:?}"))?;
@@ -116,9 +110,6 @@ impl Scenario {
 
     /// Starts a load on all databases. It runs through the poolers, or on the old primary if there are no
     /// poolers.
-    ///
-    /// # Errors
-    /// When a database cannot be reached.
     pub async fn load(&mut self, options: ledger::Options) -> Result<()> {
         let primary = self.fleet.old.primary();
         let target = |name: &String| match self.fleet.pooled(name) {
@@ -145,36 +136,24 @@ impl Scenario {
     }
 
     /// Runs `pgleap start`, and waits until `status` shows the operation.
-    ///
-    /// # Errors
-    /// When the coordinator refuses.
     pub async fn start(&self) -> Result<()> {
         self.fleet.pgleap_ok(&["start", &self.fleet.name, "--accept-warnings"]).await?;
         self.fleet.wait_for("the operation to show", Duration::from_secs(30), |_| true).await.map(drop)
     }
 
-    /// Runs `pgleap cancel` to its end.
-    ///
-    /// # Errors
-    /// When the coordinator refuses, or the cancel stops.
+    /// Runs `pgleap cancel` to completion.
     pub async fn cancel(&self) -> Result<()> {
         self.fleet.pgleap_ok(&["cancel", &self.fleet.name, "--yes", "--wait"]).await.map(drop)
     }
 
-    /// Runs `pgleap finish` to its end.
-    ///
-    /// # Errors
-    /// When the coordinator refuses, or the operation stops.
+    /// Runs `pgleap finish` to completion.
     pub async fn finish(&self) -> Result<()> {
         self.fleet.pgleap_ok(&["finish", &self.fleet.name, "--yes"]).await.map(drop)
     }
 
     /// Waits for the end of the operation, lets clients write more, stops the load, and checks everything.
-    /// Each transaction must be on the new leader, on every new replica, and still on the old primary. No
+    /// Each transaction must be on the new primary, on every new standby, and still on the old primary. No
     /// transaction may have failed.
-    ///
-    /// # Errors
-    /// When a check fails.
     pub async fn prove(&mut self) -> Result<Proof> {
         let proof = self.prove_what_was_written().await?;
         proof.records.iter().try_for_each(Record::none_failed)?;
@@ -183,9 +162,6 @@ impl Scenario {
 
     /// Like [`Scenario::prove`], but transactions may have failed, because servers were killed. All
     /// acknowledged transactions must be there, and no refused transaction may be there.
-    ///
-    /// # Errors
-    /// When a check fails.
     pub async fn prove_what_was_written(&mut self) -> Result<Proof> {
         let status = self.fleet.wait_done(LIMIT).await?;
         let validated = validated(&status);
@@ -203,7 +179,7 @@ impl Scenario {
                 verdict.require(&server.name)?;
                 ensure!(
                     verdict.acknowledged == record.acknowledged(),
-                    "not every transaction was looked for"
+                    "not every transaction was verified"
                 );
                 if server.name != primary.name {
                     verdicts.push((server.name.clone(), verdict));
@@ -215,17 +191,11 @@ impl Scenario {
     }
 
     /// Waits until clients have got that many more commits acknowledged. Does nothing without load.
-    ///
-    /// # Errors
-    /// When the load makes no progress for a minute.
     pub async fn write_more(&self, commits: u64) -> Result<()> {
         self.write_more_within(commits, Duration::from_secs(60)).await
     }
 
     /// Like [`Scenario::write_more`], with a time limit.
-    ///
-    /// # Errors
-    /// When the limit has passed.
     pub async fn write_more_within(&self, commits: u64, limit: Duration) -> Result<()> {
         if self.loads.is_empty() {
             return Ok(());
@@ -238,9 +208,6 @@ impl Scenario {
     }
 
     /// Stops all loads, and returns their records.
-    ///
-    /// # Errors
-    /// When a worker panicked.
     pub async fn stop_load(&mut self) -> Result<Vec<Record>> {
         let mut records = Vec::new();
         for load in self.loads.drain(..) {
@@ -250,15 +217,12 @@ impl Scenario {
     }
 
     /// Stops the oldest running load, and returns its record.
-    ///
-    /// # Errors
-    /// When no load runs, or a worker panicked.
     pub async fn stop_first_load(&mut self) -> Result<Record> {
         ensure!(!self.loads.is_empty(), "no load runs");
         self.loads.remove(0).stop().await
     }
 
-    /// Checks the new cluster: major version, roles, settings that come with the data, databases, replicas,
+    /// Checks the new cluster: major version, roles, settings that come with the data, databases, standbys,
     /// subscriptions, and tables that the load does not write to.
     async fn new_cluster_is_sound(&self) -> Result<()> {
         let leader = self.fleet.new_leader();
@@ -307,11 +271,8 @@ impl Scenario {
     }
 }
 
-/// Checks that each relinked replica was compared with the leader, and that they were equal. A replica that
+/// Checks that each relinked standby was compared with the primary, and that they were equal. A standby that
 /// differs is cloned instead, which would hide that relinking never works.
-///
-/// # Errors
-/// When no replica was compared, or one differed; the error contains the results.
 pub fn relinked(status: &OperationStatus) -> Result<()> {
     let outputs = status.steps.iter().filter_map(|step| step.output.as_ref()?.kind.as_ref());
     let found: Vec<&VerifiedOutput> = outputs

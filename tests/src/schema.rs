@@ -13,9 +13,6 @@ pub const DATABASES: [&str; 2] = ["shop", WEIRD];
 
 /// Creates the roles and two databases, `shop` and [`WEIRD`]. Each database gets all kinds of objects, `rows`
 /// orders, and the tables of the load. Returns the names of the databases.
-///
-/// # Errors
-/// When a statement fails.
 pub async fn make(primary: &Server, tablespace: Option<&str>, rows: u32) -> Result<Vec<String>> {
     primary.execute("postgres", ROLES).await?;
     for database in DATABASES {
@@ -54,7 +51,7 @@ const EXTENSIONS: &str = "
     CREATE EXTENSION citext;
     CREATE EXTENSION btree_gist SCHEMA public;";
 
-/// PostgreSQL programs that do not come from a distribution may lack the contrib extensions.
+/// PostgreSQL builds that do not come from a distribution may lack the contrib extensions.
 const HAS_CONTRIB: &str =
     "SELECT count(*) = 3 FROM pg_available_extensions WHERE name IN ('pgcrypto', 'citext', 'btree_gist')";
 

@@ -15,9 +15,9 @@ use tokio::task::JoinHandle;
 use crate::harness::Fleet;
 use crate::harness::postgres::PASSWORD;
 
-/// Pause between two checks of all processes. The checks may miss a process that ends sooner, but a run
+/// Interval between two checks of all processes. The checks may miss a process that ends sooner, but a run
 /// starts hundreds of each kind.
-const LOOK: Duration = Duration::from_millis(50);
+const SCAN_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A secret: its description, and a text that occurs only in the secret.
 type Secret = (String, String);
@@ -29,12 +29,12 @@ pub struct Watch {
     /// Programs whose arguments must have been checked by the end.
     expected: Vec<&'static str>,
     ended: Arc<AtomicBool>,
-    looks: JoinHandle<Seen>,
+    scanner: JoinHandle<Scan>,
 }
 
 /// What the checks of the processes found.
 #[derive(Debug, Default)]
-struct Seen {
+struct Scan {
     /// All different command lines that name the fleet's directory.
     own: std::collections::BTreeSet<String>,
     leaks: Vec<String>,
@@ -42,9 +42,6 @@ struct Seen {
 
 impl Watch {
     /// Starts the checks. The roles must exist already.
-    ///
-    /// # Errors
-    /// When a secret cannot be read.
     pub async fn begin(fleet: &Fleet) -> Result<Watch> {
         let secrets = secrets(fleet).await?;
         let mut expected = vec!["pgleap serve", "pgleap-agent run"];
@@ -52,30 +49,30 @@ impl Watch {
             expected.extend(["pg_upgrade", "pg_basebackup"]);
         }
         let ended = Arc::new(AtomicBool::new(false));
-        let (told, known, base) = (ended.clone(), secrets.clone(), fleet.base.join(""));
-        let looks = tokio::spawn(async move {
-            let mut seen = Seen::default();
-            while !told.load(Ordering::SeqCst) {
-                look(&mut seen, &known, &base);
-                tokio::time::sleep(LOOK).await;
+        let (stop, known, base) = (ended.clone(), secrets.clone(), fleet.base.join(""));
+        let scanner = tokio::spawn(async move {
+            let mut scan = Scan::default();
+            while !stop.load(Ordering::SeqCst) {
+                scan_processes(&mut scan, &known, &base);
+                tokio::time::sleep(SCAN_INTERVAL).await;
             }
-            seen
+            scan
         });
-        Ok(Watch { secrets, expected, ended, looks })
+        Ok(Watch { secrets, expected, ended, scanner })
     }
 
-    /// Ends the checks of the processes. Then checks all logs, the output of pgleap's commands, and the
+    /// Stops the checks of the processes. Then checks all logs, the output of pgleap's commands, and the
     /// permissions of files.
     ///
     /// # Errors
     /// When a secret is found, when others can read a file, or when there was nothing to check.
     pub async fn end(self, fleet: &Fleet) -> Result<()> {
         self.ended.store(true, Ordering::SeqCst);
-        let seen = self.looks.await?;
-        ensure!(seen.leaks.is_empty(), "secrets in arguments: {:#?}", seen.leaks);
+        let scan = self.scanner.await?;
+        ensure!(scan.leaks.is_empty(), "secrets in arguments: {:#?}", scan.leaks);
         for program in self.expected {
-            let known = seen.own.iter().any(|line| line.contains(program));
-            ensure!(known, "no process of {program} was seen, so its arguments were not looked at");
+            let known = scan.own.iter().any(|line| line.contains(program));
+            ensure!(known, "no {program} process was found, so its arguments were not checked");
         }
         let mut leaks = Vec::new();
         let mut logs = Vec::new();
@@ -113,8 +110,8 @@ async fn secrets(fleet: &Fleet) -> Result<Vec<Secret>> {
     let primary = fleet.old.primary();
     let sql = "SELECT string_agg(rolname || ' ' || split_part(rolpassword, '$', 3), E'\\n') FROM pg_authid \
                WHERE rolpassword IS NOT NULL";
-    let kept = primary.value("postgres", sql).await?.unwrap_or_default();
-    for line in kept.lines() {
+    let stored = primary.value("postgres", sql).await?.unwrap_or_default();
+    for line in stored.lines() {
         let (role, verifier) = line.split_once(' ').context("a role with a password")?;
         secrets.push((format!("the verifier of {role}"), verifier.to_owned()));
     }
@@ -131,17 +128,17 @@ async fn secrets(fleet: &Fleet) -> Result<Vec<Secret>> {
     Ok(secrets)
 }
 
-fn look(seen: &mut Seen, secrets: &[Secret], base: &Path) {
+fn scan_processes(scan: &mut Scan, secrets: &[Secret], base: &Path) {
     for process in fs::read_dir("/proc").into_iter().flatten().flatten() {
-        // A process that has ended meanwhile has no command line.
+        // A process that has exited meanwhile has no command line.
         let Ok(line) = fs::read(process.path().join("cmdline")) else { continue };
         let line = String::from_utf8_lossy(&line).replace('\0', " ");
-        if line.is_empty() || seen.own.contains(&line) {
+        if line.is_empty() || scan.own.contains(&line) {
             continue;
         }
-        find(&line, secrets, "the arguments of a process", &mut seen.leaks);
+        find(&line, secrets, "the arguments of a process", &mut scan.leaks);
         if line.contains(&*base.to_string_lossy()) {
-            seen.own.insert(line);
+            scan.own.insert(line);
         }
     }
 }
@@ -173,15 +170,15 @@ fn files(directory: &Path, found: &mut Vec<PathBuf>) -> Result<()> {
 /// Checks that only their own user can read the files of agents and coordinators.
 fn private(fleet: &Fleet) -> Result<()> {
     let agents = fleet.host_names().into_iter().map(|host| fleet.base.join(format!("{host}/agent")));
-    let mut kept = Vec::new();
+    let mut stored = Vec::new();
     for directory in agents.chain([fleet.base.join("coordinator")]) {
         let mode = fs::metadata(&directory)?.permissions().mode();
         ensure!(mode & 0o077 == 0, "{} has mode {:o}", directory.display(), mode & 0o7777);
-        files(&directory, &mut kept)?;
+        files(&directory, &mut stored)?;
     }
-    let journals = kept.iter().filter(|path| path.extension().is_some_and(|kind| kind == "redb")).count();
-    ensure!(journals > fleet.host_names().len(), "{journals} journals and logs among {kept:?}");
-    for path in &kept {
+    let journals = stored.iter().filter(|path| path.extension().is_some_and(|kind| kind == "redb")).count();
+    ensure!(journals > fleet.host_names().len(), "{journals} journals and logs among {stored:?}");
+    for path in &stored {
         let Ok(metadata) = fs::metadata(path) else { continue };
         let mode = metadata.permissions().mode();
         ensure!(mode & 0o777 == 0o600, "{} has mode {:o}", path.display(), mode & 0o7777);

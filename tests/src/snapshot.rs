@@ -1,7 +1,7 @@
 //! Describes everything in a cluster that an upgrade could leave behind, as text that can be compared line by
 //! line.
 //!
-//! The description contains no table rows, and nothing that time or load changes by itself.
+//! The description contains no table rows, and nothing that time or load changes.
 
 use std::collections::BTreeMap;
 
@@ -72,9 +72,6 @@ const DATABASE: [(&str, &str); 7] = [
 
 impl Snapshot {
     /// Describes the server as it is now.
-    ///
-    /// # Errors
-    /// When a query or a program fails.
     pub async fn take(base: &Base, server: &Server) -> Result<Snapshot> {
         let Snapshot { mut sections } = Snapshot::glance(server).await?;
         let sql = "SELECT datname FROM pg_database WHERE datallowconn ORDER BY 1";
@@ -86,9 +83,6 @@ impl Snapshot {
     }
 
     /// Like [`Snapshot::take`], but without schema dumps, which take most of the time.
-    ///
-    /// # Errors
-    /// When a query fails.
     pub async fn glance(server: &Server) -> Result<Snapshot> {
         let mut sections = BTreeMap::new();
         let client = server.connect("postgres").await?;
@@ -148,9 +142,6 @@ impl Snapshot {
     }
 
     /// Fails if `later` differs.
-    ///
-    /// # Errors
-    /// When `later` differs; the error contains the differences.
     pub fn require_same(&self, later: &Snapshot) -> Result<()> {
         let differences = self.differences(later);
         anyhow::ensure!(differences.is_empty(), "not as it was found:\n{}", differences.join("\n"));

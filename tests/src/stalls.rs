@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn percentiles_are_values_that_were_seen() {
+    fn percentiles_are_measured_values() {
         let stalls = Stalls { ms: (1..=200).rev().map(f64::from).collect() };
         assert_eq!([50.0, 99.0, 100.0].map(|p| stalls.percentile(p)), [100.0, 198.0, 200.0]);
         assert_eq!(Stalls { ms: vec![7.0] }.percentile(50.0), 7.0);

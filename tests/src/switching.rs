@@ -1,5 +1,5 @@
-//! Common parts of scenarios that move traffic. They find out as an ordinary client which side takes writes,
-//! and check the data on both sides.
+//! Common parts of scenarios that move traffic. They find out as an ordinary client which cluster accepts writes,
+//! and check the data on both clusters.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -19,17 +19,17 @@ use crate::ledger::{Record, verify};
 use crate::readers::{ReadTarget, Readers};
 use crate::scenario::{LIMIT, Options, Scenario};
 
-/// What `switchover` must be told to accept on the harness's databases.
+/// The value of `--accept` that a switchover of the harness's databases needs.
 pub const ACCEPT: &str = "materialized-views";
 /// The same for scenarios in which a [`SideWatch`] connects to the servers without a pooler.
 pub const ACCEPT_WATCHED: &str = "materialized-views,direct-clients";
-/// Longest time for a switchover, including everything before the pause.
+/// Timeout for a switchover, including everything before the pause.
 pub const SWITCH_LIMIT: Duration = Duration::from_secs(120);
 
 /// Traffic settings with deadlines below the defaults, for scenarios that wait for one to expire.
 pub const SHORT_DEADLINES: [(&str, &str); 3] = [("acquire", "\"1s\""), ("hold", "\"6s\""), ("tries", "2")];
 
-/// Returns the command that moves writes away from this side.
+/// Returns the command that moves writes away from this cluster.
 pub fn verb(from: Side) -> &'static str {
     match from {
         Side::Old => "switchover",
@@ -40,7 +40,7 @@ pub fn verb(from: Side) -> &'static str {
 /// A successful switchover. Its times use the clock of the load.
 #[derive(Debug, Clone, Copy)]
 pub struct Switched {
-    /// The side that takes writes since then.
+    /// The cluster that accepts writes since then.
     pub to: Side,
     /// When the command began.
     pub began: Duration,
@@ -59,7 +59,7 @@ pub fn options(settings: &[(&str, &str)]) -> Options {
     options
 }
 
-/// As [`options`], with room for so many more databases, and with hardly any rows.
+/// Like [`options`], with settings for this many more databases, and with very few rows.
 pub fn options_for(databases: u32) -> Options {
     let mut options = options(&[]);
     options.rows = 1;
@@ -77,9 +77,6 @@ pub fn options_for(databases: u32) -> Options {
 
 impl Scenario {
     /// Adds the output of `pgleap status` to an error.
-    ///
-    /// # Errors
-    /// When `result` is an error.
     pub async fn explain<T>(&self, result: Result<T>) -> Result<T> {
         match result {
             Ok(value) => Ok(value),
@@ -90,7 +87,7 @@ impl Scenario {
         }
     }
 
-    /// Returns the leader of a side.
+    /// Returns the primary of a cluster.
     pub fn leader(&self, side: Side) -> &Server {
         match side {
             Side::Old => self.fleet.old.primary(),
@@ -98,16 +95,13 @@ impl Scenario {
         }
     }
 
-    /// Runs `pgleap start`, and waits until the operation is at the gate. A switchover is possible then.
-    ///
-    /// # Errors
-    /// When the operation stops or takes too long.
+    /// Runs `pgleap start`, and waits until the operation is ready for switchover.
     pub async fn to_the_gate(&self) -> Result<()> {
         self.start().await?;
         self.fleet.wait_done(LIMIT).await.map(drop)
     }
 
-    /// Returns the sides on which an ordinary client can write, without a pooler, over TCP or over the
+    /// Returns the clusters on which an ordinary client can write, without a pooler, over TCP or over the
     /// socket.
     pub async fn open_sides(&self) -> Vec<Side> {
         let mut open = Vec::new();
@@ -128,23 +122,17 @@ impl Scenario {
     }
 
     /// Waits until an ordinary client cannot write on a server.
-    ///
-    /// # Errors
-    /// When clients can still write after `limit`.
     pub async fn keeps_clients_out(&self, server: &Server, limit: Duration) -> Result<()> {
         let way = server.direct(&self.databases[0]);
-        eventually(&format!("{} to keep clients out", server.name), limit, || async {
+        eventually(&format!("{} to reject clients", server.name), limit, || async {
             Ok((!takes_writes(&way).await).then_some(()))
         })
         .await
     }
 
-    /// Waits until exactly one side is open to clients, and returns it.
-    ///
-    /// # Errors
-    /// When none or both are still open after `limit`.
+    /// Waits until exactly one cluster is open to clients, and returns it.
     pub async fn writer(&self, limit: Duration) -> Result<Side> {
-        eventually("exactly one side to take writes", limit, || async {
+        eventually("exactly one cluster to accept writes", limit, || async {
             let open = self.open_sides().await;
             ensure!(open.len() == 1, "open to clients: {open:?}");
             Ok(open.first().copied())
@@ -152,43 +140,31 @@ impl Scenario {
         .await
     }
 
-    /// Moves writes to the other side. The switchover must succeed.
-    ///
-    /// # Errors
-    /// When the switchover is taken back, or the other side does not take writes afterwards.
+    /// Moves writes to the other cluster. The switchover must succeed.
     pub async fn switch(&self) -> Result<Switched> {
         let from = self.writer(Duration::from_secs(10)).await?;
         let began = self.elapsed();
         let ran = self.try_switch(from).await?;
         let ended = self.elapsed();
-        ensure!(ran.code == 0, "pgleap {} ended with {}: {}", verb(from), ran.code, ran.text());
+        ensure!(ran.code == 0, "pgleap {} exited with {}: {}", verb(from), ran.code, ran.text());
         let to = self.writer(Duration::from_secs(10)).await?;
         ensure!(to == from.other(), "after {} clients can write to {to:?}: {}", verb(from), ran.text());
         self.poolers_point_to(to).await?;
         Ok(Switched { to, began, ended })
     }
 
-    /// Runs the command that moves writes away from a side, whatever its result.
-    ///
-    /// # Errors
-    /// When the command does not end.
+    /// Runs the command that moves writes away from a cluster, whatever its result.
     pub async fn try_switch(&self, from: Side) -> Result<Ran> {
         self.fleet.begin(&[verb(from), &self.fleet.name, "--accept", ACCEPT_WATCHED]).end(SWITCH_LIMIT).await
     }
 
-    /// Tries a switchover away from `from` as far as clients notice nothing.
-    ///
-    /// # Errors
-    /// When it does not end in time.
+    /// Runs a switchover away from `from` with `--dry-run`.
     pub async fn dry_run(&self, from: Side) -> Result<Ran> {
-        let asked = [verb(from), &self.fleet.name, "--dry-run", "--accept", ACCEPT_WATCHED];
-        self.fleet.begin(&asked).end(SWITCH_LIMIT).await
+        let arguments = [verb(from), &self.fleet.name, "--dry-run", "--accept", ACCEPT_WATCHED];
+        self.fleet.begin(&arguments).end(SWITCH_LIMIT).await
     }
 
-    /// Waits until every entry of every pooler points to that side's leader, and none is paused.
-    ///
-    /// # Errors
-    /// When an entry does not within half a minute.
+    /// Waits until every entry of every pooler points to that cluster's primary, and none is paused.
     pub async fn poolers_point_to(&self, side: Side) -> Result<()> {
         let psql = self.leader(side).bin_dir.join("psql");
         // A pooler leads there directly, or through HAProxy.
@@ -196,7 +172,7 @@ impl Scenario {
         let through = balancer.map(|[old, new]| if side == Side::Old { old.1 } else { new.1 });
         let there = [Some(self.leader(side).port), through];
         for pooler in self.fleet.pooler_processes() {
-            let what = format!("{} to reach the {side:?} side", pooler.name);
+            let what = format!("{} to reach the {side:?} cluster", pooler.name);
             eventually(&what, Duration::from_secs(30), || async {
                 let ports = pooler.points_to(&self.fleet.base, &psql).await?;
                 ensure!(ports.iter().all(|p| there.contains(&Some(*p))), "{ports:?} instead of {there:?}");
@@ -211,9 +187,6 @@ impl Scenario {
 
     /// Waits until every pooler gives a new client a server connection. When a server was killed, PgBouncer turns
     /// new clients away until it has logged in again, which it tries every 15 s by default.
-    ///
-    /// # Errors
-    /// When a pooler does not within half a minute.
     pub async fn poolers_admit_clients(&self) -> Result<()> {
         for pooler in self.fleet.pooler_processes() {
             for (entry, _) in ENTRIES {
@@ -229,11 +202,8 @@ impl Scenario {
         Ok(())
     }
 
-    /// Checks in every database that the leader of this side subscribes to the other side, and that the other
-    /// side does not subscribe to it.
-    ///
-    /// # Errors
-    /// When it is otherwise.
+    /// Checks in every database that the primary of this cluster subscribes to the other cluster, and that the other
+    /// cluster does not subscribe to it.
     pub async fn follows(&self, side: Side) -> Result<()> {
         for database in &self.databases {
             let sql = "SELECT string_agg(subenabled::text, ' ') FROM pg_subscription \
@@ -249,9 +219,6 @@ impl Scenario {
     }
 
     /// Starts clients that read through the balancer.
-    ///
-    /// # Errors
-    /// When the row that they read cannot be created.
     pub async fn readers(&self) -> Result<Readers> {
         let balancer = self.fleet.balancer.as_ref().context("no balancer")?;
         // HAProxy checked its servers before the agents answered for them. Wait until it has checked them
@@ -273,20 +240,14 @@ impl Scenario {
     }
 
     /// Waits until everything written has arrived everywhere. Then checks every transaction of the records on
-    /// both leaders and on all replicas. No client may write meanwhile.
-    ///
-    /// # Errors
-    /// When something does not arrive, or a check fails.
+    /// both primaries and on all standbys. No client may write meanwhile.
     pub async fn prove_both_sides(&self, writer: Side, records: &[Record]) -> Result<()> {
         self.drain(writer).await?;
         let servers: Vec<&Server> = self.fleet.old.nodes.iter().chain(&self.fleet.new).collect();
         self.prove_on(&servers, records).await
     }
 
-    /// Waits until everything written on a side has arrived on the other side and on all replicas.
-    ///
-    /// # Errors
-    /// When that takes longer than a minute.
+    /// Waits until everything written on a cluster has arrived on the other cluster and on all standbys.
     pub async fn drain(&self, writer: Side) -> Result<()> {
         let replicas: Vec<Server> =
             self.fleet.old.nodes[1..].iter().chain(&self.fleet.new[1..]).cloned().collect();
@@ -295,9 +256,6 @@ impl Scenario {
     }
 
     /// Checks every transaction of the records on these servers.
-    ///
-    /// # Errors
-    /// When a check fails.
     pub async fn prove_on(&self, servers: &[&Server], records: &[Record]) -> Result<()> {
         for server in servers {
             for record in records {
@@ -305,14 +263,14 @@ impl Scenario {
                 verdict.require(&server.name)?;
                 ensure!(
                     verdict.acknowledged == record.acknowledged(),
-                    "not every transaction was looked for"
+                    "not every transaction was verified"
                 );
             }
         }
         Ok(())
     }
 
-    /// Starts to watch both sides. [`SideWatch::end`] fails if both were open at the same time.
+    /// Starts to watch both clusters. [`SideWatch::end`] fails if both were open at the same time.
     pub fn watch_sides(&self) -> SideWatch {
         let database = self.databases.first().cloned().unwrap_or_default();
         let ways = [Side::Old, Side::New].map(|side| self.leader(side).config_as(APP, &database));
@@ -322,10 +280,7 @@ impl Scenario {
     }
 }
 
-/// Changes rows on the side that follows, in the way that the runbook describes.
-///
-/// # Errors
-/// When a statement fails.
+/// Changes rows on the subscriber, in the way that the runbook describes.
 pub async fn repair(server: &Server, database: &str, sql: &str) -> Result<()> {
     let session = server.connect(database).await?;
     for statement in [
@@ -351,7 +306,7 @@ pub async fn takes_writes(way: &tokio_postgres::Config) -> bool {
     client.batch_execute(sql).await.is_ok()
 }
 
-/// A running watch over both sides.
+/// A running watch over both clusters.
 #[derive(Debug)]
 pub struct SideWatch {
     stop: Arc<AtomicBool>,
@@ -360,21 +315,21 @@ pub struct SideWatch {
 }
 
 impl SideWatch {
-    /// Ends the watch.
+    /// Stops the watch.
     ///
     /// # Errors
-    /// When both sides were open at the same time, or the watch never checked.
+    /// When both clusters were open at the same time, or the watch never checked.
     pub async fn end(self) -> Result<()> {
         self.stop.store(true, Ordering::Relaxed);
         let both = self.task.await?;
-        ensure!(both == 0, "{both} times both sides were open to clients at once");
-        ensure!(self.rounds.load(Ordering::Relaxed) > 0, "nobody looked at the two sides");
+        ensure!(both == 0, "{both} times both clusters accepted writes at once");
+        ensure!(self.rounds.load(Ordering::Relaxed) > 0, "the two clusters were never checked");
         Ok(())
     }
 }
 
-/// Returns how often both sides were open. That is proven when the old side was open both before and after
-/// the new side was found open.
+/// Returns how often both clusters were open. That is proven when the old cluster was open both before and after
+/// the new cluster was found open.
 async fn watch(ways: [tokio_postgres::Config; 2], stop: Arc<AtomicBool>, rounds: Arc<AtomicU64>) -> u64 {
     let [old, new] = &ways;
     let mut both = 0;

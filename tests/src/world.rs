@@ -24,12 +24,9 @@ pub enum Files {
 
 /// Describes the fleet once it has stopped changing. For example, PostgreSQL lists the walsender of a stopped
 /// standby for a moment longer.
-///
-/// # Errors
-/// When something cannot be described, or the fleet keeps changing.
 pub async fn settled(fleet: &Fleet, files: Files) -> Result<Snapshot> {
     eventually("the fleet to stand still", Duration::from_secs(30), || async {
-        let (first, second) = (look(fleet, files).await?, look(fleet, files).await?);
+        let (first, second) = (snapshot(fleet, files).await?, snapshot(fleet, files).await?);
         first.require_same(&second)?;
         Ok(Some(second))
     })
@@ -38,18 +35,15 @@ pub async fn settled(fleet: &Fleet, files: Files) -> Result<Snapshot> {
 
 /// Checks that the fleet is as it was described earlier, with the same `files`. Waits up to ten seconds for
 /// that.
-///
-/// # Errors
-/// When the fleet differs; the error contains the differences.
-pub async fn require_still(fleet: &Fleet, files: Files, as_it_was: &Snapshot) -> Result<()> {
+pub async fn require_still(fleet: &Fleet, files: Files, before: &Snapshot) -> Result<()> {
     eventually("the fleet to be as it was", Duration::from_secs(10), || async {
-        as_it_was.require_same(&look(fleet, files).await?)?;
+        before.require_same(&snapshot(fleet, files).await?)?;
         Ok(Some(()))
     })
     .await
 }
 
-async fn look(fleet: &Fleet, files: Files) -> Result<Snapshot> {
+async fn snapshot(fleet: &Fleet, files: Files) -> Result<Snapshot> {
     let mut world = Snapshot::default();
     // The relation files of an upgraded seed are hard links to those of its node, which writes to them while it runs.
     let seed_depth = |node: &Server| if node.is_running() { 2 } else { usize::MAX };
@@ -64,7 +58,7 @@ async fn look(fleet: &Fleet, files: Files) -> Result<Snapshot> {
         world.absorb(&place, found);
     }
     for host in fleet.host_names() {
-        // Describe what lies beside the data directories and in the tablespaces, but not what lies below
+        // Describe what is beside the data directories and in the tablespaces, but not what is below
         // that.
         for (name, depth) in [("old", 1), ("ledger", 1), ("space", 3), ("patroni-seed/config", 1)] {
             let directory = fleet.base.join(&host).join(name);
@@ -84,7 +78,7 @@ async fn look(fleet: &Fleet, files: Files) -> Result<Snapshot> {
         // This Patroni runs only during a part of an operation.
         let dynamic =
             patroni.dynamic().await.map_or_else(|_| "none".to_owned(), |dynamic| dynamic.to_string());
-        world.note("configuration of the new side's Patroni", dynamic);
+        world.note("configuration of the new cluster's Patroni", dynamic);
     }
     Ok(world)
 }

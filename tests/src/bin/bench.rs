@@ -1,7 +1,7 @@
 //! `make bench` measures how much time pgleap needs compared with the tools it calls, on the same data, and
 //! how much memory it uses.
 //!
-//! First pgleap upgrades a cluster and moves writes forward and back under load. Then `by_hand` does the same
+//! First pgleap upgrades a cluster and performs switchovers and rollbacks under load. Then `by_hand` does the same
 //! with the tools alone, on a new fleet on the same machine with the same data and the same clients.
 //!
 //! `bench pause` ends after pgleap's switchovers. `bench secrets` does the same with SCRAM secrets instead of plain passwords
@@ -9,8 +9,8 @@
 //!
 //! Environment variables:
 //! - `PGLEAP_BENCH_ROWS`: number of orders in each of the two databases
-//! - `PGLEAP_BENCH_SWITCHOVERS`: how often writes are moved (an even number)
-//! - `PGLEAP_BENCH_RATE`: how many transactions a second the clients try during the switchovers
+//! - `PGLEAP_BENCH_SWITCHOVERS`: number of switchovers, including rollbacks (an even number)
+//! - `PGLEAP_BENCH_RATE`: target transactions per second during the switchovers
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -54,11 +54,11 @@ fn setting(name: &str) -> Option<u32> {
 
 /// `bench large`: the same switchovers under the same load, with 23 databases and 10,000 identity columns.
 async fn large() -> Result<()> {
-    // Beside the two of the load, and `postgres`.
+    // In addition to the two databases of the load, and `postgres`.
     const DATABASES: u32 = 20;
-    say("Making 10,000 tables with an identity column. Nine of ten have a row.")?;
+    say("Creating 10,000 tables with an identity column, 90% of them with a row.")?;
     let mut options = switching::options_for(DATABASES);
-    // The sequences alone have 80 MB, which is more than the servers of tests keep.
+    // The sequences alone take 80 MB, more than the `shared_buffers` of test servers.
     options.fleet.old.settings.push(("shared_buffers".to_owned(), "512MB".to_owned()));
     let mut scenario = Scenario::begin(options).await?;
     let names: Vec<String> = (1..=DATABASES).map(|number| format!("d{number}")).collect();
@@ -80,10 +80,10 @@ async fn large() -> Result<()> {
     scenario.fleet.follow_cures(&[]).await?;
     scenario.start().await?;
     scenario.fleet.wait_done(LIMIT).await?;
-    say("Moving writes forward and back under load. One table of ten gets a row before each move.")?;
+    say("Switching over and back under load. 10% of the tables get a row before each switchover.")?;
     let between: Vec<_> = names.into_iter().map(|name| (name, each(insert, "i % 10 = 1"))).collect();
     let moved =
-        moved_by_pgleap(&mut scenario, setting("PGLEAP_BENCH_SWITCHOVERS").unwrap_or(6), &between).await?;
+        switch_with_pgleap(&mut scenario, setting("PGLEAP_BENCH_SWITCHOVERS").unwrap_or(6), &between).await?;
     say(&format!("\n{}\n\n{}", stalls(&[("pgleap", &moved)]), parts(&moved.parts)))?;
     scenario.fleet.passed();
     Ok(())
@@ -96,8 +96,8 @@ async fn bench() -> Result<()> {
     }
     let rows = setting("PGLEAP_BENCH_ROWS").unwrap_or(1_000_000);
     let switchovers = setting("PGLEAP_BENCH_SWITCHOVERS").unwrap_or(20);
-    say(&format!("Making two databases with {rows} orders each."))?;
-    let mut scenario = made(rows).await?;
+    say(&format!("Creating two databases with {rows} orders each."))?;
+    let mut scenario = create_fleet(rows).await?;
     let secrets = part.as_deref() == Some("secrets");
     if secrets {
         let Fleet { poolers, base, old, .. } = &mut scenario.fleet;
@@ -115,8 +115,8 @@ async fn bench() -> Result<()> {
     let status = scenario.fleet.wait_done(LIMIT).await?;
     let with = Statements::measure(&scenario, "while").await?;
     let compared = compared(&scenario).await?;
-    say(&format!("Moving writes forward and back {switchovers} times under load."))?;
-    let ours = moved_by_pgleap(&mut scenario, switchovers, &[]).await?;
+    say(&format!("Switching over and back under load, {switchovers} times in total."))?;
+    let ours = switch_with_pgleap(&mut scenario, switchovers, &[]).await?;
     let peak = scenario.fleet.memory();
     scenario.fleet.passed();
     drop(scenario);
@@ -125,13 +125,13 @@ async fn bench() -> Result<()> {
         return say(&format!("\n{}\n\n{}", stalls(&[(name, &ours)]), parts(&ours.parts)));
     }
 
-    say("Making the same databases anew, and doing the same by hand.")?;
-    let mut scenario = made(rows).await?;
+    say("Recreating the databases and repeating the upgrade manually.")?;
+    let mut scenario = create_fleet(rows).await?;
     let fleet = &scenario.fleet;
     let jobs = std::thread::available_parallelism().map_or(1, usize::from);
     let [leader, replica] = &fleet.new[..] else { anyhow::bail!("two new nodes are needed") };
     let raw = by_hand::convert(&fleet.base, &fleet.old, leader, replica, jobs).await?;
-    let [theirs, paused] = moved_by_hand(&mut scenario, switchovers).await?;
+    let [theirs, paused] = switch_manually(&mut scenario, switchovers).await?;
 
     say(&format!("\n{}", steps(&status, &raw)))?;
     say(&format!("\n{}", phases(&status, &raw)))?;
@@ -142,7 +142,7 @@ async fn bench() -> Result<()> {
         "\n{}",
         stalls(&[
             ("pgleap", &ours),
-            ("by hand, over open connections", &theirs),
+            ("manual, with open connections", &theirs),
             ("PAUSE and RESUME alone", &paused)
         ])
     ))?;
@@ -151,7 +151,7 @@ async fn bench() -> Result<()> {
     Ok(())
 }
 
-/// How long an application's own statements take on the old leader, in milliseconds (median).
+/// How long an application's own statements take on the old primary, in milliseconds (median).
 struct Statements {
     ddl: f64,
     row: f64,
@@ -177,7 +177,7 @@ impl Statements {
     }
 
     fn table(without: &Statements, with: &Statements) -> Table {
-        let mut table = table(&["a client's statement, ms", "without an operation", "at the gate"]);
+        let mut table = table(&["client statement, ms", "without an operation", "ready for switchover"]);
         for (name, without, with) in
             [("CREATE TABLE", without.ddl, with.ddl), ("INSERT of one row", without.row, with.row)]
         {
@@ -187,15 +187,15 @@ impl Statements {
     }
 }
 
-/// Compares the largest table of each database with `pgleap validate`, and reads it on both leaders with the
+/// Compares the largest table of each database with `pgleap validate`, and reads it on both primaries with the
 /// shortest query that hashes every row.
 async fn compared(scenario: &Scenario) -> Result<Table> {
     let fleet = &scenario.fleet;
     let leaders = [fleet.old.primary(), fleet.new_leader()];
     let query = "SET max_parallel_workers_per_gather = 0; SELECT sum(hashtextextended(t::text, 0)) FROM shop.orders t";
     let mut table =
-        table(&["all rows of both leaders, s", "pgleap validate", "a query at once on each", "ratio"]);
-    // The first round finds the tables in memory or brings them there.
+        table(&["comparing all rows, s", "pgleap validate", "parallel query on both primaries", "ratio"]);
+    // The first round warms the cache.
     for round in 0..4 {
         let began = Instant::now();
         for database in &scenario.databases {
@@ -217,19 +217,19 @@ async fn compared(scenario: &Scenario) -> Result<Table> {
     Ok(table)
 }
 
-/// Makes a fleet with its databases, and writes all its data to the disk.
-async fn made(rows: u32) -> Result<Scenario> {
+/// Creates a fleet with its databases, and writes all its data to the disk.
+async fn create_fleet(rows: u32) -> Result<Scenario> {
     // No load, because it would slow the two measurements down unequally. No tablespace, because the
     // conversion by hand does not handle tablespaces.
     let mut options = Options { rows, ..switching::options(&[]) };
     options.fleet.old.tablespaces = Vec::new();
     let scenario = Scenario::begin(options).await?;
-    at_rest(&scenario.fleet).await?;
+    flush_disk(&scenario.fleet).await?;
     Ok(scenario)
 }
 
-/// What clients saw during several switchovers.
-struct Moved {
+/// What clients observed during several switchovers.
+struct Switchovers {
     stalls: Stalls,
     transactions_per_second: f64,
     failed: u64,
@@ -238,9 +238,9 @@ struct Moved {
     parts: Vec<(String, Vec<f64>)>,
 }
 
-impl Moved {
-    fn of(record: &Record, windows: &[(Duration, Duration)]) -> Moved {
-        Moved {
+impl Switchovers {
+    fn of(record: &Record, windows: &[(Duration, Duration)]) -> Switchovers {
+        Switchovers {
             parts: Vec::new(),
             stalls: Stalls::of(record, windows),
             transactions_per_second: record.acknowledged() as f64 / record.seconds,
@@ -263,7 +263,7 @@ fn light(first_worker: i32) -> ledger::Options {
 }
 
 /// `between` has databases, and a statement that runs in each before every switchover.
-async fn moved_by_pgleap(scenario: &mut Scenario, times: u32, between: &[(String, String)]) -> Result<Moved> {
+async fn switch_with_pgleap(scenario: &mut Scenario, times: u32, between: &[(String, String)]) -> Result<Switchovers> {
     scenario.load(light(100)).await?;
     let (mut windows, mut parts) = (Vec::new(), Vec::<(String, Vec<f64>)>::new());
     for writer in [Side::Old, Side::New].into_iter().cycle().take(times as usize) {
@@ -275,7 +275,7 @@ async fn moved_by_pgleap(scenario: &mut Scenario, times: u32, between: &[(String
         windows.push((switched.began, switched.ended));
         let status = scenario.fleet.status(&scenario.fleet.name).await?;
         let last = status.and_then(|status| status.traffic?.last).context("no switchover in the status")?;
-        let whole = [("pause, first asked to last resumed".to_owned(), last.pause_ms)];
+        let whole = [("pause, first PAUSE to last RESUME".to_owned(), last.pause_ms)];
         let timings = last.timings.into_iter().map(|part| (part.name, part.us as f64 / 1000.0));
         for (name, ms) in whole.into_iter().chain(timings) {
             match parts.iter_mut().find(|(known, _)| *known == name) {
@@ -285,18 +285,18 @@ async fn moved_by_pgleap(scenario: &mut Scenario, times: u32, between: &[(String
         }
     }
     let writer = scenario.writer(Duration::from_secs(10)).await?;
-    let asked =
+    let dry_run =
         [switching::verb(writer), &scenario.fleet.name, "--dry-run", "--json", "--accept", ACCEPT_WATCHED];
-    let tried: TrySwitchoverReply = serde_json::from_str(&scenario.fleet.pgleap_ok(&asked).await?)?;
-    parts.insert(1, ("as a dry run expects it".to_owned(), Vec::from_iter(tried.expected_ms)));
+    let reply: TrySwitchoverReply = serde_json::from_str(&scenario.fleet.pgleap_ok(&dry_run).await?)?;
+    parts.insert(1, ("estimated by a dry run".to_owned(), Vec::from_iter(reply.expected_ms)));
     let record = scenario.stop_first_load().await?;
     scenario.prove_both_sides(writer, std::slice::from_ref(&record)).await?;
-    Ok(Moved { parts, ..Moved::of(&record, &windows) })
+    Ok(Switchovers { parts, ..Switchovers::of(&record, &windows) })
 }
 
-/// The switchovers by hand, and as many pauses in which nothing is moved.
-async fn moved_by_hand(scenario: &mut Scenario, times: u32) -> Result<[Moved; 2]> {
-    // Nothing has been written since the conversion. The load begins once the new side follows.
+/// The manual switchovers, and the same number of pauses without a switchover.
+async fn switch_manually(scenario: &mut Scenario, times: u32) -> Result<[Switchovers; 2]> {
+    // Nothing has been written since the conversion. The load starts once the new cluster replicates.
     by_hand_switchover(scenario)?.prepare().await?;
     scenario.load(light(200)).await?;
     let mut windows = Vec::new();
@@ -319,7 +319,7 @@ async fn moved_by_hand(scenario: &mut Scenario, times: u32) -> Result<[Moved; 2]
     let record = scenario.stop_first_load().await?;
     let writer = if times.is_multiple_of(2) { Side::Old } else { Side::New };
     scenario.prove_both_sides(writer, std::slice::from_ref(&record)).await?;
-    Ok([Moved::of(&record, &windows), Moved::of(&record, &pauses)])
+    Ok([Switchovers::of(&record, &windows), Switchovers::of(&record, &pauses)])
 }
 
 fn by_hand_switchover(scenario: &Scenario) -> Result<ByHand<'_>> {
@@ -336,9 +336,9 @@ fn by_hand_switchover(scenario: &Scenario) -> Result<ByHand<'_>> {
     })
 }
 
-fn stalls(rows: &[(&str, &Moved)]) -> Table {
+fn stalls(rows: &[(&str, &Switchovers)]) -> Table {
     let header =
-        ["stall of a switchover, ms", "times", "p50", "p99", "max", "transactions/s", "transactions failed"];
+        ["downtime per switchover, ms", "samples", "p50", "p99", "max", "transactions/s", "transactions failed"];
     let mut table = table(&header);
     for (name, moved) in rows {
         let stalls = &moved.stalls;
@@ -373,8 +373,8 @@ fn parts(parts: &[(String, Vec<f64>)]) -> Table {
     table
 }
 
-/// Writes everything from before to the disk, so that the disk is idle when the measurement begins.
-async fn at_rest(fleet: &Fleet) -> Result<()> {
+/// Flushes all pending writes, so that the disk is idle when the measurement starts.
+async fn flush_disk(fleet: &Fleet) -> Result<()> {
     for node in &fleet.old.nodes {
         node.execute("postgres", "CHECKPOINT").await?;
     }
@@ -404,7 +404,7 @@ fn steps(status: &OperationStatus, raw: &Raw) -> Table {
         }
         *sums.entry(kind(&step.id)).or_default() += step.seconds;
     }
-    let mut table = table(&["step, all nodes together", "pgleap, s", "tools alone, s", "more, s"]);
+    let mut table = table(&["step, sum of all nodes", "pgleap, s", "tools alone, s", "overhead, s"]);
     for step in order {
         let ours = sums.get(step).copied().unwrap_or_default();
         let (tool, more) = match raw.of(step) {
@@ -419,15 +419,15 @@ fn steps(status: &OperationStatus, raw: &Raw) -> Table {
 /// Compares each phase with the tools it calls, run one after another. pgleap runs some steps in parallel; on
 /// the other hand it also verifies, compares and waits.
 fn phases(status: &OperationStatus, raw: &Raw) -> Table {
-    let mut table = table(&["phase", "pgleap, s", "its tools alone, s", "more, s", "bound: 10 % + 1 s"]);
+    let mut table = table(&["phase", "pgleap, s", "tools alone, s", "overhead, s", "limit (+10% + 1 s)"]);
     for phase in &status.phases {
         let ours = format!("{:.2}", phase.seconds);
         let row = match raw.of(&phase.name) {
             Some(tools) => {
                 let bound = tools * 1.1 + 1.0;
-                let kept = if phase.seconds <= bound { "kept" } else { "exceeded" };
+                let result = if phase.seconds <= bound { "met" } else { "exceeded" };
                 let more = format!("{:+.2}", phase.seconds - tools);
-                [phase.name.clone(), ours, format!("{tools:.2}"), more, format!("{bound:.2} {kept}")]
+                [phase.name.clone(), ours, format!("{tools:.2}"), more, format!("{bound:.2} {result}")]
             }
             None => [phase.name.clone(), ours, "–".into(), String::new(), String::new()],
         };
@@ -437,10 +437,10 @@ fn phases(status: &OperationStatus, raw: &Raw) -> Table {
 }
 
 fn memory(rest: &[(String, u64, u64)], peak: &[(String, u64, u64)]) -> Result<Table> {
-    let mut table = table(&["process", "at rest, MB", "peak, MB"]);
+    let mut table = table(&["process", "idle, MB", "peak, MB"]);
     let megabytes = |bytes: u64| format!("{:.1}", bytes as f64 / 1024.0 / 1024.0);
     for (name, now, _) in rest {
-        let (_, _, most) = peak.iter().find(|other| other.0 == *name).context("a process is gone")?;
+        let (_, _, most) = peak.iter().find(|other| other.0 == *name).context("a process has exited")?;
         table.add_row([name.clone(), megabytes(*now), megabytes(*most)]);
     }
     Ok(table)

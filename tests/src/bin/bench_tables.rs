@@ -1,7 +1,7 @@
-//! Part of `make bench`: an upgrade of a cluster with thousands of tables in many databases, the whole way.
+//! Part of `make bench`: an upgrade of a cluster with thousands of tables in many databases, from `check` to `cancel`.
 //!
 //! Environment variables: `PGLEAP_BENCH_TABLES`, the number of tables, and `PGLEAP_BENCH_DATABASES`, of
-//! databases to which they are divided.
+//! databases over which they are distributed.
 
 use std::io::Write;
 use std::process::ExitCode;
@@ -39,7 +39,7 @@ fn setting(name: &str, default: u32) -> u32 {
 async fn bench() -> Result<()> {
     let (tables, databases) =
         (setting("PGLEAP_BENCH_TABLES", 10_000), setting("PGLEAP_BENCH_DATABASES", 20).max(1));
-    say(&format!("Making {tables} tables in {databases} databases."))?;
+    say(&format!("Creating {tables} tables in {databases} databases."))?;
     let mut scenario = Scenario::begin(switching::options_for(databases)).await?;
     let fleet = &scenario.fleet;
     let mut all = Vec::new();

@@ -1,8 +1,8 @@
 //! `make demo` upgrades a real cluster from PostgreSQL 15 to 18 under load, with the commands that an
 //! operator types.
 //!
-//! It moves reads and writes to the new cluster, back, and forth again, and removes the old cluster. Then it
-//! checks what became of every transaction. It also writes the result to `target/demo/report.json`.
+//! It switches reads and writes to the new cluster, rolls back, switches again, and removes the old cluster. Then
+//! it verifies every transaction. The result is also written to `target/demo/report.json`.
 
 use std::io::Write;
 use std::process::ExitCode;
@@ -49,7 +49,7 @@ struct Report {
     reconnections: u64,
     reads_answered: u64,
     reads_failed: usize,
-    /// Age of the most outdated answer that a reading client got.
+    /// Staleness of the most outdated read.
     oldest_read_ms: f64,
     good: bool,
 }
@@ -84,18 +84,18 @@ fn say(text: &str) -> Result<()> {
 
 async fn demo() -> Result<bool> {
     say(
-        "Setting up: PostgreSQL 15 primary and replica, hosts for PostgreSQL 18, two hosts with two processes of \
-         PgBouncer each, HAProxy over the replicas, seven agents of pgleap and three coordinators.",
+        "Setting up a PostgreSQL 15 primary and standby, hosts for PostgreSQL 18, two hosts with two PgBouncer \
+         processes each, HAProxy in front of the standbys, seven pgleap agents and three coordinators.",
     )?;
     let held = Some(Duration::from_millis(1500));
     let mut options = Options { rows: 20_000, rate: 60.0, held, ..switching::options(&[]) };
     options.fleet.coordinators = 3;
     let mut scenario = Scenario::begin(options).await?;
-    // Not that of the leader, which will be killed.
+    // Link to a follower, because the Raft leader will be killed.
     let link = scenario.fleet.web_link("viewer", scenario.fleet.leading_member().await? % 3 + 1).await?;
-    say(&format!("Watch it in a browser, which will warn of the demo's own certificate: {link}"))?;
+    say(&format!("Follow the upgrade in a browser (expect a warning about the demo's certificate): {link}"))?;
     let writing = Instant::now();
-    // Remove the report of an earlier run: it says nothing about this run.
+    // A failed run must not leave the report of an earlier one.
     let directory = scenario.fleet.base.binaries.target_dir().join("demo");
     std::fs::create_dir_all(&directory)?;
     let path = directory.join("report.json");
@@ -104,7 +104,7 @@ async fn demo() -> Result<bool> {
     }
     let file = scenario.fleet.base.join("fleet.toml").to_string_lossy().into_owned();
     let databases = scenario.databases.join(" and ");
-    say(&format!("Clients write to {databases} through the poolers from now on until the end."))?;
+    say(&format!("Clients write to {databases} through the poolers throughout the demo."))?;
     scenario.write_more(300).await?;
     let version = "SHOW server_version";
     let old_version = scenario.fleet.old.primary().value("postgres", version).await?.unwrap_or_default();
@@ -115,18 +115,18 @@ async fn demo() -> Result<bool> {
     show(&scenario, &["check", &name]).await?;
     show(&scenario, &["plan", &name]).await?;
     show(&scenario, &["start", &name, "--accept-warnings"]).await?;
-    let killed = lose_the_leader(&mut scenario).await?;
+    let killed = watch_with_takeover(&mut scenario).await?;
     show(&scenario, &["status", &name]).await?;
-    let status = scenario.fleet.status(&name).await?.context("no operation shows in `pgleap status`")?;
+    let status = scenario.fleet.status(&name).await?.context("no operation in `pgleap status`")?;
     if status.steps_done != status.steps_total {
-        bail!("the operation is not at its end: {}", pgleap_tests::harness::pgleap::describe(&status));
+        bail!("the operation has not completed all steps: {}", pgleap_tests::harness::pgleap::describe(&status));
     }
 
     scenario.fleet.revive_member(killed).await?;
-    say(&format!("\nCoordinator {killed} is started again."))?;
+    say(&format!("\nRestarted coordinator {killed}."))?;
     show(&scenario, &["members"]).await?;
 
-    say("\nMany short transactions take the place of the others.")?;
+    say("\nChanging the workload to many short transactions.")?;
     scenario.load(light(100)).await?;
     let mut records = vec![scenario.stop_first_load().await?, scenario.stop_first_load().await?];
     let readers = scenario.readers().await?;
@@ -142,24 +142,24 @@ async fn demo() -> Result<bool> {
     move_writes(&scenario, &mut windows).await?;
     let reads = readers.stop().await?;
 
-    say("\nThese clients stop, and every transaction is looked for on both sides.")?;
+    say("\nStopping the clients and verifying every transaction on both clusters.")?;
     records.push(scenario.stop_first_load().await?);
     let wrote = writing.elapsed();
     let stalls = Stalls::of(&records[2], &windows);
     scenario.drain(Side::New).await?;
     let mut verdicts = Vec::new();
-    look(scenario.fleet.old.nodes.iter().chain(&scenario.fleet.new), &records, &mut verdicts).await?;
+    verify_on(scenario.fleet.old.nodes.iter().chain(&scenario.fleet.new), &records, &mut verdicts).await?;
 
     scenario.load(light(200)).await?;
     show(&scenario, &["finish", &name, "--yes", "--decommission"]).await?;
     scenario.write_more(200).await?;
-    say("\nThe clients stop. What they wrote meanwhile is looked for on the new servers.")?;
+    say("\nStopping the clients and verifying their latest transactions on the new cluster.")?;
     let last = scenario.stop_load().await?;
     let leader = scenario.fleet.new_leader();
     for replica in &scenario.fleet.new[1..] {
         replica.catch_up(leader).await?;
     }
-    look(scenario.fleet.new.iter(), &last, &mut verdicts).await?;
+    verify_on(scenario.fleet.new.iter(), &last, &mut verdicts).await?;
     let wrote = wrote.as_secs_f64() + last.iter().map(|record| record.seconds).fold(0.0, f64::max);
     records.extend(last);
     let new_version = leader.value("postgres", version).await?.unwrap_or_default();
@@ -169,7 +169,7 @@ async fn demo() -> Result<bool> {
         say(&format!("on {server}:\n{}", verdict.faults()))?;
     }
     std::fs::write(&path, serde_json::to_string_pretty(&report)? + "\n")?;
-    say(&format!("Written to {}.", path.display()))?;
+    say(&format!("The report was written to {}.", path.display()))?;
     if report.good {
         scenario.fleet.passed();
     }
@@ -182,24 +182,23 @@ fn light(first_worker: i32) -> ledger::Options {
     ledger::Options { light: true, rate: 400.0, workers: 6, first_worker, ..ledger::Options::default() }
 }
 
-/// Shows the upgrade to its end, and kills the leading coordinator in the middle. Returns the number of the
-/// killed coordinator.
-async fn lose_the_leader(scenario: &mut Scenario) -> Result<u64> {
+/// Follows the upgrade until it is idle, and kills the Raft leader halfway. Returns the killed member's ID.
+async fn watch_with_takeover(scenario: &mut Scenario) -> Result<u64> {
     let name = scenario.fleet.name.clone();
     let mut watch = scenario.fleet.begin_shown(&["watch", &name, "--until-idle"])?;
     scenario.fleet.wait_phase("upgrade", LIMIT).await?;
     let killed = scenario.fleet.kill_leader().await?;
-    say(&format!("        *** SIGKILL to coordinator {killed}, which leads ***"))?;
+    say(&format!("        *** sent SIGKILL to coordinator {killed}, the leader ***"))?;
     let began = Instant::now();
     let next = scenario.fleet.leading_member().await?;
     let seconds = began.elapsed().as_secs_f64();
-    say(&format!("        *** coordinator {next} leads, and answered {seconds:.1} s later ***"))?;
+    say(&format!("        *** coordinator {next} took over as leader after {seconds:.1} s ***"))?;
     let ended = watch.wait().await?;
-    ensure!(ended.success(), "pgleap watch ended with {ended}");
+    ensure!(ended.success(), "pgleap watch exited with {ended}");
     Ok(killed)
 }
 
-/// Runs `switchover` or `reverse`, whichever moves writes to the other side. Adds the start and end to
+/// Runs `switchover` or `reverse`, whichever moves writes to the other cluster. Adds the start and end to
 /// `windows`, by the clock of the load.
 async fn move_writes(scenario: &Scenario, windows: &mut Vec<(Duration, Duration)>) -> Result<()> {
     scenario.write_more(500).await?;
@@ -208,12 +207,12 @@ async fn move_writes(scenario: &Scenario, windows: &mut Vec<(Duration, Duration)
     show(scenario, &[switching::verb(from), &scenario.fleet.name]).await?;
     windows.push((began, scenario.elapsed()));
     let to = scenario.writer(Duration::from_secs(10)).await?;
-    ensure!(to == from.other(), "clients write to the {to:?} side");
+    ensure!(to == from.other(), "clients write to the {to:?} cluster");
     scenario.poolers_point_to(to).await
 }
 
-/// Looks for every transaction in `records` on each of these servers.
-async fn look(
+/// Verifies every transaction in `records` on each of these servers.
+async fn verify_on(
     servers: impl Iterator<Item = &Server>,
     records: &[Record],
     verdicts: &mut Vec<(String, Verdict)>,
@@ -230,7 +229,7 @@ async fn look(
 /// Runs a `pgleap` command and shows its output. Fails if the command fails.
 async fn show(scenario: &Scenario, arguments: &[&str]) -> Result<()> {
     let code = scenario.fleet.pgleap_shown(arguments).await?;
-    ensure!(code == 0, "pgleap {} ended with exit code {code}", arguments.join(" "));
+    ensure!(code == 0, "pgleap {} exited with code {code}", arguments.join(" "));
     Ok(())
 }
 
@@ -299,31 +298,31 @@ fn major(version: &str) -> u32 {
 
 fn print(report: &Report) -> Result<()> {
     let mut table = Table::new();
-    table.load_style(UTF8_BORDERS_ONLY).set_header(["verdict", ""]);
+    table.load_style(UTF8_BORDERS_ONLY).set_header(["measurement", "result"]);
     let mut row = |name: &str, value: String| {
         table.add_row([name.to_owned(), value]);
     };
     row("PostgreSQL", format!("{} → {}", report.old_version, report.new_version));
-    row("clients wrote for", format!("{:.1} s", report.load_seconds));
+    row("duration of the load", format!("{:.1} s", report.load_seconds));
     row("transactions acknowledged", report.transactions_acknowledged.to_string());
     row("transactions failed", report.transactions_failed.to_string());
     row("rows written", report.rows_written.to_string());
     row("longest time without a commit", format!("{:.0} ms", report.longest_gap_ms));
     let stalls: Vec<String> = report.stalls_ms.iter().map(|ms| format!("{ms:.0}")).collect();
-    row("the same around switchover, reverse, switchover", format!("{} ms", stalls.join(", ")));
-    row("connections of clients broken", report.reconnections.to_string());
-    row("reads answered, failed", format!("{}, {}", report.reads_answered, report.reads_failed));
-    row("most outdated read", format!("{:.0} ms", report.oldest_read_ms));
-    row("looked for on", report.servers_verified.join(", "));
+    row("longest time without a commit: switchover, rollback, switchover", format!("{} ms", stalls.join(", ")));
+    row("client connections lost or refused", report.reconnections.to_string());
+    row("reads served, failed", format!("{}, {}", report.reads_answered, report.reads_failed));
+    row("maximum read staleness", format!("{:.0} ms", report.oldest_read_ms));
+    row("nodes checked for the transactions", report.servers_verified.join(", "));
     row("lost", report.rows_lost.to_string());
     row("duplicated", report.rows_duplicated.to_string());
-    row("wrong", report.rows_wrong.to_string());
+    row("incorrect", report.rows_wrong.to_string());
     let compared = format!("{} ({} rows)", report.tables_compared, report.rows_compared);
     row("tables compared between old and new", compared);
     row("tables that differ", report.tables_differing.to_string());
     for phase in &report.phases {
         row(&format!("phase {}", phase.name), format!("{:.1} s", phase.seconds));
     }
-    row("verdict", if report.good { "good" } else { "BAD" }.to_owned());
+    row("result", if report.good { "passed" } else { "FAILED" }.to_owned());
     say(&format!("\n{table}"))
 }

@@ -1,5 +1,5 @@
-//! `make playground` runs a whole fleet until Ctrl-C. It shows a line about how the clients fare, and
-//! suggests commands to try first.
+//! `make playground` runs a complete fleet until Ctrl-C. It shows the clients' throughput and failures, and
+//! suggests the first commands.
 
 use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
@@ -11,20 +11,20 @@ use anyhow::Result;
 use clap::Parser;
 use pgleap_tests::harness::connect;
 use pgleap_tests::harness::supervise::Supervisor;
-use pgleap_tests::playground::{self, PlaygroundLock, Wanted};
+use pgleap_tests::playground::{self, PlaygroundLock, Args};
 use pgleap_tests::scenario::Scenario;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_postgres::SimpleQueryMessage;
 
-/// Pause between two searches for processes that have died.
-const LOOK: Duration = Duration::from_millis(500);
-/// Pause between two checks whether clients commit.
-const SAMPLE: Duration = Duration::from_millis(10);
+/// Interval of the checks for crashed processes and for the server version.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval at which the number of commits is sampled.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    let wanted = Wanted::parse();
-    let outcome = if wanted.stop { stop(&wanted).await } else { run(&wanted).await };
+    let args = Args::parse();
+    let outcome = if args.stop { stop(&args).await } else { run(&args).await };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -40,19 +40,19 @@ fn say(text: &str) -> Result<()> {
     Ok(out.flush()?)
 }
 
-async fn stop(wanted: &Wanted) -> Result<()> {
-    say(match playground::stop(&wanted.directory).await? {
-        true => "The playground has ended; nothing is left of it.",
-        false => "No playground runs.",
+async fn stop(args: &Args) -> Result<()> {
+    say(match playground::stop(&args.directory).await? {
+        true => "The playground was stopped and its files were removed.",
+        false => "No playground is running.",
     })
 }
 
-async fn run(wanted: &Wanted) -> Result<()> {
-    wanted.check()?;
-    let lock = PlaygroundLock::acquire(&wanted.directory).await?;
+async fn run(args: &Args) -> Result<()> {
+    args.check()?;
+    let lock = PlaygroundLock::acquire(&args.directory).await?;
     let (mut interrupt, mut terminate, mut hangup) =
         (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?, signal(SignalKind::hangup())?);
-    let asked = async {
+    let signalled = async {
         tokio::select! {
             _ = interrupt.recv() => {}
             _ = terminate.recv() => {}
@@ -60,25 +60,25 @@ async fn run(wanted: &Wanted) -> Result<()> {
         }
     };
     tokio::select! {
-        outcome = play(wanted, &lock) => outcome,
-        () = asked => say("\nEnding everything."),
+        outcome = play(args, &lock) => outcome,
+        () = signalled => say("\nStopping the playground."),
     }
 }
 
-async fn play(wanted: &Wanted, lock: &PlaygroundLock) -> Result<()> {
-    let (old, new) = (wanted.old, wanted.new);
-    let front = if wanted.no_traffic { "" } else { ", PgBouncer on two hosts, HAProxy" };
+async fn play(args: &Args, lock: &PlaygroundLock) -> Result<()> {
+    let (old, new) = (args.old, args.new);
+    let front = if args.no_traffic { "" } else { ", PgBouncer on two hosts, HAProxy" };
     say(&format!(
-        "Making a fleet: PostgreSQL {old} with a replica, hosts for PostgreSQL {new}{front}, pgleap's agents and coordinators."
+        "Creating a fleet: PostgreSQL {old} with a standby, hosts for PostgreSQL {new}{front}, and pgleap's agents and coordinators."
     ))?;
-    let mut scenario = Scenario::begin(wanted.options()).await?;
+    let mut scenario = Scenario::begin(args.options()).await?;
     scenario.fleet.passed();
     let env = lock.write_env(&scenario)?;
-    say(&guide(wanted, &env.display().to_string()))?;
+    say(&guide(args, &env.display().to_string()))?;
     let clients = Arc::new(Clients::default());
     let writer =
-        tokio::spawn(ask_who_serves(scenario.fleet.pooled("shop").into_iter().next(), clients.clone()));
-    let outcome = keep(&mut scenario, &clients).await;
+        tokio::spawn(poll_server_version(scenario.fleet.pooled("shop").into_iter().next(), clients.clone()));
+    let outcome = supervise(&mut scenario, &clients).await;
     writer.abort();
     outcome
 }
@@ -86,59 +86,58 @@ async fn play(wanted: &Wanted, lock: &PlaygroundLock) -> Result<()> {
 /// The latest measurements of the clients.
 #[derive(Debug, Default)]
 struct Clients {
-    /// Major version of the server that answers the clients; 0 if unknown.
+    /// Major version of the server that serves the clients; 0 if unknown.
     major: AtomicU64,
 }
 
-/// Asks for the server's version through the pooler, as the application does, so that this query waits
-/// whenever clients wait.
-async fn ask_who_serves(way: Option<tokio_postgres::Config>, clients: Arc<Clients>) {
-    let Some(way) = way else { return };
+/// Polls the server version through the pooler, so that the query is queued whenever the clients are.
+async fn poll_server_version(config: Option<tokio_postgres::Config>, clients: Arc<Clients>) {
+    let Some(config) = config else { return };
     loop {
-        if let Ok(client) = connect(&way).await {
+        if let Ok(client) = connect(&config).await {
             while let Ok(rows) = client.simple_query("SHOW server_version_num").await {
                 let number = rows.iter().find_map(|row| match row {
                     SimpleQueryMessage::Row(row) => row.get(0)?.parse::<u64>().ok(),
                     _ => None,
                 });
                 clients.major.store(number.unwrap_or_default() / 10_000, Ordering::Relaxed);
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Restarts whatever dies, and shows how clients fare, until the caller drops the future.
-async fn keep(scenario: &mut Scenario, clients: &Clients) -> Result<()> {
+/// Restarts crashed processes and updates the status line, until the future is dropped.
+async fn supervise(scenario: &mut Scenario, clients: &Clients) -> Result<()> {
     let terminal = std::io::stdout().is_terminal();
     let mut supervisor = Supervisor::default();
-    let (mut looked, mut shown) = (Instant::now(), Instant::now());
+    let (mut polled, mut shown) = (Instant::now(), Instant::now());
     let (mut commits, mut since, mut longest) = (scenario.acknowledged(), Instant::now(), Duration::ZERO);
     let mut rate_from = commits;
     loop {
-        tokio::time::sleep(SAMPLE).await;
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
         let now = scenario.acknowledged();
         longest = longest.max(since.elapsed());
         if now != commits {
             (commits, since) = (now, Instant::now());
         }
-        if looked.elapsed() >= LOOK {
-            for name in supervisor.start_what_died(&mut scenario.fleet).await? {
-                say(&format!("{}{name} had died and runs again", if terminal { "\r\x1b[K" } else { "" }))?;
+        if polled.elapsed() >= POLL_INTERVAL {
+            for name in supervisor.restart_crashed(&mut scenario.fleet).await? {
+                say(&format!("{}restarted {name}", if terminal { "\r\x1b[K" } else { "" }))?;
             }
-            looked = Instant::now();
+            polled = Instant::now();
         }
         if terminal && shown.elapsed() >= Duration::from_secs(1) {
-            let a_second = (now - rate_from) as f64 / shown.elapsed().as_secs_f64();
+            let per_second = (now - rate_from) as f64 / shown.elapsed().as_secs_f64();
             let server = match clients.major.load(Ordering::Relaxed) {
                 0 => String::new(),
-                major => format!("PostgreSQL {major} answers · "),
+                major => format!("PostgreSQL {major} · "),
             };
             let mut out = std::io::stdout().lock();
             write!(
                 out,
-                "\r\x1b[Kclients: {server}{a_second:.0} commits a second, {} in all, {} failed · longest wait in the last second {} ms ",
+                "\r\x1b[Kclients: {server}{per_second:.0} commits/s, {} total, {} failed · longest wait in the last second: {} ms ",
                 now,
                 scenario.failed(),
                 longest.as_millis()
@@ -149,31 +148,32 @@ async fn keep(scenario: &mut Scenario, clients: &Clients) -> Result<()> {
     }
 }
 
-/// Returns the text that suggests commands to try first.
-fn guide(wanted: &Wanted, env: &str) -> String {
-    let Wanted { old, new, .. } = wanted;
-    let accept = if wanted.no_traffic { " --accept direct-clients" } else { "" };
+/// The introduction, with the first commands to try.
+fn guide(args: &Args, env: &str) -> String {
+    let Args { old, new, .. } = args;
+    let accept = if args.no_traffic { " --accept direct-clients" } else { "" };
     format!(
         "
-It runs. The cluster \"ledger\" is PostgreSQL {old} (o1 leads, o2 follows) and clients write to it; n1 and n2 are to become PostgreSQL {new}.
-Open a second terminal, keep this one in sight, and type there:
+The playground is ready. Clients are writing to cluster \"ledger\", which runs PostgreSQL {old} (primary o1, standby o2).
+Nodes n1 and n2 will run PostgreSQL {new}. Keep this terminal visible, and run these commands in a second one:
 
   . {env}
 
-  pgleap check ledger                     what an upgrade needs, and what is in its way; changes nothing
-  pgleap start ledger --accept-warnings   builds PostgreSQL {new} beside the running cluster, with all data, and keeps it up to date
-  pgleap watch ledger --until-idle        shows each step; after a minute everything waits for you
-  pgleap status ledger                    who takes the writes, how far the other side is behind, what to type next
-  pgleap web                              a link to the same in a browser, with buttons
+  pgleap check ledger                     verify the prerequisites; changes nothing
+  pgleap start ledger --accept-warnings   build a PostgreSQL {new} cluster with all data and replicate to it
+  pgleap watch ledger --until-idle        follow the steps until it is ready for switchover (about a minute)
+  pgleap status ledger                    show the state, the replication lag and the next command
+  pgleap web                              print a link to the web interface
 
-  pgleap switchover ledger{accept}              the clients' writes move to PostgreSQL {new}: they wait for a moment, and none fails
+  pgleap switchover ledger{accept}
+                                          move writes to PostgreSQL {new}
   pgleap reverse ledger{accept}
-                                          back to PostgreSQL {old}, with every row that was written meanwhile
-  pgleap cancel ledger --wait             takes everything back: the cluster is as it was before `start`
+                                          roll back to PostgreSQL {old} without losing writes
+  pgleap cancel ledger --wait             undo the upgrade and restore the state before \"start\"
 
-Look around:  psql \"$O1\" shop   the old leader as superuser, likewise $O2, $N1, $N2;  psql \"$APP\"   what the application sees.
-Kill what you like, with kill -9, while you do all this: it is started again, and nothing may be lost.
-Ctrl-C, or `make playground-stop` from anywhere, ends it and leaves nothing behind.
+To connect as a superuser, run psql \"$O1\" shop (or $O2, $N1, $N2). To connect as the application, run psql \"$APP\".
+You can kill -9 any process of the fleet at any time: it is restarted, and no committed transaction should be lost.
+Press Ctrl-C or run \"make playground-stop\" to stop the playground and remove its files.
 "
     )
 }

@@ -1,8 +1,7 @@
 //! Cleans up after a fleet whose test was killed.
 //!
-//! It waits until its standard input closes; the kernel closes it however the test ends. Then it ends the
-//! fleet's processes and removes the fleet's directory. The harness starts this program; nobody starts it by
-//! hand.
+//! It waits until its standard input is closed, which the kernel does however the test exits. Then it terminates
+//! the fleet's processes and removes the fleet's directory. Only the harness starts this program.
 
 use std::io::Read;
 use std::path::PathBuf;

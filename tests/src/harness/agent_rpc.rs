@@ -22,9 +22,6 @@ pub type AgentCalls = AgentClient<InterceptedService<Channel, Caller>>;
 impl Fleet {
     /// Connects to the agent of a host. `holder` names the TLS directory below `pki` whose certificate is
     /// used.
-    ///
-    /// # Errors
-    /// When the agent refuses the connection or the certificate.
     pub async fn agent(&self, host: &str, holder: &str) -> Result<AgentCalls> {
         let caller = Caller { group: GROUP.to_owned(), meant: None };
         Ok(AgentClient::with_interceptor(self.agent_channel(host, holder).await?, caller))
@@ -37,20 +34,17 @@ impl Fleet {
         Ok(identity.connect(&endpoint, Role::Agent, host).await?)
     }
 
-    /// Like [`Fleet::agent`], but addresses the calls to the agent that answers now. Calls that change
+    /// Like [`Fleet::agent`], but addresses the calls to the agent that responds now. Calls that change
     /// something need this.
     async fn greeted_agent(&self, host: &str) -> Result<AgentCalls> {
         let hello = self.agent(host, "coordinator").await?.hello(HelloRequest::default()).await?.into_inner();
         let identity =
-            hello.identity.with_context(|| format!("the agent of {host} does not say who it is"))?;
+            hello.identity.with_context(|| format!("the agent of {host} did not send its identity"))?;
         let caller = Caller { group: GROUP.to_owned(), meant: Some(Meant::from(&identity)) };
         Ok(AgentClient::with_interceptor(self.agent_channel(host, "coordinator").await?, caller))
     }
 
-    /// Runs one step to its end, as the coordinator would. The answer says how the step ended.
-    ///
-    /// # Errors
-    /// When the agent cannot be reached or breaks off.
+    /// Runs one step to completion, as the coordinator would. Returns its outcome.
     pub async fn step(&self, host: &str, call: StepCall<'_>) -> Result<Finished> {
         let request = StepRequest {
             finishing: false,
@@ -67,13 +61,10 @@ impl Fleet {
                 return Ok(finished);
             }
         }
-        bail!("the agent of {host} broke off step {}", call.step)
+        bail!("the agent of {host} disconnected during step {}", call.step)
     }
 
     /// Runs one step that must succeed, and returns its output.
-    ///
-    /// # Errors
-    /// When the step ends in any other way; the error contains what the agent said.
     pub async fn step_done(&self, host: &str, call: StepCall<'_>) -> Result<Option<Output>> {
         let name = format!("{} on {host}", call.step);
         match self.step(host, call).await?.outcome {

@@ -1,5 +1,5 @@
 //! Backups of the old cluster, made by real backup tools. The old cluster archives its WAL with the tool, and
-//! the Patroni that makes the seed restores the new nodes from the backup.
+//! the Patroni that creates the seed restores the new nodes from the backup.
 //!
 //! This module configures and runs the tools; the scenarios check the results.
 
@@ -15,8 +15,8 @@ use super::eventually::eventually;
 use super::fleet::Fleet;
 use super::postgres::{REPLICATOR, SUPERUSER, Server};
 
-/// Longest wait until servers have applied a setting or removed old WAL.
-const LIMIT: Duration = Duration::from_secs(60);
+/// Timeout until servers have applied a setting or removed old WAL.
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The backup tool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,9 +52,6 @@ impl Backup {
     /// Makes the old cluster archive its WAL, takes a backup, and changes the seed's templates so that
     /// Patroni restores from this backup. The templates name no other method, so that a failed restore shows.
     /// `archive_mode` must be on already.
-    ///
-    /// # Errors
-    /// When the tool fails; the error contains its output.
     pub async fn make(fleet: &Fleet, tool: Tool) -> Result<Backup> {
         let directory = fleet.base.make_dir("backup")?;
         let archiving = json!({"archive_mode": "on", "archive_command": archive(tool, &directory)});
@@ -65,11 +62,11 @@ impl Backup {
         }
         backup.run(&fleet.base, &backup.steps(true)).await?;
         let command = backup.archiving["archive_command"].as_str().unwrap_or_default().to_owned();
-        let patroni = fleet.old.patroni.as_ref().context("nobody runs the old cluster")?;
+        let patroni = fleet.old.patroni.as_ref().context("Patroni does not manage the old cluster")?;
         let change = json!({"postgresql": {"parameters": {"archive_command": command}}});
         patroni.members[0].send("PATCH", "/config", &change).await?;
         for node in &fleet.old.nodes {
-            eventually(&format!("{} to archive", node.name), LIMIT, || async {
+            eventually(&format!("{} to archive", node.name), ARCHIVE_TIMEOUT, || async {
                 let found = node.value("postgres", "SHOW archive_command").await?;
                 Ok((found.as_ref() == Some(&command)).then_some(()))
             })
@@ -84,16 +81,13 @@ impl Backup {
 
     /// Writes WAL and makes checkpoints until no old node has WAL of the backup any more, so that a restore
     /// must get it from the archive.
-    ///
-    /// # Errors
-    /// When the old nodes keep that WAL.
     pub async fn outdate(&self, fleet: &Fleet) -> Result<()> {
         let primary = fleet.old.primary();
-        let kept = format!(
+        let retained = format!(
             "SELECT string_agg(name, ' ') FROM pg_ls_waldir() WHERE name ~ '^[0-9A-F]{{24}}$' AND name <= '{}'",
             self.last
         );
-        eventually("the old nodes to give the backup's WAL away", LIMIT, || async {
+        eventually("the old nodes to remove the backup's WAL", ARCHIVE_TIMEOUT, || async {
             primary.execute("postgres", "SELECT pg_logical_emit_message(true, 'tests', 'later')").await?;
             primary.execute("postgres", "SELECT pg_switch_wal()").await?;
             primary.execute("postgres", "CHECKPOINT").await?;
@@ -102,8 +96,8 @@ impl Backup {
                     node.catch_up(primary).await?;
                     node.execute("postgres", "CHECKPOINT").await?;
                 }
-                let kept = node.value("postgres", &kept).await?;
-                ensure!(kept.is_none(), "{} keeps {kept:?}", node.name);
+                let retained = node.value("postgres", &retained).await?;
+                ensure!(retained.is_none(), "{} keeps {retained:?}", node.name);
             }
             Ok(Some(()))
         })
@@ -111,9 +105,6 @@ impl Backup {
     }
 
     /// Returns how often the tool's log reports a complete restore on a new host.
-    ///
-    /// # Errors
-    /// When there is no such log.
     pub fn restores(&self, base: &Base, host: &str) -> Result<usize> {
         let (log, whole) = match self.tool {
             Tool::PgBackRest => {
@@ -153,12 +144,9 @@ impl Backup {
 
     /// Gives the new cluster an archive of its own: writes it into the configuration of the new Patroni
     /// members. Returns the archive's directory.
-    ///
-    /// # Errors
-    /// When no Patroni is to run the new cluster, or a file cannot be written.
     pub fn give_the_new_cluster_its_own(fleet: &Fleet) -> Result<PathBuf> {
         let archive = fleet.base.make_dir("archive18")?;
-        let patroni = fleet.new_patroni.as_ref().context("nobody is to run the new cluster")?;
+        let patroni = fleet.new_patroni.as_ref().context("Patroni does not manage the new cluster")?;
         let mode = "        archive_mode: 'on'\n";
         for member in &patroni.members {
             let text = std::fs::read_to_string(&member.config)?;
@@ -266,7 +254,7 @@ impl Backup {
     /// Changes the templates as docs/patroni.md describes, and adds the settings of the old cluster, which
     /// operators copy.
     fn write_templates(&self, fleet: &Fleet) -> Result<()> {
-        let seed = fleet.seed_patroni.as_ref().context("nobody makes the seed")?;
+        let seed = fleet.seed_patroni.as_ref().context("Patroni does not create the seed")?;
         for (node, host) in fleet.new.iter().zip(&seed.hosts) {
             let path = host.template.as_ref().context("no template")?;
             let mut template: Value = serde_json::from_str(&std::fs::read_to_string(path)?)?;

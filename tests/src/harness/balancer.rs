@@ -1,5 +1,5 @@
-//! HAProxy in front of the replicas, and of both leaders for clients without a pooler. It checks each server by
-//! asking the agent of the server's host.
+//! HAProxy in front of the standbys, and of both primaries for clients without a pooler. Its health checks query
+//! the agent on each server's host.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -17,10 +17,10 @@ use super::ports::Port;
 use super::postgres::{APP, PASSWORD};
 use super::process::Process;
 
-/// Name of the backend whose servers answer reads.
+/// Name of the backend whose servers serve reads.
 pub const BACKEND: &str = "reads";
 
-/// Name of the backend whose server takes the writes.
+/// Name of the backend whose server accepts writes.
 const WRITES: &str = "writes";
 
 /// A server of a backend.
@@ -48,17 +48,14 @@ pub struct Balancer {
     address: String,
     port: Port,
     writes: Port,
-    /// Of each side: leads to its leader, whoever takes the writes.
+    /// For each cluster, a port that leads to its primary, whether or not that accepts writes.
     sides: [Port; 2],
     process: Option<Process>,
 }
 
 impl Balancer {
-    /// Writes the configuration and starts HAProxy. The configuration also names servers that do not run yet. Where Patroni runs
-    /// a side, HAProxy asks it who leads there.
-    ///
-    /// # Errors
-    /// When HAProxy is missing or does not start.
+    /// Writes the configuration and starts HAProxy. The configuration also names servers that are not running yet.
+    /// For a cluster that Patroni manages, HAProxy finds the primary through Patroni's REST API.
     pub async fn make(
         base: &Base,
         host: &str,
@@ -90,15 +87,12 @@ impl Balancer {
         Ok(balancer)
     }
 
-    /// Address and port that lead to the leader of the old side, and of the new side.
+    /// Address and port that lead to the primary of the old cluster, and of the new cluster.
     pub fn leaders(&self) -> [(&str, u16); 2] {
         self.sides.each_ref().map(|port| (self.address.as_str(), port.number))
     }
 
-    /// Starts HAProxy, and waits until its runtime interface answers.
-    ///
-    /// # Errors
-    /// When HAProxy ends or does not answer.
+    /// Starts HAProxy, and waits until its runtime interface responds.
     pub async fn start(&mut self, base: &Base) -> Result<()> {
         let mut command = base.command_on(&self.host, "/usr/sbin/haproxy");
         // `-W` runs a master and a worker in the foreground. With them, SIGUSR2 reloads the configuration
@@ -107,20 +101,20 @@ impl Balancer {
         let log = base.join("log").join(format!("haproxy-{}.log", self.host));
         let mut process =
             Process::start("balancer", command, log).context("HAProxy is missing: run `make setup`")?;
-        let answered =
+        let responded =
             eventually("the balancer", Duration::from_secs(20), || self.ask("show info")).await.map(drop);
         process.check()?;
-        answered?;
+        responded?;
         self.process = Some(process);
         Ok(())
     }
 
-    /// Whether HAProxy was started and has ended by itself since.
+    /// Whether HAProxy was started and has exited unexpectedly since.
     pub fn has_ended(&mut self) -> bool {
         self.process.as_mut().is_some_and(Process::has_ended)
     }
 
-    /// Sends SIGKILL to the master, which also ends the worker.
+    /// Sends SIGKILL to the master, which also terminates the worker.
     pub fn kill(&mut self) {
         if let Some(mut process) = self.process.take() {
             process.kill();
@@ -129,11 +123,8 @@ impl Balancer {
 
     /// Reloads the configuration, as an operator does after editing it. Weights that were set at run time are
     /// lost.
-    ///
-    /// # Errors
-    /// When HAProxy does not run, or no new worker answers.
     pub async fn reload(&mut self) -> Result<()> {
-        let process = self.process.as_ref().context("the balancer does not run")?;
+        let process = self.process.as_ref().context("the balancer is not running")?;
         let before = self.worker().await?;
         kill(Pid::from_raw(i32::try_from(process.pid())?), Signal::SIGUSR2)?;
         eventually("a new worker of the balancer", Duration::from_secs(20), || async {
@@ -148,20 +139,14 @@ impl Balancer {
         Ok(info.lines().find_map(|line| line.strip_prefix("Pid: ").map(str::to_owned)))
     }
 
-    /// Sends one command to the runtime interface. `None` if the answer is empty.
-    ///
-    /// # Errors
-    /// When the runtime interface cannot be reached.
+    /// Sends one command to the runtime interface. `None` if the response is empty.
     pub async fn ask(&self, question: &str) -> Result<Option<String>> {
         ask(&self.socket, question).await
     }
 
     /// Returns name, weight and state (`UP`, `DOWN`, …) of each server.
-    ///
-    /// # Errors
-    /// When the runtime interface does not answer.
     pub async fn servers(&self) -> Result<Vec<(String, u32, String)>> {
-        let table = self.ask("show stat").await?.context("the balancer says nothing")?;
+        let table = self.ask("show stat").await?.context("empty response from the balancer")?;
         let mut lines = table.trim_start_matches("# ").lines();
         let header: Vec<&str> = lines.next().unwrap_or_default().split(',').collect();
         let column = |name: &str| header.iter().position(|title| *title == name);
@@ -187,7 +172,7 @@ impl Balancer {
         self.config_at(&self.port, database)
     }
 
-    /// How clients connect to the leader that takes the writes.
+    /// How clients connect to the primary that accepts writes.
     pub fn writing_config(&self, database: &str) -> Config {
         self.config_at(&self.writes, database)
     }
@@ -218,7 +203,7 @@ fn text(socket: &Path) -> String {
     )
 }
 
-/// Whoever leads, as in Patroni's manual.
+/// Health checks that select the primary, as in Patroni's documentation.
 fn of_patroni(patroni: &Patroni) -> String {
     let checks = "    option httpchk GET /primary\n    http-check expect status 200\n    \
                   default-server inter 250 fall 2 rise 1 on-marked-down shutdown-sessions\n";

@@ -12,7 +12,7 @@ use super::paths::Binaries;
 use super::ports::{Port, PortSequence};
 use super::reap::{marker_dir, reap};
 
-/// Directory in which the directories of fleets are made. `/tmp` is not used, because it is often small and
+/// Directory in which the directories of fleets are created. `/tmp` is not used, because it is often small and
 /// in memory.
 pub fn temporary_dir() -> PathBuf {
     std::env::var_os("TMPDIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from)
@@ -26,7 +26,7 @@ pub fn shared_dir(name: &str) -> Result<PathBuf> {
     Ok(directory)
 }
 
-/// A fresh directory. Dropping it ends every process of the fleet and removes the directory. `KEEP=1` keeps
+/// A fresh directory. Dropping it terminates every process of the fleet and removes the directory. `KEEP=1` keeps
 /// the files.
 #[derive(Debug)]
 pub struct Base {
@@ -34,7 +34,7 @@ pub struct Base {
     pub path: PathBuf,
     /// The user that owns the directory.
     pub user: OsUser,
-    /// Where the programs are.
+    /// Where the binaries are.
     pub binaries: Binaries,
     /// The network of the fleet's hosts.
     pub network: Network,
@@ -50,10 +50,7 @@ pub struct Base {
 }
 
 impl Base {
-    /// Makes the directory and starts the reaper.
-    ///
-    /// # Errors
-    /// When the directory, the user or the reaper is missing.
+    /// Creates the directory and starts the reaper.
     pub fn new() -> Result<Base> {
         let directory = tempfile::Builder::new().prefix("pgl-").tempdir_in(temporary_dir())?;
         let base = Base::at(directory.path().to_owned(), PortSequence::default())?;
@@ -98,29 +95,20 @@ impl Base {
         self.path.join(name)
     }
 
-    /// Makes a directory, with its parents, that belongs to the fleet's user.
-    ///
-    /// # Errors
-    /// When it cannot be made.
+    /// Creates a directory, with its parents, that belongs to the fleet's user.
     pub fn make_dir(&self, name: impl AsRef<Path>) -> Result<PathBuf> {
         let path = self.join(name);
         self.user.make_dir(&path, 0o755)?;
         Ok(path)
     }
 
-    /// Copies pgleap's programs into `bin`, because the fleet's user can run nothing below /root.
-    ///
-    /// # Errors
-    /// When a program was not built.
+    /// Copies pgleap's binaries into `bin`, because the fleet's user can run nothing below /root.
     pub fn install(&self, programs: &[&str]) -> Result<()> {
         programs.iter().try_for_each(|name| self.install_one(name, &self.binaries.own(name)?))
     }
 
-    /// Like [`Base::install`], but copies the programs of a release. `release` is its name in
+    /// Like [`Base::install`], but copies the binaries of a release. `release` is its name in
     /// `tests/releases`.
-    ///
-    /// # Errors
-    /// When the release was not built.
     pub fn install_release(&self, release: &str) -> Result<()> {
         let directory = self.binaries.target_dir().join("released").join(release);
         let install = |name| self.install_one(name, &directory.join(name));
@@ -159,18 +147,12 @@ impl Base {
 
     /// Gives each of these hosts a network namespace and an address of its own. Call this before any process
     /// of the fleet runs.
-    ///
-    /// # Errors
-    /// When the namespaces cannot be made; only root can make them.
     pub fn separate(&mut self, hosts: impl IntoIterator<Item = String>) -> Result<()> {
         self.network = Network::hosts(&self.path, hosts)?;
         Ok(())
     }
 
-    /// Runs a program to its end and returns what it printed.
-    ///
-    /// # Errors
-    /// When the program cannot be started or its exit code is not 0; the error contains all its output.
+    /// Runs a program to completion and returns what it printed.
     pub async fn run(&self, program: impl AsRef<Path>, arguments: &[&str]) -> Result<String> {
         let program = program.as_ref();
         let mut command = self.command(program);
@@ -203,7 +185,7 @@ impl Base {
         }
         copy_logs(&self.path, &kept, 4);
         use std::io::Write;
-        let _ = writeln!(std::io::stderr(), "not passed: the fleet's logs are in {}", kept.display());
+        let _ = writeln!(std::io::stderr(), "test failed: the fleet's logs are in {}", kept.display());
     }
 }
 
@@ -233,12 +215,12 @@ impl Drop for Base {
         }
         use std::io::Write;
         if !left.is_empty() {
-            let _ = writeln!(std::io::stderr(), "processes that would not end: {left:?}");
+            let _ = writeln!(std::io::stderr(), "could not terminate processes: {left:?}");
         }
         if self.keep {
             let _ = writeln!(std::io::stderr(), "kept {}", self.path.display());
         } else if let Err(error) = std::fs::remove_dir_all(&self.path) {
-            let _ = writeln!(std::io::stderr(), "{} stays: {error}", self.path.display());
+            let _ = writeln!(std::io::stderr(), "could not remove {}: {error}", self.path.display());
         }
         if let Some(mut reaper) = self.reaper.take() {
             drop(reaper.stdin.take());

@@ -1,4 +1,4 @@
-//! Chromium without a screen, driven by its WebDriver.
+//! Headless Chromium, controlled through WebDriver.
 
 use std::os::unix::process::CommandExt as _;
 use std::time::Duration;
@@ -15,8 +15,8 @@ use super::eventually::{eventually, eventually_every};
 use super::ports::Port;
 use super::process::Process;
 
-/// Longest wait for something on a page.
-const PATIENCE: Duration = Duration::from_secs(180);
+/// Timeout for content to appear on a page.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(180);
 /// The key Enter, for WebDriver.
 const ENTER: &str = "\u{e007}";
 
@@ -29,17 +29,14 @@ pub struct Browser {
 }
 
 impl Browser {
-    /// Starts it.
-    ///
-    /// # Errors
-    /// When Chromium or its driver is missing, or does not start.
+    /// Starts the driver and opens a session.
     pub async fn start(base: &Base) -> Result<Browser> {
         let port = Port::reserve()?;
         let mut command = base.command("chromedriver");
         command.arg(format!("--port={}", port.number)).process_group(0);
         let driver = Process::start("chromedriver", command, base.join("log/chromedriver.log"))?;
         let mut browser = Browser { driver, port, session: String::new() };
-        eventually("chromedriver", PATIENCE, || async { browser.call("/status", None).await.map(Some) })
+        eventually("chromedriver", PAGE_TIMEOUT, || async { browser.call("/status", None).await.map(Some) })
             .await?;
         let mut args = vec![
             "--headless",
@@ -57,16 +54,13 @@ impl Browser {
         // Where tests run as root, in containers, its sandbox does not start.
         args.extend(Uid::effective().is_root().then_some("--no-sandbox"));
         let wanted = json!({ "acceptInsecureCerts": true, "goog:chromeOptions": { "args": args } });
-        let made =
+        let session =
             browser.call("/session", Some(json!({ "capabilities": { "alwaysMatch": wanted } }))).await?;
-        browser.session = format!("/session/{}", made["sessionId"].as_str().context("no session")?);
+        browser.session = format!("/session/{}", session["sessionId"].as_str().context("no session")?);
         Ok(browser)
     }
 
     /// One call of WebDriver: a POST if it has a body.
-    ///
-    /// # Errors
-    /// With the driver's words.
     pub async fn call(&self, path: &str, body: Option<Value>) -> Result<Value> {
         let address = format!("127.0.0.1:{}", self.port.number);
         let request = hyper::Request::builder()
@@ -74,35 +68,26 @@ impl Browser {
             .uri(format!("{}{path}", self.session))
             .header("host", &address)
             .body(body.map(|body| body.to_string()).unwrap_or_default().into())?;
-        let answered =
+        let response =
             pgleap_common::http::exchange(TcpStream::connect(&address).await?, request, 16 << 20).await;
-        let (status, body) = answered.map_err(|why| anyhow!(why))?;
+        let (status, body) = response.map_err(|why| anyhow!(why))?;
         let value = serde_json::from_slice::<Value>(&body)?["value"].take();
         ensure!(status.is_success(), "{path}: {}", value["message"]);
         Ok(value)
     }
 
     /// Opens an address.
-    ///
-    /// # Errors
-    /// When nobody answers there.
     pub async fn open(&self, url: &str) -> Result<()> {
         self.call("/url", Some(json!({ "url": url }))).await.map(drop)
     }
 
     /// The value of an expression of JavaScript in the page.
-    ///
-    /// # Errors
-    /// When it throws.
     pub async fn value(&self, expression: &str) -> Result<Value> {
         self.call("/execute/sync", Some(json!({ "script": format!("return {expression}"), "args": [] })))
             .await
     }
 
     /// Makes the browser behave like another one: a command of the domain `Emulation` of DevTools.
-    ///
-    /// # Errors
-    /// When it knows no such command.
     pub async fn emulate(&self, command: &str, params: Value) -> Result<()> {
         self.call(
             "/goog/cdp/execute",
@@ -112,23 +97,17 @@ impl Browser {
         .map(drop)
     }
 
-    /// Waits until the page shows these words, without loading it anew. Returns its text.
-    ///
-    /// # Errors
-    /// With what it shows instead.
+    /// Waits until the page shows this text, without reloading it. Returns the text of the page.
     pub async fn shows(&self, words: &str) -> Result<String> {
         let shown = || async {
             let text = self.value("document.body.innerText").await?.as_str().unwrap_or_default().to_owned();
             ensure!(text.contains(words), "it shows: {text}");
             Ok(Some(text))
         };
-        eventually_every(Duration::from_millis(300), words, PATIENCE, shown).await
+        eventually_every(Duration::from_millis(300), words, PAGE_TIMEOUT, shown).await
     }
 
-    /// Uses the button, link or checkbox with this label by the keyboard, as soon as it is there.
-    ///
-    /// # Errors
-    /// When there is none.
+    /// Activates the button, link or checkbox with this label with the keyboard, as soon as it appears.
     pub async fn press(&self, label: &str) -> Result<()> {
         self.shows(label).await?;
         let path = format!("(//a | //button)[.='{label}'] | //label[normalize-space()='{label}']/input");
@@ -138,10 +117,7 @@ impl Browser {
         self.call(&format!("/element/{id}/value"), Some(json!({ "text": key }))).await.map(drop)
     }
 
-    /// A picture of the window, as PNG.
-    ///
-    /// # Errors
-    /// When the driver gives none.
+    /// A screenshot of the window, as PNG.
     pub async fn picture(&self) -> Result<Vec<u8>> {
         let picture = self.call("/screenshot", None).await?;
         Ok(base64::engine::general_purpose::STANDARD.decode(picture.as_str().context("no picture")?)?)

@@ -1,4 +1,4 @@
-//! An old cluster: a primary and its streaming replicas, configured as a careful DBA would do it.
+//! An old cluster: a primary and its streaming standbys, configured as a careful DBA would do it.
 
 use std::path::PathBuf;
 
@@ -24,7 +24,7 @@ pub struct ClusterOptions {
     pub initdb: Vec<String>,
     /// More lines of `postgresql.conf`.
     pub settings: Vec<(String, String)>,
-    /// Names of the tablespaces to make.
+    /// Names of the tablespaces to create.
     pub tablespaces: Vec<String>,
     /// Options of the Patroni that runs the cluster. `None` if `pg_ctl` starts the servers.
     pub patroni: Option<PatroniOptions>,
@@ -45,12 +45,12 @@ impl Default for ClusterOptions {
     }
 }
 
-/// A cluster. It runs from the moment it is made.
+/// A cluster. It runs from the moment it is created.
 #[derive(Debug)]
 pub struct Cluster {
     /// The nodes, the primary first.
     pub nodes: Vec<Server>,
-    /// Options with which the cluster was made.
+    /// Options with which the cluster was created.
     pub options: ClusterOptions,
     /// Password file of the replication role. Only the fleet's user can read it.
     pub passfile: PathBuf,
@@ -60,10 +60,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Makes and starts the cluster.
-    ///
-    /// # Errors
-    /// When a program fails; the error contains its output.
+    /// Creates and starts the cluster.
     pub async fn make(base: &Base, options: ClusterOptions) -> Result<Cluster> {
         let bin_dir = base.binaries.postgres(&options.version)?;
         let mut nodes = Vec::new();
@@ -96,7 +93,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Returns the node that takes writes.
+    /// Returns the node that accepts writes.
     pub fn primary(&self) -> &Server {
         &self.nodes[0]
     }
@@ -148,7 +145,7 @@ impl Cluster {
         self.primary().execute("postgres", &roles).await
     }
 
-    /// Makes the cluster with Patroni, which creates the replication role itself and sets ports and sockets
+    /// Creates the cluster with Patroni, which creates the replication role itself and sets ports and sockets
     /// in its own way.
     async fn make_by_patroni(&mut self, base: &Base, options: PatroniOptions) -> Result<()> {
         ensure!(self.options.tablespaces.is_empty(), "members on one machine cannot share tablespaces");
@@ -199,9 +196,6 @@ impl Cluster {
     }
 
     /// Clones a node from the primary, and lets it stream from the primary through a slot of its own.
-    ///
-    /// # Errors
-    /// When a program fails; the error contains its output.
     pub async fn make_replica(&self, base: &Base, replica: &Server) -> Result<()> {
         let primary = self.primary();
         let slot = format!("standby_{}", replica.name);

@@ -15,8 +15,8 @@ use super::fleet::Fleet;
 use super::ports::Port;
 use super::process::Process;
 
-/// Longest wait for a member to vote, or for a leader.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout for a member to become a voter, or for a leader to be elected.
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A member of the group other than the first.
 #[derive(Debug)]
@@ -37,7 +37,7 @@ impl Other {
         format!("{}:{}", self.address, self.port.number)
     }
 
-    /// Whether the member was started and has ended by itself since.
+    /// Whether the member was started and has exited unexpectedly since.
     pub(super) fn has_ended(&mut self) -> bool {
         self.process.as_mut().is_some_and(Process::has_ended)
     }
@@ -45,9 +45,6 @@ impl Other {
 
 impl Fleet {
     /// Adds members until the group has `members` of them, and waits until each of them votes.
-    ///
-    /// # Errors
-    /// When a member does not start, or the group does not accept it.
     pub async fn grow_group(&mut self, members: usize) -> Result<()> {
         for member in self.others.len() as u64 + 2..=members as u64 {
             let port = Port::reserve()?;
@@ -61,7 +58,7 @@ impl Fleet {
             self.others.push(other);
             self.pgleap_ok(&["members", "add", "--member", &number, "--address", &address]).await?;
             self.start_member(member)?;
-            eventually(&format!("coordinator {member} to vote"), PATIENCE, || async {
+            eventually(&format!("coordinator {member} to vote"), MEMBER_TIMEOUT, || async {
                 let list = self.members().await?;
                 Ok(list
                     .members
@@ -75,9 +72,6 @@ impl Fleet {
     }
 
     /// Starts or restarts a member other than the first.
-    ///
-    /// # Errors
-    /// When it cannot be started.
     pub fn start_member(&mut self, member: u64) -> Result<()> {
         let log = self.base.join(format!("log/coordinator-{member}.log"));
         let mut command = self.serve(member)?;
@@ -99,16 +93,13 @@ impl Fleet {
     }
 
     /// Runs `pgleap web` with a holder's certificate, and returns the link with the address of this member.
-    ///
-    /// # Errors
-    /// When there is no link.
     pub async fn web_link(&self, holder: &str, member: u64) -> Result<String> {
-        let ran = self.run_verb(self.holder(holder, &["web"]), &["web"], PATIENCE).await?;
+        let ran = self.run_verb(self.holder(holder, &["web"]), &["web"], MEMBER_TIMEOUT).await?;
         let (_, path) = ran.stdout.trim().rsplit_once('/').with_context(|| ran.text())?;
         Ok(format!("https://{}/{path}", self.web_address(member)))
     }
 
-    /// What the command of every member has.
+    /// The part of the `serve` command that is common to all members.
     pub(super) fn serve(&self, member: u64) -> Result<Command> {
         let mut command = self.base.command_on(&member_host(member), self.base.join("bin/pgleap"));
         command.arg("serve").arg("--tls-dir").arg(self.base.join("pki/coordinator"));
@@ -116,8 +107,8 @@ impl Fleet {
             .env("PGLEAP_WEB", self.web_address(member))
             .env("PGLEAP_NOTIFY_DIR", self.base.join("notify"));
         command.env("RUST_BACKTRACE", "1").env("PGLEAP_FAILPOINTS", self.failpoint_dir(COORDINATOR)?);
-        // All members share one disk with all that is copied meanwhile. A flush may take seconds there, and the leader of a
-        // group that is silent for so long steps down.
+        // All members share one disk with the copies in progress. A flush can take seconds there, and a leader that
+        // gets no response for that long steps down.
         if self.is_group {
             command.env("LD_PRELOAD", "libeatmydata.so");
         }
@@ -129,20 +120,14 @@ impl Fleet {
         (1..=self.others.len() as u64 + 1).map(member_host).collect()
     }
 
-    /// Returns what `pgleap members list` says.
-    ///
-    /// # Errors
-    /// When no member answers.
+    /// Returns the output of `pgleap members list`.
     pub async fn members(&self) -> Result<ListReply> {
         Ok(serde_json::from_str(&self.pgleap_ok(&["members", "list", "--json"]).await?)?)
     }
 
-    /// Waits until the leading member answers, and returns its number.
-    ///
-    /// # Errors
-    /// When no leader answers within a minute.
+    /// Waits until the leading member responds, and returns its number.
     pub async fn leading_member(&self) -> Result<u64> {
-        eventually("a leading coordinator", PATIENCE, || async {
+        eventually("a leading coordinator", MEMBER_TIMEOUT, || async {
             let list = self.members().await?;
             Ok((list.leader != 0 && list.leader == list.member).then_some(list.leader))
         })
@@ -150,9 +135,6 @@ impl Fleet {
     }
 
     /// Sends SIGKILL to the leading coordinator, and returns its number.
-    ///
-    /// # Errors
-    /// When no member leads.
     pub async fn kill_leader(&mut self) -> Result<u64> {
         let leader = self.leading_member().await?;
         if leader == 1 {
@@ -160,15 +142,12 @@ impl Fleet {
         } else {
             let index = usize::try_from(leader - 2)?;
             let process = self.others.get_mut(index).and_then(|other| other.process.as_mut());
-            process.with_context(|| format!("coordinator {leader} does not run"))?.kill();
+            process.with_context(|| format!("coordinator {leader} is not running"))?.kill();
         }
         Ok(leader)
     }
 
     /// Sends a signal to a member, mostly SIGSTOP or SIGCONT.
-    ///
-    /// # Errors
-    /// When the member does not run.
     pub fn signal_member(&self, member: u64, signal: Signal) -> Result<()> {
         let process = match member {
             1 => self.coordinator.as_ref(),
@@ -177,37 +156,31 @@ impl Fleet {
                 self.others.get(index).and_then(|other| other.process.as_ref())
             }
         };
-        let process = process.with_context(|| format!("coordinator {member} does not run"))?;
+        let process = process.with_context(|| format!("coordinator {member} is not running"))?;
         kill(Pid::from_raw(i32::try_from(process.pid())?), signal)
             .with_context(|| format!("{signal} to coordinator {member}"))
     }
 
     /// Stops a member with SIGTERM, as systemd does, and starts it again with the program that is installed
     /// now.
-    ///
-    /// # Errors
-    /// When the member does not end, or does not come back.
     pub async fn restart_member(&mut self, member: u64) -> Result<()> {
         let process = match member {
             1 => self.coordinator.as_mut(),
             _ => self.others.get_mut(usize::try_from(member - 2)?).and_then(|other| other.process.as_mut()),
         };
-        let process = process.with_context(|| format!("coordinator {member} does not run"))?;
-        ensure!(process.terminate(), "coordinator {member} did not end when it was told to");
+        let process = process.with_context(|| format!("coordinator {member} is not running"))?;
+        ensure!(process.terminate(), "coordinator {member} did not exit after SIGTERM");
         self.revive_member(member).await
     }
 
     /// Starts a member that was killed, and waits until it has contact with its leader.
-    ///
-    /// # Errors
-    /// When the member does not come back.
     pub async fn revive_member(&mut self, member: u64) -> Result<()> {
         if member == 1 {
             self.start_coordinator().await?
         } else {
             self.start_member(member)?
         }
-        eventually(&format!("coordinator {member} to be back"), PATIENCE, || async {
+        eventually(&format!("coordinator {member} to be back"), MEMBER_TIMEOUT, || async {
             let list = self.members().await?;
             let back = |m: &pgleap_proto::raft::MemberStatus| {
                 m.id == member && m.matched > 0 && m.problem.is_empty()

@@ -89,19 +89,16 @@ impl Fleet {
         Ok(access)
     }
 
-    /// Starts the coordinator, and waits until it answers.
-    ///
-    /// # Errors
-    /// When the coordinator ends, or does not answer within half a minute.
+    /// Starts the coordinator, and waits until it responds.
     pub async fn start_coordinator(&mut self) -> Result<()> {
         let mut command = self.serve(1)?;
         command.arg("--begin").arg("--data-dir").arg(self.base.join("coordinator"));
         command.arg("--listen").arg(self.coordinator_address());
-        // Releases before metrics know no such argument, and ignore the variable.
+        // Releases without metrics would reject the option, but ignore the variable.
         command.env("PGLEAP_METRICS", self.metrics_address());
         let log = self.base.join("log/coordinator.log");
         self.coordinator = Some(Process::start("coordinator", command, log)?);
-        let answered = eventually("the coordinator to answer", Duration::from_secs(30), || async {
+        let responded = eventually("the coordinator to answer", Duration::from_secs(30), || async {
             let ran = self.pgleap(&["status", "--json"]).await?;
             anyhow::ensure!(ran.code == 0, "{}", ran.text());
             Ok(Some(()))
@@ -110,7 +107,7 @@ impl Fleet {
         if let Some(process) = &mut self.coordinator {
             process.check()?;
         }
-        answered
+        responded
     }
 
     /// Sends SIGKILL to the coordinator.
@@ -122,11 +119,8 @@ impl Fleet {
 
     /// Starts the agent of a host, and waits until it listens.
     ///
-    /// An agent gets steps as soon as it listens, so it may abort at a failpoint before this function has seen it. That
-    /// counts as a start, and [`Fleet::has_ended`] tells of the end.
-    ///
-    /// # Errors
-    /// When the agent ends otherwise, or does not listen within half a minute.
+    /// An agent gets steps as soon as it listens, so it may abort at a failpoint before this function has connected.
+    /// That counts as a start, and [`Fleet::has_ended`] reports the exit.
     pub async fn start_agent(&mut self, host: &str) -> Result<()> {
         let log = self.base.join(format!("log/agent-{host}.log"));
         let (failpoints, aborts) = (self.failpoint_dir(host)?, self.aborts(host)?);
@@ -138,11 +132,11 @@ impl Fleet {
         let mut process = Process::start(&format!("agent of {host}"), command, log)?;
         eventually(&format!("the agent of {host}"), Duration::from_secs(30), || {
             let lives = process.check();
-            let as_asked = process.has_aborted() && aborts.iter().any(|order| !order.exists());
+            let aborted_at_failpoint = process.has_aborted() && aborts.iter().any(|order| !order.exists());
             let address = &address;
             async move {
                 match lives {
-                    _ if as_asked => Ok(Some(Ok(()))),
+                    _ if aborted_at_failpoint => Ok(Some(Ok(()))),
                     Err(ended) => Ok(Some(Err(ended))),
                     Ok(()) => Ok(tokio::net::TcpStream::connect(address).await.ok().map(|_| Ok(()))),
                 }
@@ -162,13 +156,10 @@ impl Fleet {
 
     /// Stops the agent of a host with SIGTERM, as systemd does, and starts it again with the program that is
     /// installed now.
-    ///
-    /// # Errors
-    /// When the agent does not end, or does not start.
     pub async fn restart_agent(&mut self, host: &str) -> Result<()> {
         let process = self.agents.get_mut(host).and_then(|agent| agent.process.as_mut());
-        let process = process.with_context(|| format!("the agent of {host} does not run"))?;
-        anyhow::ensure!(process.terminate(), "the agent of {host} did not end when it was told to");
+        let process = process.with_context(|| format!("the agent of {host} is not running"))?;
+        anyhow::ensure!(process.terminate(), "the agent of {host} did not exit after SIGTERM");
         self.start_agent(host).await
     }
 
@@ -182,7 +173,7 @@ impl Fleet {
         self.agents.get(host)?.health.as_ref().map(|port| port.number)
     }
 
-    /// Whether the coordinator, or the agent of a host, has ended by itself since its last start.
+    /// Whether the coordinator, or the agent of a host, has exited unexpectedly since its last start.
     pub fn has_ended(&mut self, process: &str) -> bool {
         let process = match process {
             COORDINATOR => self.coordinator.as_mut(),
@@ -200,9 +191,6 @@ impl Fleet {
     }
 
     /// Starts the coordinator or the agent of a host.
-    ///
-    /// # Errors
-    /// When it does not start.
     pub async fn start_daemon(&mut self, process: &str) -> Result<()> {
         match process {
             COORDINATOR => self.start_coordinator().await,

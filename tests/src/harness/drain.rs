@@ -8,13 +8,10 @@ use super::eventually::eventually;
 use super::postgres::Server;
 
 /// Writes a mark into each database of the old primary. Then waits until the subscriptions have brought the
-/// mark to the new leader, and until each of its replicas has it. No client may write meanwhile.
+/// mark to the new primary, and until each of its standbys has it. No client may write meanwhile.
 ///
 /// Only a visible mark proves that the rows before it are visible too: apply workers commit asynchronously,
-/// so rows can be visible on the leader before its written WAL position includes them.
-///
-/// # Errors
-/// When a mark does not arrive within `limit`.
+/// so rows can be visible on the primary before its written WAL position includes them.
 pub async fn drain(
     primary: &Server,
     leader: &Server,

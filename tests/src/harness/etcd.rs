@@ -23,9 +23,6 @@ pub struct Etcd {
 
 impl Etcd {
     /// Starts etcd.
-    ///
-    /// # Errors
-    /// When it cannot be started.
     pub fn start(base: &Base) -> Result<Etcd> {
         let (client, peer) = (Port::reserve()?, Port::reserve()?);
         let address = base.network.address("etcd");
@@ -47,10 +44,7 @@ impl Etcd {
     }
 
     /// Returns the keys with this prefix that have no lease. Keys with a lease, such as those of members and
-    /// leaders, disappear by themselves when nobody renews them.
-    ///
-    /// # Errors
-    /// When etcd does not answer.
+    /// leaders, expire when they are not renewed.
     pub async fn lasting_keys(&self, prefix: &str) -> Result<Vec<String>> {
         let rest = Rest::new(self.address().parse()?, &Access::default())?;
         // The range ends before the prefix whose last byte is one higher. No prefix used here ends with
@@ -65,10 +59,7 @@ impl Etcd {
             .collect()
     }
 
-    /// Fails if etcd has ended.
-    ///
-    /// # Errors
-    /// When etcd has ended; the error contains the end of its log.
+    /// Fails if etcd has exited.
     pub fn check(&self) -> Result<()> {
         self.process.lock().unwrap_or_else(PoisonError::into_inner).check()
     }

@@ -1,34 +1,33 @@
-//! Waits for a condition by asking again and again. All waiting of the harness happens here.
+//! Polls a condition until it holds. All waiting in the harness goes through this module.
 
 use std::future::Future;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
-/// Pause between two questions.
-pub(super) const PAUSE: Duration = Duration::from_millis(50);
+/// Default interval between two polls.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Calls `ask` until it returns an answer, or until `limit` has passed.
+/// Calls `poll` until it returns a value, or until `limit` has passed.
 ///
 /// `Ok(None)` and `Err` both mean "not yet".
 ///
 /// # Errors
-/// When the limit has passed. The error says what was waited for, for how long, and how the last question
-/// failed.
-pub async fn eventually<T, F, Fut>(what: &str, limit: Duration, ask: F) -> Result<T>
+/// On timeout. The error says what was waited for, for how long, and how the last poll failed.
+pub async fn eventually<T, F, Fut>(what: &str, limit: Duration, poll: F) -> Result<T>
 where
     F: FnMut() -> Fut,
     Fut: Future<Output = Result<Option<T>>>,
 {
-    eventually_every(PAUSE, what, limit, ask).await
+    eventually_every(POLL_INTERVAL, what, limit, poll).await
 }
 
-/// Like [`eventually`], with this pause between two questions.
+/// Like [`eventually`], with this poll interval.
 pub(super) async fn eventually_every<T, F, Fut>(
-    pause: Duration,
+    interval: Duration,
     what: &str,
     limit: Duration,
-    mut ask: F,
+    mut poll: F,
 ) -> Result<T>
 where
     F: FnMut() -> Fut,
@@ -36,18 +35,18 @@ where
 {
     let started = Instant::now();
     loop {
-        let failure = match ask().await {
-            Ok(Some(answer)) => return Ok(answer),
+        let failure = match poll().await {
+            Ok(Some(value)) => return Ok(value),
             Ok(None) => None,
             Err(error) => Some(error),
         };
         if started.elapsed() > limit {
             match failure {
                 Some(error) => return Err(error.context(format!("waited {limit:?} for {what}"))),
-                None => bail!("waited {limit:?} for {what}, in vain"),
+                None => bail!("timed out after {limit:?} waiting for {what}"),
             }
         }
-        tokio::time::sleep(pause).await;
+        tokio::time::sleep(interval).await;
     }
 }
 
@@ -62,8 +61,8 @@ pub fn eventually_blocking(limit: Duration, mut holds: impl FnMut() -> bool) -> 
         if started.elapsed() > limit {
             return false;
         }
-        // The kernel does not notify this process when a process ends that is not its child.
+        // The kernel does not notify this process when a process exits that is not its child.
         #[allow(clippy::disallowed_methods)]
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }

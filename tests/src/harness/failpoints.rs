@@ -1,4 +1,4 @@
-//! Ends, holds or fails a process of pgleap at a failpoint; see `pgleap_common::failpoint`.
+//! Aborts, holds or fails a process of pgleap at a failpoint; see `pgleap_common::failpoint`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use pgleap_proto::fleet::PlanReply;
 use super::eventually::eventually;
 use super::fleet::Fleet;
 
-/// Name under which failpoints are set for the coordinators. Whichever coordinator leads meets them. The
+/// Name under which failpoints are set for the coordinators. They apply to the current leader. The
 /// failpoints of an agent are set under the name of its host.
 pub const COORDINATOR: &str = "coordinator";
 
@@ -24,11 +24,8 @@ pub struct Failpoint {
 }
 
 impl Fleet {
-    /// Returns the directory from which a process reads its failpoints, and makes the directory if it is
+    /// Returns the directory from which a process reads its failpoints, and creates the directory if it is
     /// missing.
-    ///
-    /// # Errors
-    /// When it cannot be made.
     pub fn failpoint_dir(&self, process: &str) -> Result<PathBuf> {
         let directory = self.base.join("failpoints").join(process);
         self.base.user.make_dir(&directory, 0o755)?;
@@ -42,9 +39,6 @@ impl Fleet {
     /// Makes the agent wait before the last step of a phase, in the operation that will be started next. The
     /// agent has written nothing of that step yet. Whatever a scenario does while the agent waits happens
     /// within the phase.
-    ///
-    /// # Errors
-    /// When there is no plan, or the plan has no such phase.
     pub async fn hold_phase(&self, phase: &str) -> Result<Failpoint> {
         let plan: PlanReply = serde_json::from_str(&self.pgleap_ok(&["plan", &self.name, "--json"]).await?)?;
         let step = plan.steps.iter().rfind(|step| step.phase == phase);
@@ -55,61 +49,40 @@ impl Fleet {
     }
 
     /// Makes a process wait whenever it reaches this failpoint.
-    ///
-    /// # Errors
-    /// When the failpoint cannot be written.
     pub fn hold(&self, process: &str, name: &str) -> Result<()> {
         self.set_failpoint(process, name, "hold")
     }
 
     /// Waits until the process is held at this failpoint.
-    ///
-    /// # Errors
-    /// When the process does not get there within `limit`.
     pub async fn held(&self, process: &str, name: &str, limit: Duration) -> Result<()> {
         let held = self.failpoint(process, name, "held")?;
-        let what = format!("{process} to come to {name}");
+        let what = format!("{process} to reach {name}");
         eventually(&what, limit, || async { Ok(held.exists().then_some(())) }).await
     }
 
     /// Whether the process is held at this failpoint now.
-    ///
-    /// # Errors
-    /// When the directory cannot be made.
     pub fn is_held(&self, process: &str, name: &str) -> Result<bool> {
         Ok(self.failpoint(process, name, "held")?.exists())
     }
 
-    /// Lets a held process go on.
-    ///
-    /// # Errors
-    /// When no such failpoint is set.
+    /// Releases a held process.
     pub fn release(&self, process: &str, name: &str) -> Result<()> {
         let hold = self.failpoint(process, name, "hold")?;
         std::fs::remove_file(&hold).with_context(|| format!("removing {}", hold.display()))
     }
 
-    /// Makes the process end the next time it reaches this failpoint. This works once.
-    ///
-    /// # Errors
-    /// When the failpoint cannot be written.
+    /// Makes the process abort the next time it reaches this failpoint. This works once.
     pub fn abort(&self, process: &str, name: &str) -> Result<()> {
         self.set_failpoint(process, name, "abort")
     }
 
     /// Makes the failpoint return an error the next time the process reaches it. This works once.
-    ///
-    /// # Errors
-    /// When the failpoint cannot be written.
     pub fn fail(&self, process: &str, name: &str) -> Result<()> {
         self.set_failpoint(process, name, "fail")
     }
 
     /// Whether a failpoint of this kind ("abort", "hold", "fail") is still set. An "abort" or "fail" that is
     /// still set has not been reached.
-    ///
-    /// # Errors
-    /// When the directory cannot be made.
     pub fn is_set(&self, process: &str, name: &str, kind: &str) -> Result<bool> {
         Ok(self.failpoint(process, name, kind)?.exists())
     }
@@ -125,9 +98,6 @@ impl Fleet {
     }
 
     /// Removes all failpoints that are still set, and the `held` marks of killed processes.
-    ///
-    /// # Errors
-    /// When a file cannot be removed.
     pub fn clear_failpoints(&self) -> Result<()> {
         let Ok(processes) = std::fs::read_dir(self.base.join("failpoints")) else { return Ok(()) };
         for process in processes.flatten() {

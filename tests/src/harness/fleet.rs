@@ -30,11 +30,11 @@ pub struct FleetOptions {
     pub old: ClusterOptions,
     /// Major version of the new cluster, in the form that [`super::Binaries::postgres`] takes.
     pub new_version: String,
-    /// Names of the new nodes, which are also the names of their hosts. The first is the leader.
+    /// Names of the new nodes, which are also the names of their hosts. The first is the primary.
     pub new_nodes: Vec<String>,
     /// The Patroni that takes over the new cluster. `None` if the servers stay as pgleap runs them.
     pub new_patroni: Option<PatroniOptions>,
-    /// The Patroni that makes the new nodes as a standby cluster. `None` if pgleap clones them. Needs
+    /// The Patroni that creates the new nodes as a standby cluster. `None` if pgleap clones them. Needs
     /// `new_patroni`.
     pub seed: Option<SeedOptions>,
     /// Lines of `[cluster.options]` in the fleet file.
@@ -48,7 +48,7 @@ pub struct FleetOptions {
     /// Whether each host has a network namespace and an address of its own, so that it can be cut off. Needs
     /// root.
     pub separate: bool,
-    /// Release whose programs the fleet starts with, by its name in `tests/releases`. `None` for the current
+    /// Release whose binaries the fleet starts with, by its name in `tests/releases`. `None` for the current
     /// build.
     pub release: Option<String>,
 }
@@ -79,18 +79,18 @@ impl FleetOptions {
     }
 }
 
-/// A running fleet. Dropping it ends all its processes and removes its directory.
+/// A running fleet. Dropping it terminates all its processes and removes its directory.
 #[derive(Debug)]
 pub struct Fleet {
     /// Name of its one cluster.
     pub name: String,
     /// The old cluster.
     pub old: Cluster,
-    /// The new nodes as they will be after the upgrade, the leader first.
+    /// The new nodes as they will be after the upgrade, the primary first.
     pub new: Vec<Server>,
     /// The Patroni that will run the new nodes. The agents start it.
     pub new_patroni: Option<Patroni>,
-    /// The Patroni that makes the new nodes. The agents start it.
+    /// The Patroni that creates the new nodes. The agents start it.
     pub seed_patroni: Option<Seed>,
     /// The content that [`Fleet::apply`] writes to the fleet file. Scenarios of bad input change it before.
     pub file: FleetFile,
@@ -105,20 +105,17 @@ pub struct Fleet {
     pub(super) web_port: Port,
     /// Members 2 and up of the coordinator group.
     pub(super) others: Vec<Other>,
-    /// Whether the first coordinator gets others beside it.
+    /// Whether there is more than one coordinator.
     pub(super) is_group: bool,
-    /// Reserved as long as the fleet is there.
+    /// Reserved for the lifetime of the fleet.
     pub(super) ports: Vec<Port>,
-    /// The fleet's directory. It is dropped after the processes above, and then ends all processes that are
+    /// The fleet's directory. It is dropped after the processes above, and then terminates all processes that are
     /// left.
     pub base: Base,
 }
 
 impl Fleet {
-    /// Makes the fleet and starts it, but does not apply a fleet file.
-    ///
-    /// # Errors
-    /// When a program is missing or fails.
+    /// Creates the fleet and starts it, but does not apply a fleet file.
     pub async fn make(options: FleetOptions) -> Result<Fleet> {
         Fleet::make_in(Base::new()?, options).await
     }
@@ -218,7 +215,7 @@ impl Fleet {
         }
     }
 
-    /// Returns the new leader as it will be after the upgrade.
+    /// Returns the new primary as it will be after the upgrade.
     pub fn new_leader(&self) -> &Server {
         &self.new[0]
     }
@@ -251,10 +248,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// Issues a certificate into the TLS directory `pki/<directory>`. The CA lies in `ca`.
-    ///
-    /// # Errors
-    /// When `pgleap pki issue` fails.
+    /// Issues a certificate into the TLS directory `pki/<directory>`, with the CA in `ca`.
     pub async fn issue(&self, ca: &str, role: &str, name: &str, directory: &str) -> Result<()> {
         let out = self.base.join("pki").join(directory).to_string_lossy().into_owned();
         let arguments = ["pki", "issue", "--dir", ca, "--role", role, "--name", name, "--out", &out];
@@ -332,9 +326,6 @@ impl Fleet {
     }
 
     /// Writes the fleet file and returns its path.
-    ///
-    /// # Errors
-    /// When it cannot be written.
     pub fn write_file(&self) -> Result<PathBuf> {
         let path = self.base.join("fleet.toml");
         self.base.user.write(&path, &self.file.text(), 0o644)?;
@@ -342,17 +333,14 @@ impl Fleet {
     }
 
     /// Writes the fleet file, applies it, and waits until the coordinator reaches all agents.
-    ///
-    /// # Errors
-    /// When the coordinator refuses the file.
     pub async fn apply(&self) -> Result<()> {
         let path = self.write_file()?.to_string_lossy().into_owned();
         self.pgleap_ok(&["fleet", "apply", &path]).await?;
         eventually("all agents to be seen by the coordinator", Duration::from_secs(30), || async {
             let shown = self.pgleap_ok(&["fleet", "show", "--json"]).await?;
             let reply: pgleap_proto::fleet::ShowFleetReply = serde_json::from_str(&shown)?;
-            let away: Vec<_> = reply.agents.iter().filter(|agent| !agent.reachable).collect();
-            anyhow::ensure!(away.is_empty(), "not reachable: {away:?}");
+            let unreachable: Vec<_> = reply.agents.iter().filter(|agent| !agent.reachable).collect();
+            anyhow::ensure!(unreachable.is_empty(), "not reachable: {unreachable:?}");
             Ok((!reply.agents.is_empty()).then_some(()))
         })
         .await

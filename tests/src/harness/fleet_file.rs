@@ -74,9 +74,9 @@ pub struct BalancerEntry {
     pub socket: String,
     /// Name of the backend.
     pub backend: String,
-    /// Its servers on the old side.
+    /// Its servers in the old cluster.
     pub old_servers: Vec<String>,
-    /// Its servers on the new side.
+    /// Its servers in the new cluster.
     pub new_servers: Vec<String>,
 }
 
@@ -103,11 +103,11 @@ pub struct FleetFile {
     pub scope: Option<String>,
     /// Scope of the Patroni that takes over the new cluster, if any.
     pub new_scope: Option<String>,
-    /// Scope of the standby cluster as which Patroni makes the seed. `None` if pgleap clones the seed.
+    /// Scope of the standby cluster as which Patroni creates the seed. `None` if pgleap clones the seed.
     pub seed_scope: Option<String>,
     /// Nodes of the old cluster.
     pub old: Vec<NodeEntry>,
-    /// Nodes of the new cluster, the leader first.
+    /// Nodes of the new cluster, the primary first.
     pub new: Vec<NodeEntry>,
     /// Lines of `[cluster.options]`.
     pub options: Vec<(String, String)>,
@@ -275,7 +275,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn is_toml_whatever_the_names() {
+    fn names_are_quoted_for_toml() {
         let node = NodeEntry {
             name: r#"a"b\c"#.into(),
             tablespaces: vec![("/a".into(), "/b".into())],

@@ -1,6 +1,6 @@
 //! Real fleets on one machine. Every node has its own data directory, port, socket and agent.
 //!
-//! The harness starts processes, and ends exactly those that it started. The scenarios check the results.
+//! The harness starts processes, and terminates exactly those that it started. The scenarios check the results.
 
 pub mod agent_rpc;
 pub mod backup;

@@ -22,7 +22,7 @@ pub struct NameServer {
 }
 
 impl NameServer {
-    /// Starts it on a host, with an address for each name. Programs that start on any host from now on ask it.
+    /// Starts dnsmasq on a host, with an address for each name. Programs that start on any host from now on use it.
     ///
     /// # Errors
     /// When it does not listen. On loopback, where it would take the machine's own port.
@@ -32,7 +32,7 @@ impl NameServer {
         for (name, address) in addresses {
             base.user.write(&names.join(name), &format!("{address} {name}\n"), 0o644)?;
         }
-        // As root, who alone may take its port.
+        // Binding port 53 requires root.
         let mut command = Command::new("/usr/sbin/dnsmasq");
         command.args(["--keep-in-foreground", "--conf-file=/dev/null", "--pid-file", "--log-facility=-"]);
         command.args(["--no-resolv", "--no-hosts", "--local=/#/", &format!("--user={}", base.user.name)]);

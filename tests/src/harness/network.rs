@@ -4,7 +4,7 @@
 //! address on one bridge. With namespaces, a scenario can cut the network between any two hosts, in one
 //! direction or in both.
 //!
-//! This module changes only namespaces that it made, and removes them with the fleet. The test process, with
+//! This module changes only namespaces that it created, and removes them with the fleet. The test process, with
 //! its clients and its operator, sits on the bridge and is never cut off.
 
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ use rand::Rng;
 
 use super::base::shared_dir;
 
-/// File in the fleet's directory that lists the fleet's namespaces. Whoever cleans up reads it.
+/// File in the fleet's directory that lists the fleet's namespaces, for cleanup.
 const LIST: &str = "namespaces";
 /// File in the fleet's directory. If it exists, programs on the hosts find it in the place of `/etc/resolv.conf`.
 pub(super) const RESOLVER: &str = "resolv.conf";
@@ -52,10 +52,7 @@ pub struct Hosts {
 }
 
 impl Network {
-    /// Makes one namespace for each host, on a new bridge with a /24 network of its own. Needs root.
-    ///
-    /// # Errors
-    /// When `ip` or `nft` fails.
+    /// Creates one namespace for each host, on a new bridge with a /24 network of its own. Needs root.
     pub fn hosts(base: &Path, names: impl IntoIterator<Item = String>) -> Result<Network> {
         let (number, lock) = free_net()?;
         let prefix = format!("pgl{number}");
@@ -146,26 +143,17 @@ impl Network {
     }
 
     /// Drops everything that `from` sends to `to`, from now on.
-    ///
-    /// # Errors
-    /// When there is no such host, or `nft` fails.
     pub fn cut(&self, from: &str, to: &str) -> Result<()> {
         self.set_element("add", from, to)
     }
 
     /// Lets `to` receive again what `from` sends.
-    ///
-    /// # Errors
-    /// When the connection was not cut.
     pub fn mend(&self, from: &str, to: &str) -> Result<()> {
         self.set_element("delete", from, to)
     }
 
     /// Removes all cuts.
-    ///
-    /// # Errors
-    /// When `nft` fails.
-    pub fn mend_all(&self) -> Result<()> {
+    pub fn restore_all(&self) -> Result<()> {
         let Network::Hosts(hosts) = self else { return Ok(()) };
         hosts.hosts.keys().try_for_each(|host| hosts.nft(host, "flush set inet pgleap cut\n"))
     }
@@ -222,13 +210,13 @@ impl Hosts {
         std::io::Write::write_all(&mut input, script.as_bytes())?;
         drop(input);
         let ended = running.wait_with_output()?;
-        let said = String::from_utf8_lossy(&ended.stderr);
-        ensure!(ended.status.success(), "nft on {host}: {said} (`make setup` installs it)\n{script}");
+        let stderr = String::from_utf8_lossy(&ended.stderr);
+        ensure!(ended.status.success(), "nft on {host}: {stderr} (`make setup` installs it)\n{script}");
         Ok(())
     }
 }
 
-/// Removes the namespaces of the fleet in `base`, if it has any. The fleet's processes must have ended.
+/// Removes the namespaces of the fleet in `base`, if it has any. The fleet's processes must have exited.
 pub fn remove_namespaces(base: &Path) {
     let list = std::fs::read_to_string(base.join(LIST)).unwrap_or_default();
     let mut names = list.lines();
@@ -243,8 +231,8 @@ pub fn remove_namespaces(base: &Path) {
 
 fn ip(arguments: &[&str]) -> Result<()> {
     let output = Command::new("ip").args(arguments).output().context("starting ip")?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "ip {} failed: {said}", arguments.join(" "));
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "ip {} failed: {stderr}", arguments.join(" "));
     Ok(())
 }
 

@@ -22,9 +22,6 @@ pub struct OsUser {
 
 impl OsUser {
     /// Returns the current user. For root, returns the user that `make setup` created.
-    ///
-    /// # Errors
-    /// When that user does not exist.
     pub fn find(binaries: &Binaries) -> Result<OsUser> {
         let current = Uid::effective();
         if !current.is_root() {
@@ -65,9 +62,6 @@ impl OsUser {
     }
 
     /// Gives a file or directory to this user.
-    ///
-    /// # Errors
-    /// When the operating system refuses.
     pub fn own(&self, path: &Path) -> Result<()> {
         if self.drop {
             std::os::unix::fs::chown(path, Some(self.uid.as_raw()), Some(self.gid.as_raw()))
@@ -76,10 +70,7 @@ impl OsUser {
         Ok(())
     }
 
-    /// Makes a directory (and its parents) with the given mode that belongs to this user.
-    ///
-    /// # Errors
-    /// When it cannot be made.
+    /// Creates a directory (and its parents) with the given mode that belongs to this user.
     pub fn make_dir(&self, path: &Path, mode: u32) -> Result<()> {
         use std::os::unix::fs::PermissionsExt;
         if let Some(parent) = path.parent().filter(|p| !p.exists()) {
@@ -93,9 +84,6 @@ impl OsUser {
     }
 
     /// Writes a file with the given mode that belongs to this user.
-    ///
-    /// # Errors
-    /// When it cannot be written.
     pub fn write(&self, path: &Path, text: &str, mode: u32) -> Result<()> {
         use std::os::unix::fs::PermissionsExt;
         std::fs::write(path, text).with_context(|| format!("writing {}", path.display()))?;

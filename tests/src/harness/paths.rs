@@ -1,11 +1,11 @@
-//! Finds the programs: the PostgreSQL versions and pgleap's own programs.
+//! Finds the binaries of PostgreSQL and pgleap.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 
-/// The programs on this machine.
+/// The binaries on this machine.
 #[derive(Debug, Clone)]
 pub struct Binaries {
     env: HashMap<String, String>,
@@ -15,13 +15,10 @@ pub struct Binaries {
 impl Binaries {
     /// Reads `pg.env`, which `make setup` writes into cargo's target directory. Environment variables
     /// override its settings.
-    ///
-    /// # Errors
-    /// When this process cannot find its own path.
     pub fn find() -> Result<Binaries> {
         let exe = std::env::current_exe().context("path of this program")?;
         let directory = exe.parent().context("directory of this program")?;
-        // Cargo puts tests and examples one directory below the programs.
+        // Cargo puts tests and examples one directory below the binaries.
         let profile_dir = match directory.file_name().and_then(|n| n.to_str()) {
             Some("deps" | "examples") => directory.parent().unwrap_or(directory),
             _ => directory,
@@ -44,9 +41,6 @@ impl Binaries {
 
     /// Returns the `bin` directory of a PostgreSQL. `version` is the name that `make setup` gave it: `"15"`,
     /// `"18"`, `"15-security"`.
-    ///
-    /// # Errors
-    /// When it is not installed; `make setup` installs it.
     pub fn postgres(&self, version: &str) -> Result<PathBuf> {
         let key = format!("PGLEAP_PG{}_BIN", version.to_uppercase().replace('-', "_"));
         let default = format!("/usr/lib/postgresql/{version}/bin");
@@ -68,11 +62,8 @@ impl Binaries {
         missing.is_none()
     }
 
-    /// Returns the path of one of this workspace's own programs. `PGLEAP_PROGRAMS` can name another directory
+    /// Returns the path of one of this workspace's own binaries. `PGLEAP_PROGRAMS` can name another directory
     /// to take them from.
-    ///
-    /// # Errors
-    /// When the program was not built.
     pub fn own(&self, name: &str) -> Result<PathBuf> {
         let path = self.setting("PGLEAP_PROGRAMS").map_or(self.profile_dir.as_path(), Path::new).join(name);
         if !path.is_file() {
@@ -82,9 +73,6 @@ impl Binaries {
     }
 
     /// Returns the path of a program that belongs to the tests.
-    ///
-    /// # Errors
-    /// When the program was not built.
     pub fn beside(&self, name: &str) -> Result<PathBuf> {
         let path = self.profile_dir.join(name);
         anyhow::ensure!(path.is_file(), "{} is missing", path.display());

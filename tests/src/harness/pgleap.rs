@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail, ensure};
 use pgleap_proto::fleet::{Finding, OperationEvent, OperationStatus, StatusReply};
 use pgleap_proto::states::{OperationState, StepState};
 
-use super::eventually::{PAUSE, eventually_every};
+use super::eventually::{POLL_INTERVAL, eventually_every};
 use super::fleet::Fleet;
 use super::postgres::SUPERUSER;
 
@@ -39,15 +39,12 @@ pub struct Running {
 }
 
 impl Running {
-    /// Whether the command has ended.
+    /// Whether the command has exited.
     pub fn has_ended(&self) -> bool {
         self.task.is_finished()
     }
 
-    /// Waits until the command ends.
-    ///
-    /// # Errors
-    /// When it could not be started, or does not end within `limit`.
+    /// Waits until the command exits.
     pub async fn end(self, limit: Duration) -> Result<Ran> {
         let ended = tokio::time::timeout(limit, self.task).await;
         ended.with_context(|| format!("pgleap {} did not end within {limit:?}", self.name))??
@@ -67,11 +64,11 @@ async fn run(mut command: std::process::Command, name: String, limit: Duration) 
     })
 }
 
-/// Longest time for a command that only reads.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// Timeout for a command that only reads.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Pause between two questions for a state that stays. Each starts a process, and the fleet needs the processors.
-const UNHURRIED: Duration = Duration::from_millis(400);
+/// Poll interval for states that last. Each poll starts a process, which takes CPU time from the fleet.
+const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(400);
 
 impl Fleet {
     /// Returns a `pgleap` command with the operator's certificate.
@@ -90,18 +87,12 @@ impl Fleet {
         command
     }
 
-    /// Runs a command to its end, whatever its exit code.
-    ///
-    /// # Errors
-    /// When it cannot be started or takes longer than ten minutes.
+    /// Runs a command to completion, whatever its exit code.
     pub async fn pgleap(&self, arguments: &[&str]) -> Result<Ran> {
         self.run_verb(self.operator(arguments), arguments, Duration::from_secs(600)).await
     }
 
     /// Runs a prepared `pgleap` command.
-    ///
-    /// # Errors
-    /// When it cannot be started or takes longer than `limit`.
     pub async fn run_verb(
         &self,
         command: std::process::Command,
@@ -118,29 +109,20 @@ impl Fleet {
     }
 
     /// Runs a command that must succeed, and returns its standard output.
-    ///
-    /// # Errors
-    /// When its exit code is not 0; the error contains all its output.
     pub async fn pgleap_ok(&self, arguments: &[&str]) -> Result<String> {
         let ran = self.pgleap(arguments).await?;
-        ensure!(ran.code == 0, "pgleap {} ended with {}:\n{}", arguments.join(" "), ran.code, ran.text());
+        ensure!(ran.code == 0, "pgleap {} exited with {}:\n{}", arguments.join(" "), ran.code, ran.text());
         Ok(ran.stdout)
     }
 
     /// Prints the command as an operator types it, and its output as it comes, on this process's own standard
     /// output. Returns the exit code.
-    ///
-    /// # Errors
-    /// When the command cannot be started, or standard output is closed.
     pub async fn pgleap_shown(&self, arguments: &[&str]) -> Result<i32> {
         let status = self.begin_shown(arguments)?.wait().await?;
         Ok(status.code().unwrap_or(-1))
     }
 
     /// Like [`Fleet::pgleap_shown`], but does not wait for the end of the command.
-    ///
-    /// # Errors
-    /// As [`Fleet::pgleap_shown`].
     pub fn begin_shown(&self, arguments: &[&str]) -> Result<tokio::process::Child> {
         let mut stdout = std::io::stdout().lock();
         writeln!(stdout, "\n$ pgleap {}", arguments.join(" "))?;
@@ -152,23 +134,20 @@ impl Fleet {
     }
 
     /// Runs `status --json` for a cluster or an operation, and returns the latest operation, if any.
-    ///
-    /// # Errors
-    /// When the coordinator does not answer.
     pub async fn status(&self, name: &str) -> Result<Option<OperationStatus>> {
         let arguments = ["status", name, "--json"];
-        let ran = self.run_verb(self.operator(&arguments), &arguments, PATIENCE).await?;
+        let ran = self.run_verb(self.operator(&arguments), &arguments, STATUS_TIMEOUT).await?;
         if ran.code == 1 {
             return Ok(None);
         }
-        ensure!(ran.code == 0, "pgleap status {name} ended with {}: {}", ran.code, ran.text());
+        ensure!(ran.code == 0, "pgleap status {name} exited with {}: {}", ran.code, ran.text());
         let reply: StatusReply = serde_json::from_str(&ran.stdout)?;
         // The coordinator lists operations in the order in which they started. Their names do not sort in
         // that order.
         Ok(reply.operations.into_iter().next_back())
     }
 
-    /// Waits until the operation satisfies the condition. Fails at once if the operation stops before.
+    /// Waits until the operation satisfies the condition. Fails immediately if the operation stops before.
     ///
     /// # Errors
     /// When the operation stops (the error contains reason and evidence), or when `limit` has passed.
@@ -178,18 +157,18 @@ impl Fleet {
         limit: Duration,
         holds: impl Fn(&OperationStatus) -> bool,
     ) -> Result<OperationStatus> {
-        self.wait_every(PAUSE, what, limit, holds).await
+        self.wait_every(POLL_INTERVAL, what, limit, holds).await
     }
 
     async fn wait_every(
         &self,
-        pause: Duration,
+        interval: Duration,
         what: &str,
         limit: Duration,
         holds: impl Fn(&OperationStatus) -> bool,
     ) -> Result<OperationStatus> {
         let cluster = self.name.clone();
-        let last = eventually_every(pause, what, limit, || async {
+        let last = eventually_every(interval, what, limit, || async {
             let Some(status) = self.status(&cluster).await? else { return Ok(None) };
             let over = holds(&status) || status.is(OperationState::Stopped);
             Ok(over.then_some(status))
@@ -209,9 +188,6 @@ impl Fleet {
     }
 
     /// Waits until a step of that phase has begun.
-    ///
-    /// # Errors
-    /// As [`Fleet::wait_for`].
     pub async fn wait_phase(&self, phase: &str, limit: Duration) -> Result<OperationStatus> {
         self.wait_for(&format!("phase {phase}"), limit, |status| {
             status.steps.iter().any(|step| step.phase == phase && !step.is(StepState::Pending))
@@ -220,50 +196,35 @@ impl Fleet {
     }
 
     /// Waits until that step is done.
-    ///
-    /// # Errors
-    /// As [`Fleet::wait_for`].
     pub async fn wait_step(&self, id: &str, limit: Duration) -> Result<OperationStatus> {
-        self.wait_every(UNHURRIED, id, limit, |status| {
+        self.wait_every(SLOW_POLL_INTERVAL, id, limit, |status| {
             status.steps.iter().any(|step| step.id == id && step.is(StepState::Done))
         })
         .await
     }
 
     /// Waits until the operation has stopped.
-    ///
-    /// # Errors
-    /// When it has not stopped within `limit`.
     pub async fn wait_stopped(&self, what: &str, limit: Duration) -> Result<OperationStatus> {
-        let stopped = self.wait_every(UNHURRIED, what, limit, |status| status.is(OperationState::Stopped)).await?;
+        let stopped = self.wait_every(SLOW_POLL_INTERVAL, what, limit, |status| status.is(OperationState::Stopped)).await?;
         ensure!(!stopped.code.is_empty(), "a stop without a code: {}", stopped.reason);
         Ok(stopped)
     }
 
     /// Waits until every step is done.
-    ///
-    /// # Errors
-    /// As [`Fleet::wait_for`].
     pub async fn wait_done(&self, limit: Duration) -> Result<OperationStatus> {
-        self.wait_every(UNHURRIED, "the end of all steps", limit, |status| {
+        self.wait_every(SLOW_POLL_INTERVAL, "the end of all steps", limit, |status| {
             status.steps_total > 0 && status.steps_done == status.steps_total
         })
         .await
     }
 
     /// Returns all events so far, including the output lines of tools.
-    ///
-    /// # Errors
-    /// When the coordinator does not answer.
     pub async fn events(&self) -> Result<Vec<OperationEvent>> {
         let printed = self.pgleap_ok(&["events", &self.name, "--logs", "--json"]).await?;
         printed.lines().map(|line| Ok(serde_json::from_str(line)?)).collect()
     }
 
     /// Runs `check`, and returns its findings and its output.
-    ///
-    /// # Errors
-    /// When the coordinator does not answer.
     pub async fn check(&self, more: &[&str]) -> Result<(Vec<Finding>, Ran)> {
         let mut arguments = vec!["check", &self.name, "--json"];
         arguments.extend(more);
@@ -279,20 +240,17 @@ impl Fleet {
         Ok((findings, ran))
     }
 
-    /// Has psql run the statements by which `check --cures` cures tables without a key. `more` are arguments of
+    /// Runs the statements that `check --fix-sql` prints for tables without a key. `more` are arguments of
     /// psql.
-    ///
-    /// # Errors
-    /// When a statement fails.
     pub async fn follow_cures(&self, more: &[&str]) -> Result<()> {
-        let cures = self.pgleap(&["check", &self.name, "--quick", "--cures"]).await?;
-        let file = self.base.join("cures.sql");
-        self.base.user.write(&file, &cures.stdout, 0o600)?;
+        let fixes = self.pgleap(&["check", &self.name, "--quick", "--fix-sql"]).await?;
+        let file = self.base.join("fixes.sql");
+        self.base.user.write(&file, &fixes.stdout, 0o600)?;
         let primary = self.old.primary();
         let (host, port) = (primary.socket_dir.to_string_lossy(), primary.port.to_string());
         let file = file.to_string_lossy();
-        let whom = ["-X", "-v", "ON_ERROR_STOP=1", "-h", &host, "-p", &port, "-U", SUPERUSER, "-f", &file];
-        let arguments = [&whom, more, &["postgres"]].concat();
+        let options = ["-X", "-v", "ON_ERROR_STOP=1", "-h", &host, "-p", &port, "-U", SUPERUSER, "-f", &file];
+        let arguments = [&options, more, &["postgres"]].concat();
         self.base.run(primary.bin_dir.join("psql"), &arguments).await.map(drop)
     }
 }

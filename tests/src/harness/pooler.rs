@@ -67,9 +67,6 @@ impl PoolerHost {
     /// Writes the configuration of `processes` poolers that connect to `server`, and starts them. With
     /// `included`, the poolers include one shared file of database entries; otherwise each pooler has its own
     /// entries.
-    ///
-    /// # Errors
-    /// When PgBouncer is missing or does not start.
     pub async fn make(
         base: &Base,
         name: &str,
@@ -81,9 +78,6 @@ impl PoolerHost {
     }
 
     /// As [`PoolerHost::make`], with another PgBouncer and more lines in `[pgbouncer]`.
-    ///
-    /// # Errors
-    /// When PgBouncer is missing or does not start.
     pub async fn make_with(
         base: &Base,
         name: &str,
@@ -135,10 +129,7 @@ impl PoolerHost {
         Ok(host)
     }
 
-    /// Starts the processes anew with the application's SCRAM secret, as this server has it, in place of its password.
-    ///
-    /// # Errors
-    /// When the server does not tell, or a process does not start.
+    /// Starts the processes again with the application's SCRAM secret, as this server has it, in place of its password.
     pub async fn use_secret_of(&mut self, base: &Base, server: &Server) -> Result<()> {
         let secret = format!("SELECT rolpassword FROM pg_authid WHERE rolname = '{APP}'");
         write_users(base, &self.name, &server.value("postgres", &secret).await?.context("no secret")?)?;
@@ -161,7 +152,7 @@ impl PoolerHost {
 }
 
 impl Pooler {
-    /// Returns what the fleet file says of it, with more keys of `pgbouncer`.
+    /// Returns its entry in the fleet file, with more keys of `pgbouncer`.
     pub(super) fn entry(&self, more: String) -> PoolerEntry {
         PoolerEntry {
             name: self.name.clone(),
@@ -184,9 +175,6 @@ impl Pooler {
     }
 
     /// Starts the process, and waits until it accepts connections on its own socket.
-    ///
-    /// # Errors
-    /// When it ends or does not listen.
     pub async fn start(&mut self, base: &Base) -> Result<()> {
         // A killed PgBouncer leaves this file, and refuses to start once another process has the same id.
         let pid_file = self.socket_dir.join(PID_FILE);
@@ -214,7 +202,7 @@ impl Pooler {
         Ok(())
     }
 
-    /// Whether the process was started and has ended by itself since.
+    /// Whether the process was started and has exited unexpectedly since.
     pub fn has_ended(&mut self) -> bool {
         self.process.as_mut().is_some_and(Process::has_ended)
     }
@@ -227,20 +215,14 @@ impl Pooler {
     }
 
     /// Sends a signal to the process. After SIGSTOP the process still exists: the kernel accepts connections
-    /// for it, but nobody answers them.
-    ///
-    /// # Errors
-    /// When the process does not run.
+    /// for it, but they get no response.
     pub fn signal(&self, signal: Signal) -> Result<()> {
-        let process = self.process.as_ref().with_context(|| format!("{} does not run", self.name))?;
+        let process = self.process.as_ref().with_context(|| format!("{} is not running", self.name))?;
         Ok(kill(Pid::from_raw(i32::try_from(process.pid())?), signal)?)
     }
 
     /// Runs a command on the admin console, and returns the rows as `psql` prints them, with fields separated
     /// by `|`.
-    ///
-    /// # Errors
-    /// When the console refuses.
     pub async fn console(&self, base: &Base, psql: &Path, command: &str) -> Result<String> {
         let directory = self.socket_dir.to_string_lossy();
         let port = self.port.to_string();
@@ -250,9 +232,6 @@ impl Pooler {
 
     /// Returns the TCP ports of the servers to which the pooler's entries point, according to the
     /// configuration that the pooler has loaded.
-    ///
-    /// # Errors
-    /// When the console refuses or an entry is missing.
     pub async fn points_to(&self, base: &Base, psql: &Path) -> Result<Vec<u16>> {
         let shown = self.console(base, psql, "SHOW DATABASES").await?;
         let mut ports = Vec::new();
@@ -266,9 +245,6 @@ impl Pooler {
     }
 
     /// Returns the pooler's entries that are paused or disabled.
-    ///
-    /// # Errors
-    /// When the console refuses or prints other columns.
     pub async fn paused(&self, base: &Base, psql: &Path) -> Result<Vec<String>> {
         let shown = self.console(base, psql, "SHOW DATABASES").await?;
         // The last two columns are `paused` and `disabled`.

@@ -16,19 +16,16 @@ use rand::Rng;
 pub struct Port {
     /// The port number.
     pub number: u16,
-    /// Its name can be taken once on a machine, by any user, and is free again however the process ends.
+    /// An abstract socket name is unique on the machine, across users, and is released however the process exits.
     _reserved: UnixListener,
 }
 
-/// The range lies below the ports that the kernel gives to outgoing connections (from 32768 on Linux).
+/// The range is below the ports that the kernel gives to outgoing connections (from 32768 on Linux).
 /// Otherwise an outgoing connection could occupy the port of a server that is being restarted.
 const RANGE: std::ops::Range<u16> = 20_000..32_000;
 
 impl Port {
     /// Reserves a port.
-    ///
-    /// # Errors
-    /// When a thousand tries find no free port.
     pub fn reserve() -> Result<Port> {
         for _ in 0..1000 {
             if let Some(port) = Port::reserve_number(rand::rng().random_range(RANGE)) {
@@ -61,9 +58,6 @@ impl PortSequence {
     }
 
     /// Returns the next port.
-    ///
-    /// # Errors
-    /// As [`Port::reserve`].
     pub fn next(&self) -> Result<Port> {
         let upcoming = self.upcoming.lock().unwrap_or_else(PoisonError::into_inner).pop_front();
         let port = upcoming.map_or_else(Port::reserve, Ok)?;
@@ -82,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_port_is_given_twice() {
+    fn no_port_is_reserved_twice() {
         let ports: Vec<Port> = (0..200).map(|_| Port::reserve().unwrap()).collect();
         let mut numbers: Vec<u16> = ports.iter().map(|p| p.number).collect();
         numbers.sort_unstable();

@@ -1,4 +1,4 @@
-//! One PostgreSQL server of the harness: its programs, directories, port and connections.
+//! One PostgreSQL server of the harness: its binaries, directories, port and connections.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use super::base::Base;
 use super::eventually::eventually;
 use super::reap::postmaster;
 
-/// Superuser of every cluster that the harness makes.
+/// Superuser of every cluster that the harness creates.
 pub const SUPERUSER: &str = "postgres";
 /// Ordinary role that owns the scenarios' tables and writes the load.
 pub const APP: &str = "app";
@@ -70,26 +70,17 @@ impl Server {
     }
 
     /// Connects as superuser over the socket.
-    ///
-    /// # Errors
-    /// When the server refuses.
     pub async fn connect(&self, database: &str) -> Result<Client> {
         connect(&self.config(database)).await.with_context(|| format!("connecting to {}", self.name))
     }
 
     /// Runs statements as superuser.
-    ///
-    /// # Errors
-    /// When one fails.
     pub async fn execute(&self, database: &str, sql: &str) -> Result<()> {
         let client = self.connect(database).await?;
         client.batch_execute(sql).await.with_context(|| format!("on {}: {}", self.name, first_line(sql)))
     }
 
     /// Returns the first column of the first row as text. `None` if there is no row or the value is NULL.
-    ///
-    /// # Errors
-    /// When the query fails.
     pub async fn value(&self, database: &str, sql: &str) -> Result<Option<String>> {
         let client = self.connect(database).await?;
         let answers = client.simple_query(sql).await.with_context(|| format!("on {}: {sql}", self.name))?;
@@ -100,24 +91,18 @@ impl Server {
     }
 
     /// Starts the server, and waits until it accepts connections.
-    ///
-    /// # Errors
-    /// When it does not start; the error contains its log.
     pub async fn start(&self, base: &Base) -> Result<()> {
         self.start_with(base, "").await
     }
 
     /// Starts the server with options on its command line.
-    ///
-    /// # Errors
-    /// As [`Server::start`].
     pub async fn start_with(&self, base: &Base, options: &str) -> Result<()> {
         let log = base.join("log").join(format!("postgres-{}.log", self.name));
         // The server inherits its output descriptors from `pg_ctl`. They must be files: a pipe would stay
         // open as long as the server runs.
-        let said = log.with_extension("out");
-        let file = std::fs::File::create(&said)?;
-        base.user.own(&said)?;
+        let output = log.with_extension("out");
+        let file = std::fs::File::create(&output)?;
+        base.user.own(&output)?;
         let mut command = base.command_on(&self.name, self.bin_dir.join("pg_ctl"));
         command.args(["start", "-w", "-s", "-t", "60", "-D"]).arg(&self.data_dir).arg("-l").arg(&log);
         command.args(["-o", options]);
@@ -125,18 +110,15 @@ impl Server {
         let status = tokio::process::Command::from(command).status().await?;
         if !status.success() {
             let text = std::fs::read_to_string(&log).unwrap_or_default();
-            let said = std::fs::read_to_string(&said).unwrap_or_default();
+            let output = std::fs::read_to_string(&output).unwrap_or_default();
             let tail: Vec<&str> = text.lines().rev().take(15).collect();
             let tail: Vec<&str> = tail.into_iter().rev().collect();
-            anyhow::bail!("{} did not start: {said}\n{}", self.name, tail.join("\n"));
+            anyhow::bail!("{} did not start: {output}\n{}", self.name, tail.join("\n"));
         }
         Ok(())
     }
 
     /// Stops the server with a fast shutdown. Does nothing if it does not run.
-    ///
-    /// # Errors
-    /// When `pg_ctl` fails.
     pub async fn stop(&self, base: &Base) -> Result<()> {
         if postmaster(&self.data_dir).is_some() {
             let data_dir = self.data_dir.to_string_lossy();
@@ -152,11 +134,8 @@ impl Server {
     }
 
     /// Sends SIGKILL to the postmaster, which looks like a machine failure. Then waits until the postmaster
-    /// and its children have ended, because until then their shared memory prevents a new server from
+    /// and its children have exited, because until then their shared memory prevents a new server from
     /// starting.
-    ///
-    /// # Errors
-    /// When a process does not end.
     pub async fn kill(&self) -> Result<()> {
         let Some(pid) = postmaster(&self.data_dir) else { return Ok(()) };
         kill(Pid::from_raw(pid), Signal::SIGKILL)?;
@@ -168,14 +147,11 @@ impl Server {
 
     /// Waits until this standby has replayed everything that the primary has written to its WAL by now. That
     /// excludes asynchronous commits that are visible on the primary but not written yet.
-    ///
-    /// # Errors
-    /// When the standby takes longer than a minute.
     pub async fn catch_up(&self, primary: &Server) -> Result<()> {
         let mark = primary.value("postgres", "SELECT pg_current_wal_lsn()").await?.unwrap_or_default();
-        let question = format!("SELECT 1 WHERE pg_last_wal_replay_lsn() >= '{mark}'");
+        let sql = format!("SELECT 1 WHERE pg_last_wal_replay_lsn() >= '{mark}'");
         eventually(&format!("{} to replay {mark}", self.name), Duration::from_secs(60), || {
-            self.value("postgres", &question)
+            self.value("postgres", &sql)
         })
         .await?;
         Ok(())
@@ -195,9 +171,6 @@ fn session_lives(leader: i32) -> bool {
 }
 
 /// Connects to a server. The connection ends when the client is dropped.
-///
-/// # Errors
-/// When the server refuses.
 pub async fn connect(config: &Config) -> Result<Client, tokio_postgres::Error> {
     let (client, connection) = config.connect(NoTls).await?;
     tokio::spawn(connection);

@@ -23,9 +23,6 @@ pub struct Process {
 
 impl Process {
     /// Starts the process.
-    ///
-    /// # Errors
-    /// When it cannot be started.
     pub fn start(name: &str, mut command: Command, log: PathBuf) -> Result<Process> {
         let file = std::fs::OpenOptions::new().create(true).append(true).open(&log)?;
         let child = command
@@ -42,20 +39,17 @@ impl Process {
         self.child.id()
     }
 
-    /// Whether the process has ended.
+    /// Whether the process has exited.
     pub fn has_ended(&mut self) -> bool {
         !matches!(self.child.try_wait(), Ok(None))
     }
 
-    /// Whether the process has ended by SIGABRT, as it does at a failpoint.
+    /// Whether the process has exited by SIGABRT, as it does at a failpoint.
     pub fn has_aborted(&mut self) -> bool {
         matches!(self.child.try_wait(), Ok(Some(status)) if status.signal() == Some(Signal::SIGABRT as i32))
     }
 
-    /// Fails if the process has ended by itself.
-    ///
-    /// # Errors
-    /// When the process has ended; the error contains the end of its log.
+    /// Fails if the process has exited unexpectedly.
     pub fn check(&mut self) -> Result<()> {
         if let Some(status) = self.child.try_wait()? {
             let text = std::fs::read_to_string(&self.log).unwrap_or_default();
@@ -66,13 +60,13 @@ impl Process {
         Ok(())
     }
 
-    /// Sends SIGKILL, and waits until the process has ended. Does nothing if it has ended already.
+    /// Sends SIGKILL, and waits until the process has exited. Does nothing if it has exited already.
     pub fn kill(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 
-    /// Sends SIGTERM, and waits until the process has ended. After ten seconds, sends SIGKILL. Returns
+    /// Sends SIGTERM, and waits until the process has exited. After ten seconds, sends SIGKILL. Returns
     /// whether SIGTERM was enough.
     pub fn terminate(&mut self) -> bool {
         let _ = kill(Pid::from_raw(self.pid() as i32), Signal::SIGTERM);

@@ -1,4 +1,4 @@
-//! Ends the processes that a fleet started. It identifies them by process id, and ends only processes that
+//! Terminates the processes that a fleet started. It identifies them by process id, and terminates only processes that
 //! provably belong to the fleet.
 //!
 //! One of these three facts is proof:
@@ -22,7 +22,7 @@ pub fn marker_dir(base: &Path) -> PathBuf {
     base.join("tmp")
 }
 
-/// Ends all processes of the fleet in `base`, and waits until they have ended. Returns the ids of those that
+/// Terminates all processes of the fleet in `base`, and waits until they have exited. Returns the ids of those that
 /// are left after a minute.
 pub fn reap(base: &Path) -> Vec<i32> {
     let own = std::process::id() as i32;
@@ -31,7 +31,7 @@ pub fn reap(base: &Path) -> Vec<i32> {
     eventually_blocking(Duration::from_secs(60), || {
         rounds += 1;
         let postmasters = postmasters(base);
-        // End agents and jobs first, because they would start the servers again.
+        // Terminate agents and jobs first, because they would start the servers again.
         let marked = marked(base, own);
         for pid in &marked {
             let _ = kill(Pid::from_raw(*pid), Signal::SIGKILL);
@@ -60,7 +60,7 @@ fn marked(base: &Path, own: i32) -> BTreeSet<i32> {
         .filter(|pid| *pid != own)
         .filter(|pid| {
             let environment = std::fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-            // Only root can read the environment of pgleap's own programs, because they hold keys. Their
+            // Only root can read the environment of pgleap's own binaries, because they hold keys. Their
             // arguments are readable.
             let arguments = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
             let names = arguments.windows(inside.len()).any(|part| part == inside);

@@ -1,4 +1,4 @@
-//! An HTTP service that takes notifications, and fails at the first try of each.
+//! An HTTP service that receives notifications, and rejects the first delivery of each.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -34,9 +34,6 @@ pub struct Receiver {
 
 impl Receiver {
     /// Starts it.
-    ///
-    /// # Errors
-    /// When there is no port.
     pub async fn start() -> Result<Receiver> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let (received, ended) = (Arc::<Mutex<Vec<Received>>>::default(), CancellationToken::new());
@@ -70,7 +67,7 @@ impl Receiver {
         Ok(receiver)
     }
 
-    /// What it has answered with success, in order.
+    /// The requests that it has accepted, in order.
     pub fn taken(&self) -> Vec<Received> {
         self.received
             .lock()

@@ -1,4 +1,4 @@
-//! The seed of a new cluster that real Patroni makes.
+//! The seed of a new cluster that real Patroni creates.
 //!
 //! Either the agents get a template and commands with which they start Patroni, or a standby cluster exists
 //! before pgleap begins.
@@ -19,15 +19,15 @@ use super::postgres::{PASSWORD, REPLICATOR, Server};
 
 /// Prefix of the seed's keys in etcd.
 pub const NAMESPACE: &str = "/seeds/";
-/// Longest wait until a member streams.
-const LIMIT: Duration = Duration::from_secs(90);
+/// Timeout until a member streams.
+const STREAMING_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Options of the seed.
 #[derive(Debug, Clone)]
 pub struct SeedOptions {
     /// `seed_scope` of the fleet file.
     pub scope: String,
-    /// Whether Patroni makes the nodes with an operator's own method, from the copy of the old leader that
+    /// Whether Patroni creates the nodes with an operator's own method, from the copy of the old leader that
     /// [`Seed::snapshot`] takes. Otherwise Patroni uses `pg_basebackup`.
     pub snapshot: bool,
     /// Whether the standby cluster exists before pgleap begins. [`Seed::start`] starts it.
@@ -39,7 +39,7 @@ pub struct SeedOptions {
 pub struct SeedHost {
     /// The operator's template. `None` if the standby cluster exists already.
     pub template: Option<PathBuf>,
-    /// Patroni's configuration: a directory that the agent makes, or a file that exists.
+    /// Patroni's configuration: a directory that the agent creates, or a file that exists.
     pub config: PathBuf,
     /// Scripts that start and stop the seed's daemon.
     pub commands: (PathBuf, PathBuf),
@@ -48,7 +48,7 @@ pub struct SeedHost {
 /// The seed of a fleet.
 #[derive(Debug)]
 pub struct Seed {
-    /// Options with which the seed was made.
+    /// Options with which the seed was created.
     pub options: SeedOptions,
     /// The seed's files, in the order of the new nodes.
     pub hosts: Vec<SeedHost>,
@@ -58,9 +58,6 @@ pub struct Seed {
 impl Seed {
     /// Writes all files, and starts nothing. The seed's daemons use the same REST API addresses as the
     /// daemons that run the new nodes later, so the two never run at once.
-    ///
-    /// # Errors
-    /// When a file cannot be written.
     pub fn prepare(
         base: &Base,
         options: SeedOptions,
@@ -131,10 +128,7 @@ impl Seed {
         Ok(Seed { options, hosts, copy })
     }
 
-    /// Copies the old leader. Patroni makes the nodes from this copy.
-    ///
-    /// # Errors
-    /// When the copy cannot be taken.
+    /// Copies the old leader. Patroni creates the nodes from this copy.
     pub async fn snapshot(&self, base: &Base, old: &Cluster) -> Result<()> {
         let of = old.primary();
         let conninfo = format!(
@@ -149,9 +143,6 @@ impl Seed {
     }
 
     /// Returns the arguments of each restore that the operator's method has done on a host.
-    ///
-    /// # Errors
-    /// When the list of restores cannot be read.
     pub fn restored(&self, index: usize) -> Result<Vec<String>> {
         let directory = self.hosts[index].config.parent().context("a path without a parent")?;
         match std::fs::read_to_string(directory.join("restored")) {
@@ -163,9 +154,6 @@ impl Seed {
 
     /// Starts a standby cluster that exists before pgleap begins, the leader first, and waits until all
     /// members stream.
-    ///
-    /// # Errors
-    /// When a member does not stream.
     pub async fn start(&self, base: &Base, new: &Patroni) -> Result<()> {
         for (index, host) in self.hosts.iter().enumerate() {
             base.run(&host.commands.0, &[]).await?;
@@ -175,13 +163,10 @@ impl Seed {
     }
 
     /// Waits until a member streams. The first member must be the leader of the standby cluster.
-    ///
-    /// # Errors
-    /// When it does not stream.
     pub async fn streams(&self, new: &Patroni, index: usize) -> Result<()> {
         let member = &new.members[index];
         let role = if index == 0 { "standby_leader" } else { "replica" };
-        eventually(&format!("{} to stream under Patroni", member.server.name), LIMIT, || async {
+        eventually(&format!("{} to stream under Patroni", member.server.name), STREAMING_TIMEOUT, || async {
             let cluster = member.ask("/cluster").await?;
             let own = cluster["members"].as_array().into_iter().flatten();
             let mut own = own.filter(|one| one["name"] == json!(member.server.name));

@@ -11,17 +11,11 @@ pub struct SmallDisk(PathBuf);
 
 impl SmallDisk {
     /// Mounts an empty one over a directory.
-    ///
-    /// # Errors
-    /// When `mount` fails.
     pub fn mount(directory: &Path, megabytes: u64) -> Result<SmallDisk> {
         mount(directory, &format!("size={megabytes}m")).map(|()| SmallDisk(directory.to_owned()))
     }
 
     /// Changes its size, so that this much is free.
-    ///
-    /// # Errors
-    /// When `mount` fails.
     pub fn leave_free(&self, megabytes: u64) -> Result<()> {
         let disk = nix::sys::statvfs::statvfs(&self.0)?;
         let used = (disk.blocks() - disk.blocks_free()) * disk.fragment_size();

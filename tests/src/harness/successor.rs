@@ -10,9 +10,6 @@ use super::postgres::Server;
 impl Fleet {
     /// Describes the cluster as it is after `finish`, and new nodes of this version on the hosts that it left. The
     /// fleet file has to be applied.
-    ///
-    /// # Errors
-    /// When this version is not installed.
     pub fn describe_next(&mut self, version: &str) -> Result<()> {
         let bin_dir = self.base.binaries.postgres(version)?;
         let file = &mut self.file;

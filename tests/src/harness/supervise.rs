@@ -1,5 +1,5 @@
-//! Restarts everything that has died, as systemd does on real hosts: coordinators, agents, poolers, the
-//! balancer, and servers.
+//! Restarts crashed processes, as systemd does on real hosts: coordinators, agents, poolers, the load balancer
+//! and servers.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -11,13 +11,13 @@ use super::failpoints::COORDINATOR;
 use super::fleet::Fleet;
 use super::postgres::Server;
 
-/// How long a server of the new side must be dead before the supervisor starts it. A pgleap step that starts
+/// How long a server of the new cluster must be dead before the supervisor starts it. A pgleap step that starts
 /// or replaces the server needs less time.
-const NEW_SIDE: Duration = Duration::from_secs(3);
+const NEW_CLUSTER_RESTART_DELAY: Duration = Duration::from_secs(3);
 
-/// Longest time for starting a server. The remaining children of a killed postmaster hold its shared memory
-/// for a moment, and the server cannot start until they have ended.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout for starting a server. The remaining children of a killed postmaster hold its shared memory
+/// for a moment, and the server cannot start until they have exited.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What the supervisor remembers between two checks.
 #[derive(Debug, Default)]
@@ -28,10 +28,7 @@ pub struct Supervisor {
 
 impl Supervisor {
     /// Checks everything once, starts what has died, and returns the names of what it started.
-    ///
-    /// # Errors
-    /// When something does not start again.
-    pub async fn start_what_died(&mut self, fleet: &mut Fleet) -> Result<Vec<String>> {
+    pub async fn restart_crashed(&mut self, fleet: &mut Fleet) -> Result<Vec<String>> {
         let mut started = Vec::new();
         for member in 2..=fleet.others.len() as u64 + 1 {
             if fleet.others.get_mut(member as usize - 2).is_some_and(|other| other.has_ended()) {
@@ -64,7 +61,7 @@ impl Supervisor {
         for (server, since) in self.dead_servers(fleet) {
             match server.start(&fleet.base).await {
                 Ok(()) => started.push(format!("PostgreSQL on {}", server.name)),
-                Err(_) if since.elapsed() < PATIENCE => {}
+                Err(_) if since.elapsed() < START_TIMEOUT => {}
                 Err(error) => return Err(error),
             }
         }
@@ -77,13 +74,13 @@ impl Supervisor {
         let old = fleet.old.nodes.iter().map(|node| (node.clone(), Duration::ZERO));
         let new = fleet.new.iter().flat_map(|node| [fleet.seed(node), node.clone()]);
         let mut due = Vec::new();
-        for (server, patience) in old.chain(new.map(|node| (node, NEW_SIDE))) {
+        for (server, delay) in old.chain(new.map(|node| (node, NEW_CLUSTER_RESTART_DELAY))) {
             if !server.data_dir.join("postmaster.pid").exists() || server.is_running() {
                 self.dead.remove(&server.data_dir);
                 continue;
             }
             let since = *self.dead.entry(server.data_dir.clone()).or_insert_with(Instant::now);
-            if since.elapsed() >= patience {
+            if since.elapsed() >= delay {
                 due.push((server, since));
             }
         }

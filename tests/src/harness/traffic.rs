@@ -19,9 +19,9 @@ pub struct TrafficOptions {
     pub processes: usize,
     /// Name of the balancer's host.
     pub balancer_host: String,
-    /// Those pooler hosts that reach each leader by the balancer's HAProxy.
+    /// The pooler hosts that reach each primary by the balancer's HAProxy.
     pub behind_haproxy: Vec<String>,
-    /// Those pooler hosts that have the newest PgBouncer, which knows prepared statements.
+    /// The pooler hosts that have the newest PgBouncer, which supports prepared statements.
     pub newest: Vec<String>,
     /// Lines of `[cluster.traffic]` in the fleet file.
     pub settings: Vec<(String, String)>,
@@ -48,7 +48,7 @@ impl TrafficOptions {
 }
 
 impl Fleet {
-    /// Starts poolers that connect to the old primary, and a balancer for the replicas of both sides.
+    /// Starts poolers that connect to the old primary, and a balancer for the standbys of both clusters.
     pub(super) async fn start_traffic(&mut self, options: &TrafficOptions) -> Result<()> {
         let replicas = self.old.nodes[1..].iter().chain(&self.new[1..]);
         let balanced = |node: &Server| -> Result<BalancedServer> {
@@ -86,7 +86,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// What the fleet file says of poolers on this host that reach the leaders through HAProxy.
+    /// The endpoint keys in the fleet file for poolers on this host that reach the primaries through HAProxy.
     pub(super) fn endpoints(&self, options: &FleetOptions, host: &str) -> String {
         let behind_haproxy =
             options.traffic.iter().any(|traffic| traffic.behind_haproxy.iter().any(|h| h == host));
@@ -94,11 +94,8 @@ impl Fleet {
         balancer.map(Balancer::leaders).map(endpoint_keys).unwrap_or_default()
     }
 
-    /// Starts one more PgBouncer, adds it to the fleet file, and returns its port. It reaches the old leader at the address `old`,
+    /// Starts one more PgBouncer, adds it to the fleet file, and returns its port. It reaches the old primary at the address `old`,
     /// and has more lines in `[pgbouncer]`. With an address `new`, the two are the endpoints of the clusters.
-    ///
-    /// # Errors
-    /// When it does not start.
     pub async fn add_pooler(&mut self, host: &str, old: &str, new: Option<&str>, more: &str) -> Result<u16> {
         let leader = Server { address: old.to_owned(), ..self.old.primary().clone() };
         let made =
@@ -111,9 +108,6 @@ impl Fleet {
     }
 
     /// Gives a host's agent a hook that runs this script, and applies the fleet file with that hook.
-    ///
-    /// # Errors
-    /// When agent or coordinator refuse it.
     pub async fn apply_with_hook(&mut self, host: &str, script: &str) -> Result<()> {
         let (program, config) = (self.base.join(host).join("hook"), self.base.join(host).join("agent.toml"));
         self.base.user.write(&program, script, 0o755)?;
@@ -123,10 +117,7 @@ impl Fleet {
         self.apply_with_pooler("name", host, "hook = { name = \"name\" }").await
     }
 
-    /// Applies the fleet file with one more pooler, which is no PgBouncer. `kind` is its line in the file.
-    ///
-    /// # Errors
-    /// When the coordinator refuses it.
+    /// Applies the fleet file with one more pooler, other than PgBouncer. `kind` is its line in the file.
     pub async fn apply_with_pooler(&self, name: &str, host: &str, kind: &str) -> Result<()> {
         let file = self.write_file()?;
         let pooler = format!("\n[[cluster.pooler]]\nname = {name:?}\nhost = {host:?}\n{kind}\n");
@@ -154,18 +145,12 @@ impl Fleet {
     }
 
     /// Sends SIGKILL to a pooler process.
-    ///
-    /// # Errors
-    /// When there is no pooler with that name.
     pub fn kill_pooler(&mut self, name: &str) -> Result<()> {
         self.pooler(name)?.kill();
         Ok(())
     }
 
     /// Starts a killed pooler process, as a supervisor would.
-    ///
-    /// # Errors
-    /// When it does not start.
     pub async fn start_pooler(&mut self, name: &str) -> Result<()> {
         let all = self.poolers.iter_mut().flat_map(|host| &mut host.poolers);
         let mut named = all.filter(|pooler| pooler.name == name);

@@ -19,9 +19,6 @@ pub struct VirtualAddress {
 
 impl VirtualAddress {
     /// Starts the daemons, which ask their member's REST API whether it leads. Each cluster needs an index of its own.
-    ///
-    /// # Errors
-    /// When the hosts share loopback.
     pub fn start(base: &Base, patroni: &Patroni, index: u8) -> Result<VirtualAddress> {
         let address = base.network.spare_address(index)?;
         let mut daemons = Vec::new();
@@ -56,7 +53,7 @@ vrrp_instance leader {{
                 router = index + 1
             );
             std::fs::write(directory.join("keepalived.conf"), config)?;
-            // As root, who alone may set addresses.
+            // Setting addresses requires root.
             let mut command = Command::new("/usr/sbin/keepalived");
             command.args(["--vrrp", "--dont-fork", "--log-console", "--no-syslog"]);
             for (option, file) in

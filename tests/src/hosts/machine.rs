@@ -67,7 +67,7 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// Makes the host's disk: an overlay over the shared base, with its own host name, addresses and key.
+    /// Creates the host's disk: an overlay over the shared base, with its own host name, addresses and key.
     pub(super) fn make(
         directory: &Path,
         base: &Path,
@@ -175,10 +175,7 @@ impl Machine {
         up.map(drop).with_context(|| format!("console of {}:\n{}", self.name, console()))
     }
 
-    /// Writes a file on the host, and makes its directory. The file belongs to `postgres`.
-    ///
-    /// # Errors
-    /// When the file cannot be written.
+    /// Writes a file on the host, and creates its directory. The file belongs to `postgres`.
     pub fn put(&self, path: &str, mode: u32, text: &str) -> Result<()> {
         let line = format!("umask 077; install -D -m {mode:o} -o postgres -g postgres /dev/stdin '{path}'");
         let mut command = self.login(&line);
@@ -190,9 +187,6 @@ impl Machine {
     }
 
     /// Runs a shell command on the host as root, and returns what it printed.
-    ///
-    /// # Errors
-    /// When the command fails, or the host cannot be reached.
     pub fn ssh(&self, line: &str) -> Result<String> {
         Ok(run(self.login(line).stdin(Stdio::null()))?.trim().to_owned())
     }
@@ -204,9 +198,6 @@ impl Machine {
     }
 
     /// Returns the systemd unit to which a process on the host belongs.
-    ///
-    /// # Errors
-    /// When there is no such process.
     pub fn unit_of(&self, pid: &str) -> Result<String> {
         let group = self.ssh(&format!("cat /proc/{pid}/cgroup"))?;
         let line = group.lines().find(|line| line.starts_with("0::")).context("no control group")?;

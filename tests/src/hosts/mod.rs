@@ -1,7 +1,7 @@
 //! Real hosts: Debian containers with systemd, each with its own address on a bridge. They contain only sshd
-//! and PostgreSQL's programs.
+//! and PostgreSQL's binaries.
 //!
-//! Each file system is an overlay over one base, which `tests/setup/hosts.sh` makes. It is mounted in a
+//! Each file system is an overlay over one base, which `tests/setup/hosts.sh` creates. It is mounted in a
 //! namespace that ends with the container. When this process dies, for whatever reason, the containers shut
 //! down. [`Hosts`] then has only the bridge and a directory to remove.
 
@@ -23,8 +23,8 @@ pub use machine::Machine;
 pub use operator::{Operator, PART};
 pub use playbook::{AgentVars, Inventory, Recap};
 
-/// Longest wait until sshd answers in a booting container.
-const BOOT: Duration = Duration::from_secs(180);
+/// Timeout until sshd responds in a booting container.
+const BOOT_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Several containers on one bridge. This process is on the bridge too.
 #[derive(Debug)]
@@ -33,7 +33,7 @@ pub struct Hosts {
     pub machines: Vec<Machine>,
     /// Directory for keys, file systems, certificates and the scenario's own files.
     pub directory: tempfile::TempDir,
-    /// The programs under test.
+    /// The binaries under test.
     pub binaries: Binaries,
     bridge: String,
     _lock: File,
@@ -55,11 +55,11 @@ pub fn impossible() -> Result<Option<String>> {
     if let Some(program) = programs.iter().find(|program| missing(program)) {
         bail!("{program} is missing: `make setup-hosts` installs it");
     }
-    Ok(tried(&root()?).err().map(|error| format!("{error:#}")))
+    Ok(probe_containers(&root()?).err().map(|error| format!("{error:#}")))
 }
 
 /// Tries to start a container and to make a bridge, because some machines forbid that even to root.
-fn tried(root: &Path) -> Result<()> {
+fn probe_containers(root: &Path) -> Result<()> {
     let mut container = Command::new("systemd-nspawn");
     container.args([
         "--quiet",
@@ -90,10 +90,7 @@ fn root() -> Result<PathBuf> {
 }
 
 impl Hosts {
-    /// Boots hosts with these names, and waits until each answers over ssh.
-    ///
-    /// # Errors
-    /// When a container does not boot; the error contains its console output.
+    /// Boots hosts with these names, and waits until each responds over ssh.
     pub async fn boot(names: &[&str]) -> Result<Hosts> {
         let base = root()?;
         let (number, lock) = free_net()?;
@@ -106,7 +103,7 @@ impl Hosts {
         run(Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f"]).arg(&key))?;
         let binaries = Binaries::find()?;
         let machines = Vec::new();
-        // From here on, dropping `hosts` removes what was made.
+        // From here on, dropping `hosts` removes what was created.
         let mut hosts = Hosts { machines, directory, binaries, bridge, _lock: lock };
         ip(&["link", "add", &hosts.bridge, "type", "bridge"])?;
         ip(&["addr", "add", &format!("{net}.1/24"), "dev", &hosts.bridge])?;
@@ -131,7 +128,7 @@ impl Hosts {
             machine.power_on(&hosts.bridge)?;
         }
         for machine in &hosts.machines {
-            machine.reachable(BOOT).await?;
+            machine.reachable(BOOT_TIMEOUT).await?;
         }
         Ok(hosts)
     }
@@ -146,30 +143,21 @@ impl Hosts {
     }
 
     /// Unplugs the host's network cable. The host keeps running, but can neither reach others nor be reached.
-    ///
-    /// # Errors
-    /// When the host is off.
     pub fn cut_off(&self, name: &str) -> Result<()> {
         ip(&["link", "set", &self.machine(name).cable(&self.bridge), "down"])
     }
 
     /// Cuts the host's power.
-    ///
-    /// # Errors
-    /// When there is no such host, or it was off.
     pub fn power_off(&mut self, name: &str) -> Result<()> {
         self.machines.iter_mut().find(|machine| machine.name == name).context("no such host")?.power_off()
     }
 
     /// Boots the host again with its disk as it was.
-    ///
-    /// # Errors
-    /// When the host does not boot.
     pub async fn power_on(&mut self, name: &str) -> Result<()> {
         let machine =
             self.machines.iter_mut().find(|machine| machine.name == name).context("no such host")?;
         machine.power_on(&self.bridge)?;
-        machine.reachable(BOOT).await
+        machine.reachable(BOOT_TIMEOUT).await
     }
 }
 
@@ -186,12 +174,12 @@ fn ip(arguments: &[&str]) -> Result<()> {
     run(Command::new("ip").args(arguments)).map(drop)
 }
 
-/// Runs a program to its end, and returns what it printed.
+/// Runs a program to completion, and returns what it printed.
 fn run(command: &mut Command) -> Result<String> {
     let ran = command.output().with_context(|| format!("{command:?}"))?;
-    let said = String::from_utf8_lossy(&ran.stdout).into_owned();
+    let stdout = String::from_utf8_lossy(&ran.stdout).into_owned();
     if !ran.status.success() {
-        bail!("{command:?}: {}\n{said}{}", ran.status, String::from_utf8_lossy(&ran.stderr));
+        bail!("{command:?}: {}\n{stdout}{}", ran.status, String::from_utf8_lossy(&ran.stderr));
     }
-    Ok(said)
+    Ok(stdout)
 }

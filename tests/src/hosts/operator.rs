@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::{Hosts, Inventory};
 use crate::harness::eventually;
 
-/// Longest wait for one part of an upgrade. It suffices for a small cluster on a busy machine.
+/// Timeout for one part of an upgrade. It suffices for a small cluster on a busy machine.
 pub const PART: Duration = Duration::from_secs(300);
 
 /// The operator of one cluster, which is named `ledger`.
@@ -30,9 +30,6 @@ impl<'h> Operator<'h> {
     }
 
     /// Runs a command, and returns what it printed.
-    ///
-    /// # Errors
-    /// When the command fails; the error contains all its output.
     pub fn pgleap(&self, arguments: &[&str]) -> Result<String> {
         let mut command = Command::new(self.hosts.binaries.own("pgleap")?);
         command
@@ -40,20 +37,17 @@ impl<'h> Operator<'h> {
             .env("PGLEAP_COORDINATOR", &self.coordinators)
             .env("PGLEAP_TLS_DIR", &self.tls);
         let ran = command.stdin(Stdio::null()).output()?;
-        let said = String::from_utf8_lossy(&ran.stdout).into_owned();
+        let stdout = String::from_utf8_lossy(&ran.stdout).into_owned();
         ensure!(
             ran.status.success(),
-            "pgleap {arguments:?}: {}\n{said}{}",
+            "pgleap {arguments:?}: {}\n{stdout}{}",
             ran.status,
             String::from_utf8_lossy(&ran.stderr)
         );
-        Ok(said)
+        Ok(stdout)
     }
 
     /// Returns the newest operation from `status`.
-    ///
-    /// # Errors
-    /// When there is no operation.
     pub fn operation(&self) -> Result<Value> {
         let status: Value = serde_json::from_str(&self.pgleap(&["--json", "status", "ledger"])?)?;
         let operations = status["operations"].as_array().context("no operations")?;
@@ -61,9 +55,6 @@ impl<'h> Operator<'h> {
     }
 
     /// Waits until the operation is in this phase, or idle.
-    ///
-    /// # Errors
-    /// When the operation stops or does not get there.
     pub async fn reaches(&self, phase: &str) -> Result<()> {
         let reached = async || {
             let operation = self.operation()?;
@@ -75,9 +66,6 @@ impl<'h> Operator<'h> {
     }
 
     /// Waits until the leading coordinator has not heard from a member for more than two seconds.
-    ///
-    /// # Errors
-    /// When that does not happen.
     pub async fn misses(&self, member: u64) -> Result<()> {
         let silent = async || {
             let list: Value = serde_json::from_str(&self.pgleap(&["--json", "members", "list"])?)?;
@@ -89,11 +77,8 @@ impl<'h> Operator<'h> {
         eventually(&format!("silence of member {member}"), PART, silent).await
     }
 
-    /// Waits until the operation reaches the gate. If the power cut has stopped the operation, retries it
-    /// once, and returns the reason for the stop.
-    ///
-    /// # Errors
-    /// When the operation does not reach the gate.
+    /// Waits until the operation is ready for switchover. If the power cut has stopped it, retries it once, and
+    /// returns the reason for the stop.
     pub async fn finished(&self) -> Result<Option<String>> {
         let idle = async || {
             let operation = self.operation()?;
@@ -102,10 +87,9 @@ impl<'h> Operator<'h> {
         let mut operation = eventually("the operation's end", PART, idle).await?;
         let mut why = None;
         if operation["state"] == "stopped" {
-            let said =
-                |field: &str| operation[field].as_str().filter(|text| !text.is_empty()).map(str::to_owned);
-            why = Some(said("reason").with_context(|| format!("no reason: {operation:#}"))?);
-            said("next").with_context(|| format!("no next command: {operation:#}"))?;
+            let field = |name: &str| operation[name].as_str().filter(|text| !text.is_empty()).map(str::to_owned);
+            why = Some(field("reason").with_context(|| format!("no reason: {operation:#}"))?);
+            field("next").with_context(|| format!("no next command: {operation:#}"))?;
             self.pgleap(&["retry", "ledger"])?;
             operation = eventually("the operation's end after a retry", PART, idle).await?;
         }
@@ -113,10 +97,7 @@ impl<'h> Operator<'h> {
         Ok(why)
     }
 
-    /// Ends the writer on the old host, and waits until both new hosts have everything that it wrote.
-    ///
-    /// # Errors
-    /// When they do not get it.
+    /// Stops the writer on the old host, and waits until both new hosts have everything that it wrote.
     pub async fn equal(&self, old: &str, new: [&str; 2]) -> Result<()> {
         let count = "runuser -u postgres -- psql -XAtc 'SELECT count(*), sum(id) FROM entry'";
         let old = self.hosts.machine(old).ssh(&format!("systemctl stop writer; {count}"))?;
@@ -128,9 +109,6 @@ impl<'h> Operator<'h> {
     }
 
     /// Checks that the operation's name finds its lines in the journals of agents and coordinators.
-    ///
-    /// # Errors
-    /// When lines are missing.
     pub fn followed_by_name(&self, leader: &str) -> Result<()> {
         let operation = self.operation()?["operation"].as_str().context("a name")?.to_owned();
         let of = |host: &str, more: &str| {
@@ -142,12 +120,12 @@ impl<'h> Operator<'h> {
             of(leader, "_SYSTEMD_UNIT=pgleap-agent.service PGLEAP_CLUSTER=ledger PGLEAP_SOURCE=pg_upgrade")?;
         ensure!(tool.contains("Upgrade Complete"), "pg_upgrade's own lines are not in the journal: {tool}");
         let names = self.hosts.machines.iter().map(|machine| &machine.name);
-        let told = names.map(|host| of(host, "_SYSTEMD_UNIT=pgleap-coordinator.service"));
-        let told: Result<Vec<String>> = told.collect();
-        let told = told?.concat();
+        let logs = names.map(|host| of(host, "_SYSTEMD_UNIT=pgleap-coordinator.service"));
+        let logs: Result<Vec<String>> = logs.collect();
+        let logs = logs?.concat();
         for event in ["operation-started: ", "done", "waiting: "] {
-            let is_told = told.lines().any(|line| line.starts_with(event));
-            ensure!(is_told, "no coordinator has told of \"{event}\": {told}");
+            let logged = logs.lines().any(|line| line.starts_with(event));
+            ensure!(logged, "no coordinator has logged \"{event}\": {logs}");
         }
         Ok(())
     }

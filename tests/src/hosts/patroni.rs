@@ -19,17 +19,17 @@ const PASSWORD: &str = "secret";
 /// Directory with Patroni's files on each host.
 const FILES: &str = "/etc/patroni";
 /// File on each host to which Patroni's callbacks write. Each line contains action, role and scope.
-pub const TOLD: &str = "/var/lib/postgresql/told";
+pub const TOLD: &str = "/var/lib/postgresql/callbacks";
 /// Parent of the data directories on each host.
 const DATA: &str = "/var/lib/postgresql";
 
-/// Returns the directory with Patroni's programs, unless the hosts' own file system contains them.
+/// Returns the directory with Patroni's executables, unless the hosts' own file system contains them.
 pub(super) fn environment(binaries: &Binaries) -> Result<Option<PathBuf>> {
     let Some(bin) = binaries.setting("PGLEAP_PATRONI_BIN") else { return Ok(None) };
     Ok(Path::new(bin).parent().map(Path::to_owned))
 }
 
-/// One of the two clusters that Patroni runs. Both have a synchronous replica, and both run a callback script
+/// One of the two clusters that Patroni manages. Both have a synchronous replica, and both run a callback script
 /// when the leader changes.
 #[derive(Debug, Clone)]
 pub struct Scope {
@@ -72,10 +72,7 @@ pub struct RestTls {
 }
 
 impl RestTls {
-    /// Makes a new CA.
-    ///
-    /// # Errors
-    /// When the library refuses.
+    /// Creates a new CA.
     pub fn new() -> Result<RestTls> {
         let key = KeyPair::generate()?;
         let mut params = named("Patroni")?;
@@ -106,9 +103,6 @@ fn named(subject: &str) -> Result<CertificateParams> {
 }
 
 /// Starts an etcd cluster of three members.
-///
-/// # Errors
-/// When it does not start.
 pub async fn start_etcd(hosts: &Hosts, names: [&str; 3]) -> Result<()> {
     let all: Vec<String> =
         names.iter().map(|name| format!("{name}=http://{}:2380", hosts.machine(name).address)).collect();
@@ -137,15 +131,12 @@ pub async fn start_etcd(hosts: &Hosts, names: [&str; 3]) -> Result<()> {
 }
 
 /// Writes the configuration and the unit of a member. Starts nothing.
-///
-/// # Errors
-/// When a file cannot be written.
-pub fn configure(hosts: &Hosts, tls: &RestTls, store: [&str; 3], scope: &Scope, host: &str) -> Result<()> {
+pub fn configure(hosts: &Hosts, tls: &RestTls, dcs_hosts: [&str; 3], scope: &Scope, host: &str) -> Result<()> {
     let machine = hosts.machine(host);
     tls.bring(machine)?;
     machine.put(&format!("{FILES}/password"), 0o600, PASSWORD)?;
-    machine.put(&format!("{FILES}/told"), 0o755, &format!("#!/bin/sh\necho \"$@\" >>{TOLD}\n"))?;
-    machine.put(&format!("{FILES}/patroni.yml"), 0o600, &member(hosts, store, scope, machine)?)?;
+    machine.put(&format!("{FILES}/callback"), 0o755, &format!("#!/bin/sh\necho \"$@\" >>{TOLD}\n"))?;
+    machine.put(&format!("{FILES}/patroni.yml"), 0o600, &member(hosts, dcs_hosts, scope, machine)?)?;
     machine.put(&format!("{DATA}/.pgpass"), 0o600, &format!("*:*:*:replicator:{PASSWORD}\n"))?;
     let bin = hosts.binaries.setting("PGLEAP_PATRONI_BIN").context("no Patroni: run `make setup`")?;
     // KillMode=process as in Patroni's documentation: stopping the unit must signal only Patroni's own
@@ -153,41 +144,35 @@ pub fn configure(hosts: &Hosts, tls: &RestTls, store: [&str; 3], scope: &Scope, 
     let unit = format!(
         "[Unit]\nDescription=Patroni\nAfter=network.target etcd.service\n[Service]\nUser=postgres\n\
          ExecStart={bin}/patroni {FILES}/patroni.yml\nKillMode=process\nTimeoutSec=60\nRestart=no\n\
-         [Install]\nWantedBy=multi-user.target\n"
+         [Install]\nArgsBy=multi-user.target\n"
     );
     machine.put("/etc/systemd/system/patroni.service", 0o644, &unit)?;
     machine.ssh("systemctl daemon-reload").map(drop)
 }
 
 /// Starts Patroni on a host, also for later boots, and waits until the member leads or streams.
-///
-/// # Errors
-/// When the member does neither.
 pub async fn start(hosts: &Hosts, scope: &Scope, host: &str) -> Result<()> {
     let machine = hosts.machine(host);
     machine.ssh("systemctl enable -q --now patroni")?;
-    let well = async || Ok(state(machine, scope)?.1.then_some(()));
+    let healthy = async || Ok(state(machine, scope)?.1.then_some(()));
     let log = || machine.ssh("journalctl -u patroni -n 40 --no-pager -o cat").unwrap_or_default();
-    eventually(&format!("Patroni on {host}"), PART, well).await.with_context(log)
+    eventually(&format!("Patroni on {host}"), PART, healthy).await.with_context(log)
 }
 
 /// Returns the role that the host's member reports, and whether it is healthy.
-///
-/// # Errors
-/// When its REST API does not answer.
 pub fn state(machine: &Machine, scope: &Scope) -> Result<(String, bool)> {
-    let said = machine.ssh(&format!(
+    let response = machine.ssh(&format!(
         "python3 -c \"import ssl,urllib.request as u; \
          print(u.urlopen('{}/patroni', context=ssl.create_default_context(cafile='{FILES}/ca.crt')).read().decode())\"",
         scope.rest(machine)
     ))?;
-    let said: Value = serde_json::from_str(&said)?;
-    let role = said["role"].as_str().unwrap_or_default().to_owned();
-    let well = match role.as_str() {
-        "primary" => said["state"] == "running",
-        _ => said["replication_state"] == "streaming",
+    let response: Value = serde_json::from_str(&response)?;
+    let role = response["role"].as_str().unwrap_or_default().to_owned();
+    let healthy = match role.as_str() {
+        "primary" => response["state"] == "running",
+        _ => response["replication_state"] == "streaming",
     };
-    Ok((role, well))
+    Ok((role, healthy))
 }
 
 /// Returns the `[[patroni]]` section of `agent.toml` for this scope.
@@ -199,12 +184,12 @@ pub fn agent_settings(scope: &str) -> String {
     )
 }
 
-fn member(hosts: &Hosts, store: [&str; 3], scope: &Scope, machine: &Machine) -> Result<String> {
+fn member(hosts: &Hosts, dcs_hosts: [&str; 3], scope: &Scope, machine: &Machine) -> Result<String> {
     let (major, address) = (scope.major, &machine.address);
     let net = address.rsplit_once('.').context("an address")?.0;
     let net6 = machine.address6.rsplit_once(':').context("an address")?.0;
-    let stores: Vec<String> =
-        store.iter().map(|name| format!("{}:2379", hosts.machine(name).address)).collect();
+    let endpoints: Vec<String> =
+        dcs_hosts.iter().map(|name| format!("{}:2379", hosts.machine(name).address)).collect();
     let mut out = String::new();
     writeln!(out, "scope: {}\nname: {}", scope.name, machine.name)?;
     writeln!(
@@ -215,7 +200,7 @@ fn member(hosts: &Hosts, store: [&str; 3], scope: &Scope, machine: &Machine) -> 
         if scope.ipv6 { "[::]" } else { "0.0.0.0" },
         scope.at(machine, 8008)
     )?;
-    writeln!(out, "etcd3:\n  hosts: {}", stores.join(","))?;
+    writeln!(out, "etcd3:\n  hosts: {}", endpoints.join(","))?;
     writeln!(
         out,
         // A long ttl keeps the leader while a busy machine pauses.
@@ -233,7 +218,7 @@ fn member(hosts: &Hosts, store: [&str; 3], scope: &Scope, machine: &Machine) -> 
          pgpass: {DATA}/.patroni-pgpass\n  use_unix_socket: true\n  authentication:\n    superuser:\n      username: postgres\n    \
          replication:\n      username: replicator\n      password: {PASSWORD}\n  basebackup:\n  - checkpoint: fast\n  \
          parameters:\n    unix_socket_directories: /var/run/postgresql\n  \
-         callbacks:\n    on_start: {FILES}/told\n    on_role_change: {FILES}/told\ntags:\n  clonefrom: true",
+         callbacks:\n    on_start: {FILES}/callback\n    on_role_change: {FILES}/callback\ntags:\n  clonefrom: true",
         // Most fleets name the host's own address, which the new hosts cannot listen on.
         if scope.ipv6 { "*" } else { address },
         scope.at(machine, 5432),

@@ -43,9 +43,6 @@ pub struct Recap {
 
 impl Inventory {
     /// Writes the inventory. It uses the packages that `make setup-hosts` builds.
-    ///
-    /// # Errors
-    /// When `make setup-hosts` has not installed everything.
     pub fn write(
         hosts: &Hosts,
         coordinators: &[&str],
@@ -97,9 +94,6 @@ impl Inventory {
     }
 
     /// Runs one of the collection's playbooks with the packages of this revision.
-    ///
-    /// # Errors
-    /// When it fails on any host; the error contains all its output.
     pub async fn play(&self, hosts: &Hosts, playbook: &str, revision: u32, more: &[&str]) -> Result<Recap> {
         let packages = hosts.binaries.target_dir().join("packages");
         let package = |name: &str| {

@@ -98,7 +98,7 @@ pub enum Outcome {
     /// The transaction failed before the client sent COMMIT, or the server refused COMMIT. Its changes must
     /// not be there.
     Failed(String),
-    /// The client sent COMMIT and got no answer. The transaction's changes may be there or not.
+    /// The client sent COMMIT and got no response. The transaction's changes may be there or not.
     Unknown(String),
 }
 

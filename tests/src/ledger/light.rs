@@ -19,7 +19,7 @@ pub(super) async fn perform(
     client: &Client,
     worker: i32,
     planned: &Planned,
-    patience: Duration,
+    timeout: Duration,
 ) -> Performed {
     let mut done = Performed {
         effects: Vec::new(),
@@ -28,17 +28,17 @@ pub(super) async fn perform(
         contradictions: Vec::new(),
     };
     let ran = run(client, worker, planned.counter, planned.ops.first());
-    match tokio::time::timeout(patience, ran).await {
+    match tokio::time::timeout(timeout, ran).await {
         Ok(Ok((effect, rows, expected))) => {
             if rows != expected {
                 let op = &planned.ops;
-                let text = format!("worker {worker}: {op:.80?} met {rows} rows instead of {expected}");
+                let text = format!("worker {worker}: {op:.80?} affected {rows} rows instead of {expected}");
                 done.contradictions.push(text);
             }
             done.effects.extend(effect);
         }
         Ok(Err(error)) => {
-            // The statement commits by itself. After an ERROR it is not committed. After any other failure it
+            // The statement runs in autocommit mode. After an ERROR it is not committed. After any other failure it
             // may or may not be.
             let refused = error.as_db_error().is_some_and(|e| e.severity() == "ERROR");
             done.usable = refused;
@@ -47,7 +47,7 @@ pub(super) async fn perform(
         }
         Err(_) => {
             done.usable = false;
-            done.outcome = Outcome::Unknown(format!("no answer within {patience:?}"));
+            done.outcome = Outcome::Unknown(format!("no response within {timeout:?}"));
         }
     }
     if matches!(done.outcome, Outcome::Unknown(_)) {

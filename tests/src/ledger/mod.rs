@@ -1,4 +1,4 @@
-//! A load whose *client* remembers every commit that the server acknowledged, so that a test can look for
+//! A load whose *client* remembers every commit that the server acknowledged, so that a test can verify
 //! each of them afterwards.
 //!
 //! Workers write through ordinary connections. They use inserts, updates, deletes, transactions of several
@@ -63,7 +63,7 @@ impl Target {
 pub struct Options {
     /// Number of connections to each database.
     pub workers: usize,
-    /// Transactions a second in each database, over all its workers. 0 means as fast as possible.
+    /// Transactions per second in each database, over all its workers. 0 means as fast as possible.
     pub rate: f64,
     /// Seed of the random choices. The same seed gives the same choices.
     pub seed: u64,
@@ -76,12 +76,12 @@ pub struct Options {
     /// Whether to run many short transactions: mostly a single statement and one round trip, and no large
     /// values.
     pub light: bool,
-    /// Longest time for a statement. If it takes longer, the worker treats the connection as broken.
-    pub patience: Duration,
+    /// Timeout for a statement. If it takes longer, the worker treats the connection as broken.
+    pub timeout: Duration,
 }
 
 impl Options {
-    /// Returns the options of a light load with this many transactions a second.
+    /// Returns the options of a light load with this many transactions per second.
     pub fn light(rate: f64) -> Self {
         Options { rate, light: true, ..Options::default() }
     }
@@ -97,7 +97,7 @@ impl Default for Options {
             hold: Duration::ZERO,
             large: (20_000, 160_000),
             light: false,
-            patience: Duration::from_secs(60),
+            timeout: Duration::from_secs(60),
         }
     }
 }
@@ -121,10 +121,7 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// Adds the rows that this ledger needs to the tables that [`create`] made, and starts writing.
-    ///
-    /// # Errors
-    /// When a database cannot be reached or lacks the tables.
+    /// Adds the rows that this ledger needs to the tables that [`create`] created, and starts writing.
     pub async fn start(targets: Vec<Target>, options: Options) -> Result<Ledger> {
         for target in &targets {
             let config = target.configs.first().context("a target without a way to reach it")?;
@@ -167,9 +164,6 @@ impl Ledger {
     }
 
     /// Stops the load once the running transactions have ended, and returns its record.
-    ///
-    /// # Errors
-    /// When a worker panicked.
     pub async fn stop(self) -> Result<Record> {
         self.shared.stop.store(true, Ordering::Relaxed);
         let mut record = Record::new(&self.targets, &self.shared.options);

@@ -39,7 +39,7 @@ pub(super) struct Planned {
     pub roll_back: bool,
     /// Whether to include a subtransaction that writes and is rolled back.
     pub savepoint: bool,
-    /// Whether the transaction is one statement that commits by itself. It inserts the ledger row and makes
+    /// Whether the transaction is one statement that runs in autocommit mode. It inserts the ledger row and makes
     /// at most one other change.
     pub single: bool,
 }
@@ -49,7 +49,7 @@ pub(super) struct Planned {
 #[derive(Debug)]
 pub(super) struct Model {
     worker: i32,
-    dice: StdRng,
+    rng: StdRng,
     counter: i64,
     large: (usize, usize),
     holds: bool,
@@ -61,15 +61,15 @@ pub(super) struct Model {
 }
 
 /// How many rows of each kind a worker keeps at most. For large values the limit is lower.
-const KEPT: usize = 60;
-const KEPT_LARGE: usize = 6;
+const MAX_ROWS: usize = 60;
+const MAX_LARGE_ROWS: usize = 6;
 
 impl Model {
     pub(super) fn new(options: &Options, worker: i32, database: u64) -> Model {
         let seed = options.seed ^ (u64::from(worker.unsigned_abs()) << 32) ^ (database << 56);
         Model {
             worker,
-            dice: StdRng::seed_from_u64(seed),
+            rng: StdRng::seed_from_u64(seed),
             counter: 0,
             large: options.large,
             holds: !options.hold.is_zero(),
@@ -85,9 +85,9 @@ impl Model {
     pub(super) fn next(&mut self) -> Planned {
         self.counter += 1;
         if self.light {
-            let dice = self.dice.random_range(0..100);
-            if dice < 85 {
-                let ops = if dice < 65 { Vec::new() } else { vec![self.transfer()] };
+            let roll = self.rng.random_range(0..100);
+            if roll < 85 {
+                let ops = if roll < 65 { Vec::new() } else { vec![self.transfer()] };
                 return Planned {
                     counter: self.counter,
                     ops,
@@ -97,8 +97,8 @@ impl Model {
                 };
             }
         }
-        let several = self.dice.random_ratio(1, 3);
-        let wanted = if several { self.dice.random_range(2..6) } else { 1 };
+        let several = self.rng.random_ratio(1, 3);
+        let wanted = if several { self.rng.random_range(2..6) } else { 1 };
         let mut ops: Vec<Op> = Vec::new();
         for _ in 0..wanted {
             let op = self.op();
@@ -110,20 +110,20 @@ impl Model {
         }
         // Increase the counter last, because its row lock makes all other workers wait. For the same reason,
         // transactions that are held open leave it alone.
-        if !self.holds && self.dice.random_ratio(1, 4) {
-            ops.push(Op::Bump { by: self.dice.random_range(1..10) });
+        if !self.holds && self.rng.random_ratio(1, 4) {
+            ops.push(Op::Bump { by: self.rng.random_range(1..10) });
         }
         Planned {
             counter: self.counter,
             ops,
-            roll_back: self.dice.random_ratio(1, 25),
-            savepoint: self.dice.random_ratio(1, 12),
+            roll_back: self.rng.random_ratio(1, 25),
+            savepoint: self.rng.random_ratio(1, 12),
             single: false,
         }
     }
 
     fn op(&mut self) -> Op {
-        match self.dice.random_range(0..100) {
+        match self.rng.random_range(0..100) {
             0..35 => self.item(),
             35..55 => self.transfer(),
             55..75 => self.plain(),
@@ -135,16 +135,16 @@ impl Model {
     }
 
     fn transfer(&mut self) -> Op {
-        let from = self.dice.random_range(0..ACCOUNTS);
-        let to = (from + self.dice.random_range(1..ACCOUNTS)) % ACCOUNTS;
-        let amount = self.dice.random_range(1..100);
+        let from = self.rng.random_range(0..ACCOUNTS);
+        let to = (from + self.rng.random_range(1..ACCOUNTS)) % ACCOUNTS;
+        let amount = self.rng.random_range(1..100);
         Op::Transfer { from: account(self.worker, from), to: account(self.worker, to), amount }
     }
 
     fn item(&mut self) -> Op {
         let body = self.words();
-        match pick(&mut self.dice, &self.items, KEPT) {
-            Choice::Make => Op::InsertItem { body },
+        match pick(&mut self.rng, &self.items, MAX_ROWS) {
+            Choice::Insert => Op::InsertItem { body },
             Choice::Change(id) => Op::UpdateItem { id, body },
             Choice::Remove(id) => Op::DeleteItem { id },
         }
@@ -152,49 +152,49 @@ impl Model {
 
     fn plain(&mut self) -> Op {
         let value = self.words();
-        let copies = self.dice.random_range(1..3);
-        match pick(&mut self.dice, &self.plain, KEPT) {
-            Choice::Make => Op::InsertPlain { key: self.counter, value, copies },
+        let copies = self.rng.random_range(1..3);
+        match pick(&mut self.rng, &self.plain, MAX_ROWS) {
+            Choice::Insert => Op::InsertPlain { key: self.counter, value, copies },
             Choice::Change((key, copies)) => Op::UpdatePlain { key, value, copies },
             Choice::Remove((key, copies)) => Op::DeletePlain { key, copies },
         }
     }
 
     fn event(&mut self) -> Op {
-        let bucket = self.dice.random_range(0..BUCKETS);
-        match pick(&mut self.dice, &self.events, KEPT) {
-            Choice::Make => Op::InsertEvent { bucket },
+        let bucket = self.rng.random_range(0..BUCKETS);
+        match pick(&mut self.rng, &self.events, MAX_ROWS) {
+            Choice::Insert => Op::InsertEvent { bucket },
             Choice::Change(id) => Op::MoveEvent { id, to: bucket },
             Choice::Remove(id) => Op::DeleteEvent { id },
         }
     }
 
     fn blob(&mut self) -> Op {
-        let choice = pick(&mut self.dice, &self.blobs, KEPT_LARGE);
+        let choice = pick(&mut self.rng, &self.blobs, MAX_LARGE_ROWS);
         match choice {
-            Choice::Make => Op::InsertBlob { body: self.large() },
-            Choice::Change(id) if self.dice.random_bool(0.5) => Op::TouchBlob { id },
+            Choice::Insert => Op::InsertBlob { body: self.large() },
+            Choice::Change(id) if self.rng.random_bool(0.5) => Op::TouchBlob { id },
             Choice::Change(id) => Op::RewriteBlob { id, body: self.large() },
             Choice::Remove(id) => Op::DeleteBlob { id },
         }
     }
 
-    /// Returns a large value that does not compress. It is cut from one random text: to draw every letter took a third of a processor.
+    /// Returns a large, incompressible value. It is a slice of one random text, because generating each is expensive.
     fn large(&mut self) -> String {
         static TEXT: LazyLock<String> = LazyLock::new(|| {
-            let mut dice = StdRng::seed_from_u64(0);
-            (0..1 << 20).map(|_| char::from(dice.random_range(b' '..=b'~'))).collect()
+            let mut rng = StdRng::seed_from_u64(0);
+            (0..1 << 20).map(|_| char::from(rng.random_range(b' '..=b'~'))).collect()
         });
-        let length = self.dice.random_range(self.large.0..=self.large.1);
-        let from = self.dice.random_range(0..=TEXT.len() - length);
+        let length = self.rng.random_range(self.large.0..=self.large.1);
+        let from = self.rng.random_range(0..=TEXT.len() - length);
         TEXT[from..from + length].to_owned()
     }
 
     fn words(&mut self) -> String {
         const WORDS: [&str; 8] =
             ["plain", "wörd", "☃", "quo'te", "back\\slash", "new\nline", "tab\there", "\u{1F418}"];
-        let count = self.dice.random_range(1..6);
-        let words: Vec<&str> = (0..count).map(|_| WORDS[self.dice.random_range(0..WORDS.len())]).collect();
+        let count = self.rng.random_range(1..6);
+        let words: Vec<&str> = (0..count).map(|_| WORDS[self.rng.random_range(0..WORDS.len())]).collect();
         format!("{} {}", self.counter, words.join(" "))
     }
 
@@ -216,7 +216,7 @@ impl Model {
     }
 
     /// Forgets all rows that a transaction of unknown outcome touched.
-    pub(super) fn doubted(&mut self, effects: &[Effect]) {
+    pub(super) fn forget(&mut self, effects: &[Effect]) {
         for effect in effects {
             match effect {
                 Effect::Item { id, .. } | Effect::ItemGone { id } => self.items.retain(|o| o != id),
@@ -232,17 +232,17 @@ impl Model {
 }
 
 enum Choice<T> {
-    Make,
+    Insert,
     Change(T),
     Remove(T),
 }
 
-fn pick<T: Copy>(dice: &mut StdRng, there: &[T], most: usize) -> Choice<T> {
-    if there.is_empty() || (there.len() < most && dice.random_bool(0.4)) {
-        return Choice::Make;
+fn pick<T: Copy>(rng: &mut StdRng, there: &[T], most: usize) -> Choice<T> {
+    if there.is_empty() || (there.len() < most && rng.random_bool(0.4)) {
+        return Choice::Insert;
     }
-    let one = there[dice.random_range(0..there.len())];
-    if there.len() >= most || dice.random_bool(0.3) { Choice::Remove(one) } else { Choice::Change(one) }
+    let one = there[rng.random_range(0..there.len())];
+    if there.len() >= most || rng.random_bool(0.3) { Choice::Remove(one) } else { Choice::Change(one) }
 }
 
 /// Returns the existing row that an operation changes, if there is one.
@@ -296,7 +296,7 @@ mod tests {
         }
         assert_eq!(seen.len(), 15, "{seen:?}");
         assert!(rolled_back > 50);
-        assert!(one.items.len() <= KEPT + 5 && one.blobs.len() <= KEPT_LARGE + 5);
+        assert!(one.items.len() <= MAX_ROWS + 5 && one.blobs.len() <= MAX_LARGE_ROWS + 5);
     }
 
     #[test]

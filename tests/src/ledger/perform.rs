@@ -27,10 +27,10 @@ pub(super) async fn perform(
     worker: i32,
     planned: &Planned,
     hold: Duration,
-    patience: Duration,
+    timeout: Duration,
 ) -> Performed {
     if planned.single {
-        return light::perform(client, worker, planned, patience).await;
+        return light::perform(client, worker, planned, timeout).await;
     }
     let mut done = Performed {
         effects: Vec::new(),
@@ -56,10 +56,10 @@ pub(super) async fn perform(
         }
         Ok::<(), Error>(())
     };
-    let failure = match tokio::time::timeout(patience, body).await {
+    let failure = match tokio::time::timeout(timeout, body).await {
         Ok(Ok(())) => None,
         Ok(Err(error)) => Some((text(&error), error.is_closed() || error.as_db_error().is_none())),
-        Err(_) => Some((format!("no answer within {patience:?}"), true)),
+        Err(_) => Some((format!("no response within {timeout:?}"), true)),
     };
     if let Some((why, broken)) = failure {
         done.effects.clear();
@@ -72,7 +72,7 @@ pub(super) async fn perform(
         done.usable = client.batch_execute("ROLLBACK").await.is_ok();
         return done;
     }
-    match tokio::time::timeout(patience, client.batch_execute("COMMIT")).await {
+    match tokio::time::timeout(timeout, client.batch_execute("COMMIT")).await {
         Ok(Ok(())) => done.outcome = Outcome::Acknowledged,
         Ok(Err(error)) => {
             // After an ERROR the transaction is not committed. After a FATAL error, or any other failure, it
@@ -84,7 +84,7 @@ pub(super) async fn perform(
         }
         Err(_) => {
             done.usable = false;
-            done.outcome = Outcome::Unknown(format!("no answer to COMMIT within {patience:?}"));
+            done.outcome = Outcome::Unknown(format!("no response to COMMIT within {timeout:?}"));
         }
     }
     if matches!(done.outcome, Outcome::Failed(_)) {
@@ -184,7 +184,7 @@ async fn run(client: &Client, worker: i32, version: i64, op: &Op, done: &mut Per
         }
     };
     if rows != expected {
-        done.contradictions.push(format!("worker {worker}: {op:.80?} met {rows} rows instead of {expected}"));
+        done.contradictions.push(format!("worker {worker}: {op:.80?} affected {rows} rows instead of {expected}"));
     }
     done.effects.push(effect);
     Ok(())

@@ -14,7 +14,7 @@ pub struct WorkerRecord {
     pub worker: i32,
     /// Its transactions, in the order in which it ran them.
     pub transactions: Vec<Logged>,
-    /// How many connections it made. There is more than one if a connection broke.
+    /// How many connections it opened. There is more than one if a connection broke.
     pub connections: u64,
     /// How many connections were refused.
     pub refused: u64,
@@ -94,9 +94,6 @@ impl Record {
     }
 
     /// Checks that no transaction failed.
-    ///
-    /// # Errors
-    /// When transactions failed; the error contains the reasons.
     pub fn none_failed(&self) -> Result<()> {
         ensure!(self.failed() == 0, "transactions failed: {:?}", self.failures());
         Ok(())

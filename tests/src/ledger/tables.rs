@@ -14,9 +14,6 @@ pub(super) const BALANCE: i64 = 1_000;
 pub(super) const BUCKETS: i32 = 4;
 
 /// Creates the tables for the application's role. `tablespace` gets one partition and one index.
-///
-/// # Errors
-/// When the tables exist already, or the role may not create them.
 pub async fn create(superuser: &Client, tablespace: Option<&str>) -> Result<()> {
     let space = tablespace.map(|name| format!("TABLESPACE {}", ident(name))).unwrap_or_default();
     let sql = format!(

@@ -1,4 +1,4 @@
-//! Looks for every transaction of a record on a server.
+//! Verifies every transaction of a record on a server.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,9 +18,9 @@ pub struct Verdict {
     pub acknowledged: u64,
     /// Number of transactions that failed before COMMIT, were refused, or were rolled back as planned.
     pub aborted: u64,
-    /// Number of transactions whose COMMIT got no answer.
+    /// Number of transactions whose COMMIT got no response.
     pub unknown: u64,
-    /// How many of the transactions without an answer are there.
+    /// How many of the transactions without a response are there.
     pub unknown_present: u64,
     /// Acknowledged transactions that are missing: worker and counter, by database.
     pub lost: Vec<String>,
@@ -60,9 +60,6 @@ impl Verdict {
     }
 
     /// Fails if anything is wrong.
-    ///
-    /// # Errors
-    /// When anything is wrong; the error contains [`Verdict::faults`].
     pub fn require(&self, place: &str) -> Result<()> {
         anyhow::ensure!(self.is_good(), "on {place}:\n{}", self.faults());
         Ok(())
@@ -83,9 +80,6 @@ impl Verdict {
 
 /// Checks all databases of the record on one server. `config` returns how to connect to each database there.
 /// The verdict says what is wrong with the data.
-///
-/// # Errors
-/// When a database cannot be read.
 pub async fn verify(record: &Record, config: impl Fn(&str) -> Config) -> Result<Verdict> {
     let mut verdict = Verdict::default();
     for database in &record.databases {
@@ -98,9 +92,6 @@ pub async fn verify(record: &Record, config: impl Fn(&str) -> Config) -> Result<
 }
 
 /// Checks one database.
-///
-/// # Errors
-/// When it cannot be read.
 pub async fn verify_database(record: &Record, database: &DatabaseRecord, client: &Client) -> Result<Verdict> {
     // Read all tables in one snapshot.
     client.batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY").await?;

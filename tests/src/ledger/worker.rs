@@ -14,8 +14,8 @@ use super::perform::perform;
 use super::record::WorkerRecord;
 use crate::harness::postgres::connect;
 
-/// Pause after a refused connection.
-const RETRY: Duration = Duration::from_millis(20);
+/// Delay after a refused connection.
+const RECONNECT_DELAY: Duration = Duration::from_millis(20);
 
 /// Runs transactions until the load is stopped.
 pub(super) async fn run(shared: Arc<Shared>, config: Config, worker: i32, database: u64) -> WorkerRecord {
@@ -41,13 +41,13 @@ pub(super) async fn run(shared: Arc<Shared>, config: Config, worker: i32, databa
                 }
                 Err(_) => {
                     record.refused += 1;
-                    tokio::time::sleep(RETRY).await;
+                    tokio::time::sleep(RECONNECT_DELAY).await;
                     continue;
                 }
             },
         };
         let planned = model.next();
-        let done = perform(&open, worker, &planned, options.hold, options.patience).await;
+        let done = perform(&open, worker, &planned, options.hold, options.timeout).await;
         match &done.outcome {
             Outcome::Acknowledged => {
                 shared.acknowledged.fetch_add(1, Ordering::Relaxed);
@@ -59,7 +59,7 @@ pub(super) async fn run(shared: Arc<Shared>, config: Config, worker: i32, databa
             }
             Outcome::Unknown(_) => {
                 shared.failed.fetch_add(1, Ordering::Relaxed);
-                model.doubted(&done.effects);
+                model.forget(&done.effects);
             }
         }
         record.contradictions.extend(done.contradictions);

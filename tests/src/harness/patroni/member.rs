@@ -39,23 +39,17 @@ impl Member {
         format!("{}:{}", self.server.address, self.rest.number)
     }
 
-    /// Sends a GET request to the REST API and returns the answer, whatever its HTTP status.
-    ///
-    /// # Errors
-    /// When the member does not answer in JSON.
+    /// Sends a GET request to the REST API and returns the response, whatever its HTTP status.
     pub async fn ask(&self, path: &str) -> Result<Value> {
         let (_, body) = self.request("GET", path, "").await?;
         serde_json::from_str(&body).with_context(|| format!("{path} of {}: {body}", self.server.name))
     }
 
-    /// Sends a request with a body to the REST API and returns the answer.
-    ///
-    /// # Errors
-    /// When the member refuses the request.
+    /// Sends a request with a body to the REST API and returns the response.
     pub async fn send(&self, method: &str, path: &str, body: &Value) -> Result<String> {
-        let (status, said) = self.request(method, path, &body.to_string()).await?;
-        ensure!((200..300).contains(&status), "{method} {path} of {}: {status} {said}", self.server.name);
-        Ok(said)
+        let (status, response) = self.request(method, path, &body.to_string()).await?;
+        ensure!((200..300).contains(&status), "{method} {path} of {}: {status} {response}", self.server.name);
+        Ok(response)
     }
 
     pub(super) async fn request(&self, method: &str, path: &str, body: &str) -> Result<(u16, String)> {

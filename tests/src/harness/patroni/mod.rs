@@ -1,7 +1,7 @@
-//! A cluster that real Patroni runs, with a real etcd. Every member is a process of the fleet's user. The
+//! A cluster that real Patroni manages, with a real etcd. Every member is a process of the fleet's user. The
 //! harness starts it, or agents start it with commands that the harness gives them.
 //!
-//! This module starts and ends processes and asks Patroni's REST API; the scenarios check the results.
+//! This module starts and terminates processes and asks Patroni's REST API; the scenarios check the results.
 
 mod config;
 mod member;
@@ -23,8 +23,8 @@ use super::process::Process;
 pub use config::hba;
 pub use member::Member;
 
-/// Longest wait until members have started, failed over, or applied a changed configuration.
-const LIMIT: Duration = Duration::from_secs(90);
+/// Timeout until members have started, failed over, or applied a changed configuration.
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(90);
 /// Prefix of all keys that Patroni writes to etcd.
 pub const NAMESPACE: &str = "/harness/";
 /// User of REST APIs that need a password. The password is [`super::postgres::PASSWORD`].
@@ -42,7 +42,7 @@ pub enum Hba {
     Local,
 }
 
-/// Options of a cluster that Patroni runs.
+/// Options of a cluster that Patroni manages.
 #[derive(Debug, Clone)]
 pub struct PatroniOptions {
     /// Patroni's scope: the name of the cluster in etcd.
@@ -76,10 +76,10 @@ impl Default for PatroniOptions {
     }
 }
 
-/// A cluster that Patroni runs. Its daemons run until this value is dropped.
+/// A cluster that Patroni manages. Its daemons run until this value is dropped.
 #[derive(Debug)]
 pub struct Patroni {
-    /// Options with which the cluster was made.
+    /// Options with which the cluster was created.
     pub options: PatroniOptions,
     /// The members, in the order of the nodes. The first member was the first leader.
     pub members: Vec<Member>,
@@ -90,9 +90,6 @@ pub struct Patroni {
 
 /// Writes two scripts that start and stop a daemon with this configuration, and returns their paths: start,
 /// stop.
-///
-/// # Errors
-/// When a script cannot be written.
 pub(super) fn scripts(
     base: &Base,
     program: &Path,
@@ -103,7 +100,7 @@ pub(super) fn scripts(
     let pid = directory.join("pid");
     let (program, config, pid, log) = (program.display(), config.display(), pid.display(), log.display());
     // The scripts behave like systemd: starting a running daemon does nothing, and stopping a stopped daemon
-    // succeeds. A process that has ended, but whose parent has not waited for it yet, has an empty command
+    // succeeds. A process that has exited, but whose parent has not waited for it yet, has an empty command
     // line.
     let runs = format!(
         "#!/bin/sh\nruns() {{ grep -qsF '{config}' \"/proc/$(cat '{pid}' 2>/dev/null)/cmdline\"; }}\n"
@@ -119,11 +116,8 @@ pub(super) fn scripts(
 }
 
 impl Patroni {
-    /// Starts etcd, then the first node, which makes the cluster, then the other nodes, which clone
+    /// Starts etcd, then the first node, which creates the cluster, then the other nodes, which clone
     /// themselves from the first.
-    ///
-    /// # Errors
-    /// When a program is missing or does not start; the error contains the end of its log.
     pub async fn make(
         base: &Base,
         options: PatroniOptions,
@@ -173,9 +167,6 @@ impl Patroni {
 
     /// Configures a cluster whose servers exist only later. Starts nothing: agents get the commands that
     /// start the daemons.
-    ///
-    /// # Errors
-    /// When a program is missing, or a file cannot be written.
     pub fn prepare(
         base: &Base,
         options: PatroniOptions,
@@ -193,9 +184,6 @@ impl Patroni {
     }
 
     /// Starts the daemon of a member. Does nothing if it runs.
-    ///
-    /// # Errors
-    /// When it cannot be started.
     pub fn start(&mut self, base: &Base, index: usize) -> Result<()> {
         let program = self.program.clone();
         let member = &mut self.members[index];
@@ -225,25 +213,16 @@ impl Patroni {
     }
 
     /// Makes the daemon of a member read its configuration file again, and PostgreSQL its own files.
-    ///
-    /// # Errors
-    /// When Patroni refuses.
     pub async fn reload(&self, index: usize) -> Result<()> {
         self.members[index].send("POST", "/reload", &Value::Null).await.map(drop)
     }
 
     /// Makes a member restart its PostgreSQL.
-    ///
-    /// # Errors
-    /// When Patroni refuses.
     pub async fn restart(&self, index: usize) -> Result<()> {
         self.members[index].send("POST", "/restart", &json!({})).await.map(drop)
     }
 
     /// Asks the leader to hand over to another member, as an operator does. Does not wait for the switchover.
-    ///
-    /// # Errors
-    /// When Patroni refuses.
     pub async fn order_switchover(&self, from: usize, to: usize) -> Result<()> {
         let name = |index: usize| &self.members[index].server.name;
         let order = json!({"leader": name(from), "candidate": name(to)});
@@ -251,9 +230,6 @@ impl Patroni {
     }
 
     /// Makes another member the leader, and waits until all members are healthy.
-    ///
-    /// # Errors
-    /// When Patroni refuses, or the members do not become healthy.
     pub async fn switch_over(&mut self, from: usize, to: usize) -> Result<()> {
         self.order_switchover(from, to).await?;
         self.wait_for_leader(to).await?;
@@ -261,17 +237,11 @@ impl Patroni {
     }
 
     /// Returns Patroni's dynamic configuration.
-    ///
-    /// # Errors
-    /// When the first member does not answer.
     pub async fn dynamic(&self) -> Result<Value> {
         self.members[0].ask("/config").await
     }
 
-    /// Returns the index of the leading member, as reported by the first member that answers.
-    ///
-    /// # Errors
-    /// When no member answers.
+    /// Returns the index of the leading member, as reported by the first member that responds.
     pub async fn leader(&self) -> Result<Option<usize>> {
         for member in &self.members {
             let Ok(cluster) = member.ask("/cluster").await else { continue };
@@ -287,10 +257,7 @@ impl Patroni {
         self.members.iter().position(|member| member.server.name == name)
     }
 
-    /// Checks that no member's daemon answers.
-    ///
-    /// # Errors
-    /// When one answers; the error names it.
+    /// Checks that no member's daemon responds.
     pub async fn none_answers(&self) -> Result<()> {
         for member in &self.members {
             ensure!(member.ask("/patroni").await.is_err(), "Patroni of {} runs", member.server.name);
@@ -298,18 +265,15 @@ impl Patroni {
         Ok(())
     }
 
-    /// Waits until that member leads and takes writes.
-    ///
-    /// # Errors
-    /// When it does not; the error contains the end of the log of a daemon that has ended.
+    /// Waits until that member leads and accepts writes.
     pub async fn wait_for_leader(&mut self, index: usize) -> Result<()> {
         let waited = eventually(
             &format!("Patroni to let {} lead", self.members[index].server.name),
-            LIMIT,
+            MEMBER_TIMEOUT,
             || async {
                 let member = &self.members[index];
-                let (status, said) = member.request("GET", "/primary", "").await?;
-                ensure!(status == 200, "{status} {said}");
+                let (status, body) = member.request("GET", "/primary", "").await?;
+                ensure!(status == 200, "{status} {body}");
                 let open = member.server.value("postgres", "SELECT pg_is_in_recovery()").await?;
                 Ok((open.as_deref() == Some("f")).then_some(()))
             },
@@ -319,9 +283,6 @@ impl Patroni {
     }
 
     /// Waits until every member whose daemon runs is healthy: one leads, the others stream.
-    ///
-    /// # Errors
-    /// When they are not; the error contains the end of the log of a daemon that has ended.
     pub async fn wait_healthy(&mut self) -> Result<()> {
         let running: Vec<String> = self
             .members
@@ -329,24 +290,24 @@ impl Patroni {
             .filter(|member| member.is_ours())
             .map(|member| member.server.name.clone())
             .collect();
-        let asked = self.members.iter().position(Member::is_ours).context("no daemon runs")?;
-        let waited = eventually("all members of Patroni to be healthy", LIMIT, || async {
-            let cluster = self.members[asked].ask("/cluster").await?;
+        let queried = self.members.iter().position(Member::is_ours).context("no daemon runs")?;
+        let waited = eventually("all members of Patroni to be healthy", MEMBER_TIMEOUT, || async {
+            let cluster = self.members[queried].ask("/cluster").await?;
             let roles = roles(&cluster);
-            let well = |name: &String| {
+            let healthy = |name: &String| {
                 roles.iter().any(|(member, role, state)| {
                     member == name && (role == "leader" && state == "running" || state == "streaming")
                 })
             };
             let leaders = roles.iter().filter(|(_, role, _)| role == "leader").count();
-            ensure!(leaders == 1 && running.iter().all(well), "{cluster}");
+            ensure!(leaders == 1 && running.iter().all(healthy), "{cluster}");
             Ok(Some(()))
         })
         .await;
         self.explain(waited)
     }
 
-    /// Adds to an error the end of the log of a daemon that has ended. Looks at etcd first.
+    /// Adds to an error the end of the log of a daemon that has exited. Checks etcd first.
     fn explain<T>(&mut self, result: Result<T>) -> Result<T> {
         result.map_err(|error| {
             let mut members = self.members.iter_mut().filter_map(|member| member.process.as_mut());

@@ -1,7 +1,7 @@
 //! Checks what remains after an operation.
 //!
 //! After a cancel, the old cluster must be as it was found, and nothing of the new cluster may be left. After
-//! a finish, one side must remain, without anything that pgleap made.
+//! a finish, one cluster must remain, without anything that pgleap created.
 
 use std::time::Duration;
 
@@ -14,9 +14,6 @@ use crate::switching::Side;
 
 impl Scenario {
     /// Describes every node of the old cluster as it is now.
-    ///
-    /// # Errors
-    /// When a node cannot be described.
     pub async fn old_cluster(&self) -> Result<Vec<Snapshot>> {
         let mut all = Vec::new();
         for node in &self.fleet.old.nodes {
@@ -26,18 +23,12 @@ impl Scenario {
     }
 
     /// Checks that the old cluster is as it was, and that nothing of the new cluster is left.
-    ///
-    /// # Errors
-    /// When it is otherwise.
     pub async fn as_found(&self, before: &[Snapshot]) -> Result<()> {
         self.old_as_found(before).await?;
         self.nothing_of_the_new_cluster()
     }
 
     /// Checks that the old cluster is as it was.
-    ///
-    /// # Errors
-    /// When it is otherwise.
     pub async fn old_as_found(&self, before: &[Snapshot]) -> Result<()> {
         for (node, before) in self.fleet.old.nodes.iter().zip(before) {
             let what = format!("{} to be as it was found", node.name);
@@ -52,9 +43,6 @@ impl Scenario {
     }
 
     /// Checks that no server, data directory or tablespace of the new cluster is left.
-    ///
-    /// # Errors
-    /// When something is left; the error names it.
     pub fn nothing_of_the_new_cluster(&self) -> Result<()> {
         for node in &self.fleet.new {
             for server in [node.clone(), self.fleet.seed(node)] {
@@ -71,21 +59,15 @@ impl Scenario {
         Ok(())
     }
 
-    /// Checks that the catalogs of a server contain nothing that pgleap made.
-    ///
-    /// # Errors
-    /// When something is left; the error names it.
+    /// Checks that the catalogs of a server contain nothing that pgleap created.
     pub async fn is_clean(&self, server: &Server) -> Result<()> {
         let left = self.made_by_pgleap(server).await?;
         ensure!(left.is_empty(), "left on {}: {left:?}", server.name);
         Ok(())
     }
 
-    /// Checks a server of the side that `finish` gave up. Its databases must still be closed to clients, and
+    /// Checks a server of the cluster that `finish` abandoned. Its databases must still be fenced, and
     /// nothing else of pgleap may be left.
-    ///
-    /// # Errors
-    /// When something else is left (the error names it), or the databases are open.
     pub async fn is_clean_and_closed(&self, server: &Server) -> Result<()> {
         let left = self.made_by_pgleap(server).await?;
         let (locks, others): (Vec<&String>, Vec<&String>) =
@@ -107,12 +89,9 @@ impl Scenario {
         Ok(made)
     }
 
-    /// Checks the side that stays after `finish`. Its leader must have no slot, publication, event trigger,
+    /// Checks the cluster that stays after `finish`. Its primary must have no slot, publication, event trigger,
     /// subscription, schema, role, replication origin or fence of pgleap. None of its nodes may have a slot,
     /// a setting or a file that is named after pgleap.
-    ///
-    /// # Errors
-    /// When something is left (the error names it), or clients cannot write there.
     pub async fn nothing_is_left(&self, side: Side) -> Result<()> {
         self.leader_is_free(side).await?;
         let nodes = match side {
@@ -125,11 +104,8 @@ impl Scenario {
         Ok(())
     }
 
-    /// The part of [`Scenario::nothing_is_left`] that checks the leader. Replicas may still use things that
+    /// The part of [`Scenario::nothing_is_left`] that checks the primary. Standbys may still use things that
     /// are named after pgleap.
-    ///
-    /// # Errors
-    /// As [`Scenario::nothing_is_left`].
     pub async fn leader_is_free(&self, side: Side) -> Result<()> {
         let leader = self.leader(side);
         ensure!(self.open_sides().await.contains(&side), "clients cannot write to {}", leader.name);
