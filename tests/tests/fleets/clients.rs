@@ -52,7 +52,8 @@ async fn list_of_leaders_is_refused(scenario: &Scenario) -> Result<()> {
         Ok(scenario.leader(Side::Old).value("shop", sql).await?.filter(|found| found == count))
     };
     eventually("psql to come", Duration::from_secs(60), || sessions("1")).await?;
-    let ran = scenario.fleet.pgleap(&["switchover", &scenario.fleet.name, "--json"]).await?;
+    let arguments = ["switchover", &scenario.fleet.name, "--accept", switching::ACCEPT, "--json"];
+    let ran = scenario.fleet.pgleap(&arguments).await?;
     ensure!(
         ran.code == 1 && ran.stderr.contains("listing") && ran.stderr.contains("pgleap explain PGL-4003"),
         "{}",
@@ -80,8 +81,8 @@ async fn clients_that_others_wrote_notice_only_a_wait() -> Result<()> {
         Ok(program) => Some(pgcat(&scenario, &program).await?),
         Err(_) => None,
     };
-    let told = scenario.fleet.pgleap(&["check", &scenario.fleet.name]).await?.text();
-    ensure!(told.contains("closes the connection of every client"), "{told}");
+    let report = scenario.fleet.pgleap(&["check", &scenario.fleet.name]).await?.text();
+    ensure!(report.contains("scram_iterations"), "{report}");
     scenario.to_the_gate().await?;
 
     let ports: Vec<u16> = scenario.fleet.pooler_processes().map(|pooler| pooler.port).collect();

@@ -80,9 +80,9 @@ async fn lacking_definitions_are_told(scenario: &Scenario, database: &str) -> Re
     let create = "CREATE FUNCTION shop.left_behind() RETURNS int LANGUAGE sql AS 'SELECT 1'";
     leader.execute(database, &format!("{here}; {create}")).await?;
     let refused = scenario.try_switch(Side::New).await?;
-    let told = refused.text().contains("function shop.left_behind()")
-        && refused.text().contains("--accept ddl:shop.left_behind");
-    ensure!(refused.code == 1 && told, "{}: {}", refused.code, refused.text());
+    let text = refused.text();
+    let expected = ["PGL-4012", "function shop.left_behind()", "--accept ddl:shop.left_behind"];
+    ensure!(refused.code == 1 && expected.iter().all(|part| text.contains(part)), "{}: {text}", refused.code);
     leader.execute(database, &format!("{here}; DROP FUNCTION shop.left_behind()")).await
 }
 

@@ -75,14 +75,14 @@ async fn taken_over(scenario: &mut Scenario) -> Result<Server> {
 
 /// The operation has gone on with this leader, so often by now, and stands at the gate.
 async fn goes_on(scenario: &Scenario, leader: &Server, times: usize) -> Result<()> {
-    let begun = format!("{} leads the old cluster now", leader.name);
+    let primary = format!("node \"{}\"", leader.name);
     eventually("the operation to go on", NOTICED, || async {
         let events = scenario.fleet.events().await?;
         let told = events.iter().filter(|event| event.kind == "redirected");
         let status = scenario.fleet.status(&scenario.fleet.name).await?.context("no operation")?;
         ensure!(status.state != "stopped", "it stopped: {}", status.reason);
         let (last, count) = (told.clone().next_back(), told.count());
-        Ok((count == times && last.is_some_and(|event| event.message.contains(&begun))).then_some(()))
+        Ok((count == times && last.is_some_and(|event| event.message.starts_with(&primary))).then_some(()))
     })
     .await?;
     let status = scenario.fleet.wait_for("the gate", NOTICED, |status| status.state == "waiting").await?;
@@ -216,9 +216,9 @@ async fn promoted_replica_that_lags_behind_new_cluster_stops_operation() -> Resu
     ensure!(leader.value(&database, &question).await?.is_none(), "the standby had the row");
 
     let status = scenario.fleet.wait_stopped("the failover to be told", NOTICED).await?;
-    ensure!(status.reason.contains("the new cluster is ahead"), "{}", status.reason);
+    ensure!(status.code == "PGL-3201", "{}: {}", status.code, status.reason);
     let retried = scenario.fleet.pgleap(&["retry", &name]).await?;
-    ensure!(retried.code != 0 && retried.text().contains("the new cluster is ahead"), "{}", retried.text());
+    ensure!(retried.code != 0 && retried.stderr.contains("PGL-3201"), "{}", retried.text());
 
     // Its WAL leads elsewhere, so Patroni cannot use it; its host is made anew. Nothing is left anywhere, not on the promoted node either.
     std::fs::remove_dir_all(&nodes[0].data_dir)?;

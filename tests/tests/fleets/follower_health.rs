@@ -140,12 +140,12 @@ async fn way_back(scenario: &Scenario) -> Result<Window> {
     let (old, new) = (scenario.leader(Side::Old), scenario.leader(Side::New));
     new.execute(DATABASE, "INSERT INTO shop.deadline VALUES (1, 'infinity')").await?;
     let (_, problem) = known(scenario, "apply-failing").await?;
-    ensure!(problem.message.starts_with("the way back is closed"), "{problem:?}");
+    ensure!(problem.code == "PGL-3104", "{problem:?}");
     ensure!(problem.message.contains("interval") && problem.table == "shop.deadline", "{problem:?}");
     let (window, ran) = refused(scenario, Side::New).await?;
-    ensure!(ran.stderr.contains("the way back is closed"), "{}", ran.text());
-    let (_, command) = problem.cure.split_once("by hand: ").context("no command in the cure")?;
-    repair(old, DATABASE, command).await?;
+    ensure!(ran.stderr.contains("PGL-3104"), "{}", ran.text());
+    let skip = problem.cure.rfind("ALTER SUBSCRIPTION ").context("the hint has no statement")?;
+    repair(old, DATABASE, &problem.cure[skip..]).await?;
     repair(old, DATABASE, "INSERT INTO shop.deadline VALUES (1, '1000 years')").await?;
     cleared(scenario, "apply-failing").await?;
     Ok(window)

@@ -131,7 +131,7 @@ async fn every_port_enforces_certificate_roles() -> Result<()> {
     for act in acts {
         for holder in ["viewer", "agent-o1", "coordinator"] {
             let ran = as_holder(&fleet, holder, act).await?;
-            ensure!(ran.code == 1 && ran.stderr.contains("may not"), "{holder} {act:?}: {}", ran.text());
+            ensure!(ran.code == 1 && ran.stderr.contains("PGL-8006"), "{holder} {act:?}: {}", ran.text());
         }
     }
     for (holder, may) in [("viewer", true), ("operator", true), ("agent-o1", false)] {

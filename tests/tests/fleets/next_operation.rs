@@ -31,10 +31,10 @@ async fn finished_cluster_can_be_moved_by_a_second_operation() -> Result<()> {
     tells_what_is_known(&scenario).await?;
     shell_is_told_names(&scenario).await?;
     is_reminded_of_clients_that_nobody_leads(&scenario).await?;
-    is_checked_in_operation(&scenario, "the old cluster takes the writes").await?;
+    is_checked_in_operation(&scenario, "the old cluster accepts writes").await?;
     stays_on_the_old_major_only_when_told(&scenario).await?;
     scenario.switch().await?;
-    is_checked_in_operation(&scenario, "the new cluster takes the writes").await?;
+    is_checked_in_operation(&scenario, "the new cluster accepts writes").await?;
     metrics_are_taken_by_prometheus(&scenario).await?;
 
     let started = started(&scenario.fleet.new).await?;
@@ -87,16 +87,17 @@ async fn cluster_is_upgraded_three_times_in_a_row() -> Result<()> {
 
 /// A cluster that is in the fleet file only.
 async fn has_no_operation_yet(scenario: &Scenario) -> Result<()> {
-    let ran = scenario.fleet.pgleap(&["status", "ledger"]).await?;
-    let text = ran.text();
-    ensure!(ran.code == 1 && text.contains("pgleap check ledger"), "{}: {text}", ran.code);
+    let screen = scenario.fleet.pgleap_ok(&["status", "ledger"]).await?;
+    ensure!(screen.contains("pgleap check ledger"), "{screen}");
+    let ran = scenario.fleet.pgleap(&["status", "ledger", "--json"]).await?;
+    ensure!(ran.code == 1 && ran.stdout.contains("PGL-8002"), "{}: {}", ran.code, ran.text());
     Ok(())
 }
 
 /// The very first screen at the gate.
 async fn tells_what_is_known(scenario: &Scenario) -> Result<()> {
     let screen = scenario.fleet.pgleap_ok(&["status", "ledger"]).await?;
-    for inside in ["not kept by", "not known yet", "have not found", "not asked yet", "unknown"] {
+    for inside in ["not monitored", "not known yet", "have not found", "not polled yet", "unknown"] {
         ensure!(!screen.contains(inside), "{inside:?} in:\n{screen}");
     }
     Ok(())
@@ -217,7 +218,8 @@ async fn is_checked_in_operation(scenario: &Scenario, writes: &str) -> Result<()
 async fn looks_well_in_operation(scenario: &Scenario, writes: &str) -> Result<()> {
     let (findings, ran) = scenario.fleet.check(&[]).await?;
     let first = findings.first().context("check found nothing")?;
-    ensure!(first.message.contains("in operation ledger-") && first.message.contains(writes), "{first:?}");
+    let names_operation = first.check == "operation" && first.message.contains("operation ledger-");
+    ensure!(names_operation && first.message.contains(writes), "{first:?}");
     let bad: Vec<&Finding> =
         findings.iter().filter(|f| matches!(f.severity(), Severity::Error | Severity::Warning)).collect();
     ensure!(ran.code == 0 && bad.is_empty(), "exit code {}: {bad:#?}", ran.code);
@@ -233,7 +235,8 @@ async fn stays_on_the_old_major_only_when_told(scenario: &Scenario) -> Result<()
     for more in [&[][..], &["--stay-on", "18"]] {
         let arguments = [&["finish", "ledger", "--yes"], more].concat();
         let ran = scenario.fleet.pgleap(&arguments).await?;
-        ensure!(ran.code == 1 && ran.text().contains("--stay-on 15"), "{}: {}", ran.code, ran.text());
+        let hints = ran.stderr.contains("PGL-8003") && ran.stderr.contains("--stay-on 15");
+        ensure!(ran.code == 1 && hints, "{}: {}", ran.code, ran.text());
     }
     let status = scenario.fleet.status("ledger").await?.context("no status")?;
     ensure!(status.state == "waiting", "{}", status.state);
@@ -245,7 +248,7 @@ async fn tells_that_it_is_over(scenario: &Scenario) -> Result<()> {
     for missing in ["PostgreSQL 18", "archive", "at boot", "o1 and o2"] {
         ensure!(screen.contains(missing), "no {missing:?} in:\n{screen}");
     }
-    for noise in ["steps done", "unknown", "not asked yet"] {
+    for noise in ["steps done", "unknown", "not polled yet"] {
         ensure!(!screen.contains(noise), "{noise:?} in:\n{screen}");
     }
     Ok(())

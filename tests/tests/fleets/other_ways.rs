@@ -75,8 +75,10 @@ async fn warnings(scenario: &Scenario, check: &str) -> Result<Vec<Finding>> {
     Ok(findings.into_iter().filter(|finding| finding.severity() == Severity::Warning).collect())
 }
 
-fn in_backticks(text: &str) -> Result<&str> {
-    text.split('`').nth(1).with_context(|| format!("nothing to type in: {text}"))
+/// The part of a message between two delimiters.
+fn between<'t>(text: &'t str, start: &str, end: &str) -> Result<&'t str> {
+    let part = text.split_once(start).and_then(|(_, rest)| rest.split_once(end));
+    part.map(|(part, _)| part).with_context(|| format!("no {start:?} … {end:?} in: {text}"))
 }
 
 async fn file_of_root_is_cured_by_the_printed_command(scenario: &Scenario, config: &Path) -> Result<()> {
@@ -85,9 +87,8 @@ async fn file_of_root_is_cured_by_the_printed_command(scenario: &Scenario, confi
     }
     let found = warnings(scenario, "poolers").await?;
     let [finding] = &found[..] else { anyhow::bail!("{found:?}") };
-    ensure!(
-        std::process::Command::new("sh").args(["-c", in_backticks(&finding.message)?]).status()?.success()
-    );
+    let command = format!("chown {}", between(&finding.message, "\"chown ", "\"")?);
+    ensure!(std::process::Command::new("sh").args(["-c", &command]).status()?.success(), "{command}");
     let found = warnings(scenario, "poolers").await?;
     ensure!(found.is_empty(), "{found:?}");
     Ok(())
@@ -156,7 +157,7 @@ async fn clients_on_other_ways_come_along() -> Result<()> {
     }
 
     let (certificate, rule) =
-        ("certificate is for localhost", "user \"job\" would come from 127.0.0.1 with TLS");
+        ("certificate is for localhost", "user \"job\" would connect from 127.0.0.1 with TLS");
     let found = warnings(&scenario, "pooler-logins").await?;
     ensure!(
         found.len() == 2 && found[0].message.contains(certificate) && found[1].message.contains(rule),
@@ -170,17 +171,13 @@ async fn clients_on_other_ways_come_along() -> Result<()> {
             .filter(|reminder| reminder.message.contains(certificate) && reminder.message.contains(rule)))
     })
     .await?;
-    let told = refused(&scenario).await?;
-    ensure!(told.contains(certificate) && told.contains(rule), "{told}");
+    let error = refused(&scenario).await?;
+    ensure!(error.contains(certificate) && error.contains(rule), "{error}");
     accepted_all_the_same(&scenario).await?;
     authority.certify(&scenario, scenario.leader(Side::New), HERE).await?;
-    let told = refused(&scenario).await?;
-    let file = told
-        .split(", into ")
-        .nth(1)
-        .and_then(|rest| rest.split(" on host n1").next())
-        .context(told.clone())?;
-    append(Path::new(file), &format!("{}\n", in_backticks(&told)?))?;
+    let error = refused(&scenario).await?;
+    let (line, file) = (between(&error, "`", "`")?, between(&error, "` to ", " on host n1")?);
+    append(Path::new(file), &format!("{line}\n"))?;
 
     let haproxy =
         scenario.fleet.balancer.as_ref().context("no balancer")?.writing_config("shop").get_ports()[0];

@@ -53,11 +53,8 @@ async fn restores_the_seed(tool: Tool) -> Result<()> {
     // The new members' files are copies of the old ones': archive_mode is on, and archive_command comes along with the configuration.
     let ran = scenario.fleet.pgleap(&["check", &name]).await?;
     let found = ran.text();
-    ensure!(
-        ran.code == 3 && found.contains("archiving: node n1 on n1: Patroni would have"),
-        "{}: {found}",
-        ran.code
-    );
+    let is_reported = found.contains("archiving: node n1 on n1: ") && found.contains("archive_mode = on");
+    ensure!(ran.code == 3 && is_reported, "{}: {found}", ran.code);
     let own = Backup::give_the_new_cluster_its_own(&scenario.fleet)?;
 
     // When the new replica begins to follow the promoted leader, the archive has what comes behind the slots already.

@@ -55,9 +55,9 @@ fn circles(mut modules: Modules) -> Modules {
 #[test]
 fn modules_import_each_other_in_no_circle() -> Result<()> {
     let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
-    for member in ["agent", "coordinator"] {
+    for member in ["agent", "cli", "coordinator", "core"] {
         let modules = imports(&tests.join("..").join(member).join("src"))?;
-        ensure!(modules.len() > 15, "{member}: {modules:?}");
+        ensure!(modules.len() > 8, "{member}: {modules:?}");
         let left = circles(modules);
         ensure!(
             left.is_empty(),

@@ -48,8 +48,9 @@ async fn operation_goes_on_after_full_disk_dead_server_and_late_fault() -> Resul
                 INSERT INTO public.late SELECT generate_series(1, 40000), NULL, repeat('x', 1000)";
     old.execute("postgres", rows).await?;
     let stopped = fleet.wait_stopped("the full disk to be told", NOTICED).await?;
-    let words = ["node n1 on host n1 has a full disk", "No space left on device"];
+    let words = ["node n1 on host n1", "full disk", "No space left on device"];
     ensure!(words.iter().all(|word| stopped.reason.contains(word)), "{}", stopped.reason);
+    ensure!(stopped.code == "PGL-2120", "{stopped:?}");
     // Which of its processes meets the full disk decides whether it survives.
     let _ = fleet.seed(&new).stop(&fleet.base).await;
     disk.leave_free(4096)?;
@@ -62,7 +63,7 @@ async fn operation_goes_on_after_full_disk_dead_server_and_late_fault() -> Resul
         .iter()
         .any(|line| line.starts_with("column-types: ") && line.contains("public.late.handler"));
     ensure!(
-        named && stopped.reason.contains("before phase convert"),
+        named && stopped.code == "PGL-2119" && stopped.reason.contains("phase convert"),
         "{}: {:#?}",
         stopped.reason,
         stopped.evidence
@@ -76,7 +77,7 @@ async fn operation_goes_on_after_full_disk_dead_server_and_late_fault() -> Resul
     fleet.held("n1", &analyzing, LIMIT).await?;
     new.kill().await?;
     let stopped = fleet.wait_stopped("the dead server to be told", NOTICED).await?;
-    ensure!(stopped.reason.contains("node n1 on host n1 has ended"), "{}", stopped.reason);
+    ensure!(stopped.reason.contains("node n1 on host n1 has exited"), "{}", stopped.reason);
     ensure!(stopped.code == "PGL-2120", "{stopped:?}");
     ensure!(fleet.events().await?.iter().any(|event| event.code == stopped.code), "no event has the code");
     fleet.release("n1", &analyzing)?;

@@ -127,7 +127,8 @@ async fn two_clusters_behind_the_same_poolers_move_in_turn() -> Result<()> {
     faults::held(&scenario, place, &first).await?;
     let meanwhile = async {
         eventually("the second switchover to wait", SWITCH_LIMIT, || async {
-            Ok(fleet.pgleap_ok(&["status", STOCK]).await?.contains("comes first on host").then_some(()))
+            let status = fleet.pgleap_ok(&["status", STOCK]).await?;
+            Ok(status.contains(&format!("switchover of operation {}-", fleet.name)).then_some(()))
         })
         .await?;
         go_on(stock.leader(Side::Old), &Vec::from_iter(&of_stock)).await?;

@@ -81,7 +81,7 @@ fn no_older_term_was_let_in(log: &str) -> Result<u32> {
     let mut lines = log.lines().peekable();
     let mut asked = 0;
     while let Some(line) = lines.next() {
-        if !line.contains("step asked for") {
+        if !line.contains("step requested") {
             continue;
         }
         asked += 1;

@@ -151,15 +151,15 @@ async fn side_that_is_not_write_owner_accepts_only_replicated_writes() -> Result
     new.execute("shop", write).await?;
     let stopped = scenario.fleet.wait_stopped("the rows to be told", NOTICED).await?;
     let (table, node) = ("3 rows of table public.job in database \"shop\"", &new.name);
-    let named = stopped.reason.starts_with(table) && stopped.reason.contains(&format!("written on {node}, "));
-    ensure!(named, "{}", stopped.reason);
+    let named = stopped.reason.starts_with(table) && stopped.reason.contains(&format!("node \"{node}\""));
+    ensure!(stopped.code == "PGL-3004" && named, "{}: {}", stopped.code, stopped.reason);
     // Their trigger changed a row that had been there: that is for a person.
     let refused = scenario.fleet.pgleap(&["retry", &name, "--carry"]).await?;
-    let told =
-        refused.text().contains("rows of table public.last in database \"shop\" were changed or deleted");
-    ensure!(refused.code != 0 && told, "{}: {}", refused.code, refused.text());
-    for what in ["to see them, on host", "when they are carried over"] {
-        let line = stopped.evidence.iter().find(|line| line.starts_with(what));
+    let expected = ["PGL-8017", "table public.last in database \"shop\"", "changed or deleted"];
+    let is_reported = expected.iter().all(|part| refused.stderr.contains(part));
+    ensure!(refused.code != 0 && is_reported, "{}: {}", refused.code, refused.text());
+    for function in ["pg_logical_slot_peek_changes", "pg_replication_slot_advance"] {
+        let line = stopped.evidence.iter().find(|line| line.contains(function));
         let (_, command) = line.and_then(|line| line.split_once(": psql ")).context("no command")?;
         let command = format!("{} {command}", new.bin_dir.join("psql").display());
         // The agent looks into the slot now and then, and nobody else can meanwhile.
@@ -169,7 +169,7 @@ async fn side_that_is_not_write_owner_accepts_only_replicated_writes() -> Result
             Ok(Some(String::from_utf8_lossy(&output.stdout).into_owned()))
         });
         let text = text.await?;
-        ensure!(!what.starts_with("to see") || text.contains("n[integer]:3"), "{command}: {text}");
+        ensure!(!function.contains("peek") || text.contains("n[integer]:3"), "{command}: {text}");
     }
     scenario.fleet.pgleap_ok(&["retry", &name]).await?;
     scenario.fleet.wait_done(LIMIT).await?;

@@ -89,8 +89,8 @@ impl BehindHaproxy {
 async fn dry_run_moves_nothing(scenario: &Scenario, writer: Side, measured: &str) -> Result<()> {
     let ran = scenario.dry_run(writer).await?;
     let text = ran.text();
-    let told = ["everything up to the pause works", "clients wait: ", "refuses clients", measured];
-    ensure!(ran.code == 0 && told.iter().all(|part| text.contains(part)), "{}: {text}", ran.code);
+    let expected = ["up to the pause succeeded", "clients wait: ", "is fenced", measured];
+    ensure!(ran.code == 0 && expected.iter().all(|part| text.contains(part)), "{}: {text}", ran.code);
     ensure!(scenario.dry_run(writer.other()).await?.code == 1, "the writes are there already");
     scenario.poolers_point_to(writer).await?;
     let status = scenario.fleet.status(&scenario.fleet.name).await?.context("no status")?;
@@ -117,7 +117,7 @@ async fn switchovers_under_load_fail_no_transaction() -> Result<()> {
     scenario.load(options).await?;
     scenario.write_more(1000).await?;
     refuses_what_was_not_accepted(&scenario).await?;
-    dry_run_moves_nothing(&scenario, Side::Old, "was not measured here yet").await?;
+    dry_run_moves_nothing(&scenario, Side::Old, "not been measured").await?;
     for percent in [10, 50, 100] {
         route_reads(&scenario, &readers, percent).await?;
     }

@@ -162,20 +162,21 @@ async fn the_target_is_lost_for_good(scenario: &mut Scenario) -> Result<()> {
     scenario.fleet.kill_agent(&lost.name);
     lost.kill().await?;
     scenario.fleet.release(COORDINATOR, place)?;
-    let way_out = format!("if host {} never comes back: pgleap abandon", lost.name);
-    eventually("the status to name the way out", SERVED, || async {
-        Ok(scenario.fleet.pgleap(&["status", &name]).await?.text().contains(&way_out).then_some(()))
+    let operation = scenario.fleet.status(&name).await?.context("no operation")?.operation;
+    let abandon = format!("pgleap abandon {operation} {}", lost.name);
+    eventually("the status to suggest abandon", SERVED, || async {
+        Ok(scenario.fleet.pgleap(&["status", &name]).await?.text().contains(&abandon).then_some(()))
     })
     .await?;
     ensure!(scenario.open_sides().await.is_empty(), "somebody takes writes");
     scenario.fleet.pgleap_ok(&["abandon", &name, &lost.name, "--yes"]).await?;
     let ran = verb.end(SWITCH_LIMIT).await?;
-    ensure!(ran.code == 6 && ran.text().contains("was given up"), "{}: {}", ran.code, ran.text());
+    ensure!(ran.code == 6 && ran.text().contains("PGL-4403"), "{}: {}", ran.code, ran.text());
     scenario.write_more_within(30, SERVED).await?;
     ensure!(scenario.writer(SERVED).await? == Side::Old, "writes are elsewhere");
     scenario.poolers_point_to(Side::Old).await?;
     let again = scenario.try_switch(Side::Old).await?;
-    ensure!(again.code == 1 && again.text().contains("was given up"), "{}: {}", again.code, again.text());
+    ensure!(again.code == 1 && again.text().contains("PGL-4008"), "{}: {}", again.code, again.text());
     scenario.cancel().await?;
     // As they were found; what keeps reads from servers that are gone is the balancer's own check of their health.
     let weights = scenario.fleet.balancer.as_ref().context("no balancer")?.servers().await?;
@@ -218,7 +219,7 @@ async fn a_long_transaction(scenario: &Scenario, from: Side) -> Result<()> {
     let ran = scenario.try_switch(from).await?;
     ensure!(ran.code != 0, "it went through: {}", ran.text());
     ensure!(ran.text().contains(&pid.to_string()), "pid {pid} is not named: {}", ran.text());
-    ensure!(ran.text().contains("no client waited"), "clients were paused: {}", ran.text());
+    ensure!(ran.text().contains("PGL-4102"), "clients were paused: {}", ran.text());
     scenario.poolers_point_to(from).await?;
     scenario.write_more_within(50, SERVED).await?;
     ensure!(at_rest(scenario).await? == from, "writes were moved");
@@ -240,9 +241,9 @@ async fn lag_without_end(scenario: &Scenario, from: Side) -> Result<()> {
     let ran = ran?;
     ensure!(ran.code != 0, "it went through: {}", ran.text());
     // Reads that have moved come back when the lag is beyond their bounds, and then that is what a try meets first.
-    let away = format!("no server of the {} side is up", format!("{:?}", from.other()).to_lowercase());
-    let told = ran.text().contains("shop") || ran.text().contains(&away);
-    ensure!(told, "neither the database nor the reads are named: {}", ran.text());
+    let no_server = format!("no server of the {} cluster", format!("{:?}", from.other()).to_lowercase());
+    let is_named = ran.text().contains("shop") || ran.text().contains(&no_server);
+    ensure!(is_named, "neither the database nor the reads are named: {}", ran.text());
     scenario.write_more_within(50, SERVED).await?;
     ensure!(at_rest(scenario).await? == from, "writes were moved");
     Ok(())
@@ -281,13 +282,14 @@ async fn a_frozen_coordinator(scenario: &Scenario) -> Result<()> {
     scenario.write_more_within(50, SERVED).await?;
     scenario.fleet.release(COORDINATOR, place)?;
     let ran = verb.end(SWITCH_LIMIT).await?;
-    ensure!(ran.code == 0 && ran.text().contains("2 tries"), "{}: {}", ran.code, ran.text());
+    ensure!(ran.code == 0, "{}: {}", ran.code, ran.text());
     let status = scenario.fleet.status(&scenario.fleet.name).await?;
     let last = status.and_then(|status| status.traffic?.last).context("no switchover in the status")?;
-    let longest = last.longest_wait_ms.context("the longest wait is not told")?;
+    ensure!(last.tries == 2, "{} attempts", last.tries);
+    let longest = last.longest_wait_ms.context("the status lacks the longest wait")?;
     // `hold`, which begins a moment before the pause does.
     ensure!(longest > 5_500.0 && last.pause_ms > longest, "{longest} ms of {} ms", last.pause_ms);
-    ensure!(ran.text().contains("at a time"), "{}", ran.text());
+    ensure!(ran.stdout.contains(&format!("{longest:.1} ms")), "{}", ran.text());
     Ok(())
 }
 
@@ -310,7 +312,10 @@ async fn a_frozen_pooler(scenario: &Scenario) -> Result<()> {
     let frozen = &scenario.fleet.poolers[0].poolers[0];
     frozen.signal(Signal::SIGSTOP)?;
     let ran = scenario.try_switch(from).await?;
-    ensure!(ran.code == 6 && ran.text().contains("did not answer"), "{}: {}", ran.code, ran.text());
+    // The timeout occurs either while the agent connects or while it waits for the response to a command.
+    let timed_out = ["no response within", "did not respond", "backlog is full"];
+    let is_reported = timed_out.iter().any(|part| ran.text().contains(part));
+    ensure!(ran.code == 6 && is_reported, "{}: {}", ran.code, ran.text());
     scenario.write_more_within(50, SERVED).await?;
     frozen.signal(Signal::SIGCONT)?;
     ensure!(at_rest(scenario).await? == from, "writes were moved");
@@ -339,7 +344,7 @@ async fn somebody_takes_the_fence_away(scenario: &Scenario) -> Result<()> {
     scenario.fleet.base.user.write(&leader.data_dir.join("pg_hba.conf"), &open, 0o600)?;
     leader.execute("postgres", "SELECT pg_reload_conf()").await?;
     let stopped = scenario.fleet.wait_stopped("the operation to stop", SERVED).await?;
-    ensure!(stopped.reason.contains("let clients in"), "{}", stopped.reason);
+    ensure!(stopped.code == "PGL-3001", "{}: {}", stopped.code, stopped.reason);
     ensure!(scenario.open_sides().await == [follower.other()], "{follower:?} lets clients in");
     scenario.fleet.pgleap_ok(&["retry", name]).await?;
     let switched = scenario.switch().await?;

@@ -42,7 +42,7 @@ async fn interrupted_comparison_goes_on(scenario: &Scenario) -> Result<()> {
     slowly.kill().await?;
     fleet.pgleap_ok(&["validate", &fleet.name, "--resume"]).await?;
     let nothing = fleet.pgleap(&["validate", &fleet.name, "--resume"]).await?;
-    ensure!(nothing.code == 1 && nothing.text().contains("no interrupted comparison"), "{}", nothing.text());
+    ensure!(nothing.code == 1 && nothing.stderr.contains("no interrupted"), "{}", nothing.text());
     Ok(())
 }
 
@@ -50,7 +50,7 @@ async fn interrupted_comparison_goes_on(scenario: &Scenario) -> Result<()> {
 async fn only_missing_rows_differ(scenario: &Scenario, new: &Server, database: &str) -> Result<()> {
     let fleet = &scenario.fleet;
     let same = fleet.pgleap_ok(&["validate", &fleet.name, "--indexes"]).await?;
-    ensure!(same.contains("same  ") && same.contains("are sound"), "{same}");
+    ensure!(same.contains("same  ") && same.contains("amcheck"), "{same}");
     interrupted_comparison_goes_on(scenario).await?;
     // A change with an origin is taken for a replicated one, so nobody else notices it.
     let change = async |sql: &str| {
@@ -67,7 +67,7 @@ async fn only_missing_rows_differ(scenario: &Scenario, new: &Server, database: &
     ensure!(shown.contains("key (4711): missing"), "{shown}");
     eventually("the status to say that it differs", Duration::from_secs(30), || async {
         let status = fleet.pgleap_ok(&["status", &fleet.name]).await?;
-        Ok(status.contains("1 of 1 tables DIFFER").then_some(()))
+        Ok(status.contains("1 of 1 table DIFFERENT").then_some(()))
     })
     .await?;
     change("INSERT INTO shop.audited VALUES (4711)").await?;

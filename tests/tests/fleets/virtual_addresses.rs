@@ -86,14 +86,14 @@ echo "$to {WRITES}" >{:?} && kill -HUP {}
     scenario.fleet.old.nodes.swap(0, 1);
     poolers_reach(&scenario, Side::Old, 1).await?;
     let (findings, ran) = scenario.fleet.check(&["--quick"]).await?;
-    let told =
-        findings.iter().filter(|told| told.check.starts_with("pooler") && told.severity() != Severity::Ok);
-    let silent =
-        |told: &Finding| told.severity() == Severity::Note && told.message.contains("cannot be reached");
-    ensure!(told.map(silent).eq([true, true]), "{}", ran.text());
+    let of_poolers =
+        findings.iter().filter(|one| one.check.starts_with("pooler") && one.severity() != Severity::Ok);
+    let is_unreachable = |one: &Finding| one.severity() == Severity::Note && one.message.contains("unreachable");
+    ensure!(of_poolers.map(is_unreachable).eq([true, true]), "{}", ran.text());
     scenario.to_the_gate().await?;
     for ran in [scenario.dry_run(Side::Old).await?, scenario.try_switch(Side::Old).await?] {
-        ensure!(ran.code == 6 && ran.text().contains("no PostgreSQL answers at"), "{}", ran.text());
+        let is_reported = ran.text().contains("PGL-4208") && ran.text().contains("could not reach PostgreSQL");
+        ensure!(ran.code == 6 && is_reported, "{}", ran.text());
     }
     let _daemons = VirtualAddress::start(&scenario.fleet.base, scenario.patroni(Side::New)?, 1)?;
     eventually("the new cluster's address", Duration::from_secs(60), || async {
