@@ -214,8 +214,8 @@ mod tests {
         assert_eq!(fixes.script("ledger").lines().count(), 1);
         fixes.add(&finding("app", &["a\nb"]));
         fixes.add(&finding(r"it's \", &["c"]));
-        cures.add(&finding("app", &["large"]));
-        let text = cures.script("ledger");
+        fixes.add(&finding("app", &["large"]));
+        let text = fixes.script("ledger");
         assert!(text.contains("\n\\if :{?rewrite}\n-- large\nFIX 5;\n\\endif"), "{text}");
         let app = "\n\\connect -reuse-previous=on 'dbname=\\'\\'app\\'\\''\nSET lock_timeout = '3s';\n-- a b\nFIX 3;\n";
         assert!(text.contains(&app.replace("\\'\\'", "''")), "{text}");

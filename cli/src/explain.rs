@@ -51,7 +51,7 @@ impl Explain {
                 out.value(&to_json(table, entry, &query))?;
             } else if in_full {
                 let separator = if index == 0 { "" } else { "\n" };
-                out.fitted(&format!("{separator}{}", render(out, table, entry, &query)))?;
+                out.print_wrapped(&format!("{separator}{}", render(out, table, entry, &query)))?;
             } else {
                 out.line(&format!("{}  {}: {}", entry.code, table.section, plain(&entry.why)))?;
             }

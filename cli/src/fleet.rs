@@ -15,11 +15,11 @@ use pgleap_core::fleet::{diff, parse, parse_new};
 #[derive(Debug, Args)]
 pub struct Fleet {
     #[command(subcommand)]
-    verb: Verb,
+    command: Command,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum Command {
     /// Validate a fleet file and make it the active one
     Apply {
         /// The fleet file (TOML)
@@ -37,11 +37,11 @@ enum Verb {
 
 impl Fleet {
     pub(super) async fn run(self, connection: &Connection, out: &mut Out) -> Outcome {
-        match self.verb {
-            Verb::Apply { file, dry_run: true } => dry_run(connection, out, &file).await,
-            Verb::Apply { file, dry_run: false } => apply(connection, out, &file).await,
-            Verb::Show => show(connection, out).await,
-            Verb::Import(verb) => verb.run(out).await,
+        match self.command {
+            Command::Apply { file, dry_run: true } => dry_run(connection, out, &file).await,
+            Command::Apply { file, dry_run: false } => apply(connection, out, &file).await,
+            Command::Show => show(connection, out).await,
+            Command::Import(args) => args.run(out).await,
         }
     }
 }

@@ -163,7 +163,7 @@ pub struct Cli {
     output: Option<OutputFormat>,
 
     #[command(subcommand)]
-    verb: Verb,
+    command: Command,
 }
 
 impl Cli {
@@ -197,7 +197,7 @@ pub struct Connection {
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum Command {
     /// Apply, show or import the description of hosts and clusters
     Fleet(fleet::Fleet),
     /// Check all prerequisites for a cluster's upgrade; changes nothing
@@ -321,14 +321,14 @@ pub fn main(version: &'static str) -> ExitCode {
 async fn execute(cli: Cli, subcommand: &str, version: &str) -> ExitCode {
     let mut out = Out::new(cli.is_json());
     let environment = Environment::read();
-    let connection = match &cli.verb {
-        Verb::Serve(_) => Ok(cli.connection.for_service(environment)),
+    let connection = match &cli.command {
+        Command::Serve(_) => Ok(cli.connection.for_service(environment)),
         // These need no coordinator.
-        Verb::Pki(_) | Verb::Explain(_) | Verb::Completions(_) | Verb::Manual(_) | Verb::Version => Ok(cli.connection),
+        Command::Pki(_) | Command::Explain(_) | Command::Completions(_) | Command::Manual(_) | Command::Version => Ok(cli.connection),
         _ => cli.connection.resolved(environment),
     };
     let outcome = match connection {
-        Ok(connection) => run(cli.verb, &connection, version, &mut out).await,
+        Ok(connection) => run(cli.command, &connection, version, &mut out).await,
         Err(failure) => Err(failure),
     };
     match outcome {
@@ -342,40 +342,40 @@ async fn execute(cli: Cli, subcommand: &str, version: &str) -> ExitCode {
     }
 }
 
-async fn run(verb: Verb, connection: &Connection, version: &str, out: &mut Out) -> Outcome {
-    match verb {
-        Verb::Serve(verb) => verb.run(connection).await,
-        Verb::Pki(verb) => verb.run(out),
-        Verb::Fleet(verb) => verb.run(connection, out).await,
-        Verb::Check(verb) => verb.run(connection, out).await,
-        Verb::Plan(verb) => verb.run(connection, out).await,
-        Verb::Rehearse(verb) => verb.run(connection, out).await,
-        Verb::Start(verb) => verb.run(connection, out).await,
-        Verb::Status(verb) => verb.run(connection, out).await,
-        Verb::Watch(verb) => verb.run(connection, out).await,
-        Verb::Web(verb) => verb.run(connection, out).await,
-        Verb::Explain(verb) => verb.run(out),
-        Verb::Events(verb) => verb.run(connection, out).await,
-        Verb::Logs(verb) => verb.print(connection, out, true).await,
-        Verb::Evidence(verb) => verb.run(connection, out).await,
-        Verb::Diff(verb) => verb.run(connection, out).await,
-        Verb::Validate(verb) => verb.run(connection, out).await,
-        Verb::Resync(verb) => verb.run(connection, out).await,
-        Verb::Statements(verb) => verb.run(connection, out).await,
-        Verb::Audit(verb) => verb.run(connection, out).await,
-        Verb::Cancel(verb) => verb.run(connection, out).await,
-        Verb::SwitchReads(verb) => verb.run(connection, out).await,
-        Verb::Switchover(verb) => verb.run(connection, out, Side::New).await,
-        Verb::Reverse(verb) => verb.run(connection, out, Side::Old).await,
-        Verb::Finish(verb) => verb.run(connection, out).await,
-        Verb::Retry(verb) => verb.run(connection, out).await,
-        Verb::Abandon(verb) => verb.run(connection, out).await,
-        Verb::Hold(verb) => verb.run(connection, out).await,
-        Verb::Proceed(verb) => verb.run(connection, out).await,
-        Verb::Members(verb) => verb.run(connection, out).await,
-        Verb::Completions(verb) => verb.run(out),
-        Verb::Manual(verb) => verb.run(),
-        Verb::Version if out.json => Ok(out.value(&serde_json::json!({ "version": version }))?),
-        Verb::Version => Ok(out.line(&format!("pgleap {version}"))?),
+async fn run(command: Command, connection: &Connection, version: &str, out: &mut Out) -> Outcome {
+    match command {
+        Command::Serve(args) => args.run(connection).await,
+        Command::Pki(args) => args.run(out),
+        Command::Fleet(args) => args.run(connection, out).await,
+        Command::Check(args) => args.run(connection, out).await,
+        Command::Plan(args) => args.run(connection, out).await,
+        Command::Rehearse(args) => args.run(connection, out).await,
+        Command::Start(args) => args.run(connection, out).await,
+        Command::Status(args) => args.run(connection, out).await,
+        Command::Watch(args) => args.run(connection, out).await,
+        Command::Web(args) => args.run(connection, out).await,
+        Command::Explain(args) => args.run(out),
+        Command::Events(args) => args.run(connection, out).await,
+        Command::Logs(args) => args.print(connection, out, true).await,
+        Command::Evidence(args) => args.run(connection, out).await,
+        Command::Diff(args) => args.run(connection, out).await,
+        Command::Validate(args) => args.run(connection, out).await,
+        Command::Resync(args) => args.run(connection, out).await,
+        Command::Statements(args) => args.run(connection, out).await,
+        Command::Audit(args) => args.run(connection, out).await,
+        Command::Cancel(args) => args.run(connection, out).await,
+        Command::SwitchReads(args) => args.run(connection, out).await,
+        Command::Switchover(args) => args.run(connection, out, Side::New).await,
+        Command::Reverse(args) => args.run(connection, out, Side::Old).await,
+        Command::Finish(args) => args.run(connection, out).await,
+        Command::Retry(args) => args.run(connection, out).await,
+        Command::Abandon(args) => args.run(connection, out).await,
+        Command::Hold(args) => args.run(connection, out).await,
+        Command::Proceed(args) => args.run(connection, out).await,
+        Command::Members(args) => args.run(connection, out).await,
+        Command::Completions(args) => args.run(out),
+        Command::Manual(args) => args.run(),
+        Command::Version if out.json => Ok(out.value(&serde_json::json!({ "version": version }))?),
+        Command::Version => Ok(out.line(&format!("pgleap {version}"))?),
     }
 }

@@ -22,3 +22,20 @@ impl Manual {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn writes_a_page_for_every_subcommand() {
+        let dir = tempfile::tempdir().unwrap();
+        Manual { dir: dir.path().join("man") }.run().unwrap();
+        let page = |name: &str| std::fs::read_to_string(dir.path().join(format!("man/{name}.1"))).unwrap();
+        assert!(page("pgleap").contains("PGLEAP_COORDINATOR"));
+        for subcommand in Cli::command().get_subcommands() {
+            assert!(page(&format!("pgleap-{}", subcommand.get_name())).contains(".SH SYNOPSIS"));
+        }
+        assert!(page("pgleap-fleet-apply").contains("FILE"));
+    }
+}

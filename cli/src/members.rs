@@ -16,11 +16,11 @@ const CONTACT_TIMEOUT_SECONDS: f64 = 2.0;
 #[derive(Debug, Args)]
 pub struct Members {
     #[command(subcommand)]
-    verb: Option<Verb>,
+    command: Option<Command>,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum Command {
     /// List the members, the Raft leader and each member's progress; any member can respond
     List,
     /// Register a new member. Then start it on its host: pgleap serve --member N --join HOST:PORT
@@ -49,9 +49,9 @@ enum Verb {
 impl Members {
     pub(super) async fn run(self, connection: &Connection, out: &mut Out) -> Outcome {
         let mut client = connection.members().await?;
-        let (reply, next) = match self.verb.unwrap_or(Verb::List) {
-            Verb::List => return list(connection, out).await,
-            Verb::Add { member, address } => {
+        let (reply, next) = match self.command.unwrap_or(Command::List) {
+            Command::List => return list(connection, out).await,
+            Command::Add { member, address } => {
                 let next = format!(
                     "next, on its host: pgleap serve --member {member} --advertise {address} --join {}",
                     connection.coordinators()
@@ -59,13 +59,13 @@ impl Members {
                 let request = AddRequest { member, address, request_id: request_id() };
                 (client.add(request).await?.into_inner(), next)
             }
-            Verb::Remove { member } => {
+            Command::Remove { member } => {
                 let request = RemoveRequest { member, request_id: request_id() };
                 let next =
                     format!("member {member} was removed; stop it and empty its data directory");
                 (client.remove(request).await?.into_inner(), next)
             }
-            Verb::Transfer { to } => {
+            Command::Transfer { to } => {
                 let request = TransferRequest { to, request_id: request_id() };
                 (client.transfer(request).await?.into_inner(), format!("member {to} is the leader"))
             }

@@ -138,7 +138,7 @@ impl Out {
     }
 
     /// Prints text, wrapped between words on a terminal.
-    pub(super) fn fitted(&mut self, text: &str) -> io::Result<()> {
+    pub(super) fn print_wrapped(&mut self, text: &str) -> io::Result<()> {
         if self.terminal { self.line(&wrapped(text, size().1).join("\n")) } else { self.line(text) }
     }
 

@@ -14,11 +14,11 @@ use pgleap_coordinator::pki;
 #[derive(Debug, Args)]
 pub struct Pki {
     #[command(subcommand)]
-    verb: Verb,
+    command: Command,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum Command {
     /// Create the CA (ca.crt and ca.key). Do not store ca.key on the fleet's hosts
     Init {
         /// Directory in which to create the CA
@@ -64,17 +64,17 @@ fn parse_role(text: &str) -> Result<Role, String> {
 impl Pki {
     pub(super) fn run(self, out: &mut Out) -> Outcome {
         let refused = |error: pki::PkiError| Failure::Refused(error.diagnostic());
-        match self.verb {
-            Verb::Init { dir } => {
+        match self.command {
+            Command::Init { dir } => {
                 pki::init(&dir, Timestamp::now()).map_err(refused)?;
                 out.talk(&format!("created a CA in \"{}\"; do not store ca.key on the fleet's hosts", dir.display()));
             }
-            Verb::Issue { dir, role, name, out: target, days, trust } => {
+            Command::Issue { dir, role, name, out: target, days, trust } => {
                 pki::issue(&dir, role, &name, &target, days, &trust, Timestamp::now()).map_err(refused)?;
                 let days = count(days, "day", "days");
                 out.talk(&format!("issued a certificate for {role} {name} in \"{}\", valid for {days}", target.display()));
             }
-            Verb::Trust { out: target, ca } => {
+            Command::Trust { out: target, ca } => {
                 pki::trust(&target, &ca).map_err(refused)?;
                 out.talk(&format!("\"{}\" now trusts {}", target.display(), count(ca.len(), "CA", "CAs")));
             }

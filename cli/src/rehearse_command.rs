@@ -73,7 +73,7 @@ mod tests {
         let file = pgleap_core::fleet::samples::LEDGER;
         let at = first_standby(file, "ledger").unwrap();
         assert_eq!((at.host.as_str(), at.port), ("10.0.0.4", 5432));
-        let error = first_standby(file, "nobody").unwrap_err();
-        assert!(error.is(Code::ClusterNotInFleet) && error.message.contains("nobody"), "{error}");
+        let error = first_standby(file, "missing").unwrap_err();
+        assert!(error.is(Code::ClusterNotInFleet) && error.message.contains("missing"), "{error}");
     }
 }

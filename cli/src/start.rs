@@ -28,12 +28,12 @@ pub struct Start {
 impl Start {
     pub(super) async fn run(self, connection: &Connection, out: &mut Out) -> Outcome {
         match (&self.clusters[..], self.all) {
-            ([only], false) => self.one(connection, out, only).await,
+            ([cluster], false) => self.start_operation(connection, out, cluster).await,
             _ => self.start_rollout(connection, out).await,
         }
     }
 
-    async fn one(&self, connection: &Connection, out: &mut Out, cluster: &str) -> Outcome {
+    async fn start_operation(&self, connection: &Connection, out: &mut Out, cluster: &str) -> Outcome {
         let request = StartRequest {
             cluster: cluster.to_owned(),
             request_id: request_id(),
@@ -74,7 +74,7 @@ impl Start {
         let waves = operations.iter().map(|operation| operation.wave).max().unwrap_or_default();
         for wave in 1..=waves {
             let clusters: Vec<&str> =
-                operations.iter().filter(|one| one.wave == wave).map(|one| one.cluster.as_str()).collect();
+                operations.iter().filter(|operation| operation.wave == wave).map(|operation| operation.cluster.as_str()).collect();
             out.talk(&format!("  wave {wave}: {}: {}", count(clusters.len(), "cluster", "clusters"), clusters.join(" ")));
         }
         for skipped in &unready {

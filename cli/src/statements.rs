@@ -61,8 +61,13 @@ impl Statements {
                 out.line(&line)?;
             }
         }
-        if reply.statements.iter().any(|one| one.dearer) { Err(Failure::NeedsAttention) } else { Ok(()) }
+        if has_regression(&reply) { Err(Failure::NeedsAttention) } else { Ok(()) }
     }
+}
+
+/// Whether any statement has a more expensive plan on the new major version.
+pub(super) fn has_regression(reply: &CompareStatementsReply) -> bool {
+    reply.statements.iter().any(|statement| statement.dearer)
 }
 
 /// The text output: more expensive plans first, then other changed plans.
@@ -72,9 +77,9 @@ pub(super) fn render(reply: &CompareStatementsReply, out: &Out) -> Vec<String> {
     if *sql_seconds > 0.0 {
         lines.push(format!("the SQL file ran for {}", format::seconds(*sql_seconds)));
     }
-    let (regressed, others): (Vec<_>, Vec<_>) = statements.iter().partition(|one| one.dearer);
-    let others: Vec<_> = others.into_iter().filter(|one| one.changed).collect();
-    let failed: Vec<_> = statements.iter().filter(|one| !one.problem.is_empty()).collect();
+    let (regressed, others): (Vec<_>, Vec<_>) = statements.iter().partition(|statement| statement.dearer);
+    let others: Vec<_> = others.into_iter().filter(|statement| statement.changed).collect();
+    let failed: Vec<_> = statements.iter().filter(|statement| !statement.problem.is_empty()).collect();
     lines.push(format!(
         "{} compared on PostgreSQL {old_major} and {new_major}: {} with a more expensive plan, {} with a \
          different plan",
@@ -82,15 +87,15 @@ pub(super) fn render(reply: &CompareStatementsReply, out: &Out) -> Vec<String> {
         regressed.len(),
         others.len()
     ));
-    for (tone, title, some) in [(Tone::Warn, "more expensive", regressed), (Tone::Dim, "different plan", others)] {
-        for one in some {
+    for (tone, title, group) in [(Tone::Warn, "more expensive", regressed), (Tone::Dim, "different plan", others)] {
+        for statement in group {
             lines.extend([
                 String::new(),
-                out.paint(tone, &format!("{title}: {}", costs(one))),
-                shortened(one),
+                out.paint(tone, &format!("{title}: {}", costs(statement))),
+                shortened(statement),
             ]);
-            lines.extend(one.plan_before.iter().map(|line| out.paint(Tone::Bad, &format!("- {line}"))));
-            lines.extend(one.plan_after.iter().map(|line| out.paint(Tone::Good, &format!("+ {line}"))));
+            lines.extend(statement.plan_before.iter().map(|line| out.paint(Tone::Bad, &format!("- {line}"))));
+            lines.extend(statement.plan_after.iter().map(|line| out.paint(Tone::Good, &format!("+ {line}"))));
         }
     }
     if !failed.is_empty() {
@@ -103,10 +108,10 @@ pub(super) fn render(reply: &CompareStatementsReply, out: &Out) -> Vec<String> {
     lines
 }
 
-fn costs(one: &StatementComparison) -> String {
+fn costs(statement: &StatementComparison) -> String {
     let mut text =
-        format!("estimated cost {:.0} -> {:.0}, {}", one.cost_before, one.cost_after, count(one.calls.round() as u64, "call", "calls"));
-    for (ms, word) in [(one.mean_ms_before, "before"), (one.mean_ms_after, "after")] {
+        format!("estimated cost {:.0} -> {:.0}, {}", statement.cost_before, statement.cost_after, count(statement.calls.round() as u64, "call", "calls"));
+    for (ms, word) in [(statement.mean_ms_before, "before"), (statement.mean_ms_after, "after")] {
         if ms > 0.0 {
             text.push_str(&format!(", {ms:.1} ms {word}"));
         }
@@ -114,12 +119,12 @@ fn costs(one: &StatementComparison) -> String {
     text
 }
 
-fn shortened(one: &StatementComparison) -> String {
-    let words: Vec<&str> = one.text.split_whitespace().collect();
+fn shortened(statement: &StatementComparison) -> String {
+    let words: Vec<&str> = statement.text.split_whitespace().collect();
     let text = words.join(" ");
     let cut: String = text.chars().take(MAX_STATEMENT_CHARS).collect();
     let more = if cut.len() < text.len() { " …" } else { "" };
-    format!("  {}: {cut}{more}", one.database)
+    format!("  {}: {cut}{more}", statement.database)
 }
 
 #[cfg(test)]
@@ -128,7 +133,7 @@ mod tests {
 
     #[test]
     fn more_expensive_plan_comes_first() {
-        let one = |text: &str, dearer: bool, changed: bool| StatementComparison {
+        let statement = |text: &str, dearer: bool, changed: bool| StatementComparison {
             database: "app".into(),
             text: text.into(),
             calls: 7.0,
@@ -142,11 +147,11 @@ mod tests {
             ..StatementComparison::default()
         };
         let refused =
-            StatementComparison { problem: "no type for $1".into(), ..one("SELECT $1", false, false) };
+            StatementComparison { problem: "no type for $1".into(), ..statement("SELECT $1", false, false) };
         let reply = CompareStatementsReply {
             old_major: 15,
             new_major: 18,
-            statements: vec![one("SELECT  a\nFROM t", true, true), one("SELECT 1", false, false), refused],
+            statements: vec![statement("SELECT  a\nFROM t", true, true), statement("SELECT 1", false, false), refused],
             sql_seconds: 0.0,
         };
         let expected = "\

@@ -46,7 +46,7 @@ impl Status {
             reply => reply?,
         };
         let text = render(out, &reply, self.steps);
-        Ok(out.fitted(&text)?)
+        Ok(out.print_wrapped(&text)?)
     }
 }
 
@@ -54,10 +54,10 @@ impl Status {
 pub(super) async fn fetch(
     client: &mut FleetClient<Leading>,
     name: String,
-    brief_wanted: bool,
+    brief_only: bool,
 ) -> Result<StatusReply, Failure> {
     let brief = client.status(StatusRequest { name: name.clone(), brief: true }).await?.into_inner();
-    if brief_wanted || brief.operations.len() > summary::MAX_DETAILED_OPERATIONS {
+    if brief_only || brief.operations.len() > summary::MAX_DETAILED_OPERATIONS {
         return Ok(brief);
     }
     Ok(client.status(StatusRequest { name, brief: false }).await?.into_inner())

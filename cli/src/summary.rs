@@ -20,7 +20,7 @@ pub(super) fn render(out: &Out, reply: &StatusReply, lines: &mut Vec<String>) {
     lines.push(format!(
         "{}  {}",
         out.paint(Tone::Strong, &format!("{total} operations")),
-        counted(out, &summary.states)
+        state_counts(out, &summary.states)
     ));
     let limit = match summary.limit {
         0 => String::new(),
@@ -34,7 +34,7 @@ pub(super) fn render(out: &Out, reply: &StatusReply, lines: &mut Vec<String>) {
     lines.push(String::new());
     // Operations that need an operator come first. Queued ones appear only in the counts above.
     let mut shown: Vec<&OperationStatus> =
-        reply.operations.iter().filter(|one| priority(one) < LOWEST_PRIORITY).collect();
+        reply.operations.iter().filter(|operation| priority(operation) < LOWEST_PRIORITY).collect();
     shown.sort_by_key(|operation| priority(operation));
     lines.extend(shown.iter().take(MAX_LINES).map(|operation| line(out, operation)));
     if shown.len() > MAX_LINES {
@@ -103,7 +103,7 @@ fn render_rollout(out: &Out, rollout: &RolloutStatus, lines: &mut Vec<String>) {
             _ => out.paint(Tone::Dim, "·"),
         };
         let name = label(out, &format!("wave {n}"));
-        lines.push(format!("  {name} {icon} {:<4} {}", wave.total, counted(out, &wave.states)));
+        lines.push(format!("  {name} {icon} {:<4} {}", wave.total, state_counts(out, &wave.states)));
     }
     if !rollout.reason.is_empty() {
         lines.push(format!("  {} {}", label(out, "waiting"), out.paint(tone, &rollout.reason)));
@@ -122,17 +122,17 @@ fn render_waiting(out: &Out, summary: &FleetSummary, lines: &mut Vec<String>) {
     for waiting in queue {
         let more = usize::try_from(waiting.count).unwrap_or_default().saturating_sub(waiting.clusters.len());
         let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-        let who = waiting.clusters.join(", ");
+        let clusters = waiting.clusters.join(", ");
         lines.push(format!(
             "  {} {}: {}{more}",
             label(out, "waiting"),
             out.paint(Tone::Warn, &waiting.reason),
-            who
+            clusters
         ));
     }
 }
 
-fn counted(out: &Out, states: &[StateCount]) -> String {
+fn state_counts(out: &Out, states: &[StateCount]) -> String {
     let one = |state: &StateCount| {
         let text = format!("{} {}", state.count, state.state);
         match state.state() {

@@ -69,9 +69,9 @@ impl Switchover {
             }
             outcome => outcome,
         }
-        }
+    }
 
-        async fn switch(self, connection: &Connection, out: &mut Out, to: Side) -> Outcome {
+    async fn switch(self, connection: &Connection, out: &mut Out, to: Side) -> Outcome {
         let request = SwitchoverRequest {
             name: self.name.clone(),
             to: to.into(),
@@ -148,12 +148,12 @@ fn progress(current: &SwitchoverStatus) -> String {
         text.push_str(&format!("; {}", current.reason));
         text.extend(current.evidence.iter().map(|line| format!("\n    {line}")));
     }
-    text.extend(current.waiting.iter().map(|who| format!("\n    waiting: {who}")));
+    text.extend(current.waiting.iter().map(|cause| format!("\n    waiting: {cause}")));
     text
 }
 
 /// The downtime of all attempts together, and the longest pause if there was more than one.
-fn waited(last: &LastSwitchover) -> String {
+fn downtime(last: &LastSwitchover) -> String {
     let all = format!("clients waited {:.1} ms", last.pause_ms);
     match last.longest_wait_ms {
         Some(longest) if longest < last.pause_ms => {
@@ -182,7 +182,7 @@ pub(super) fn render_dry_run(out: &Out, reply: &TrySwitchoverReply) -> String {
     if !reply.in_the_way.is_empty() {
         let waits = out.paint(Tone::Warn, "the switchover would wait for these transactions first:");
         text.push_str(&format!("\n{waits}"));
-        text.extend(reply.in_the_way.iter().map(|who| format!("\n    {who}")));
+        text.extend(reply.in_the_way.iter().map(|transaction| format!("\n    {transaction}")));
     }
     text.extend(reply.notes.iter().map(|note| format!("\n{}", out.paint(Tone::Dim, note))));
     text
@@ -196,12 +196,12 @@ pub(super) fn render_result(out: &Out, last: &LastSwitchover) -> String {
             .paint(Tone::Bad, &format!("aborted after {attempts}: {}", with_code(&last.reason, &last.code)));
         text.extend(last.evidence.iter().map(|line| format!("\n    {line}")));
         if last.pause_ms > 0.0 {
-            text.push_str(&format!("\n    {}", waited(last)));
+            text.push_str(&format!("\n    {}", downtime(last)));
         }
         return text;
     }
     let pause = if last.pause_ms >= 0.0 {
-        waited(last)
+        downtime(last)
     } else {
         "the downtime is unknown because an agent was restarted or runs an earlier release".to_owned()
     };
@@ -212,4 +212,22 @@ pub(super) fn render_result(out: &Out, last: &LastSwitchover) -> String {
         text.push_str(&format!("\n    {}", out.paint(Tone::Warn, &direct)));
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn help_describes_every_value_of_accept() {
+        for name in ["switchover", "reverse"] {
+            let command = crate::help::command();
+            let mut arguments = command.find_subcommand(name).unwrap().get_arguments();
+            let accept = arguments.find(|argument| argument.get_id() == "accept").unwrap();
+            let help = accept.get_long_help().unwrap().to_string();
+            let terms = help.lines().filter_map(|line| line.split_once(": "));
+            let described: Vec<&str> = terms.flat_map(|(values, _)| values.split(", ")).collect();
+            for value in pgleap_coordinator::api::acceptable() {
+                assert!(described.contains(&value), "{name} --help lacks {value}: {help}");
+            }
+        }
+    }
 }

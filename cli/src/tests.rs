@@ -40,7 +40,7 @@ impl User {
 
     async fn run(&self, line: &str) -> Outcome {
         let cli = self.cli(line);
-        run(cli.verb, &cli.connection, "1.0", &mut Out::new(cli.json)).await
+        run(cli.command, &cli.connection, "1.0", &mut Out::new(cli.json)).await
     }
 
     async fn apply(&self, fleet: &str) {
@@ -53,7 +53,7 @@ impl User {
     async fn json(&self, line: &str) -> Outcome {
         let cli = self.cli(&format!("--json {line}"));
         let mut out = Out::captured(cli.json);
-        let outcome = run(cli.verb, &cli.connection, "1.0", &mut out).await;
+        let outcome = run(cli.command, &cli.connection, "1.0", &mut out).await;
         let printed = out.data();
         assert!(printed.ends_with('\n'), "{line} printed {printed:?}");
         for text in printed.lines() {
@@ -67,7 +67,7 @@ impl User {
     async fn stdout(&self, line: &str) -> String {
         let cli = self.cli(line);
         let mut out = Out::captured(cli.is_json());
-        run(cli.verb, &cli.connection, "1.0", &mut out).await.unwrap();
+        run(cli.command, &cli.connection, "1.0", &mut out).await.unwrap();
         out.data()
     }
 
@@ -114,7 +114,7 @@ fn invalid_usage_is_rejected() {
 fn aliases_parse_like_the_original_spelling() {
     let parse = |line: &str| {
         let cli = Cli::try_parse_from(std::iter::once("pgleap").chain(line.split(' '))).unwrap();
-        format!("{:?} {}", cli.verb, cli.is_json())
+        format!("{:?} {}", cli.command, cli.is_json())
     };
     for (alias, original) in [
         ("list", "status"),
@@ -125,6 +125,8 @@ fn aliases_parse_like_the_original_spelling() {
         ("abort ledger", "cancel ledger"),
         ("pause ledger", "hold ledger"),
         ("resume ledger", "proceed ledger"),
+        ("log ledger -f", "logs ledger --follow"),
+        ("plan ledger -s", "plan ledger --summary"),
         ("check ledger --fix-sql", "check ledger --cures"),
         ("retry ledger --copy-rows", "retry ledger --carry"),
         ("status -o json", "status --json"),
@@ -133,6 +135,10 @@ fn aliases_parse_like_the_original_spelling() {
         ("switch-reads ledger --percent 10%", "switch-reads ledger --percent 10"),
         ("validate ledger --sample 5%", "validate ledger --sample 5"),
         ("web --hours 1d", "web --hours 24"),
+        (
+            "pki issue --dir ca --role agent --name db1 --out db1 --days 90d",
+            "pki issue --dir ca --role agent --name db1 --out db1 --days 90",
+        ),
     ] {
         assert_eq!(parse(alias), parse(original), "{alias}");
     }
@@ -169,6 +175,7 @@ async fn familiar_spellings_work_through_an_upgrade() {
     alice.run("upgrade ledger --accept-warnings").await.unwrap();
     alice.run("watch ledger --until-idle").await.unwrap();
     assert!(alice.refused("rollback ledger").await.hint.contains("pgleap cancel ledger"));
+    alice.run("switch-reads ledger 20").await.unwrap();
     alice.run("switch-reads ledger 10%").await.unwrap();
     let status: serde_json::Value = serde_json::from_str(&alice.stdout("list -o json").await).unwrap();
     assert_eq!(status["operations"][0]["traffic"]["reads"], 10);

@@ -2,6 +2,7 @@
 
 use pgleap_common::units::{bytes, count};
 use pgleap_proto::fleet::{BalancerStatus, NodeStatus, OperationStatus, TrafficStatus};
+use pgleap_proto::timing::part_name;
 use pgleap_proto::traffic::Comparison;
 
 use super::format;
@@ -25,13 +26,13 @@ pub(super) fn render(out: &Out, traffic: &TrafficStatus, lines: &mut Vec<String>
     for balancer in &traffic.balancers {
         lines.push(format!("  {} {}", label(out, "reads"), reads(out, traffic.reads, balancer)));
     }
-    lines.extend(traffic.nodes.iter().map(|one| format!("  {} {}", label(out, "node"), node(out, one))));
+    lines.extend(traffic.nodes.iter().map(|status| format!("  {} {}", label(out, "node"), node(out, status))));
     lines
-        .extend(traffic.comparisons.iter().map(|one| format!("  {} {}", label(out, "rows"), rows(out, one))));
+        .extend(traffic.comparisons.iter().map(|result| format!("  {} {}", label(out, "rows"), rows(out, result))));
     if let Some(current) = &traffic.switchover {
         let text = format!("to the {} cluster by {}: attempt {} of {}, {}", current.to, current.by, current.tries, current.most, stage(current));
         lines.push(format!("  {} {}", label(out, "switch"), out.paint(Tone::Warn, &text)));
-        lines.extend(current.waiting.iter().map(|who| format!("           {}", out.paint(Tone::Warn, who))));
+        lines.extend(current.waiting.iter().map(|cause| format!("           {}", out.paint(Tone::Warn, cause))));
         lines.extend(
             format::held_clients(&current.clients).map(|text| format!("  {} {text}", label(out, "clients"))),
         );
@@ -48,25 +49,11 @@ pub(super) fn render(out: &Out, traffic: &TrafficStatus, lines: &mut Vec<String>
             .timings
             .iter()
             .filter(|part| !part.name.contains('.'))
-            .map(|part| format!("{} {:.1} ms", pause_part(&part.name), part.us as f64 / 1000.0))
+            .map(|part| format!("{} {:.1} ms", part_name(&part.name), part.us as f64 / 1000.0))
             .collect();
         if !parts.is_empty() {
             lines.push(format!("           {}", out.paint(Tone::Dim, &parts.join(", "))));
         }
-    }
-}
-
-/// The documented name of a part of the pause. Timings are stored under the names of the gRPC methods.
-fn pause_part(timing: &str) -> &str {
-    match timing {
-        "arm" => "prepare",
-        "fence" => "lock out",
-        "settle" => "catch up",
-        "seal" => "confirm",
-        "decide" => "decision",
-        "lead" => "open",
-        "follow" => "reverse",
-        other => other,
     }
 }
 

@@ -68,7 +68,7 @@ impl Draft<'_> {
     }
 
     /// The new primary after its handover to Patroni, if Patroni manages the new cluster.
-    pub fn served_leader(&self) -> Node {
+    pub fn managed_primary(&self) -> Node {
         self.cluster.served_node(self.new_leader)
     }
 
@@ -119,7 +119,7 @@ impl Draft<'_> {
     /// The slot that a new standby uses on the started new primary. Patroni creates slots of its own.
     /// Without Patroni this slot remains after the operation, so it has the name of the node and no prefix of
     /// pgleap.
-    pub fn lasting_slot(&self, node: &NewNodeSpec) -> String {
+    pub fn permanent_slot(&self, node: &NewNodeSpec) -> String {
         if self.cluster.new.patroni.is_some() { self.physical_slot(node) } else { slot_of_node(&node.name) }
     }
 
@@ -164,19 +164,19 @@ impl Draft<'_> {
             tag: self.tag.to_owned(),
             reverse_tag: self.reverse_tag(),
             databases: databases.collect(),
-            old_leader: Some(self.old_leader_party()),
-            new_leader: Some(self.new_leader_party()),
+            old_leader: Some(self.old_primary_endpoint()),
+            new_leader: Some(self.new_primary_endpoint()),
             old_login: self.cluster.new.replication.user.clone(),
             new_login: self.cluster.old.replication.user.clone(),
         }
     }
 
-    pub fn old_leader_party(&self) -> Leader {
+    pub fn old_primary_endpoint(&self) -> Leader {
         Leader { node: Some(self.old_leader_node()), agent: self.old_leader.agent.clone() }
     }
 
-    pub fn new_leader_party(&self) -> Leader {
-        Leader { node: Some(self.served_leader()), agent: self.new_leader.agent.clone() }
+    pub fn new_primary_endpoint(&self) -> Leader {
+        Leader { node: Some(self.managed_primary()), agent: self.new_leader.agent.clone() }
     }
 
     pub fn connectable_names(&self) -> Vec<String> {

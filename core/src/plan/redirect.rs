@@ -37,15 +37,15 @@ struct Swap<'a> {
 
 impl Swap<'_> {
     fn step(&self, step: &mut PlannedStep) {
-        let mut runs_there = false;
+        let mut runs_on_primary = false;
         match &mut step.action.kind {
-            Some(Kind::Publish(publish)) => runs_there = self.node(&mut publish.node),
-            Some(Kind::CreateMarker(create)) => runs_there = self.node(&mut create.node),
-            Some(Kind::CreateSlots(create)) => runs_there = self.node(&mut create.node),
-            Some(Kind::ProtectFromPatroni(protect)) => runs_there = self.node(&mut protect.node),
+            Some(Kind::Publish(publish)) => runs_on_primary = self.node(&mut publish.node),
+            Some(Kind::CreateMarker(create)) => runs_on_primary = self.node(&mut create.node),
+            Some(Kind::CreateSlots(create)) => runs_on_primary = self.node(&mut create.node),
+            Some(Kind::ProtectFromPatroni(protect)) => runs_on_primary = self.node(&mut protect.node),
             Some(Kind::Subscribe(subscribe)) => {
-                runs_there = self.node(&mut subscribe.node);
-                if !runs_there {
+                runs_on_primary = self.node(&mut subscribe.node);
+                if !runs_on_primary {
                     self.publisher(&mut subscribe.publisher);
                 }
             }
@@ -72,7 +72,7 @@ impl Swap<'_> {
             _ if step.finish == Finish::StopOld => return self.retire(step),
             _ => return,
         }
-        if runs_there {
+        if runs_on_primary {
             step.host.clone_from(&self.to.host);
             step.agent.clone_from(&self.to.agent);
         }

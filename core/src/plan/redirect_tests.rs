@@ -16,7 +16,7 @@ const SERVER_BOUND_STEPS: [&str; 8] = [
     "convert.recover_to",
     "convert.drop_physical_slot",
     "convert.start_standby",
-    // Says from where the files come.
+    // Names the source of the files.
     "upgrade.refresh_collations",
 ];
 
@@ -48,7 +48,7 @@ proptest! {
         (old, to) in (2usize..12).prop_flat_map(|old| (Just(old), 1..old)),
         moves: bool, new in 1usize..4, databases in 0usize..5, patroni: bool, same: bool
     ) {
-        let case = case_of(moves, old, new, databases).on_both_sides(patroni);
+        let case = case_of(moves, old, new, databases).with_patroni(patroni);
         let case = if same { case } else { with_distinct_paths(case) };
         let first = plan(&case);
         let other = plan(&with_primary(&case, to));

@@ -34,21 +34,21 @@ impl<'a> Subject<'a> {
 }
 
 /// Builds an action, or the equivalent commands, for one kind of subject.
-pub(super) enum Make<T> {
+pub(super) enum Builder<T> {
     New(fn(&Draft<'_>, &NewNodeSpec) -> T),
     Old(fn(&Draft<'_>, &OldNodeSpec) -> T),
     Pooler(fn(&Draft<'_>, &PoolerSpec) -> T),
     Balancer(fn(&Draft<'_>, &BalancerSpec) -> T),
 }
 
-impl<T> Make<T> {
+impl<T> Builder<T> {
     /// None: the subject is of another kind.
     pub(super) fn of(&self, draft: &Draft<'_>, subject: Subject<'_>) -> Option<T> {
         match (self, subject) {
-            (Make::New(make), Subject::New(node)) => Some(make(draft, node)),
-            (Make::Old(make), Subject::Old(node)) => Some(make(draft, node)),
-            (Make::Pooler(make), Subject::Pooler(pooler)) => Some(make(draft, pooler)),
-            (Make::Balancer(make), Subject::Balancer(balancer)) => Some(make(draft, balancer)),
+            (Builder::New(build), Subject::New(node)) => Some(build(draft, node)),
+            (Builder::Old(build), Subject::Old(node)) => Some(build(draft, node)),
+            (Builder::Pooler(build), Subject::Pooler(pooler)) => Some(build(draft, pooler)),
+            (Builder::Balancer(build), Subject::Balancer(balancer)) => Some(build(draft, balancer)),
             _ => None,
         }
     }

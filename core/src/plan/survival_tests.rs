@@ -34,27 +34,27 @@ impl World {
         &mut self.replies[index]
     }
 
-    fn verdict(&self, timeline: u32) -> Survival {
+    fn evaluate(&self, timeline: u32) -> Survival {
         let nodes = self.topology.nodes.iter().zip(&self.replies);
         let observed: Vec<Seen<'_>> = nodes.map(|((side, at), reply)| Seen { side: *side, at, reply }).collect();
         survival(&self.plan, timeline, &observed)
     }
 
     fn assert_lost(&self, code: Code, part: &str) {
-        let Survival::Lost(error) = self.verdict(2) else { panic!("{:?}", self.verdict(2)) };
+        let Survival::Lost(error) = self.evaluate(2) else { panic!("{:?}", self.evaluate(2)) };
         assert!(error.is(code) && error.to_string().contains(part), "{error:?}");
     }
 
     fn assert_unclear(&self, code: Code, part: &str) {
-        let Survival::Unclear(error) = self.verdict(2) else { panic!("{:?}", self.verdict(2)) };
+        let Survival::Unclear(error) = self.evaluate(2) else { panic!("{:?}", self.evaluate(2)) };
         assert!(error.is(code) && error.to_string().contains(part), "{error:?}");
     }
 
     fn survives(&self, to: &str) {
         assert!(
-            matches!(self.verdict(2), Survival::Survives { to: leader, .. } if leader == to),
+            matches!(self.evaluate(2), Survival::Survives { to: leader, .. } if leader == to),
             "{:?}",
-            self.verdict(2)
+            self.evaluate(2)
         );
     }
 }
@@ -88,8 +88,8 @@ fn reply(side: Side, name: &str, topology: &TrafficTopology) -> ObserveReply {
 #[test]
 fn survives_if_the_promoted_node_has_every_slot_and_all_applied_wal() {
     let world = World::new();
-    let Survival::Survives { to, timeline, evidence } = world.verdict(2) else {
-        panic!("{:?}", world.verdict(2))
+    let Survival::Survives { to, timeline, evidence } = world.evaluate(2) else {
+        panic!("{:?}", world.evaluate(2))
     };
     assert_eq!((to.as_str(), timeline), ("old-1", 3));
     assert_eq!(evidence.len(), 1 + world.topology.cluster.databases.len());
@@ -168,7 +168,7 @@ fn unclear_while_facts_are_unknown() {
 #[test]
 fn lost_without_the_timeline_of_the_former_primary() {
     let world = World::new();
-    assert!(matches!(world.verdict(0), Survival::Lost(error) if error.is(Code::PlanWithoutFailover)));
+    assert!(matches!(world.evaluate(0), Survival::Lost(error) if error.is(Code::PlanWithoutFailover)));
 }
 
 #[test]
@@ -199,5 +199,5 @@ fn slots_do_not_survive_before_17() {
             create.failover = false;
         }
     }
-    assert!(matches!(world.verdict(2), Survival::Lost(error) if error.is_unspecified()));
+    assert!(matches!(world.evaluate(2), Survival::Lost(error) if error.is_unspecified()));
 }

@@ -3,7 +3,7 @@
 
 use pgleap_proto::step::Action;
 
-use super::subject::Make;
+use super::subject::Builder;
 use super::types::{Finish, Phase};
 
 mod check;
@@ -39,8 +39,8 @@ pub struct Row {
     /// Whether a move, where old and new major are the same, has this step. If not, the steps after it follow
     /// those that it would have followed.
     pub in_moves: bool,
-    pub(super) action: Make<Action>,
-    pub(super) commands: Make<Vec<String>>,
+    pub(super) action: Builder<Action>,
+    pub(super) commands: Builder<Vec<String>>,
 }
 
 /// The nodes for which a row generates a step.

@@ -38,12 +38,12 @@ pub(in crate::plan) fn reverse_subscribe(draft: &Draft<'_>, node: &NewNodeSpec) 
     }))
 }
 
-pub(in crate::plan) fn keep_old(draft: &Draft<'_>, node: &OldNodeSpec) -> Action {
+pub(in crate::plan) fn monitor_old(draft: &Draft<'_>, node: &OldNodeSpec) -> Action {
     let leader = node.name == draft.old_leader.name;
     of(Kind::KeepTraffic(keep_traffic(draft, draft.cluster.old_node(node), Side::Old, leader)))
 }
 
-pub(in crate::plan) fn keep_new(draft: &Draft<'_>, node: &NewNodeSpec) -> Action {
+pub(in crate::plan) fn monitor_new(draft: &Draft<'_>, node: &NewNodeSpec) -> Action {
     let leader = node.name == draft.new_leader.name;
     of(Kind::KeepTraffic(keep_traffic(draft, draft.cluster.served_node(node), Side::New, leader)))
 }
@@ -64,8 +64,8 @@ pub(in crate::plan) fn stage_pooler(draft: &Draft<'_>, pooler: &PoolerSpec) -> A
     of(Kind::StagePooler(StagePooler {
         operation: draft.operation.to_owned(),
         pooler: Some(pooler.message()),
-        old_leader: Some(draft.old_leader_party()),
-        new_leader: Some(draft.new_leader_party()),
+        old_leader: Some(draft.old_primary_endpoint()),
+        new_leader: Some(draft.new_primary_endpoint()),
         refuse_session_pools: draft.cluster.traffic.refuse_session_pools,
         close_session_pools: draft.cluster.traffic.close_session_pools,
         ..StagePooler::default()

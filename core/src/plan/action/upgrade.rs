@@ -77,19 +77,19 @@ pub(in crate::plan) fn start_leader(draft: &Draft<'_>, node: &NewNodeSpec) -> Ac
 }
 
 pub(in crate::plan) fn hand_over(draft: &Draft<'_>, _: &NewNodeSpec) -> Action {
-    of(Kind::HandOver(HandOver { node: Some(draft.served_leader()) }))
+    of(Kind::HandOver(HandOver { node: Some(draft.managed_primary()) }))
 }
 
 pub(in crate::plan) fn protect_from_new_patroni(draft: &Draft<'_>, _: &NewNodeSpec) -> Action {
     // The standbys need their slots until each has been handed over to Patroni.
     let physical = draft.cluster.new_replicas().iter().map(|replica| draft.physical_slot(replica)).collect();
-    protect(draft.served_leader(), Side::New, physical, &draft.reverse_slots)
+    protect(draft.managed_primary(), Side::New, physical, &draft.reverse_slots)
 }
 
 pub(in crate::plan) fn new_slot(draft: &Draft<'_>, node: &NewNodeSpec) -> Action {
     of(Kind::CreatePhysicalSlot(CreatePhysicalSlot {
-        node: Some(draft.served_leader()),
-        slot: draft.lasting_slot(node),
+        node: Some(draft.managed_primary()),
+        slot: draft.permanent_slot(node),
     }))
 }
 
@@ -97,7 +97,7 @@ pub(in crate::plan) fn clone_new(draft: &Draft<'_>, node: &NewNodeSpec) -> Actio
     of(Kind::CloneNode(CloneNode {
         node: Some(Node { tablespaces: draft.cloned_tablespaces(node), ..draft.cluster.new_node(node) }),
         upstream: Some(draft.cluster.reach_new(draft.new_leader)),
-        slot: draft.lasting_slot(node),
+        slot: draft.permanent_slot(node),
         // initdb chooses the system identifier, so the plan does not know it. 0 means "do not compare".
         system_identifier: 0,
         only_if_unverified: true,
@@ -111,7 +111,7 @@ pub(in crate::plan) fn start_replica(draft: &Draft<'_>, node: &NewNodeSpec) -> A
     of(Kind::StartReplica(StartReplica {
         node: Some(draft.cluster.new_node(node)),
         upstream: Some(draft.cluster.reach_new(draft.new_leader)),
-        slot: draft.lasting_slot(node),
+        slot: draft.permanent_slot(node),
         verified: false,
         moved: draft.moved(),
     }))
@@ -126,7 +126,7 @@ pub(in crate::plan) fn hand_over_replica(draft: &Draft<'_>, node: &NewNodeSpec) 
 
 pub(in crate::plan) fn drop_new_slot(draft: &Draft<'_>, node: &NewNodeSpec) -> Action {
     of(Kind::DropPhysicalSlot(DropPhysicalSlot {
-        node: Some(draft.served_leader()),
+        node: Some(draft.managed_primary()),
         slot: draft.physical_slot(node),
     }))
 }

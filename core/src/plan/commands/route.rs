@@ -65,11 +65,11 @@ pub(in crate::plan) fn subscribe(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<S
     super::subscribe(&old, &publisher, major, &draft.reverse_slots, &draft.reverse_tag())
 }
 
-pub(in crate::plan) fn keep_old(draft: &Draft<'_>, _: &OldNodeSpec) -> Vec<String> {
+pub(in crate::plan) fn monitor_old(draft: &Draft<'_>, _: &OldNodeSpec) -> Vec<String> {
     keep(draft, "old")
 }
 
-pub(in crate::plan) fn keep_new(draft: &Draft<'_>, _: &NewNodeSpec) -> Vec<String> {
+pub(in crate::plan) fn monitor_new(draft: &Draft<'_>, _: &NewNodeSpec) -> Vec<String> {
     keep(draft, "new")
 }
 

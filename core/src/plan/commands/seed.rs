@@ -17,8 +17,8 @@ pub(super) fn protect(rest: &str, physical: Vec<String>, logical: &[DatabaseSlot
     let logical = logical.iter().map(|slot| {
         serde_json::json!({"name": slot.slot, "type": "logical", "database": slot.database, "plugin": "pgoutput"})
     });
-    let spared: Vec<serde_json::Value> = physical.chain(logical).collect();
-    let merged = serde_json::json!({ "ignore_slots": spared });
+    let ignored: Vec<serde_json::Value> = physical.chain(logical).collect();
+    let merged = serde_json::json!({ "ignore_slots": ignored });
     vec![
         format!("curl -s {}", sh(&format!("{rest}/config"))),
         format!(

@@ -120,7 +120,7 @@ pub(in crate::plan) fn drop_slot(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<S
 }
 
 pub(in crate::plan) fn slot(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<String> {
-    let slot = literal(&draft.lasting_slot(node));
+    let slot = literal(&draft.permanent_slot(node));
     vec![psql(
         &draft.leader_node(),
         "postgres",
@@ -135,7 +135,7 @@ pub(in crate::plan) fn clone(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<Strin
         program(&new, "pg_basebackup"),
         sh(&new.data_dir),
         sh(&conninfo(&draft.cluster.reach_new(draft.new_leader), None, "")),
-        draft.lasting_slot(node),
+        draft.permanent_slot(node),
     );
     for map in draft.cloned_tablespaces(node) {
         command.push_str(&format!(" -T {}", sh(&format!("{}={}", map.from, map.to))));
@@ -151,7 +151,7 @@ pub(in crate::plan) fn start_replica(draft: &Draft<'_>, node: &NewNodeSpec) -> V
     vec![
         format!("touch {}", sh(&format!("{}/standby.signal", new.data_dir))),
         format!("# primary_conninfo = '{}'", conninfo(&draft.cluster.reach_new(draft.new_leader), None, "")),
-        format!("# primary_slot_name = '{}'", draft.lasting_slot(node)),
+        format!("# primary_slot_name = '{}'", draft.permanent_slot(node)),
         start_server(&new, ""),
     ]
 }

@@ -3,7 +3,7 @@
 use super::Each::Leader;
 use super::Phase::Check;
 use super::{At, Row};
-use crate::plan::subject::Make;
+use crate::plan::subject::Builder;
 use crate::plan::types::Finish;
 use crate::plan::{action, commands};
 
@@ -18,6 +18,6 @@ pub(super) static ROWS: &[Row] = &[Row {
     after: &[],
     finish: Finish::Keep,
     in_moves: false,
-    action: Make::New(action::rehearse),
-    commands: Make::New(commands::check::rehearse),
+    action: Builder::New(action::rehearse),
+    commands: Builder::New(commands::check::rehearse),
 }];

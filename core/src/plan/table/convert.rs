@@ -5,7 +5,7 @@ use super::After::{All, Leader as OfLeader, Same};
 use super::Each::{Leader, Replica};
 use super::Phase::{Convert, Seed};
 use super::{At, Row};
-use crate::plan::subject::Make;
+use crate::plan::subject::Builder;
 use crate::plan::types::Finish;
 use crate::plan::{action, commands};
 
@@ -25,8 +25,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[All(Seed, "start_standby"), OfLeader(Seed, "check_upgrade")],
         finish: Finish::TakeBack,
         in_moves: true,
-        action: Make::New(action::publish),
-        commands: Make::New(commands::convert::publish),
+        action: Builder::New(action::publish),
+        commands: Builder::New(commands::convert::publish),
     },
     Row {
         phase: Convert,
@@ -39,8 +39,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Convert, "publish")],
         finish: Finish::TakeBack,
         in_moves: true,
-        action: Make::New(action::create_marker),
-        commands: Make::New(commands::route::create_marker),
+        action: Builder::New(action::create_marker),
+        commands: Builder::New(commands::route::create_marker),
     },
     Row {
         phase: Convert,
@@ -54,8 +54,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Convert, "create_marker")],
         finish: Finish::Keep,
         in_moves: true,
-        action: Make::New(action::halt_standby),
-        commands: Make::New(commands::convert::halt),
+        action: Builder::New(action::halt_standby),
+        commands: Builder::New(commands::convert::halt),
     },
     Row {
         phase: Convert,
@@ -69,8 +69,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Convert, "create_marker"), All(Convert, "halt_standby")],
         finish: Finish::Keep,
         in_moves: true,
-        action: Make::New(action::halt_standby),
-        commands: Make::New(commands::convert::halt),
+        action: Builder::New(action::halt_standby),
+        commands: Builder::New(commands::convert::halt),
     },
     Row {
         phase: Convert,
@@ -83,8 +83,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[All(Convert, "halt_standby")],
         finish: Finish::TakeBack,
         in_moves: true,
-        action: Make::New(action::create_slots),
-        commands: Make::New(commands::convert::create_slots),
+        action: Builder::New(action::create_slots),
+        commands: Builder::New(commands::convert::create_slots),
     },
     Row {
         phase: Convert,
@@ -99,8 +99,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Convert, "create_slots")],
         finish: Finish::Keep,
         in_moves: true,
-        action: Make::New(action::recover_to),
-        commands: Make::New(commands::convert::recover_to),
+        action: Builder::New(action::recover_to),
+        commands: Builder::New(commands::convert::recover_to),
     },
     Row {
         phase: Convert,
@@ -114,8 +114,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Convert, "recover_to")],
         finish: Finish::Keep,
         in_moves: true,
-        action: Make::New(action::clean_promoted),
-        commands: Make::New(commands::convert::clean_promoted),
+        action: Builder::New(action::clean_promoted),
+        commands: Builder::New(commands::convert::clean_promoted),
     },
     Row {
         phase: Convert,
@@ -128,8 +128,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Convert, "recover_to")],
         finish: Finish::Keep,
         in_moves: true,
-        action: Make::New(action::drop_seed_slot),
-        commands: Make::New(commands::convert::drop_slot),
+        action: Builder::New(action::drop_seed_slot),
+        commands: Builder::New(commands::convert::drop_slot),
     },
     Row {
         phase: Convert,
@@ -142,7 +142,7 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Convert, "clean_promoted"), Same(Seed, "start_standby")],
         finish: Finish::Keep,
         in_moves: true,
-        action: Make::New(action::start_seed),
-        commands: Make::New(commands::convert::follow),
+        action: Builder::New(action::start_seed),
+        commands: Builder::New(commands::convert::follow),
     },
 ];

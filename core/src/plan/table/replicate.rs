@@ -4,7 +4,7 @@ use super::After::Leader as OfLeader;
 use super::Each::Leader;
 use super::Phase::{Replicate, Upgrade};
 use super::{At, Row};
-use crate::plan::subject::Make;
+use crate::plan::subject::Builder;
 use crate::plan::types::Finish;
 use crate::plan::{action, commands};
 
@@ -21,8 +21,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Upgrade, "analyze"), OfLeader(Upgrade, "create_marker")],
         finish: Finish::TakeBack,
         in_moves: true,
-        action: Make::New(action::subscribe),
-        commands: Make::New(commands::replicate::subscribe),
+        action: Builder::New(action::subscribe),
+        commands: Builder::New(commands::replicate::subscribe),
     },
     Row {
         phase: Replicate,
@@ -35,8 +35,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Replicate, "subscribe")],
         finish: Finish::Keep,
         in_moves: true,
-        action: Make::New(action::enable_subscriptions),
-        commands: Make::New(commands::replicate::enable),
+        action: Builder::New(action::enable_subscriptions),
+        commands: Builder::New(commands::replicate::enable),
     },
     Row {
         phase: Replicate,
@@ -49,8 +49,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Replicate, "enable_subscriptions")],
         finish: Finish::Keep,
         in_moves: true,
-        action: Make::New(action::catch_up),
-        commands: Make::New(commands::replicate::catch_up),
+        action: Builder::New(action::catch_up),
+        commands: Builder::New(commands::replicate::catch_up),
     },
     Row {
         phase: Replicate,
@@ -63,7 +63,7 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Replicate, "catch_up")],
         finish: Finish::Keep,
         in_moves: true,
-        action: Make::New(action::validate),
-        commands: Make::New(commands::replicate::validate),
+        action: Builder::New(action::validate),
+        commands: Builder::New(commands::replicate::validate),
     },
 ];

@@ -2,7 +2,7 @@
 
 use super::Phase::Retire;
 use super::{At, Each, Row};
-use crate::plan::subject::Make;
+use crate::plan::subject::Builder;
 use crate::plan::types::Finish;
 use crate::plan::{action, commands};
 
@@ -18,8 +18,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[],
         finish: Finish::StopOld,
         in_moves: true,
-        action: Make::Old(action::retire_old),
-        commands: Make::Old(commands::route::retire_old),
+        action: Builder::Old(action::retire_old),
+        commands: Builder::Old(commands::route::retire_old),
     },
     Row {
         phase: Retire,
@@ -32,7 +32,7 @@ pub(super) static ROWS: &[Row] = &[
         after: &[],
         finish: Finish::StopNew,
         in_moves: true,
-        action: Make::New(action::retire_new),
-        commands: Make::New(commands::route::retire_new),
+        action: Builder::New(action::retire_new),
+        commands: Builder::New(commands::route::retire_new),
     },
 ];

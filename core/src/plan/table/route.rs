@@ -4,7 +4,7 @@ use super::After::{All, Leader as OfLeader};
 use super::Each::Leader;
 use super::Phase::{Replicate, Route, Upgrade};
 use super::{At, Each, Row};
-use crate::plan::subject::Make;
+use crate::plan::subject::Builder;
 use crate::plan::types::Finish;
 use crate::plan::{action, commands};
 
@@ -24,8 +24,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Replicate, "validate")],
         finish: Finish::TakeBack,
         in_moves: true,
-        action: Make::New(action::reverse_publish),
-        commands: Make::New(commands::route::publish),
+        action: Builder::New(action::reverse_publish),
+        commands: Builder::New(commands::route::publish),
     },
     Row {
         phase: Route,
@@ -38,8 +38,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Route, "publish")],
         finish: Finish::TakeBack,
         in_moves: true,
-        action: Make::New(action::reverse_slots),
-        commands: Make::New(commands::route::create_slots),
+        action: Builder::New(action::reverse_slots),
+        commands: Builder::New(commands::route::create_slots),
     },
     Row {
         phase: Route,
@@ -52,8 +52,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Route, "create_slots")],
         finish: Finish::TakeBack,
         in_moves: true,
-        action: Make::New(action::reverse_subscribe),
-        commands: Make::New(commands::route::subscribe),
+        action: Builder::New(action::reverse_subscribe),
+        commands: Builder::New(commands::route::subscribe),
     },
     Row {
         phase: Route,
@@ -66,8 +66,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Route, "subscribe")],
         finish: Finish::TakeBack,
         in_moves: true,
-        action: Make::Old(action::keep_old),
-        commands: Make::Old(commands::route::keep_old),
+        action: Builder::Old(action::monitor_old),
+        commands: Builder::Old(commands::route::monitor_old),
     },
     Row {
         phase: Route,
@@ -84,8 +84,8 @@ pub(super) static ROWS: &[Row] = &[
         ],
         finish: Finish::TakeBack,
         in_moves: true,
-        action: Make::New(action::keep_new),
-        commands: Make::New(commands::route::keep_new),
+        action: Builder::New(action::monitor_new),
+        commands: Builder::New(commands::route::monitor_new),
     },
     Row {
         phase: Route,
@@ -98,8 +98,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[All(Route, "keep_traffic")],
         finish: Finish::TakeBack,
         in_moves: true,
-        action: Make::Pooler(action::stage_pooler),
-        commands: Make::Pooler(commands::route::stage_pooler),
+        action: Builder::Pooler(action::stage_pooler),
+        commands: Builder::Pooler(commands::route::stage_pooler),
     },
     Row {
         phase: Route,
@@ -112,7 +112,7 @@ pub(super) static ROWS: &[Row] = &[
         after: &[All(Route, "keep_traffic")],
         finish: Finish::TakeBack,
         in_moves: true,
-        action: Make::Balancer(action::stage_balancer),
-        commands: Make::Balancer(commands::route::stage_balancer),
+        action: Builder::Balancer(action::stage_balancer),
+        commands: Builder::Balancer(commands::route::stage_balancer),
     },
 ];

@@ -4,7 +4,7 @@ use super::After::{All, Leader as OfLeader, Same};
 use super::Each::{Leader, Replica};
 use super::Phase::{Check, Seed};
 use super::{At, Each, Row};
-use crate::plan::subject::Make;
+use crate::plan::subject::Builder;
 use crate::plan::types::Finish;
 use crate::plan::{action, commands};
 
@@ -20,8 +20,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Check, "rehearse")],
         finish: Finish::TakeBack,
         in_moves: true,
-        action: Make::New(action::protect_from_patroni),
-        commands: Make::New(commands::seed::protect_from_patroni),
+        action: Builder::New(action::protect_from_patroni),
+        commands: Builder::New(commands::seed::protect_from_patroni),
     },
     Row {
         phase: Seed,
@@ -34,8 +34,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Check, "rehearse"), All(Seed, "protect_from_patroni")],
         finish: Finish::Keep,
         in_moves: true,
-        action: Make::New(action::seed_slot),
-        commands: Make::New(commands::seed::slot),
+        action: Builder::New(action::seed_slot),
+        commands: Builder::New(commands::seed::slot),
     },
     Row {
         phase: Seed,
@@ -50,8 +50,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[Same(Seed, "create_physical_slot")],
         finish: Finish::Keep,
         in_moves: false,
-        action: Make::New(action::seed_by_patroni),
-        commands: Make::New(commands::seed::by_patroni),
+        action: Builder::New(action::seed_by_patroni),
+        commands: Builder::New(commands::seed::by_patroni),
     },
     Row {
         phase: Seed,
@@ -66,8 +66,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Seed, "seed_by_patroni")],
         finish: Finish::Keep,
         in_moves: false,
-        action: Make::New(action::seed_by_patroni),
-        commands: Make::New(commands::seed::by_patroni),
+        action: Builder::New(action::seed_by_patroni),
+        commands: Builder::New(commands::seed::by_patroni),
     },
     Row {
         phase: Seed,
@@ -80,8 +80,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[All(Seed, "seed_by_patroni")],
         finish: Finish::Keep,
         in_moves: false,
-        action: Make::New(action::take_from_patroni),
-        commands: Make::New(commands::seed::take_from_patroni),
+        action: Builder::New(action::take_from_patroni),
+        commands: Builder::New(commands::seed::take_from_patroni),
     },
     Row {
         phase: Seed,
@@ -96,8 +96,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[All(Seed, "seed_by_patroni"), All(Seed, "take_from_patroni")],
         finish: Finish::Keep,
         in_moves: false,
-        action: Make::New(action::take_from_patroni),
-        commands: Make::New(commands::seed::take_from_patroni),
+        action: Builder::New(action::take_from_patroni),
+        commands: Builder::New(commands::seed::take_from_patroni),
     },
     Row {
         phase: Seed,
@@ -110,8 +110,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[Same(Seed, "create_physical_slot"), All(Seed, "take_from_patroni")],
         finish: Finish::Keep,
         in_moves: true,
-        action: Make::New(action::clone_seed),
-        commands: Make::New(commands::seed::clone),
+        action: Builder::New(action::clone_seed),
+        commands: Builder::New(commands::seed::clone),
     },
     Row {
         phase: Seed,
@@ -124,8 +124,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[Same(Seed, "clone_node")],
         finish: Finish::Keep,
         in_moves: true,
-        action: Make::New(action::start_seed),
-        commands: Make::New(commands::seed::start),
+        action: Builder::New(action::start_seed),
+        commands: Builder::New(commands::seed::start),
     },
     Row {
         phase: Seed,
@@ -138,8 +138,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Seed, "start_standby")],
         finish: Finish::Keep,
         in_moves: true,
-        action: Make::New(action::seed_slot),
-        commands: Make::New(commands::seed::slot),
+        action: Builder::New(action::seed_slot),
+        commands: Builder::New(commands::seed::slot),
     },
     Row {
         phase: Seed,
@@ -152,8 +152,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[Same(Seed, "create_physical_slot")],
         finish: Finish::Keep,
         in_moves: true,
-        action: Make::New(action::clone_seed),
-        commands: Make::New(commands::seed::clone),
+        action: Builder::New(action::clone_seed),
+        commands: Builder::New(commands::seed::clone),
     },
     Row {
         phase: Seed,
@@ -166,8 +166,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[Same(Seed, "clone_node")],
         finish: Finish::Keep,
         in_moves: true,
-        action: Make::New(action::start_seed),
-        commands: Make::New(commands::seed::start),
+        action: Builder::New(action::start_seed),
+        commands: Builder::New(commands::seed::start),
     },
     Row {
         phase: Seed,
@@ -180,8 +180,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Seed, "start_standby")],
         finish: Finish::Keep,
         in_moves: false,
-        action: Make::New(action::init_new),
-        commands: Make::New(commands::seed::init_new),
+        action: Builder::New(action::init_new),
+        commands: Builder::New(commands::seed::init_new),
     },
     Row {
         phase: Seed,
@@ -194,7 +194,7 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Seed, "init_new")],
         finish: Finish::Keep,
         in_moves: false,
-        action: Make::New(action::check_upgrade),
-        commands: Make::New(commands::seed::check_upgrade),
+        action: Builder::New(action::check_upgrade),
+        commands: Builder::New(commands::seed::check_upgrade),
     },
 ];

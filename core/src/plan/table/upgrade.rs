@@ -4,7 +4,7 @@ use super::After::{All, Leader as OfLeader, Same};
 use super::Each::{Leader, Replica};
 use super::Phase::{Convert, Upgrade};
 use super::{At, Each, Row};
-use crate::plan::subject::Make;
+use crate::plan::subject::Builder;
 use crate::plan::types::Finish;
 use crate::plan::{action, commands};
 
@@ -24,8 +24,8 @@ pub(super) static ROWS: &[Row] = &[
         ],
         finish: Finish::Keep,
         in_moves: true,
-        action: Make::New(action::stop_leader),
-        commands: Make::New(commands::upgrade::stop),
+        action: Builder::New(action::stop_leader),
+        commands: Builder::New(commands::upgrade::stop),
     },
     Row {
         phase: Upgrade,
@@ -38,8 +38,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Upgrade, "stop_leader")],
         finish: Finish::Keep,
         in_moves: true,
-        action: Make::New(action::stop_replica),
-        commands: Make::New(commands::upgrade::stop_replica),
+        action: Builder::New(action::stop_replica),
+        commands: Builder::New(commands::upgrade::stop_replica),
     },
     Row {
         phase: Upgrade,
@@ -52,8 +52,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Upgrade, "stop_leader"), All(Upgrade, "stop_replica")],
         finish: Finish::Keep,
         in_moves: false,
-        action: Make::New(action::upgrade),
-        commands: Make::New(commands::upgrade::upgrade),
+        action: Builder::New(action::upgrade),
+        commands: Builder::New(commands::upgrade::upgrade),
     },
     Row {
         phase: Upgrade,
@@ -66,8 +66,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Upgrade, "upgrade")],
         finish: Finish::TakeBack,
         in_moves: false,
-        action: Make::New(action::offer_files),
-        commands: Make::New(commands::upgrade::offer),
+        action: Builder::New(action::offer_files),
+        commands: Builder::New(commands::upgrade::offer),
     },
     Row {
         phase: Upgrade,
@@ -80,8 +80,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Upgrade, "offer_files"), Same(Upgrade, "stop_replica")],
         finish: Finish::Keep,
         in_moves: false,
-        action: Make::New(action::relink),
-        commands: Make::New(commands::upgrade::relink),
+        action: Builder::New(action::relink),
+        commands: Builder::New(commands::upgrade::relink),
     },
     Row {
         phase: Upgrade,
@@ -94,8 +94,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[Same(Upgrade, "relink")],
         finish: Finish::Keep,
         in_moves: false,
-        action: Make::New(action::verify_relink),
-        commands: Make::New(commands::upgrade::verify_relink),
+        action: Builder::New(action::verify_relink),
+        commands: Builder::New(commands::upgrade::verify_relink),
     },
     Row {
         phase: Upgrade,
@@ -108,8 +108,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Upgrade, "offer_files"), All(Upgrade, "verify_relink")],
         finish: Finish::TakeBackWhenLeading,
         in_moves: true,
-        action: Make::New(action::fence_node),
-        commands: Make::New(commands::route::fence_node),
+        action: Builder::New(action::fence_node),
+        commands: Builder::New(commands::route::fence_node),
     },
     Row {
         phase: Upgrade,
@@ -123,8 +123,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Upgrade, "fence_node"), All(Upgrade, "verify_relink")],
         finish: Finish::Keep,
         in_moves: true,
-        action: Make::New(action::start_leader),
-        commands: Make::New(commands::upgrade::start_leader),
+        action: Builder::New(action::start_leader),
+        commands: Builder::New(commands::upgrade::start_leader),
     },
     Row {
         phase: Upgrade,
@@ -137,8 +137,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Upgrade, "start_leader")],
         finish: Finish::Keep,
         in_moves: true,
-        action: Make::New(action::hand_over),
-        commands: Make::New(commands::upgrade::hand_over),
+        action: Builder::New(action::hand_over),
+        commands: Builder::New(commands::upgrade::hand_over),
     },
     Row {
         phase: Upgrade,
@@ -152,8 +152,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[All(Upgrade, "hand_over")],
         finish: Finish::TakeBack,
         in_moves: true,
-        action: Make::New(action::protect_from_new_patroni),
-        commands: Make::New(commands::upgrade::protect_from_patroni),
+        action: Builder::New(action::protect_from_new_patroni),
+        commands: Builder::New(commands::upgrade::protect_from_patroni),
     },
     Row {
         phase: Upgrade,
@@ -166,8 +166,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Upgrade, "start_leader"), All(Upgrade, "protect_from_patroni")],
         finish: Finish::TakeBack,
         in_moves: true,
-        action: Make::New(action::inherited_marker),
-        commands: Make::New(commands::route::inherited_marker),
+        action: Builder::New(action::inherited_marker),
+        commands: Builder::New(commands::route::inherited_marker),
     },
     Row {
         phase: Upgrade,
@@ -180,8 +180,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Upgrade, "start_leader"), All(Upgrade, "protect_from_patroni")],
         finish: Finish::Keep,
         in_moves: true,
-        action: Make::New(action::new_slot),
-        commands: Make::New(commands::upgrade::slot),
+        action: Builder::New(action::new_slot),
+        commands: Builder::New(commands::upgrade::slot),
     },
     Row {
         phase: Upgrade,
@@ -194,8 +194,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[Same(Upgrade, "create_physical_slot"), Same(Upgrade, "verify_relink")],
         finish: Finish::Keep,
         in_moves: false,
-        action: Make::New(action::clone_new),
-        commands: Make::New(commands::upgrade::clone),
+        action: Builder::New(action::clone_new),
+        commands: Builder::New(commands::upgrade::clone),
     },
     Row {
         phase: Upgrade,
@@ -208,8 +208,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[Same(Upgrade, "clone_node")],
         finish: Finish::Keep,
         in_moves: true,
-        action: Make::New(action::start_replica),
-        commands: Make::New(commands::upgrade::start_replica),
+        action: Builder::New(action::start_replica),
+        commands: Builder::New(commands::upgrade::start_replica),
     },
     Row {
         phase: Upgrade,
@@ -222,8 +222,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[Same(Upgrade, "start_replica")],
         finish: Finish::Keep,
         in_moves: true,
-        action: Make::New(action::hand_over_replica),
-        commands: Make::New(commands::upgrade::hand_over_replica),
+        action: Builder::New(action::hand_over_replica),
+        commands: Builder::New(commands::upgrade::hand_over_replica),
     },
     Row {
         phase: Upgrade,
@@ -237,8 +237,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[Same(Upgrade, "start_replica"), All(Upgrade, "hand_over_replica")],
         finish: Finish::Keep,
         in_moves: true,
-        action: Make::New(action::drop_new_slot),
-        commands: Make::New(commands::upgrade::drop_slot),
+        action: Builder::New(action::drop_new_slot),
+        commands: Builder::New(commands::upgrade::drop_slot),
     },
     Row {
         phase: Upgrade,
@@ -256,8 +256,8 @@ pub(super) static ROWS: &[Row] = &[
         ],
         finish: Finish::Keep,
         in_moves: true,
-        action: Make::New(action::update_extensions),
-        commands: Make::New(commands::upgrade::update_extensions),
+        action: Builder::New(action::update_extensions),
+        commands: Builder::New(commands::upgrade::update_extensions),
     },
     Row {
         phase: Upgrade,
@@ -270,8 +270,8 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Upgrade, "update_extensions")],
         finish: Finish::Keep,
         in_moves: true,
-        action: Make::New(action::refresh_collations),
-        commands: Make::New(commands::upgrade::refresh_collations),
+        action: Builder::New(action::refresh_collations),
+        commands: Builder::New(commands::upgrade::refresh_collations),
     },
     Row {
         phase: Upgrade,
@@ -284,7 +284,7 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Upgrade, "refresh_collations")],
         finish: Finish::Keep,
         in_moves: true,
-        action: Make::New(action::analyze),
-        commands: Make::New(commands::upgrade::analyze),
+        action: Builder::New(action::analyze),
+        commands: Builder::New(commands::upgrade::analyze),
     },
 ];

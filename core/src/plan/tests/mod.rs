@@ -142,13 +142,13 @@ pub(super) fn kind_of(id: &str) -> &str {
 }
 
 impl Case {
-    pub(super) fn on_both_sides(self, patroni: bool) -> Case {
+    pub(super) fn with_patroni(self, patroni: bool) -> Case {
         if patroni { self.under_patroni().handed_to_patroni() } else { self }
     }
 
     /// The same cluster, whose seed Patroni creates if `seeded` is true. In a move pgleap always clones the
     /// seed.
-    fn and_seeded(self, seeded: bool) -> Case {
+    fn with_patroni_seed(self, seeded: bool) -> Case {
         let can = self.cluster.new.patroni.is_some() && !self.cluster.is_move();
         if seeded && can { self.seeded_by_patroni() } else { self }
     }

@@ -33,7 +33,7 @@ proptest! {
         moves: bool, old in 1usize..4, new in 1usize..6, databases in 0usize..8, patroni in any::<bool>(),
         seeded in any::<bool>()
     ) {
-        let case = case_of(moves, old, new, databases).on_both_sides(patroni).and_seeded(seeded);
+        let case = case_of(moves, old, new, databases).with_patroni(patroni).with_patroni_seed(seeded);
         let plan = plan(&case);
 
         let ids: BTreeSet<&str> = plan.steps.iter().map(|step| step.id.as_str()).collect();
@@ -64,7 +64,7 @@ proptest! {
 
     #[test]
     fn required_ordering_holds(moves: bool, old in 1usize..4, new in 1usize..6, patroni in any::<bool>(), seeded in any::<bool>()) {
-        let case = case_of(moves, old, new, 2).on_both_sides(patroni).and_seeded(seeded);
+        let case = case_of(moves, old, new, 2).with_patroni(patroni).with_patroni_seed(seeded);
         let plan = plan(&case);
         let rules = [
             ("seed.create_physical_slot", "seed.clone_node"),
@@ -174,12 +174,12 @@ fn incomplete_facts_are_an_error() {
     lost.facts.replies.remove("n1");
     lost.facts.unreachable.insert("n1".into(), "timed out".into());
     assert!(error(&lost).contains("\"n1\"") && error(&lost).contains("timed out"));
-    let mut headless = case(2, 2, 0);
-    headless.server(0).in_recovery = true;
-    assert!(error(&headless).contains("exactly one"));
-    let mut blind = case(2, 2, 0);
-    blind.database("app").connect_error = "permission denied".into();
-    assert!(error(&blind).contains("\"app\"") && error(&blind).contains("permission denied"));
+    let mut no_primary = case(2, 2, 0);
+    no_primary.server(0).in_recovery = true;
+    assert!(error(&no_primary).contains("exactly one"));
+    let mut inaccessible = case(2, 2, 0);
+    inaccessible.database("app").connect_error = "permission denied".into();
+    assert!(error(&inaccessible).contains("\"app\"") && error(&inaccessible).contains("permission denied"));
     let mut taken = case(2, 2, 0);
     taken.database("app").publications.push(TAG.into());
     assert!(error(&taken).contains("\"pgleap_0123ab\""));

@@ -11,9 +11,9 @@ fn seed_is_cloned_from_a_standby_if_there_is_one() {
     assert_eq!(upstream(&case(1, 1, 0)), "10.1.0.0");
     assert_eq!(upstream(&case(3, 1, 0)), "10.1.0.1");
     // A standby that is down or not streaming is skipped.
-    let mut lame = case(3, 1, 0);
-    lame.server(1).upstream_host.clear();
-    assert_eq!(upstream(&lame), "10.1.0.2");
+    let mut not_streaming = case(3, 1, 0);
+    not_streaming.server(1).upstream_host.clear();
+    assert_eq!(upstream(&not_streaming), "10.1.0.2");
     // An adopted node keeps its upstream.
     let mut adopted = case(3, 1, 0);
     adopted.adopt(0, 2);
@@ -60,7 +60,7 @@ fn patroni_seed_gets_a_unique_scope_unless_it_is_adopted() {
 
 #[test]
 fn actions_name_patroni_only_from_the_handover_on() {
-    let case = case(2, 3, 1).on_both_sides(true);
+    let case = case(2, 3, 1).with_patroni(true);
     let plan = plan(&case);
     for step in &plan.steps {
         let Some(node) = acts_on(step.action.kind.as_ref().unwrap()) else { continue };
