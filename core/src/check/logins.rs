@@ -28,9 +28,11 @@ pub struct Logins {
 
 /// A login that would fail, or may.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Refusal {
-    pub(crate) why: String,
-    pub(crate) cure: String,
+pub struct Refusal {
+    /// The cause.
+    pub why: String,
+    /// The fix.
+    pub cure: String,
 }
 
 impl Logins {

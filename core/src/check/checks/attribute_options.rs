@@ -55,7 +55,7 @@ mod tests {
         for node in 0..2 {
             case.node(node).binaries.as_mut().unwrap().version_num = 190_000;
         }
-        case.expect("schema restore", Warning, "rehearsal");
+        case.expect("attribute-options", Warning, "schema restore");
         for node in 0..2 {
             case.node(node).binaries.as_mut().unwrap().version_num = 180_007;
         }

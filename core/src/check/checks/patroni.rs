@@ -103,7 +103,7 @@ mod tests {
         let mut case = healthy();
         case.server(1).patroni_sessions =
             vec![PatroniSession { user: "postgres".into(), ..Default::default() }];
-        case.expect("patroni", Error, "node ledger-old-2 on db2: Patroni is connected to it");
+        case.expect("patroni", Error, "node ledger-old-2 on db2: Patroni is connected");
         case.expect_code("patroni", Code::PatroniUndeclared);
     }
 

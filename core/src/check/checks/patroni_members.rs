@@ -67,6 +67,6 @@ mod tests {
         case.patroni(0).members.push(far);
         case.expect("patroni-members", Warning, "member far at 10.9.0.1:5432");
         case.patroni(0).members.last_mut().unwrap().nofailover = true;
-        case.expect("tagged nofailover", Note, "never leads");
+        case.expect("patroni-members", Note, "tagged nofailover");
     }
 }

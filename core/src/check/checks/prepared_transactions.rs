@@ -44,6 +44,6 @@ mod tests {
         case.server(0).prepared.push(prepared);
         case.expect("prepared-transactions", Warning, "ROLLBACK PREPARED 'it''s'");
         case.server(0).prepared[0].age_seconds = 601;
-        case.expect("601 s", Error, "prepared since 601 s");
+        case.expect("prepared-transactions", Error, "601 s");
     }
 }

@@ -6,7 +6,7 @@ fn with(lines: &str) -> Result<FleetSpec, FleetError> {
     parse(&broken(&[(OPTIONS, &format!("{lines}\n{OPTIONS}"))]), "f")
 }
 
-fn only_fault(result: Result<FleetSpec, FleetError>) -> Fault {
+fn only_fault<T: std::fmt::Debug>(result: Result<T, FleetError>) -> Fault {
     let error = result.unwrap_err();
     let [fault] = error.faults.as_slice() else { panic!("{error}") };
     fault.clone()
