@@ -106,7 +106,7 @@ pub struct SeedConfig {
     pub config: Option<PathBuf>,
     /// Command that starts Patroni: a program by absolute path, and its arguments. No shell interprets them.
     pub start: Vec<String>,
-    /// Command that stops Patroni. It has to succeed if Patroni does not run, and PostgreSQL has to go on if
+    /// Command that stops Patroni. It has to succeed if Patroni does not run, and PostgreSQL has to keep running if
     /// Patroni is paused.
     pub stop: Vec<String>,
 }

@@ -54,7 +54,7 @@ impl Wait {
     }
 
     /// The same limit, for another condition that is checked from now on.
-    pub fn anew(&self) -> Wait {
+    pub fn restarted(&self) -> Wait {
         Wait { since: Instant::now(), limit: self.left(), ..*self }
     }
 

@@ -21,7 +21,7 @@ use pgleap_agent::server::{Server, prepare};
 use pgleap_agent::state::readers;
 use pgleap_agent::step::replicate::validate::ValidateStep;
 use pgleap_agent::step::{Probe, Step};
-use pgleap_agent::validate::applied::{Applied, AtOnce, BySlots};
+use pgleap_agent::validate::applied::{Applied, NoWait, SlotWait};
 use pgleap_agent::validate::indexes;
 use pgleap_agent::validate::reader::Reader;
 use pgleap_agent::validate::record::Progress;
@@ -136,9 +136,9 @@ fn two_clusters() -> (Cluster, Cluster) {
 
 fn comparison(old: &Cluster, new: &Cluster, source: fn() -> Box<dyn Source>) -> Comparison {
     Comparison {
-        writer: Arc::new(Side::new(old.node.clone(), source(), 0)),
-        follower: Arc::new(Side::new(new.node.clone(), source(), 0)),
-        applied: Arc::new(AtOnce),
+        publisher: Arc::new(Side::new(old.node.clone(), source(), 0)),
+        subscriber: Arc::new(Side::new(new.node.clone(), source(), 0)),
+        applied: Arc::new(NoWait),
         subscription: None,
         databases: vec![DATABASE.into()],
         parallel: 3,
@@ -217,10 +217,10 @@ async fn validation_finds_every_kind_of_difference() {
     let names: Vec<_> = found.keys().copied().collect();
     assert_eq!(names, expected.iter().map(|(name, ..)| *name).collect::<Vec<_>>(), "{found:#?}");
     for (name, rows, example) in expected {
-        let (seen_rows, seen) = &found[name];
-        assert!(seen.contains(example), "{name}: {seen}");
+        let (actual_rows, actual) = &found[name];
+        assert!(actual.contains(example), "{name}: {actual}");
         if name != "public.child" {
-            assert_eq!(*seen_rows, rows, "{name}: {seen}");
+            assert_eq!(*actual_rows, rows, "{name}: {actual}");
         }
     }
 }
@@ -403,7 +403,7 @@ async fn table_owner_cannot_misuse_the_function_that_reads_its_table() {
     }
 }
 
-/// Keys that sort otherwise on the new side: ranges are of no use, and no row may get lost between them.
+/// Keys that sort differently on the new cluster: ranges are of no use, and no row may get lost between them.
 #[tokio::test(flavor = "multi_thread")]
 async fn validation_handles_keys_with_different_collation_order() {
     let (old, new) = two_clusters();
@@ -416,7 +416,7 @@ async fn validation_handles_keys_with_different_collation_order() {
     old.sql(DATABASE, &table("C"));
     new.sql(DATABASE, &table("en-x-icu"));
 
-    // Known by name: no ranges are tried. Unknown: the first range that is upside down tells.
+    // Known by name: no ranges are tried. Unknown: the first inverted range reveals it.
     let sources: [fn() -> Box<dyn Source>; 2] = [|| Box::new(Local), || Box::new(Unordered)];
     for source in sources {
         let equal = comparison(&old, &new, source).run(Reporter::default()).await.unwrap();
@@ -453,7 +453,7 @@ async fn validation_under_writes_has_no_false_alarm_and_misses_nothing() {
     }
     assert!(load.try_wait().unwrap().is_none(), "the load ended too early to prove anything");
 
-    // Rows nobody writes, a row that is written all the time, and rows without a key.
+    // Unchanged rows, a row that is written all the time, and rows without a key.
     replication.new.sql(
         "app",
         "DELETE FROM quiet WHERE id = 500; UPDATE quiet SET v = 'wrong' WHERE id = 501; \
@@ -476,7 +476,7 @@ async fn validation_under_writes_has_no_false_alarm_and_misses_nothing() {
     assert_eq!(idle.differing.len(), 3, "{idle:#?}");
 }
 
-/// The step as an agent runs it: the old side is asked through its agent, over mutual TLS.
+/// The step as an agent runs it: the old side is request through its agent, over mutual TLS.
 #[tokio::test(flavor = "multi_thread")]
 async fn validate_step_reads_old_leader_through_its_agent() {
     let (old_bin, new_bin) = (binaries(15), binaries(18));
@@ -553,9 +553,9 @@ async fn validate_step_reads_old_leader_through_its_agent() {
             error.evidence
         );
     }
-    // Which row it is, its host alone knows.
-    let asked = EvidenceRequest { operation: context.operation.clone(), nodes: Vec::new() };
-    let shown = evidence::read(directory.path(), &asked).unwrap().lines;
+    // Only the host keeps the key of the row.
+    let request = EvidenceRequest { operation: context.operation.clone(), nodes: Vec::new() };
+    let shown = evidence::read(directory.path(), &request).unwrap().lines;
     assert!(shown.iter().any(|line| line.contains("key (12345): missing")), "{shown:#?}");
     replication.new.sql("app", "ALTER SUBSCRIPTION fwd DISABLE");
     let error = validate().act(&context).await.unwrap_err();
@@ -622,10 +622,10 @@ impl Replication {
     async fn compare(&self) -> ValidatedOutput {
         let old = Arc::new(Side::new(self.old.node.clone(), Box::new(Local), 0));
         let applied: Arc<dyn Applied> =
-            Arc::new(BySlots::new(old.clone(), [("app".to_owned(), "fwd".to_owned())]));
+            Arc::new(SlotWait::new(old.clone(), [("app".to_owned(), "fwd".to_owned())]));
         let comparison = Comparison {
-            writer: old,
-            follower: Arc::new(Side::new(self.new.node.clone(), Box::new(Local), 0)),
+            publisher: old,
+            subscriber: Arc::new(Side::new(self.new.node.clone(), Box::new(Local), 0)),
             applied,
             subscription: Some("fwd".into()),
             databases: vec!["app".into()],

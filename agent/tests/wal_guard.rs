@@ -1,4 +1,4 @@
-//! The slots of an operation do not fill a server's disk: a real server whose WAL lies in a small file
+//! The slots of an operation do not fill a server's disk: a real server whose WAL is in a small file
 //! system, and slots that nothing reads.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "helpers of tests may fail them")]
 #![allow(clippy::print_stdout, reason = "tests say what they do")]
@@ -248,7 +248,7 @@ async fn slots_are_dropped_before_they_fill_the_disk() {
         assert!(written.status.success(), "{}", String::from_utf8_lossy(&written.stderr));
         let observed = agent.observed(&server, &disk).await;
         if observed.level == level {
-            println!("{level}: {} MB free, {} MB kept", observed.free_bytes >> 20, observed.bytes >> 20);
+            println!("{level}: {} MB free, {} MB retained", observed.free_bytes >> 20, observed.bytes >> 20);
             return observed;
         }
     };
@@ -280,7 +280,7 @@ async fn slots_are_dropped_before_they_fill_the_disk() {
     let after = agent.observed(&server, &disk).await;
     let released = after.released.unwrap();
     assert_eq!(released.slots, ["n1", "pgleap_aaaaaa_5"]);
-    println!("given up at {} MB free, {} MB kept", released.free_bytes >> 20, released.bytes >> 20);
+    println!("released at {} MB free, {} MB retained", released.free_bytes >> 20, released.bytes >> 20);
     let refused = agent.step(OPERATION, Verb::Do, 3, &logical).await;
     assert_eq!(refused, Some(Code::RetryAfterSlotsReleased));
     // The blocked step continues.

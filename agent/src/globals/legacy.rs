@@ -9,7 +9,7 @@ use tokio_postgres::Statement;
 use super::Mode;
 use crate::error::{Result, WithContext};
 use crate::pg::sql::{Session, ident, literal};
-use crate::upgrade::altered_settings::{self, Change, Outcome, TOLD};
+use crate::upgrade::altered_settings::{self, Change, Outcome, NOTICE_PREFIX};
 
 /// Records what has changed on `side`, which is the publisher.
 pub async fn share(home: &Session, schema: &str, side: &str) -> Result<()> {
@@ -63,7 +63,7 @@ impl AlterSystem {
             let outcome = match altered_settings::apply(home, &change, self.major).await? {
                 Outcome::Unchanged => "done".to_owned(),
                 Outcome::Altered => altered_settings::reload(home).await.map(|()| "done".to_owned())?,
-                Outcome::Notice(reason) => format!("{TOLD}{reason}"),
+                Outcome::Notice(reason) => format!("{NOTICE_PREFIX}{reason}"),
                 Outcome::NotApplied(reason) => reason,
             };
             let sql = format!("UPDATE {}.ddl SET outcome = $1 WHERE id::text = $2", ident(&self.schema));

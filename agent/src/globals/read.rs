@@ -28,7 +28,7 @@ pub async fn for_changes(session: Session) -> Result<Session> {
 pub async fn snapshot_of(node: &Node) -> Result<Snapshot> {
     let lease = lease_any(node).await?;
     let snapshot = snapshot(&lease, node).await?;
-    lease.back();
+    lease.release();
     Ok(snapshot)
 }
 

@@ -148,7 +148,7 @@ mod tests {
         let own = i32::try_from(std::process::id()).unwrap();
         let child = *children(own).unwrap().iter().find(|child| child.pid == pid).unwrap();
         assert!(child.is_alive() && !Child { started: child.started + 1, ..child }.is_alive());
-        // The parent goes on before the new program's arguments can be read.
+        // The parent continues before the new program's arguments can be read.
         while child.title().is_empty() {
             std::thread::yield_now();
         }

@@ -34,7 +34,7 @@ const SUBSCRIPTIONS: &str = "SELECT s.oid, d.datname::text AS database, s.subena
 const HAS_STATS: &str = "SELECT to_regclass('pg_catalog.pg_stat_subscription_stats') IS NOT NULL AS counted";
 /// The columns differ between majors, so the row is read as JSON.
 const COUNTS: &str = "SELECT subid, to_jsonb(t)::text AS counts FROM pg_stat_subscription_stats t";
-/// Conflicts after which the worker goes on without the change. Conflicts that stop the worker show as
+/// Conflicts after which the worker continues without the change. Conflicts that stop the worker show as
 /// failures. `…_origin_differs` means nothing here, because both clusters have accepted writes in turn.
 const SKIPPING_CONFLICTS: [&str; 3] = ["update_missing", "delete_missing", "update_deleted"];
 /// Words in messages of workers that could not start to apply. Such messages name no origin.

@@ -8,7 +8,7 @@ static START: LazyLock<(Instant, i64)> = LazyLock::new(|| {
     (Instant::now(), i64::try_from(since.as_micros()).unwrap_or(i64::MAX))
 });
 
-/// Microseconds since 1970, counted from what the host's clock said when the agent started.
+/// Microseconds since 1970, counted from the host's time when the agent started.
 pub fn now_us() -> i64 {
     START.1.saturating_add(i64::try_from(START.0.elapsed().as_micros()).unwrap_or(i64::MAX))
 }

@@ -19,7 +19,7 @@ use crate::globals;
 use crate::pg::ddl::{self, Installed};
 use crate::pg::hazards;
 use crate::pg::sql::{self, Session};
-use crate::switchover::rush;
+use crate::switchover::pause_window;
 use crate::wait::Wait;
 
 /// Interval between two rounds. Each round connects to every database.
@@ -72,7 +72,7 @@ pub(super) async fn watch(monitored: Arc<MonitoredNode>, config: Arc<AgentConfig
 impl Upkeep {
     async fn run(&mut self, database: &str) -> Result<()> {
         // A switchover does this itself.
-        if rush::lasts(&self.node) {
+        if pause_window::is_active(&self.node) {
             return Ok(());
         }
         let (session, schema) = (sql::connect(&self.node, database).await?, &self.cluster.tag);

@@ -13,7 +13,7 @@ use crate::config::AgentConfig;
 use crate::error::{Result, required};
 use crate::globals::{self, Mode, Problem, Report, Subscriber, legacy};
 use crate::pg::sql;
-use crate::switchover::rush;
+use crate::switchover::pause_window;
 
 /// Time between two pulls.
 const PULL_INTERVAL: Duration = Duration::from_secs(1);
@@ -47,7 +47,7 @@ pub(super) async fn watch(node: Arc<MonitoredNode>, config: Arc<AgentConfig>, tl
     loop {
         tokio::time::sleep(std::mem::replace(&mut pause, PULL_INTERVAL)).await;
         // A switchover merges automatically.
-        if rush::lasts(&primary) {
+        if pause_window::is_active(&primary) {
             continue;
         }
         let begun = Instant::now();

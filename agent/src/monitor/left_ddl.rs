@@ -74,7 +74,7 @@ pub(super) async fn read(monitored: &MonitoredNode) -> Result<Vec<LeftDdl>> {
         };
         left.extend(rows.iter().map(|row| {
             let outcome: &str = row.get(3);
-            let notice = outcome.strip_prefix(altered_settings::TOLD);
+            let notice = outcome.strip_prefix(altered_settings::NOTICE_PREFIX);
             let reason = if matches!(outcome, "later" | "pending") {
                 String::new()
             } else {

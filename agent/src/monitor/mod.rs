@@ -134,7 +134,7 @@ impl Monitor {
         let mut reply = observed(sample);
         // A primary that accepts writes has no such rows, whatever was known before.
         if let Some(monitored) = monitored.filter(|_| reply.fenced) {
-            reply.strays = monitored.strays(&reply.confirmed);
+            reply.strays = monitored.local_rows(&reply.confirmed);
             if request.read_ddl {
                 left_ddl::read(&monitored).await?;
             }

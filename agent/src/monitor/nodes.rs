@@ -54,7 +54,7 @@ pub struct MonitoredNode {
     /// The cluster that the node belongs to.
     pub side: Side,
     sample: Mutex<Option<Sample>>,
-    strays: Mutex<Vec<StrayRows>>,
+    local_rows: Mutex<Vec<StrayRows>>,
     ddl: Mutex<Vec<LeftDdl>>,
     globals: Mutex<Vec<LeftDdl>>,
     hazards: Mutex<Vec<LeftDdl>>,
@@ -88,17 +88,17 @@ impl MonitoredNode {
     }
 
     /// Records local writes on the subscriber.
-    fn set_local_writes(&self, strays: Vec<StrayRows>) {
-        let mut known = self.strays.lock().unwrap_or_else(PoisonError::into_inner);
-        if *known != strays && !strays.is_empty() {
-            tracing::error!(node = self.name(), rows = ?strays, "detected local writes on the subscriber");
+    fn set_local_writes(&self, local_rows: Vec<StrayRows>) {
+        let mut known = self.local_rows.lock().unwrap_or_else(PoisonError::into_inner);
+        if *known != local_rows && !local_rows.is_empty() {
+            tracing::error!(node = self.name(), rows = ?local_rows, "detected local writes on the subscriber");
         }
-        *known = strays;
+        *known = local_rows;
     }
 
     /// The remembered rows, as long as the slots still contain them at their present positions.
-    pub fn strays(&self, slots: &[SlotAt]) -> Vec<StrayRows> {
-        let known = self.strays.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    pub fn local_rows(&self, slots: &[SlotAt]) -> Vec<StrayRows> {
+        let known = self.local_rows.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let there =
             |stray: &StrayRows| slots.iter().any(|at| at.slot == stray.slot && at.lsn == stray.confirmed_lsn);
         known.into_iter().filter(there).collect()
@@ -228,7 +228,7 @@ impl NodeMonitors {
                     record,
                     side,
                     sample: Mutex::default(),
-                    strays: Mutex::default(),
+                    local_rows: Mutex::default(),
                     ddl: Mutex::default(),
                     globals: Mutex::default(),
                     hazards: Mutex::default(),
@@ -361,10 +361,10 @@ async fn maintain_primary(monitored: Arc<MonitoredNode>) {
             }
             Ok(PrimaryState::Fenced)
                 if advanced.is_none_or(|at| at.elapsed() >= SLOT_ADVANCE_INTERVAL)
-                    && !crate::switchover::rush::lasts(&node) =>
+                    && !crate::switchover::pause_window::is_active(&node) =>
             {
                 let moved = crate::switchover::advance_idle(&cluster, &node, monitored.side.into()).await;
-                let moved = moved.map(|idle| monitored.set_local_writes(idle.strays));
+                let moved = moved.map(|idle| monitored.set_local_writes(idle.local_rows));
                 let woken = wake_launcher(&node, name, &mut launcher).await;
                 advanced = Some(Instant::now());
                 problem = moved.err().or(woken.err()).map_or_else(String::new, |error| error.to_string());

@@ -14,7 +14,7 @@ use crate::config::AgentConfig;
 use crate::error::Result;
 use crate::reporting::report::Reporter;
 use crate::resync::Resync;
-use crate::switchover::rush;
+use crate::switchover::pause_window;
 use crate::validate::request::{Compare, in_background};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -38,7 +38,7 @@ pub(super) async fn watch(monitored: Arc<MonitoredNode>, config: Arc<AgentConfig
             is_task(one) && one.reason.is_empty() && one.database == slot.database
         };
         params.slots.retain(|slot| left.iter().any(|one| has_task(one, slot)));
-        if !params.slots.is_empty() && !rush::lasts(&node) {
+        if !params.slots.is_empty() && !pause_window::is_active(&node) {
             return params;
         }
     };

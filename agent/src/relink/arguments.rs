@@ -1,4 +1,4 @@
-//! Checks what a replica asks the leader's rsync to do. It accepts only the arguments that our own client
+//! Checks what a standby asks the primary's rsync to do. It accepts only the arguments that pgleap's client
 //! makes rsync send. PURE.
 //!
 //! No text from the client reaches the sender's command line unchecked. Each option is compared, letter by
@@ -10,11 +10,11 @@ use std::path::{Component, Path, PathBuf};
 
 /// Letters that `--archive --hard-links --relative` puts before the `e`: links, hard links, owner, group,
 /// devices, times, perms, recursive, relative, and verbosity.
-const LETTERS: &str = "lHogDtprRv";
-/// Long options that our client uses and that rsync forwards to the sender.
-const LONG: [&str; 2] = ["--numeric-ids", "--no-implied-dirs"];
-/// The most paths in a request: seed and data directory, or the two directories of a tablespace.
-const MOST_PATHS: usize = 2;
+const SHORT_OPTIONS: &str = "lHogDtprRv";
+/// Long options that pgleap's client uses and that rsync forwards to the sender.
+const LONG_OPTIONS: [&str; 2] = ["--numeric-ids", "--no-implied-dirs"];
+/// Maximum number of paths in a request: seed and data directory, or the two directories of a tablespace.
+const MAX_PATHS: usize = 2;
 
 /// A request with accepted arguments.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,9 +35,6 @@ pub struct Source {
 }
 
 /// Reads the arguments that rsync gave to its remote shell, from the program's name on.
-///
-/// # Errors
-/// Says which argument was refused.
 pub fn parse(arguments: &[String]) -> Result<SenderRequest, String> {
     let [program, server, sender, rest @ ..] = arguments else {
         return Err("too few arguments".to_owned());
@@ -54,10 +51,10 @@ pub fn parse(arguments: &[String]) -> Result<SenderRequest, String> {
         return Err("exactly one group of one-letter options is expected".to_owned());
     };
     check_short(short)?;
-    if let Some(option) = long.iter().find(|option| !LONG.contains(&option.as_str())) {
+    if let Some(option) = long.iter().find(|option| !LONG_OPTIONS.contains(&option.as_str())) {
         return Err(format!("option {option:?} is not allowed"));
     }
-    if paths.is_empty() || paths.len() > MOST_PATHS {
+    if paths.is_empty() || paths.len() > MAX_PATHS {
         return Err(format!("{} paths; one or two are expected", paths.len()));
     }
     let sources = paths.iter().map(|path| parse_source(path)).collect::<Result<_, _>>()?;
@@ -72,7 +69,7 @@ fn check_short(group: &str) -> Result<(), String> {
     let Some(letters) = group.strip_prefix('-') else { return refuse("not an option") };
     let (letters, capabilities) = letters.split_once('e').unwrap_or((letters, ""));
     for (index, letter) in letters.char_indices() {
-        if !LETTERS.contains(letter) || letters[..index].contains(letter) {
+        if !SHORT_OPTIONS.contains(letter) || letters[..index].contains(letter) {
             return refuse("an option that pgleap does not use");
         }
     }
@@ -86,7 +83,7 @@ fn check_short(group: &str) -> Result<(), String> {
 }
 
 /// Removes the capability `v`. With it, the client would name checksums before its filter rules, and the
-/// place where the rules begin would depend on both versions of rsync (see [`super::filters`]). rsync then
+/// place where the rules start would depend on both versions of rsync (see [`super::filters`]). rsync then
 /// uses MD5.
 fn without_negotiation(option: &str) -> String {
     match option.split_once('e') {
@@ -141,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn takes_what_our_client_sends() {
+    fn accepts_the_arguments_of_the_own_client() {
         let line = "rsync --server --sender -lHogDtprRe.LsfxCIvu --numeric-ids --no-implied-dirs . /n3/./15 /n3/./18";
         let request = parsed(line).unwrap();
         assert_eq!(request.options, ["-lHogDtprRe.LsfxCIu", "--numeric-ids", "--no-implied-dirs"]);
@@ -150,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn takes_back_the_quoting_and_interprets_nothing() {
+    fn unescapes_paths_without_expansion() {
         let path = |text: &str| {
             let mut arguments: Vec<String> =
                 ["rsync", "--server", "--sender", "-rRe.", "."].map(str::to_owned).to_vec();
@@ -222,7 +219,7 @@ mod tests {
             let arguments: Vec<String> = if whole { begin.into_iter().chain(arguments).collect() } else { arguments };
             if let Ok(request) = parse(&arguments) {
                 for option in &request.options {
-                    prop_assert!(LONG.contains(&option.as_str()) || check_short(option).is_ok(), "{}", option);
+                    prop_assert!(LONG_OPTIONS.contains(&option.as_str()) || check_short(option).is_ok(), "{}", option);
                 }
                 for source in &request.sources {
                     let path = source.base.join(&source.below);

@@ -1,9 +1,9 @@
-//! Builds the replica's rsync command line, and reads rsync's progress lines. PURE.
+//! Builds the standby's rsync command line, and reads rsync's progress lines. PURE.
 
 use std::path::Path;
 
 use super::layout::dotted;
-use super::walk::PER_NODE;
+use super::walk::PER_NODE_FILES;
 use crate::host::program::Program;
 
 /// The name that rsync's messages give the other side. `pgleap-agent rsh` knows its address.
@@ -16,9 +16,9 @@ pub struct Shell<'a> {
     pub executable: &'a Path,
     /// Directory of this agent's certificate.
     pub tls_dir: &'a Path,
-    /// Address of the leader's agent.
+    /// Address of the primary's agent.
     pub agent: &'a str,
-    /// Name of the leader's host, as in its certificate.
+    /// Name of the primary's host, as in its certificate.
     pub host: &'a str,
     /// The operation whose offer is read.
     pub operation: &'a str,
@@ -51,7 +51,7 @@ fn quoted(word: &str) -> String {
 
 /// The command from the manual of pg_upgrade ("Upgrade streaming replication and log-shipping standby
 /// servers"), with `--relative`, so that one rsync sees all sources (see [`super::layout`]). `sources` are
-/// `BASE/./BELOW` on the leader, `excluded` starts at `BASE`, and `destination` is the replica's `BASE`.
+/// `BASE/./BELOW` on the primary, `excluded` starts at `BASE`, and `destination` is the standby's `BASE`.
 pub fn rsync(
     rsync: &Path,
     shell: &Shell<'_>,
@@ -73,14 +73,14 @@ pub fn rsync(
         .arg(destination)
 }
 
-/// Paths that the main transfer leaves out, starting at the directory above both. These are files that belong
+/// Paths that the main transfer omits, starting at the directory above both. These are files that belong
 /// to each node, the WAL of the seed, which nothing reads again, and the links of tablespaces. The WAL of the
 /// new cluster is among them if it is in another place.
 ///
 /// `--delete` does not remove excluded files either.
 pub fn excluded(seed: &str, data: &str, wal_elsewhere: bool) -> Vec<String> {
-    let own = |directory: &str| PER_NODE.map(|name| format!("{directory}/{name}"));
-    // The settings that ALTER SYSTEM wrote on the leader belong to the new cluster. The node's own settings
+    let own = |directory: &str| PER_NODE_FILES.map(|name| format!("{directory}/{name}"));
+    // The settings that ALTER SYSTEM wrote on the primary belong to the new cluster. The node's own settings
     // follow later.
     let auto_conf = |path: &String| !path.ends_with("/postgresql.auto.conf");
     let mut paths: Vec<String> = own(seed).into_iter().collect();
@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn is_the_documented_command_with_our_remote_shell() {
+    fn builds_the_documented_rsync_command() {
         let shell = Shell {
             executable: Path::new("/opt/pg leap/pgleap-agent"),
             tls_dir: Path::new("/etc/it's"),
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn the_nodes_own_files_are_left_out() {
+    fn per_node_files_are_excluded() {
         let paths = excluded("15", "18", true);
         for path in [
             "15/pgleap.created",

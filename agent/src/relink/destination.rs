@@ -1,4 +1,4 @@
-//! Decides where a relink puts files on the replica. Checks that against the leader's directories before
+//! Decides where a relink puts files on the standby. Checks that against the primary's directories before
 //! anything is changed.
 
 use std::os::unix::fs::MetadataExt as _;
@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use pgleap_proto::node::Node;
 
 use super::command::{contents, excluded};
-use super::layout::{Pair, dotted, replica_tablespace, usable};
+use super::layout::{Pair, dotted, standby_tablespace, check_path};
 use super::remote::Layout;
 use crate::context::Context;
 use crate::error::{Code, Result, StepError, WithContext};
@@ -17,17 +17,17 @@ use crate::error::{Code, Result, StepError, WithContext};
 pub struct Transfer {
     /// Name of its job.
     pub job: String,
-    /// Paths on the leader, `BASE/./BELOW`.
+    /// Paths on the primary, `BASE/./BELOW`.
     pub sources: Vec<String>,
-    /// Paths that rsync leaves alone on both sides, relative to the destination.
+    /// Paths that rsync leaves alone on both hosts, relative to the destination.
     pub excluded: Vec<String>,
-    /// Directory on the replica.
+    /// Directory on the standby.
     pub destination: PathBuf,
 }
 
-/// A tablespace on the replica.
+/// A tablespace on the standby.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Space {
+pub struct Tablespace {
     /// Name of its link in `pg_tblspc`.
     pub oid: u32,
     /// Its directory on this host.
@@ -36,14 +36,14 @@ pub struct Space {
     pub new: String,
 }
 
-impl Space {
+impl Tablespace {
     /// The directory that the relink creates.
     pub fn new_directory(&self) -> PathBuf {
         self.location.join(&self.new)
     }
 }
 
-/// Everything that a relink does to the replica's files.
+/// Everything that a relink does to the standby's files.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Destination {
     /// The data directory to create.
@@ -51,21 +51,21 @@ pub struct Destination {
     /// The transfers, in their order.
     pub transfers: Vec<Transfer>,
     /// The tablespaces on this host.
-    pub spaces: Vec<Space>,
-    /// Whether `pg_wal` is a link on the leader. It becomes a directory here.
+    pub spaces: Vec<Tablespace>,
+    /// Whether `pg_wal` is a link on the primary. It becomes a directory here.
     pub wal: bool,
 }
 
 /// Computes the transfers.
 ///
 /// # Errors
-/// When seed and node are not at the leader's relative position, when their paths contain symbolic links,
+/// When seed and node are not at the primary's relative position, when their paths contain symbolic links,
 /// when they are on different file systems, or when the agent may not touch them.
-pub fn place(cx: &Context, seed: &Node, node: &Node, leader: &Node, layout: &Layout) -> Result<Destination> {
+pub fn plan(cx: &Context, seed: &Node, node: &Node, primary: &Node, layout: &Layout) -> Result<Destination> {
     let (seed_dir, data_dir) = (cx.confine(&seed.data_dir)?, cx.confine(&node.data_dir)?);
-    let here = Pair::of(seed_dir, data_dir)?;
-    let there = Pair::of(&layout.seed, &layout.data)?;
-    if (&here.old, &here.new) != (&there.old, &there.new) {
+    let local = Pair::of(seed_dir, data_dir)?;
+    let remote = Pair::of(&layout.seed, &layout.data)?;
+    if (&local.old, &local.new) != (&remote.old, &remote.new) {
         return Err(StepError::new(
             Code::RelinkLayout,
             format!(
@@ -80,15 +80,15 @@ pub fn place(cx: &Context, seed: &Node, node: &Node, leader: &Node, layout: &Lay
         .with_detail("rsync can link them only if their relative position is the same on both hosts.")
         .with_hint("Cancel the operation, correct the directories in the fleet file, apply it, and start again."));
     }
-    check_directories(&here, seed_dir, data_dir)?;
+    check_directories(&local, seed_dir, data_dir)?;
     let mut transfers = vec![Transfer {
         job: "data".to_owned(),
-        sources: there.sources().to_vec(),
-        excluded: excluded(&there.old, &there.new, layout.wal.is_some()),
-        destination: here.base.clone(),
+        sources: remote.sources().to_vec(),
+        excluded: excluded(&remote.old, &remote.new, layout.wal.is_some()),
+        destination: local.base.clone(),
     }];
     if let Some(wal) = &layout.wal {
-        usable(wal)?;
+        check_path(wal)?;
         transfers.push(Transfer {
             job: "wal".to_owned(),
             sources: vec![contents(wal)],
@@ -98,10 +98,10 @@ pub fn place(cx: &Context, seed: &Node, node: &Node, leader: &Node, layout: &Lay
     }
     let mut spaces = Vec::new();
     for space in &layout.tablespaces {
-        usable(&space.location)?;
-        let location = replica_tablespace(leader, node, &space.location.to_string_lossy());
+        check_path(&space.location)?;
+        let location = standby_tablespace(primary, node, &space.location.to_string_lossy());
         let location = cx.confine(&location)?.to_owned();
-        usable(&location)?;
+        check_path(&location)?;
         if !location.join(&space.old).is_dir() {
             return Err(StepError::new(
                 Code::RelinkLayout,
@@ -125,16 +125,16 @@ pub fn place(cx: &Context, seed: &Node, node: &Node, leader: &Node, layout: &Lay
             excluded: Vec::new(),
             destination: location.clone(),
         });
-        spaces.push(Space { oid: space.oid, location, new: space.new.clone() });
+        spaces.push(Tablespace { oid: space.oid, location, new: space.new.clone() });
     }
     Ok(Destination { data: data_dir.to_owned(), transfers, spaces, wal: layout.wal.is_some() })
 }
 
 /// Refuses links below the destination, which rsync would replace by directories, and different file systems,
 /// between which it cannot link.
-fn check_directories(here: &Pair, seed: &Path, data: &Path) -> Result<()> {
+fn check_directories(local: &Pair, seed: &Path, data: &Path) -> Result<()> {
     let parent = data.ancestors().skip(1).find(|path| path.exists()).unwrap_or(Path::new("/"));
-    let base = here.base.canonicalize().with_context(|| here.base.display().to_string())?;
+    let base = local.base.canonicalize().with_context(|| local.base.display().to_string())?;
     let real = |path: &Path, below: &Path| {
         path.canonicalize().with_context(|| path.display().to_string()).and_then(|canonical| {
             if canonical == base.join(below) {
@@ -143,13 +143,13 @@ fn check_directories(here: &Pair, seed: &Path, data: &Path) -> Result<()> {
             Err(StepError::new(Code::RelinkLayout, format!(
                 "{} contains a symbolic link below {}",
                 path.display(),
-                here.base.display()
+                local.base.display()
                 ))
                 .with_hint("Cancel the operation, put the real directories in the fleet file, apply it, and start again."))
         })
     };
-    real(seed, Path::new(&here.old))?;
-    real(parent, parent.strip_prefix(&here.base).unwrap_or(Path::new("")))?;
+    real(seed, Path::new(&local.old))?;
+    real(parent, parent.strip_prefix(&local.base).unwrap_or(Path::new("")))?;
     let device = |path: &Path| path.metadata().map(|m| m.dev()).with_context(|| path.display().to_string());
     let nearest = if data.exists() { data } else { parent };
     if data.symlink_metadata().is_ok_and(|m| m.is_symlink()) || device(seed)? != device(nearest)? {

@@ -9,7 +9,7 @@ use std::path::Path;
 use super::mask::{self, Fork, PAGE};
 
 /// Number of pages to read at once.
-const BATCH: usize = 128;
+const BATCH_PAGES: usize = 128;
 
 /// The part of a file that its digest covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,9 +38,6 @@ impl Method {
 }
 
 /// BLAKE3 of a file.
-///
-/// # Errors
-/// When the file cannot be read, or has become a symbolic link.
 pub fn digest(path: &Path, method: Method) -> io::Result<[u8; 32]> {
     let at = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
     let mut options = OpenOptions::new();
@@ -51,7 +48,7 @@ pub fn digest(path: &Path, method: Method) -> io::Result<[u8; 32]> {
         .map_err(at)?;
     let only_page = file.metadata().map_err(at)?.len() == PAGE as u64;
     let mut hasher = blake3::Hasher::new();
-    let mut buffer = vec![0; BATCH * PAGE];
+    let mut buffer = vec![0; BATCH_PAGES * PAGE];
     loop {
         let length = fill(&mut file, &mut buffer).map_err(at)?;
         if length == 0 {
@@ -94,8 +91,8 @@ mod tests {
     fn pages_are_masked_across_batches_and_whole_files_are_not() {
         let dir = tempfile::tempdir().unwrap();
         let (a, b) = (dir.path().join("a"), dir.path().join("b"));
-        let mut bytes = vec![0; PAGE * (BATCH + 3) + 5];
-        let last = PAGE * (BATCH + 2);
+        let mut bytes = vec![0; PAGE * (BATCH_PAGES + 3) + 5];
+        let last = PAGE * (BATCH_PAGES + 2);
         bytes[last] = 1; // pd_lsn
         bytes[last + 18..last + 20].copy_from_slice(&(PAGE as u16).to_ne_bytes());
         std::fs::write(&a, &bytes).unwrap();
@@ -118,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_compared_how() {
+    fn method_depends_on_link_and_fork() {
         assert_eq!(
             Method::of(false, Some(Fork::Fsm), false),
             Some(Method::Whole),

@@ -29,7 +29,7 @@ impl Pair {
     /// would take for a pattern.
     pub fn of(old: &Path, new: &Path) -> Result<Pair> {
         for path in [old, new] {
-            usable(path)?;
+            check_path(path)?;
         }
         if old.starts_with(new) || new.starts_with(old) {
             return Err(StepError::new(
@@ -58,10 +58,7 @@ pub fn dotted(base: &Path, below: &str) -> String {
 }
 
 /// Refuses paths that rsync could misread: relative paths, `..`, patterns, and anything unprintable.
-///
-/// # Errors
-/// Names the path, the reason and the cure.
-pub fn usable(path: &Path) -> Result<()> {
+pub fn check_path(path: &Path) -> Result<()> {
     let why = match path.to_str() {
         None => "is not valid UTF-8",
         Some(text) if text.chars().any(|c| "*?[]\\".contains(c) || c.is_control()) => {
@@ -75,15 +72,15 @@ pub fn usable(path: &Path) -> Result<()> {
         .with_hint("Cancel the operation, choose another directory in the fleet file, apply it, and start again."))
 }
 
-/// Where a tablespace of the leader is on the replica. Translates the path first to that of the old cluster,
+/// Where a tablespace of the primary is on the standby. Translates the path first to that of the old cluster,
 /// and then to that of this node. Without a mapping the path stays the same.
-pub fn replica_tablespace(leader: &Node, replica: &Node, location: &str) -> String {
+pub fn standby_tablespace(primary: &Node, standby: &Node, location: &str) -> String {
     let mapped = |maps: &[TablespaceMap], path: &str, from_to: fn(&TablespaceMap) -> (&str, &str)| {
         let found = maps.iter().map(from_to).find(|(from, _)| *from == path);
         found.map_or(path, |(_, to)| to).to_owned()
     };
-    let original = mapped(&leader.tablespaces, location, |map| (&map.to, &map.from));
-    mapped(&replica.tablespaces, &original, |map| (&map.from, &map.to))
+    let original = mapped(&primary.tablespaces, location, |map| (&map.to, &map.from));
+    mapped(&standby.tablespaces, &original, |map| (&map.from, &map.to))
 }
 
 #[cfg(test)]
@@ -91,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn finds_the_directory_above_both() {
+    fn finds_the_common_ancestor() {
         let pair = Pair::of(Path::new("/n3/15/main"), Path::new("/n3/18/main")).unwrap();
         assert_eq!(pair.base, Path::new("/n3"));
         assert_eq!(pair.sources(), ["/n3/./15/main", "/n3/./18/main"]);
@@ -100,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_nested_relative_climbing_and_patterns() {
+    fn refuses_nested_relative_and_pattern_paths() {
         for (old, new, part) in [
             ("/n3", "/n3/18", "/n3 and /n3/18"),
             ("/n3/18", "/n3/18", "/n3/18 and /n3/18"),
@@ -121,9 +118,9 @@ mod tests {
             ..Node::default()
         };
         let plain = Node::default();
-        assert_eq!(replica_tablespace(&node("/n3/a"), &node("/n4/a"), "/n3/a"), "/n4/a");
-        assert_eq!(replica_tablespace(&plain, &node("/n4/a"), "/ts/a"), "/n4/a");
-        assert_eq!(replica_tablespace(&node("/n3/a"), &plain, "/n3/a"), "/ts/a");
-        assert_eq!(replica_tablespace(&plain, &plain, "/ts/b"), "/ts/b");
+        assert_eq!(standby_tablespace(&node("/n3/a"), &node("/n4/a"), "/n3/a"), "/n4/a");
+        assert_eq!(standby_tablespace(&plain, &node("/n4/a"), "/ts/a"), "/n4/a");
+        assert_eq!(standby_tablespace(&node("/n3/a"), &plain, "/n3/a"), "/ts/a");
+        assert_eq!(standby_tablespace(&plain, &plain, "/ts/b"), "/ts/b");
     }
 }

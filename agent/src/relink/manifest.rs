@@ -1,4 +1,4 @@
-//! The leader's side of the comparison. Lists every file of the upgraded data directory and its tablespaces,
+//! The primary's side of the comparison. Lists every file of the upgraded data directory and its tablespaces,
 //! and says which of them share their inode with the seed. Adds digests of the copied files and of a sample
 //! of the linked relations.
 //!
@@ -23,25 +23,21 @@ use tonic::Status;
 use super::digest::{self, Method};
 use super::mask::Fork;
 use super::offer::{self, Offer};
-use super::walk::{Found, Root, walk};
+use super::walk::{LocalEntry, Root, walk};
 use crate::config::AgentConfig;
 
 /// Number of files to hash at the same time. Two keep one disk busy and leave processors for other work.
-pub const HASHERS: usize = 2;
-/// The most entries between listing and sending. This limits memory.
-pub const IN_FLIGHT: usize = 64;
+pub const HASH_CONCURRENCY: usize = 2;
+/// Maximum number of entries between listing and sending. This limits memory.
+pub const MAX_IN_FLIGHT: usize = 64;
 /// Number of linked relations in each root that are hashed whatever the percentage is: the first ones that
 /// are not empty.
-const ALWAYS: usize = 8;
+const MIN_SAMPLED_RELATIONS: usize = 8;
 
-/// The answer of `Peer.Manifest`.
+/// The response of `Peer.Manifest`.
 pub type ManifestStream = Pin<Box<dyn Stream<Item = Result<ManifestEntry, Status>> + Send>>;
 
-/// Answers `Peer.Manifest`: the entries in the order of [`walk`], root after root. Ends with an error if
-/// somebody started a server meanwhile.
-///
-/// # Errors
-/// As [`offer::find`].
+/// Handles `Peer.Manifest`: the entries in the order of [`walk`], root after root. Ends with an error if a server was started meanwhile.
 pub async fn serve_manifest(
     config: &AgentConfig,
     peer: &Peer,
@@ -82,10 +78,10 @@ pub fn tablespace_root(oid: u32) -> String {
 }
 
 fn entries(offer: Offer, percent: u32) -> impl Stream<Item = Result<ManifestEntry, Status>> + Send {
-    let (sender, receiver) = mpsc::channel(IN_FLIGHT);
+    let (sender, receiver) = mpsc::channel(MAX_IN_FLIGHT);
     let listed = offer.clone();
     let listing = tokio::task::spawn_blocking(move || list(&listed, percent, &sender));
-    let hashers = Arc::new(Semaphore::new(HASHERS));
+    let hashers = Arc::new(Semaphore::new(HASH_CONCURRENCY));
     let hashed = ReceiverStream::new(receiver).map(move |listed| complete(hashers.clone(), listed));
     let end = async move {
         let listed = listing.await.map_err(io::Error::other).and_then(|result| result);
@@ -97,7 +93,7 @@ fn entries(offer: Offer, percent: u32) -> impl Stream<Item = Result<ManifestEntr
         }
     };
     let end = futures::stream::once(end).filter_map(futures::future::ready);
-    hashed.buffered(IN_FLIGHT).chain(end)
+    hashed.buffered(MAX_IN_FLIGHT).chain(end)
 }
 
 /// A listed entry, and the file that still has to be hashed for it.
@@ -115,12 +111,9 @@ async fn complete(hashers: Arc<Semaphore>, listed: Listed) -> Result<ManifestEnt
     Ok(entry)
 }
 
-/// Hashes a file as soon as it is its turn.
-///
-/// # Errors
-/// When the file cannot be read.
+/// Hashes a file as soon as a permit is available.
 pub async fn hash_file(hashers: &Semaphore, file: PathBuf, method: Method) -> io::Result<[u8; 32]> {
-    let _turn = hashers.acquire().await.map_err(io::Error::other)?;
+    let _permit = hashers.acquire().await.map_err(io::Error::other)?;
     tokio::task::spawn_blocking(move || digest::digest(&file, method)).await.map_err(io::Error::other)?
 }
 
@@ -131,7 +124,7 @@ fn list(offer: &Offer, percent: u32, sender: &mpsc::Sender<Listed>) -> io::Resul
         start: String::new(),
         wal: offer.wal.clone(),
     };
-    let mut roots = vec![(data, Twins::new(offer.seed.clone(), String::new(), String::new()))];
+    let mut roots = vec![(data, LinkSources::new(offer.seed.clone(), String::new(), String::new()))];
     for space in &offer.tablespaces {
         let root = Root {
             name: tablespace_root(space.oid),
@@ -139,13 +132,13 @@ fn list(offer: &Offer, percent: u32, sender: &mpsc::Sender<Listed>) -> io::Resul
             start: space.new.clone(),
             wal: None,
         };
-        roots.push((root, Twins::new(space.location.clone(), space.old.clone(), space.new.clone())));
+        roots.push((root, LinkSources::new(space.location.clone(), space.old.clone(), space.new.clone())));
     }
-    for (root, mut twins) in roots {
-        let mut always = ALWAYS;
+    for (root, mut link_sources) in roots {
+        let mut min_remaining = MIN_SAMPLED_RELATIONS;
         walk(&root, &mut |found| {
-            let linked_to = twins.of(&found)?;
-            let hash = method(&found, &linked_to, percent, &mut always).map(|m| (found.file.clone(), m));
+            let linked_to = link_sources.of(&found)?;
+            let hash = method(&found, &linked_to, percent, &mut min_remaining).map(|m| (found.file.clone(), m));
             let listed = Listed { entry: entry_of(&found, linked_to), hash };
             sender.blocking_send(listed).map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe))
         })?;
@@ -153,15 +146,15 @@ fn list(offer: &Offer, percent: u32, sender: &mpsc::Sender<Listed>) -> io::Resul
     Ok(())
 }
 
-fn method(found: &Found, linked_to: &str, percent: u32, always: &mut usize) -> Option<Method> {
+fn method(found: &LocalEntry, linked_to: &str, percent: u32, min_remaining: &mut usize) -> Option<Method> {
     if found.kind != Kind::File {
         return None;
     }
     let linked = !linked_to.is_empty();
     let method = Method::of(linked, found.fork, found.unlogged)?;
     let first_segment = found.fork == Some(Fork::Main) && !found.path.contains('.') && found.size > 0;
-    if matches!(method, Method::Pages(_)) && first_segment && *always > 0 {
-        *always -= 1;
+    if matches!(method, Method::Pages(_)) && first_segment && *min_remaining > 0 {
+        *min_remaining -= 1;
         return Some(method);
     }
     (method == Method::Whole || sampled(&found.root, &found.path, percent)).then_some(method)
@@ -175,7 +168,7 @@ pub fn sampled(root: &str, path: &str, percent: u32) -> bool {
 }
 
 /// An entry without a digest.
-pub fn entry_of(found: &Found, linked_to: String) -> ManifestEntry {
+pub fn entry_of(found: &LocalEntry, linked_to: String) -> ManifestEntry {
     ManifestEntry {
         root: found.root.clone(),
         path: found.path.clone(),
@@ -191,19 +184,19 @@ pub fn entry_of(found: &Found, linked_to: String) -> ManifestEntry {
 /// Finds the file of the old cluster that shares an inode. It nearly always has the same name, since
 /// pg_upgrade to 15 and later keeps database and file numbers. Only if it does not, all files of the old
 /// cluster are searched.
-struct Twins {
+struct LinkSources {
     dir: PathBuf,
     old: String,
     new: String,
     all: Option<HashMap<(u64, u64), String>>,
 }
 
-impl Twins {
-    fn new(dir: PathBuf, old: String, new: String) -> Twins {
-        Twins { dir, old, new, all: None }
+impl LinkSources {
+    fn new(dir: PathBuf, old: String, new: String) -> LinkSources {
+        LinkSources { dir, old, new, all: None }
     }
 
-    fn of(&mut self, found: &Found) -> io::Result<String> {
+    fn of(&mut self, found: &LocalEntry) -> io::Result<String> {
         if found.kind != Kind::File || found.links < 2 {
             return Ok(String::new());
         }
@@ -248,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn finds_twins_by_name_and_otherwise_by_inode() {
+    fn finds_link_sources_by_name_and_otherwise_by_inode() {
         let dir = tempfile::tempdir().unwrap();
         let at = |path: &str| dir.path().join(path);
         for path in ["ts/PG_15_1/5", "ts/PG_18_2/5", "15/base/9", "18/base/7"] {
@@ -260,12 +253,12 @@ mod tests {
         std::fs::hard_link(at("15/base/9/66"), at("18/base/7/88")).unwrap();
         std::fs::write(at("18/base/7/99"), "own").unwrap();
         std::fs::hard_link(at("18/base/7/99"), at("backup")).unwrap();
-        let twins = |dir: &str, start: &str, mut twins: Twins| {
+        let link_sources = |dir: &str, start: &str, mut link_sources: LinkSources| {
             let root = Root { name: "r".into(), dir: at(dir), start: start.into(), wal: None };
             let mut all = Vec::new();
             walk(&root, &mut |found| {
                 if found.kind == Kind::File {
-                    all.push((found.path.clone(), twins.of(&found)?));
+                    all.push((found.path.clone(), link_sources.of(&found)?));
                 }
                 Ok(())
             })
@@ -273,9 +266,9 @@ mod tests {
             all
         };
         let pair = |a: &str, b: &str| (a.to_owned(), b.to_owned());
-        let space = Twins::new(at("ts"), "PG_15_1".into(), "PG_18_2".into());
-        assert_eq!(twins("ts", "PG_18_2", space), [pair("PG_18_2/5/77", "PG_15_1/5/77")]);
-        let data = Twins::new(at("15"), String::new(), String::new());
-        assert_eq!(twins("18", "", data), [pair("base/7/88", "base/9/66"), pair("base/7/99", "")]);
+        let space = LinkSources::new(at("ts"), "PG_15_1".into(), "PG_18_2".into());
+        assert_eq!(link_sources("ts", "PG_18_2", space), [pair("PG_18_2/5/77", "PG_15_1/5/77")]);
+        let data = LinkSources::new(at("15"), String::new(), String::new());
+        assert_eq!(link_sources("18", "", data), [pair("base/7/88", "base/9/66"), pair("base/7/99", "")]);
     }
 }

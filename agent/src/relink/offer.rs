@@ -1,8 +1,8 @@
-//! The leader's offer: which directories of which operation the agents of which hosts may read. The offer is
+//! The primary's offer: which directories of which operation the agents of which hosts may read. The offer is
 //! on the disk, and the agent checks it at every use.
 //!
 //! An offer is valid only while the offered files stay as they were. No server may run in an offered
-//! directory, and none may have run since the offer (every start changes `pg_control`). A running leader
+//! directory, and none may have run since the offer (every start changes `pg_control`). A running primary
 //! changes files without changing their size, and a relink would skip exactly those.
 
 use std::io;
@@ -16,7 +16,7 @@ use tonic::Status;
 use super::arguments::{SenderRequest, Source};
 use crate::error::{Code, Result, StepError, WithContext};
 
-/// The directories that the replicas of a leader may read. The paths contain no symbolic links.
+/// The directories that the standbys of a primary may read. The paths contain no symbolic links.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Offer {
@@ -42,7 +42,7 @@ pub struct Offer {
 pub struct OfferedTablespace {
     /// Name of the symbolic link in `pg_tblspc`.
     pub oid: u32,
-    /// Where that link leads on the leader.
+    /// Where that link leads on the primary.
     pub location: PathBuf,
     /// Name of the old major's directory in it, `PG_15_202209061`.
     pub old: String,
@@ -51,9 +51,6 @@ pub struct OfferedTablespace {
 }
 
 /// The file of an operation's offer.
-///
-/// # Errors
-/// When the operation's name cannot be a file name.
 pub fn file(state_dir: &Path, operation: &str) -> Result<PathBuf> {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     if operation.is_empty() || operation.starts_with('.') || !operation.chars().all(plain) {
@@ -66,9 +63,6 @@ pub fn file(state_dir: &Path, operation: &str) -> Result<PathBuf> {
 
 impl Offer {
     /// Reads an offer; `None` if there is none.
-    ///
-    /// # Errors
-    /// When the file exists and cannot be read.
     pub fn load(state_dir: &Path, operation: &str) -> Result<Option<Offer>> {
         let path = file(state_dir, operation)?;
         let text = match std::fs::read_to_string(&path) {
@@ -80,9 +74,6 @@ impl Offer {
     }
 
     /// Writes the offer atomically, and waits until it is on the disk. Only the agent can read the file.
-    ///
-    /// # Errors
-    /// When the file cannot be written.
     pub fn save(&self, state_dir: &Path) -> Result<()> {
         let path = file(state_dir, &self.operation)?;
         let write = || -> io::Result<()> {
@@ -93,9 +84,6 @@ impl Offer {
     }
 
     /// Withdraws the offer. Succeeds if there is none.
-    ///
-    /// # Errors
-    /// When the file cannot be removed.
     pub fn remove(state_dir: &Path, operation: &str) -> Result<()> {
         let path = file(state_dir, operation)?;
         crate::host::durable::remove(&path).with_context(|| path.display().to_string())
@@ -128,9 +116,6 @@ impl Offer {
     }
 
     /// The sender's command line for a request, written from the offer. Every path is an offered directory.
-    ///
-    /// # Errors
-    /// Names the path that is not offered.
     pub fn sender_arguments(&self, request: &SenderRequest) -> std::result::Result<Vec<String>, String> {
         let mut arguments = vec!["--server".to_owned(), "--sender".to_owned()];
         arguments.extend(request.options.iter().cloned());
@@ -150,7 +135,7 @@ impl Offer {
         } else {
             base.join(&source.below)
         };
-        // Our own client names no symbolic link below the base, since rsync would send it as a link.
+        // pgleap's client names no symbolic link below the base, since rsync would send it as a link.
         if !wanted.canonicalize().is_ok_and(|canonical| canonical == wanted) {
             return refuse("does not exist or leads through a symbolic link");
         }
@@ -194,9 +179,6 @@ pub fn find(state_dir: &Path, peer: &Peer, operation: &str) -> std::result::Resu
 }
 
 /// BLAKE3 of a data directory's control file.
-///
-/// # Errors
-/// When the file cannot be read.
 pub fn control_digest(data_dir: &Path) -> io::Result<String> {
     let mut options = std::fs::OpenOptions::new();
     options.read(true).custom_flags(nix::fcntl::OFlag::O_NOFOLLOW.bits());

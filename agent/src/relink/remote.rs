@@ -1,4 +1,4 @@
-//! Questions of a replica's steps to the leader's agent. They wait while that agent restarts.
+//! Requests of a standby's steps to the primary's agent. They wait while that agent restarts.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -12,21 +12,21 @@ use crate::context::Context;
 use crate::error::{Code, Result, StepError};
 use crate::peer_client;
 
-/// How long to wait for an agent that does not answer. It may be restarting.
+/// How long to wait for an agent that is unreachable. It may be restarting.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(120);
-/// Time between two attempts, since nothing tells when an agent is back.
+/// Time between two attempts, since there is no notification when an agent is back.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// The leader's agent.
+/// The primary's agent.
 #[derive(Debug, Clone, Copy)]
-pub struct Leader<'a> {
+pub struct PrimaryAgent<'a> {
     /// Name of the agent's host.
     pub host: &'a str,
     /// Address of the agent.
     pub agent: &'a str,
 }
 
-/// The offered directories on the leader.
+/// The offered directories on the primary.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Layout {
     /// Data directory of the old major.
@@ -40,18 +40,18 @@ pub struct Layout {
 }
 
 /// Whether a repeated call may succeed: the connection broke, and nothing was refused.
-pub fn is_lost(status: &Status) -> bool {
+pub fn is_connection_lost(status: &Status) -> bool {
     matches!(
         status.code(),
         tonic::Code::Unavailable | tonic::Code::Unknown | tonic::Code::Cancelled | tonic::Code::Aborted | tonic::Code::DeadlineExceeded
     )
 }
 
-impl Leader<'_> {
-    /// Asks where the offered directories are. Waits for an agent that does not answer.
+impl PrimaryAgent<'_> {
+    /// Returns the locations of the offered directories. Waits for an agent that is unreachable.
     ///
     /// # Errors
-    /// When the agent refuses, or has not answered for two minutes.
+    /// When the agent refuses, or has been unreachable for two minutes.
     pub async fn layout(&self, cx: &Context) -> Result<Layout> {
         let deadline = Instant::now() + AGENT_TIMEOUT;
         loop {
@@ -67,9 +67,9 @@ impl Leader<'_> {
         }
     }
 
-    /// Asks once. If the outer result is an error, another attempt may succeed.
+    /// Sends one request. If the outer result is an error, another attempt may succeed.
     async fn try_layout(&self, cx: &Context) -> Result<Result<Layout>> {
-        let doing = "could not list the offered files";
+        let context = "could not list the offered files";
         let request = ManifestRequest {
             operation: cx.operation.clone(),
             layout_only: true,
@@ -78,8 +78,8 @@ impl Leader<'_> {
         let mut client = peer_client::connect(self.agent, self.host, &cx.tls).await?;
         let mut entries = Vec::new();
         let refused = |status: Status| {
-            let error = peer_client::refused(self.host, doing, &status);
-            if is_lost(&status) { Err(error) } else { Ok(Err(error)) }
+            let error = peer_client::refused(self.host, context, &status);
+            if is_connection_lost(&status) { Err(error) } else { Ok(Err(error)) }
         };
         let mut stream = match client.manifest(request).await {
             Ok(stream) => stream.into_inner(),
@@ -95,15 +95,12 @@ impl Leader<'_> {
         Ok(layout_of(&entries).ok_or_else(|| {
             StepError::new(
                 Code::RelinkTransferFailed,
-                format!("{doing} on host {}: the reply is incomplete", self.host),
+                format!("{context} on host {}: the reply is incomplete", self.host),
             )
         }))
     }
 
-    /// Opens the leader's manifest.
-    ///
-    /// # Errors
-    /// The status with which the call was refused or lost, or a missing connection.
+    /// Opens the primary's manifest.
     pub async fn manifest(&self, cx: &Context, percent: u32) -> Result<Streaming<ManifestEntry>, Status> {
         let client = peer_client::connect(self.agent, self.host, &cx.tls).await;
         let mut client = client.map_err(|error| error.into_status(tonic::Code::Unavailable))?;
@@ -134,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_what_a_leader_says() {
+    fn parses_the_layout_of_the_primary() {
         let entry = |root: &str, path: &str, target: &str| ManifestEntry {
             root: root.into(),
             path: path.into(),

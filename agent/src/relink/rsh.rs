@@ -1,5 +1,5 @@
-//! `pgleap-agent rsh`: the remote shell that rsync starts on the replica. It opens `Peer.Rsync` to the
-//! leader's agent, and carries standard input, output and error. It ends with the sender's exit code.
+//! `pgleap-agent rsh`: the remote shell that rsync starts on the standby. It opens `Peer.Rsync` to the
+//! primary's agent, and relays standard input, output and error. It ends with the sender's exit code.
 //!
 //! Separate threads read standard input and write standard output. Only a few frames may wait between them
 //! and the connection. So memory stays limited, and a slow side slows the other one down.
@@ -16,14 +16,14 @@ use pgleap_proto::agent::{RsyncFrame, RsyncOpen, rsync_frame};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::serve::{FRAME, FRAMES};
+use super::serve::{FRAME_BYTES, MAX_QUEUED_FRAMES};
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::peer_client;
 
 /// Exit code for a failed connection, as with ssh. rsync then reports a closed connection.
-const FAILED: u8 = 255;
+const CONNECTION_FAILED: u8 = 255;
 
-/// What rsync is told to start; see [`super::command::Shell`].
+/// The command line of the remote shell; see [`super::command::Shell`].
 #[derive(Debug, Clone, clap::Args)]
 pub struct RshArguments {
     /// Directory with ca.crt, tls.crt and tls.key.
@@ -61,15 +61,15 @@ pub fn rsh_main(arguments: RshArguments) -> ExitCode {
 
 fn fail(message: String) -> ExitCode {
     let _ = writeln!(std::io::stderr(), "pgleap-agent rsh: {message}");
-    ExitCode::from(FAILED)
+    ExitCode::from(CONNECTION_FAILED)
 }
 
 /// Makes a pipe blocking. rsync gives its remote shell non-blocking pipes (pipe.c, `piped_child`), but the
 /// threads here need blocking ones.
 fn make_blocking(fd: impl AsFd) -> Result<()> {
-    let doing = || "could not prepare standard input and output";
-    let flags = OFlag::from_bits_retain(fcntl(&fd, FcntlArg::F_GETFL).with_context(doing)?);
-    fcntl(&fd, FcntlArg::F_SETFL(flags - OFlag::O_NONBLOCK)).with_context(doing)?;
+    let context = || "could not prepare standard input and output";
+    let flags = OFlag::from_bits_retain(fcntl(&fd, FcntlArg::F_GETFL).with_context(context)?);
+    fcntl(&fd, FcntlArg::F_SETFL(flags - OFlag::O_NONBLOCK)).with_context(context)?;
     Ok(())
 }
 
@@ -80,15 +80,15 @@ async fn transfer(arguments: RshArguments) -> Result<u8> {
     let RshArguments { tls_dir, agent, host, operation, command } = arguments;
     let tls = TlsFiles::in_directory(&tls_dir).load().with_context(|| "could not read the agent's certificate")?;
     let mut client = peer_client::connect(&agent, &host, &tls).await?;
-    let (frames, outgoing) = mpsc::channel(FRAMES);
+    let (frames, outgoing) = mpsc::channel(MAX_QUEUED_FRAMES);
     let open = RsyncOpen { operation, arguments: command.into_iter().skip(1).collect() };
     let open = RsyncFrame { kind: Some(rsync_frame::Kind::Open(open)) };
     frames.send(open).await.with_context(|| "could not open the transfer")?;
-    let answer = client.rsync(ReceiverStream::new(outgoing)).await;
+    let response = client.rsync(ReceiverStream::new(outgoing)).await;
     let mut incoming =
-        answer.map_err(|status| peer_client::refused(&host, "could not read files", &status))?.into_inner();
+        response.map_err(|status| peer_client::refused(&host, "could not read files", &status))?.into_inner();
     std::thread::spawn(move || read_input(&frames));
-    let (to_output, output) = mpsc::channel::<Vec<u8>>(FRAMES);
+    let (to_output, output) = mpsc::channel::<Vec<u8>>(MAX_QUEUED_FRAMES);
     let writing = tokio::task::spawn_blocking(move || write_output(output));
     let mut exit_code = None;
     while let Some(frame) = incoming.next().await {
@@ -111,12 +111,12 @@ async fn transfer(arguments: RshArguments) -> Result<u8> {
     let code = exit_code.ok_or_else(|| {
         StepError::new(Code::RelinkTransferFailed, format!("host {host} aborted the transfer"))
     })?;
-    Ok(u8::try_from(code).unwrap_or(FAILED))
+    Ok(u8::try_from(code).unwrap_or(CONNECTION_FAILED))
 }
 
 fn read_input(frames: &mpsc::Sender<RsyncFrame>) {
     let mut input = std::io::stdin().lock();
-    let mut buffer = vec![0; FRAME];
+    let mut buffer = vec![0; FRAME_BYTES];
     loop {
         let kind = match input.read(&mut buffer) {
             Ok(0) => rsync_frame::Kind::Eof(true),

@@ -1,10 +1,10 @@
-//! The leader's side of a relink: a read-only rsync sender for a replica's agent. The agents' own connection
-//! carries its standard input and output.
+//! The primary's side of a relink: a read-only rsync sender for a standby's agent. The agents' own connection
+//! relays its standard input and output.
 //!
 //! The agent starts the sender without a shell, with an empty environment, and with arguments written from
 //! the offer ([`Offer::sender_arguments`]). `--sender` makes it read only. The sender ends with the call. The
 //! client sends rsync's own protocol on the sender's standard input. The agent passes the filter rules in it
-//! on only if they merely leave files out ([`Gate`]).
+//! on only if they merely leave files out ([`RuleFilter`]).
 
 use std::pin::Pin;
 use std::process::{ExitStatus, Stdio};
@@ -21,25 +21,25 @@ use tonic::Status;
 use crate::error::{Code, StepError};
 
 use super::arguments;
-use super::filters::Gate;
+use super::filters::RuleFilter;
 use super::offer::{self, Offer};
 use crate::config::AgentConfig;
 
 /// Bytes of one frame.
-pub const FRAME: usize = 128 * 1024;
-/// Number of frames that may wait to be sent. With [`FRAME`] this limits memory to two megabytes for each
+pub const FRAME_BYTES: usize = 128 * 1024;
+/// Number of frames that may wait to be sent. With [`FRAME_BYTES`] this limits memory to two megabytes for each
 /// call.
-pub const FRAMES: usize = 16;
+pub const MAX_QUEUED_FRAMES: usize = 16;
 /// Longest line of the sender's standard error to pass on, in bytes.
-const STDERR_LINE: u64 = 4096;
+const MAX_STDERR_LINE_BYTES: u64 = 4096;
 
-/// The answer of `Peer.Rsync`.
+/// The response of `Peer.Rsync`.
 pub type RsyncStream = Pin<Box<dyn Stream<Item = Result<RsyncFrame, Status>> + Send>>;
 
-/// Answers `Peer.Rsync`: starts the sender that the first frame asks for, and carries its input and output.
+/// Handles `Peer.Rsync`: starts the sender that the first frame asks for, and relays its input and output.
 ///
 /// # Errors
-/// As [`offer::find`]. `invalid_argument` for anything but the arguments of our own client.
+/// As [`offer::find`]. `invalid_argument` for anything but the arguments of pgleap's client.
 /// `permission_denied` for a path that is not offered.
 pub async fn serve_rsync<S>(config: &AgentConfig, peer: &Peer, mut input: S) -> Result<RsyncStream, Status>
 where
@@ -52,20 +52,20 @@ where
     let (offer, arguments) = admit(config, peer, open).await?;
     tracing::info!(%peer, operation = offer.operation, ?arguments, "serving rsync");
     let mut child = start(&arguments)?;
-    let (sender, receiver) = mpsc::channel(FRAMES);
+    let (sender, receiver) = mpsc::channel(MAX_QUEUED_FRAMES);
     let (Some(stdin), Some(stdout), Some(stderr)) =
         (child.stdin.take(), child.stdout.take(), child.stderr.take())
     else {
         return Err(Status::internal("rsync was started without pipes"));
     };
-    tokio::spawn(carry(offer, child, Pipes { stdin, stdout, stderr }, input, sender));
+    tokio::spawn(relay(offer, child, Pipes { stdin, stdout, stderr }, input, sender));
     Ok(Box::pin(ReceiverStream::new(receiver)))
 }
 
 /// Checks the peer, the offer that it asks for, and the directories that it wants from this offer.
 async fn admit(config: &AgentConfig, peer: &Peer, open: RsyncOpen) -> Result<(Offer, Vec<String>), Status> {
     let (state_dir, peer) = (config.state_dir.clone(), peer.clone());
-    let looked = tokio::task::spawn_blocking(move || {
+    let checked = tokio::task::spawn_blocking(move || {
         let offer = offer::find(&state_dir, &peer, &open.operation)?;
         let request =
             arguments::parse(&open.arguments).map_err(|why| refused(tonic::Code::InvalidArgument, &why))?;
@@ -73,7 +73,7 @@ async fn admit(config: &AgentConfig, peer: &Peer, open: RsyncOpen) -> Result<(Of
             offer.sender_arguments(&request).map_err(|why| refused(tonic::Code::PermissionDenied, &why))?;
         Ok((offer, arguments))
     });
-    looked.await.map_err(|error| Status::internal(error.to_string()))?
+    checked.await.map_err(|error| Status::internal(error.to_string()))?
 }
 
 fn refused(code: tonic::Code, why: &str) -> Status {
@@ -100,16 +100,16 @@ struct Pipes {
 
 type Frames = mpsc::Sender<Result<RsyncFrame, Status>>;
 
-/// Carries input and output until the sender has ended or the client is gone. Dropping the child kills the
+/// Relays input and output until the sender has ended or the client is gone. Dropping the child kills the
 /// sender.
-async fn carry<S>(offer: Offer, mut child: Child, pipes: Pipes, input: S, frames: Frames)
+async fn relay<S>(offer: Offer, mut child: Child, pipes: Pipes, input: S, frames: Frames)
 where
     S: Stream<Item = Result<RsyncFrame, Status>> + Send + Unpin + 'static,
 {
     let feeding = feed(input, pipes.stdin);
     let output =
         async { tokio::join!(read_output(pipes.stdout, &frames), read_errors(pipes.stderr, &frames)) };
-    // If a client breaks off, `feed` ends with an error, and `frames` is closed.
+    // If a client disconnects, `feed` ends with an error, and `frames` is closed.
     let mut feeding = std::pin::pin!(feeding);
     let mut output = std::pin::pin!(output);
     let mut fed = false;
@@ -119,7 +119,7 @@ where
                 Ok(()) => fed = true,
                 Err(error) => {
                     tracing::warn!(operation = offer.operation, %error, "rsync client disconnected or was refused");
-                    // If the client is gone, nobody reads this frame.
+                    // If the client is gone, this frame is discarded.
                     let _ = frames.try_send(Err(error));
                     return;
                 }
@@ -137,7 +137,7 @@ where
     let _ = frames.send(last).await;
 }
 
-/// The last frame with the exit code. Returns an error instead if somebody started a server while the files
+/// The last frame with the exit code. Returns an error instead if a server was started while the files
 /// were copied.
 async fn last_frame(offer: Offer, status: ExitStatus) -> Result<RsyncFrame, Status> {
     let stale = tokio::task::spawn_blocking(move || offer.stale()).await;
@@ -155,11 +155,11 @@ where
     S: Stream<Item = Result<RsyncFrame, Status>> + Send + Unpin,
 {
     let mut open = true;
-    let mut gate = Gate::default();
+    let mut filter = RuleFilter::default();
     while let Some(frame) = input.next().await {
         match frame?.kind {
             Some(rsync_frame::Kind::Data(bytes)) if open => {
-                let bytes = gate.pass(bytes).map_err(|why| refused(tonic::Code::PermissionDenied, &why))?;
+                let bytes = filter.pass(bytes).map_err(|why| refused(tonic::Code::PermissionDenied, &why))?;
                 open = stdin.write_all(&bytes).await.is_ok();
             }
             Some(rsync_frame::Kind::Data(_)) => {}
@@ -171,7 +171,7 @@ where
 }
 
 async fn read_output(mut stdout: ChildStdout, frames: &Frames) {
-    let mut buffer = vec![0; FRAME];
+    let mut buffer = vec![0; FRAME_BYTES];
     // A failed read means that the sender has ended. Its exit status gives the reason.
     while let Ok(count @ 1..) = stdout.read(&mut buffer).await {
         let data = rsync_frame::Kind::Data(buffer[..count].to_vec());
@@ -185,7 +185,7 @@ async fn read_errors(stderr: ChildStderr, frames: &Frames) {
     let mut stderr = BufReader::new(stderr);
     loop {
         let mut line = Vec::new();
-        let mut limited = (&mut stderr).take(STDERR_LINE);
+        let mut limited = (&mut stderr).take(MAX_STDERR_LINE_BYTES);
         if !matches!(limited.read_until(b'\n', &mut line).await, Ok(1..)) {
             return;
         }

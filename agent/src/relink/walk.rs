@@ -1,4 +1,4 @@
-//! Lists a directory tree in an order that both sides share, so that two listings can be merged while they
+//! Lists a directory tree in an order that both hosts share, so that two listings can be merged while they
 //! arrive.
 //!
 //! Never follows a symbolic link. There is one exception: `pg_wal` may be in another place, which is then
@@ -16,8 +16,8 @@ use pgleap_proto::agent::manifest_entry::Kind;
 use super::mask::Fork;
 
 /// Files at the top of a data directory that belong to the node and not to the cluster: the node's own
-/// settings, files of its running server, and marks. pgleap neither copies nor compares them.
-pub const PER_NODE: [&str; 8] = [
+/// settings, files of its running server, and ownership files. pgleap neither copies nor compares them.
+pub const PER_NODE_FILES: [&str; 8] = [
     "pgleap.created",
     "pgleap.log",
     "postgresql.auto.conf",
@@ -43,7 +43,7 @@ pub struct Root {
 
 /// A file, directory or link in the tree.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Found {
+pub struct LocalEntry {
     /// Name of the root.
     pub root: String,
     /// Path relative to the root's directory, with `/`.
@@ -68,12 +68,9 @@ pub struct Found {
     pub unlogged: bool,
 }
 
-/// Lists a tree: each directory before its content, and names in byte order. Leaves out sockets and other
+/// Lists a tree: each directory before its content, and names in byte order. Omits sockets and other
 /// special files.
-///
-/// # Errors
-/// When a directory cannot be read, or `each` fails.
-pub fn walk(root: &Root, each: &mut dyn FnMut(Found) -> io::Result<()>) -> io::Result<()> {
+pub fn walk(root: &Root, each: &mut dyn FnMut(LocalEntry) -> io::Result<()>) -> io::Result<()> {
     let start = root.dir.join(&root.start);
     enter(root, &start, &root.start, &BTreeSet::new(), each)
 }
@@ -83,7 +80,7 @@ fn enter(
     file: &Path,
     path: &str,
     siblings: &BTreeSet<String>,
-    each: &mut dyn FnMut(Found) -> io::Result<()>,
+    each: &mut dyn FnMut(LocalEntry) -> io::Result<()>,
 ) -> io::Result<()> {
     let at = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", file.display()));
     let wal = root.wal.as_deref().filter(|_| path == "pg_wal");
@@ -101,7 +98,7 @@ fn enter(
     };
     let name = path.rsplit('/').next().unwrap_or_default();
     let relation = relation_file(path).filter(|_| kind == Kind::File);
-    each(Found {
+    each(LocalEntry {
         root: root.name.clone(),
         path: path.to_owned(),
         file: file.to_owned(),
@@ -125,7 +122,7 @@ fn enter(
         .map_err(at)?;
     for name in &names {
         if path.is_empty() {
-            if !PER_NODE.contains(&name.as_str()) {
+            if !PER_NODE_FILES.contains(&name.as_str()) {
                 enter(root, &file.join(name), name, &names, each)?;
             }
         } else {
@@ -135,7 +132,7 @@ fn enter(
     Ok(())
 }
 
-/// Says which of two paths [`walk`] lists first: byte order of the names, directory by directory.
+/// Determines which of two paths [`walk`] lists first: byte order of the names, directory by directory.
 pub fn order(left: &str, right: &str) -> Ordering {
     // "" is the root itself and comes before everything.
     left.is_empty().cmp(&right.is_empty()).reverse().then_with(|| left.split('/').cmp(right.split('/')))
@@ -172,7 +169,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn listing(root: &Root) -> Vec<Found> {
+    fn listing(root: &Root) -> Vec<LocalEntry> {
         let mut all = Vec::new();
         walk(root, &mut |found| {
             all.push(found);
@@ -195,7 +192,7 @@ mod tests {
         {
             std::fs::write(at(file), file).unwrap();
         }
-        for file in PER_NODE {
+        for file in PER_NODE_FILES {
             std::fs::write(at("data").join(file), "own").unwrap();
         }
         std::os::unix::fs::symlink(at("secret"), at("data/link")).unwrap();
@@ -228,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tablespace_begins_at_its_own_directory() {
+    fn tablespace_listing_starts_at_its_version_directory() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir_all(dir.path().join("PG_15_1/5")).unwrap();
         std::fs::create_dir_all(dir.path().join("PG_18_2/5")).unwrap();
@@ -244,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn knows_relations_by_name() {
+    fn recognizes_relation_files() {
         for (path, fork) in [
             ("base/5/16384", Some(Fork::Main)),
             ("base/5/16384.12", Some(Fork::Main)),
@@ -265,7 +262,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn order_is_one(mut paths in prop::collection::vec("[a.]{1,2}(/[a.]{1,2}){0,2}", 0..12)) {
+        fn order_is_antisymmetric(mut paths in prop::collection::vec("[a.]{1,2}(/[a.]{1,2}){0,2}", 0..12)) {
             paths.sort_by(|a, b| order(a, b));
             prop_assert!(paths.windows(2).all(|p| order(&p[0], &p[1]) == order(&p[1], &p[0]).reverse()));
         }

@@ -15,7 +15,7 @@ use crate::context::Context;
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::step::{Probe, Step};
 
-/// How long the short programs of a cancelled step may take to end by themselves.
+/// How long the short programs of a cancelled step may take to exit.
 const CANCEL_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Number of output lines to keep as evidence if the error has none.
 const EVIDENCE_LINES: usize = 20;
@@ -54,7 +54,7 @@ async fn apply_step(step: &dyn Step, cx: &Context) -> Result<finished::Outcome> 
 }
 
 async fn undo_step(step: &dyn Step, cx: &Context) -> Result<finished::Outcome> {
-    // An earlier agent process may have started jobs, which would go on acting during the undo.
+    // An earlier agent process may have started jobs, which would keep running during the undo.
     cx.jobs.stop_all().await?;
     let undoing = failpoint::during(failpoint::step_failpoint(true, 2), &cx.step, step.undo(cx));
     let context = || "could not undo the step";

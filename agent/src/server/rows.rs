@@ -81,7 +81,7 @@ pub(super) async fn user_mappings(
     let node = offered_secrets(host, peer, request.node.as_ref(), |database| *database == request.database)?;
     let session = lease(&node, &request.database).await.map_err(failed)?;
     let mappings = user_mappings::list(&session).await.map_err(failed)?;
-    session.back();
+    session.release();
     Ok(UserMappingsReply { mappings })
 }
 

@@ -53,6 +53,6 @@ pub(super) async fn run(request: BlockersRequest) -> Result<BlockersReply> {
             terminated,
         });
     }
-    session.back();
+    session.release();
     Ok(BlockersReply { blockers })
 }

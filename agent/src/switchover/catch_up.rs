@@ -43,7 +43,7 @@ pub(super) async fn run(target: &Target, request: SettleRequest) -> Result<Settl
             .await?;
     let woken = matches!(server, ServerState::Running { pid } if workers::wake(pid, &running));
     let stop = async {
-        wait_for_confirmation(target, Lsn(request.lsn), woken, limit.anew()).await?;
+        wait_for_confirmation(target, Lsn(request.lsn), woken, limit.restarted()).await?;
         watch.lap("confirmed");
         own_subscriptions::disable(view, session).await?;
         // A worker that could still commit is a reason to abort, so it is waited for before the decision.

@@ -27,7 +27,7 @@ pub(crate) async fn leadership(request: LeadershipRequest) -> Result<LeadershipR
             if let Ok(lease) = sessions::lease(&node, "postgres").await
                 && let Ok(reply) = query_state(&node, &lease, reply).await
             {
-                lease.back();
+                lease.release();
                 return Ok(reply);
             }
             sql::connect_any(&node).await.ok()

@@ -9,7 +9,7 @@ use super::sessions::Database;
 use super::view::View;
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::sql::{ident, literal};
-use crate::upgrade::altered_settings::TOLD;
+use crate::upgrade::altered_settings::NOTICE_PREFIX;
 
 /// The condition for rows of the table `ddl`. A switchover applies settings itself.
 pub(crate) const IS_LEFT: &str = "outcome <> 'done' AND (tag, outcome) <> ('ALTER SYSTEM', 'later')";
@@ -27,7 +27,7 @@ impl LeftDdl {
         if !exists.with_context(|| context(database))?.get::<_, bool>(0) {
             return Ok(LeftDdl(None));
         }
-        let notice = literal(TOLD);
+        let notice = literal(NOTICE_PREFIX);
         let sql = format!(
             "SELECT tag FROM {table} WHERE {IS_LEFT} AND tag <> '{COMPARE}' AND NOT starts_with(outcome, {notice}) \
              AND (NOT $1 OR {IS_INCOMPLETE}) ORDER BY at LIMIT 1"

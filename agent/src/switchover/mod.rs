@@ -11,10 +11,10 @@
 //! | `open.rs`, `reverse_replication.rs` | Lead and Follow, after the decision |
 //! | `abort.rs` | Abort: puts a primary from any state into the one that fits the write owner |
 //! | `blockers.rs`, `leadership.rs` | replies to coordinators and to agents of other hosts |
-//! | `slots.rs`, `strays.rs` | between switchovers: advance idle slots, unless the subscriber has local writes |
-//! | `carry/` | copies rows that were inserted on the subscriber to the publisher |
+//! | `slots.rs`, `local_writes.rs` | between switchovers: advance idle slots, unless the subscriber has local writes |
+//! | `reconcile/` | copies rows that were inserted on the subscriber to the publisher |
 //! | `own_subscriptions.rs`, `workers.rs` | stop and start a cluster's subscriptions; terminate their workers |
-//! | `rush.rs` | defers the maintenance of a primary while clients wait |
+//! | `pause_window.rs` | defers the maintenance of a primary while clients wait |
 //! | `standbys.rs` | waits for the standbys without which the server does not advance a slot |
 //!
 //! The agent keeps the prepared source and target in memory, under the fencing token that prepared them.
@@ -24,7 +24,7 @@
 
 mod abort;
 mod blockers;
-mod carry;
+mod reconcile;
 mod catch_up;
 mod confirm_lockout;
 mod globals;
@@ -39,12 +39,12 @@ mod prepare;
 mod refresh_sequences;
 mod reverse_replication;
 mod running_transactions;
-pub(crate) mod rush;
+pub(crate) mod pause_window;
 mod sequences;
 mod sessions;
 mod slots;
 mod standbys;
-mod strays;
+mod local_writes;
 mod tables;
 mod unlogged;
 mod view;
@@ -65,7 +65,7 @@ use pgleap_proto::traffic::{
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
-pub(crate) use carry::read as offered_rows;
+pub(crate) use reconcile::read as offered_rows;
 pub(crate) use leadership::leadership;
 pub use memory::Memory;
 pub use slots::{Idle, advance_idle};
@@ -76,7 +76,7 @@ use prepare::{Source, Target};
 use crate::config::AgentConfig;
 use crate::error::{Code, Result, StepError};
 use crate::state::fencing_tokens::FencingToken;
-use crate::validate::request::switchover_begins;
+use crate::validate::request::cancel_for_switchover;
 
 /// The hint for an error that another attempt may not meet.
 const RETRY_HINT: &str = "Retry the switchover.";
@@ -243,12 +243,12 @@ impl SwitchoverService {
 
     /// Prepares the publisher. The comments in traffic.proto describe this call and all the following ones.
     pub async fn arm_source(&self, token: FencingToken, request: ArmSourceRequest) -> Result<ArmSourceReply> {
-        switchover_begins(&self.config.state_dir, &token.operation);
+        cancel_for_switchover(&self.config.state_dir, &token.operation);
         self.run(token, |call| async move {
             let mut held = call.source().await?;
             *held = None;
             let (source, reply) = prepare::source(&call, request).await?;
-            rush::begin(source.view.node());
+            pause_window::extend(source.view.node());
             *held = Some(source);
             Ok(reply)
         })
@@ -257,12 +257,12 @@ impl SwitchoverService {
 
     /// Prepares the subscriber.
     pub async fn arm_target(&self, token: FencingToken, request: ArmTargetRequest) -> Result<ArmTargetReply> {
-        switchover_begins(&self.config.state_dir, &token.operation);
+        cancel_for_switchover(&self.config.state_dir, &token.operation);
         self.run(token, |call| async move {
             let mut held = call.target().await?;
             *held = None;
             let (target, reply) = prepare::target(&call, request).await?;
-            rush::begin(target.view.node());
+            pause_window::extend(target.view.node());
             *held = Some(target);
             Ok(reply)
         })
@@ -275,7 +275,7 @@ impl SwitchoverService {
             if request.target {
                 match call.target().await?.as_ref() {
                     Some(target) if target.token == call.token => {
-                        rush::begin(target.view.node());
+                        pause_window::extend(target.view.node());
                         warm_up::target(target).await
                     }
                     other => call.not_prepared("subscriber", other.map(|target| &target.token)),
@@ -283,7 +283,7 @@ impl SwitchoverService {
             } else {
                 match call.source().await?.as_ref() {
                     Some(source) if source.token == call.token => {
-                        rush::begin(source.view.node());
+                        pause_window::extend(source.view.node());
                         warm_up::source(source).await
                     }
                     other => call.not_prepared("publisher", other.map(|source| &source.token)),
@@ -299,7 +299,7 @@ impl SwitchoverService {
             let mut held = call.source().await?;
             match held.as_mut() {
                 Some(source) if source.token == call.token => {
-                    rush::begin(source.view.node());
+                    pause_window::extend(source.view.node());
                     let fenced = lock_out::run(&call, source, request).await;
                     if fenced.is_err() {
                         *held = None;
@@ -317,7 +317,7 @@ impl SwitchoverService {
         self.run(token, |call| async move {
             match call.target().await?.as_ref() {
                 Some(target) if target.token == call.token => {
-                    rush::begin(target.view.node());
+                    pause_window::extend(target.view.node());
                     catch_up::run(target, request).await
                 }
                 other => call.not_prepared("subscriber", other.map(|target| &target.token)),
@@ -368,9 +368,9 @@ impl SwitchoverService {
         .await
     }
 
-    /// Copies local writes of the subscriber to the publisher. Needs no fencing token: see [`carry`].
+    /// Copies local writes of the subscriber to the publisher. Needs no fencing token: see [`reconcile`].
     pub async fn carry(&self, request: CarryRequest) -> Result<CarryReply> {
-        carry::run(&self.config, &self.tls, request).await
+        reconcile::run(&self.config, &self.tls, request).await
     }
 
     /// Lists the transactions that delay a pause.

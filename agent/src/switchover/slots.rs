@@ -11,7 +11,7 @@ use tokio::sync::OwnedMutexGuard;
 
 use super::sessions::{Database, Sessions, make_durable};
 use super::view::View;
-use super::{carry, own_subscriptions, standbys, strays};
+use super::{local_writes, own_subscriptions, reconcile, standbys};
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::fence;
 use crate::pg::slots::{self, Slot};
@@ -71,7 +71,7 @@ pub struct Idle {
     /// The positions of the slots.
     pub positions: Vec<SlotAt>,
     /// Local writes on this cluster. The slots that contain them stay before these rows.
-    pub strays: Vec<StrayRows>,
+    pub local_rows: Vec<StrayRows>,
 }
 
 /// Advances the idle slots of a primary that accepts no writes to its current position, but stops before
@@ -107,10 +107,10 @@ pub async fn advance_idle(cluster: &Cluster, node: &pgleap_proto::node::Node, si
         let each = sessions.0.iter().map(|database| advance_step(&view, database, position));
         let each = try_join_all(each).await?;
         drop(held);
-        let all_there = each.iter().all(|(at, strays)| at.lsn >= position.0 || !strays.is_empty());
+        let all_there = each.iter().all(|(at, local_rows)| at.lsn >= position.0 || !local_rows.is_empty());
         if all_there {
-            let (positions, strays): (Vec<SlotAt>, Vec<Vec<StrayRows>>) = each.into_iter().unzip();
-            return Ok(Idle { positions, strays: strays.concat() });
+            let (positions, local_rows): (Vec<SlotAt>, Vec<Vec<StrayRows>>) = each.into_iter().unzip();
+            return Ok(Idle { positions, local_rows: local_rows.concat() });
         }
     }
 }
@@ -149,13 +149,13 @@ async fn advance_step(
     let slot = find(view, database).await?;
     let next = position.min(Lsn(slot.confirmed.0.saturating_add(MAX_ADVANCE_BYTES)));
     if slot.confirmed < next {
-        let strays = strays::count(view, database, slot.confirmed, next).await?;
-        if !strays.is_empty() {
+        let local_rows = local_writes::count(view, database, slot.confirmed, next).await?;
+        if !local_rows.is_empty() {
             if let Some(at) = skip_delivered(view, database).await? {
                 return Ok((at, Vec::new()));
             }
             let (database, lsn) = (database.facts.database.clone(), slot.confirmed.0);
-            return Ok((SlotAt { database, slot: slot.name, lsn }, strays));
+            return Ok((SlotAt { database, slot: slot.name, lsn }, local_rows));
         }
     }
     Ok((advance_one(view, database, next).await?, Vec::new()))
@@ -187,7 +187,7 @@ pub(super) async fn skipping_to(
     _held: &OwnedMutexGuard<()>,
     position: Lsn,
 ) -> Result<Vec<SlotAt>> {
-    try_join(check_fenced(view, sessions.any()?), strays::refuse(view, sessions, position)).await?;
+    try_join(check_fenced(view, sessions.any()?), local_writes::refuse(view, sessions, position)).await?;
     let at = |database: &Database| SlotAt {
         database: database.facts.database.clone(),
         slot: view.own_slot(&database.facts).to_owned(),
@@ -234,7 +234,7 @@ pub(super) async fn record_sealed(view: &View, sessions: &Sessions, sealed: Lsn)
 /// happens after a crash of the server, because a slot's position is written to disk only by a checkpoint.
 pub(super) async fn skip_delivered(view: &View, database: &Database) -> Result<Option<SlotAt>> {
     let sealed = marker_position(view, database, &sealed_row(view)).await?;
-    let delivered = sealed.max(carry::replicated_back(view, database).await?);
+    let delivered = sealed.max(reconcile::replicated_back(view, database).await?);
     if find(view, database).await?.confirmed >= delivered {
         return Ok(None);
     }

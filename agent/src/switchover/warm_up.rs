@@ -8,7 +8,7 @@ use futures::future::try_join_all;
 
 use super::prepare::{Source, Target};
 use super::sessions::{check_none_prepared, flushed, make_durable};
-use super::{own_subscriptions, running_transactions, slots, standbys, strays, tables, workers};
+use super::{own_subscriptions, running_transactions, slots, standbys, local_writes, tables, workers};
 use crate::error::{Result, WithContext};
 use crate::fence;
 use crate::globals::legacy;
@@ -56,7 +56,7 @@ pub(super) async fn target(target: &Target) -> Result<()> {
         database.session.query(mark, &[&view.other_row()]).await.with_context(|| "could not prepare statements")?;
         writer.warm_up(database).await?;
         left_ddl.first(database, false).await?;
-        strays::warm_up(view, database).await
+        local_writes::warm_up(view, database).await
     });
     try_join_all(each).await?;
     super::globals::before_mark(target).await?;

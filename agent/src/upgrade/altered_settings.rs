@@ -6,7 +6,7 @@ use crate::pg::setting_syntax;
 use crate::pg::sql::Session;
 
 /// Prefix of the stored outcome of a change that needs no decision.
-pub const TOLD: &str = "told: ";
+pub const NOTICE_PREFIX: &str = "told: ";
 
 /// One change on the publisher.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

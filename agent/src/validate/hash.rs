@@ -15,11 +15,11 @@ use super::statement::{Column, Range, Table};
 use crate::error::{Result, StepError, WithContext};
 use crate::pg::sql;
 
-/// The most rows in one reply that lists rows. The caller continues after the last one.
+/// Maximum number of rows in one reply that lists rows. The caller continues after the last one.
 const PAGE_ROWS: u64 = 20_000;
-/// The most bytes of keys in one reply, well below the largest message.
+/// Maximum number of bytes of keys in one reply, well below the largest message.
 const PAGE_BYTES: usize = 4 << 20;
-/// The most hashes of keyless rows in one reply. Each takes 25 bytes.
+/// Maximum number of hashes of keyless rows in one reply. Each takes 25 bytes.
 const PAGE_HASHES: usize = 400_000;
 
 /// Settings of one request. Reads by key must follow the key's index, whatever the statistics say. If each
@@ -30,18 +30,14 @@ const BY_KEY: &str = "SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapsca
 const BY_SCAN: &str = "SET LOCAL enable_indexscan = off; SET LOCAL enable_indexonlyscan = off; \
     SET LOCAL enable_bitmapscan = off; SET LOCAL work_mem = '64MB'; SET LOCAL statement_timeout = 0";
 
-/// Answers one request.
-///
-/// # Errors
-/// When the node cannot be reached, the table or a column does not exist, or the server refuses. The message
-/// says which.
+/// Handles one request.
 pub async fn hash_rows(request: HashRowsRequest) -> Result<HashRowsReply> {
     let node = request
         .node
         .clone()
         .ok_or_else(|| StepError::unspecified("the request for row hashes has no node"))?;
     let lease = sessions::lease(&node, &request.database).await?;
-    let doing = || {
+    let context = || {
         format!(
             "could not read row hashes of table {}.{} in database \"{}\" on node {}",
             request.schema, request.table, request.database, node.name
@@ -56,10 +52,10 @@ pub async fn hash_rows(request: HashRowsRequest) -> Result<HashRowsReply> {
     };
     let settings = format!("SET LOCAL lock_timeout = '30s'; {settings}");
     let reader = Reader::begin(&lease, &request.schema, &request.table, &settings).await;
-    let reader = reader.map_err(|error| StepError::from_error(&error).context(doing()))?;
-    let mut reply = within(&lease, &reader, &request, doing).await?;
-    reader.end().await.with_context(doing)?;
-    lease.back();
+    let reader = reader.map_err(|error| StepError::from_error(&error).context(context()))?;
+    let mut reply = within(&lease, &reader, &request, context).await?;
+    reader.end().await.with_context(context)?;
+    lease.release();
     reply.rows = reply.rows.max(reply.each.iter().map(|row| row.count).sum());
     Ok(reply)
 }
@@ -69,7 +65,7 @@ fn within<'a, D: std::fmt::Display>(
     client: &'a Client,
     reader: &'a Reader<'a>,
     request: &'a HashRowsRequest,
-    doing: impl Fn() -> D + Copy + Send + Sync + 'a,
+    context: impl Fn() -> D + Copy + Send + Sync + 'a,
 ) -> std::pin::Pin<Box<dyn Future<Output = Result<HashRowsReply>> + Send + 'a>> {
     Box::pin(async move {
         // The transaction takes its snapshot before it reads the position. So every commit in the snapshot
@@ -78,7 +74,7 @@ fn within<'a, D: std::fmt::Display>(
         let row = client
             .query_one("SELECT pg_catalog.pg_current_wal_insert_lsn()::text AS lsn", &[])
             .await
-            .with_context(doing)?;
+            .with_context(context)?;
         let lsn: Lsn = sql::lsn(&row, "lsn")?;
         let table = Table { relation: reader.relation.clone(), ..describe(client, request).await? };
         let mut reply = if request.key.is_empty() {
@@ -86,7 +82,7 @@ fn within<'a, D: std::fmt::Display>(
         } else {
             by_key(reader, request, &table).await
         }
-        .map_err(|error| error.context(doing()))?;
+        .map_err(|error| error.context(context()))?;
         reply.lsn = lsn.0;
         Ok(reply)
     })
@@ -252,15 +248,12 @@ async fn describe(client: &Client, request: &HashRowsRequest) -> Result<Table> {
 }
 
 /// Names of the columns of a table of a node of this host.
-///
-/// # Errors
-/// As [`hash_rows`].
 pub async fn column_names(node: &Node, database: &str, schema: &str, table: &str) -> Result<Vec<String>> {
     let lease = sessions::lease(node, database).await?;
     let request =
         HashRowsRequest { schema: schema.to_owned(), table: table.to_owned(), ..Default::default() };
     let columns = describe(&lease, &request).await?.columns;
-    lease.back();
+    lease.release();
     Ok(columns.into_iter().map(|column| column.name).collect())
 }
 

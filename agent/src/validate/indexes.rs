@@ -43,9 +43,6 @@ struct Index {
 }
 
 /// Checks the indexes. Damaged ones are part of the output and not an error.
-///
-/// # Errors
-/// When a database cannot be read, the extension is not installed, or no table matches a pattern.
 pub async fn check(params: &CheckIndexes, report: &Reporter) -> Result<CheckedIndexesOutput> {
     let node = required(&params.node, "node")?;
     let scope = Scope { tables: params.tables.clone(), sample_percent: 0 };
@@ -53,7 +50,7 @@ pub async fn check(params: &CheckIndexes, report: &Reporter) -> Result<CheckedIn
     for database in &params.databases {
         let session = sessions::lease(node, database).await?;
         todo.push((database, list(&session, node, database).await?));
-        session.back();
+        session.release();
     }
     let tables: Vec<TableFacts> =
         todo.iter().flat_map(|(_, indexes)| indexes).map(|index| index.table.clone()).collect();
@@ -70,12 +67,12 @@ pub async fn check(params: &CheckIndexes, report: &Reporter) -> Result<CheckedIn
         if indexes.is_empty() {
             continue;
         }
-        // If the caller leaves, the server ends the check that is under way.
+        // If the caller leaves, the server ends the check that is in progress.
         let session = sessions::lease(node, database).await?;
         let installed = installed_in(&session, node, database).await?;
         for Index { oid, name, table, bytes } in indexes {
             report.progress(done, total, "bytes", format!("{} indexes, {name}", output.indexes));
-            let found = look(&session, installed.as_deref(), oid).await;
+            let found = check_index(&session, installed.as_deref(), oid).await;
             let error = found.with_context(|| {
                 format!("could not check index {name} in database \"{database}\" on node {}", node.name)
             })?;
@@ -88,27 +85,27 @@ pub async fn check(params: &CheckIndexes, report: &Reporter) -> Result<CheckedIn
                 error: redacted(error),
             }));
         }
-        session.back();
+        session.release();
     }
     report.progress(total, total, "bytes", format!("{} indexes", output.indexes));
     Ok(output)
 }
 
 async fn list(session: &Session, node: &Node, database: &str) -> Result<Vec<Index>> {
-    let doing = || format!("could not list the indexes of database \"{database}\" on node {}", node.name);
+    let context = || format!("could not list the indexes of database \"{database}\" on node {}", node.name);
     let mut indexes = Vec::new();
-    for row in session.fetch(INDEXES, &[]).await.with_context(doing)? {
+    for row in session.fetch(INDEXES, &[]).await.with_context(context)? {
         let table = TableFacts {
-            schema: row.try_get(2).with_context(doing)?,
-            table: row.try_get(3).with_context(doing)?,
-            partition_of: row.try_get::<_, Option<_>>(5).with_context(doing)?.unwrap_or_default(),
+            schema: row.try_get(2).with_context(context)?,
+            table: row.try_get(3).with_context(context)?,
+            partition_of: row.try_get::<_, Option<_>>(5).with_context(context)?.unwrap_or_default(),
             ..TableFacts::default()
         };
         indexes.push(Index {
-            oid: row.try_get(0).with_context(doing)?,
-            name: row.try_get(1).with_context(doing)?,
+            oid: row.try_get(0).with_context(context)?,
+            name: row.try_get(1).with_context(context)?,
             table,
-            bytes: row.try_get::<_, i64>(4).with_context(doing)?.unsigned_abs(),
+            bytes: row.try_get::<_, i64>(4).with_context(context)?.unsigned_abs(),
         });
     }
     Ok(indexes)
@@ -116,7 +113,7 @@ async fn list(session: &Session, node: &Node, database: &str) -> Result<Vec<Inde
 
 /// The schema of the extension; `None` if the database does not have it, and it can be created.
 async fn installed_in(session: &Session, node: &Node, database: &str) -> Result<Option<String>> {
-    let doing = || format!("could not look up amcheck in database \"{database}\" on node {}", node.name);
+    let context = || format!("could not look up amcheck in database \"{database}\" on node {}", node.name);
     let row = session
         .fetch_one(
             "SELECT (SELECT n.nspname::text FROM pg_catalog.pg_extension e JOIN pg_catalog.pg_namespace n ON n.oid = e.extnamespace \
@@ -125,9 +122,9 @@ async fn installed_in(session: &Session, node: &Node, database: &str) -> Result<
             &[],
         )
         .await
-        .with_context(doing)?;
-    let installed: Option<String> = row.try_get(0).with_context(doing)?;
-    if installed.is_none() && !row.try_get::<_, bool>(1).with_context(doing)? {
+        .with_context(context)?;
+    let installed: Option<String> = row.try_get(0).with_context(context)?;
+    if installed.is_none() && !row.try_get::<_, bool>(1).with_context(context)? {
         return Err(StepError::unspecified(format!(
             "extension \"amcheck\" is not available on host {} for PostgreSQL {}",
             node.host, node.major
@@ -138,7 +135,7 @@ async fn installed_in(session: &Session, node: &Node, database: &str) -> Result<
 }
 
 /// What is wrong with the index; `None` if nothing is, or the index is gone.
-async fn look(
+async fn check_index(
     session: &Session,
     installed: Option<&str>,
     oid: i64,

@@ -10,7 +10,7 @@ use super::side::Side;
 use super::suspects::{self, Job, Stop};
 
 /// Number of differing ranges to examine together, so that one wait for the lag is enough for all of them.
-const TOGETHER: usize = 16;
+const MAX_PENDING_RANGES: usize = 16;
 
 /// A part of a table to compare in one go: keys after `after`, up to and including `upto`. Empty for no
 /// bound.
@@ -34,18 +34,15 @@ pub fn segments(splits: &[String]) -> Vec<Segment> {
     segments
 }
 
-/// One range of keys whose sums differed when the writer was at this position.
+/// One range of keys whose sums differed when the publisher was at this position.
 struct Range {
     after: Vec<String>,
     upto: Vec<String>,
     lsn: Lsn,
 }
 
-/// Compares one segment, chunk by chunk, and returns the number of rows that it compared. Both sides hash a
-/// chunk at the same time, while the writer looks for the end of the next one in the key's index.
-///
-/// # Errors
-/// When a side cannot be read, or the follower orders the key differently.
+/// Compares one segment, chunk by chunk, and returns the number of rows that it compared. Both clusters hash a
+/// chunk at the same time, while the publisher looks for the end of the next one in the key's index.
 pub async fn compare(job: &Job, segment: Segment) -> Result<u64, Stop> {
     let mut after = segment.after;
     let mut differing = Vec::new();
@@ -62,25 +59,25 @@ pub async fn compare(job: &Job, segment: Segment) -> Result<u64, Stop> {
         // Of a sample, at least the last chunk.
         let next = if job.scope.takes_chunk() || (end.is_none() && compared == 0) {
             let chunk = HashRowsRequest { after: after.clone(), upto: upto.clone(), ..job.request() };
-            let hash = async |side: &Side| side.hash_rows(chunk.clone()).await.map_err(Stop::reading);
-            let (writer, follower, next) = tokio::try_join!(hash(&job.writer), hash(&job.follower), next)?;
-            if follower.disordered {
+            let hash = async |side: &Side| side.hash_rows(chunk.clone()).await.map_err(Stop::from_read_error);
+            let (publisher, subscriber, next) = tokio::try_join!(hash(&job.publisher), hash(&job.subscriber), next)?;
+            if subscriber.disordered {
                 return Err(Stop::Disordered);
             }
-            job.tally.compared(&format!("{}: {}", job.database, job.name()), writer.rows);
-            compared += writer.rows;
-            if (follower.rows, &follower.sum) != (writer.rows, &writer.sum) {
-                differing.push(Range { after, upto: upto.clone(), lsn: Lsn(writer.lsn) });
+            job.tally.compared(&format!("{}: {}", job.database, job.name()), publisher.rows);
+            compared += publisher.rows;
+            if (subscriber.rows, &subscriber.sum) != (publisher.rows, &publisher.sum) {
+                differing.push(Range { after, upto: upto.clone(), lsn: Lsn(publisher.lsn) });
             }
             next
         } else {
             next.await?
         };
-        if differing.len() >= TOGETHER || next.is_none() {
-            look_into(job, std::mem::take(&mut differing)).await?;
+        if differing.len() >= MAX_PENDING_RANGES || next.is_none() {
+            compare_rows(job, std::mem::take(&mut differing)).await?;
         }
         match next {
-            Some(next) if !job.enough() => (end, after) = (next, upto),
+            Some(next) if !job.has_reached_limit() => (end, after) = (next, upto),
             _ => return Ok(compared),
         }
     }
@@ -95,26 +92,26 @@ async fn end_of_chunk(job: &Job, after: &[String], upto: &[String]) -> Result<Op
         only_last: true,
         ..job.request()
     };
-    let reply = job.writer.hash_rows(request).await.map_err(Stop::reading)?;
+    let reply = job.publisher.hash_rows(request).await.map_err(Stop::from_read_error)?;
     Ok(Some(reply.last).filter(|last| !last.is_empty()))
 }
 
 /// Waits for the lag, finds the rows that differ in these ranges, and settles them.
-async fn look_into(job: &Job, ranges: Vec<Range>) -> Result<(), Stop> {
-    let Some(seen) = ranges.iter().map(|range| range.lsn).max() else { return Ok(()) };
+async fn compare_rows(job: &Job, ranges: Vec<Range>) -> Result<(), Stop> {
+    let Some(latest) = ranges.iter().map(|range| range.lsn).max() else { return Ok(()) };
     // Every transaction that was running when the sums were taken is applied now. Transactions from now on
     // cause a few more suspected rows, which costs less than a wait for each range.
-    job.applied(seen).await?;
+    job.applied(latest).await?;
     let mut suspects = BTreeSet::new();
     let parts = ranges.len() as u64;
     for range in ranges {
-        if job.enough() {
+        if job.has_reached_limit() {
             return Ok(());
         }
-        let (writer, follower) =
-            tokio::try_join!(rows(job, &job.writer, &range), rows(job, &job.follower, &range))?;
-        let all: BTreeSet<&Vec<String>> = writer.keys().chain(follower.keys()).collect();
-        suspects.extend(all.into_iter().filter(|&key| writer.get(key) != follower.get(key)).cloned());
+        let (publisher, subscriber) =
+            tokio::try_join!(rows(job, &job.publisher, &range), rows(job, &job.subscriber, &range))?;
+        let all: BTreeSet<&Vec<String>> = publisher.keys().chain(subscriber.keys()).collect();
+        suspects.extend(all.into_iter().filter(|&key| publisher.get(key) != subscriber.get(key)).cloned());
     }
     let different = suspects::settle(job, suspects.into_iter().collect()).await?;
     // Each differing row belongs to at least one part that is not equal. This is exact enough for a count of
@@ -129,7 +126,7 @@ async fn rows(job: &Job, side: &Side, range: &Range) -> Result<BTreeMap<Vec<Stri
     let mut after = range.after.clone();
     loop {
         let request = HashRowsRequest { after, upto: range.upto.clone(), each_row: true, ..job.request() };
-        let reply = side.hash_rows(request).await.map_err(Stop::reading)?;
+        let reply = side.hash_rows(request).await.map_err(Stop::from_read_error)?;
         if reply.disordered {
             return Err(Stop::Disordered);
         }

@@ -1,4 +1,4 @@
-//! Compares a table without a usable key: scans the whole table on both sides, and sums the rows by bucket.
+//! Compares a table without a usable key: scans the whole table on both clusters, and sums the rows by bucket.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,49 +7,46 @@ use pgleap_proto::Lsn;
 use pgleap_proto::agent::HashRowsRequest;
 use tokio::time::sleep;
 
-use super::settle::{Difference, Round, Seen, Standing, Suspect};
+use super::settle::{Difference, Round, RowState, Verdict, Suspect};
 use super::side::Side;
 use super::sums::{self, Buckets};
 use super::suspects::{Job, Stop};
 
 /// Number of rows whose hashes are fetched at once.
 const GROUP_ROWS: u64 = 100_000;
-/// The most scans of the buckets before single rows are examined, however many buckets still differ.
-const SCANS: usize = 6;
+/// Maximum number of scans of the buckets before single rows are examined, however many buckets still differ.
+const MAX_SCANS: usize = 6;
 /// After this many rounds, a hash that never settles counts as different.
-const GIVE_UP: u32 = 60;
+const MAX_ROUNDS: u32 = 60;
 
 /// Compares the whole table, and returns the number of its rows.
-///
-/// # Errors
-/// When a side cannot be read, or the subscription has stopped.
 pub async fn compare(job: &Job) -> Result<u64, Stop> {
     let buckets = sums::bucket_count(job.pair.estimated_rows);
-    let (mut before, mut lsn, rows) = scan(job, &job.writer, buckets).await?;
-    let (mut follower, ..) = scan(job, &job.follower, buckets).await?;
+    let (mut before, mut lsn, rows) = scan(job, &job.publisher, buckets).await?;
+    let (mut subscriber, ..) = scan(job, &job.subscriber, buckets).await?;
     job.tally.compared(&format!("{}: {}", job.database, job.name()), rows);
-    let mut open = sums::open(&before, &follower, &before);
+    let mut open = sums::open(&before, &subscriber, &before);
     if open.is_empty() {
         return Ok(rows);
     }
-    for scans in 0..SCANS {
+    for scans in 0..MAX_SCANS {
         job.applied(lsn).await?;
-        (follower, ..) = scan(job, &job.follower, buckets).await?;
-        let (after, after_lsn, _) = scan(job, &job.writer, buckets).await?;
+        (subscriber, ..) = scan(job, &job.subscriber, buckets).await?;
+        let (after, after_lsn, _) = scan(job, &job.publisher, buckets).await?;
         // A bucket that was equal once stays closed: its rows were right at that moment.
-        let now = sums::open(&before, &follower, &after);
+        let now = sums::open(&before, &subscriber, &after);
         let was = open.len();
         open.retain(|bucket| now.contains(bucket));
         (before, lsn) = (after, after_lsn);
-        let held = sums::groups(&open, &before, &follower, GROUP_ROWS).len();
+        let held = sums::groups(&open, &before, &subscriber, GROUP_ROWS).len();
         // More scans would not reduce the buckets further, or would cost more than they save.
         if held <= 1 || (scans > 0 && open.len() * 10 > was * 9) {
             break;
         }
     }
     let mut different = 0;
-    for group in sums::groups(&open, &before, &follower, GROUP_ROWS) {
-        if job.enough() {
+    for group in sums::groups(&open, &before, &subscriber, GROUP_ROWS) {
+        if job.has_reached_limit() {
             break;
         }
         different += settle(job, buckets, &group).await?;
@@ -60,7 +57,7 @@ pub async fn compare(job: &Job) -> Result<u64, Stop> {
 
 async fn scan(job: &Job, side: &Side, buckets: u32) -> Result<(Buckets, Lsn, u64), Stop> {
     let request = HashRowsRequest { limit: u64::from(buckets), ..job.request() };
-    let reply = side.hash_rows(request).await.map_err(Stop::reading)?;
+    let reply = side.hash_rows(request).await.map_err(Stop::from_read_error)?;
     Ok((sums::buckets(reply.bucket_hashes), Lsn(reply.lsn), reply.rows))
 }
 
@@ -72,28 +69,28 @@ async fn hashes(
     group: &[u32],
 ) -> Result<(BTreeMap<i64, u64>, Lsn), Stop> {
     let request = HashRowsRequest { buckets, bucket_set: group.to_vec(), each_row: true, ..job.request() };
-    let reply = side.hash_rows(request).await.map_err(Stop::reading)?;
+    let reply = side.hash_rows(request).await.map_err(Stop::from_read_error)?;
     Ok((reply.each.into_iter().map(|row| (row.hash, row.count)).collect(), Lsn(reply.lsn)))
 }
 
 /// Settles the rows of these buckets as multisets. The row's hash takes the place of a key, and the number of
 /// rows that of the content. Returns the number of differing rows.
 async fn settle(job: &Job, buckets: u32, group: &[u32]) -> Result<u64, Stop> {
-    let (mut before, mut lsn) = hashes(job, &job.writer, buckets, group).await?;
+    let (mut before, mut lsn) = hashes(job, &job.publisher, buckets, group).await?;
     let mut open: Option<BTreeMap<i64, Suspect>> = None;
     let mut different = 0;
     loop {
         job.applied(lsn).await?;
-        let (follower, _) = hashes(job, &job.follower, buckets, group).await?;
-        let (after, after_lsn) = hashes(job, &job.writer, buckets, group).await?;
+        let (subscriber, _) = hashes(job, &job.subscriber, buckets, group).await?;
+        let (after, after_lsn) = hashes(job, &job.publisher, buckets, group).await?;
         // The first round determines which rows are suspected.
         let suspects = open.get_or_insert_with(|| {
             let all: BTreeSet<i64> =
-                before.keys().chain(follower.keys()).chain(after.keys()).copied().collect();
+                before.keys().chain(subscriber.keys()).chain(after.keys()).copied().collect();
             all.into_iter().map(|hash| (hash, Suspect::default())).collect()
         });
         suspects.retain(|hash, suspect| {
-            let of = |side: &BTreeMap<i64, u64>| Seen {
+            let of = |side: &BTreeMap<i64, u64>| RowState {
                 rows: side
                     .get(hash)
                     .map(|count| i64::try_from(*count).unwrap_or(i64::MAX))
@@ -101,31 +98,31 @@ async fn settle(job: &Job, buckets: u32, group: &[u32]) -> Result<u64, Stop> {
                     .collect(),
                 versions: Vec::new(),
             };
-            let round = Round { before: of(&before), follower: of(&follower), after: of(&after) };
-            let difference = match suspect.judge(&round) {
-                Standing::Equal => return false,
-                Standing::Open if suspect.rounds() < GIVE_UP => return true,
-                Standing::Open => Difference::NotFollowing,
-                Standing::Different(difference) => difference,
+            let round = Round { before: of(&before), subscriber: of(&subscriber), after: of(&after) };
+            let difference = match suspect.evaluate(&round) {
+                Verdict::Equal => return false,
+                Verdict::Open if suspect.rounds() < MAX_ROUNDS => return true,
+                Verdict::Open => Difference::NotReplicated,
+                Verdict::Different(difference) => difference,
             };
             let count = |side: &BTreeMap<i64, u64>| side.get(hash).copied().unwrap_or(0);
             let what = match difference {
-                Difference::NotFollowing => format!("its changes do not arrive on {}", job.follower.node.name),
+                Difference::NotReplicated => format!("its changes do not arrive on {}", job.subscriber.node.name),
                 _ => format!(
                     "{} on {}, {} on {}",
                     count(&after),
-                    job.writer.node.name,
-                    count(&follower),
-                    job.follower.node.name
+                    job.publisher.node.name,
+                    count(&subscriber),
+                    job.subscriber.node.name
                 ),
             };
-            let rows = count(&after).abs_diff(count(&follower)).max(1);
+            let rows = count(&after).abs_diff(count(&subscriber)).max(1);
             different += rows;
             let example = format!("row with hash {hash}: {what}");
             job.tally.differs(&job.database, &job.name(), rows, Some(example));
             false
         });
-        if suspects.is_empty() || job.enough() {
+        if suspects.is_empty() || job.has_reached_limit() {
             return Ok(different);
         }
         (before, lsn) = (after, after_lsn);

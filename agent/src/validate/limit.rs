@@ -41,7 +41,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn debt_is_paid_before_the_next_reading() {
+    fn excess_delays_the_next_read() {
         let mut limit = RateLimit::new(1000);
         assert_eq!(limit.wait(Duration::ZERO), Duration::ZERO);
         limit.charge(Duration::ZERO, 2500);
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn many_small_readings_keep_the_rate() {
+    fn many_small_reads_respect_the_rate() {
         let mut limit = RateLimit::new(10_000);
         let mut now = Duration::ZERO;
         for _ in 0..50 {

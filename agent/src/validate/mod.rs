@@ -1,23 +1,23 @@
-//! Compares every table of the two clusters by row hashes, while writes go on. The *writer* is the leader that
-//! takes the writes, and the *follower* is the other one, on which the comparison runs.
+//! Compares every table of the two clusters by row hashes, while writes continue. The *publisher* is the
+//! primary that accepts writes. The comparison runs on the host of the *subscriber*.
 //!
 //! The module has two halves. The *serving* half ([`tables`], [`hash`], [`crate::validate::positions`])
-//! answers for one node of this host, over its local socket, and knows nothing of the other side. The
-//! *comparing* half ([`run`] and what it uses) asks both sides and decides. Rows never leave their host; only
+//! reads one node of this host, over its local socket, and knows nothing of the other cluster. The
+//! *comparing* half ([`run`] and what it uses) queries both clusters and decides. Rows never leave their host; only
 //! keys and hashes do.
 //!
 //! There are two ways to compare a table:
 //! - **By key** ([`keyed`]), if it has a primary key or a unique index over NOT NULL columns whose order is
-//!   the same on both sides. The comparison takes chunks in key order, with bounds from the writer, and
-//!   hashes them on both sides. If these bounds ascend on the follower, too, they cut its rows into the same
-//!   number of disjoint ranges, so that no row of either side is missed. If they do not, the table is
+//!   the same on both clusters. The comparison takes chunks in key order, with bounds from the publisher, and
+//!   hashes them on both clusters. If these bounds ascend on the subscriber, too, they cut its rows into the same
+//!   number of disjoint ranges, so that no row of either cluster is missed. If they do not, the table is
 //!   compared by buckets.
-//! - **By buckets** ([`keyless`]) otherwise. One scan on each side sums the rows by hash modulo the number of
+//! - **By buckets** ([`keyless`]) otherwise. One scan on each cluster sums the rows by hash modulo the number of
 //!   buckets.
 //!
-//! A mismatch proves nothing while writes go on. So the comparison narrows it down to single rows and reads
-//! these again: on the writer, then on the follower as soon as the subscription has applied everything that
-//! the writer had, and then on the writer again. It repeats this until each row is settled ([`settle`]).
+//! A mismatch proves nothing while writes continue. So the comparison narrows it down to single rows and reads
+//! these again: on the publisher, then on the subscriber as soon as the subscription has applied everything that
+//! the publisher had, and then on the publisher again. It repeats this until each row is settled ([`settle`]).
 
 pub mod applied;
 pub mod hash;

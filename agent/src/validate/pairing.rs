@@ -1,4 +1,4 @@
-//! PURE: decides which tables of the two sides are compared and in which way, and finds differences between
+//! PURE: decides which tables of the two clusters are compared and in which way, and finds differences between
 //! the lists of tables.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,7 +7,7 @@ use pgleap_proto::agent::TableFacts;
 
 /// How a table is compared.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Way {
+pub enum Strategy {
     /// In ranges of this key.
     Key(Vec<String>),
     /// By buckets. `why` is empty for a table that simply has no key.
@@ -25,12 +25,12 @@ pub struct Pair {
     /// Table.
     pub table: String,
     /// How to compare the table.
-    pub way: Way,
-    /// Planner's estimate on the writer; at least 0.
+    pub strategy: Strategy,
+    /// Planner's estimate on the publisher; at least 0.
     pub estimated_rows: f64,
     /// Values of the first key column that cut a large table.
     pub splits: Vec<String>,
-    /// Columns that the follower computes itself.
+    /// Columns that the subscriber computes itself.
     pub generated: Vec<String>,
     /// Extension that the table belongs to; empty if there is none.
     pub extension: String,
@@ -49,7 +49,7 @@ pub struct Paired {
     pub row_text: u32,
 }
 
-/// The tables of one side, with the name of its node for messages.
+/// The tables of one cluster, with the name of its node for messages.
 #[derive(Debug, Clone, Copy)]
 pub struct Listed<'a> {
     /// Name of the node.
@@ -58,35 +58,35 @@ pub struct Listed<'a> {
     pub tables: &'a [TableFacts],
 }
 
-/// Pairs the published tables of the writer with those of the follower. `subscribed` has the tables that the
+/// Pairs the published tables of the publisher with those of the subscriber. `subscribed` has the tables that the
 /// subscription knows (schema, table). `None` if that is not to be compared.
 pub fn pair(
     database: &str,
-    writer: Listed<'_>,
-    follower: Listed<'_>,
+    publisher: Listed<'_>,
+    subscriber: Listed<'_>,
     subscribed: Option<&BTreeSet<(String, String)>>,
 ) -> Paired {
-    let (on_writer, on_follower) = (writer.node, follower.node);
+    let (on_publisher, on_subscriber) = (publisher.node, subscriber.node);
     let mut paired = Paired::default();
-    let mut there: BTreeMap<(String, String), TableFacts> = follower
+    let mut there: BTreeMap<(String, String), TableFacts> = subscriber
         .tables
         .iter()
         .map(|facts| ((facts.schema.clone(), facts.table.clone()), facts.clone()))
         .collect();
-    for facts in writer.tables.iter().cloned() {
+    for facts in publisher.tables.iter().cloned() {
         let name = format!("{}.{}", facts.schema, facts.table);
         let id = (facts.schema.clone(), facts.table.clone());
-        let Some(twin) = there.remove(&id) else {
+        let Some(counterpart) = there.remove(&id) else {
             paired.differences.push((
                 name,
                 format!(
-                    "the table is missing on {on_follower}: it was dropped there, or its creation or renaming on \
-                     {on_writer} was not replicated"
+                    "the table is missing on {on_subscriber}: it was dropped there, or its creation or renaming on \
+                     {on_publisher} was not replicated"
                 ),
             ));
             continue;
         };
-        if !have_the_same_columns(&facts, &twin) {
+        if !have_the_same_columns(&facts, &counterpart) {
             paired.differences.push((name, "its columns differ: it was altered in only one cluster".into()));
             continue;
         }
@@ -98,13 +98,13 @@ pub fn pair(
                     .into(),
             ));
         }
-        if facts.generated != twin.generated {
+        if facts.generated != counterpart.generated {
             paired.notes.push(format!(
-                "{database}: {name}: the generated columns differ between {on_follower} and {on_writer}"
+                "{database}: {name}: the generated columns differ between {on_subscriber} and {on_publisher}"
             ));
         }
-        let way = way((on_writer, &facts), (on_follower, &twin));
-        if let Way::Buckets { why } = &way
+        let strategy = strategy((on_publisher, &facts), (on_subscriber, &counterpart));
+        if let Strategy::Buckets { why } = &strategy
             && !why.is_empty()
         {
             paired
@@ -114,8 +114,8 @@ pub fn pair(
         paired.pairs.push(Pair {
             schema: facts.schema,
             table: facts.table,
-            splits: if matches!(way, Way::Key(_)) { facts.splits } else { Vec::new() },
-            way,
+            splits: if matches!(strategy, Strategy::Key(_)) { facts.splits } else { Vec::new() },
+            strategy,
             estimated_rows: facts.estimated_rows.max(0.0),
             generated: facts.generated,
             extension: facts.extension,
@@ -125,12 +125,12 @@ pub fn pair(
         let name = format!("{schema}.{table}");
         if facts.extension.is_empty() {
             let what = format!(
-                "the table is on {on_follower} only: it was created there, or dropped or unpublished on {on_writer}"
+                "the table is on {on_subscriber} only: it was created there, or dropped or unpublished on {on_publisher}"
             );
             paired.differences.push((name, what));
         } else {
             paired.notes.push(format!(
-                "{database}: {name}: on {on_follower} only; the newer version of extension {} added it",
+                "{database}: {name}: on {on_subscriber} only; the newer version of extension {} added it",
                 facts.extension
             ));
         }
@@ -148,26 +148,26 @@ fn have_the_same_columns(one: &TableFacts, other: &TableFacts) -> bool {
     one.column_names == other.column_names
 }
 
-/// Ranges need the same order of keys on both sides, and an index in that order on both. If the operating
-/// systems have different versions of a collation, a range of keys contains other rows on each side, whatever
+/// Ranges need the same order of keys on both clusters, and an index in that order on both. If the operating
+/// systems have different versions of a collation, a range of keys contains other rows on each cluster, whatever
 /// the state of the index.
-fn way((on_writer, writer): (&str, &TableFacts), (on_follower, follower): (&str, &TableFacts)) -> Way {
-    if writer.key.is_empty() {
-        return Way::Buckets { why: String::new() };
+fn strategy((on_publisher, publisher): (&str, &TableFacts), (on_subscriber, subscriber): (&str, &TableFacts)) -> Strategy {
+    if publisher.key.is_empty() {
+        return Strategy::Buckets { why: String::new() };
     }
-    if writer.key != follower.key {
-        return Way::Buckets { why: format!("{on_follower} has no such primary key or unique index") };
+    if publisher.key != subscriber.key {
+        return Strategy::Buckets { why: format!("{on_subscriber} has no such primary key or unique index") };
     }
-    if writer.key_order != follower.key_order {
-        return Way::Buckets {
+    if publisher.key_order != subscriber.key_order {
+        return Strategy::Buckets {
             why: format!(
-                "the collation version of its key differs between {on_follower} ({}) and {on_writer} ({}), so key \
+                "the collation version of its key differs between {on_subscriber} ({}) and {on_publisher} ({}), so key \
                  ranges are not comparable",
-                follower.key_order, writer.key_order
+                subscriber.key_order, publisher.key_order
             ),
         };
     }
-    Way::Key(writer.key.clone())
+    Strategy::Key(publisher.key.clone())
 }
 
 #[cfg(test)]
@@ -187,12 +187,12 @@ mod tests {
 
     /// Pairs the tables of nodes o1 and n1.
     fn pair(
-        writer: &[TableFacts],
-        follower: &[TableFacts],
+        publisher: &[TableFacts],
+        subscriber: &[TableFacts],
         subscribed: Option<&BTreeSet<(String, String)>>,
     ) -> Paired {
         let listed = |node, tables| Listed { node, tables };
-        super::pair("d", listed("o1", writer), listed("n1", follower), subscribed)
+        super::pair("d", listed("o1", publisher), listed("n1", subscriber), subscribed)
     }
 
     #[test]
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn bare_names_count_where_both_agents_give_them() {
+    fn unquoted_names_are_compared_if_both_agents_send_them() {
         let of = |columns: &str, names: &str| TableFacts {
             columns: columns.into(),
             column_names: names.into(),
@@ -240,10 +240,10 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_used_only_in_one_order() {
+    fn key_is_used_only_with_equal_sort_order() {
         let ordered = |order: &str| TableFacts { key_order: order.into(), ..table("a", &["name"]) };
-        let way = |old: &str, new: &str| pair(&[ordered(old)], &[ordered(new)], None).pairs[0].way.clone();
-        assert_eq!(way("c en_US 2.36", "c en_US 2.36"), Way::Key(vec!["name".into()]));
-        assert!(matches!(way("c en_US 2.36", "c en_US 2.43"), Way::Buckets { why } if why.contains("2.43")));
+        let strategy = |old: &str, new: &str| pair(&[ordered(old)], &[ordered(new)], None).pairs[0].strategy.clone();
+        assert_eq!(strategy("c en_US 2.36", "c en_US 2.36"), Strategy::Key(vec!["name".into()]));
+        assert!(matches!(strategy("c en_US 2.36", "c en_US 2.43"), Strategy::Buckets { why } if why.contains("2.43")));
     }
 }

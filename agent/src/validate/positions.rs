@@ -1,5 +1,5 @@
 //! Returns the WAL position of a node of this host, and the confirmed positions of its logical slots. On
-//! request it writes a tiny transactional message, so that the slots of an idle primary move on. It writes
+//! request it writes a tiny transactional message, so that the slots of an idle primary advance. It writes
 //! nothing else.
 
 use futures::future::try_join;
@@ -19,14 +19,11 @@ const SLOTS: &str = "SELECT slot_name::text AS slot, coalesce(database::text, ''
     WHERE slot_type = 'logical' AND slot_name::text = ANY ($1::text[]) \
     AND ($2::text[] IS NULL OR database::text = ANY ($2::text[])) ORDER BY slot_name";
 
-/// Answers one request. The reply lacks slots that do not exist. With `databases`, it also lacks slots of
+/// Handles one request. The reply lacks slots that do not exist. With `databases`, it also lacks slots of
 /// other databases.
 ///
 /// With `nudge`, it commits a message in the database of one requested slot: every walsender reads all WAL. Without
-/// that, those of an idle server have nothing to confirm, and stay behind a mark taken at the insert position.
-///
-/// # Errors
-/// When the node cannot be reached, is in recovery and should write a message, or refuses.
+/// that, those of an idle server have nothing to confirm, and stay behind a target taken at the insert position.
 pub async fn slot_positions(
     request: SlotPositionsRequest,
     databases: Option<&[String]>,
@@ -35,15 +32,15 @@ pub async fn slot_positions(
         .node
         .clone()
         .ok_or_else(|| StepError::unspecified("the request for slot positions has no node"))?;
-    let doing = || format!("could not read the positions of the logical slots on node {}", node.name);
+    let context = || format!("could not read the positions of the logical slots on node {}", node.name);
     let lease = sessions::lease_any(&node).await?;
-    let look = || async {
+    let query = || async {
         let of_slots: [&(dyn ToSql + Sync); 2] = [&request.slots, &databases];
-        try_join(lease.fetch_one(POSITION, &[]), lease.fetch(SLOTS, &of_slots)).await.with_context(doing)
+        try_join(lease.fetch_one(POSITION, &[]), lease.fetch(SLOTS, &of_slots)).await.with_context(context)
     };
-    let (mut server, mut rows) = look().await?;
+    let (mut server, mut rows) = query().await?;
     if request.nudge {
-        if server.try_get("in_recovery").with_context(doing)? {
+        if server.try_get("in_recovery").with_context(context)? {
             return Err(StepError::unspecified(format!(
                 "cannot write the message that advances idle slots, because node {} is in recovery",
                 node.name
@@ -51,19 +48,19 @@ pub async fn slot_positions(
             .with_hint("Send the request to the primary."));
         }
         if let Some(row) = rows.first() {
-            nudge(&node, row.try_get("database").with_context(doing)?).await?;
-            (server, rows) = look().await?;
+            nudge(&node, row.try_get("database").with_context(context)?).await?;
+            (server, rows) = query().await?;
         }
     }
-    lease.back();
+    lease.release();
     let mut slots = Vec::new();
     for row in rows {
         slots.push(SlotPosition {
-            slot: row.try_get("slot").with_context(doing)?,
-            database: row.try_get("database").with_context(doing)?,
+            slot: row.try_get("slot").with_context(context)?,
+            database: row.try_get("database").with_context(context)?,
             confirmed_lsn: sql::lsn(&row, "lsn")?.0,
-            active: row.try_get("active").with_context(doing)?,
-            wal_status: row.try_get("wal_status").with_context(doing)?,
+            active: row.try_get("active").with_context(context)?,
+            wal_status: row.try_get("wal_status").with_context(context)?,
         });
     }
     Ok(SlotPositionsReply { current_lsn: sql::lsn(&server, "lsn")?.0, slots })
@@ -80,6 +77,6 @@ async fn nudge(node: &Node, database: &str) -> Result<()> {
         )
         .await
         .with_context(|| format!("could not advance the slots of database \"{database}\" on node {}", node.name))?;
-    session.back();
+    session.release();
     Ok(())
 }

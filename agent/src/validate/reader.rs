@@ -33,7 +33,7 @@ const BODY: &str = "BEGIN \
     RETURN QUERY EXECUTE query USING given; END";
 
 /// Keeps users' event triggers from firing, and the commit from waiting for a standby.
-const QUIET: &str = "SET LOCAL session_replication_role = replica; SET LOCAL synchronous_commit = off";
+const LOCAL_SETTINGS: &str = "SET LOCAL session_replication_role = replica; SET LOCAL synchronous_commit = off";
 
 /// The table's owner, if it cannot read all rows.
 const RESTRICTED_OWNER: &str = "SELECT rolname::text FROM pg_class c JOIN pg_roles r ON r.oid = relowner WHERE c.oid = to_regclass($1) \
@@ -61,7 +61,7 @@ impl<'a> Reader<'a> {
         let name = format!("{}.{}", ident(schema), ident(table));
         let prepare = literal(&PREPARE.replace("BODY", &literal(BODY)).replace("TABLE", &literal(&name)));
         let begin = format!(
-            "BEGIN; {QUIET}; DO {prepare}; COMMIT; BEGIN ISOLATION LEVEL REPEATABLE READ; {settings}"
+            "BEGIN; {LOCAL_SETTINGS}; DO {prepare}; COMMIT; BEGIN ISOLATION LEVEL REPEATABLE READ; {settings}"
         );
         session.batch_execute(&begin).await?;
         let mut relation = format!("ONLY {name}");
@@ -69,7 +69,7 @@ impl<'a> Reader<'a> {
         if let Some(owner) = session.query_typed(RESTRICTED_OWNER, &[(&name, Type::TEXT)]).await?.first() {
             // A view reads with the privileges of its owner, the superuser.
             read_only = format!(
-                "{QUIET}; {ALLOW_VIEWS}; CREATE TEMPORARY VIEW pgleap_rows AS SELECT *, xmin, ctid FROM {relation}; \
+                "{LOCAL_SETTINGS}; {ALLOW_VIEWS}; CREATE TEMPORARY VIEW pgleap_rows AS SELECT *, xmin, ctid FROM {relation}; \
                  GRANT SELECT ON pg_temp.pgleap_rows TO {}; SET LOCAL session_replication_role = origin; {read_only}",
                 ident(owner.get(0))
             );

@@ -1,4 +1,4 @@
-//! Records of comparisons in the state directory: how far the present one has come, so that it can go on after
+//! Records of comparisons in the state directory: the progress of the current one, so that it can be resumed after
 //! an interruption, and the results of the latest ones.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,15 +17,15 @@ use crate::error::Result;
 use crate::state::records::{self, Record};
 
 /// Time between two writes of the progress.
-const EVERY: Duration = Duration::from_secs(10);
+const SAVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Name of the record of a comparison that has not ended.
 const UNFINISHED: &str = "unfinished";
 /// Names of the latest results: of everything, and of a part.
 const RESULTS: [&str; 2] = ["whole", "part"];
 /// Number of differing tables that a status reply names.
-const NAMED: usize = 10;
+const MAX_NAMED_TABLES: usize = 10;
 
-/// How far a comparison has come. Only tables without a difference count, so that differences are looked at
+/// The progress of a comparison. Only tables without a difference count, so that differences are checked
 /// again.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Unfinished {
@@ -34,13 +34,13 @@ pub struct Unfinished {
     rows: u64,
     /// Finished tables, by database.
     finished: BTreeMap<String, BTreeSet<String>>,
-    /// Tables under way, by database and name.
-    left: BTreeMap<String, BTreeMap<String, Left>>,
+    /// Tables in progress, by database and name.
+    left: BTreeMap<String, BTreeMap<String, Remaining>>,
 }
 
 /// What is left of a table.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-struct Left {
+struct Remaining {
     segments: Vec<Segment>,
     /// Rows that are compared already.
     rows: u64,
@@ -52,7 +52,7 @@ impl Record for Unfinished {
 
 /// The result of a comparison.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-struct Ended {
+struct Completed {
     /// Seconds since 1970.
     at: u64,
     tables: u64,
@@ -65,7 +65,7 @@ struct Ended {
     unresolved: Option<BTreeSet<(String, String)>>,
 }
 
-impl Record for Ended {
+impl Record for Completed {
     const DIRECTORY: &'static str = "comparisons";
 }
 
@@ -74,7 +74,7 @@ impl Record for Ended {
 pub struct Progress {
     /// State directory and operation. `None`: only in memory.
     place: Option<(PathBuf, String)>,
-    /// No person has asked for it, so it leaves the record of an interrupted comparison alone.
+    /// Whether it was not requested by a user. It then preserves the record of an interrupted comparison.
     pub is_background: bool,
     state: Mutex<(Unfinished, Option<Instant>)>,
 }
@@ -96,26 +96,17 @@ impl Progress {
     }
 
     /// Records that the comparison starts. This replaces the record of an interrupted one.
-    ///
-    /// # Errors
-    /// When the record cannot be written.
     pub fn start(&self) -> Result<()> {
         let Some((state_dir, operation)) = self.resumable() else { return Ok(()) };
         records::save_compact(state_dir, operation, UNFINISHED, &self.lock().0)
     }
 
     /// Removes the record of the progress, so that the comparison cannot be resumed.
-    ///
-    /// # Errors
-    /// When the record cannot be removed.
-    pub fn give_up(&self) -> Result<()> {
+    pub fn discard(&self) -> Result<()> {
         self.resumable().map_or(Ok(()), |(state_dir, operation)| interrupt(state_dir, operation))
     }
 
-    /// Goes on with an interrupted comparison; `None` if there is none.
-    ///
-    /// # Errors
-    /// When the record cannot be read.
+    /// Resumes an interrupted comparison; `None` if there is none.
     pub fn resume(state_dir: &Path, operation: &str) -> Result<Option<Progress>> {
         let unfinished = records::load(state_dir, operation, UNFINISHED)?;
         Ok(unfinished.map(|unfinished| Progress::of(state_dir, operation, unfinished)))
@@ -134,8 +125,8 @@ impl Progress {
     /// Numbers of tables and rows that are compared already.
     pub fn compared(&self) -> (u64, u64) {
         let state = self.lock();
-        let under_way: u64 = state.0.left.values().flat_map(BTreeMap::values).map(|left| left.rows).sum();
-        (state.0.tables, state.0.rows + under_way)
+        let in_progress: u64 = state.0.left.values().flat_map(BTreeMap::values).map(|left| left.rows).sum();
+        (state.0.tables, state.0.rows + in_progress)
     }
 
     /// Names of the finished tables of a database.
@@ -143,16 +134,13 @@ impl Progress {
         self.lock().0.finished.get(database).cloned().unwrap_or_default()
     }
 
-    /// The parts that are left of a table; `None` if it has not begun.
+    /// The parts that are left of a table; `None` if it has not started.
     pub fn left(&self, database: &str, table: &str) -> Option<Vec<Segment>> {
         Some(self.lock().0.left.get(database)?.get(table)?.segments.clone())
     }
 
-    /// Notes that the segment of a table has no difference. `all` has the segments with which the table
-    /// began.
-    ///
-    /// # Errors
-    /// When the record cannot be written.
+    /// Records that the segment of a table has no difference. `all` has the segments with which the table
+    /// started.
     pub fn segment(
         &self,
         (database, table): (&str, &str),
@@ -164,7 +152,7 @@ impl Progress {
         let tables = state.0.left.entry(database.to_owned()).or_default();
         let left = tables
             .entry(table.to_owned())
-            .or_insert_with(|| Left { segments: all.to_vec(), ..Left::default() });
+            .or_insert_with(|| Remaining { segments: all.to_vec(), ..Remaining::default() });
         left.segments.retain(|other| other != segment);
         left.rows += rows;
         if !left.segments.is_empty() {
@@ -174,15 +162,12 @@ impl Progress {
         self.finish(state, (database, table), rows)
     }
 
-    /// Notes that a table without segments has no difference.
-    ///
-    /// # Errors
-    /// When the record cannot be written.
+    /// Records that a table without segments has no difference.
     pub fn table(&self, table: (&str, &str), rows: u64) -> Result<()> {
         self.finish(self.lock(), table, rows)
     }
 
-    /// Has a table compared again from its beginning after an interruption.
+    /// Discards the progress of a table, so that a resumed comparison starts it again.
     pub fn forget(&self, (database, table): (&str, &str)) {
         if let Some(tables) = self.lock().0.left.get_mut(database) {
             tables.remove(table);
@@ -190,9 +175,6 @@ impl Progress {
     }
 
     /// Records the result, and ends the comparison.
-    ///
-    /// # Errors
-    /// When the record cannot be written.
     pub fn end(&self, output: &ValidatedOutput) -> Result<()> {
         let Some((state_dir, operation)) = &self.place else { return Ok(()) };
         let Unfinished { scope, finished, .. } = self.lock().0.clone();
@@ -204,14 +186,14 @@ impl Progress {
                     && finished.get(database).is_some_and(|equal| equal.contains(table))
         };
         let remaining = |name: &str| {
-            let mut earlier = records::load::<Ended>(state_dir, operation, name).ok()??;
+            let mut earlier = records::load::<Completed>(state_dir, operation, name).ok()??;
             earlier.unresolved.as_mut()?.retain(|table| !is_cleared(table));
             Some(earlier)
         };
         let [name, other] = [!is_whole, is_whole].map(|is_part| RESULTS[usize::from(is_part)]);
         let mut unresolved = remaining(name).and_then(|earlier| earlier.unresolved).unwrap_or_default();
         unresolved.extend(output.differing.iter().map(|one| (one.database.clone(), one.table.clone())));
-        let ended = Ended {
+        let ended = Completed {
             at: now(),
             tables: output.tables,
             rows: output.rows,
@@ -223,7 +205,7 @@ impl Progress {
         if let Some(earlier) = remaining(other) {
             records::save(state_dir, operation, other, &earlier)?;
         }
-        self.give_up()
+        self.discard()
     }
 
     fn finish(
@@ -243,7 +225,7 @@ impl Progress {
 
     fn save(&self, mut state: MutexGuard<'_, (Unfinished, Option<Instant>)>) -> Result<()> {
         let Some((state_dir, operation)) = self.resumable() else { return Ok(()) };
-        if state.1.is_some_and(|at| at.elapsed() < EVERY) {
+        if state.1.is_some_and(|at| at.elapsed() < SAVE_INTERVAL) {
             return Ok(());
         }
         state.1 = Some(Instant::now());
@@ -258,8 +240,8 @@ impl Progress {
 /// The latest results of an operation, for its status.
 pub fn latest(state_dir: &Path, operation: &str) -> Vec<Comparison> {
     let now = now();
-    let read = RESULTS.iter().filter_map(|name| records::load::<Ended>(state_dir, operation, name).ok()?);
-    let comparison = |Ended { at, tables, rows, differing, scope, unresolved }| Comparison {
+    let read = RESULTS.iter().filter_map(|name| records::load::<Completed>(state_dir, operation, name).ok()?);
+    let comparison = |Completed { at, tables, rows, differing, scope, unresolved }| Comparison {
         seconds_ago: now.saturating_sub(at),
         tables,
         rows,
@@ -269,27 +251,21 @@ pub fn latest(state_dir: &Path, operation: &str) -> Vec<Comparison> {
         unresolved_tables: unresolved
             .iter()
             .flatten()
-            .take(NAMED)
+            .take(MAX_NAMED_TABLES)
             .map(|(database, table)| format!("{database}: {table}"))
             .collect(),
     };
     read.map(comparison).collect()
 }
 
-/// Removes the record of a comparison that has not ended, so that it does not go on.
-///
-/// # Errors
-/// When the record cannot be removed.
+/// Removes the record of a comparison that has not ended, so that it does not be resumed.
 pub fn interrupt(state_dir: &Path, operation: &str) -> Result<()> {
     records::remove::<Unfinished>(state_dir, operation, UNFINISHED)
 }
 
 /// Removes all records of an operation.
-///
-/// # Errors
-/// When a record cannot be removed.
 pub fn forget(state_dir: &Path, operation: &str) -> Result<()> {
-    RESULTS.iter().try_for_each(|name| records::remove::<Ended>(state_dir, operation, name))?;
+    RESULTS.iter().try_for_each(|name| records::remove::<Completed>(state_dir, operation, name))?;
     interrupt(state_dir, operation)
 }
 
@@ -304,7 +280,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_interrupted_comparison_goes_on_with_what_is_left() {
+    fn interrupted_comparison_resumes_with_remaining_segments() {
         let directory = tempfile::tempdir().unwrap();
         let at = directory.path();
         assert!(Progress::resume(at, "op-1").unwrap().is_none());

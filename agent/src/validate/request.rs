@@ -1,4 +1,4 @@
-//! Carries out one request to compare rows: the step's, or a person's.
+//! Executes one request to compare rows: the step's, or a user's.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -8,7 +8,7 @@ use pgleap_common::tls::TlsIdentity;
 use pgleap_proto::step::{Validate, ValidatedOutput};
 use tokio_util::sync::CancellationToken;
 
-use super::applied::BySlots;
+use super::applied::SlotWait;
 use super::record::{self, Progress};
 use super::run::Comparison;
 use super::scope::Scope;
@@ -20,18 +20,18 @@ use crate::reporting::report::Reporter;
 use crate::wait::Wait;
 
 /// Default if the request sets no value.
-const PARALLEL: u32 = 2;
+const DEFAULT_PARALLEL: u32 = 2;
 /// Default if the request sets no value. A chunk of this size takes a tenth of a second.
-const CHUNK_ROWS: u32 = 100_000;
-/// How long a comparison waits for one that its caller has just ended.
-const ENDING: Duration = Duration::from_secs(5);
+const DEFAULT_CHUNK_ROWS: u32 = 100_000;
+/// How long a comparison waits for one that its caller has just canceled.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What a request may use.
 #[derive(Clone, Copy)]
 pub struct Compare<'a> {
     /// The agent's configuration.
     pub config: &'a AgentConfig,
-    /// For the connection to the writer's agent.
+    /// For the connection to the publisher's agent.
     pub tls: &'a TlsIdentity,
     /// The operation.
     pub operation: &'a str,
@@ -41,26 +41,23 @@ pub struct Compare<'a> {
 
 impl Compare<'_> {
     /// Compares the rows, and keeps the result for the status and the keys of differing rows as evidence.
-    ///
-    /// # Errors
-    /// As [`Comparison::run`].
     pub async fn rows(&self, params: &Validate, progress: Progress) -> Result<ValidatedOutput> {
-        let follower = required(&params.node, "node")?;
-        let writer = required(&params.publisher_node, "publisher_node")?;
-        let remote = Remote::connect(&params.publisher_agent, &writer.host, self.tls).await?;
+        let subscriber = required(&params.node, "node")?;
+        let publisher = required(&params.publisher_node, "publisher_node")?;
+        let remote = Remote::connect(&params.publisher_agent, &publisher.host, self.tls).await?;
         let rate = params.rows_per_second;
-        let writer = Arc::new(Side::new(writer.clone(), Box::new(remote), rate));
+        let publisher = Arc::new(Side::new(publisher.clone(), Box::new(remote), rate));
         let slots = params.slots.iter().map(|slot| (slot.database.clone(), slot.slot.clone()));
         let or = |given: u32, default: u32| if given == 0 { default } else { given };
         let is_background = progress.is_background;
         let comparison = Comparison {
-            applied: Arc::new(BySlots::new(writer.clone(), slots)),
-            writer,
-            follower: Arc::new(Side::new(follower.clone(), Box::new(Local), rate)),
+            applied: Arc::new(SlotWait::new(publisher.clone(), slots)),
+            publisher,
+            subscriber: Arc::new(Side::new(subscriber.clone(), Box::new(Local), rate)),
             subscription: Some(params.subscription.clone()),
             databases: params.slots.iter().map(|slot| slot.database.clone()).collect(),
-            parallel: or(params.parallel, PARALLEL) as usize,
-            chunk_rows: u64::from(or(params.chunk_rows, CHUNK_ROWS)),
+            parallel: or(params.parallel, DEFAULT_PARALLEL) as usize,
+            chunk_rows: u64::from(or(params.chunk_rows, DEFAULT_CHUNK_ROWS)),
             progress: Arc::new(progress),
         };
         let output = comparison.run(self.report.clone()).await?;
@@ -70,10 +67,10 @@ impl Compare<'_> {
         Ok(output)
     }
 
-    /// Goes on with the comparison that was interrupted, or begins the one that the request describes.
+    /// Resumes the comparison that was interrupted, or starts the one that the request describes.
     ///
     /// # Errors
-    /// When there is none to go on with, or a record cannot be used.
+    /// When there is none to resume, or a record cannot be used.
     pub fn progress(&self, params: &Validate) -> Result<Progress> {
         let state_dir = &self.config.state_dir;
         if !params.resume {
@@ -110,11 +107,11 @@ struct Running {
 }
 
 /// An entry in [`RUNNING`].
-struct Turn(String, CancellationToken);
+struct Registration(String, CancellationToken);
 
-impl Turn {
-    /// `None` while another comparison runs. One that a person has asked for ends one in the background.
-    fn take(operation: &str, is_background: bool) -> Option<Turn> {
+impl Registration {
+    /// `None` while another comparison runs. A user's request cancels a background comparison.
+    fn take(operation: &str, is_background: bool) -> Option<Registration> {
         let mut running = RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(other) = running.iter().find(|other| other.operation == operation) {
             if other.is_background && !is_background {
@@ -124,35 +121,29 @@ impl Turn {
         }
         let ended = CancellationToken::new();
         running.push(Running { operation: operation.to_owned(), is_background, ended: ended.clone() });
-        Some(Turn(operation.to_owned(), ended))
+        Some(Registration(operation.to_owned(), ended))
     }
 }
 
-impl Drop for Turn {
+impl Drop for Registration {
     fn drop(&mut self) {
         RUNNING.lock().unwrap_or_else(PoisonError::into_inner).retain(|running| running.operation != self.0);
     }
 }
 
-/// Does the work as long as no person has rows compared, and no switchover begins.
-///
-/// # Errors
-/// Those of the work.
+/// Runs the work until a user requests a comparison or a switchover starts.
 pub async fn in_background(operation: &str, work: impl Future<Output = Result<()>>) -> Result<()> {
-    let Some(turn) = Turn::take(operation, true) else { return Ok(()) };
-    turn.1.run_until_cancelled(work).await.unwrap_or(Ok(()))
+    let Some(registration) = Registration::take(operation, true) else { return Ok(()) };
+    registration.1.run_until_cancelled(work).await.unwrap_or(Ok(()))
 }
 
-/// Does work that a person asked for, unless a switchover begins. There is only one such work for an operation
+/// Runs work that a user requested, unless a switchover starts. There is only one such work for an operation
 /// at a time.
-///
-/// # Errors
-/// Those of the work, and when it may not begin or go on.
 pub async fn until_switchover<T>(operation: &str, work: impl Future<Output = Result<T>>) -> Result<T> {
-    let wait = Wait::of(ENDING);
-    let turn = loop {
-        if let Some(turn) = Turn::take(operation, false) {
-            break turn;
+    let wait = Wait::of(CANCEL_TIMEOUT);
+    let registration = loop {
+        if let Some(registration) = Registration::take(operation, false) {
+            break registration;
         }
         if !wait.again().await {
             return Err(StepError::unspecified("a validation of this cluster is already in progress")
@@ -161,7 +152,7 @@ pub async fn until_switchover<T>(operation: &str, work: impl Future<Output = Res
     };
     tokio::select! {
         outcome = work => outcome,
-        () = turn.1.cancelled() => Err(StepError::new(
+        () = registration.1.cancelled() => Err(StepError::new(
             crate::error::Code::ValidationInterrupted,
             "the validation was canceled because a switchover has started",
         )
@@ -169,9 +160,9 @@ pub async fn until_switchover<T>(operation: &str, work: impl Future<Output = Res
     }
 }
 
-/// Ends such work, so that it does not slow a switchover down, and does not compare with the wrong side. It
-/// cannot go on later.
-pub fn switchover_begins(state_dir: &Path, operation: &str) {
+/// Cancels such work, so that it does not slow a switchover down, and does not compare with the wrong cluster. It
+/// cannot be resumed later.
+pub fn cancel_for_switchover(state_dir: &Path, operation: &str) {
     let running = RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
     running.iter().filter(|one| one.operation == operation).for_each(|one| one.ended.cancel());
     if let Err(error) = record::interrupt(state_dir, operation) {

@@ -12,7 +12,7 @@ use pgleap_proto::step::ValidatedOutput;
 
 use super::applied::Applied;
 use super::keyed::{self, Segment};
-use super::pairing::{self, Listed, Pair, Paired, Way};
+use super::pairing::{self, Listed, Pair, Paired, Strategy};
 use super::record::Progress;
 use super::side::Side;
 use super::suspects::{Job, Stop};
@@ -22,18 +22,18 @@ use crate::error::{Code, Result, StepError};
 use crate::pg::relations;
 use crate::reporting::report::Reporter;
 
-/// The most times to read the lists of tables. Tables that are created meanwhile are compared, too.
-const LISTS: usize = 4;
+/// Maximum number of times to read the lists of tables. Tables that are created meanwhile are compared, too.
+const MAX_LISTINGS: usize = 4;
 
 /// What to compare.
 pub struct Comparison {
-    /// The writer.
-    pub writer: Arc<Side>,
-    /// The follower.
-    pub follower: Arc<Side>,
-    /// How to wait for the follower.
+    /// The publisher.
+    pub publisher: Arc<Side>,
+    /// The subscriber.
+    pub subscriber: Arc<Side>,
+    /// How to wait for the subscriber.
     pub applied: Arc<dyn Applied>,
-    /// Subscription on the follower, whose publication determines the tables. `None` if nothing is
+    /// Subscription on the subscriber, whose publication determines the tables. `None` if nothing is
     /// replicated; all tables are compared then.
     pub subscription: Option<String>,
     /// Databases to compare, one after the other.
@@ -61,16 +61,16 @@ impl Comparison {
     /// Compares everything. Differences are part of the output and not an error.
     ///
     /// # Errors
-    /// When a side cannot be read, when the two sides hash differently, or when the subscription has stopped.
+    /// When a cluster cannot be read, when the two clusters hash differently, or when the subscription has stopped.
     pub async fn run(&self, report: Reporter) -> Result<ValidatedOutput> {
-        // Until here, an interrupted comparison can still go on.
+        // Until here, an interrupted comparison can still be resumed.
         self.check_scope().await?;
         self.progress.start()?;
         let compared = self.compare(report).await;
         match &compared {
             Ok(output) => self.progress.end(output)?,
-            // What repairs replication may change rows that are compared already.
-            Err(_) => self.progress.give_up()?,
+            // Repairing replication may change rows that were already compared.
+            Err(_) => self.progress.discard()?,
         }
         compared
     }
@@ -93,13 +93,13 @@ impl Comparison {
         }
         let mut tables = Vec::new();
         for database in &self.databases {
-            tables.extend(self.writer.tables(database, "").await?.tables);
+            tables.extend(self.publisher.tables(database, "").await?.tables);
         }
         match scope.unmatched(&tables) {
             None => Ok(()),
             Some(pattern) => Err(StepError::unspecified(format!(
                 "no table on node {} matches \"{pattern}\"",
-                self.writer.node.name
+                self.publisher.node.name
             ))
             .with_hint("Write names as pgleap prints them, schema.table or table, with * for any text.")),
         }
@@ -112,7 +112,7 @@ impl Comparison {
             earlier.into_iter().map(|name| (name, None)).collect();
         let mut extensions = BTreeMap::new();
         let mut listed = self.list(database).await?;
-        for _ in 0..LISTS {
+        for _ in 0..MAX_LISTINGS {
             let name = |pair: &Pair| format!("{}.{}", pair.schema, pair.table);
             let todo: Vec<Pair> =
                 listed.pairs.iter().filter(|pair| !done.contains_key(&name(pair))).cloned().collect();
@@ -132,13 +132,13 @@ impl Comparison {
             listed = self.list(database).await?;
         }
         if !listed.differences.is_empty() && self.subscription.is_some() {
-            // A table that was just made, changed or dropped comes along a moment later.
-            let now = self.writer.slot_positions(Vec::new(), false).await?.current_lsn;
+            // DDL that was just executed is replicated a moment later.
+            let now = self.publisher.slot_positions(Vec::new(), false).await?.current_lsn;
             self.applied.reached(database, Lsn(now)).await?;
             let again = self.list(database).await?;
             listed.differences.retain(|difference| again.differences.contains(difference));
         }
-        // The last lists count, because a table may have appeared or disappeared on both sides meanwhile.
+        // The last lists count, because a table may have appeared or disappeared on both clusters meanwhile.
         let there: BTreeSet<String> =
             listed.pairs.iter().map(|p| format!("{}.{}", p.schema, p.table)).collect();
         for (name, what) in &listed.differences {
@@ -149,7 +149,7 @@ impl Comparison {
             let gone = !there.contains(&name) && !differ.contains(&name);
             match error {
                 _ if gone => {
-                    tally.excuse(database, &name, "but the table was dropped in both clusters");
+                    tally.demote_to_note(database, &name, "but the table was dropped in both clusters");
                     tally.note(format!("{database}: {name}: dropped in both clusters during the comparison"));
                 }
                 Some(error) if there.contains(&name) => {
@@ -163,59 +163,59 @@ impl Comparison {
                 "the table belongs to extension {extension}, which populates it and was updated on the new \
                  cluster; check whether it also contains application rows"
             );
-            tally.excuse(database, &name, &why);
+            tally.demote_to_note(database, &name, &why);
         }
         Ok(())
     }
 
-    /// The tables of both sides, paired.
+    /// The tables of both clusters, paired.
     async fn list(&self, database: &str) -> Result<Paired> {
         let known = match &self.subscription {
-            Some(name) => Some(subscription::read(&self.follower.node, database, name).await?),
+            Some(name) => Some(subscription::read(&self.subscriber.node, database, name).await?),
             None => None,
         };
         let publication = known.as_ref().map_or("", |known| known.publication.as_str());
-        let (mut writer, mut follower) =
-            tokio::try_join!(self.writer.tables(database, publication), self.follower.tables(database, ""))?;
-        // What carries DDL notes on each side what became of it there. The schema has the name of the
-        // subscription of the new side, to which that of the old side adds `_r`.
+        let (mut publisher, mut subscriber) =
+            tokio::try_join!(self.publisher.tables(database, publication), self.subscriber.tables(database, ""))?;
+        // The tables of DDL replication hold separate state in each cluster. The schema has the name of the
+        // subscription of the new cluster, to which that of the old cluster adds `_r`.
         let schema = self.subscription.as_deref().map(|name| name.strip_suffix("_r").unwrap_or(name));
-        let carries = |facts: &TableFacts| {
+        let is_ddl_table = |facts: &TableFacts| {
             Some(facts.schema.as_str()) == schema && ddl::TABLES.contains(&facts.table.as_str())
         };
-        let differs =
-            |facts: &TableFacts| carries(facts) || relations::is_of_pg_repack(&facts.schema, &facts.table);
+        let is_excluded =
+            |facts: &TableFacts| is_ddl_table(facts) || relations::is_of_pg_repack(&facts.schema, &facts.table);
         let scope = self.progress.scope();
         let id = |facts: &TableFacts| (facts.schema.clone(), facts.table.clone());
-        let all = writer.tables.iter().chain(&follower.tables);
+        let all = publisher.tables.iter().chain(&subscriber.tables);
         let wanted: BTreeSet<(String, String)> = all.filter(|facts| scope.includes(facts)).map(id).collect();
-        for tables in [&mut writer.tables, &mut follower.tables] {
-            tables.retain(|facts| !differs(facts) && wanted.contains(&id(facts)));
+        for tables in [&mut publisher.tables, &mut subscriber.tables] {
+            tables.retain(|facts| !is_excluded(facts) && wanted.contains(&id(facts)));
         }
-        if writer.calibration != follower.calibration {
+        if publisher.calibration != subscriber.calibration {
             return Err(StepError::new(Code::HashesIncomparable, format!(
                 "cannot compare rows, because nodes {} and {} print or hash equal values differently in \
                  database \"{database}\"",
-                self.writer.node.name, self.follower.node.name
+                self.publisher.node.name, self.subscriber.node.name
             ))
             .with_detail("The cause can be a different byte order, or a build with other defaults.")
             .with_evidence([
-                format!("{}: {}", self.writer.node.name, writer.calibration),
-                format!("{}: {}", self.follower.node.name, follower.calibration),
+                format!("{}: {}", self.publisher.node.name, publisher.calibration),
+                format!("{}: {}", self.subscriber.node.name, subscriber.calibration),
             ]));
         }
-        let on_writer = Listed { node: &self.writer.node.name, tables: &writer.tables };
-        let on_follower = Listed { node: &self.follower.node.name, tables: &follower.tables };
+        let on_publisher = Listed { node: &self.publisher.node.name, tables: &publisher.tables };
+        let on_subscriber = Listed { node: &self.subscriber.node.name, tables: &subscriber.tables };
         let paired =
-            pairing::pair(database, on_writer, on_follower, known.as_ref().map(|known| &known.tables));
-        Ok(Paired { row_text: writer.row_text.min(follower.row_text), ..paired })
+            pairing::pair(database, on_publisher, on_subscriber, known.as_ref().map(|known| &known.tables));
+        Ok(Paired { row_text: publisher.row_text.min(subscriber.row_text), ..paired })
     }
 
     /// About how many rows of a table are compared.
     fn rows_to_compare(&self, pair: &Pair) -> f64 {
         let scope = self.progress.scope();
         let small = pair.estimated_rows <= self.chunk_rows as f64;
-        if small || scope.is_without_sample() || matches!(pair.way, Way::Buckets { .. }) {
+        if small || scope.is_without_sample() || matches!(pair.strategy, Strategy::Buckets { .. }) {
             return pair.estimated_rows;
         }
         pair.estimated_rows * f64::from(scope.sample_percent) / 100.0
@@ -231,8 +231,8 @@ impl Comparison {
         let job = |pair| Job {
             database: database.to_owned(),
             pair,
-            writer: self.writer.clone(),
-            follower: self.follower.clone(),
+            publisher: self.publisher.clone(),
+            subscriber: self.subscriber.clone(),
             applied: self.applied.clone(),
             tally: tally.clone(),
             chunk_rows: self.chunk_rows.max(1),
@@ -262,9 +262,9 @@ impl Comparison {
         for (name, mut pair) in by_buckets {
             tally.note(format!(
                 "{database}: {name}: compared by full scans, because its key sorts differently on {} and {}",
-                self.follower.node.name, self.writer.node.name
+                self.subscriber.node.name, self.publisher.node.name
             ));
-            pair.way = Way::Buckets { why: "different sort order".into() };
+            pair.strategy = Strategy::Buckets { why: "different sort order".into() };
             let job = job(pair);
             match keyless::compare(&job).await {
                 Ok(rows) => self.note(&job, None, rows)?,
@@ -280,7 +280,7 @@ impl Comparison {
         Ok(failed)
     }
 
-    /// Notes a compared part of a table, so that it is left out after an interruption. `part` has the segment,
+    /// Records a compared part of a table, so that it is left out after an interruption. `part` has the segment,
     /// and all segments of the table; `None`: the whole table.
     fn note(&self, job: &Job, part: Option<(&Segment, &[Segment])>, rows: u64) -> Result<()> {
         let name = job.name();
@@ -298,11 +298,11 @@ impl Comparison {
     /// The parts in which to compare a table.
     fn units(&self, job: Job) -> Vec<Unit> {
         let job = Arc::new(job);
-        let all = match job.pair.way {
+        let all = match job.pair.strategy {
             // A sample takes its chunks from the whole table.
-            Way::Key(_) if !job.scope.is_without_sample() => keyed::segments(&[]),
-            Way::Key(_) => keyed::segments(&job.pair.splits),
-            Way::Buckets { .. } => Vec::new(),
+            Strategy::Key(_) if !job.scope.is_without_sample() => keyed::segments(&[]),
+            Strategy::Key(_) => keyed::segments(&job.pair.splits),
+            Strategy::Buckets { .. } => Vec::new(),
         };
         let segments: Vec<Option<Segment>> = match self.progress.left(&job.database, &job.name()) {
             _ if all.is_empty() => vec![None],

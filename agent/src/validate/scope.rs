@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn the_scope_is_said_unless_it_is_everything() {
+    fn only_a_partial_scope_has_a_description() {
         assert_eq!(Scope::default().text(), "");
         assert_eq!(
             Scope { sample_percent: 5, ..scope(&["a", "b.*"]) }.text(),

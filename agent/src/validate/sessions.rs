@@ -17,7 +17,7 @@ use crate::pg::sql::{self, Session};
 
 /// How long to keep an unused session. This is short, because an idle session delays DROP DATABASE and a
 /// smart shutdown.
-const KEEP: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Keeps a reader from disturbing others: no parallel workers, and no server-side limits, which suit
 /// web requests better than scans.
@@ -33,7 +33,7 @@ const TEMPLATE: &str = "template1";
 static IDLE: Mutex<Vec<Idle>> = Mutex::new(Vec::new());
 
 struct Idle {
-    place: DatabaseAddress,
+    address: DatabaseAddress,
     session: Session,
     since: Instant,
 }
@@ -47,26 +47,23 @@ struct DatabaseAddress {
     database: String,
 }
 
-/// A session lent for one request. Give it [`back`](Lease::back) when the request is done. Otherwise its
+/// A session leased for one request. Call [`Lease::release`] when the request is done. Otherwise its
 /// statement is cancelled, and the session is closed.
 pub struct Lease {
-    place: DatabaseAddress,
+    address: DatabaseAddress,
     session: Option<Session>,
 }
 
-/// Lends a session with that database.
-///
-/// # Errors
-/// As [`sql::connect`], or when the server refuses a setting.
+/// Leases a session with that database.
 pub async fn lease(node: &Node, database: &str) -> Result<Lease> {
-    let place = DatabaseAddress {
+    let address = DatabaseAddress {
         socket_dir: node.socket_dir.clone(),
         port: node.port,
         superuser: node.superuser.clone(),
         database: database.to_owned(),
     };
-    if let Some(session) = take(&place) {
-        return Ok(Lease { place, session: Some(session) });
+    if let Some(session) = take(&address) {
+        return Ok(Lease { address, session: Some(session) });
     }
     let session = sql::connect(node, database).await?;
     let later = (node.major >= 14).then_some(CHECK_CLIENT);
@@ -75,13 +72,10 @@ pub async fn lease(node: &Node, database: &str) -> Result<Lease> {
     session.batch_execute(&settings).await.with_context(|| {
         format!("could not prepare a session for row hashes in database \"{database}\" on node {}", node.name)
     })?;
-    Ok(Lease { place, session: Some(session) })
+    Ok(Lease { address, session: Some(session) })
 }
 
-/// Lends a session for questions about the whole server. Somebody may have dropped `postgres`.
-///
-/// # Errors
-/// As [`lease`].
+/// Leases a session for server-wide queries. Database `postgres` may have been dropped.
 pub async fn lease_any(node: &Node) -> Result<Lease> {
     match lease(node, "postgres").await {
         Ok(lease) => Ok(lease),
@@ -89,27 +83,27 @@ pub async fn lease_any(node: &Node) -> Result<Lease> {
     }
 }
 
-fn take(place: &DatabaseAddress) -> Option<Session> {
+fn take(address: &DatabaseAddress) -> Option<Session> {
     let mut idle = IDLE.lock().unwrap_or_else(PoisonError::into_inner);
-    idle.retain(|i| i.since.elapsed() < KEEP && !i.session.is_closed());
-    // The newest, so that those of a busy moment grow old.
-    let at = idle.iter().rposition(|i| i.place == *place)?;
+    idle.retain(|i| i.since.elapsed() < IDLE_TIMEOUT && !i.session.is_closed());
+    // Takes the newest, so that surplus sessions expire.
+    let at = idle.iter().rposition(|i| i.address == *address)?;
     Some(idle.remove(at).session)
 }
 
 impl Lease {
-    /// Gives the session back, so that it can serve the next request.
-    pub fn back(mut self) {
-        let Some(session) = self.session.take().filter(|_| self.place.database != TEMPLATE) else { return };
+    /// Returns the session to the pool, so that it can serve the next request.
+    pub fn release(mut self) {
+        let Some(session) = self.session.take().filter(|_| self.address.database != TEMPLATE) else { return };
         IDLE.lock().unwrap_or_else(PoisonError::into_inner).push(Idle {
-            place: self.place.clone(),
+            address: self.address.clone(),
             session,
             since: Instant::now(),
         });
-        // The last task closes the sessions that nobody has used again.
+        // The last task closes the sessions that were not reused.
         tokio::spawn(async {
-            tokio::time::sleep(KEEP + Duration::from_millis(100)).await;
-            IDLE.lock().unwrap_or_else(PoisonError::into_inner).retain(|i| i.since.elapsed() < KEEP);
+            tokio::time::sleep(IDLE_TIMEOUT + Duration::from_millis(100)).await;
+            IDLE.lock().unwrap_or_else(PoisonError::into_inner).retain(|i| i.since.elapsed() < IDLE_TIMEOUT);
         });
     }
 }
@@ -120,8 +114,8 @@ impl Deref for Lease {
     fn deref(&self) -> &Session {
         match &self.session {
             Some(session) => session,
-            // `session` is only taken by `back` and `drop`, which consume the lease.
-            None => unreachable!("a lease holds its session until it is given back"),
+            // `session` is only taken by `release` and `drop`, which consume the lease.
+            None => unreachable!("a lease holds its session until it is released"),
         }
     }
 }
@@ -133,7 +127,7 @@ impl Drop for Lease {
             return;
         };
         runtime.spawn(async move {
-            // Ignores errors, since nobody is left to report them to. At the latest, the statement ends when
+            // Ignores errors, since the caller is gone. At the latest, the statement ends when
             // the session is closed below.
             let _ = session.cancel_token().cancel_query(NoTls).await;
         });

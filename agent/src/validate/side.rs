@@ -1,4 +1,4 @@
-//! The two sides of the comparison behind one narrow interface: a node of this host, or one that another
+//! The two clusters of the comparison behind one narrow interface: a node of this host, or one that another
 //! agent reads.
 
 use std::sync::Mutex;
@@ -21,7 +21,7 @@ use super::{hash, tables};
 use crate::error::{Code, Diagnostic, Result, StepError};
 use crate::peer_client::{self, refused};
 
-/// Reads the rows of one side.
+/// Reads the rows of one cluster.
 #[async_trait]
 pub trait Source: Send + Sync {
     /// The list of tables.
@@ -56,9 +56,6 @@ pub struct Remote {
 
 impl Remote {
     /// Connects to the agent of `host`. A lost connection is opened again automatically.
-    ///
-    /// # Errors
-    /// As [`peer_client::connect`].
     pub async fn connect(address: &str, host: &str, tls: &TlsIdentity) -> Result<Remote> {
         Ok(Remote { client: peer_client::connect(address, host, tls).await?, host: host.to_owned() })
     }
@@ -83,10 +80,10 @@ impl Source for Remote {
 }
 
 /// Waits between attempts at the same request, in milliseconds. Reading twice does no harm. So the comparison
-/// survives a lost connection, a restarted agent, or a lock that somebody held for a while.
-const PAUSES: [u64; 6] = [100, 500, 2_000, 5_000, 10_000, 20_000];
+/// survives a lost connection, a restarted agent, or a lock that another session held for a while.
+const RETRY_DELAYS_MS: [u64; 6] = [100, 500, 2_000, 5_000, 10_000, 20_000];
 
-/// One side: its node, how to read it, and how fast.
+/// One cluster: its node, how to read it, and how fast.
 pub struct Side {
     /// The node.
     pub node: Node,
@@ -96,28 +93,22 @@ pub struct Side {
 }
 
 impl Side {
-    /// A side to read at no more than this many rows a second; 0 for no limit.
+    /// A cluster to read at no more than this many rows a second; 0 for no limit.
     pub fn new(node: Node, source: Box<dyn Source>, rows_per_second: u64) -> Side {
         Side { node, source, limit: Mutex::new(RateLimit::new(rows_per_second)), start: Instant::now() }
     }
 
     /// The list of tables.
-    ///
-    /// # Errors
-    /// After several attempts.
     pub async fn tables(&self, database: &str, publication: &str) -> Result<TablesReply> {
         let request = TablesRequest {
             node: Some(self.node.clone()),
             database: database.to_owned(),
             publication: publication.to_owned(),
         };
-        self.again(|| self.source.tables(request.clone())).await
+        self.with_retries(|| self.source.tables(request.clone())).await
     }
 
     /// Row hashes, within the rate.
-    ///
-    /// # Errors
-    /// After several attempts.
     pub async fn hash_rows(&self, mut request: HashRowsRequest) -> Result<HashRowsReply> {
         request.node = Some(self.node.clone());
         loop {
@@ -127,7 +118,7 @@ impl Side {
             }
             sleep(wait).await;
         }
-        let reply = self.again(|| self.source.hash_rows(request.clone())).await?;
+        let reply = self.with_retries(|| self.source.hash_rows(request.clone())).await?;
         // Looking up a key costs about as much as a row of a range, whether the row exists or not. A scan
         // reads more rows than it returns, but only the returned rows are known.
         let rows = reply.rows.max(request.keys.len() as u64);
@@ -136,12 +127,9 @@ impl Side {
     }
 
     /// Positions of slots.
-    ///
-    /// # Errors
-    /// After several attempts.
     pub async fn slot_positions(&self, slots: Vec<String>, nudge: bool) -> Result<SlotPositionsReply> {
         let request = SlotPositionsRequest { node: Some(self.node.clone()), slots, nudge };
-        self.again(|| self.source.slot_positions(request.clone())).await
+        self.with_retries(|| self.source.slot_positions(request.clone())).await
     }
 
     fn limited<T>(&self, f: impl FnOnce(&mut RateLimit, Duration) -> T) -> T {
@@ -149,8 +137,8 @@ impl Side {
         f(&mut limit, self.start.elapsed())
     }
 
-    async fn again<T, F: Future<Output = Result<T>>>(&self, call: impl Fn() -> F) -> Result<T> {
-        for pause in PAUSES {
+    async fn with_retries<T, F: Future<Output = Result<T>>>(&self, call: impl Fn() -> F) -> Result<T> {
+        for pause in RETRY_DELAYS_MS {
             match call().await {
                 Err(error) if is_transient(&error) => {
                     tracing::info!(%error, node = self.node.name, "retrying the read");

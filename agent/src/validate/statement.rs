@@ -28,7 +28,7 @@ const SEEDS: [i64; 2] = [0, 5_577_006_791_947_779_410];
 
 /// The row's text contains longer values (in bytes) as a hash. Otherwise a row with several huge values would
 /// exceed the server's limit of 1 GB for one text.
-const LONG: u32 = 1 << 20;
+const MAX_INLINE_BYTES: u32 = 1 << 20;
 
 /// The latest way to write a row as text, see `HashRowsRequest.row_text`.
 pub const ROW_TEXT: u32 = 1;
@@ -67,7 +67,7 @@ pub struct Range {
     pub after: usize,
     /// Number of values of the inclusive upper bound; 0 for none.
     pub upto: usize,
-    /// The most rows; 0 for all.
+    /// Maximum number of rows; 0 for all.
     pub limit: u64,
 }
 
@@ -80,7 +80,7 @@ impl Column {
             oid::CHAR => format!("{column}::int4"),
             // octet_length reads the length of a stored value from its header, and decompresses nothing.
             oid::BYTEA => format!(
-                "CASE WHEN pg_catalog.octet_length({column}) > {LONG} THEN pg_catalog.sha256({column}) ELSE {column} END"
+                "CASE WHEN pg_catalog.octet_length({column}) > {MAX_INLINE_BYTES} THEN pg_catalog.sha256({column}) ELSE {column} END"
             ),
             oid::TEXT | oid::VARCHAR | oid::BPCHAR => {
                 let [one, two] = SEEDS.map(|seed| {
@@ -91,7 +91,7 @@ impl Column {
                     oid::BPCHAR if row_text > 0 => (format!("({one} || {two})::bpchar"), column.clone()),
                     _ => (format!("{one} || {two}"), format!("{column}::text")),
                 };
-                format!("CASE WHEN pg_catalog.octet_length({column}) > {LONG} THEN {long} ELSE {short} END")
+                format!("CASE WHEN pg_catalog.octet_length({column}) > {MAX_INLINE_BYTES} THEN {long} ELSE {short} END")
             }
             // Each major quotes names that are its own keywords.
             object if OBJECTS.contains(&object) => {
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn an_older_agent_gets_the_text_that_it_knows() {
+    fn row_text_of_older_agents_is_supported() {
         let part = column("c", 1042, "character(3)");
         assert!(part.hashed(0).ends_with("ELSE t.\"c\"::text END"));
         assert!(part.hashed(1).ends_with("ELSE t.\"c\" END"));
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_value_enters_as_its_hash() {
+    fn long_value_is_replaced_by_its_hash() {
         assert!(column("b", 17, "bytea").hashed(ROW_TEXT).contains("sha256"));
         assert!(column("c", 18, "\"char\"").hashed(ROW_TEXT).ends_with("::int4"));
         assert_eq!(

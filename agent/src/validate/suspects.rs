@@ -10,37 +10,37 @@ use tokio::time::{Instant, sleep};
 
 use super::applied::Applied;
 use super::hash;
-use super::pairing::{Pair, Way};
+use super::pairing::{Pair, Strategy};
 use super::scope::Scope;
-use super::settle::{Difference, Round, Seen, Standing, Suspect};
+use super::settle::{Difference, Round, RowState, Verdict, Suspect};
 use super::side::{Side, is_transient};
 use super::tally::Tally;
 use crate::error::{Result, StepError};
 
 /// Number of rows to look up in one request.
-const BATCH: usize = 500;
+const BATCH_ROWS: usize = 500;
 /// The comparison of a table stops after this many differing rows. The table is wrong, and a list of all rows
 /// would not help.
-const ENOUGH: u64 = 1000;
-/// After this many rounds, rows that were written in each round are watched closely.
-const WATCH_AFTER: u32 = 4;
-/// How long they are watched at a time.
-const WATCH: Duration = Duration::from_millis(700);
-/// After this many rounds, a row that follows counts as moving.
-const MOVING_AFTER: u32 = 16;
-/// After this many rounds, a row counts as different even if no single reading proves it.
-const GIVE_UP: u32 = 60;
+const MAX_DIFFERING_ROWS: u64 = 1000;
+/// After this many rounds, rows that were written in each round are sampled continuously.
+const SAMPLE_AFTER_ROUNDS: u32 = 4;
+/// Duration of one such sampling.
+const SAMPLING_DURATION: Duration = Duration::from_millis(700);
+/// After this many rounds, a row whose changes are replicated counts as moving.
+const MOVING_AFTER_ROUNDS: u32 = 16;
+/// After this many rounds, a row counts as different even if no single read proves it.
+const MAX_ROUNDS: u32 = 60;
 /// Number of differing rows whose columns are named.
-const NAMED: u64 = 5;
+const MAX_DETAILED_ROWS: u64 = 5;
 
 /// Why the comparison of a table ended early.
 #[derive(Debug)]
 pub enum Stop {
-    /// The whole validation cannot go on.
+    /// The whole validation cannot continue.
     Fatal(StepError),
     /// This table cannot be compared.
     Table(StepError),
-    /// The follower orders the key differently than the writer.
+    /// The subscriber orders the key differently than the publisher.
     Disordered,
 }
 
@@ -50,11 +50,11 @@ pub struct Job {
     pub database: String,
     /// What is known of the table.
     pub pair: Pair,
-    /// The writer.
-    pub writer: Arc<Side>,
-    /// The follower.
-    pub follower: Arc<Side>,
-    /// How to wait for the follower.
+    /// The publisher.
+    pub publisher: Arc<Side>,
+    /// The subscriber.
+    pub subscriber: Arc<Side>,
+    /// How to wait for the subscriber.
     pub applied: Arc<dyn Applied>,
     /// Collects the results.
     pub tally: Arc<Tally>,
@@ -70,7 +70,7 @@ impl Stop {
     /// The reason for a failed read. A temporary problem that lasted through all attempts (a lost agent, a
     /// server that is down, a lock held for minutes) stops the whole validation. Otherwise every table would
     /// wait for it again.
-    pub fn reading(error: StepError) -> Stop {
+    pub fn from_read_error(error: StepError) -> Stop {
         if is_transient(&error) { Stop::Fatal(error) } else { Stop::Table(error) }
     }
 }
@@ -89,16 +89,16 @@ impl Job {
             database: self.database.clone(),
             schema: self.pair.schema.clone(),
             table: self.pair.table.clone(),
-            key: match &self.pair.way {
-                Way::Key(key) => key.clone(),
-                Way::Buckets { .. } => Vec::new(),
+            key: match &self.pair.strategy {
+                Strategy::Key(key) => key.clone(),
+                Strategy::Buckets { .. } => Vec::new(),
             },
             row_text: self.row_text,
             ..Default::default()
         }
     }
 
-    /// Waits until the follower has applied everything that the writer had at `lsn`.
+    /// Waits until the subscriber has applied everything that the publisher had at `lsn`.
     ///
     /// # Errors
     /// Always fatal: nothing can be compared without it.
@@ -107,11 +107,11 @@ impl Job {
     }
 
     /// Whether enough differing rows are known. Adds a note about that once.
-    pub fn enough(&self) -> bool {
-        let enough = self.tally.different_rows(&self.database, &self.name()) >= ENOUGH;
+    pub fn has_reached_limit(&self) -> bool {
+        let enough = self.tally.different_rows(&self.database, &self.name()) >= MAX_DIFFERING_ROWS;
         if enough {
             self.tally.note(format!(
-                "{}: {}: the comparison stopped after {ENOUGH} differing rows; there may be more",
+                "{}: {}: the comparison stopped after {MAX_DIFFERING_ROWS} differing rows; there may be more",
                 self.database,
                 self.name()
             ));
@@ -121,13 +121,10 @@ impl Job {
 }
 
 /// Settles rows of a table that has a key. Returns how many differ.
-///
-/// # Errors
-/// When a side cannot be read, or the subscription has stopped.
 pub async fn settle(job: &Job, keys: Vec<Key>) -> Result<u64, Stop> {
     let mut different = 0;
-    for batch in keys.chunks(BATCH) {
-        if job.enough() {
+    for batch in keys.chunks(BATCH_ROWS) {
+        if job.has_reached_limit() {
             break;
         }
         different += settle_batch(job, batch).await?;
@@ -137,31 +134,31 @@ pub async fn settle(job: &Job, keys: Vec<Key>) -> Result<u64, Stop> {
 
 async fn settle_batch(job: &Job, keys: &[Key]) -> Result<u64, Stop> {
     let mut open: BTreeMap<Key, Suspect> = keys.iter().map(|key| (key.clone(), Suspect::default())).collect();
-    let (mut before, mut lsn) = read(job, &job.writer, open.keys(), &[]).await?;
+    let (mut before, mut lsn) = read(job, &job.publisher, open.keys(), &[]).await?;
     let mut different = 0;
     while !open.is_empty() {
         job.applied(lsn).await?;
-        let (follower, _) = read(job, &job.follower, open.keys(), &[]).await?;
-        let (after, after_lsn) = read(job, &job.writer, open.keys(), &[]).await?;
-        let mut restless = Vec::new();
+        let (subscriber, _) = read(job, &job.subscriber, open.keys(), &[]).await?;
+        let (after, after_lsn) = read(job, &job.publisher, open.keys(), &[]).await?;
+        let mut changing = Vec::new();
         let mut verdicts = Vec::new();
         open.retain(|key, suspect| {
-            let of = |side: &BTreeMap<Key, Seen>| side.get(key).cloned().unwrap_or_default();
-            let round = Round { before: of(&before), follower: of(&follower), after: of(&after) };
-            match suspect.judge(&round) {
-                Standing::Equal => return false,
-                Standing::Different(difference) => {
+            let of = |side: &BTreeMap<Key, RowState>| side.get(key).cloned().unwrap_or_default();
+            let round = Round { before: of(&before), subscriber: of(&subscriber), after: of(&after) };
+            match suspect.evaluate(&round) {
+                Verdict::Equal => return false,
+                Verdict::Different(difference) => {
                     verdicts.push((key.clone(), difference));
                     return false;
                 }
-                Standing::Open => {}
+                Verdict::Open => {}
             }
-            if suspect.rounds() >= GIVE_UP {
-                verdicts.push((key.clone(), Difference::NotFollowing));
+            if suspect.rounds() >= MAX_ROUNDS {
+                verdicts.push((key.clone(), Difference::NotReplicated));
                 return false;
             }
-            if suspect.rounds() >= WATCH_AFTER && round.before != round.after {
-                restless.push((key.clone(), suspect.rounds() >= MOVING_AFTER && suspect.follows()));
+            if suspect.rounds() >= SAMPLE_AFTER_ROUNDS && round.before != round.after {
+                changing.push((key.clone(), suspect.rounds() >= MOVING_AFTER_ROUNDS && suspect.follows()));
             }
             true
         });
@@ -169,10 +166,10 @@ async fn settle_batch(job: &Job, keys: &[Key]) -> Result<u64, Stop> {
             different += 1;
             report(job, &key, difference, different).await?;
         }
-        if !restless.is_empty() {
-            let caught = watch(job, restless.iter().map(|(key, _)| key), &[]).await?;
-            for (key, moving) in restless {
-                if caught.contains(&key) {
+        if !changing.is_empty() {
+            let matched = sample_states(job, changing.iter().map(|(key, _)| key), &[]).await?;
+            for (key, moving) in changing {
+                if matched.contains(&key) {
                     open.remove(&key);
                 } else if moving {
                     open.remove(&key);
@@ -190,56 +187,56 @@ async fn settle_batch(job: &Job, keys: &[Key]) -> Result<u64, Stop> {
     Ok(different)
 }
 
-/// What one side has under these keys now.
+/// What one cluster has under these keys now.
 async fn read<'k>(
     job: &Job,
     side: &Side,
     keys: impl Iterator<Item = &'k Key>,
     columns: &[String],
-) -> Result<(BTreeMap<Key, Seen>, Lsn), Stop> {
+) -> Result<(BTreeMap<Key, RowState>, Lsn), Stop> {
     let keys = keys.map(|key| RowKey { column: key.clone() }).collect();
     let request = HashRowsRequest { keys, columns: columns.to_vec(), ..job.request() };
-    let reply = side.hash_rows(request).await.map_err(Stop::reading)?;
-    let mut seen: BTreeMap<Key, Seen> = BTreeMap::new();
+    let reply = side.hash_rows(request).await.map_err(Stop::from_read_error)?;
+    let mut observed: BTreeMap<Key, RowState> = BTreeMap::new();
     for row in reply.each {
-        let entry = seen.entry(row.key).or_default();
+        let entry = observed.entry(row.key).or_default();
         entry.rows.push(row.hash);
         entry.versions.push(row.version);
     }
-    for entry in seen.values_mut() {
+    for entry in observed.values_mut() {
         entry.rows.sort_unstable();
         entry.versions.sort();
     }
-    Ok((seen, Lsn(reply.lsn)))
+    Ok((observed, Lsn(reply.lsn)))
 }
 
-/// Reads both sides at the same time, as fast as they answer. Returns the rows that the follower has shown as
-/// the writer did. This is for counters that are written hundreds of times a second: the writer's
-/// readings then cover most of the row's states.
-async fn watch(
+/// Reads both clusters at the same time, as fast as they respond. Returns the rows that the subscriber has shown as
+/// the publisher did. This is for counters that are written hundreds of times a second: the publisher's
+/// reads then cover most of the row's states.
+async fn sample_states(
     job: &Job,
     keys: impl Iterator<Item = &Key>,
     columns: &[String],
 ) -> Result<BTreeSet<Key>, Stop> {
     let keys: Vec<&Key> = keys.collect();
-    let until = Instant::now() + WATCH;
+    let until = Instant::now() + SAMPLING_DURATION;
     let states = async |side: &Side| {
         let mut states: BTreeMap<Key, BTreeSet<Vec<i64>>> = BTreeMap::new();
         while Instant::now() < until {
-            let (mut seen, _) = read(job, side, keys.iter().copied(), columns).await?;
+            let (mut observed, _) = read(job, side, keys.iter().copied(), columns).await?;
             for &key in &keys {
-                states.entry(key.clone()).or_default().insert(seen.remove(key).unwrap_or_default().rows);
+                states.entry(key.clone()).or_default().insert(observed.remove(key).unwrap_or_default().rows);
             }
         }
         Ok::<_, Stop>(states)
     };
-    let (writer, follower) = tokio::try_join!(states(&job.writer), states(&job.follower))?;
-    let caught =
-        follower.into_iter().filter(|(key, states)| writer.get(key).is_some_and(|o| !o.is_disjoint(states)));
-    Ok(caught.map(|(key, _)| key).collect())
+    let (publisher, subscriber) = tokio::try_join!(states(&job.publisher), states(&job.subscriber))?;
+    let matched =
+        subscriber.into_iter().filter(|(key, states)| publisher.get(key).is_some_and(|o| !o.is_disjoint(states)));
+    Ok(matched.map(|(key, _)| key).collect())
 }
 
-/// Compares the columns of a row that never stays the same as a whole. Columns that stand still must be
+/// Compares the columns of a row that never stays the same as a whole. Columns that do not change must be
 /// equal, because an update sends every column except large unchanged ones. Returns 1 if the row differs.
 async fn moving_row(job: &Job, key: &Key) -> Result<u64, Stop> {
     let wrong = wrong_columns(job, key).await?;
@@ -253,21 +250,21 @@ async fn moving_row(job: &Job, key: &Key) -> Result<u64, Stop> {
     Ok(1)
 }
 
-/// Columns that stand still on the writer and differ on the follower.
+/// Columns that do not change on the publisher and differ on the subscriber.
 async fn wrong_columns(job: &Job, key: &Key) -> Result<Vec<String>, Stop> {
-    let names = hash::column_names(&job.follower.node, &job.database, &job.pair.schema, &job.pair.table);
+    let names = hash::column_names(&job.subscriber.node, &job.database, &job.pair.schema, &job.pair.table);
     let mut wrong = Vec::new();
-    for name in names.await.map_err(Stop::reading)? {
+    for name in names.await.map_err(Stop::from_read_error)? {
         let column = [name.clone()];
-        let mut before = read(job, &job.writer, std::iter::once(key), &column).await?;
+        let mut before = read(job, &job.publisher, std::iter::once(key), &column).await?;
         let mut proofs = 0;
         for _ in 0..4 {
             job.applied(before.1).await?;
-            let (follower, _) = read(job, &job.follower, std::iter::once(key), &column).await?;
-            let after = read(job, &job.writer, std::iter::once(key), &column).await?;
-            let rows = |side: &BTreeMap<Key, Seen>| side.get(key).map(|seen| seen.rows.clone());
-            let stands = rows(&before.0) == rows(&after.0);
-            proofs += u32::from(stands && rows(&follower) != rows(&after.0));
+            let (subscriber, _) = read(job, &job.subscriber, std::iter::once(key), &column).await?;
+            let after = read(job, &job.publisher, std::iter::once(key), &column).await?;
+            let rows = |side: &BTreeMap<Key, RowState>| side.get(key).map(|observed| observed.rows.clone());
+            let is_stable = rows(&before.0) == rows(&after.0);
+            proofs += u32::from(is_stable && rows(&subscriber) != rows(&after.0));
             before = after;
         }
         if proofs == 4 {
@@ -278,27 +275,27 @@ async fn wrong_columns(job: &Job, key: &Key) -> Result<Vec<String>, Stop> {
 }
 
 async fn report(job: &Job, key: &Key, difference: Difference, nth: u64) -> Result<(), Stop> {
-    let follower = &job.follower.node.name;
+    let subscriber = &job.subscriber.node.name;
     let mut what = match difference {
-        Difference::Missing => format!("missing on {follower}"),
-        Difference::Extra => format!("only on {follower}"),
-        Difference::Content => format!("different content on {follower}"),
-        Difference::NotFollowing => format!("its changes do not arrive on {follower}"),
+        Difference::Missing => format!("missing on {subscriber}"),
+        Difference::Extra => format!("only on {subscriber}"),
+        Difference::Content => format!("different content on {subscriber}"),
+        Difference::NotReplicated => format!("its changes do not arrive on {subscriber}"),
     };
-    if difference == Difference::Content && nth <= NAMED {
+    if difference == Difference::Content && nth <= MAX_DETAILED_ROWS {
         let wrong = wrong_columns(job, key).await?;
         if !wrong.is_empty() {
             what = format!("{what}, in {}", wrong.join(", "));
         }
         if wrong.iter().any(|column| job.pair.generated.contains(column)) {
-            what.push_str(&format!(" (a generated column: {follower} computes it itself)"));
+            what.push_str(&format!(" (a generated column: {subscriber} computes it itself)"));
         }
     }
     job.tally.differs(&job.database, &job.name(), 1, Some(format!("{}: {what}", show(key))));
     Ok(())
 }
 
-/// A key for people, not longer than a line.
+/// Formats a key for messages, truncated to one line.
 fn show(key: &Key) -> String {
     let text = format!("key ({})", key.join(", "));
     match text.char_indices().nth(200) {

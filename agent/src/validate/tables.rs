@@ -9,13 +9,13 @@ use crate::error::{Code, Result, StepError, WithContext};
 /// (pg_publication.c): permanent ordinary tables that are not part of the system. Foreign, temporary and
 /// unlogged tables are not replicated.
 ///
-/// A key must have the same order on both sides, and its index must be in that order: btree, default operator
+/// A key must have the same order on both clusters, and its index must be in that order: btree, default operator
 /// classes, the columns' own collations, one direction, no expression, no predicate, no NULLs. Types that
-/// keep objects as their OIDs (`regclass` …) have no order that both sides share, and each server prints them
+/// keep objects as their OIDs (`regclass` …) have no order that both clusters share, and each server prints them
 /// with the quotes of its own keywords. A key also has no column whose type belongs to an ordinary user: that
 /// user's functions could run wherever the value is printed or read, and here the superuser does that.
 ///
-/// Everything that is compared with the other side consists of unquoted names, never of the output of
+/// Everything that is compared with the other cluster consists of unquoted names, never of the output of
 /// `quote_ident` or similar functions.
 const TABLES: &str = r#"
 WITH published AS (
@@ -89,17 +89,14 @@ fn database_order(major: u32) -> &'static str {
     }
 }
 
-/// The most parts into which a large table is cut.
-const MOST_SPLITS: usize = 31;
+/// Maximum number of parts into which a large table is cut.
+const MAX_SPLITS: usize = 31;
 
-/// Answers one request.
-///
-/// # Errors
-/// When the node cannot be reached, the publication does not exist, or the server refuses.
+/// Handles one request.
 pub async fn tables(request: TablesRequest) -> Result<TablesReply> {
     let node =
         request.node.clone().ok_or_else(|| StepError::unspecified("the request for tables has no node"))?;
-    let doing = || format!("could not list the tables of database \"{}\" on node {}", request.database, node.name);
+    let context = || format!("could not list the tables of database \"{}\" on node {}", request.database, node.name);
     let lease = sessions::lease(&node, &request.database).await?;
     if !request.publication.is_empty() {
         let there = lease
@@ -108,7 +105,7 @@ pub async fn tables(request: TablesRequest) -> Result<TablesReply> {
                 &[&request.publication],
             )
             .await
-            .with_context(doing)?;
+            .with_context(context)?;
         if there.is_none() {
             return Err(StepError::new(
                 Code::ReplicationObjectMissing,
@@ -123,50 +120,50 @@ pub async fn tables(request: TablesRequest) -> Result<TablesReply> {
     let calibration: String = lease
         .query_one(&statement::calibration(), &[])
         .await
-        .with_context(doing)?
+        .with_context(context)?
         .try_get(0)
-        .with_context(doing)?;
+        .with_context(context)?;
     let encoding: String = lease
         .query_one("SELECT pg_catalog.current_setting('server_encoding')", &[])
         .await
-        .with_context(doing)?
+        .with_context(context)?
         .try_get(0)
-        .with_context(doing)?;
+        .with_context(context)?;
     let objects = statement::OBJECTS.map(|oid| oid.to_string()).join(",");
     let statement = TABLES
         .replace("{DATABASE_ORDER}", database_order(node.major))
         .replace("{OBJECTS}", &format!("{{{objects}}}"))
         .replace("$1", "$1::text");
-    let rows = lease.query(&statement, &[&request.publication]).await.with_context(doing)?;
+    let rows = lease.query(&statement, &[&request.publication]).await.with_context(context)?;
     let mut tables = Vec::with_capacity(rows.len());
     for row in rows {
-        let mut key: Vec<String> = row.try_get::<_, Option<_>>(2).with_context(doing)?.unwrap_or_default();
-        let key_order: String = row.try_get::<_, Option<_>>(3).with_context(doing)?.unwrap_or_default();
+        let mut key: Vec<String> = row.try_get::<_, Option<_>>(2).with_context(context)?.unwrap_or_default();
+        let key_order: String = row.try_get::<_, Option<_>>(3).with_context(context)?.unwrap_or_default();
         if encoding == "SQL_ASCII" && !key_order.is_empty() {
             // Such a key may contain bytes that are not text in any encoding, and that could not be sent.
             key.clear();
         }
         let bounds: Vec<Option<String>> =
-            row.try_get::<_, Option<_>>(7).with_context(doing)?.unwrap_or_default();
+            row.try_get::<_, Option<_>>(7).with_context(context)?.unwrap_or_default();
         tables.push(TableFacts {
-            schema: row.try_get(0).with_context(doing)?,
-            table: row.try_get(1).with_context(doing)?,
+            schema: row.try_get(0).with_context(context)?,
+            table: row.try_get(1).with_context(context)?,
             key_order,
-            columns: row.try_get::<_, Option<_>>(4).with_context(doing)?.unwrap_or_default(),
-            generated: row.try_get::<_, Option<_>>(5).with_context(doing)?.unwrap_or_default(),
-            estimated_rows: row.try_get(6).with_context(doing)?,
+            columns: row.try_get::<_, Option<_>>(4).with_context(context)?.unwrap_or_default(),
+            generated: row.try_get::<_, Option<_>>(5).with_context(context)?.unwrap_or_default(),
+            estimated_rows: row.try_get(6).with_context(context)?,
             splits: if key.is_empty() { Vec::new() } else { thin(bounds.into_iter().flatten().collect()) },
-            extension: row.try_get::<_, Option<_>>(8).with_context(doing)?.unwrap_or_default(),
-            column_names: row.try_get::<_, Option<_>>(9).with_context(doing)?.unwrap_or_default(),
-            partition_of: row.try_get::<_, Option<_>>(10).with_context(doing)?.unwrap_or_default(),
+            extension: row.try_get::<_, Option<_>>(8).with_context(context)?.unwrap_or_default(),
+            column_names: row.try_get::<_, Option<_>>(9).with_context(context)?.unwrap_or_default(),
+            partition_of: row.try_get::<_, Option<_>>(10).with_context(context)?.unwrap_or_default(),
             key,
         });
     }
-    lease.back();
+    lease.release();
     Ok(TablesReply { calibration, tables, row_text: statement::ROW_TEXT })
 }
 
-/// Takes at most [`MOST_SPLITS`] of the bounds, evenly. Leaves out the first and the last one, which cut off
+/// Takes at most [`MAX_SPLITS`] of the bounds, evenly. Omits the first and the last one, which cut off
 /// nothing.
 fn thin(mut bounds: Vec<String>) -> Vec<String> {
     bounds.dedup();
@@ -175,7 +172,7 @@ fn thin(mut bounds: Vec<String>) -> Vec<String> {
     }
     bounds.pop();
     bounds.remove(0);
-    let step = bounds.len().div_ceil(MOST_SPLITS).max(1);
+    let step = bounds.len().div_ceil(MAX_SPLITS).max(1);
     bounds.into_iter().step_by(step).collect()
 }
 
@@ -187,7 +184,7 @@ mod tests {
     fn bounds_are_thinned_evenly() {
         let bounds: Vec<String> = (0..=100).map(|n| n.to_string()).collect();
         let thinned = thin(bounds);
-        assert!(thinned.len() <= MOST_SPLITS && thinned.len() > MOST_SPLITS / 2, "{}", thinned.len());
+        assert!(thinned.len() <= MAX_SPLITS && thinned.len() > MAX_SPLITS / 2, "{}", thinned.len());
         assert_eq!(thinned.first().map(String::as_str), Some("1"));
         assert!(thin(vec!["1".into(), "1".into(), "2".into()]).is_empty());
     }

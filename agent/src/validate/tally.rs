@@ -11,9 +11,9 @@ use tokio::time::Instant;
 use crate::reporting::report::Reporter;
 
 /// Time between two progress events.
-const EVERY: Duration = Duration::from_millis(500);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of examples to keep for each table.
-const EXAMPLES: usize = 10;
+const MAX_EXAMPLES: usize = 10;
 
 /// The counts, shared by all parts of a comparison.
 pub struct Tally {
@@ -26,11 +26,11 @@ pub struct Tally {
     chunks: AtomicU64,
     reread: AtomicU64,
     moving: AtomicU64,
-    found: Mutex<Found>,
+    found: Mutex<Findings>,
 }
 
 #[derive(Default)]
-struct Found {
+struct Findings {
     differing: BTreeMap<(String, String), TableDifference>,
     notes: Vec<String>,
     reported: Option<Instant>,
@@ -89,7 +89,7 @@ impl Tally {
         self.reread.fetch_add(parts, Relaxed);
     }
 
-    /// Counts rows that follow, but change too often to be read equal.
+    /// Counts rows that are replicated, but change too often to be read equal.
     pub fn moving(&self, what: &str, rows: u64) {
         self.moving.fetch_add(rows, Relaxed);
         let line = format!(
@@ -109,7 +109,7 @@ impl Tally {
         }
         entry.rows += rows;
         let Some(example) =
-            example.filter(|e| entry.examples.len() < EXAMPLES && !entry.examples.contains(e))
+            example.filter(|e| entry.examples.len() < MAX_EXAMPLES && !entry.examples.contains(e))
         else {
             return;
         };
@@ -135,7 +135,7 @@ impl Tally {
 
     /// Moves the differences of a table to the notes. The operator should know them, but they do not fail the
     /// validation.
-    pub fn excuse(&self, database: &str, table: &str, why: &str) {
+    pub fn demote_to_note(&self, database: &str, table: &str, why: &str) {
         let found = self.lock().differing.remove(&(database.to_owned(), table.to_owned()));
         if let Some(difference) = found {
             let rows = pgleap_common::units::count(difference.rows, "row differs", "rows differ");
@@ -159,7 +159,7 @@ impl Tally {
 
     fn progress(&self, what: &str, always: bool) {
         let mut found = self.lock();
-        if !always && found.reported.is_some_and(|at| at.elapsed() < EVERY) {
+        if !always && found.reported.is_some_and(|at| at.elapsed() < PROGRESS_INTERVAL) {
             return;
         }
         found.reported = Some(Instant::now());
@@ -170,14 +170,14 @@ impl Tally {
         let mut message =
             format!("{tables} of {of} tables, {} parts read again; {what}", self.reread.load(Relaxed));
         if differing > 0 {
-            message.push_str(&format!("; {}", pgleap_common::units::count(differing, "TABLE DIFFERS", "TABLES DIFFER")));
+            message.push_str(&format!("; {}", pgleap_common::units::count(differing, "table differs", "tables differ")));
         }
         // The estimate may be too low. The progress never exceeds the expected number.
         let expected = self.expected.load(Relaxed).max(rows);
         self.report.progress(rows, expected, "rows", message);
     }
 
-    fn lock(&self) -> MutexGuard<'_, Found> {
+    fn lock(&self) -> MutexGuard<'_, Findings> {
         self.found.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -98,8 +98,8 @@ fn inspect_reports_schema_objects_that_break_replication() {
 
         // Following the hint leads to no further finding.
         let of = |table: &str| {
-            let cure = facts.cures.iter().find(|cure| cure.entry.starts_with(table));
-            cure.map(|cure| cure.statement.as_str())
+            let fix = facts.cures.iter().find(|fix| fix.entry.starts_with(table));
+            fix.map(|fix| fix.statement.as_str())
         };
         assert_eq!(of("public.\"it's"), Some("ALTER TABLE public.\"it's plain\" REPLICA IDENTITY FULL;"));
         assert_eq!(
@@ -108,10 +108,10 @@ fn inspect_reports_schema_objects_that_break_replication() {
         );
         assert_eq!(of("public.unseen"), Some("ALTER TABLE public.unseen REPLICA IDENTITY DEFAULT;"));
         assert_eq!(of("public.hashed"), None, "a person has to choose a key");
-        for statement in facts.cures.iter().flat_map(|cure| cure.statement.split_inclusive("; ")) {
+        for statement in facts.cures.iter().flat_map(|fix| fix.statement.split_inclusive("; ")) {
             servers.sql(&old, "postgres", statement).await;
         }
-        let cured = of_postgres(&inspect(&servers.context("inspect").config, &request).await);
-        assert_eq!(cured.no_replica_identity, facts.no_replica_identity[5..6], "{:?}", facts.cures);
+        let fixed = of_postgres(&inspect(&servers.context("inspect").config, &request).await);
+        assert_eq!(fixed.no_replica_identity, facts.no_replica_identity[5..6], "{:?}", facts.cures);
     });
 }

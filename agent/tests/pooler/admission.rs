@@ -1,4 +1,4 @@
-//! Whom a node will let in that does not exist yet.
+//! Which connections a node that does not exist yet will accept.
 
 use pgleap_proto::agent::{AdmissionFacts, AdmissionQuery, Arrival, InspectRequest};
 use pgleap_proto::node::Node;

@@ -33,7 +33,7 @@ struct Pool {
     database: String,
     /// What PgCat compares at RELOAD.
     definition: Value,
-    patience: Duration,
+    checkout_timeout: Duration,
     places: Semaphore,
     idle: Mutex<Vec<TcpStream>>,
     active: AtomicU64,
@@ -166,15 +166,15 @@ impl Process {
                     maintenance.wait_for(|on| !on).await.ok()?;
                     let pool = self.pools.lock().unwrap().get(name).cloned()?;
                     if pool.paused.load(Ordering::SeqCst) {
-                        // For ever, if RELOAD takes this pool away.
+                        // Indefinitely, if RELOAD removes this pool.
                         pool.resumed.notified().await;
                     }
-                    match timeout(pool.patience, pool.take()).await {
+                    match timeout(pool.checkout_timeout, pool.take()).await {
                         Ok(server) => (pool, server),
                         Err(_) => {
-                            let mut told = error("could not get connection from the pool - AllServersDown");
-                            told.extend(ready());
-                            client.write_all(&told).await.ok()?;
+                            let mut reply = error("could not get connection from the pool - AllServersDown");
+                            reply.extend(ready());
+                            client.write_all(&reply).await.ok()?;
                             continue;
                         }
                     }
@@ -186,9 +186,9 @@ impl Process {
                 Some(_) => held = Some((pool, server)),
                 None => {
                     pool.give_back(None);
-                    let mut told = error("terminating connection due to administrator command");
-                    told.extend(ready());
-                    client.write_all(&told).await.ok()?;
+                    let mut reply = error("terminating connection due to administrator command");
+                    reply.extend(ready());
+                    client.write_all(&reply).await.ok()?;
                 }
             }
         }
@@ -321,16 +321,16 @@ impl Pool {
         let (host, port) = reached(kind, &definition);
         // PgDog's is 5 s; PgCat's user has the last word.
         let user = definition.get("users").map(|users| &users["0"]);
-        let patience =
+        let checkout_timeout =
             [user, Some(&definition)].into_iter().flatten().find_map(|of| of.get("connect_timeout"));
         let usual = if kind == Kind::PgCat { 1000 } else { 5000 };
-        let patience = patience.and_then(Value::as_integer).map_or(usual, |ms| u64::try_from(ms).unwrap());
+        let checkout_timeout = checkout_timeout.and_then(Value::as_integer).map_or(usual, |ms| u64::try_from(ms).unwrap());
         Pool {
             name: name.to_owned(),
             host: host.to_owned(),
             port,
             database: name.to_owned(),
-            patience: Duration::from_millis(patience),
+            checkout_timeout: Duration::from_millis(checkout_timeout),
             places: Semaphore::new(3),
             idle: Mutex::default(),
             active: AtomicU64::new(0),

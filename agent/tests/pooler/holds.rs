@@ -55,7 +55,7 @@ fn long_transaction_prevents_pause_and_is_named() {
         // A retry within the same attempt succeeds once it has ended.
         load.more(50).await;
         long.simple_query("COMMIT").await.unwrap();
-        eventually("it is in nobody's way", async || {
+        eventually("it blocks no client", async || {
             !world.in_use(&pooler).await.unwrap().contains(&pid.unwrap())
         })
         .await;
@@ -178,7 +178,7 @@ fn frozen_pgbouncer_blocks_no_one_and_is_resumed_later() {
     in_world("holds::frozen_pgbouncer_blocks_no_one_and_is_resumed_later", async |world| {
         // Far above the few seconds that a console is waited for, far below the minutes that it may be
         // frozen.
-        const SECONDS: Duration = Duration::from_secs(30);
+        const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
         let bouncer = bouncer(world).await;
         let pooler = bouncer.pooler("b1");
         let load = Load::start(bouncer.port, &["app", "shop"], 2);
@@ -196,7 +196,7 @@ fn frozen_pgbouncer_blocks_no_one_and_is_resumed_later() {
         assert_eq!(records(world), 1);
         // Preparing it fails just as quickly.
         world.arm(&pooler, Side::Old).await.unwrap_err();
-        assert!(begun.elapsed() < SECONDS, "{:?}", begun.elapsed());
+        assert!(begun.elapsed() < RESPONSE_TIMEOUT, "{:?}", begun.elapsed());
         bouncer.go_on();
         eventually("resumed alone", async || bouncer.serves(&["app", "shop"], &world.new).await).await;
         eventually("the record is gone", async || records(world) == 0).await;
@@ -211,7 +211,7 @@ fn frozen_pgbouncer_blocks_no_one_and_is_resumed_later() {
         let begun = Instant::now();
         world.pause(&pooler, 1_000, 600_000).await.unwrap_err();
         world.resume(&pooler, Side::New).await.unwrap();
-        assert!(begun.elapsed() < SECONDS, "{:?}", begun.elapsed());
+        assert!(begun.elapsed() < RESPONSE_TIMEOUT, "{:?}", begun.elapsed());
         drop(crowd);
         bouncer.go_on();
         eventually("the record is gone", async || records(world) == 0).await;

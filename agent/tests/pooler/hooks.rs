@@ -46,7 +46,7 @@ fn executable_hook_receives_every_switchover_event() {
         let dir = world.servers.path("hook");
         std::fs::create_dir_all(&dir).unwrap();
         let program = dir.join("flip");
-        // What to do with `pause` stands in a file.
+        // A file determines the response to `pause`.
         let script = format!(
             "#!/bin/sh\nread -r message\necho \"$message\" >> {d}/seen\ncase $message in\n  *'\"stage\"'*) echo '{{\"aliases\":[\"{{}}\"]}}' ;;\n\
              \x20 *'\"pause\"'*) . {d}/pause ;;\nesac\n",
@@ -77,7 +77,7 @@ fn executable_hook_receives_every_switchover_event() {
         pause("echo '{\"busy\":[4711]}'; exit 3");
         let reply = world.pause(&shop, 5_000, 60_000).await.unwrap();
         assert!(!reply.paused && reply.blocking_pids == [4711], "{reply:?}");
-        // What is not acquired is taken back.
+        // A pause that is not acquired is undone.
         assert_eq!(events(&seen()), expected("shop", &[("stage", old), ("pause", old), ("resume", new)]));
 
         pause("echo first >&2; echo 'no such flag' >&2; exit 1");

@@ -113,7 +113,7 @@ impl Peer for Leaders {
         let node = request.into_inner().node.unwrap().name;
         *self.asked.lock().unwrap().entry(node.clone()).or_default() += 1;
         let says = self.says.lock().unwrap().get(&node).copied();
-        let says = says.ok_or_else(|| Status::unavailable("nobody knows"))?;
+        let says = says.ok_or_else(|| Status::unavailable("state unknown"))?;
         Ok(Response::new(LeadershipReply {
             running: says != Says::Stopped,
             in_recovery: says == Says::Standby,

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use tokio_postgres::NoTls;
 
-/// Clients that go on until they are stopped.
+/// Clients that run until they are stopped.
 pub struct Load {
     stop: Arc<AtomicBool>,
     done: Arc<AtomicU64>,

@@ -1,4 +1,4 @@
-//! PgBouncer as it is packaged, with a minimum pool: what it logs in for during a pause keeps nobody waiting
+//! PgBouncer as it is packaged, with a minimum pool: its server logins during a pause delay no client
 //! afterwards, and its settings are those that were found.
 
 use std::time::{Duration, Instant};
@@ -14,10 +14,10 @@ use crate::support::free_port;
 use crate::world::{Bouncer, World};
 
 /// Less than PgBouncer's default `server_login_retry`, and much even on a busy machine.
-const SOON: Duration = Duration::from_secs(10);
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Several of PgBouncer's rounds of maintenance (three a second), in each of which it looks after the minimum
 /// pool.
-const PAUSE: Duration = Duration::from_millis(1200);
+const PAUSE_DURATION: Duration = Duration::from_millis(1200);
 const SETTINGS: &str = "min_pool_size = 3\nquery_wait_timeout = 1\n";
 
 async fn bouncer(world: &World) -> Bouncer {
@@ -66,7 +66,7 @@ async fn there_and_back(world: &mut World) {
     idle.simple_query("SELECT 1").await.unwrap();
     let load = Load::start(bouncer.port, &["app", "shop"], 4);
     load.more(100).await;
-    // There, taken back, and back; a pair of user and database that is new to PgBouncer comes in the first
+    // Switchover, abort and rollback; a pair of user and database that is new to PgBouncer comes in the first
     // two pauses.
     for (armed, resumed, user) in
         [(Side::New, Side::New, "eye"), (Side::Old, Side::New, "adm"), (Side::Old, Side::Old, "eye")]
@@ -75,7 +75,7 @@ async fn there_and_back(world: &mut World) {
         assert_eq!(settings(&bouncer).await, ["3", "1", "15"]);
         assert!(world.pause(&pooler, 10_000, 60_000).await.unwrap().paused);
         let coming = [comes(bouncer.port, user), comes(bouncer.port, user)];
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(PAUSE_DURATION).await;
         let begun = Instant::now();
         world.resume(&pooler, resumed).await.unwrap();
         // It has not waited in the pause, so PgBouncer would rather turn it away than have it wait.
@@ -84,7 +84,7 @@ async fn there_and_back(world: &mut World) {
             came.await.unwrap().unwrap();
         }
         load.more(200).await;
-        assert!(begun.elapsed() < SOON, "clients waited for {:?} after a pause", begun.elapsed());
+        assert!(begun.elapsed() < LOGIN_TIMEOUT, "clients waited for {:?} after a pause", begun.elapsed());
     }
     load.end().await;
     eventually("the settings are given back", async || settings(&bouncer).await == ["3", "1", "15"]).await;

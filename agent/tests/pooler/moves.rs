@@ -264,8 +264,8 @@ fn resume_moves_pgbouncer_that_was_never_paused() {
 }
 
 #[test]
-fn clients_in_session_mode_connect_anew_to_the_right_side() {
-    in_world("moves::clients_in_session_mode_connect_anew_to_the_right_side", async |world| {
+fn clients_in_session_mode_reconnect_to_the_right_cluster() {
+    in_world("moves::clients_in_session_mode_reconnect_to_the_right_cluster", async |world| {
         let old = World::reach(&world.old);
         let bouncer = world
             .bouncer("b1", free_port(), &format!("app = {old}\nshop = {old} pool_mode=session"), "")
@@ -280,7 +280,7 @@ fn clients_in_session_mode_connect_anew_to_the_right_side() {
         for (to, node) in [(Side::New, world.new.clone()), (Side::Old, world.old.clone())] {
             world.arm(&pooler, to).await.unwrap();
             assert!(world.pause(&pooler, 10_000, 60_000).await.unwrap().paused);
-            let anew = tokio::spawn({
+            let reconnected = tokio::spawn({
                 let port = bouncer.port;
                 async move {
                     let (client, connection) = connect(port, "shop").await?;
@@ -290,7 +290,7 @@ fn clients_in_session_mode_connect_anew_to_the_right_side() {
             });
             let rows = world.rows(&node).await;
             world.resume(&pooler, to).await.unwrap();
-            anew.await.unwrap().unwrap();
+            reconnected.await.unwrap().unwrap();
             assert!(world.rows(&node).await > rows);
             load.more(50).await;
         }

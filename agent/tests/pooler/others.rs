@@ -130,11 +130,11 @@ async fn moves_without_an_error(world: &mut World, kind: Kind) {
     let logins = Some(LoginsQuery { old_leader, new_leader, to: Side::New.into(), ..LoginsQuery::default() });
     let asked = InspectRequest { poolers: vec![process.pooler()], logins, ..InspectRequest::default() };
     let logins = world.inspect(asked).await.logins.remove(0).logins;
-    let told = |login: &Login| {
+    let describe = |login: &Login| {
         format!("{} {} {}", login.user, login.database, login.after.as_ref().unwrap().address)
     };
     assert_eq!(
-        logins.iter().map(told).collect::<Vec<_>>(),
+        logins.iter().map(describe).collect::<Vec<_>>(),
         ["postgres app 127.0.0.1", "postgres shop 127.0.0.1"]
     );
     let (before, pooler) = (process.text(), process.pooler());
@@ -152,7 +152,7 @@ async fn moves_without_an_error(world: &mut World, kind: Kind) {
         let rows = all_rows(world).await;
         cut(world, &source).await;
         let held = all_rows(world).await;
-        assert_eq!(rows, held, "somebody wrote while everybody should wait");
+        assert_eq!(rows, held, "a client wrote during the pause");
         let there = world.rows(&target).await;
         world.resume(&pooler, to).await.unwrap();
         load.more(200).await;
@@ -164,7 +164,7 @@ async fn moves_without_an_error(world: &mut World, kind: Kind) {
         }
     }
 
-    // Taken back after the fence: everybody goes on where he was.
+    // Aborted after the fence: all clients continue on the same cluster.
     world.arm(&pooler, Side::New).await.unwrap();
     assert!(world.pause(&pooler, 10_000, 60_000).await.unwrap().paused);
     cut(world, &world.old.clone()).await;

@@ -125,8 +125,8 @@ impl Haproxy {
 
     /// The weight that HAProxy uses for a server.
     pub fn weight(&self, server: &str) -> u32 {
-        let said = self.ask(&format!("get weight reads/{server}")).unwrap_or_default();
-        said.split(' ').next().and_then(|weight| weight.trim().parse().ok()).unwrap_or(u32::MAX)
+        let reply = self.ask(&format!("get weight reads/{server}")).unwrap_or_default();
+        reply.split(' ').next().and_then(|weight| weight.trim().parse().ok()).unwrap_or(u32::MAX)
     }
 
     /// A new worker with the configuration's weights takes over.
@@ -140,15 +140,15 @@ impl Haproxy {
     pub fn connect(&self, times: u32, name: &str) -> u32 {
         let mut hits = 0;
         for _ in 0..times {
-            let mut said = String::new();
-            TcpStream::connect(("127.0.0.1", self.port)).unwrap().read_to_string(&mut said).unwrap();
-            assert!(!said.is_empty(), "a connection was answered by nobody");
-            hits += u32::from(said == name);
+            let mut reply = String::new();
+            TcpStream::connect(("127.0.0.1", self.port)).unwrap().read_to_string(&mut reply).unwrap();
+            assert!(!reply.is_empty(), "a connection got no response");
+            hits += u32::from(reply == name);
         }
         hits
     }
 
-    /// What it has said so far.
+    /// Its log so far.
     pub fn log(&self) -> String {
         std::fs::read_to_string(self.directory.path().join("log")).unwrap()
     }

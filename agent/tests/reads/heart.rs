@@ -80,7 +80,7 @@ async fn leader_writes_heartbeat_until_it_is_fenced() {
     let fence =
         pgleap_agent::fence::prepare(&config, &node, OPERATION, &["replicator".into()]).await.unwrap();
     fence.ensure(Duration::from_secs(30)).await.unwrap();
-    // psql connects as the superuser, by the local socket: that is still let in.
+    // psql connects as the superuser, by the local socket: that is still accepted.
     eventually(
         "nothing is written behind the fence",
         is("SELECT clock_timestamp() - max(at) > interval '3 s' FROM t.marker"),
@@ -88,7 +88,7 @@ async fn leader_writes_heartbeat_until_it_is_fenced() {
     .await;
     eventually("it is no primary any more", async || (agent.get("/primary") == 503, ())).await;
     assert_eq!(agent.figures("o1")["fenced"], true);
-    // Fenced, and following nobody: the source in the middle of a switchover. What its slot holds is not
+    // Fenced, and not subscribed: the source in the middle of a switchover. What its slot holds is not
     // applied anywhere.
     let refused = pgleap_agent::switchover::advance_idle(&cluster, &node, wire::Side::Old).await.unwrap_err();
     assert!(refused.is(pgleap_proto::Code::ReverseSlotsInvalid) && refused.detail.contains("is disabled"), "{refused}");

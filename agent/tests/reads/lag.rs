@@ -38,7 +38,7 @@ fn subscription(cluster: &Cluster, verb: &str) {
     cluster.sql("app", &format!("ALTER SUBSCRIPTION {TAG} {verb}"));
 }
 
-/// Writes the marker of the side that leads, and lets its fake agent tell its position.
+/// Writes the marker of the publisher, and lets its fake agent report its position.
 async fn beat(old: Arc<Cluster>, new: Arc<Cluster>, fakes: Arc<[FakeLeader; 2]>, leads_new: Arc<AtomicBool>) {
     let databases = DATABASES.map(str::to_owned);
     let mut hearts = [HeartbeatWriter::default(), HeartbeatWriter::default()];
@@ -224,7 +224,7 @@ async fn replica_lag_includes_logical_and_physical_replication() {
         ..Default::default()
     };
     let mut traffic = agent.traffic.clone().unwrap();
-    eventually("the next agent goes on", async || {
+    eventually("the next agent continues", async || {
         let reply = traffic.observe(observe.clone()).await.unwrap().into_inner();
         (reply.lag_ms >= 0 && reply.lag_ms < 3_000, reply)
     })

@@ -30,7 +30,7 @@ fn total(reply: &RouteReadsReply, server: &str) -> u64 {
 
 /// Requests the share until it is active.
 async fn in_effect(agent: &Agent, balancer: &Balancer, percent: u32) {
-    eventually("the share is in force", async || {
+    eventually("the share is active", async || {
         let reply = agent.route(balancer, percent).await.unwrap();
         (reply.effective_percent == percent, reply)
     })
@@ -108,12 +108,12 @@ async fn haproxy_reads_move_by_percent_and_return_when_new_side_fails() {
         (reply.effective_percent == 50, reply)
     };
     eventually("the new side is used again", back).await;
-    assert!(hesitated, "a side that comes and goes would take its reads along");
+    assert!(hesitated, "reads must not return at once to a flapping cluster");
 
     // An agent that was away finds the share in its record.
     agent.stop().await;
     haproxy.reload().await;
-    assert_eq!((haproxy.weight("o1"), haproxy.weight("n1")), (7, 5), "nobody keeps it");
+    assert_eq!((haproxy.weight("o1"), haproxy.weight("n1")), (7, 5), "the share is no longer maintained");
     agent.run().await;
     eventually("the next agent keeps it", async || even().await).await;
 

@@ -1,4 +1,4 @@
-//! A leader and a replica as plain directories, with the leader's Peer service on a real mutually authenticated port.
+//! A primary and a standby as plain directories, with the primary's Peer service on a real mutually authenticated port.
 //! No PostgreSQL: `pg_controldata` is a script that prints what its data directory's `state` file says.
 
 use std::path::{Path, PathBuf};
@@ -32,7 +32,7 @@ pub struct Fixture {
     pub root: tempfile::TempDir,
     pub address: String,
     /// How many of the next rsync calls break off after a few frames.
-    pub break_off: Arc<AtomicU32>,
+    pub interruptions: Arc<AtomicU32>,
     /// While this is locked for writing, rsync calls wait.
     pub gate: Arc<RwLock<()>>,
     /// How many rsync calls there were.
@@ -42,7 +42,7 @@ pub struct Fixture {
 /// The Peer service as the agent's server wires it.
 struct Service {
     config: AgentConfig,
-    break_off: Arc<AtomicU32>,
+    interruptions: Arc<AtomicU32>,
     gate: Arc<RwLock<()>>,
     calls: Arc<AtomicU32>,
 }
@@ -62,9 +62,9 @@ impl Peer for Service {
         self.calls.fetch_add(1, Ordering::SeqCst);
         let _open = self.gate.read().await;
         let stream = relink::serve_rsync(&self.config, &peer, request.into_inner()).await?;
-        let left = self.break_off.load(Ordering::SeqCst);
+        let left = self.interruptions.load(Ordering::SeqCst);
         if left > 0 {
-            self.break_off.store(left - 1, Ordering::SeqCst);
+            self.interruptions.store(left - 1, Ordering::SeqCst);
             let lost = futures::stream::once(async { Err(Status::unavailable("the agent was killed")) });
             return Ok(Response::new(Box::pin(stream.take(2).chain(lost))));
         }
@@ -122,7 +122,7 @@ impl Peer for Service {
 }
 
 impl Fixture {
-    /// Directories of leader (`n3 a`) and replica (`n4 a`), certificates of three hosts, and the leader's service.
+    /// Directories of primary (`n3 a`) and standby (`n4 a`), certificates of three hosts, and the primary's service.
     pub async fn new() -> Fixture {
         let root = tempfile::tempdir().unwrap();
         let at = root.path().canonicalize().unwrap();
@@ -133,11 +133,11 @@ impl Fixture {
         let tls = TlsFiles::in_directory(&at.join("tls/db3")).load().unwrap();
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let break_off = Arc::new(AtomicU32::new(0));
+        let interruptions = Arc::new(AtomicU32::new(0));
         let (gate, calls) = (Arc::new(RwLock::new(())), Arc::new(AtomicU32::new(0)));
         let service = Service {
             config: config(&at, "db3"),
-            break_off: break_off.clone(),
+            interruptions: interruptions.clone(),
             gate: gate.clone(),
             calls: calls.clone(),
         };
@@ -147,9 +147,9 @@ impl Fixture {
                 .add_service(PeerServer::new(service))
                 .serve_with_incoming(incoming),
         );
-        let fixture = Fixture { root, address, break_off, gate, calls };
-        fixture.make_leader();
-        fixture.make_replica();
+        let fixture = Fixture { root, address, interruptions, gate, calls };
+        fixture.create_primary();
+        fixture.create_standby();
         fixture
     }
 
@@ -158,7 +158,7 @@ impl Fixture {
     }
 
     /// After pg_upgrade --link: relations linked, catalogs new, one tablespace.
-    fn make_leader(&self) {
+    fn create_primary(&self) {
         let (seed, data) = (self.at("n3 a/15"), self.at("n3 a/18"));
         for relation in RELATIONS {
             write(&seed.join(relation), relation_bytes(relation, 0));
@@ -194,8 +194,8 @@ impl Fixture {
         }
     }
 
-    /// A standby that stopped at the leader's checkpoint: same relations, other hints, no catalogs of the new major.
-    fn make_replica(&self) {
+    /// A standby that stopped at the primary's checkpoint: same relations, other hints, no catalogs of the new major.
+    fn create_standby(&self) {
         let seed = self.at("n4 a/15");
         for relation in RELATIONS {
             write(&seed.join(relation), relation_bytes(relation, 0xABCD));

@@ -117,30 +117,30 @@ async fn verify_relink_names_every_differing_file() {
     relink(&fixture).await;
     let data = fixture.at("n4 a/18");
     let heap = data.join("base/5/16384");
-    let honest = std::fs::read(&heap).unwrap();
-    // Pages are judged with every relation in the sample; the first relations are in any sample.
+    let original = std::fs::read(&heap).unwrap();
+    // Pages are compared with every relation in the sample; the first relations are in any sample.
     for percent in [0, 100] {
-        let mut flipped = honest.clone();
+        let mut flipped = original.clone();
         flipped[PAGE + 8050] ^= 1;
         std::fs::write(&heap, &flipped).unwrap();
-        let told = verify(&fixture, percent).await;
-        assert!(!told.equal);
+        let verified = verify(&fixture, percent).await;
+        assert!(!verified.equal);
         assert!(
-            matches!(&told.differences[..], [one] if one.starts_with("data: base/5/16384: pages")),
-            "{told:?}"
+            matches!(&verified.differences[..], [one] if one.starts_with("data: base/5/16384: pages")),
+            "{verified:?}"
         );
     }
-    let mut stale = honest.clone();
+    let mut stale = original.clone();
     stale[2 * PAGE + 4] -= 1;
     std::fs::write(&heap, &stale).unwrap();
     assert!(
         verify(&fixture, 0).await.differences[0].contains("base/5/16384: pages differ"),
         "an older position"
     );
-    std::fs::write(&heap, &honest).unwrap();
+    std::fs::write(&heap, &original).unwrap();
     assert!(verify(&fixture, 100).await.equal);
 
-    std::fs::write(&heap, &honest[..2 * PAGE]).unwrap();
+    std::fs::write(&heap, &original[..2 * PAGE]).unwrap();
     let vm = data.join("base/5/16384_vm");
     let mut bits = std::fs::read(&vm).unwrap();
     bits[4000] ^= 1;
@@ -154,8 +154,8 @@ async fn verify_relink_names_every_differing_file() {
     std::fs::set_permissions(data.join("pg_wal"), std::fs::Permissions::from_mode(0o777)).unwrap();
     std::fs::remove_file(data.join("pg_tblspc/16400")).unwrap();
     std::os::unix::fs::symlink("/elsewhere", data.join("pg_tblspc/16400")).unwrap();
-    let told = verify(&fixture, 100).await;
-    assert!(!told.equal);
+    let verified = verify(&fixture, 100).await;
+    assert!(!verified.equal);
     for part in [
         "base/5/16384: 24576 bytes on the primary, 16384 here",
         "base/5/16384_vm: pages differ",
@@ -167,21 +167,21 @@ async fn verify_relink_names_every_differing_file() {
         "pg_wal: mode",
         "pg_tblspc/16400\"",
     ] {
-        assert!(told.differences.iter().any(|d| d.contains(part)), "{part}: {:#?}", told.differences);
+        assert!(verified.differences.iter().any(|d| d.contains(part)), "{part}: {:#?}", verified.differences);
     }
-    assert_eq!(told.differences.len(), 9, "{:#?}", told.differences);
+    assert_eq!(verified.differences.len(), 9, "{:#?}", verified.differences);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn relink_resumes_after_broken_connection() {
     let fixture = offered().await;
-    fixture.break_off.store(2, Ordering::SeqCst);
+    fixture.interruptions.store(2, Ordering::SeqCst);
     relink(&fixture).await;
-    assert_eq!(fixture.break_off.load(Ordering::SeqCst), 0);
+    assert_eq!(fixture.interruptions.load(Ordering::SeqCst), 0);
     assert!(verify(&fixture, 100).await.equal);
 }
 
-/// Waits for rsync to begin or to end.
+/// Waits for rsync to start or to end.
 async fn eventually(what: &str, condition: impl Fn() -> bool) {
     let (limit, pause) = (Duration::from_secs(20), Duration::from_millis(20));
     assert!(holds_within(limit, pause, async || condition()).await, "never happened: {what}");
@@ -195,7 +195,7 @@ async fn relink_after_agent_crash_joins_or_undoes_running_rsync() {
         let (step, cx) = (RelinkStep(fixture.relink()), fixture.context("db4", "relink"));
         let run = tokio::spawn(async move { step.act(&cx).await });
         eventually("rsync has called", || calls() == expected).await;
-        // As a killed agent leaves it: the job goes on.
+        // As a killed agent leaves it: the job keeps running.
         run.abort();
         assert!(run.await.unwrap_err().is_cancelled());
     };
@@ -219,7 +219,7 @@ async fn relink_after_agent_crash_joins_or_undoes_running_rsync() {
 async fn relink_replaces_partial_files_of_killed_attempt() {
     let fixture = offered().await;
     let data = fixture.at("n4 a/18");
-    // As after a SIGKILL: our mark, a file of the right size and the wrong content, no job.
+    // As after a SIGKILL: our ownership file, a file of the right size and the wrong content, no job.
     write(
         &data.join("pgleap.created"),
         format!(
@@ -266,8 +266,8 @@ async fn relink_refuses_unsafe_state_without_changes() {
     assert_eq!(RelinkStep(other).probe(&cx).await.unwrap(), Probe::Done(Output::default()));
 }
 
-/// Runs our remote shell by hand, as rsync would; its exit code and what it said.
-fn by_hand(fixture: &Fixture, host: &str, operation: &str, command: &[&str]) -> (Option<i32>, String) {
+/// Runs our remote shell by hand, as rsync would; its exit code and standard error.
+fn run_rsh(fixture: &Fixture, host: &str, operation: &str, command: &[&str]) -> (Option<i32>, String) {
     let output = Command::new(env!("CARGO_BIN_EXE_pgleap-agent"))
         .args(["rsh", "--tls-dir"])
         .arg(fixture.at("tls").join(host))
@@ -286,24 +286,24 @@ async fn file_offer_admits_only_named_readers_and_directories() {
     let seed = format!("{}/./15", fixture.at("n3 a").display());
     let secret = format!("{}/./secret", fixture.at("n3 a").display());
     let sender = ["rsync", "--server", "--sender", "-lHogDtprRe.LsfxCIvu"];
-    let ask = |host: &str, operation: &str, rest: &[&str]| {
-        by_hand(&fixture, host, operation, &[&sender[..], rest].concat())
+    let request = |host: &str, operation: &str, rest: &[&str]| {
+        run_rsh(&fixture, host, operation, &[&sender[..], rest].concat())
     };
-    for (answer, part) in [
-        (ask("db9", OPERATION, &[".", &seed]), "not among the readers"),
-        (ask("db4", "shop-ffffff", &[".", &seed]), "offers no files"),
-        (ask("db4", "../../etc/passwd", &[".", &seed]), "name \"../../etc/passwd\""),
-        (ask("db4", OPERATION, &[".", &secret]), "is not offered"),
-        (ask("db4", OPERATION, &[".", "/./etc"]), "is not offered"),
-        (ask("db4", OPERATION, &["--remove-source-files", ".", &seed]), "is not allowed"),
-        (by_hand(&fixture, "db4", OPERATION, &["rsync", "--server", "-re.", ".", "/tmp"]), "only"),
-        (by_hand(&fixture, "db4", OPERATION, &["sh", "-c", "id"]), "refused"),
+    for (result, part) in [
+        (request("db9", OPERATION, &[".", &seed]), "not among the readers"),
+        (request("db4", "shop-ffffff", &[".", &seed]), "offers no files"),
+        (request("db4", "../../etc/passwd", &[".", &seed]), "name \"../../etc/passwd\""),
+        (request("db4", OPERATION, &[".", &secret]), "is not offered"),
+        (request("db4", OPERATION, &[".", "/./etc"]), "is not offered"),
+        (request("db4", OPERATION, &["--remove-source-files", ".", &seed]), "is not allowed"),
+        (run_rsh(&fixture, "db4", OPERATION, &["rsync", "--server", "-re.", ".", "/tmp"]), "only"),
+        (run_rsh(&fixture, "db4", OPERATION, &["sh", "-c", "id"]), "refused"),
     ] {
-        assert_eq!(answer.0, Some(255), "{}", answer.1);
-        assert!(answer.1.contains(part), "{part}: {}", answer.1);
+        assert_eq!(result.0, Some(255), "{}", result.1);
+        assert!(result.1.contains(part), "{part}: {}", result.1);
     }
-    let (code, said) = ask("db4", OPERATION, &[".", &seed]);
-    assert_ne!(code, Some(255), "admitted; the sender itself ends at the empty input: {said}");
+    let (code, stderr) = request("db4", OPERATION, &[".", &seed]);
+    assert_ne!(code, Some(255), "admitted; the sender itself ends at the empty input: {stderr}");
 }
 
 /// What a reader of its own making would send: a merge rule has the sender open a file that was never offered.
@@ -316,7 +316,7 @@ async fn rsync_filter_rules_cannot_open_other_files() {
     let seed = format!("{}/./15", fixture.at("n3 a").display());
     let arguments =
         ["rsync", "--server", "--sender", "-rRe.LsfxCIvu", ".", &seed].map(str::to_owned).to_vec();
-    let told = async |rule: &str| {
+    let send_rule = async |rule: &str| {
         let mut client = peer_client::connect(&fixture.address, "db3", &cx.tls).await.unwrap();
         let (sender, receiver) = tokio::sync::mpsc::channel(4);
         let open = RsyncOpen { operation: OPERATION.into(), arguments: arguments.clone() };
@@ -330,29 +330,29 @@ async fn rsync_filter_rules_cannot_open_other_files() {
         }
         let mut stream =
             client.rsync(tokio_stream::wrappers::ReceiverStream::new(receiver)).await.unwrap().into_inner();
-        let (mut bytes, mut said) = (Vec::new(), String::new());
+        let (mut bytes, mut stderr) = (Vec::new(), String::new());
         loop {
             match stream.message().await.map(|frame| frame.and_then(|frame| frame.kind)) {
                 Ok(Some(rsync_frame::Kind::Data(more))) => bytes.extend(more),
-                Ok(Some(rsync_frame::Kind::Stderr(text))) => said.push_str(&text),
+                Ok(Some(rsync_frame::Kind::Stderr(text))) => stderr.push_str(&text),
                 Ok(Some(_)) => {}
                 Ok(None) => break,
                 Err(status) => {
-                    said.push_str(status.message());
+                    stderr.push_str(status.message());
                     break;
                 }
             }
         }
-        (String::from_utf8_lossy(&bytes).into_owned(), said)
+        (String::from_utf8_lossy(&bytes).into_owned(), stderr)
     };
     for rule in [format!(". {}", outside.display()), ". /nowhere".to_owned(), ": .rsync-filter".to_owned()] {
-        let (_, said) = told(&rule).await;
-        assert!(said.contains("only anchored excludes are served"), "{rule}: {said}");
-        assert!(!said.contains("open"), "{rule}: {said}");
+        let (_, stderr) = send_rule(&rule).await;
+        assert!(stderr.contains("only anchored excludes are served"), "{rule}: {stderr}");
+        assert!(!stderr.contains("open"), "{rule}: {stderr}");
     }
-    // The same by hand with a rule of our own client's: the sender lists the seed's files.
-    let (listed, said) = told("- /15/pg_wal").await;
-    assert!(listed.contains("pg_control"), "{said}");
+    // The same by hand with a rule of pgleap's client's: the sender lists the seed's files.
+    let (listed, stderr) = send_rule("- /15/pg_wal").await;
+    assert!(listed.contains("pg_control"), "{stderr}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

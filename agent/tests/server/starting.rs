@@ -7,7 +7,7 @@ fn start_error(state_dir: &Path, host: &str) -> String {
 }
 
 #[test]
-fn agent_start_fails_with_cure_on_bad_certificate_or_permissions() {
+fn agent_start_fails_with_hint_on_bad_certificate_or_permissions() {
     let directory = directory();
     let path = directory.path();
     assert!(start_error(path, "db1").contains("pgleap pki issue"), "no certificate");

@@ -121,9 +121,9 @@ fn deleted_local_writes_are_not_reported() {
         write(&pair, Side::New, "DELETE FROM run WHERE id = 10");
         let idle =
             async || pgleap_agent::switchover::advance_idle(&pair.cluster, &pair.new.node, Side::New).await;
-        assert_eq!(idle().await.unwrap().strays.len(), 1);
+        assert_eq!(idle().await.unwrap().local_rows.len(), 1);
         assert_eq!(carry(&pair, Side::New, CarryPart::Offer, &[]).await.unwrap(), CarryReply::default());
-        assert_eq!(idle().await.unwrap().strays, []);
+        assert_eq!(idle().await.unwrap().local_rows, []);
     });
 }
 

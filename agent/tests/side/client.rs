@@ -89,7 +89,7 @@ impl Account {
             let values: BTreeSet<&str> = rows.iter().map(|(v, _)| v.as_str()).collect();
             assert_eq!(values.len(), rows.len(), "a write is there twice on {}", server.node.name);
             let tried = self.tried.lock().unwrap();
-            assert!(values.iter().all(|v| tried.contains(*v)), "a write that nobody made");
+            assert!(values.iter().all(|v| tried.contains(*v)), "a write that no client sent");
             let found: BTreeSet<(usize, String, i64)> = rows.into_iter().map(|(v, id)| (at, v, id)).collect();
             let acknowledged = self.acknowledged.lock().unwrap();
             let lost: Vec<_> =

@@ -231,8 +231,8 @@ fn local_writes_are_counted_and_block_switchover() {
             let before = slot("confirmed_flush_lsn");
             for _ in 0..2 {
                 let idle = pgleap_agent::switchover::advance_idle(&pair.cluster, &here.node, follower).await;
-                let strays = idle.unwrap().strays;
-                let found = strays.iter().map(|one| (one.database.as_str(), one.table.as_str(), one.rows));
+                let local_rows = idle.unwrap().local_rows;
+                let found = local_rows.iter().map(|one| (one.database.as_str(), one.table.as_str(), one.rows));
                 assert_eq!(found.collect::<Vec<_>>(), [("app", "public.t", 2)]);
             }
             assert_eq!(slot("confirmed_flush_lsn"), before);
@@ -272,7 +272,7 @@ fn writes_from_before_a_switchover_are_not_local_writes_after_a_crash() {
             pgleap_agent::switchover::advance_idle(&pair.cluster, &pair.old.node, Side::Old)
                 .await
                 .unwrap()
-                .strays
+                .local_rows
         };
         // A local write counts, whatever else the slot contains. A heartbeat after it, as on a primary that
         // was opened manually, does not hide it.
@@ -310,7 +310,7 @@ fn slot_that_moves_back_after_follow_has_no_local_writes() {
             server.sql("app", "SELECT pg_drop_replication_slot('before')");
             if advance_first {
                 let idle = pgleap_agent::switchover::advance_idle(&pair.cluster, &server.node, source).await;
-                assert_eq!(idle.unwrap().strays, []);
+                assert_eq!(idle.unwrap().local_rows, []);
             }
         }
         pair.switch(Side::Old).await;

@@ -100,7 +100,7 @@ fn application_changes_are_distinguished_from_maintenance() {
         }
         definitions::keep(&pair.place.context(), &pair.old.node, State::OldAtConversion).await;
         definitions::keep(&pair.place.context(), &pair.new.node, State::NewAtConversion).await;
-        assert_eq!(found(&pair).await, [""; 0], "nobody changed anything");
+        assert_eq!(found(&pair).await, [""; 0], "the schema is unchanged");
 
         for server in [&pair.old, &pair.new] {
             server.sql("app", &format!("{HERE} {ON_BOTH}"));

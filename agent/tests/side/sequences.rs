@@ -110,7 +110,7 @@ fn switchover_refuses_differing_sequence_definitions() {
         assert_eq!(pair.new.sql("app", "SELECT last_value FROM t_id_seq").trim(), "10001", "headroom");
         assert_eq!(pair.new.sql("app", "SELECT last_value FROM full_up").trim(), "3", "within bounds");
         let idle = "SELECT last_value, is_called FROM identity_id_seq";
-        assert_eq!(pair.new.sql("app", idle), pair.old.sql("app", idle), "nobody draws from it");
+        assert_eq!(pair.new.sql("app", idle), pair.old.sql("app", idle), "the sequence is unused");
         // Changed after the check: the fence is lifted immediately.
         pair.old.sql("app", "CREATE SEQUENCE late");
         let error = pair.fence(&token, 60_000).await.unwrap_err();

@@ -29,7 +29,7 @@ use tokio::process::Child;
 use tokio::time::{Instant, sleep};
 
 use self::output::{Output, worth_logging};
-use self::record::{Ended, Record};
+use self::record::{Exit, Record};
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::host::program::Program;
 use crate::reporting::report::Reporter;
@@ -157,9 +157,9 @@ impl Jobs {
         };
         let (ended, last) = self.follow(name, &record, program, child, &mut observe).await?;
         let (code, status) = match ended {
-            Ended::Code(0) => return Ok(()),
-            Ended::Code(code) => (Code::ProgramFailed, format!("exit code {code}")),
-            Ended::Signal(signal) => (Code::ProgramKilled, format!("signal {signal}")),
+            Exit::Code(0) => return Ok(()),
+            Exit::Code(code) => (Code::ProgramFailed, format!("exit code {code}")),
+            Exit::Signal(signal) => (Code::ProgramKilled, format!("signal {signal}")),
         };
         let cause = first_error.or_else(|| last.back().cloned()).unwrap_or_else(|| "no output".to_owned());
         Err(StepError::new(code, format!("{} failed ({status}): {}", program.path.display(), cause.trim()))
@@ -270,7 +270,7 @@ impl Jobs {
         program: &Program,
         mut child: Option<Child>,
         observe: &mut (dyn for<'l> FnMut(&'l str) + Send),
-    ) -> Result<(Ended, VecDeque<String>)> {
+    ) -> Result<(Exit, VecDeque<String>)> {
         let context = || format!("could not monitor job \"{}\"", record.directory().display());
         let source = program.name();
         let mut output = Output::default();
@@ -296,8 +296,8 @@ impl Jobs {
                 }
             }
             match status {
-                JobStatus::Exited(code) if all_read => return Ok((Ended::Code(code), last)),
-                JobStatus::Killed(signal) if all_read => return Ok((Ended::Signal(signal), last)),
+                JobStatus::Exited(code) if all_read => return Ok((Exit::Code(code), last)),
+                JobStatus::Killed(signal) if all_read => return Ok((Exit::Signal(signal), last)),
                 JobStatus::Lost | JobStatus::None if all_read => {
                     let why = fs::read_to_string(record.supervisor_log_path()).unwrap_or_default();
                     return Err(lost(name, record, program, &status)
@@ -327,11 +327,11 @@ impl Jobs {
     }
 }
 
-impl From<Ended> for JobStatus {
-    fn from(ended: Ended) -> JobStatus {
+impl From<Exit> for JobStatus {
+    fn from(ended: Exit) -> JobStatus {
         match ended {
-            Ended::Code(code) => JobStatus::Exited(code),
-            Ended::Signal(signal) => JobStatus::Killed(signal),
+            Exit::Code(code) => JobStatus::Exited(code),
+            Exit::Signal(signal) => JobStatus::Killed(signal),
         }
     }
 }

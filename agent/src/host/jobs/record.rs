@@ -31,7 +31,7 @@ use crate::host::program::Program;
 /// How a program exited, as recorded in `status.json`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Ended {
+pub(super) enum Exit {
     /// The program exited with this code; 127 if it could not be started.
     Code(i32),
     /// This signal terminated the program. Not written as 128 + signal, as shells do, because programs have their
@@ -136,11 +136,11 @@ impl Record {
         self.output_path().exists()
     }
 
-    pub(super) fn end(&self, ended: Ended) -> io::Result<()> {
+    pub(super) fn end(&self, ended: Exit) -> io::Result<()> {
         durable::write(&self.file("status.json"), &serde_json::to_vec(&ended)?)
     }
 
-    pub(super) fn ended(&self) -> io::Result<Option<Ended>> {
+    pub(super) fn ended(&self) -> io::Result<Option<Exit>> {
         match fs::read(self.file("status.json")) {
             Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -198,8 +198,8 @@ mod tests {
         record.prepare(&Program::new("/bin/true")).unwrap();
         record.claim().unwrap();
         assert_eq!(record.claim().unwrap_err().kind(), io::ErrorKind::AlreadyExists);
-        record.end(Ended::Code(3)).unwrap();
-        assert_eq!(record.ended().unwrap(), Some(Ended::Code(3)));
+        record.end(Exit::Code(3)).unwrap();
+        assert_eq!(record.ended().unwrap(), Some(Exit::Code(3)));
         record.prepare(&Program::new("/bin/false")).unwrap();
         assert_eq!(record.ended().unwrap(), None);
         assert!(!record.claimed());

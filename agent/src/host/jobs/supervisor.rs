@@ -14,7 +14,7 @@ use std::process::{Command, ExitCode, ExitStatus, Stdio};
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 
-use super::record::{Ended, Record, take_lock};
+use super::record::{Exit, Record, take_lock};
 
 /// Exit code of a program that could not be started, as with shells.
 const NOT_STARTED: i32 = 127;
@@ -61,7 +61,7 @@ fn lock_from_stdin(record: &Record) -> io::Result<File> {
     Ok(file)
 }
 
-fn run_program(record: &Record, output: &File, held: &File) -> io::Result<Ended> {
+fn run_program(record: &Record, output: &File, held: &File) -> io::Result<Exit> {
     // dup clears "close on exec". So the program and its children keep the lock as long as any of them lives.
     let _inherited = nix::unistd::dup(held.as_fd())?;
     let status = Command::new("/proc/self/exe")
@@ -79,7 +79,7 @@ fn run_program(record: &Record, output: &File, held: &File) -> io::Result<Ended>
         Ok(status) => ended(status),
         Err(error) => {
             writeln!(&*output, "pgleap-agent: could not start the program: {error}")?;
-            Ended::Code(NOT_STARTED)
+            Exit::Code(NOT_STARTED)
         }
     })
 }
@@ -104,7 +104,7 @@ pub fn become_program(directory: PathBuf, parent: i32) -> ExitCode {
     ExitCode::from(NOT_STARTED as u8)
 }
 
-fn ended(status: ExitStatus) -> Ended {
-    let signal = status.signal().map(Ended::Signal);
-    status.code().map(Ended::Code).or(signal).unwrap_or(Ended::Code(-1))
+fn ended(status: ExitStatus) -> Exit {
+    let signal = status.signal().map(Exit::Signal);
+    status.code().map(Exit::Code).or(signal).unwrap_or(Exit::Code(-1))
 }

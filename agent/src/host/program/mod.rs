@@ -136,7 +136,7 @@ impl Program {
         let mut command = std::process::Command::new(&self.path);
         command.args(&self.args).env_clear();
         command.env("PATH", std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into()));
-        // Some builds of PostgreSQL need the last variable. It comes from the host and never from an order.
+        // Some builds of PostgreSQL need the last variable. It comes from the host and never from a request.
         for key in ["HOME", "USER", "LOGNAME", "TMPDIR", "LD_LIBRARY_PATH"] {
             if let Some(value) = std::env::var_os(key) {
                 command.env(key, value);

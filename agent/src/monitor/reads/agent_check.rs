@@ -3,7 +3,7 @@
 //! | node | line |
 //! | --- | --- |
 //! | within its bounds | `up 100%` |
-//! | runs, but is behind or of unknown lag | `up 0%`: its sessions go on, and it gets no new ones |
+//! | runs, but is behind or of unknown lag | `up 0%`: its sessions continue, and it gets no new ones |
 //! | does not run, or may not run | `down` |
 //!
 //! The response never contains HAProxy's word `drain`. Only `ready` would revoke it, and `ready` would also

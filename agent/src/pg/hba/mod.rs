@@ -170,7 +170,7 @@ pub fn narrowed(original: &str, kept: &Kept, answers: &Answers) -> Result<String
     let mut out = String::new();
     let mut agent = Entry::default();
     let mut logins = vec![Entry::default(); kept.logins.len()];
-    // Leaves out Patroni's roles that the lines for subscriptions let in anyway.
+    // Leaves out Patroni's roles that the lines for subscriptions accept anyway.
     let own: Vec<&String> = kept.patroni.users.iter().filter(|user| !kept.logins.contains(user)).collect();
     let mut over_tcp = kept.patroni.over_tcp.clone();
     over_tcp.retain(|user| own.contains(&user));

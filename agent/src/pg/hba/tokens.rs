@@ -183,7 +183,7 @@ mod tests {
         assert_eq!((found[0].number, found[0].rest.as_str()), (2, "peer map=x"));
         assert_eq!((found[1].number, found[1].rest.as_str()), (4, "0.0.0.0/0 trust # no"));
         let commented = "# comment \\\nlocal all all trust";
-        assert!(lines(commented, 14).is_empty(), "the comment goes on");
+        assert!(lines(commented, 14).is_empty(), "the comment continues");
         assert_eq!(lines(commented, 13).len(), 1, "and does not before 14");
     }
 

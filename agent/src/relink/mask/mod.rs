@@ -71,7 +71,7 @@ pub fn main_page(page: &mut [u8; PAGE], only_page: bool) {
 }
 
 /// Masks one page of a visibility map in place. Its bits fill the space that the header calls unused. This
-/// also masks the position, because both sides clear bits without advancing it (visibilitymap.c, "LSN and
+/// also masks the position, because both hosts clear bits without advancing it (visibilitymap.c, "LSN and
 /// WAL").
 pub fn vm_page(page: &mut [u8; PAGE]) {
     page[..HEADER].fill(0);

@@ -21,7 +21,7 @@ fn put(page: &mut [u8; PAGE], at: usize, value: u16) {
     page[at..at + 2].copy_from_slice(&value.to_ne_bytes());
 }
 
-/// Adds an item with `data`, from the end of the page downwards. Returns where its bytes begin.
+/// Adds an item with `data`, from the end of the page downwards. Returns where its bytes start.
 fn add_item(page: &mut [u8; PAGE], data: &[u8]) -> usize {
     let lower = usize::from(u16_at(page, at::LOWER));
     let start = (usize::from(u16_at(page, at::UPPER)) - data.len()) & !7;
@@ -145,7 +145,7 @@ fn an_untouched_empty_page_equals_a_zero_page_but_an_emptied_one_does_not() {
 }
 
 #[test]
-fn a_sequence_is_told_from_gin_by_being_alone() {
+fn single_page_distinguishes_sequence_from_gin() {
     let mut before = page(8);
     let start = add_item(&mut before, &[1; 48]);
     before[PAGE - 8..PAGE - 4].copy_from_slice(&0x1717_u32.to_ne_bytes());

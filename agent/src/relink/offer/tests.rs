@@ -32,7 +32,7 @@ fn ask(offer: &Offer, paths: &[String]) -> std::result::Result<Vec<String>, Stri
 }
 
 #[test]
-fn is_kept_and_withdrawn() {
+fn offer_is_saved_and_removed() {
     let state = tempfile::tempdir().unwrap();
     let offer = offer_in(state.path());
     assert_eq!(Offer::load(state.path(), "shop-1a2b3c").unwrap(), None);
@@ -79,7 +79,7 @@ fn serves_exactly_the_offered_directories() {
 }
 
 #[test]
-fn a_base_reached_through_a_link_is_written_out() {
+fn symbolic_link_in_base_is_resolved() {
     let root = tempfile::tempdir().unwrap();
     let offer = offer_in(root.path());
     let at = root.path().canonicalize().unwrap();
@@ -89,7 +89,7 @@ fn a_base_reached_through_a_link_is_written_out() {
 }
 
 #[test]
-fn only_readers_and_only_while_nothing_has_run() {
+fn offer_requires_a_listed_reader_and_unchanged_files() {
     let root = tempfile::tempdir().unwrap();
     let offer = offer_in(root.path());
     offer.save(root.path()).unwrap();
@@ -109,7 +109,7 @@ fn only_readers_and_only_while_nothing_has_run() {
 }
 
 #[test]
-fn a_running_server_closes_the_offer() {
+fn running_server_invalidates_the_offer() {
     let root = tempfile::tempdir().unwrap();
     let offer = offer_in(root.path());
     let mut server = std::process::Command::new("sleep").arg("60").current_dir(&offer.data).spawn().unwrap();

@@ -124,7 +124,7 @@ impl CleanPromotedStep {
     /// The function first removes the slot's name from the subscription. That is not enough while tables are
     /// still being copied: DROP SUBSCRIPTION then connects to the publisher to drop the slots of these
     /// tables, which are also the old primary's (subscriptioncmds.c, `DropSubscription`). If it cannot
-    /// connect, it gives up without an error. So the subscription gets a connection string that leads
+    /// connect, it returns without an error. So the subscription gets a connection string that leads
     /// nowhere.
     async fn drop_subscription(&self, name: &str, database: &str) -> Result<()> {
         let session = self.connect(database).await?;

@@ -12,7 +12,7 @@ use pgleap_proto::step::{OfferFiles, Output};
 use crate::context::Context;
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::control;
-use crate::relink::layout::{Pair, usable};
+use crate::relink::layout::{Pair, check_path};
 use crate::relink::offer::{Offer, OfferedTablespace, control_digest, running_in};
 use crate::step::{Probe, Step};
 
@@ -108,7 +108,7 @@ impl OfferFilesStep {
         }
         let target = link.canonicalize().with_context(|| format!("could not access \"{}\"", link.display()))?;
         cx.confine(&target.to_string_lossy())?;
-        usable(&target)?;
+        check_path(&target)?;
         Ok(Some(target))
     }
 }
@@ -129,7 +129,7 @@ fn tablespaces(cx: &Context, old: u32, new: u32, seed: &Path, data: &Path) -> Re
             .with_detail(format!("\"{}\" is not the symbolic link of a tablespace.", link.display())));
         };
         cx.confine(&location.to_string_lossy())?;
-        usable(&location)?;
+        check_path(&location)?;
         for name in [&old, &new] {
             let directory = location.join(name);
             if !directory.symlink_metadata().with_context(|| format!("could not access \"{}\"", directory.display()))?.is_dir() {

@@ -16,10 +16,10 @@ use crate::error::{Code, Result, StepError, WithCode, WithContext};
 use crate::host::jobs::JobStatus;
 use crate::pg::{auto_conf, control, listen, paths};
 use crate::relink::command::{Shell, progress, rsync};
-use crate::relink::destination::{Destination, Transfer, place};
-use crate::relink::made;
+use crate::relink::destination::{Destination, Transfer, plan};
+use crate::relink::directories;
 use crate::relink::offer::running_in;
-use crate::relink::remote::Leader;
+use crate::relink::remote::PrimaryAgent;
 use crate::step::{Probe, Step};
 use crate::upgrade::config_file;
 use crate::upgrade::marker::{Marker, Stage};
@@ -48,7 +48,7 @@ impl Step for RelinkStep {
         }
         nodes.check_stopped()?;
         let ours = nodes.owned(cx, data)?.is_some();
-        if !ours && !made::is_free(data)? {
+        if !ours && !directories::is_free(data)? {
             return Err(StepError::new(Code::RelinkDirectoryChanged, format!("directory \"{}\" is not empty and was not created by this operation", data.display()))
             .with_hint(format!("Empty the directory and retry. Alternatively, cancel the operation, set another \
                      data_dir for node {} in the fleet file, apply the file, and start a new \
@@ -64,9 +64,9 @@ impl Step for RelinkStep {
 
     async fn act(&self, cx: &Context) -> Result<()> {
         let nodes = self.nodes()?;
-        let leader = Leader { host: &nodes.leader.host, agent: &self.0.leader_agent };
+        let leader = PrimaryAgent { host: &nodes.leader.host, agent: &self.0.leader_agent };
         let layout = leader.layout(cx).await?;
-        let place = place(cx, nodes.seed, nodes.node, nodes.leader, &layout)?;
+        let place = plan(cx, nodes.seed, nodes.node, nodes.leader, &layout)?;
         nodes.check_stopped()?;
         let mut running = false;
         for transfer in &place.transfers {
@@ -115,12 +115,12 @@ impl Step for RelinkStep {
             .with_hint("Stop the server, then retry."));
         }
         for directory in &made.made {
-            made::remove(cx.confine(&directory.to_string_lossy())?)?;
+            directories::remove(cx.confine(&directory.to_string_lossy())?)?;
         }
         config_file::remove(cx, nodes.node)?;
         // Removes the ownership file last, so that a repeated undo recognizes the directory.
-        made::empty(data)?;
-        made::remove(data)
+        directories::empty(data)?;
+        directories::remove(data)
     }
 }
 
@@ -133,7 +133,7 @@ impl RelinkStep {
     }
 
     /// Runs one rsync. Repeats it if the connection breaks, because the primary's agent may have restarted.
-    async fn transfer(&self, cx: &Context, leader: &Leader<'_>, transfer: &Transfer) -> Result<()> {
+    async fn transfer(&self, cx: &Context, leader: &PrimaryAgent<'_>, transfer: &Transfer) -> Result<()> {
         let executable = cx.jobs.executable()?;
         let shell = Shell {
             executable: &executable,
@@ -214,8 +214,8 @@ impl Nodes<'_> {
         let mut made: Vec<PathBuf> = owned.map(|made| made.made).unwrap_or_default();
         for directory in place.spaces.iter().map(|space| space.new_directory()) {
             if made.contains(&directory) {
-                made::remove(&directory)?;
-            } else if made::is_free(&directory)? {
+                directories::remove(&directory)?;
+            } else if directories::is_free(&directory)? {
                 made.push(directory);
             } else {
                 return Err(StepError::new(Code::RelinkDirectoryChanged, format!("directory \"{}\" is not empty and was not created by this operation", directory.display()))
@@ -234,7 +234,7 @@ impl Nodes<'_> {
             stage: Some(Stage::Relinking),
         };
         marker.write(data)?;
-        made::empty(data)?;
+        directories::empty(data)?;
         if place.wal {
             let wal = data.join("pg_wal");
             crate::host::durable::private_directory(&wal).with_context(|| format!("could not access \"{}\"", wal.display()))?;
@@ -249,7 +249,7 @@ impl Nodes<'_> {
         let data = &place.data;
         for space in &place.spaces {
             let link = data.join("pg_tblspc").join(space.oid.to_string());
-            made::remove_link(&link)?;
+            directories::remove_link(&link)?;
             std::os::unix::fs::symlink(&space.location, &link).with_context(|| format!("could not access \"{}\"", link.display()))?;
         }
         let port = self.node.port.to_string();

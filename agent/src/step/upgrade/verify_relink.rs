@@ -15,10 +15,10 @@ use crate::context::Context;
 use crate::error::{Code, Result, StepError};
 use crate::peer_client;
 use crate::relink::compare::{CompareError, Tree, compare};
-use crate::relink::layout::replica_tablespace;
+use crate::relink::layout::standby_tablespace;
 use crate::relink::manifest::tablespace_root;
 use crate::relink::offer::running_in;
-use crate::relink::remote::{Layout, Leader, is_lost};
+use crate::relink::remote::{Layout, PrimaryAgent, is_connection_lost};
 use crate::relink::walk::Root;
 use crate::step::{Probe, Step};
 
@@ -54,7 +54,7 @@ impl Step for VerifyRelinkStep {
             return Err(StepError::new(Code::RelinkDirectoryInUse, format!("cannot compare \"{}\" while a server is running there (process {pid})", data.display()))
             .with_hint("Stop the server, then retry."));
         }
-        let agent = Leader { host: &leader.host, agent: &self.0.leader_agent };
+        let agent = PrimaryAgent { host: &leader.host, agent: &self.0.leader_agent };
         for attempt in 1.. {
             let layout = agent.layout(cx).await?;
             let (trees, wrong_links) = self.trees(cx, &layout)?;
@@ -65,15 +65,15 @@ impl Step for VerifyRelinkStep {
                     log_result(cx, &found);
                     return Ok(step_output(found));
                 }
-                Err(CompareError::Here(error)) => {
+                Err(CompareError::Local(error)) => {
                     return Err(StepError::new(Code::RelinkTransferFailed, format!("could not compare files: {error}")));
                 }
-                Err(CompareError::Leader(status)) => status,
+                Err(CompareError::Primary(status)) => status,
             };
             match status.code() {
                 // A server was started on the primary meanwhile, so the comparison proves nothing any more.
                 GrpcCode::FailedPrecondition => return Ok(step_output(unequal(vec![status.message().to_owned()]))),
-                _ if is_lost(&status) && attempt < COMPARE_ATTEMPTS => {
+                _ if is_connection_lost(&status) && attempt < COMPARE_ATTEMPTS => {
                     cx.report.log("pgleap", format!("restarting the comparison: {}", status.message()));
                 }
                 _ => return Err(peer_client::refused(agent.host, "could not list files", &status)),
@@ -91,10 +91,10 @@ impl VerifyRelinkStep {
     async fn compare(
         &self,
         cx: &Context,
-        leader: &Leader<'_>,
+        leader: &PrimaryAgent<'_>,
         trees: Vec<Tree>,
     ) -> Result<VerifiedOutput, CompareError> {
-        let manifest = leader.manifest(cx, self.0.sample_percent).await.map_err(CompareError::Leader)?;
+        let manifest = leader.manifest(cx, self.0.sample_percent).await.map_err(CompareError::Primary)?;
         let report = cx.report.clone();
         compare(manifest, trees, move |files| {
             if files.is_multiple_of(REPORT_EVERY) {
@@ -120,10 +120,10 @@ impl VerifyRelinkStep {
             start: start.to_owned(),
             wal: None,
         };
-        let mut trees = vec![Tree { root: root("data".to_owned(), data, ""), twin: seed.to_owned() }];
+        let mut trees = vec![Tree { root: root("data".to_owned(), data, ""), link_source: seed.to_owned() }];
         let mut wrong = Vec::new();
         for space in &layout.tablespaces {
-            let location = replica_tablespace(leader, node, &space.location.to_string_lossy());
+            let location = standby_tablespace(leader, node, &space.location.to_string_lossy());
             let location = cx.confine(&location)?;
             let link = data.join("pg_tblspc").join(space.oid.to_string());
             if !std::fs::read_link(&link).is_ok_and(|target| target == location) {
@@ -131,7 +131,7 @@ impl VerifyRelinkStep {
             }
             trees.push(Tree {
                 root: root(tablespace_root(space.oid), location, &space.new),
-                twin: location.to_owned(),
+                link_source: location.to_owned(),
             });
         }
         Ok((trees, wrong))

@@ -18,7 +18,7 @@ use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::sql::{self, Session};
 use crate::switchover::sessions::{Database, Sessions, make_durable};
 use crate::switchover::view::View;
-use crate::switchover::{slots, strays};
+use crate::switchover::{slots, local_writes};
 use crate::wait::Wait;
 
 /// The most rows of one database that pgleap copies at once. More rows need a migration of their own.
@@ -38,12 +38,12 @@ pub(super) async fn run(view: &View, carried: &[SlotAt]) -> Result<CarryReply> {
         databases: HashMap::new(),
     };
     let mut reply = CarryReply::default();
-    if idle.strays.is_empty() {
+    if idle.local_rows.is_empty() {
         clear::drop_origin(view, sessions.any()?).await?;
     } else {
         let upto = make_durable(sessions.any()?, "carried").await?;
         let has_some =
-            |database: &&Database| idle.strays.iter().any(|one| one.database == database.facts.database);
+            |database: &&Database| idle.local_rows.iter().any(|one| one.database == database.facts.database);
         for database in sessions.0.iter().filter(has_some) {
             let rows = read(view, database, upto).await?;
             if rows.tables.is_empty() {
@@ -102,7 +102,7 @@ const COPY: &str = "SELECT slot_name::text AS slot FROM pg_copy_logical_replicat
 const POSITION: &str =
     "SELECT confirmed_flush_lsn::text AS lsn FROM pg_replication_slots WHERE slot_name::text = $1";
 /// Messages of the kinds Relation, Insert, Update, Delete and Truncate, in their order. Leaves out
-/// transactions with a replication origin, see [`strays`].
+/// transactions with a replication origin, see [`local_writes`].
 const CHANGES: &str = "WITH found AS MATERIALIZED (SELECT n, xid, data, get_byte(data, 0) AS kind \
        FROM pg_logical_slot_peek_binary_changes($1::text::name, $2::text::pg_lsn, NULL, VARIADIC $3::text[]) \
          WITH ORDINALITY AS change(lsn, xid, data, n) \
@@ -115,7 +115,7 @@ async fn read(view: &View, database: &Database, upto: Lsn) -> Result<OfferedRows
     let copied = session.query_one(COPY, &[&view.own_slot(&database.facts)]).await;
     let slot: String = copied.with_context(context)?.get("slot");
     let from = sql::lsn(&session.query_one(POSITION, &[&slot]).await.with_context(context)?, "lsn")?;
-    let (position, options) = (upto.to_string(), strays::options(view));
+    let (position, options) = (upto.to_string(), local_writes::options(view));
     let parameters: [&(dyn ToSql + Sync); 3] = [&slot, &position, &options];
     let messages = session.query_raw(CHANGES, parameters).await.with_context(context)?;
     let mut messages = pin!(messages);
@@ -141,7 +141,7 @@ async fn read(view: &View, database: &Database, upto: Lsn) -> Result<OfferedRows
             ),
         )
         .with_detail("Only inserted rows can be copied automatically. Nothing was copied.")
-        .with_hint(format!("Reconcile the rows manually ({}).", strays::GUIDE))
+        .with_hint(format!("Reconcile the rows manually ({}).", local_writes::RUNBOOK_SECTION))
         .with_evidence(touched.iter().map(|(table, rows)| {
             let rows = count(*rows, "existing row", "existing rows");
             format!("database \"{name}\": {rows} of {} changed or deleted", name_of(table))
@@ -171,5 +171,5 @@ fn too_many(view: &View, database: &str, limit: &str) -> StepError {
             view.node().name
         ),
     )
-    .with_hint(format!("Copy the rows manually ({}).", strays::GUIDE))
+    .with_hint(format!("Copy the rows manually ({}).", local_writes::RUNBOOK_SECTION))
 }

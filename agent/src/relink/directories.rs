@@ -1,4 +1,4 @@
-//! Creates and removes the directories of a relinked replica. [`crate::upgrade::marker`] says which operation
+//! Creates and removes the directories of a relinked standby. [`crate::upgrade::marker`] says which operation
 //! a directory belongs to.
 
 use std::path::Path;
@@ -6,40 +6,31 @@ use std::path::Path;
 use crate::error::{Result, WithContext};
 use crate::pg::marker::{FILE, first_entry};
 
-/// Whether a directory is missing, or contains only an unfinished mark.
-///
-/// # Errors
-/// When the directory cannot be read.
+/// Whether a directory is missing, or contains only an unfinished ownership file.
 pub fn is_free(directory: &Path) -> Result<bool> {
     let first = first_entry(directory).with_context(|| directory.display().to_string())?;
     Ok(first.is_none())
 }
 
-/// Removes everything in a directory except the mark. Removes only hard links; the seed keeps the inodes.
-///
-/// # Errors
-/// When something cannot be removed.
+/// Removes everything in a directory except the ownership file. Removes only hard links; the seed keeps the inodes.
 pub fn empty(directory: &Path) -> Result<()> {
-    let doing = || format!("could not empty {}", directory.display());
-    for entry in std::fs::read_dir(directory).with_context(doing)? {
-        let entry = entry.with_context(doing)?;
+    let context = || format!("could not empty {}", directory.display());
+    for entry in std::fs::read_dir(directory).with_context(context)? {
+        let entry = entry.with_context(context)?;
         if entry.file_name() == FILE {
             continue;
         }
-        let removed = if entry.file_type().with_context(doing)?.is_dir() {
+        let removed = if entry.file_type().with_context(context)?.is_dir() {
             std::fs::remove_dir_all(entry.path())
         } else {
             std::fs::remove_file(entry.path())
         };
-        removed.with_context(doing)?;
+        removed.with_context(context)?;
     }
     Ok(())
 }
 
 /// Removes a directory, if it exists.
-///
-/// # Errors
-/// When the directory exists and cannot be removed.
 pub fn remove(directory: &Path) -> Result<()> {
     match std::fs::remove_dir_all(directory) {
         Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
@@ -50,9 +41,6 @@ pub fn remove(directory: &Path) -> Result<()> {
 }
 
 /// Removes a symbolic link, if it exists.
-///
-/// # Errors
-/// When the link exists and cannot be removed.
 pub fn remove_link(link: &Path) -> Result<()> {
     match std::fs::remove_file(link) {
         Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
@@ -67,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn emptying_spares_the_mark_and_linked_inodes() {
+    fn emptying_preserves_ownership_file_and_linked_inodes() {
         let root = tempfile::tempdir().unwrap();
         let (seed, data) = (root.path().join("15"), root.path().join("18"));
         std::fs::create_dir_all(data.join("base/5")).unwrap();

@@ -16,12 +16,12 @@ const DEFER_DURATION: Duration = Duration::from_secs(2);
 static DEFERRED_UNTIL: Mutex<BTreeMap<String, Instant>> = Mutex::new(BTreeMap::new());
 
 /// Clients wait for this node, or will in a moment.
-pub(super) fn begin(node: &Node) {
+pub(super) fn extend(node: &Node) {
     DEFERRED_UNTIL.lock().unwrap_or_else(PoisonError::into_inner).insert(node.data_dir.clone(), Instant::now() + DEFER_DURATION);
 }
 
 /// Whether maintenance has to wait.
-pub(crate) fn lasts(node: &Node) -> bool {
+pub(crate) fn is_active(node: &Node) -> bool {
     let ends = DEFERRED_UNTIL.lock().unwrap_or_else(PoisonError::into_inner);
     ends.get(&node.data_dir).is_some_and(|end| *end > Instant::now())
 }

@@ -20,7 +20,7 @@ use crate::pg::ddl::{self, Installed};
 use crate::pg::sql::ident;
 
 /// Where the operator reads what to do with such rows.
-pub(super) const GUIDE: &str = "docs/runbook.md, Rows written on the side that follows";
+pub(super) const RUNBOOK_SECTION: &str = "docs/runbook.md, Local writes on the subscriber";
 
 /// The most tables to name in each database.
 const MAX_TABLES: i64 = 20;
@@ -108,7 +108,7 @@ pub(super) async fn refuse(view: &View, sessions: &Sessions, upto: Lsn) -> Resul
         ),
     )
     .with_detail("The publisher does not have these changes.")
-    .with_hint(format!("Find the rows and copy them to the publisher ({GUIDE}), then retry the switchover."))
+    .with_hint(format!("Find the rows and copy them to the publisher ({RUNBOOK_SECTION}), then retry the switchover."))
     .with_evidence(found.iter().map(describe)))
 }
 

@@ -151,7 +151,7 @@ async fn refuse_dangling(
                 ),
             )
             .with_detail(format!("The referenced rows do not exist in table {other}. Nothing was copied."))
-            .with_hint(format!("Reconcile the rows manually ({}).", crate::switchover::strays::GUIDE)));
+            .with_hint(format!("Reconcile the rows manually ({}).", crate::switchover::local_writes::RUNBOOK_SECTION)));
         }
     }
     Ok(())
