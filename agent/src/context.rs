@@ -10,7 +10,7 @@ use pgleap_proto::traffic::WalGuard;
 use crate::config::AgentConfig;
 use crate::error::Result;
 use crate::host::jobs::Jobs;
-use crate::reporting::report::Reporter;
+use crate::report::Reporter;
 
 /// Operation name under which rehearsals run. No real operation has this name, since theirs end in a random
 /// part.

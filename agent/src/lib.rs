@@ -18,7 +18,7 @@ pub mod peer_client;
 pub mod pg;
 pub mod pooler;
 pub mod relink;
-pub mod reporting;
+pub mod report;
 pub mod resync;
 pub mod run;
 pub mod server;

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use pgleap_agent::context::Context;
 use pgleap_agent::error::{Code, Result};
 use pgleap_agent::host::jobs::Jobs;
-use pgleap_agent::reporting::report::Reporter;
+use pgleap_agent::report::Reporter;
 use pgleap_agent::step::upgrade::refresh_collations::RefreshCollationsStep;
 use pgleap_agent::step::{Probe, Step};
 use pgleap_proto::agent::FencingToken;

@@ -14,7 +14,7 @@ use nix::unistd::Pid;
 use pgleap_agent::error::Code;
 use pgleap_agent::host::jobs::{JobStatus, Jobs};
 use pgleap_agent::host::program::Program;
-use pgleap_agent::reporting::report::Reporter;
+use pgleap_agent::report::Reporter;
 use support::until;
 
 const AGENT: &str = env!("CARGO_BIN_EXE_pgleap-agent");

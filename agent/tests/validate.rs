@@ -15,8 +15,8 @@ use pgleap_agent::context::Context;
 use pgleap_agent::error::{Code, Result};
 use pgleap_agent::host::jobs::Jobs;
 use pgleap_agent::pg::sql;
-use pgleap_agent::reporting::evidence;
-use pgleap_agent::reporting::report::Reporter;
+use pgleap_agent::state::evidence;
+use pgleap_agent::report::Reporter;
 use pgleap_agent::server::{Server, prepare};
 use pgleap_agent::state::readers;
 use pgleap_agent::step::replicate::validate::ValidateStep;
@@ -476,7 +476,7 @@ async fn validation_under_writes_has_no_false_alarm_and_misses_nothing() {
     assert_eq!(idle.differing.len(), 3, "{idle:#?}");
 }
 
-/// The step as an agent runs it: the old side is request through its agent, over mutual TLS.
+/// The step as an agent runs it: the old cluster is read through its agent, over mutual TLS.
 #[tokio::test(flavor = "multi_thread")]
 async fn validate_step_reads_old_leader_through_its_agent() {
     let (old_bin, new_bin) = (binaries(15), binaries(18));

@@ -26,7 +26,7 @@ use tokio_postgres::types::ToSql;
 
 use crate::error::{Result, WithContext, required};
 use crate::pg::sql::{self, PRINTED_ALIKE, Session};
-use crate::reporting::redact::without_secrets;
+use crate::error::redact::without_secrets;
 pub(crate) use kept::is_kept;
 pub use kept::{forget, keep, keep_takeover, remove};
 use queries::{IN_DATABASE, OF_SERVER, PASSWORDS, Query, SCOPE};

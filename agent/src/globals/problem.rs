@@ -5,7 +5,7 @@ use pgleap_proto::traffic::LeftDdl;
 use super::state::{Key, Property};
 use super::statements::granted;
 use crate::pg::sql::ident;
-use crate::reporting::redact::redacted;
+use crate::error::redact::redacted;
 
 /// A change that was not applied. Each merge finds its problems again.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -12,7 +12,7 @@ use crate::host::mounts;
 use crate::pg::ctl::{self, ServerState};
 use crate::pg::marker;
 use crate::pg::server_log::{ServerLog, complaint};
-use crate::reporting::redact::redacted;
+use crate::error::redact::redacted;
 
 /// With fewer free bytes a server cannot create another WAL segment.
 const WAL_SEGMENT_BYTES: u64 = 16 << 20;

@@ -11,8 +11,8 @@ use tokio_postgres::Row;
 use super::database;
 use crate::error::{Result, WithContext};
 use crate::pg::sql::Session;
-use crate::reporting::redact::without_secrets;
-use crate::reporting::values::statement;
+use crate::error::redact::without_secrets;
+use crate::error::values::statement;
 
 /// Number of databases to read at the same time.
 const PARALLEL_DATABASES: usize = 4;

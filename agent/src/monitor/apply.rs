@@ -16,7 +16,7 @@ use crate::error::{Result, WithContext};
 use crate::pg::log_entries::{self, Entry};
 use crate::pg::sql::{self, Session};
 use crate::pg::{log_files, server_log};
-use crate::reporting::redact::redacted;
+use crate::error::redact::redacted;
 
 /// A worker that has run this long without a failure counts as healthy, even if nothing arrives: the
 /// publisher's heartbeat may be missing.

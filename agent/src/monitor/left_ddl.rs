@@ -14,7 +14,7 @@ use super::resync::is_task;
 use crate::error::{Result, WithContext, required};
 use crate::globals::user_mappings;
 use crate::pg::sql::{self, Session, ident};
-use crate::reporting::redact::redacted;
+use crate::error::redact::redacted;
 use crate::switchover::left_ddl::IS_LEFT;
 use crate::upgrade::altered_settings;
 

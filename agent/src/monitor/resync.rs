@@ -12,7 +12,7 @@ use pgleap_proto::traffic::{Cluster, LeftDdl};
 use super::nodes::MonitoredNode;
 use crate::config::AgentConfig;
 use crate::error::Result;
-use crate::reporting::report::Reporter;
+use crate::report::Reporter;
 use crate::resync::Resync;
 use crate::switchover::pause_window;
 use crate::validate::request::{Compare, in_background};

@@ -7,7 +7,7 @@ use pgleap_common::statements::identity;
 
 use super::sql::Session;
 use crate::error::{Code, Result, StepError, WithContext};
-use crate::reporting::report::Reporter;
+use crate::report::Reporter;
 use crate::wait::Wait;
 
 /// How long to retry if a table is in use. Each attempt waits 100 ms for the lock: an exclusive lock that waits

@@ -17,7 +17,7 @@ use serde::Deserialize;
 use self::tasks::{Action, Task, Tasks};
 use crate::error::{Code, Diagnostic, Result, StepError, WithContext, required};
 use crate::peer_client;
-use crate::reporting::redact::redacted;
+use crate::error::redact::redacted;
 use crate::validate::record::Progress;
 use crate::validate::request::Compare;
 use crate::validate::scope::Scope;

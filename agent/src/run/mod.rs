@@ -28,7 +28,7 @@ use crate::context::{Context, REHEARSAL};
 use crate::error::{Code, Diagnostic, StepError};
 use crate::host::jobs::Jobs;
 use crate::host::program::in_flight::InFlight;
-use crate::reporting::report::Reporter;
+use crate::report::Reporter;
 use crate::state::journal::{Accepted, Journal, JournalError, Start, is_undo};
 use crate::step::Step;
 

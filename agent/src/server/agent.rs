@@ -19,7 +19,7 @@ use super::{ReplyStream, Host, comparison, events, facts, journal_failure, task_
 use crate::definitions;
 use crate::host::jobs;
 use crate::inspect::statements;
-use crate::reporting::evidence;
+use crate::state::evidence;
 use crate::run::{RunError, Runner};
 use crate::state::journal::JournalError;
 use crate::state::readers;

@@ -10,8 +10,8 @@ use tokio::sync::watch;
 
 use super::Host;
 use crate::error::{Code, Result, StepError};
-use crate::reporting::redact::redacted;
-use crate::reporting::report::Reporter;
+use crate::error::redact::redacted;
+use crate::report::Reporter;
 use crate::resync::Resync;
 use crate::run::Watch;
 use crate::validate::indexes;

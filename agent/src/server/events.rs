@@ -77,7 +77,7 @@ mod tests {
     use futures::StreamExt;
 
     use super::*;
-    use crate::reporting::report::Reporter;
+    use crate::report::Reporter;
 
     fn outcome(already: bool) -> Finished {
         use pgleap_proto::agent::{Done, finished};

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use crate::config::AgentConfig;
 use crate::error::StepError;
 use crate::host::jobs::{JobStatus, Jobs};
-use crate::reporting::report::Reporter;
+use crate::report::Reporter;
 use crate::state::fencing_tokens;
 use crate::state::journal::{Journal, JournalError};
 

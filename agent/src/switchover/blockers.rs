@@ -5,7 +5,7 @@ use pgleap_proto::traffic::{Blocker, BlockersReply, BlockersRequest};
 
 use super::view::missing_field;
 use crate::error::{Result, WithContext};
-use crate::reporting::values::statement;
+use crate::error::values::statement;
 use crate::validate::sessions;
 
 /// The reply contains at most this many characters of a statement.

@@ -13,8 +13,8 @@ use super::scope::Scope;
 use super::sessions;
 use crate::error::{Result, StepError, WithContext, required};
 use crate::pg::sql::{Session, ident};
-use crate::reporting::redact::redacted;
-use crate::reporting::report::Reporter;
+use crate::error::redact::redacted;
+use crate::report::Reporter;
 
 /// Schema for the extension in a database that does not have it.
 const SCHEMA: &str = "pgleap_amcheck";

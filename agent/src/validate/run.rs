@@ -20,7 +20,7 @@ use super::tally::Tally;
 use super::{keyless, subscription};
 use crate::error::{Code, Result, StepError};
 use crate::pg::relations;
-use crate::reporting::report::Reporter;
+use crate::report::Reporter;
 
 /// Maximum number of times to read the lists of tables. Tables that are created meanwhile are compared, too.
 const MAX_LISTINGS: usize = 4;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use pgleap_proto::step::{TableDifference, ValidatedOutput};
 use tokio::time::Instant;
 
-use crate::reporting::report::Reporter;
+use crate::report::Reporter;
 
 /// Time between two progress events.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);

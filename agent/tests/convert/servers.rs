@@ -10,7 +10,7 @@ use pgleap_agent::context::Context;
 use pgleap_agent::error::Result;
 use pgleap_agent::host::jobs::Jobs;
 use pgleap_agent::pg::sql;
-use pgleap_agent::reporting::report::Reporter;
+use pgleap_agent::report::Reporter;
 use pgleap_agent::server;
 use pgleap_agent::state::readers;
 use pgleap_agent::step::{Probe, of};

@@ -26,7 +26,7 @@ use fake::certificates::Authority;
 use pgleap_agent::context::Context;
 use pgleap_agent::error::StepError;
 use pgleap_agent::host::jobs::Jobs;
-use pgleap_agent::reporting::report::Reporter;
+use pgleap_agent::report::Reporter;
 use pgleap_agent::server::{Server, prepare};
 use pgleap_agent::step::{self, Probe};
 use pgleap_common::tls::{self, Role};

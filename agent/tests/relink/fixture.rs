@@ -11,7 +11,7 @@ use pgleap_agent::config::AgentConfig;
 use pgleap_agent::context::Context;
 use pgleap_agent::host::jobs::Jobs;
 use pgleap_agent::relink;
-use pgleap_agent::reporting::report::Reporter;
+use pgleap_agent::report::Reporter;
 use pgleap_common::tls::{Role, TlsFiles, server_name};
 use pgleap_proto::agent::peer_server::{Peer, PeerServer};
 use pgleap_proto::agent::{

@@ -9,7 +9,7 @@ use pgleap_agent::config::AgentConfig;
 use pgleap_agent::context::Context;
 use pgleap_agent::error::Result;
 use pgleap_agent::host::jobs::Jobs;
-use pgleap_agent::reporting::report::Reporter;
+use pgleap_agent::report::Reporter;
 use pgleap_agent::server;
 use pgleap_agent::state::fencing_tokens::FencingToken;
 use pgleap_agent::state::readers;

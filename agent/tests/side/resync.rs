@@ -2,7 +2,7 @@
 
 use pgleap_agent::error::{Code, Result};
 use pgleap_agent::monitor::resync::replication;
-use pgleap_agent::reporting::report::Reporter;
+use pgleap_agent::report::Reporter;
 use pgleap_agent::resync::Resync;
 use pgleap_agent::validate::request::Compare;
 use pgleap_common::statements::{create_subscription_owner, let_subscription_owner_write, own_subscription};

@@ -11,7 +11,7 @@ use pgleap_agent::error::Result;
 use pgleap_agent::host::jobs::Jobs;
 use pgleap_agent::pg::ctl::{self, StopMode};
 use pgleap_agent::pg::{auto_conf, program, sql};
-use pgleap_agent::reporting::report::Reporter;
+use pgleap_agent::report::Reporter;
 use pgleap_agent::step::{self, Probe};
 use pgleap_common::tls::Role;
 use pgleap_proto::node::{Conninfo, Node, TablespaceMap};

@@ -32,7 +32,7 @@ use self::output::{Output, worth_logging};
 use self::record::{Exit, Record};
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::host::program::Program;
-use crate::reporting::report::Reporter;
+use crate::report::Reporter;
 
 pub use supervisor::{become_program, supervise};
 

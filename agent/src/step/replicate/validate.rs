@@ -10,7 +10,7 @@ use pgleap_proto::step::{Output, TableDifference, Validate, ValidatedOutput, out
 
 use crate::context::Context;
 use crate::error::{Code, Result, StepError};
-use crate::reporting::evidence;
+use crate::state::evidence;
 use crate::resync::Resync;
 use crate::step::{Probe, Step};
 use crate::validate::record::{self, Progress};

@@ -26,7 +26,7 @@ pub(super) async fn write_fence(cx: &Context, node: &Node) -> Result<Option<Stri
     let answers = memberships::of_stopped(&cx.config.state_dir, &cx.operation, node, &text)?;
     let fenced = match hba::narrowed(&text, &kept, &answers) {
         Ok(lines) => {
-            format!("# Written by pgleap for the time of a conversion: clients are kept out.\n{lines}")
+            format!("# Written by pgleap to reject clients during the conversion.\n{lines}")
         }
         Err(refused) => {
             cx.report.log(

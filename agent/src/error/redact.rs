@@ -1,13 +1,13 @@
 //! Removes secrets and the content of rows from texts that leave the host or go into a log.
 //!
 //! The output of programs and the logs of servers may contain a connection string, a statement that sets a
-//! password, a URL with a user in it, or a customer's row ([`crate::reporting::values`]). Errors and log lines of steps
+//! password, a URL with a user in it, or a customer's row ([`crate::error::values`]). Errors and log lines of steps
 //! pass through this module when they are created. This is only the last line of defence: pgleap's own
 //! messages contain no secrets.
 
 use std::ops::Range;
 
-use crate::reporting::values::withheld;
+use crate::error::values::withheld;
 
 /// Replaces a secret.
 const MASK: &str = "***";

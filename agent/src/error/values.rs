@@ -2,7 +2,7 @@
 //! literals in statements.
 //!
 //! Names of tables, columns and constraints remain, and so do counts. The removed text can still be read on
-//! the host: in the server's log, and in [`crate::reporting::evidence`].
+//! the host: in the server's log, and in [`crate::state::evidence`].
 
 /// Replaces what was removed from a message.
 const MASK: &str = "…";

@@ -1,4 +1,7 @@
-//! The error type of steps and requests.
+//! The error type of steps and requests, and the redaction of all text that leaves the host.
+
+pub mod redact;
+pub mod values;
 
 use std::error::Error;
 use std::fmt::Display;
@@ -10,7 +13,7 @@ pub use pgleap_proto::{Code, Diagnostic};
 use tokio_postgres::error::SqlState;
 use tonic::Status;
 
-use crate::reporting::redact::redacted;
+use crate::error::redact::redacted;
 
 /// Why a step or a request failed. Secrets and row contents are masked in every field.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
@@ -108,9 +111,6 @@ impl StepError {
             return diagnostic.clone().into();
         }
         if let Some(error) = error.downcast_ref::<pgleap_common::patroni::RestError>() {
-            return error.diagnostic().into();
-        }
-        if let Some(error) = error.downcast_ref::<crate::pg::hba::Refused>() {
             return error.diagnostic().into();
         }
         let postgres = error.downcast_ref::<tokio_postgres::Error>();

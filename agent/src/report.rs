@@ -6,7 +6,7 @@ use pgleap_proto::agent::{LogLine, Progress, StepEvent, step_event};
 use tokio::sync::broadcast;
 
 use crate::error::StepError;
-use crate::reporting::redact::redacted;
+use crate::error::redact::redacted;
 
 /// Lines to keep for watchers that join late, and for the evidence of a failure.
 const RECENT: usize = 200;
