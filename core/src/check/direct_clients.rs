@@ -12,6 +12,8 @@ const MIN_SESSION_AGE_MS: u64 = 5_000;
 /// Sessions that agree in everything a person would search by.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Group {
+    /// The role.
+    /// The role.
     pub user: String,
     /// The client's address. Empty: the unix socket.
     from: String,
