@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Makes the packages of what cargo has built.
+# Builds the packages from the binaries that cargo has built.
 #
 #   packaging/build.sh deb|rpm [REVISION]    into target/packages; PROFILE names cargo's profile (default release)
 set -euo pipefail
@@ -7,11 +7,11 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 kind=${1:?usage: build.sh deb|rpm [REVISION]}
 revision=${2:-1}
 profile=${PROFILE:-release}
-# cargo-deb finds the dependencies with it.
+# cargo-deb uses it to find the dependencies.
 [ "$kind" != deb ] || command -v dpkg-shlibdeps >/dev/null || tests/setup/packages.sh dpkg-dev
 tools=$(tests/setup/cargo_tool.sh "$kind")
 PATH=$tools:$PATH
-# What the program says of itself: manual pages, and completions for shells.
+# The binary generates its manual pages and shell completions.
 built=target/$profile/pgleap
 [ "$profile" != dev ] || built=target/debug/pgleap
 share=target/packages/share
@@ -24,7 +24,7 @@ done
 for crate in agent cli; do
     case $kind in
         deb)
-            # The programs of the test profile are large: quick is better than small.
+            # Debug binaries are large, so prefer speed to compression.
             options=(--deb-revision "$revision" --output target/packages/)
             [ "$profile" = release ] || options+=(--fast --no-strip --quiet)
             cargo-deb deb --manifest-path "$crate/Cargo.toml" --profile "$profile" --no-build "${options[@]}"
@@ -35,7 +35,7 @@ for crate in agent cli; do
             cargo-generate-rpm generate-rpm --package "$crate" --profile "$profile" "${options[@]}"
             ;;
         *)
-            echo "build.sh: deb or rpm, not '$kind'" >&2
+            echo "build.sh: expected deb or rpm, not '$kind'" >&2
             exit 2
             ;;
     esac

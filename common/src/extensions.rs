@@ -1,4 +1,4 @@
-//! PURE: which versions of an extension a server's programs have, and what to do about one that is not their default.
+//! Which versions of an extension an installation provides, and what to do with an outdated one.
 
 use std::collections::BTreeSet;
 
@@ -24,7 +24,7 @@ impl<'a> Scripts<'a> {
         scripts
     }
 
-    /// Whether updates lead from one version to the other.
+    /// Whether there is an update path between two versions.
     pub fn lead(&self, from: &str, to: &str) -> bool {
         let mut reached = BTreeSet::from([from]);
         loop {
@@ -42,18 +42,18 @@ impl<'a> Scripts<'a> {
     }
 }
 
-/// An extension whose installed version is not the default of the new programs.
+/// An extension whose installed version is not the default of the new installation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Outdated {
-    /// Whether updates lead to the default version.
+    /// Whether there is an update path to the default version.
     pub has_path: bool,
-    /// Whether the new programs provide the installed version, too.
+    /// Whether the new installation also provides the installed version.
     pub provided: bool,
-    /// Whether the new programs have a default version.
+    /// Whether the new installation has a default version.
     pub has_default: bool,
     /// Whether it has tables or sequences.
     pub has_rows: bool,
-    /// Whether somebody has granted or revoked rights on its objects.
+    /// Whether privileges on its objects were granted or revoked.
     pub has_rights: bool,
     /// Whether it has functions in C.
     pub has_library: bool,
@@ -64,11 +64,11 @@ pub struct Outdated {
 pub enum Decision {
     /// Update it.
     Update,
-    /// Leave it as it is: this version works with the new programs.
+    /// Keep this version, which works with the new installation.
     Leave,
-    /// Drop it and create it anew. Nothing is lost by that.
+    /// Drop and recreate it, which loses nothing.
     Recreate,
-    /// A person has to cure it.
+    /// It needs a manual fix.
     Refuse,
 }
 
@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn updates_lead_over_several_versions() {
+    fn update_path_spans_several_versions() {
         let scripts =
             Scripts::of(["1.0", "1.0--1.1", "1.1--1.2", "1.2--1.1", "0.9--1.0", "3.0--ANY", "ANY--3.5"]);
         assert!(scripts.lead("0.9", "1.2") && scripts.lead("3.0", "3.5") && scripts.lead("1.2", "1.2"));
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn extension_is_updated_left_or_made_anew() {
+    fn extension_is_updated_kept_or_recreated() {
         let with = |has_path, provided| Outdated {
             has_path,
             provided,

@@ -18,15 +18,12 @@ use tokio_rustls::TlsConnector;
 const SYSTEM_CAS: [&str; 3] =
     ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/ca-bundle.pem"];
 
-/// Sends the request and returns the status and the body of the answer, which may have at most so many bytes.
-/// The caller limits the time.
-///
-/// # Errors
-/// Why there is no whole answer, in words.
+/// Sends the request and returns the response's status and body, of at most `max_bytes`. The caller sets the
+/// timeout.
 pub async fn exchange<S>(
     stream: S,
     request: Request<Full<Bytes>>,
-    most_bytes: usize,
+    max_bytes: usize,
 ) -> Result<(StatusCode, Bytes), String>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -38,30 +35,27 @@ where
     let opened = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
     let (mut sender, connection) = opened.map_err(|error| describe(&error))?;
     let driven = tokio::spawn(connection);
-    let answered = async {
-        let answer = sender.send_request(request).await.map_err(|error| describe(&error))?;
-        let status = answer.status();
-        let body = Limited::new(answer.into_body(), most_bytes).collect().await;
+    let result = async {
+        let response = sender.send_request(request).await.map_err(|error| describe(&error))?;
+        let status = response.status();
+        let body = Limited::new(response.into_body(), max_bytes).collect().await;
         Ok((status, body.map_err(|error| error.to_string())?.to_bytes()))
     }
     .await;
     driven.abort();
-    answered
+    result
 }
 
-/// As [`exchange`], with a server whose certificate names this host.
-///
-/// # Errors
-/// As [`exchange`].
+/// Like [`exchange`], over TLS with a server whose certificate names this host.
 pub async fn exchange_over_tls(
     tcp: TcpStream,
     (config, host): (Arc<ClientConfig>, &str),
     request: Request<Full<Bytes>>,
-    most_bytes: usize,
+    max_bytes: usize,
 ) -> Result<(StatusCode, Bytes), String> {
     let name = ServerName::try_from(host.to_owned()).map_err(|error| error.to_string())?;
     let tls = TlsConnector::from(config).connect(name, tcp).await.map_err(|error| error.to_string())?;
-    exchange(tls, request, most_bytes).await
+    exchange(tls, request, max_bytes).await
 }
 
 /// TLS that trusts the CAs in a file, or else those of the system, and may present a certificate with its key.
@@ -77,13 +71,13 @@ pub fn client(
         let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
         let read = read.map_err(|error| unusable(path, error.to_string()))?;
         if read.is_empty() {
-            return Err(unusable(path, "it holds no certificate".to_owned()));
+            return Err(unusable(path, "the file contains no certificate".to_owned()));
         }
         Ok(read)
     };
     let system = || SYSTEM_CAS.iter().map(PathBuf::from).find(|path| path.exists());
     let ca = ca.or_else(system).ok_or_else(|| {
-        unusable(Path::new(SYSTEM_CAS[0]), "it is not there; name a file with the CAs instead".to_owned())
+        unusable(Path::new(SYSTEM_CAS[0]), "the file does not exist; specify a CA file".to_owned())
     })?;
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(certificates(&ca)?);

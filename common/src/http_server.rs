@@ -19,17 +19,17 @@ use crate::connection_limit::ConnectionLimit;
 use crate::tls::BrowserTls;
 
 /// Time limit for the head of each request on a connection.
-const HEAD: Duration = Duration::from_secs(5);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a connection takes further requests, and then how long its last one may take.
-const LIFE: Duration = Duration::from_secs(300);
+const CONNECTION_LIFETIME: Duration = Duration::from_secs(300);
 
-/// Answers requests until it is cancelled. `what` names the server in the log.
+/// Serves requests until it is cancelled. `what` names the server in the log.
 pub async fn serve<R, F>(
     listener: TcpListener,
     tls: Option<Arc<BrowserTls>>,
     what: &'static str,
     limit: Arc<ConnectionLimit>,
-    ended: CancellationToken,
+    shutdown: CancellationToken,
     respond: R,
 ) where
     R: Fn(Request<Incoming>) -> F + Clone + Send + Sync + 'static,
@@ -38,26 +38,26 @@ pub async fn serve<R, F>(
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
-            () = ended.cancelled() => return,
+            () = shutdown.cancelled() => return,
         };
         match accepted {
             Ok((stream, peer)) => {
                 // Closes the connection at once, so that requests from other addresses get through.
                 let Some(permit) = limit.try_acquire(peer.ip()) else { continue };
-                let (respond, ended, tls) = (respond.clone(), ended.clone(), tls.clone());
+                let (respond, shutdown, tls) = (respond.clone(), shutdown.clone(), tls.clone());
                 tokio::spawn(async move {
                     let _permit = permit;
-                    let answered = async {
+                    let serving = async {
                         let Some(tls) = tls else { return connection(stream, what, respond).await };
-                        if let Ok(Ok(stream)) = timeout(HEAD, tls.accept(stream)).await {
+                        if let Ok(Ok(stream)) = timeout(HEADER_TIMEOUT, tls.accept(stream)).await {
                             connection(stream, what, respond).await;
                         }
                     };
-                    let _ = ended.run_until_cancelled(answered).await;
+                    let _ = shutdown.run_until_cancelled(serving).await;
                 });
             }
             Err(error) => {
-                tracing::warn!(%error, "a connection to the {what} cannot be accepted");
+                tracing::warn!(%error, server = what, "could not accept a connection");
                 // There are no file descriptors left. Waits until other tasks have closed some.
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
@@ -76,16 +76,16 @@ where
     });
     let serving = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(HEAD)
+        .header_read_timeout(HEADER_TIMEOUT)
         .max_buf_size(16 * 1024)
         .serve_connection(TokioIo::new(stream), service);
     let mut serving = std::pin::pin!(serving);
-    let mut served = timeout(LIFE, &mut serving).await;
+    let mut served = timeout(CONNECTION_LIFETIME, &mut serving).await;
     if served.is_err() {
         serving.as_mut().graceful_shutdown();
-        served = timeout(LIFE, serving).await;
+        served = timeout(CONNECTION_LIFETIME, serving).await;
     }
     if let Ok(Err(error)) = served {
-        tracing::debug!(%error, "a connection to the {what} ended");
+        tracing::debug!(%error, server = what, "connection closed");
     }
 }

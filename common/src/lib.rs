@@ -1,6 +1,5 @@
-//! Code that more than one of pgleap's programs uses and that defines no message: mutual TLS, the SQL that
-//! agents run and plans show, quoting, Patroni's REST API, the service manager, versions of extensions, and failpoints for tests.
-//! What crosses a wire belongs in `pgleap-proto`; what only one program needs belongs in that program.
+//! Code shared by pgleap's binaries: mutual TLS, the SQL that agents run and plans show, quoting, Patroni's
+//! REST API, systemd integration, extension versions and failpoints. Wire formats belong in `pgleap-proto`.
 
 pub mod connection_limit;
 pub mod extensions;

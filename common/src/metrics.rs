@@ -20,7 +20,7 @@ pub use catalogue::{AGENT, COORDINATOR, Metric};
 
 type Labels = Vec<(String, String)>;
 
-/// Histograms of times from a millisecond to half a minute. Clones count together.
+/// Histograms of durations from a millisecond to half a minute. Clones share their counts.
 #[derive(Debug, Clone)]
 pub struct Durations(Family<Labels, Histogram>);
 
@@ -31,7 +31,7 @@ impl Default for Durations {
 }
 
 impl Durations {
-    /// Counts one time.
+    /// Records one duration.
     pub fn observe(&self, labels: &[(&str, &str)], took: std::time::Duration) {
         self.0.get_or_create(&escaped(labels)).observe(took.as_secs_f64());
     }
@@ -46,17 +46,17 @@ pub struct Page {
 }
 
 impl Page {
-    /// Shows a gauge.
+    /// Sets a gauge.
     pub fn set(&mut self, name: &'static str, labels: &[(&str, &str)], value: f64) {
         self.gauges.entry(name).or_default().get_or_create(&escaped(labels)).set(value);
     }
 
-    /// Shows a counter.
+    /// Adds to a counter.
     pub fn count(&mut self, name: &'static str, labels: &[(&str, &str)], total: u64) {
         self.counters.entry(name).or_default().get_or_create(&escaped(labels)).inc_by(total);
     }
 
-    /// Shows histograms.
+    /// Adds histograms.
     pub fn durations(&mut self, name: &'static str, durations: &Durations) {
         self.histograms.insert(name, durations.clone());
     }
@@ -79,7 +79,7 @@ impl Page {
         text
     }
 
-    /// The answer to a scrape.
+    /// The response to a scrape.
     pub fn response(self) -> Response<Full<Bytes>> {
         let mut response = Response::new(Full::from(self.print()));
         let kind = HeaderValue::from_static("application/openmetrics-text; version=1.0.0; charset=utf-8");

@@ -1,4 +1,4 @@
-//! PURE: quotes names and values for SQL statements, connection strings and shell commands.
+//! Quotes names and values for SQL statements, connection strings and shell commands.
 
 use pgleap_proto::node::Conninfo;
 

@@ -45,11 +45,10 @@ fn stderr_is_journal() -> bool {
     device.parse() == Ok(metadata.dev()) && inode.parse() == Ok(metadata.ino())
 }
 
-/// Prevents core dumps of this process, because it may hold keys. Processes that it starts may still leave
-/// theirs.
+/// Disables core dumps of this process, because it holds private keys. Child processes are not affected.
 pub fn no_core_dumps() {
     if let Err(error) = nix::sys::prctl::set_dumpable(false) {
-        tracing::warn!(%error, "a core dump of this process would hold its keys");
+        tracing::warn!(%error, "could not disable core dumps, which would contain private keys");
     }
 }
 
@@ -64,28 +63,26 @@ pub fn stopping() {
     notify(&[NotifyState::Stopping]);
 }
 
-/// Reports again and again that this process is alive, as long as `answers` returns true. If `answers` hangs
-/// or returns false, the reports stop, and the service manager restarts the process. Waits for ever if no
-/// watchdog is set.
-pub async fn keep_alive<F: Future<Output = bool>>(answers: impl Fn() -> F) -> Infallible {
+/// Notifies systemd's watchdog as long as `is_healthy` returns true. If it hangs or returns false, systemd
+/// restarts the process. Does nothing if no watchdog is set.
+pub async fn keep_alive<F: Future<Output = bool>>(is_healthy: impl Fn() -> F) -> Infallible {
     match sd_notify::watchdog_enabled() {
-        Some(limit) => notify_while_alive(limit, answers, || notify(&[NotifyState::Watchdog])).await,
+        Some(limit) => notify_while_alive(limit, is_healthy, || notify(&[NotifyState::Watchdog])).await,
         None => std::future::pending().await,
     }
 }
 
 async fn notify_while_alive<F: Future<Output = bool>>(
     limit: Duration,
-    answers: impl Fn() -> F,
+    is_healthy: impl Fn() -> F,
     notify: impl Fn(),
 ) -> Infallible {
     loop {
-        let alive = answers().await;
+        let alive = is_healthy().await;
         if alive {
             notify();
         }
-        // Report often enough that two reports may be late on a busy host. After a refusal, ask again soon,
-        // because it may pass in a moment.
+        // Two notifications may be late on a busy host. A failed check may be transient, so repeat it soon.
         tokio::time::sleep(limit / if alive { 4 } else { 16 }).await;
     }
 }
@@ -94,7 +91,7 @@ fn notify(state: &[NotifyState<'_>]) {
     // If the service manager cannot be reached, there is no watchdog either, or the watchdog will restart the
     // process.
     if let Err(error) = sd_notify::notify(state) {
-        tracing::warn!(%error, "the service manager cannot be told");
+        tracing::warn!(%error, "could not notify the service manager");
     }
 }
 
@@ -110,21 +107,21 @@ mod tests {
 
     const LIMIT: Duration = Duration::from_secs(30);
 
-    /// How many reports are sent within a time if every answer is the same.
-    async fn notifications<F: Future<Output = bool>>(answers: impl Fn() -> F, within: Duration) -> u32 {
+    /// Counts the notifications within a time.
+    async fn notifications<F: Future<Output = bool>>(is_healthy: impl Fn() -> F, within: Duration) -> u32 {
         let sent = Cell::new(0);
-        let notifying = notify_while_alive(LIMIT, answers, || sent.set(sent.get() + 1));
+        let notifying = notify_while_alive(LIMIT, is_healthy, || sent.set(sent.get() + 1));
         let _ = tokio::time::timeout(within, notifying).await;
         sent.get()
     }
 
     #[tokio::test(start_paused = true)]
-    async fn whoever_answers_is_said_to_be_alive_well_within_the_limit() {
+    async fn healthy_process_notifies_well_within_the_limit() {
         assert!(notifications(async || true, LIMIT).await >= 4);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn whoever_hangs_or_denies_it_is_not() {
+    async fn hung_or_unhealthy_process_does_not_notify() {
         assert_eq!(notifications(async || false, LIMIT * 3).await, 0);
         assert_eq!(notifications(std::future::pending::<bool>, LIMIT * 3).await, 0);
     }

@@ -50,7 +50,7 @@ pub enum Role {
     Coordinator,
     /// Acts on its own host, and reads from other agents.
     Agent,
-    /// A person or a job that may call every verb.
+    /// A person or a job that may run every command.
     Operator,
     /// A person or a job that may only read.
     Viewer,
@@ -77,7 +77,7 @@ impl FromStr for Role {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         Role::ALL.into_iter().find(|role| role.to_string() == text).ok_or_else(|| {
-            TlsError::Role(format!("\"{text}\" is no role (coordinator, agent, operator or viewer)"))
+            TlsError::Role(format!("unknown role \"{text}\" (expected coordinator, agent, operator or viewer)"))
         })
     }
 }
@@ -115,7 +115,7 @@ impl Peer {
         });
         let (Some(uri), None) = (uris.next(), uris.next()) else {
             return Err(TlsError::Role(format!(
-                "the certificate does not carry exactly one {URI_SCHEME} name"
+                "expected exactly one {URI_SCHEME} name"
             )));
         };
         let (role, name) =

@@ -1,6 +1,5 @@
-//! A connection that follows the leader. If another member answers "ask the leader", the request goes to the
-//! leader. If a coordinator dies during a request, the request goes to the next one. Requests carry ids, so
-//! that a coordinator does not carry one out twice.
+//! A connection to the Raft leader. It follows redirects from other members, and retries a request on the
+//! next coordinator if one fails. Requests have ids, so that none is executed twice.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
@@ -26,7 +25,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time between two rounds over all coordinators.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// The client gives up a coordinator that is silent for the sum of these two times.
+/// The client disconnects from a coordinator that is silent for the sum of these two times.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -55,7 +54,7 @@ impl Leading {
         for address in &group.addresses {
             match group.connect(address).await {
                 Ok(channel) => {
-                    group.stay(Some((address.clone(), channel)));
+                    group.set_current(Some((address.clone(), channel)));
                     return Ok(Leading(Arc::new(group)));
                 }
                 Err(error) => tried.push(format!("{address}: {error}")),
@@ -74,12 +73,12 @@ impl Group {
             .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
             .keep_alive_timeout(KEEPALIVE_TIMEOUT);
         // The TLS handshake may hang, so limit it, too.
-        let late = |_| format!("no response within {} s", CONNECT_TIMEOUT.as_secs());
+        let timed_out = |_| format!("no response within {} s", CONNECT_TIMEOUT.as_secs());
         let connecting = self.identity.connect(&endpoint, Role::Coordinator, "");
-        timeout(CONNECT_TIMEOUT, connecting).await.map_err(late)?.map_err(|e| explain(&e))
+        timeout(CONNECT_TIMEOUT, connecting).await.map_err(timed_out)?.map_err(|e| explain(&e))
     }
 
-    fn stay(&self, with: Option<(String, Channel)>) {
+    fn set_current(&self, with: Option<(String, Channel)>) {
         *self.current.lock().unwrap_or_else(PoisonError::into_inner) = with;
     }
 
@@ -108,7 +107,7 @@ impl Group {
             let why = match next {
                 Err(why) => why,
                 Ok((address, mut channel)) => {
-                    self.stay(Some((address.clone(), channel.clone())));
+                    self.set_current(Some((address.clone(), channel.clone())));
                     let request =
                         http::Request::from_parts(parts.clone(), Body::new(Full::new(body.clone())));
                     let sent = async {
@@ -135,7 +134,7 @@ impl Group {
                     }
                 }
             };
-            self.stay(None);
+            self.set_current(None);
             if Instant::now() >= deadline {
                 let error = Diagnostic::new(Code::CoordinatorBusy, format!("no coordinator is available: {why}"));
                 return Err(error.into_status(tonic::Code::Unavailable));

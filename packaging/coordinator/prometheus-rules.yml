@@ -27,7 +27,7 @@ groups:
         expr: pgleap_comparison_differing_tables > 0
         labels: {severity: page}
         annotations:
-          summary: "{{ $value }} tables of cluster {{ $labels.cluster }} differ between the old and the new cluster"
+          summary: "Cluster {{ $labels.cluster }} has tables that differ between the old and the new cluster: {{ $value }}"
           description: "To list the differing rows, run: pgleap evidence {{ $labels.cluster }}"
       - alert: PgleapStrayWrites
         expr: pgleap_node_has_strays == 1

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Ansible and ansible-lint in a virtual environment below target/. Prints the directory of their programs on stdout.
+# Installs Ansible and ansible-lint into a virtual environment below target/, and prints the directory of their binaries.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")"
 # shellcheck source-path=SCRIPTDIR
@@ -8,7 +8,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")"
 lint=26.10.1
 environment=$(cd ../.. && pwd)/target/ansible
 if [ "$(cat "$environment/complete" 2>/dev/null)" != "ansible-lint $lint" ]; then
-    say "installing ansible-lint $lint and the Ansible that it brings"
+    say "installing ansible-lint $lint and Ansible"
     rm -rf "$environment"
     mkdir -p "$(dirname "$environment")"
     python3 -c 'import ensurepip' 2>/dev/null || ./packages.sh python3-venv

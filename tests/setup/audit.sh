@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Looks the dependencies up: for known faults, licenses, and where they come from. What is let through stands in deny.toml, each with its
-# reason. Without the network the list of faults that was fetched last counts; where there is none, that part is left out, and said.
+# Checks the dependencies' security advisories, licenses and sources against deny.toml. Without a network, it uses the
+# advisory database that was fetched last; if there is none, it skips the advisories and says so.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 deny=$(tests/setup/cargo_tool.sh deny)/cargo-deny

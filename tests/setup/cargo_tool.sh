@@ -19,7 +19,7 @@ esac
 name=${tool%@*}
 if [ ! -x "$tools/bin/$name" ] || ! grep -qs "\"$name ${tool#*@} " "$tools/.crates.toml"; then
     say "building $tool (a few minutes)"
-    # It works for seconds: to optimise it takes longer than it ever saves. Only the compression, which is C, gains.
+    # The tool runs for seconds, so optimizing it costs more than it saves. Only the compression, which is C, benefits.
     export CFLAGS=-O2
     export CARGO_PROFILE_RELEASE_OPT_LEVEL=0 CARGO_PROFILE_RELEASE_LTO=off CARGO_PROFILE_RELEASE_CODEGEN_UNITS=16 CARGO_PROFILE_RELEASE_DEBUG=0
     CARGO_TARGET_DIR=$tools/build-$name logged "build $tool" "${CARGO:-cargo}" install --locked --root "$tools" "$tool"

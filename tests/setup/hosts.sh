@@ -8,7 +8,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")"
 # shellcheck source-path=SCRIPTDIR
 . ./lib.sh
 
-recipe=2 # of the root; raise it to have it made anew
+recipe=2 # Increase it to have the root file system recreated.
 require_debian 'its hosts are Debian systemd containers'
 if [ "$(id -u)" -ne 0 ]; then
     say 'containers require root: the tests on real hosts will be skipped'
@@ -33,7 +33,7 @@ stamp=$root.complete
 exec 9>"$cache/.lock-host"
 flock 9
 if [ "$(cat "$stamp" 2>/dev/null)" != "recipe $recipe" ]; then
-    say 'making the root of the hosts (a few minutes)'
+    say 'creating the root file system of the hosts (a few minutes)'
     rm -rf "$root" "$stamp" "$cache/.new-host".*
     work=$(mktemp -d "$cache/.new-host.XXXXXX")
     trap 'rm -rf "$work"' EXIT

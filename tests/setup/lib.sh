@@ -22,18 +22,18 @@ logged() {
     fi
 }
 
-# Run a command with the rights of root: as root directly, otherwise through sudo.
+# Run a command as root, through sudo if necessary.
 as_root() {
     if [ "$(id -u)" -eq 0 ]; then
         "$@"
     elif command -v sudo >/dev/null; then
         sudo "$@"
     else
-        die "this needs root, and there is no sudo: $*"
+        die "root is required, but sudo is not installed: $*"
     fi
 }
 
-# Where what was made or fetched once is kept; made if absent.
+# Print the cache directory for builds and downloads, and create it if necessary.
 cache_dir() {
     local cache
     if [ "$(id -u)" -eq 0 ]; then
@@ -70,16 +70,16 @@ require_debian() {
     [ "$(os_release ID)" = debian ] || die "only Debian is supported ($1)"
 }
 
-# mirror main|security: the address this machine itself takes Debian from.
+# mirror main|security: the address of the Debian mirror that this machine uses.
 mirror() {
     local codename want path
     codename=$(os_release VERSION_CODENAME)
     case $1 in
         main) want="^($codename|stable|oldstable)\$" path='/debian/?$' ;;
         security) want="^($codename|stable|oldstable)-security\$" path='/debian-security/?$' ;;
-        *) die "mirror: main or security, not '$1'" ;;
+        *) die "mirror: expected main or security, not '$1'" ;;
     esac
-    # A repository of someone else can carry the same suite name: the path of the address tells them apart, and so does
+    # A third-party repository can have the same suite name. The path of the address distinguishes them, and so does
     # the origin, which apt knows once it has fetched the index.
     # shellcheck disable=SC2016 # apt expands these
     apt-get indextargets --format '$(REPO_URI) $(RELEASE) $(COMPONENT) $(ORIGIN)' 'Created-By: Packages' |
@@ -90,8 +90,8 @@ mirror() {
         grep . || die "no source of Debian's $1 suite for '$codename' among this machine's apt sources"
 }
 
-# apt_root DIR ADDRESS SUITES: a root for apt in DIR, of these suites alone, to be used by `apt-get -c DIR/apt.conf`: nothing of the
-# machine's own apt and dpkg changes.
+# apt_root DIR ADDRESS SUITES: create an apt root with only these suites in DIR, for `apt-get -c DIR/apt.conf`. The
+# machine's own apt and dpkg state is not changed.
 apt_root() {
     local apt=$1 address=$2 suites=$3 suite keyring option
     mkdir -p "$apt"/{lists,archives}/partial "$apt/log"
@@ -104,7 +104,7 @@ apt_root() {
     for suite in $suites; do
         echo "deb ${option-}$address $suite main"
     done >"$apt/sources.list"
-    # Read after the machine's own configuration, so that its proxy and the like stay in force.
+    # Read after the machine's own configuration, so that settings such as its proxy still apply.
     cat >"$apt/apt.conf" <<CONF
 #clear APT::Update::Pre-Invoke;
 #clear APT::Update::Post-Invoke;
@@ -140,13 +140,13 @@ unpack_suite() {
     rm -rf "$work/tree/usr/share/"{doc,man,lintian,locale}
 }
 
-# patch_programs WORK TREE PROGRAM...: have programs below WORK/tree, which will lie at TREE, use the loader and the libraries of
-# their own suite.
+# patch_programs WORK TREE PROGRAM...: make binaries below WORK/tree, which will be moved to TREE, use the loader and the
+# libraries of their own suite.
 patch_programs() {
     local work=$1 tree=$2 multiarch patch loader glibc machine package program
     shift 2
-    # Libraries are looked for below the tree (RPATH, because only that is inherited by libraries loaded at run time). A glibc
-    # newer than the machine's brings its own loader; with an older one the machine's serves, and the tree's must not be found.
+    # Libraries are searched below the tree (RPATH, because only that is inherited by libraries loaded at run time). A glibc
+    # newer than the machine's needs its own loader; with an older one the machine's is used, and the tree's must not be found.
     multiarch=$(cd "$work/tree/usr/lib" && printf '%s\n' *-linux-gnu* | head -n 1)
     patch=(--force-rpath --set-rpath "$tree/usr/lib/$multiarch:$tree/lib/$multiarch")
     loader=$(find "$work/tree" -path "*/$multiarch/ld-linux*" | head -n 1)

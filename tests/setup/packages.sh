@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs Debian packages. Does nothing, and asks no mirror, when all are installed.
+# Installs Debian packages. If all are installed, it does nothing and contacts no mirror.
 #
 #   packages.sh               those that the demo and every test need
 #   packages.sh PACKAGE...    only these
@@ -9,12 +9,12 @@ cd "$(dirname "${BASH_SOURCE[0]}")"
 . ./lib.sh
 
 # PostgreSQL 15 is the default old major. Its minor comes from the main suite, never from the security suite, because
-# tables made by the newer minors cannot be restored in the PostgreSQL 18 that the suites carry; see postgres.sh.
+# tables created by the newer minors cannot be restored in the PostgreSQL 18 that the suites provide; see postgres.sh.
 postgresql=(postgresql-15 postgresql-client-15)
 tools=(ca-certificates gcc git iproute2 jq libc6-dev libeatmydata1 make nftables patchelf procps python3-venv rsync tzdata util-linux)
-# Jobs of the night, which make and swap tables, and an extension that has to be preloaded.
+# Maintenance jobs that create and swap tables, and an extension that has to be preloaded.
 extensions=(postgresql-15-partman postgresql-15-pgaudit postgresql-15-repack)
-# Servers that the tests start by themselves: Debian's own services of them are kept from being enabled and started.
+# The tests start these servers themselves, so Debian's services must not be enabled or started.
 servers=(etcd-server haproxy pgbouncer prometheus)
 
 installed() { [ "$(dpkg-query -W -f '${db:Status-Status}' "$1" 2>/dev/null)" = installed ]; }
@@ -59,21 +59,21 @@ for package in "${missing[@]}"; do
     esac
 done
 for package in "${postgresql[@]}"; do
-    # What is installed stays what it is: naming the version keeps apt from replacing it.
+    # Naming the installed version keeps apt from replacing it.
     if installed "$package"; then
         wanted+=("$package=$(version "$package")")
     fi
 done
 
 if needed postgresql-15; then
-    # Keep Debian from making and starting a cluster 'main'.
+    # Keep Debian from creating and starting a cluster 'main'.
     apt install -y --no-install-recommends postgresql-common
     settings=/etc/postgresql-common/createcluster.conf
     if ! grep -qsE '^[[:space:]]*create_main_cluster' "$settings"; then
         echo 'create_main_cluster = false' | as_root tee -a "$settings" >/dev/null
     fi
 fi
-# A masked unit is neither enabled nor started by its package. What was installed before is somebody's own: left alone.
+# A masked unit is neither enabled nor started by its package. Units that were already installed are left alone.
 for package in "${servers[@]}"; do
     unit=/etc/systemd/system/${package%-server}.service
     if needed "$package" && [ ! -e "$unit" ] && [ ! -L "$unit" ]; then

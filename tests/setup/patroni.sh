@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
-# Make Patroni available, and print the directory of its programs on stdout. It lives in a Python environment of its own
-# below $PGLEAP_CACHE, made with Debian's python3; neither the machine's Python packages nor anybody's own are touched.
-# An environment that is there is kept as it is; delete its directory to have it made again.
+# Installs Patroni into its own Python virtual environment below $PGLEAP_CACHE, using Debian's python3, and prints the
+# directory of its binaries. An existing environment is kept; delete its directory to have it recreated.
 set -euo pipefail
 umask 022
 cd "$(dirname "${BASH_SOURCE[0]}")"
@@ -21,7 +20,7 @@ if finished; then
     exit
 fi
 
-# One builder at a time; whoever waited finds it made.
+# One installation at a time; a process that waited finds it complete.
 exec 9>"$cache/.lock-patroni"
 flock 9
 if finished; then
@@ -30,11 +29,11 @@ if finished; then
 fi
 
 say "installing Patroni $version"
-# An environment knows its own path, so it is made at its final place; without the stamp it counts as not made.
+# A virtual environment cannot be moved, so it is created in place. Without the stamp it counts as incomplete.
 rm -rf "$tree"
 logged 'create a Python environment' /usr/bin/python3 -m venv "$tree"
 "$tree/bin/pip" --quiet --disable-pip-version-check --no-input install "patroni[etcd3,psycopg2-binary]==$version" >&2
-"$tree/bin/patroni" --version >/dev/null || die "$tree/bin/patroni does not run"
+"$tree/bin/patroni" --version >/dev/null || die "could not run $tree/bin/patroni"
 {
     echo "recipe $recipe"
     "$tree/bin/pip" --disable-pip-version-check freeze

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# Make the PgBouncer of Debian's newest suite available, beside the one of this machine, and print the program's path on stdout.
+# Installs PgBouncer from Debian's newest suite, next to the machine's own, and prints the path of its binary.
 #
-# As with postgres.sh nothing of the machine's own apt and dpkg changes, and a tree that is there is kept: delete its directory to fetch
-# the suite's present version.
+# As with postgres.sh, the machine's apt and dpkg state is not changed. An existing tree is kept; delete its directory to
+# fetch the suite's current version.
 set -euo pipefail
 umask 022
 cd "$(dirname "${BASH_SOURCE[0]}")"
@@ -16,7 +16,7 @@ tree=$cache/pgbouncer-$suite
 program=$tree/usr/sbin/pgbouncer
 stamp=$tree/complete
 
-# One builder at a time; whoever waited finds it made.
+# One installation at a time; a process that waited finds it complete.
 exec 9>"$cache/.lock-pgbouncer"
 flock 9
 if [ "$(head -n 1 "$stamp" 2>/dev/null)" = "recipe $recipe" ]; then
@@ -39,10 +39,10 @@ in_suite install -y --no-install-recommends --download-only pgbouncer
 unpack_suite "$work"
 patch_programs "$work" "$tree" "$work/tree/usr/sbin/pgbouncer"
 
-# The paths patched in are those of its final place, so it can be tried only there.
+# The patched paths refer to the final location, so the binary can be tested only there.
 rm -rf "$tree"
 mv -T "$work/tree" "$tree"
-"$program" --version >/dev/null || die "$program does not run"
+"$program" --version >/dev/null || die "could not run $program"
 {
     echo "recipe $recipe"
     cat "$work/packages"

@@ -16,13 +16,13 @@ trap '[ -z "$work" ] || rm -rf "$work"' EXIT
 
 build() {
     local commit=$1
-    say "building the programs of release $commit"
+    say "building the binaries of release $commit"
     work=$(mktemp -d "$target/released.XXXXXX")
     mkdir -p "$work/source" "$work/target/debug/deps"
     git -C "$top" archive "$commit" | tar x -C "$work/source"
-    # Links suffice: cargo replaces libraries, and never writes into them. Its notes on them it does write into.
+    # Hard links suffice for libraries, which cargo replaces. It modifies fingerprints in place, so those are copied.
     cp -a "$target/debug/build" "$target/debug/.fingerprint" "$work/target/debug/" 2>/dev/null || true
-    # Those on this project's own packages are of another time than the released sources, by whose age cargo would take them for good.
+    # Cargo compares timestamps, and would consider the workspace's own crates up to date with the older released sources.
     rm -rf "$work"/target/debug/{build,.fingerprint}/pgleap-*
     find "$target/debug/deps" -maxdepth 1 -type f -name '*.*' -print0 2>/dev/null | xargs -0 -r cp -l -t "$work/target/debug/deps"
     logged "build release $commit" env -C "$work/source" CARGO_INCREMENTAL=0 CARGO_TARGET_DIR="$work/target" \

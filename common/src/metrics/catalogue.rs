@@ -1,9 +1,9 @@
-//! Every metric. `docs/metrics.md` is generated from it, and no page shows another one.
+//! Every metric that is exported. `docs/metrics.md` is generated from this list.
 
-/// A metric's name, its labels, and what it says.
+/// A metric's name, labels and help text.
 pub type Metric = (&'static str, &'static str, &'static str);
 
-/// What coordinators show.
+/// The metrics of coordinators.
 pub const COORDINATOR: &[Metric] = &[
     ("pgleap_coordinator_info", "member, version", "1 for each reachable coordinator"),
     (
@@ -108,7 +108,7 @@ pub const COORDINATOR: &[Metric] = &[
     ),
 ];
 
-/// What agents show.
+/// The metrics of agents.
 pub const AGENT: &[Metric] = &[
     ("pgleap_agent_info", "host, version", "1 for each reachable agent"),
     ("pgleap_agent_certificate_expiry_timestamp_seconds", "host", "Expiry time of the agent's certificate"),

@@ -18,7 +18,7 @@ pub struct Address {
     pub port: u16,
 }
 
-/// The text is no such address.
+/// An invalid REST API address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "\"{0}\" is not the address of a REST API; write it as http://10.0.0.1:8008, https://db1:8008 or http://[fd00::1]:8008"

@@ -1,10 +1,10 @@
-//! The parts of Patroni's answers that pgleap uses. It ignores everything else, and absent values are empty,
+//! The parts of Patroni's responses that pgleap uses. Unknown keys are ignored and absent ones are empty,
 //! because versions differ.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// The answer to `GET /cluster`.
+/// The response to `GET /cluster`.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Cluster {
     /// Every member that the DCS knows.
@@ -18,7 +18,7 @@ pub struct Cluster {
     pub scope: String,
 }
 
-/// One member in the answer to `GET /cluster`.
+/// One member in the response to `GET /cluster`.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Member {
     /// Unique in the cluster.
@@ -50,7 +50,7 @@ impl Member {
     }
 }
 
-/// The answer to `GET /patroni`.
+/// The response to `GET /patroni`.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Status {
     /// `running`, `starting`, …

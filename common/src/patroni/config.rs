@@ -6,7 +6,7 @@ use serde::Deserialize;
 
 use super::{Address, AddressError};
 
-/// The file is no configuration of Patroni.
+/// An invalid Patroni configuration file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{source_name} is not a configuration of Patroni: {why}")]
 pub struct ConfigError {
@@ -16,7 +16,7 @@ pub struct ConfigError {
     pub why: String,
 }
 
-/// The distributed stores that Patroni knows, by the key of their section, in Patroni's own order.
+/// The DCS types that Patroni supports, by the key of their section, in Patroni's own order.
 pub const STORES: [&str; 7] = ["kubernetes", "consul", "etcd", "etcd3", "zookeeper", "exhibitor", "raft"];
 
 /// One member, as its own file declares it.
@@ -24,11 +24,11 @@ pub const STORES: [&str; 7] = ["kubernetes", "consul", "etcd", "etcd3", "zookeep
 pub struct Config {
     /// Name of the cluster.
     pub scope: String,
-    /// Root of the cluster's keys in the store.
+    /// Root of the cluster's keys in the DCS.
     pub namespace: String,
     /// Name of the member.
     pub name: String,
-    /// Kind of the store: `etcd3`, …. Empty: the file names none.
+    /// DCS type: `etcd3`, …. Empty: the file names none.
     pub store: String,
     /// The address at which other members and pgleap reach its REST API. None: the file does not say.
     pub rest: Option<Address>,
@@ -44,7 +44,7 @@ pub struct Config {
     pub connect_address: String,
     /// Data directory.
     pub data_dir: String,
-    /// Directory of the programs. Empty: the PATH finds them.
+    /// Directory of the PostgreSQL binaries. Empty: they are in the PATH.
     pub bin_dir: String,
     /// Directory of postgresql.conf. Empty: it is the data directory.
     pub config_dir: String,
@@ -65,7 +65,7 @@ pub struct Config {
     pub first: First,
 }
 
-/// `bootstrap.dcs`: the dynamic configuration that the first leader writes into the store. It does so even if
+/// `bootstrap.dcs`: the dynamic configuration that the first leader writes into the DCS. It does so even if
 /// its data directory is not empty (Patroni's `load_dynamic_configuration`).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct First {
@@ -185,11 +185,8 @@ fn read<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, String> {
     serde_saphyr::from_str_with_options(text, options).map_err(|error| error.to_string())
 }
 
-/// Reads a configuration file as one value, to look at keys that [`Config`] does not know. Use only the text
-/// of scalars: `on` is a text here, but means true to Patroni.
-///
-/// # Errors
-/// When it is not YAML.
+/// Reads a configuration file as one value, for keys that [`Config`] lacks. Use only the text of scalars:
+/// `on` is a string here, but means true to Patroni.
 pub fn document(text: &str, source: &str) -> Result<serde_json::Value, ConfigError> {
     read(text).map_err(|why| ConfigError { source_name: source.to_owned(), why })
 }
@@ -215,11 +212,11 @@ impl Config {
     pub fn parse(text: &str, source: &str) -> Result<Config, ConfigError> {
         let wrong = |why: String| ConfigError { source_name: source.to_owned(), why };
         let file: File = read(text).map_err(wrong)?;
-        // Look only at the top keys to find the store: what is below them differs for each store.
+        // Only the top-level keys identify the DCS; their content differs by type.
         let keys: BTreeMap<String, serde::de::IgnoredAny> = read(text).map_err(wrong)?;
         let required = |value: Option<String>, key: &str| {
             value.filter(|value| !value.is_empty()).ok_or_else(|| {
-                wrong(format!("it has no {key}, which may come from PATRONI_{} in the service's environment; write it into the file, or ask the REST API", key.to_uppercase()))
+                wrong(format!("it has no {key}, which may come from PATRONI_{} in the service's environment; add it to the file, or use the REST API", key.to_uppercase()))
             })
         };
         let rest = file.restapi.connect_address.or(file.restapi.listen);

@@ -1,8 +1,5 @@
-//! Patroni's REST API for the agents and `pgleap fleet import`: its address ([`Address`]), how to connect and
-//! send requests ([`Rest`]), and the parts that pgleap uses of its answers ([`Cluster`], [`Member`],
-//! [`Status`]) and of a member's own file ([`Config`]).
-//!
-//! It decides nothing, and no message of it contains a password.
+//! A client for Patroni's REST API ([`Rest`]), and the parts of its responses and of its configuration file
+//! ([`Config`]) that pgleap uses. No error message contains a password.
 
 mod address;
 mod answers;
@@ -16,7 +13,7 @@ pub use answers::{Cluster, Member, Status};
 pub use config::{Config, ConfigError, Ctl, STORES, document};
 /// The method that changes a part of the dynamic configuration.
 pub const PATCH: hyper::Method = hyper::Method::PATCH;
-/// The method that makes Patroni do something.
+/// The method that triggers an action.
 pub const POST: hyper::Method = hyper::Method::POST;
 
 pub use rest::{Access, Rest, RestError};

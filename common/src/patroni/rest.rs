@@ -19,9 +19,9 @@ use tokio::net::TcpStream;
 use super::Address;
 use crate::http::{client, exchange, exchange_over_tls};
 
-/// Longest time for a request, from the connection to the end of the answer.
-const LIMIT: Duration = Duration::from_secs(10);
-/// Longest answer, in bytes.
+/// Timeout of a request, from connecting to the end of the response.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum size of a response.
 const MAX_BYTES: usize = 4 << 20;
 
 /// How to access a protected REST API. The password is never printed.
@@ -46,7 +46,7 @@ impl std::fmt::Debug for Access {
     }
 }
 
-/// Why a REST API gave no usable answer.
+/// Why a request failed.
 #[derive(Debug, thiserror::Error)]
 #[error("{}", self.diagnostic())]
 pub enum RestError {
@@ -64,18 +64,18 @@ pub enum RestError {
         /// Why.
         why: String,
     },
-    /// Others could read the password on the way.
-    Readable {
+    /// The password would be sent over the network in plain text.
+    PlaintextPassword {
         /// Its address.
         at: String,
         /// Method and path.
         what: String,
     },
-    /// The API asks for another user, password or certificate.
-    Unknown {
+    /// Authentication or authorization failed.
+    Unauthorized {
         /// Its address.
         at: String,
-        /// The status that it answered.
+        /// The response's status.
         status: StatusCode,
     },
     /// The API refused the request.
@@ -84,13 +84,13 @@ pub enum RestError {
         at: String,
         /// Method and path.
         what: String,
-        /// The status that it answered.
+        /// The response's status.
         status: StatusCode,
-        /// The text that it answered.
-        said: String,
+        /// The response's body.
+        text: String,
     },
-    /// Something else than Patroni answers.
-    Strange {
+    /// The response is not Patroni's.
+    UnexpectedResponse {
         /// Its address.
         at: String,
         /// The path.
@@ -106,13 +106,13 @@ impl RestError {
         match self {
             Self::File { path, why } => Diagnostic::new(Code::PatroniTlsFileMissing, format!("could not use {}: {why}", path.display())).with_detail("The file is needed to connect to Patroni's REST API over HTTPS."),
             Self::Away { at, why } => Diagnostic::new(Code::PatroniUnreachable, format!("Patroni's REST API at {at} is unreachable: {why}")),
-            Self::Readable { at, what } => Diagnostic::unspecified(format!("cannot send the password for {what} to {at} over plain HTTP")).with_hint("Configure a certificate for Patroni's REST API (restapi.certfile), and use an https:// \
+            Self::PlaintextPassword { at, what } => Diagnostic::unspecified(format!("cannot send the password for {what} to {at} over plain HTTP")).with_hint("Configure a certificate for Patroni's REST API (restapi.certfile), and use an https:// \
                      address."),
-            Self::Unknown { at, status } if *status == StatusCode::FORBIDDEN => Diagnostic::new(Code::PatroniReadOnly, format!("Patroni's REST API at {at} denied access ({status})")).with_hint("Configure a client certificate (restapi.verify_client), or add this host to \
+            Self::Unauthorized { at, status } if *status == StatusCode::FORBIDDEN => Diagnostic::new(Code::PatroniReadOnly, format!("Patroni's REST API at {at} denied access ({status})")).with_hint("Configure a client certificate (restapi.verify_client), or add this host to \
                      restapi.allowlist."),
-            Self::Unknown { at, status } => Diagnostic::new(Code::PatroniUnreachable, format!("Patroni's REST API at {at} requires authentication ({status})")).with_hint("Configure the user and password of restapi.authentication."),
-            Self::Refused { at, what, status, said } => Diagnostic::new(Code::PatroniRejected, format!("Patroni's REST API at {at} refused {what}: {status} {said}")),
-            Self::Strange { at, path, why } => Diagnostic::new(Code::WrongPatroni, format!("unexpected response to {path} from {at}: {why}")).with_hint("Check that this is the address of Patroni's REST API."),
+            Self::Unauthorized { at, status } => Diagnostic::new(Code::PatroniUnreachable, format!("Patroni's REST API at {at} requires authentication ({status})")).with_hint("Configure the user and password of restapi.authentication."),
+            Self::Refused { at, what, status, text } => Diagnostic::new(Code::PatroniRejected, format!("Patroni's REST API at {at} refused {what}: {status} {text}")),
+            Self::UnexpectedResponse { at, path, why } => Diagnostic::new(Code::WrongPatroni, format!("unexpected response to {path} from {at}: {why}")).with_hint("Check that this is the address of Patroni's REST API."),
         }
     }
 }
@@ -150,73 +150,66 @@ impl Rest {
         &self.address
     }
 
-    /// Returns the answer to a GET request, whatever the status: a member that does not lead answers 503 with
-    /// a body.
-    ///
-    /// # Errors
-    /// When nobody answers, or the answer is not Patroni's.
+    /// Returns the response to a GET request, whatever its status: a standby responds with 503 and a body.
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, RestError> {
-        let (status, body) = self.ask(Method::GET, path, None).await?;
-        self.known(status)?;
-        serde_json::from_slice(&body).map_err(|error| RestError::Strange {
+        let (status, body) = self.send(Method::GET, path, None).await?;
+        self.check_authorized(status)?;
+        serde_json::from_slice(&body).map_err(|error| RestError::UnexpectedResponse {
             at: self.address.to_string(),
             path: path.to_owned(),
             why: format!("{status}, {error}"),
         })
     }
 
-    /// Changes something and returns the answer.
-    ///
-    /// # Errors
-    /// When Patroni refuses the change, with the reason.
+    /// Sends a request that changes something, and returns the response's body.
     pub async fn change(&self, method: Method, path: &str, body: &Value) -> Result<String, RestError> {
         let what = format!("{method} {path}");
-        let (status, said) = self.ask(method, path, Some(body)).await?;
-        self.known(status)?;
-        let said = String::from_utf8_lossy(&said).trim().to_owned();
+        let (status, text) = self.send(method, path, Some(body)).await?;
+        self.check_authorized(status)?;
+        let text = String::from_utf8_lossy(&text).trim().to_owned();
         if status.is_success() {
-            return Ok(said);
+            return Ok(text);
         }
-        Err(RestError::Refused { at: self.address.to_string(), what, status, said })
+        Err(RestError::Refused { at: self.address.to_string(), what, status, text })
     }
 
-    fn known(&self, status: StatusCode) -> Result<(), RestError> {
+    fn check_authorized(&self, status: StatusCode) -> Result<(), RestError> {
         if matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
-            return Err(RestError::Unknown { at: self.address.to_string(), status });
+            return Err(RestError::Unauthorized { at: self.address.to_string(), status });
         }
         Ok(())
     }
 
-    async fn ask(
+    async fn send(
         &self,
         method: Method,
         path: &str,
         body: Option<&Value>,
     ) -> Result<(StatusCode, Bytes), RestError> {
-        let away = |why: String| RestError::Away { at: self.address.to_string(), why };
-        let asked = async {
+        let unreachable = |why: String| RestError::Away { at: self.address.to_string(), why };
+        let sending = async {
             let tcp = TcpStream::connect((self.address.host.as_str(), self.address.port)).await;
-            let tcp = tcp.map_err(|error| away(error.to_string()))?;
-            let hidden = self.tls.is_some() || is_own_host(&tcp);
-            // Patroni needs the password only for changes, not for questions.
-            if !hidden && self.authorization.is_some() && method != Method::GET {
+            let tcp = tcp.map_err(|error| unreachable(error.to_string()))?;
+            let confidential = self.tls.is_some() || is_local(&tcp);
+            // Patroni needs the password only for changes.
+            if !confidential && self.authorization.is_some() && method != Method::GET {
                 let (at, what) = (self.address.to_string(), format!("{method} {path}"));
-                return Err(RestError::Readable { at, what });
+                return Err(RestError::PlaintextPassword { at, what });
             }
-            let request = self.request(method, path, body, hidden);
-            let request = request.map_err(|error| away(error.to_string()))?;
+            let request = self.request(method, path, body, confidential);
+            let request = request.map_err(|error| unreachable(error.to_string()))?;
             match &self.tls {
-                None => exchange(tcp, request, MAX_BYTES).await.map_err(away),
+                None => exchange(tcp, request, MAX_BYTES).await.map_err(unreachable),
                 Some(config) => {
                     exchange_over_tls(tcp, (config.clone(), &self.address.host), request, MAX_BYTES)
                         .await
-                        .map_err(away)
+                        .map_err(unreachable)
                 }
             }
         };
-        match tokio::time::timeout(LIMIT, asked).await {
-            Ok(answer) => answer,
-            Err(_) => Err(away(format!("no answer within {} seconds", LIMIT.as_secs()))),
+        match tokio::time::timeout(REQUEST_TIMEOUT, sending).await {
+            Ok(response) => response,
+            Err(_) => Err(unreachable(format!("no response within {} s", REQUEST_TIMEOUT.as_secs()))),
         }
     }
 
@@ -225,10 +218,10 @@ impl Rest {
         method: Method,
         path: &str,
         body: Option<&Value>,
-        hidden: bool,
+        confidential: bool,
     ) -> hyper::http::Result<Request<Full<Bytes>>> {
         let mut request = Request::builder().method(method).uri(path).header(HOST, self.address.host_port());
-        if let Some(authorization) = self.authorization.as_ref().filter(|_| hidden) {
+        if let Some(authorization) = self.authorization.as_ref().filter(|_| confidential) {
             request = request.header(AUTHORIZATION, authorization);
         }
         let bytes = match body {
@@ -243,7 +236,7 @@ impl Rest {
 }
 
 /// Whether the connection stays within this host.
-fn is_own_host(connection: &TcpStream) -> bool {
+fn is_local(connection: &TcpStream) -> bool {
     match (connection.local_addr(), connection.peer_addr()) {
         (Ok(own), Ok(peer)) => own.ip() == peer.ip() || peer.ip().to_canonical().is_loopback(),
         _ => false,

@@ -39,32 +39,32 @@ fn issue(ca: &Ca, name: &str) -> (CertificateDer<'static>, KeyPair, String) {
     (certificate.der().clone(), key, certificate.pem())
 }
 
-/// Answers like a replica: 503 with a body to a GET request, and the request itself to a change.
+/// Responds like a standby: 503 with a body to a GET request, and the request's own body to a change.
 async fn serve(listener: TcpListener, acceptor: TlsAcceptor) {
     while let Ok((tcp, _)) = listener.accept().await {
         let Ok(mut tls) = acceptor.accept(tcp).await else { continue };
-        let mut seen = Vec::new();
+        let mut received = Vec::new();
         let mut chunk = [0; 4096];
         // The requests of these tests come in few pieces, and end with their body or with their head.
         while let Ok(read) = tls.read(&mut chunk).await {
-            seen.extend_from_slice(&chunk[..read]);
-            let text = String::from_utf8_lossy(&seen).to_string();
+            received.extend_from_slice(&chunk[..read]);
+            let text = String::from_utf8_lossy(&received).to_string();
             if read == 0 || text.starts_with("GET") && text.contains("\r\n\r\n") || text.ends_with('}') {
                 break;
             }
         }
-        let text = String::from_utf8_lossy(&seen).to_string();
-        let knows = text.contains("Basic cmVzdDpzOiBjcmV0");
+        let text = String::from_utf8_lossy(&received).to_string();
+        let authorized = text.contains("Basic cmVzdDpzOiBjcmV0");
         let (status, body) = match text.split_whitespace().next() {
-            _ if !knows => ("401 Unauthorized", "no auth header received".to_owned()),
+            _ if !authorized => ("401 Unauthorized", "no auth header received".to_owned()),
             Some("PATCH") if text.contains("refuse") => ("409 Conflict", "changed meanwhile".to_owned()),
             Some("PATCH") => ("200 OK", text.rsplit("\r\n\r\n").next().unwrap_or_default().to_owned()),
             _ => {
                 ("503 Service Unavailable", json!({"role": "replica", "patroni": {"scope": "s"}}).to_string())
             }
         };
-        let answer = format!("HTTP/1.0 {status}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
-        let _ = tls.write_all(answer.as_bytes()).await;
+        let response = format!("HTTP/1.0 {status}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+        let _ = tls.write_all(response.as_bytes()).await;
         let _ = tls.shutdown().await;
     }
 }
@@ -99,15 +99,15 @@ async fn protected(directory: &Path) -> (Address, Access) {
 }
 
 #[tokio::test]
-async fn a_protected_one_is_asked_and_changed() {
+async fn reads_and_changes_through_a_protected_api() {
     let directory = tempfile::tempdir().unwrap();
     let (address, access) = protected(directory.path()).await;
     let rest = Rest::new(address, &access).unwrap();
     let status: Status = rest.get("/patroni").await.unwrap();
-    assert_eq!((status.role.as_str(), status.patroni.scope.as_str()), ("replica", "s"), "503 is an answer");
+    assert_eq!((status.role.as_str(), status.patroni.scope.as_str()), ("replica", "s"), "503 is a valid response");
     let patch = json!({"ignore_slots": [{"name": "a"}]});
-    let said: Value = serde_json::from_str(&rest.change(PATCH, "/config", &patch).await.unwrap()).unwrap();
-    assert_eq!(said, patch);
+    let echoed: Value = serde_json::from_str(&rest.change(PATCH, "/config", &patch).await.unwrap()).unwrap();
+    assert_eq!(echoed, patch);
     let refused = rest.change(PATCH, "/config", &json!({"refuse": 1})).await.unwrap_err().to_string();
     assert!(refused.contains("refused PATCH /config: 409 Conflict changed meanwhile"), "{refused}");
 }
@@ -116,17 +116,17 @@ async fn a_protected_one_is_asked_and_changed() {
 async fn wrong_credentials_are_refused_and_not_printed() {
     let directory = tempfile::tempdir().unwrap();
     let (address, access) = protected(directory.path()).await;
-    let ask = async |access: Access| {
+    let get = async |access: Access| {
         let rest = Rest::new(address.clone(), &access).unwrap();
         rest.get::<Status>("/patroni").await.unwrap_err()
     };
     let wrong = Some(("rest".to_owned(), "wrong".to_owned()));
-    let error = ask(Access { login: wrong, ..access.clone() }).await;
-    assert!(matches!(error, RestError::Unknown { .. }) && !error.to_string().contains("wrong"), "{error}");
-    assert!(matches!(ask(Access { identity: None, ..access.clone() }).await, RestError::Away { .. }));
+    let error = get(Access { login: wrong, ..access.clone() }).await;
+    assert!(matches!(error, RestError::Unauthorized { .. }) && !error.to_string().contains("wrong"), "{error}");
+    assert!(matches!(get(Access { identity: None, ..access.clone() }).await, RestError::Away { .. }));
     let other = directory.path().join("other.crt");
     std::fs::write(&other, ca().pem).unwrap();
-    assert!(matches!(ask(Access { ca: Some(other), ..access.clone() }).await, RestError::Away { .. }));
+    assert!(matches!(get(Access { ca: Some(other), ..access.clone() }).await, RestError::Away { .. }));
     let gone = Access { ca: Some(directory.path().join("gone.crt")), ..access.clone() };
     let error = Rest::new(address.clone(), &gone).unwrap_err().to_string();
     assert!(error.contains("gone.crt"), "{error}");

@@ -21,7 +21,7 @@ use tracing_subscriber::registry::LookupSpan;
 pub(super) const SOCKET: &str = "/run/systemd/journal/socket";
 /// Longest message and longest field, in bytes. An entry with several of them must fit into one datagram
 /// (some 200 KiB).
-const LONGEST: usize = 48 * 1024;
+const MAX_FIELD_BYTES: usize = 48 * 1024;
 
 /// Sends log lines to the journal.
 pub(super) struct Journal {
@@ -45,9 +45,6 @@ impl Visit for Fields {
 
 impl Journal {
     /// Connects to the journal at this socket.
-    ///
-    /// # Errors
-    /// When nobody listens there.
     pub(super) fn at(socket: &Path, identifier: &str) -> io::Result<Journal> {
         let to = UnixDatagram::unbound()?;
         to.connect(socket)?;
@@ -117,7 +114,7 @@ fn entry(level: Level, target: &str, identifier: &str, fields: &Fields) -> Vec<u
 
 /// Appends a field in the form that can contain any value: name, newline, length in 64 bits, value, newline.
 fn put(entry: &mut Vec<u8>, name: &str, value: &str) {
-    let end = (0..=LONGEST.min(value.len())).rev().find(|at| value.is_char_boundary(*at)).unwrap_or(0);
+    let end = (0..=MAX_FIELD_BYTES.min(value.len())).rev().find(|at| value.is_char_boundary(*at)).unwrap_or(0);
     let value = value.get(..end).unwrap_or_default();
     entry.extend_from_slice(name.as_bytes());
     entry.push(b'\n');
@@ -178,7 +175,7 @@ mod tests {
 
     #[test]
     fn a_line_too_long_is_cut_and_still_sent() {
-        let entries = entries(|| tracing::info!("{}", "☃".repeat(LONGEST)));
-        assert!(entries[0]["MESSAGE"].len() > LONGEST - 3);
+        let entries = entries(|| tracing::info!("{}", "☃".repeat(MAX_FIELD_BYTES)));
+        assert!(entries[0]["MESSAGE"].len() > MAX_FIELD_BYTES - 3);
     }
 }

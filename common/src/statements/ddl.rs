@@ -7,7 +7,7 @@ use super::identity;
 use crate::quote::{ident, literal};
 
 /// The size up to which rows are sent with a statement, and an index is built within replication.
-const LATER_BYTES: u64 = 1 << 30;
+const MAX_INLINE_BYTES: u64 = 1 << 30;
 
 /// The comment of a role that a replayed statement needed before the agent had created it.
 pub const PLACEHOLDER_ROLE: &str = "pgleap: placeholder for a role of the publisher";
@@ -63,12 +63,12 @@ const START_TAGS: &str =
 /// A regular expression for an identifier in the outline of a statement (`ddl/text.sql`).
 const IDENTIFIER: &str = r#"(?:"_*"|(?:[\w$]|[^[:ascii:]])+)"#;
 
-/// What happens to DDL on the side that takes the writes.
+/// What happens to DDL on the publisher.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Policy {
-    /// It runs on the other side, too.
+    /// It is replicated.
     Carry,
-    /// It stays there, and whoever typed it gets a warning.
+    /// It is not replicated, and the client gets a warning.
     Warn,
     /// It fails.
     Refuse,
@@ -119,7 +119,7 @@ fn fill(mut script: String, schema: &str, subscriptions: [&str; 2]) -> String {
         .replace("{name}", r"{identifier}(?:\s*\.\s*{identifier})*")
         .replace("{identifier}", IDENTIFIER)
         .replace("{unusable}", identity::UNUSABLE)
-        .replace("{later}", &LATER_BYTES.to_string())
+        .replace("{later}", &MAX_INLINE_BYTES.to_string())
         .replace("{placeholder_role}", &list(&[PLACEHOLDER_ROLE]))
         .replace("{schema_name}", &list(&[schema]))
         .replace("{schema}", &ident(schema))
@@ -171,7 +171,7 @@ pub fn migrate(schema: &str, subscriptions: [&str; 2]) -> String {
     )
 }
 
-/// Closes the way to superuser that release d7a66c2 opened, until [`migrate`] can run: its trigger functions could be
+/// Closes the privilege escalation of release d7a66c2, until [`migrate`] can run: its trigger functions could be
 /// attached to any table. Triggers that users have created with them are dropped.
 pub fn protect_previous(schema: &str) -> String {
     fill(include_str!("ddl/protect_previous.sql").to_owned(), schema, [schema; 2])
@@ -194,10 +194,10 @@ pub fn drop_event_triggers(schema: &str) -> String {
     event_triggers(schema).map(drop).join("; ")
 }
 
-/// The tables that pgleap makes in the schema of the marks.
+/// The tables that pgleap creates in the marker's schema.
 pub const TABLES: [&str; 7] = ["marker", "ddl", "by_hand", "copied", "state", "local_changes", "shared"];
 
-/// Gives logins the timeouts back that they had. Run it before the schema is dropped.
+/// Restores the timeouts of login roles. Run it before the schema is dropped.
 pub fn give_timeouts_back(schema: &str) -> String {
     format!("SELECT {}.be_patient(false)", ident(schema))
 }
@@ -208,12 +208,12 @@ pub fn clean_up(schema: &str) -> String {
     format!("SELECT {0}.end_resyncs(), {0}.unwatch_truncates()", ident(schema))
 }
 
-/// Records what has changed in roles and the like on `side`, which takes the writes.
+/// Records changes of roles and other global objects on `side`, the publisher.
 pub fn share(schema: &str, side: &str) -> String {
     format!("SELECT {}.share({})", ident(schema), literal(side).trim_start())
 }
 
-/// Takes the present roles of `side` as known, before it takes the writes.
+/// Records the current roles of `side` as the baseline, before it becomes the publisher.
 pub fn forget_changes(schema: &str, side: &str) -> String {
     format!("SELECT {}.forget_changes({})", ident(schema), literal(side).trim_start())
 }

@@ -19,7 +19,7 @@ use crate::quote::{ident, literal};
 /// How long the trigger waits for a table that others use. Only DROP INDEX CONCURRENTLY makes it wait.
 const LOCK_TIMEOUT: &str = "100ms";
 
-/// The schema's comment, which says who made it.
+/// The schema's comment, which identifies it as pgleap's.
 pub const COMMENT: &str = "Made by pgleap: keeps UPDATE and DELETE working in tables that are published.";
 
 /// The schema for a publication's event trigger. It contains the functions, and the view of tables that need
@@ -28,10 +28,10 @@ pub fn schema(publication: &str) -> String {
     format!("{publication}_identity")
 }
 
-/// Statements after which a table may lack a usable identity. Those in `NAMED` name the tables that they
-/// changed. After those in `OTHERS` the trigger looks at every table. DROP TABLE is missing, because it is
+/// Statements after which a table may lack a usable identity. Those in `TABLE_TAGS` name the tables that they
+/// changed. After those in `OTHERS` the trigger checks every table. DROP TABLE is missing, because it is
 /// frequent and takes no column from another table.
-const NAMED: &str = "'CREATE TABLE', 'CREATE TABLE AS', 'SELECT INTO', 'ALTER TABLE', 'CREATE SCHEMA'";
+const TABLE_TAGS: &str = "'CREATE TABLE', 'CREATE TABLE AS', 'SELECT INTO', 'ALTER TABLE', 'CREATE SCHEMA'";
 const OTHERS: &str = "'ALTER TYPE', 'DROP INDEX', 'DROP TYPE', 'DROP DOMAIN', 'DROP EXTENSION', 'DROP SCHEMA', 'DROP FUNCTION', \
     'DROP COLLATION', 'DROP OPERATOR CLASS', 'DROP OPERATOR FAMILY', 'DROP OWNED'";
 
@@ -56,7 +56,7 @@ CROSS JOIN LATERAL (
 WHERE c.relkind = 'r' AND c.relpersistence = 'p' AND c.oid >= 16384
   AND NOT CASE c.relreplident WHEN 'd' THEN k.is_primary WHEN 'i' THEN k.is_identity WHEN 'f' THEN NOT g.generated ELSE false END";
 
-const SAFE: &str =
+const FUNCTION_OPTIONS: &str =
     "LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET standard_conforming_strings = on";
 
 /// The function of the event trigger.
@@ -64,10 +64,10 @@ fn after_ddl(publication: &str) -> String {
     let marks = ident(super::schema_of(publication));
     let schema = ident(&schema(publication));
     format!(
-        "CREATE OR REPLACE FUNCTION {schema}.after_ddl() RETURNS event_trigger {SAFE} SET client_min_messages = error SET jit = off SECURITY DEFINER AS $$
+        "CREATE OR REPLACE FUNCTION {schema}.after_ddl() RETURNS event_trigger {FUNCTION_OPTIONS} SET client_min_messages = error SET jit = off SECURITY DEFINER AS $$
 DECLARE changed oid[]; t record;
 BEGIN
-  IF tg_tag IN ({NAMED}) THEN
+  IF tg_tag IN ({TABLE_TAGS}) THEN
     changed := ARRAY(WITH RECURSIVE touched AS (
       SELECT objid FROM pg_event_trigger_ddl_commands() WHERE classid = 'pg_class'::regclass AND schema_name <> 'pg_temp'
       UNION SELECT i.inhrelid FROM touched JOIN pg_inherits i ON i.inhparent = objid) SELECT objid FROM touched);
@@ -83,7 +83,7 @@ BEGIN
     END;
   END LOOP;
 EXCEPTION WHEN OTHERS THEN
-  RAISE WARNING 'pgleap: replica identities were not looked at after %: %', tg_tag, SQLERRM;
+  RAISE WARNING 'pgleap: could not check replica identities after %: %', tg_tag, SQLERRM;
 END $$"
     )
 }
@@ -117,7 +117,7 @@ pub fn create(publication: &str) -> Vec<String> {
     // These need functions of their own, because SET LOCAL would last until the application's transaction
     // ends.
     let quiet = format!(
-        "{SAFE} SET session_replication_role = replica SET pgleap.local = 'internal' SET lock_timeout = '{LOCK_TIMEOUT}'"
+        "{FUNCTION_OPTIONS} SET session_replication_role = replica SET pgleap.local = 'internal' SET lock_timeout = '{LOCK_TIMEOUT}'"
     );
     let note = "'^pgleap: replica identity was (.), is (.)\\n?(.*)$'";
     vec![
@@ -155,7 +155,7 @@ END $$"
         after_ddl(publication),
         format!("REVOKE ALL ON ALL FUNCTIONS IN SCHEMA {schema} FROM PUBLIC"),
         format!(
-            "CREATE EVENT TRIGGER {trigger} ON ddl_command_end WHEN TAG IN ({NAMED}, {OTHERS}) EXECUTE FUNCTION {schema}.after_ddl()"
+            "CREATE EVENT TRIGGER {trigger} ON ddl_command_end WHEN TAG IN ({TABLE_TAGS}, {OTHERS}) EXECUTE FUNCTION {schema}.after_ddl()"
         ),
         // Fire also where tables are created with session_replication_role = replica.
         format!("ALTER EVENT TRIGGER {trigger} ENABLE ALWAYS"),
@@ -190,7 +190,7 @@ pub fn replace(publication: &str) -> String {
     format!("SELECT {}.replace_identity($1)", ident(&schema(publication)))
 }
 
-/// Gives one table (parameter 1 is its OID) its old identity back.
+/// Restores the replica identity of one table (parameter 1 is its OID).
 pub fn give_back(publication: &str) -> String {
     format!("SELECT {}.give_identity_back($1)", ident(&schema(publication)))
 }

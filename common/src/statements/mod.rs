@@ -1,4 +1,4 @@
-//! PURE: SQL that agents run and `pgleap plan` shows, so that both use the same text.
+//! SQL that agents run and `pgleap plan` shows, so that both use the same text.
 //!
 //! These functions quote names; callers pass them unquoted.
 
@@ -7,7 +7,7 @@ pub mod identity;
 
 use crate::quote::{ident, literal};
 
-/// The comment of the marks' schema, which says who made it.
+/// The comment of the marker's schema, which identifies it as pgleap's.
 pub const MARKER_COMMENT: &str = "Made by pgleap: how far one side of an upgrade has followed the other.";
 
 /// Publishes every present and future table of the database.
@@ -41,12 +41,12 @@ pub fn create_slot(name: &str, failover: bool) -> String {
     )
 }
 
-/// Writes a record after all slots. Recovery can stop before this record even if nobody else writes. The
+/// Writes a record after all slots. Recovery can stop before this record even on an idle server. The
 /// message is transactional, so that its commit is flushed. A non-transactional message may stay in the WAL
 /// buffers.
 pub const END_SLOTS: &str = "SELECT pg_logical_emit_message(true, 'pgleap', 'slots')::text";
 
-/// Creates the table of marks, with one row for each side. Repeating it changes nothing.
+/// Creates the marker table, with one row for each cluster. Idempotent.
 pub fn create_marker(schema: &str) -> Vec<String> {
     let schema = ident(schema);
     vec![
@@ -61,7 +61,7 @@ pub fn create_marker(schema: &str) -> Vec<String> {
     ]
 }
 
-/// The heartbeat of the side that takes the writes: `old` or `new`.
+/// The heartbeat of the publisher: `old` or `new`.
 ///
 /// It uses `clock_timestamp`, not `now`: a transaction may wait for the row, and its start time would then be
 /// too old.
@@ -80,7 +80,7 @@ pub struct Subscription<'a> {
     pub name: &'a str,
     /// How it connects to its publisher.
     pub conninfo: &'a str,
-    /// The publication that it follows.
+    /// Its publication.
     pub publication: &'a str,
     /// The slot on its publisher.
     pub slot: &'a str,
@@ -104,8 +104,8 @@ impl Subscription<'_> {
 
     /// The options that the subscriber's version knows.
     ///
-    /// `connect` stays off, because the publisher's list of tables may be newer than this side's: what was
-    /// created or renamed since arrives by replication. [`follow_tables`] subscribes to the tables of this side.
+    /// `connect` stays off, because the publisher's list of tables may be newer than the subscriber's: what was
+    /// created or renamed since arrives by replication. [`follow_tables`] subscribes to the local tables.
     ///
     /// `streaming = parallel` (the default since 18) lost transactions after a worker's failure in several
     /// minor releases, so pgleap never uses it. `origin` stays `any`, because otherwise a publisher's own
@@ -132,11 +132,11 @@ impl Subscription<'_> {
 }
 
 /// The tables of the session's database that are published once it has a publication for all tables. Without
-/// the working tables of pg_repack, which stay on their side.
+/// the working tables of pg_repack, which are not replicated.
 pub const PUBLISHABLE: &str = "SELECT c.oid, n.nspname::text, c.relname::text FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
     WHERE c.relkind = 'r' AND c.relpersistence = 'p' AND c.oid >= 16384 AND NOT (n.nspname = 'repack' AND c.relname ~ '^(log|table)_[0-9]+$')";
 
-/// Lets a subscription follow all tables of the session's database, without copying anything. Only for one that has
+/// Adds all tables of the session's database to a subscription, without copying them. Only for one that has
 /// skipped no change yet.
 pub fn follow_tables(subscription: &str) -> String {
     format!(
@@ -154,7 +154,7 @@ pub fn create_subscription_owner(name: &str) -> String {
     format!("CREATE ROLE {} SUPERUSER LOGIN", ident(name))
 }
 
-/// Lets that role write where [`close_database`] is in force.
+/// Allows that role to write despite [`close_database`].
 pub fn let_subscription_owner_write(name: &str) -> String {
     format!("ALTER ROLE {} SET {READ_ONLY} = off", ident(name))
 }
@@ -164,7 +164,7 @@ pub fn own_subscription(name: &str) -> String {
     format!("ALTER SUBSCRIPTION {0} OWNER TO {0}", ident(name))
 }
 
-/// On a side that follows, this setting keeps users from writing who may connect to a database.
+/// The setting that keeps read-only users from writing on the subscriber.
 pub const READ_ONLY: &str = "default_transaction_read_only";
 
 /// The setting next to it, which names the operation that closed the database.
@@ -216,7 +216,7 @@ mod tests {
         assert!(!old.contains("streaming") && !old.contains("origin"));
         assert!(
             !options(18, 15).contains("disable_on_error"),
-            "a crash of the publisher would end the following"
+            "a crash of the publisher would disable the subscription"
         );
         assert!(!options(15, 15).contains("origin"));
     }

@@ -13,11 +13,11 @@ use tokio_rustls::server::TlsStream;
 use super::identity::{Stamp, bytes, certificates, unusable};
 use super::{TlsError, TlsFiles};
 
-/// A certificate with its key. Renewed files come into force as soon as they fit each other.
+/// A certificate with its key. Renewed files are loaded as soon as they match.
 #[derive(Debug)]
 pub struct BrowserTls {
     files: TlsFiles,
-    in_force: Mutex<(Stamp, Arc<ServerConfig>)>,
+    current: Mutex<(Stamp, Arc<ServerConfig>)>,
 }
 
 impl BrowserTls {
@@ -26,7 +26,7 @@ impl BrowserTls {
     /// # Errors
     /// Names the file that cannot be read or used.
     pub fn load(files: TlsFiles) -> Result<BrowserTls, TlsError> {
-        Ok(BrowserTls { in_force: Mutex::new((files.stamp(), read(&files)?)), files })
+        Ok(BrowserTls { current: Mutex::new((files.stamp(), read(&files)?)), files })
     }
 
     pub(crate) async fn accept(&self, tcp: TcpStream) -> io::Result<TlsStream<TcpStream>> {
@@ -34,15 +34,15 @@ impl BrowserTls {
     }
 
     fn newest(&self) -> Arc<ServerConfig> {
-        let mut in_force = self.in_force.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         let stamp = self.files.stamp();
-        if std::mem::replace(&mut in_force.0, stamp) != stamp {
+        if std::mem::replace(&mut current.0, stamp) != stamp {
             match read(&self.files) {
-                Ok(renewed) => in_force.1 = renewed,
-                Err(error) => tracing::warn!(%error, "the web page keeps its former certificate"),
+                Ok(renewed) => current.1 = renewed,
+                Err(error) => tracing::warn!(%error, "could not reload the web page's certificate; keeping the current one"),
             }
         }
-        in_force.1.clone()
+        current.1.clone()
     }
 }
 

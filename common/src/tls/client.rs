@@ -1,5 +1,4 @@
-//! Connects. Every attempt presents the certificate in force at that moment, also when a channel reconnects
-//! on its own.
+//! TLS clients. Every connection attempt presents the current certificate, also when a channel reconnects.
 
 use std::future::Future;
 use std::io;
@@ -21,21 +20,15 @@ use pgleap_proto::bounds;
 
 /// The endpoint for a `host:port`. Its scheme is "http", because pgleap adds TLS itself and not through
 /// tonic.
-///
-/// # Errors
-/// When the address is no `host:port`.
 pub fn endpoint(address: &str) -> Result<Endpoint, Error> {
-    let said = Endpoint::from_shared(format!("https://{address}"))?;
-    let endpoint = Endpoint::from_shared(format!("http://{address}"))?.origin(said.uri().clone());
+    let https = Endpoint::from_shared(format!("https://{address}"))?;
+    let endpoint = Endpoint::from_shared(format!("http://{address}"))?.origin(https.uri().clone());
     Ok(endpoint.http2_max_header_list_size(bounds::MAX_ANSWER_HEADER_BYTES))
 }
 
 impl TlsIdentity {
     /// Connects to an [`endpoint`]. It trusts only the fleet's CAs, and accepts only the server that is
     /// meant: the agent of a host, or any coordinator (`name` does not matter then).
-    ///
-    /// # Errors
-    /// When there is no connection, or another server answers.
     pub async fn connect(&self, endpoint: &Endpoint, role: Role, name: &str) -> Result<Channel, Error> {
         endpoint.connect_with_connector(Connector::new(self, role, name)).await
     }
@@ -82,10 +75,10 @@ pub(super) async fn dial(
     let host = uri.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
     let tcp = TcpStream::connect((host, uri.port_u16().unwrap_or(443))).await?;
     tcp.set_nodelay(true)?;
-    let connector = TlsConnector::from(identity.in_force().client.clone());
+    let connector = TlsConnector::from(identity.current().client.clone());
     let tls = connector.connect(name, tcp).await?;
     if tls.get_ref().1.alpn_protocol() != Some(H2) {
-        return Err(io::Error::other("the other side does not speak HTTP/2"));
+        return Err(io::Error::other("the server does not support HTTP/2"));
     }
     Ok(tls)
 }

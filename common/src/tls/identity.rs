@@ -1,7 +1,7 @@
-//! A holder's certificate, key and CAs. When the files change, the new ones come into force.
+//! A holder's certificate, key and CAs, which are reloaded when their files change.
 //!
-//! They apply to new connections; existing ones continue. New files that cannot be used, or that belong to
-//! somebody else, cause one warning and are ignored: the old ones stay in force.
+//! A reload affects only new connections. Files that are invalid or belong to another holder cause one
+//! warning and are ignored.
 
 use std::fmt;
 use std::os::unix::fs::MetadataExt as _;
@@ -21,11 +21,11 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 use super::{Peer, TlsError};
 
 /// How often the files are checked for changes.
-const LOOK: Duration = Duration::from_secs(1);
-/// A certificate that ends within this time causes a warning.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// A certificate that expires within this time causes a warning.
 pub const ENDS_SOON: Duration = Duration::from_secs(14 * 24 * 60 * 60);
 /// Time between two such warnings.
-const WARN_AGAIN: Duration = Duration::from_secs(24 * 60 * 60);
+const WARN_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 /// The name of HTTP/2 in TLS's protocol negotiation.
 pub(super) const H2: &[u8] = b"h2";
 
@@ -40,14 +40,14 @@ pub struct TlsFiles {
     pub key: PathBuf,
 }
 
-/// A holder's certificate and key with the CAs that it trusts, as they are in force now. Cheap to clone. All
-/// clones follow the files once one of them is [watched](TlsIdentity::watch).
+/// A holder's current certificate, key and trusted CAs. Cheap to clone. All clones are reloaded once one of
+/// them is [watched](TlsIdentity::watch).
 #[derive(Clone)]
 pub struct TlsIdentity(Arc<Shared>);
 
 struct Shared {
     files: TlsFiles,
-    in_force: RwLock<Arc<Loaded>>,
+    current: RwLock<Arc<Loaded>>,
     /// Permissions that the key's file must not have.
     forbidden: AtomicU32,
 }
@@ -89,8 +89,8 @@ impl TlsFiles {
     /// # Errors
     /// Names the file that cannot be read or used.
     pub fn load(&self) -> Result<TlsIdentity, TlsError> {
-        let in_force = RwLock::new(Arc::new(self.read()?));
-        Ok(TlsIdentity(Arc::new(Shared { files: self.clone(), in_force, forbidden: AtomicU32::new(0) })))
+        let current = RwLock::new(Arc::new(self.read()?));
+        Ok(TlsIdentity(Arc::new(Shared { files: self.clone(), current, forbidden: AtomicU32::new(0) })))
     }
 
     pub(super) fn check_key(&self, forbidden: u32) -> Result<(), TlsError> {
@@ -114,7 +114,7 @@ impl TlsFiles {
         }
         let chain = certificates(&self.certificate)?;
         let key = PrivateKeyDer::from_pem_slice(&bytes(&self.key)?).map_err(|e| unusable(&self.key, e))?;
-        let leaf = chain.first().ok_or_else(|| unusable(&self.certificate, "it holds no certificate"))?;
+        let leaf = chain.first().ok_or_else(|| unusable(&self.certificate, "the file contains no certificate"))?;
         let (peer, ends) = (Peer::from_der(leaf)?, ends(leaf).map_err(|e| unusable(&self.certificate, e))?);
         let (client, server) = configs(&provider, roots, chain, key).map_err(|e| {
             let key = self.key.display();
@@ -143,7 +143,7 @@ pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, 
     let bytes = bytes(path)?;
     let list: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&bytes).collect();
     let list = list.map_err(|e| unusable(path, e))?;
-    if list.is_empty() { Err(unusable(path, "it holds no certificate")) } else { Ok(list) }
+    if list.is_empty() { Err(unusable(path, "the file contains no certificate")) } else { Ok(list) }
 }
 
 fn ends(leaf: &CertificateDer<'_>) -> Result<SystemTime, String> {
@@ -190,33 +190,33 @@ impl TlsIdentity {
 
     /// Role and name of this identity.
     pub fn peer(&self) -> Peer {
-        self.in_force().peer.clone()
+        self.current().peer.clone()
     }
 
-    /// When its certificate ends.
+    /// When its certificate expires.
     pub fn ends(&self) -> SystemTime {
-        self.in_force().ends
+        self.current().ends
     }
 
-    /// The time until its certificate ends, if that is so short that somebody should renew it.
+    /// The time until its certificate expires, if it is due for renewal.
     pub fn ends_soon(&self) -> Option<Duration> {
         let left = self.ends().duration_since(SystemTime::now()).unwrap_or_default();
         (left < ENDS_SOON).then_some(left)
     }
 
-    pub(super) fn in_force(&self) -> Arc<Loaded> {
-        self.0.in_force.read().unwrap_or_else(PoisonError::into_inner).clone()
+    pub(super) fn current(&self) -> Arc<Loaded> {
+        self.0.current.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Follows the files from now on and warns when the certificate ends soon. The task ends when the last
-    /// clone is dropped.
+    /// Reloads the files when they change, and warns when the certificate expires soon. The task ends when the
+    /// last clone is dropped.
     pub fn watch(&self) {
-        tokio::spawn(follow(Arc::downgrade(&self.0)));
+        tokio::spawn(watch_files(Arc::downgrade(&self.0)));
     }
 }
 
-async fn follow(shared: Weak<Shared>) {
-    let mut ticks = tokio::time::interval(LOOK);
+async fn watch_files(shared: Weak<Shared>) {
+    let mut ticks = tokio::time::interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let (mut before, mut refused, mut warned) = (None, None, None::<Instant>);
     loop {
@@ -224,39 +224,39 @@ async fn follow(shared: Weak<Shared>) {
         let Some(shared) = shared.upgrade() else { return };
         let identity = TlsIdentity(shared);
         let stamp = identity.0.files.stamp();
-        // Wait until the files have stayed the same for one interval, because somebody may be writing them.
+        // The files may still be being written, so wait until they are unchanged for one interval.
         let settled = before.replace(stamp) == Some(stamp);
-        if settled && stamp != identity.in_force().stamp && refused != Some(stamp) {
-            match take_up(&identity) {
+        if settled && stamp != identity.current().stamp && refused != Some(stamp) {
+            match reload(&identity) {
                 Ok(()) => warned = None,
                 Err(error) => {
                     refused = Some(stamp);
                     let dir = identity.0.files.ca.parent().unwrap_or(Path::new("")).display();
-                    tracing::warn!(%error, "the new certificate in {dir} is not taken, the one in force stays");
+                    tracing::warn!(%error, "could not reload the certificate in {dir}; keeping the current one");
                 }
             }
         }
         if let Some(left) = identity.ends_soon()
-            && warned.is_none_or(|at| at.elapsed() >= WARN_AGAIN)
+            && warned.is_none_or(|at| at.elapsed() >= WARN_INTERVAL)
         {
             warned = Some(Instant::now());
             let (peer, hours) = (identity.peer(), left.as_secs() / 3600);
-            tracing::warn!(holder = %peer, hours, "the certificate ends soon: renew it with `pgleap pki issue`; it is taken up without restart");
+            tracing::warn!(holder = %peer, hours, "the certificate expires soon; renew it with \"pgleap pki issue\" (no restart is needed)");
         }
     }
 }
 
-pub(super) fn take_up(identity: &TlsIdentity) -> Result<(), TlsError> {
+pub(super) fn reload(identity: &TlsIdentity) -> Result<(), TlsError> {
     identity.0.files.check_key(identity.0.forbidden.load(Relaxed))?;
     let new = identity.0.files.read()?;
-    let old = identity.in_force();
+    let old = identity.current();
     if new.peer != old.peer {
-        return Err(TlsError::Role(format!("it is {}'s, and this is {}", new.peer, old.peer)));
+        return Err(TlsError::Role(format!("it belongs to {}, not to {}", new.peer, old.peer)));
     }
     if new.ends <= SystemTime::now() {
-        return Err(TlsError::Role("it has ended already".to_owned()));
+        return Err(TlsError::Role("it has expired".to_owned()));
     }
-    tracing::info!(holder = %new.peer, "a new certificate is in force for new connections");
-    *identity.0.in_force.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(new);
+    tracing::info!(holder = %new.peer, "reloaded the certificate; new connections use it");
+    *identity.0.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(new);
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! One HTTP/2 connection for the calls to one server. tonic's `Channel` keeps a second queue for each
-//! connection and connects anew by itself; a coordinator with a thousand agents keeps a thousand connections
-//! and opens a closed one anew when it is needed.
+//! connection and reconnects automatically. A coordinator can have a thousand connections to agents, and
+//! reconnects only on demand.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -24,20 +24,17 @@ pub struct Link {
     authority: Authority,
 }
 
-/// How often an idle connection is probed, and how long the answer may take.
+/// How often an idle connection is probed, and the timeout of a probe.
 #[derive(Debug, Clone, Copy)]
 pub struct KeepAlive {
     /// Time between two probes.
-    pub every: Duration,
-    /// Longest wait for the answer. The connection is closed then.
-    pub answer: Duration,
+    pub interval: Duration,
+    /// Timeout of a probe, after which the connection is closed.
+    pub timeout: Duration,
 }
 
 impl TlsIdentity {
     /// Connects to the `host:port` of a server, as [`TlsIdentity::connect`] does.
-    ///
-    /// # Errors
-    /// When there is no connection, or another server answers.
     pub async fn link(
         &self,
         address: &str,
@@ -52,8 +49,8 @@ impl TlsIdentity {
         http2
             .timer(TokioTimer::new())
             .max_header_list_size(bounds::MAX_ANSWER_HEADER_BYTES)
-            .keep_alive_interval(keep_alive.every)
-            .keep_alive_timeout(keep_alive.answer)
+            .keep_alive_interval(keep_alive.interval)
+            .keep_alive_timeout(keep_alive.timeout)
             .keep_alive_while_idle(true);
         let (requests, connection) =
             http2.handshake(TokioIo::new(stream)).await.map_err(std::io::Error::other)?;
@@ -61,7 +58,7 @@ impl TlsIdentity {
         // was open then gets the error.
         tokio::spawn(async move { drop(connection.await) });
         let authority =
-            origin.authority().cloned().ok_or_else(|| std::io::Error::other("it names no host"))?;
+            origin.authority().cloned().ok_or_else(|| std::io::Error::other("the address has no host"))?;
         Ok(Link { requests, authority })
     }
 }
@@ -79,7 +76,7 @@ impl Service<Request<Body>> for Link {
     type Future = Pin<Box<dyn Future<Output = Result<Response<Body>, Status>> + Send>>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Status>> {
-        // A closed connection answers the request with the reason.
+        // On a closed connection, the request fails with the reason.
         Poll::Ready(Ok(()))
     }
 
@@ -92,15 +89,15 @@ impl Service<Request<Body>> for Link {
             Ok(uri) => uri,
             Err(error) => return Box::pin(async move { Err(Status::internal(error.to_string())) }),
         };
-        let answer = self.requests.send_request(Request::from_parts(head, body));
+        let response = self.requests.send_request(Request::from_parts(head, body));
         Box::pin(async move {
-            let answer = answer.await.map_err(|error| {
+            let response = response.await.map_err(|error| {
                 if error.is_canceled() || error.is_closed() {
                     return Status::unavailable("the connection was closed");
                 }
                 Status::from_error(Box::new(error))
             });
-            Ok(answer?.map(Body::new))
+            Ok(response?.map(Body::new))
         })
     }
 }

@@ -11,7 +11,7 @@ use x509_parser::prelude::{GeneralName, X509Certificate};
 pub struct Certificate {
     /// Distinguished name of the holder.
     pub subject: String,
-    /// Distinguished name of whoever has signed it.
+    /// Distinguished name of the issuer.
     pub issuer: String,
     /// Its alternative host names and addresses, and its common names.
     pub names: Vec<String>,

@@ -1,4 +1,4 @@
-//! Accepts connections: mutual TLS with the certificate in force. The number of connections is limited, and
+//! Accepts connections: mutual TLS with the current certificate. The number of connections is limited, and
 //! so is the time to present a certificate. Refused connections are counted, with a warning at most once a
 //! minute.
 
@@ -24,7 +24,7 @@ use pgleap_proto::bounds;
 /// Shortest time between two warnings about refused connections.
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
 /// How long to wait after an error that no peer caused, such as a lack of file descriptors.
-const PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Connections whose peers have presented their certificate.
 pub type Incoming = ReceiverStream<io::Result<Connection>>;
@@ -94,8 +94,8 @@ async fn accept(
         let (tcp, peer) = match next {
             Ok(next) => next,
             Err(error) => {
-                refusals.record(None, &format!("accepting a connection: {error}"));
-                tokio::time::sleep(PAUSE).await;
+                refusals.record(None, &format!("could not accept a connection: {error}"));
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             }
         };
@@ -106,7 +106,7 @@ async fn accept(
         let (identity, connections) = (identity.clone(), connections.clone());
         let (refusals, accepted) = (refusals.clone(), accepted.clone());
         tokio::spawn(async move {
-            match welcome(&identity, tcp, peer, &connections).await {
+            match handshake(&identity, tcp, peer, &connections).await {
                 // An error means that the server has ended; the connection is then closed.
                 Ok(connection) => drop(accepted.send(Ok(connection)).await),
                 Err(why) => refusals.record(Some(peer), &why),
@@ -116,17 +116,17 @@ async fn accept(
     }
 }
 
-async fn welcome(
+async fn handshake(
     identity: &TlsIdentity,
     tcp: TcpStream,
     peer: SocketAddr,
     connections: &Arc<ConnectionLimit>,
 ) -> Result<Connection, String> {
     tcp.set_nodelay(true).map_err(|e| e.to_string())?;
-    let acceptor = TlsAcceptor::from(identity.in_force().server.clone());
-    let shaken = tokio::time::timeout(bounds::HANDSHAKE, acceptor.accept(tcp)).await;
-    let late = |_| format!("no certificate within {} s", bounds::HANDSHAKE.as_secs());
-    let tls = shaken.map_err(late)?.map_err(|e| format!("no mutual TLS: {e}"))?;
+    let acceptor = TlsAcceptor::from(identity.current().server.clone());
+    let result = tokio::time::timeout(bounds::HANDSHAKE, acceptor.accept(tcp)).await;
+    let timed_out = |_| format!("no certificate within {} s", bounds::HANDSHAKE.as_secs());
+    let tls = result.map_err(timed_out)?.map_err(|e| format!("TLS handshake failed: {e}"))?;
     let permit = connections.try_acquire(peer.ip()).ok_or("too many connections")?;
     Ok(Connection { tls, _permit: permit })
 }

@@ -1,4 +1,4 @@
-//! Which new files come into force and which do not, tested with real files.
+//! Reloading of certificate files.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, SanType, date_time_ymd};
 
-use super::identity::take_up;
+use super::identity::reload;
 use super::*;
 
 struct Directory {
@@ -43,14 +43,14 @@ impl Directory {
 }
 
 #[test]
-fn what_cannot_be_used_is_not_taken_and_the_old_one_stays() {
+fn invalid_files_are_not_reloaded() {
     let directory = Directory::new();
     directory.issue("agent/db1", 2090);
     let identity = directory.load().unwrap();
-    let before = identity.in_force();
+    let before = identity.current();
     let refused = |what: &str| {
-        let error = take_up(&identity).unwrap_err().to_string();
-        assert!(std::ptr::eq(&*identity.in_force(), &*before), "{what}");
+        let error = reload(&identity).unwrap_err().to_string();
+        assert!(std::ptr::eq(&*identity.current(), &*before), "{what}");
         error
     };
     // Another key than the certificate's: half of a pair is written.
@@ -72,7 +72,7 @@ fn what_cannot_be_used_is_not_taken_and_the_old_one_stays() {
     directory.issue("agent/db2", 2090);
     assert!(refused("another holder").contains("agent db2"));
     directory.issue("agent/db1", 2020);
-    assert!(refused("one that has ended").contains("ended"));
+    assert!(refused("an expired certificate").contains("expired"));
 
     directory.issue("agent/db1", 2091);
     let readable = fs::Permissions::from_mode(0o640);
@@ -80,7 +80,7 @@ fn what_cannot_be_used_is_not_taken_and_the_old_one_stays() {
     assert!(identity.forbid(0o077).unwrap_err().to_string().contains("has mode 640"));
     assert!(refused("a key that others can read").contains("chmod 600"));
     identity.forbid(0o027).unwrap();
-    take_up(&identity).unwrap();
+    reload(&identity).unwrap();
     assert!(identity.ends() > before.ends);
     assert_eq!(identity.ends_soon(), None);
 }
@@ -92,7 +92,7 @@ fn two_cas_are_trusted_when_the_file_holds_two() {
     let both = [one.ca.pem(), other.ca.pem()].concat();
     fs::write(one.path("ca.crt"), both).unwrap();
     assert!(one.load().is_ok());
-    // The second is cut off: neither is taken for the whole.
+    // A file whose second certificate is truncated is rejected as a whole.
     let torn = [one.ca.pem(), other.ca.pem()[..200].to_owned()].concat();
     fs::write(one.path("ca.crt"), torn).unwrap();
     assert!(one.load().is_err());

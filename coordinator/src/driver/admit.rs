@@ -37,7 +37,7 @@ impl AdmissionTask {
                 }
                 Err(unreachable) => {
                     self.context.live.waits(&self.context.operation, "", |since: Timestamp| {
-                        unreachable.with_detail(format!(
+                        unreachable.with_code(Code::QueuedCheckUnavailable).with_detail(format!(
                             "The operation has been waiting since {since:.0}, and starts automatically when the \
                              agent responds."
                         ))

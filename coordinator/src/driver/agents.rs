@@ -27,7 +27,7 @@ use crate::raft::Raft;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often an idle connection is probed, and how long the answer may take. The coordinator notices a dead
 /// host within the sum of both.
-const KEEPALIVE: KeepAlive = KeepAlive { every: Duration::from_secs(5), answer: Duration::from_secs(5) };
+const KEEPALIVE: KeepAlive = KeepAlive { interval: Duration::from_secs(5), timeout: Duration::from_secs(5) };
 
 /// How many clusters are inspected at the same time. The facts are large, and hundreds of operations may ask at once.
 const MAX_CONCURRENT_INSPECTIONS: usize = 16;
@@ -104,7 +104,7 @@ impl Agents {
 
     /// Waits until another cluster may be inspected. The caller keeps the result as long as it has the facts.
     pub async fn turn_to_inspect(&self) -> Option<SemaphorePermit<'_>> {
-        // An error would mean that the semaphore is closed, and nobody closes it.
+        // The semaphore is never closed, so this cannot fail.
         self.inspecting.acquire().await.ok()
     }
 

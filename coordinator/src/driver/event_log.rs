@@ -93,7 +93,7 @@ mod tests {
         let logged = logged.with_filter(
             Targets::new().with_target("pgleap_coordinator::driver::event_log", LevelFilter::INFO),
         );
-        // For all threads: whether anybody listens to a line at all is remembered by the first that comes to it, another test perhaps.
+        // Global, because tracing caches a callsite's interest when any test first reaches it.
         tracing::subscriber::set_global_default(tracing_subscriber::registry().with(logged)).unwrap();
         let fixture = Fixture::new().await;
         let coordinator = fixture.coordinator();

@@ -227,7 +227,7 @@ impl Live {
                 live.lines.pop_front();
             }
             live.lines.push_back(line.clone());
-            // An error only means that nobody is listening.
+            // An error only means that there is no receiver.
             let _ = self.lines.send(line);
         }
     }

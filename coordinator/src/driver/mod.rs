@@ -56,7 +56,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
 pub use agents::{Agents, Connect, IsClosed, Link, Unreachable};
-pub(crate) use apply_check::{observe, observe_with};
+pub(crate) use apply_check::{observe, observe_with, wait_until_applied};
 pub(crate) use carry::carry_over;
 pub use errors::{status_diagnostic, unreachable_code};
 pub use failover_check::{FailoverVerdict, observe_all_nodes};
@@ -329,8 +329,7 @@ impl Driver {
         }
     }
 
-    /// After a change of term: aborts every task and forgets what was seen, so that the next pass looks at
-    /// everything again.
+    /// After a change of term: aborts every task and clears the cache, so that the next pass checks everything.
     fn abort_all(&mut self) {
         for known in self.known.values() {
             known.running.values().for_each(AbortHandle::abort);

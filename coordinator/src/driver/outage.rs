@@ -46,7 +46,7 @@ impl StepTask {
         let turn = self
             .context
             .agents
-            .turn(&format!("start of the new leader of {}", self.context.known()?.plan.cluster));
+            .turn(&format!("start of the new primary of {}", self.context.known()?.plan.cluster));
         let _turn = turn.lock().await;
         let (step, _) = self.outage().await.filter(|(_, outage)| outage.stopped)?;
         let starter = StepTask { step, ..self.clone() };

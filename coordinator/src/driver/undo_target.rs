@@ -101,6 +101,6 @@ mod tests {
             |running, in_recovery| Some(ObserveReply { running, in_recovery, ..ObserveReply::default() });
         assert_eq!(leader(&[(&a, observed(true, true)), (&b, observed(true, false))]), Some(&b));
         assert_eq!(leader(&[(&a, observed(true, false)), (&b, observed(true, false))]), None, "two");
-        assert_eq!(leader(&[(&a, observed(false, false)), (&b, None)]), None, "nobody");
+        assert_eq!(leader(&[(&a, observed(false, false)), (&b, None)]), None, "no primary");
     }
 }

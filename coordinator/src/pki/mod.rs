@@ -35,7 +35,7 @@ pub enum PkiError {
         /// Why it cannot be read.
         source: std::io::Error,
     },
-    /// A file that is no CA's certificate.
+    /// A file that is not a CA certificate.
     NotCa {
         /// The file.
         path: PathBuf,
@@ -156,12 +156,12 @@ fn bundle(cas: &[PathBuf]) -> Result<String, PkiError> {
             let pem = pem.map_err(|e| unusable(e.to_string()))?;
             let certificate = pem.parse_x509().map_err(|e| unusable(e.to_string()))?;
             if !certificate.is_ca() {
-                return Err(unusable("it is a certificate, but not a CA's".to_owned()));
+                return Err(unusable("not a CA certificate".to_owned()));
             }
             found += 1;
         }
         if found == 0 {
-            return Err(unusable("it holds no certificate".to_owned()));
+            return Err(unusable("the file contains no certificate".to_owned()));
         }
         bundle.push_str(text.trim_end());
         bundle.push('\n');
@@ -209,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_issued_certificate_says_who_holds_it() {
+    fn issued_certificate_has_role_and_name() {
         let dir = tempfile::tempdir().unwrap();
         let now = Timestamp::now();
         init(dir.path(), now).unwrap();
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_holder_can_trust_several_cas_and_nothing_that_is_none() {
+    fn trust_accepts_several_cas_and_nothing_else() {
         let dir = tempfile::tempdir().unwrap();
         let [old, new, out] = ["old", "new", "out"].map(|name| dir.path().join(name));
         init(&old, Timestamp::now()).unwrap();
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_names_that_are_no_host_names_and_dirs_without_ca() {
+    fn invalid_names_and_missing_ca_are_refused() {
         let dir = tempfile::tempdir().unwrap();
         let out = dir.path().join("x");
         let issue = |name| issue(dir.path(), Role::Agent, name, &out, 1, &[], Timestamp::now());

@@ -1,9 +1,9 @@
-//! Checks who may ask for what, and writes refusals into the audit log before they are answered.
+//! Authorizes requests, and writes refusals to the audit log before they are returned.
 //!
 //! The state itself records commands (`state::audit`). This module records requests that never become
-//! commands: the role was wrong, the request made no sense, or the cluster was not ready. Only the leader
-//! writes these entries. Other members send the caller to the leader before they judge a request. Some
-//! requests are answered by any member; a refusal by one that does not lead is only a warning in its own log.
+//! commands: the role was wrong, the request was invalid, or the cluster was not ready. Only the leader writes
+//! these entries, and followers redirect callers to it before they check a request. For the few requests that
+//! any member serves, a follower's refusal is only a warning in its own log.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -21,20 +21,19 @@ use pgleap_core::state::{Command, Rejection};
 
 /// The roles that may change things.
 pub const CHANGE: &[Role] = &[Role::Operator];
-/// The roles that may look.
+/// The roles that may read.
 pub const LOOK: &[Role] = &[Role::Operator, Role::Viewer];
 
 /// After the first refusal of one person and verb, further ones are only counted for this time.
-const COUNTED: Duration = Duration::from_secs(50);
+const AGGREGATION_WINDOW: Duration = Duration::from_secs(50);
 /// How often the counted refusals are checked.
-const LOOK_AGAIN: Duration = Duration::from_secs(5);
+const FLUSH_INTERVAL: Duration = Duration::from_secs(5);
 /// How many pairs of person and verb are counted separately. Further ones are counted together.
-const TOLD_APART: usize = 256;
-/// How long an answer waits for its audit entry. After that the refusal is answered even if no majority has
-/// taken the entry.
-const ENTRY: Duration = Duration::from_secs(2);
-/// Stands for a caller whose certificate names no role.
-const NOBODY: &str = "a certificate without a role";
+const MAX_COUNTERS: usize = 256;
+/// How long a refusal waits for its audit entry to be committed. After that it is returned anyway.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The name of a caller whose certificate has no role.
+const UNKNOWN_CALLER: &str = "a certificate without a role";
 
 /// A request that the audit log can describe.
 pub trait Audited {
@@ -65,7 +64,7 @@ struct Counted {
     more: u64,
 }
 
-/// A request that the caller may make.
+/// An authorized request.
 #[derive(Debug)]
 pub struct Asked {
     /// The caller.
@@ -115,7 +114,7 @@ impl Auditor {
         note: Note,
     ) -> Result<Peer, Status> {
         let peer = Peer::of(request);
-        let by = peer.as_ref().map_or_else(|_| NOBODY.to_owned(), Peer::to_string);
+        let by = peer.as_ref().map_or_else(|_| UNKNOWN_CALLER.to_owned(), Peer::to_string);
         match peer.and_then(|peer| peer.require(roles, what)) {
             Ok(peer) => Ok(peer),
             Err(status) => {
@@ -129,10 +128,10 @@ impl Auditor {
         }
     }
 
-    /// Records an action that is no command of the log.
+    /// Records an action that is not a command of the log.
     ///
     /// # Errors
-    /// When the entry cannot be written. The caller must not carry the action out then.
+    /// The entry could not be written, so the caller must not perform the action.
     pub async fn done(&self, asked: &Asked) -> Result<(), Status> {
         let command = Command::Audit { note: asked.note.clone() };
         let request_id = (!asked.request_id.is_empty()).then(|| asked.request_id.clone());
@@ -157,7 +156,7 @@ impl Auditor {
     fn first(&self, by: &str, note: &Note) -> Option<String> {
         let mut counted = self.counted.lock().unwrap_or_else(PoisonError::into_inner);
         let mut key = (by.to_owned(), note.verb.clone());
-        if !counted.contains_key(&key) && counted.len() >= TOLD_APART {
+        if !counted.contains_key(&key) && counted.len() >= MAX_COUNTERS {
             key = ("others".to_owned(), "several".to_owned());
         }
         if let Some(known) = counted.get_mut(&key) {
@@ -189,22 +188,22 @@ impl Auditor {
         if !request_id.is_empty() {
             note.detail = format!("{} (request {request_id})", note.detail).trim_start().to_owned();
         }
-        let noted = timeout(ENTRY, self.raft.propose(by, None, Command::Audit { note })).await;
+        let noted = timeout(COMMIT_TIMEOUT, self.raft.propose(by, None, Command::Audit { note })).await;
         match noted {
             Ok(Ok(_)) => {}
-            Ok(Err(error)) => tracing::warn!(by, %error, "the refusal is not in the audit log"),
+            Ok(Err(error)) => tracing::warn!(by, %error, "could not write the refusal to the audit log"),
             Err(_) => {
-                tracing::warn!(by, "the refusal is not in the audit log yet: no majority took it in time")
+                tracing::warn!(by, "timed out waiting for the refusal's audit entry to be committed")
             }
         }
     }
 
     /// Writes entries for counted refusals, until `stop` is cancelled.
     pub async fn run(self, stop: CancellationToken) {
-        let mut ticks = interval(LOOK_AGAIN);
+        let mut ticks = interval(FLUSH_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while stop.run_until_cancelled(ticks.tick()).await.is_some() {
-            self.flush(COUNTED).await;
+            self.flush(AGGREGATION_WINDOW).await;
         }
         self.flush(Duration::ZERO).await;
     }
@@ -230,10 +229,10 @@ fn within_bounds(note: &Note, request_id: &str) -> Result<(), Status> {
         ("the name in the request", &note.subject, bounds::MAX_NAME_BYTES),
         ("the request", &note.detail, bounds::MAX_NAME_BYTES),
     ];
-    match parts.into_iter().find(|(_, text, most)| text.len() > *most) {
+    match parts.into_iter().find(|(_, text, max)| text.len() > *max) {
         None => Ok(()),
-        Some((what, text, most)) => Err(Status::invalid_argument(format!(
-            "{what} has {} bytes, at most {most} are possible; nothing was changed",
+        Some((what, text, max)) => Err(Status::invalid_argument(format!(
+            "{what} has {} bytes, but the maximum is {max}; nothing was changed",
             text.len()
         ))),
     }
@@ -250,11 +249,8 @@ fn shortened(status: Status) -> Status {
 }
 
 impl Asked {
-    /// Turns the result into the answer. Records a refusal unless the log has done so, or the client only has
-    /// to send the request again, perhaps to another member.
-    ///
-    /// # Errors
-    /// The refusal itself.
+    /// Turns the result into the response. Records a refusal unless the log has done so, or the client only
+    /// has to retry, perhaps on another member.
     pub async fn answer<T>(self, result: Result<T, Status>) -> Result<Response<T>, Status> {
         use std::error::Error as _;
         let status = match result {
@@ -278,7 +274,7 @@ mod tests {
     use crate::testing::open_raft;
 
     #[tokio::test]
-    async fn a_flood_of_refusals_is_a_few_entries_and_each_is_counted() {
+    async fn repeated_refusals_are_counted_in_few_entries() {
         let dir = tempfile::tempdir().unwrap();
         let (raft, _thread) = open_raft(&dir.path().join("data"));
         let auditor = Auditor::new(raft.clone());
@@ -291,9 +287,9 @@ mod tests {
         auditor.refused("operator alice", "", note).await;
         auditor.flush(Duration::ZERO).await;
         let state = raft.read().await.unwrap().state;
-        let told: Vec<(String, u64)> =
+        let entries: Vec<(String, u64)> =
             state.audit.entries().map(|entry| (entry.note.verb.clone(), entry.note.count)).collect();
-        assert_eq!(told, [("cancel".to_owned(), 1000), ("retry".to_owned(), 1)]);
+        assert_eq!(entries, [("cancel".to_owned(), 1000), ("retry".to_owned(), 1)]);
         assert_eq!(state.applied - before, 3);
     }
 
@@ -302,12 +298,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (raft, _thread) = open_raft(&dir.path().join("data"));
         let auditor = Auditor::new(raft.clone());
-        for n in 0..TOLD_APART + 50 {
+        for n in 0..MAX_COUNTERS + 50 {
             assert_eq!(
                 auditor.first(&format!("viewer v{n}"), &Note::new("cancel", "", "x", "")).is_some(),
-                n <= TOLD_APART
+                n <= MAX_COUNTERS
             );
         }
-        assert_eq!(auditor.counted.lock().unwrap().len(), TOLD_APART + 1);
+        assert_eq!(auditor.counted.lock().unwrap().len(), MAX_COUNTERS + 1);
     }
 }

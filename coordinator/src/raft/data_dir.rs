@@ -11,29 +11,29 @@ pub const FILE_NAME: &str = "coordinator.redb";
 
 /// Creates the directory (mode 0700) if it is absent, and checks that only this user can enter it.
 pub(super) fn prepare(path: &Path) -> Result<PathBuf, RaftError> {
-    let wrong = |why: String| RaftError::DataDir { path: path.to_owned(), why };
+    let invalid = |why: String| RaftError::DataDir { path: path.to_owned(), why };
     if !path.exists() {
         DirBuilder::new()
             .recursive(true)
             .mode(0o700)
             .create(path)
-            .map_err(|e| wrong(format!("cannot be created: {e}")))?;
+            .map_err(|e| invalid(format!("could not be created: {e}")))?;
     }
-    let meta = std::fs::metadata(path).map_err(|e| wrong(e.to_string()))?;
+    let meta = std::fs::metadata(path).map_err(|e| invalid(e.to_string()))?;
     if !meta.is_dir() {
-        return Err(wrong("is not a directory; name another with --data-dir".into()));
+        return Err(invalid("not a directory; specify another with --data-dir".into()));
     }
     let user = nix::unistd::geteuid().as_raw();
     if meta.uid() != user {
-        return Err(wrong(format!(
-            "belongs to user id {}, and this process runs as {user}; run as its owner or change the owner",
+        return Err(invalid(format!(
+            "owned by user id {}, but this process runs as {user}; run as its owner or change the owner",
             meta.uid()
         )));
     }
     let mode = meta.permissions().mode() & 0o777;
     if mode & 0o077 != 0 {
-        return Err(wrong(format!(
-            "has mode {mode:04o} and others can enter it; run `chmod 0700 {}`",
+        return Err(invalid(format!(
+            "mode {mode:04o} gives other users access; run \"chmod 0700 {}\"",
             path.display()
         )));
     }
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_others_can_enter_is_refused() {
+    fn directory_accessible_to_others_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o750)).unwrap();
         let error = prepare(dir.path()).unwrap_err().to_string();
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_directory_is_made_private() {
+    fn missing_directory_is_created_private() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a/b");
         let file = prepare(&path).unwrap();

@@ -1,4 +1,4 @@
-//! The service for other members: it takes their streams of Raft messages and lets new members in.
+//! The service for other members: it receives their streams of Raft messages and admits new members.
 //!
 //! It accepts only coordinators, and among them only members of this group with the data directory that the
 //! group knows.
@@ -20,16 +20,16 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::audit::Auditor;
-use super::group::{self, Stranger};
+use super::group::{self, UnlistedMember};
 use super::{MembershipError, ProposeError, Raft, Wish, wire};
 use pgleap_core::state::audit::Note;
 
 /// Metadata key that tells a member that it was removed.
 pub(super) const REMOVED_KEY: &str = "pgleap-removed";
-/// Longest wait for the first packet of a stream.
-const HELLO: Duration = Duration::from_secs(5);
+/// Timeout for the first packet of a stream.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest address or identity that is accepted.
-const NAME_BYTES: usize = 300;
+const MAX_NAME_BYTES: usize = 300;
 
 /// The Raft service of one member.
 #[derive(Debug, Clone)]
@@ -48,7 +48,7 @@ impl RaftService {
         RaftService { raft, audit, streams: Arc::default(), stop }
     }
 
-    fn admit(&self, hello: &Hello) -> Result<Option<Stranger>, Status> {
+    fn admit(&self, hello: &Hello) -> Result<Option<UnlistedMember>, Status> {
         let view = self.raft.view.borrow();
         group::admit(&view.group, view.member, self.raft.identity(), hello).map_err(|error| {
             let removed = matches!(error, MembershipError::Removed(_));
@@ -72,7 +72,7 @@ impl RaftService {
     }
 
     /// On the leader: records a member's new address in the log.
-    fn note_address(&self, hello: &Hello) {
+    fn record_address(&self, hello: &Hello) {
         let moved = {
             let view = self.raft.view.borrow();
             let known = group::find(&view.group, hello.from);
@@ -83,9 +83,9 @@ impl RaftService {
         if moved {
             let (raft, hello) = (self.raft.clone(), hello.clone());
             tokio::spawn(async move {
-                let wish = Wish::Moved { member: hello.from, address: hello.address };
-                if let Err(error) = raft.change("the member itself", "", wish).await {
-                    tracing::warn!(member = hello.from, %error, "its new address could not be noted");
+                let change = Wish::Moved { member: hello.from, address: hello.address };
+                if let Err(error) = raft.change("the member itself", "", change).await {
+                    tracing::warn!(member = hello.from, %error, "could not record the member's new address");
                 }
             });
         }
@@ -101,20 +101,20 @@ impl raft_server::Raft for RaftService {
         request: Request<Streaming<Packet>>,
     ) -> Result<Response<Self::DeliverStream>, Status> {
         let note = Note::new("members speak", "", "members", "");
-        self.audit.require(&request, &[Role::Coordinator], "speak as a member of the group", note).await?;
+        self.audit.require(&request, &[Role::Coordinator], "send Raft messages", note).await?;
         let mut packets = request.into_inner();
-        let first = tokio::time::timeout(HELLO, packets.message()).await;
-        let first = first.map_err(|_| Status::deadline_exceeded("no hello came"))??;
+        let first = tokio::time::timeout(HELLO_TIMEOUT, packets.message()).await;
+        let first = first.map_err(|_| Status::deadline_exceeded("timed out waiting for the hello packet"))??;
         let Some(WirePacket { kind: Some(packet::Kind::Hello(hello)) }) = first else {
-            return Err(Status::invalid_argument("a stream begins with a hello"));
+            return Err(Status::invalid_argument("a stream must start with a hello packet"));
         };
-        if hello.address.len() > NAME_BYTES {
+        if hello.address.len() > MAX_NAME_BYTES {
             return Err(Status::invalid_argument("the address is too long"));
         }
-        if let Some(stranger) = self.admit(&hello)? {
-            self.raft.meet(stranger)?;
+        if let Some(unlisted) = self.admit(&hello)? {
+            self.raft.add_unlisted(unlisted)?;
         }
-        self.note_address(&hello);
+        self.record_address(&hello);
         let end = self.replace(hello.from);
         let (acks, answers) = mpsc::channel(8);
         let reader = Reader { service: self.clone(), hello, acks, snapshot: None };
@@ -127,8 +127,8 @@ impl raft_server::Raft for RaftService {
         let by =
             self.audit.require(&request, &[Role::Coordinator], "join the group", note).await?.to_string();
         let JoinRequest { member, identity, address } = request.into_inner();
-        if identity.is_empty() || [&identity, &address].iter().any(|text| text.len() > NAME_BYTES) {
-            return Err(Status::invalid_argument("identity and address must be given, and short"));
+        if identity.is_empty() || [&identity, &address].iter().any(|text| text.len() > MAX_NAME_BYTES) {
+            return Err(Status::invalid_argument("the identity is missing, or the identity or address is too long"));
         }
         self.raft.change(&by, "", Wish::Join { member, identity, address }).await?;
         Ok(Response::new(JoinReply { group: Some(self.raft.latest().group.as_ref().clone()) }))
@@ -148,12 +148,12 @@ impl Reader {
     async fn run(mut self, packets: Streaming<Packet>, end: CancellationToken) {
         self.acknowledge(ack::Kind::Welcome(Welcome {})).await;
         let read = tokio::select! {
-            () = end.cancelled() => Err(Status::aborted("the stream was replaced by a newer one, or the member stops")),
+            () = end.cancelled() => Err(Status::aborted("the stream was replaced by a newer one, or the member is shutting down")),
             read = self.read(packets) => read,
         };
         end.cancel();
         if let Err(status) = read {
-            tracing::debug!(member = self.hello.from, why = status.message(), "a member's stream ends");
+            tracing::debug!(member = self.hello.from, why = status.message(), "incoming Raft stream closed");
             let _ = self.acks.send(Err(status)).await;
         }
     }
@@ -167,7 +167,7 @@ impl Reader {
                         self.acknowledge(ack::Kind::SnapshotReceived(SnapshotReceived {})).await;
                     }
                 }
-                Some(packet::Kind::Hello(_)) | None => return Err(wrong("a second hello, or nothing")),
+                Some(packet::Kind::Hello(_)) | None => return Err(invalid_stream("a second hello or an empty packet")),
             }
         }
         Ok(())
@@ -175,14 +175,14 @@ impl Reader {
 
     fn message(&mut self, message: WireMessage) -> Result<(), Status> {
         if self.snapshot.is_some() {
-            return Err(wrong("a message in the middle of a snapshot"));
+            return Err(invalid_stream("a message in the middle of a snapshot"));
         }
         if (message.from, message.to) != (self.hello.from, self.hello.to) {
-            return Err(wrong("a message from or for another member"));
+            return Err(invalid_stream("a message from or for another member"));
         }
         // The group may have changed since the stream began.
         self.service.admit(&self.hello)?;
-        match wire::follows(&message).map_err(wrong)? {
+        match wire::snapshot_bytes(&message).map_err(invalid_stream)? {
             0 => self.step(message, Vec::new()).or_else(|error| match error {
                 // Raft repeats lost messages.
                 ProposeError::Busy => Ok(()),
@@ -197,11 +197,11 @@ impl Reader {
 
     /// Adds a part of a snapshot. True: the snapshot is complete and Raft has it.
     fn chunk(&mut self, bytes: &[u8]) -> Result<bool, Status> {
-        let Some((_, size, data)) = &mut self.snapshot else { return Err(wrong("bytes of no snapshot")) };
+        let Some((_, size, data)) = &mut self.snapshot else { return Err(invalid_stream("a chunk outside a snapshot")) };
         data.extend_from_slice(bytes);
         match (data.len() as u64).cmp(size) {
             std::cmp::Ordering::Less => return Ok(false),
-            std::cmp::Ordering::Greater => return Err(wrong("more bytes than the snapshot has")),
+            std::cmp::Ordering::Greater => return Err(invalid_stream("more bytes than the snapshot has")),
             std::cmp::Ordering::Equal => {}
         }
         if let Some((message, _, data)) = self.snapshot.take() {
@@ -223,6 +223,6 @@ impl Reader {
     }
 }
 
-fn wrong(what: impl std::fmt::Display) -> Status {
-    Status::invalid_argument(format!("the stream holds {what}"))
+fn invalid_stream(what: impl std::fmt::Display) -> Status {
+    Status::invalid_argument(format!("invalid Raft stream: {what}"))
 }

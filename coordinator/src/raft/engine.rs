@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use super::error::RaftError;
 use super::node::Node;
 use super::transport::Transport;
-use super::{Input, QUEUE, TICK, View};
+use super::{Input, QUEUE_CAPACITY, TICK, View};
 
 /// The sending end of the queue of inputs.
 #[derive(Debug, Clone)]
@@ -25,7 +25,7 @@ pub(super) struct Inbox {
 impl Inbox {
     /// Creates a bounded queue with both its ends.
     pub(super) fn new() -> (Inbox, Receiver<Input>) {
-        let (sender, inputs) = sync_channel(QUEUE);
+        let (sender, inputs) = sync_channel(QUEUE_CAPACITY);
         let inbox = Inbox {
             sender,
             #[cfg(test)]
@@ -43,7 +43,7 @@ impl Inbox {
     }
 }
 
-/// A member that a thread or a simulation keeps going.
+/// A member that is driven by a thread or a simulation.
 pub(super) struct Engine<T> {
     pub(super) node: Node<T>,
     inputs: Receiver<Input>,
@@ -85,11 +85,11 @@ impl<T: Transport> Engine<T> {
                 Input::Propose(envelope, answer) => node.propose(&envelope, answer),
                 Input::Barrier(passed) => node.barrier(passed),
                 Input::Step(message) => node.step(*message),
-                Input::Change { wish, asked, answer } => node.change(&wish, &asked, answer),
+                Input::Change { change, origin, answer } => node.change(&change, &origin, answer),
                 // An error means that the caller has gone and does not need the answer.
                 Input::Transfer(to, passed) => drop(passed.send(node.transfer(to))),
                 Input::Introduce(group) => node.introduce(group),
-                Input::Meet(stranger) => node.meet(stranger),
+                Input::AddUnlisted(unlisted) => node.add_unlisted(unlisted),
                 Input::Statuses(answer) => drop(answer.send(node.statuses())),
                 Input::Unreachable { member, why } => node.unreachable(member, why),
                 Input::SnapshotEnded { member, arrived } => node.snapshot_ended(member, arrived),
@@ -107,7 +107,7 @@ impl<T: Transport> Engine<T> {
                     member = view.member,
                     term = view.term,
                     leads = view.leading.is_some(),
-                    "leadership"
+                    "leadership changed"
                 );
             }
             self.publish.send_replace(view);

@@ -25,7 +25,7 @@ pub enum RaftError {
     DataDir {
         /// The directory.
         path: PathBuf,
-        /// What is wrong, and how to cure it.
+        /// What is wrong, and how to fix it.
         why: String,
     },
     /// Another process has the file.
@@ -54,7 +54,7 @@ pub enum RaftError {
         /// The member that created it.
         found: u64,
         /// The member that was started.
-        asked: u64,
+        expected: u64,
     },
     /// The member was removed from its group.
     Removed {
@@ -67,7 +67,7 @@ pub enum RaftError {
     Store {
         /// The file.
         path: PathBuf,
-        /// What the storage said.
+        /// The storage's error message.
         why: String,
     },
     /// A committed entry cannot be applied.
@@ -100,7 +100,7 @@ impl RaftError {
             Self::Locked { path } => Diagnostic::new(Code::InvalidServeSettings, format!("{} is in use by another \"pgleap serve\"", path.display())).with_hint("Stop that process, or use another --data-dir."),
             Self::Corrupted { path, why } => Diagnostic::new(Code::LogCorrupt, format!("{} is corrupt: {why}", path.display())).with_hint(format!("Never restore it from a copy. {LOST_DISK}")),
             Self::Newer { path, format } => Diagnostic::new(Code::LogTooNew, format!("{} has unsupported format {format}", path.display())).with_hint("Start the pgleap version that wrote it."),
-            Self::OtherMember { path, found, asked } => Diagnostic::new(Code::InvalidServeSettings, format!("{} belongs to member {found}, not to member {asked}", path.display())).with_hint("Use this member's own data directory."),
+            Self::OtherMember { path, found, expected } => Diagnostic::new(Code::InvalidServeSettings, format!("{} belongs to member {found}, not to member {expected}", path.display())).with_hint("Use this member's own data directory."),
             Self::Removed { member } => Diagnostic::new(Code::NotAMember, format!("member {member} was removed from its group")).with_hint("To rejoin, run \"pgleap members add\", empty the data directory and start the member \
                      with --join."),
             Self::Image(why) => Diagnostic::new(Code::LogFailure, format!("could not read the snapshot: {why}")),
@@ -168,15 +168,14 @@ pub struct Leader {
 pub const LEADER_KEY: &str = "pgleap-leader";
 
 impl ProposeError {
-    /// The value of [`LEADER_KEY`] if the caller should send the request again: an address, or empty for "in
-    /// a moment".
-    pub fn ask_instead(&self) -> Option<&str> {
+    /// The value of [`LEADER_KEY`] if the caller should retry: an address, or empty for "in a moment".
+    pub fn redirect(&self) -> Option<&str> {
         match self {
             ProposeError::NotLeader(Some(leader)) => Some(&leader.address),
             ProposeError::NotLeader(None)
             | ProposeError::Lost
             | ProposeError::Stopping
-            | ProposeError::Membership(MembershipError::UnderWay) => Some(""),
+            | ProposeError::Membership(MembershipError::InProgress) => Some(""),
             _ => None,
         }
     }
@@ -188,7 +187,7 @@ impl From<ProposeError> for Status {
             ProposeError::NotLeader(_)
             | ProposeError::Busy
             | ProposeError::Stopping
-            | ProposeError::Membership(MembershipError::UnderWay) => tonic::Code::Unavailable,
+            | ProposeError::Membership(MembershipError::InProgress) => tonic::Code::Unavailable,
             ProposeError::Lost => tonic::Code::Aborted,
             ProposeError::Rejected(rejection) if rejection.is_not_found() => tonic::Code::NotFound,
             ProposeError::Rejected(_) | ProposeError::Membership(_) => tonic::Code::FailedPrecondition,
@@ -199,7 +198,7 @@ impl From<ProposeError> for Status {
         if let ProposeError::Rejected(rejection) = &error {
             status.set_source(std::sync::Arc::new(rejection.clone()));
         }
-        if let Some(leader) = error.ask_instead()
+        if let Some(leader) = error.redirect()
             && let Ok(leader) = leader.parse()
         {
             status.metadata_mut().insert(LEADER_KEY, leader);
@@ -223,15 +222,15 @@ pub enum MembershipError {
     /// The group has as many members as it may have.
     Full,
     /// The new member could not reach this one.
-    Hidden(Member),
+    LocalAddress(Member),
     /// The number belongs to another data directory.
     LostDisk(Member),
     /// The data directory belongs to a removed member.
     Removed(u64),
     /// The stream is meant for another member or data directory.
-    NotMe {
+    WrongRecipient {
         /// The member that the sender expected.
-        asked: u64,
+        expected: u64,
         /// The member that it reached.
         member: u64,
     },
@@ -249,7 +248,7 @@ pub enum MembershipError {
         up: usize,
     },
     /// Another change of the group is not finished.
-    UnderWay,
+    InProgress,
     /// This member cannot lead now.
     CannotLead(u64),
 }
@@ -264,15 +263,15 @@ impl MembershipError {
             Self::AddressTaken(Member { id, address, .. }) => Diagnostic::new(Code::MembershipChangeRefused, format!("{address} is the address of member {id}")).with_hint("Specify the new member's own --address."),
             Self::Number => Diagnostic::new(Code::MembershipChangeRefused, "a member number must be at least 1"),
             Self::Full => Diagnostic::new(Code::MembershipChangeRefused, "the group has the maximum number of members").with_detail("Three members tolerate one failure, and five tolerate two."),
-            Self::Hidden(Member { id, address, .. }) => Diagnostic::new(Code::MembershipChangeRefused, format!("member {id} advertises the local address {address}, which other hosts cannot reach")).with_hint("Restart it with --listen and --advertise HOST:PORT, then add the new member."),
+            Self::LocalAddress(Member { id, address, .. }) => Diagnostic::new(Code::MembershipChangeRefused, format!("member {id} advertises the local address {address}, which other hosts cannot reach")).with_hint("Restart it with --listen and --advertise HOST:PORT, then add the new member."),
             Self::LostDisk(Member { id, .. }) => Diagnostic::new(Code::MemberDirectoryChanged, format!("member {id} joined the group with a different data directory")).with_detail("If its disk was lost, its votes and log entries are missing.").with_hint(format!("Run \"pgleap members remove --member {id}\", add it again, and start it with an empty \
                      directory and --join.")),
             Self::Removed(id) => Diagnostic::new(Code::NotAMember, format!("member {id} with this data directory was removed from the group")).with_hint("Empty the directory, add the member again, and start it with --join."),
-            Self::NotMe { asked, member } => Diagnostic::new(Code::WrongMember, format!("expected member {asked}, but found member {member} with another data directory")),
+            Self::WrongRecipient { expected, member } => Diagnostic::new(Code::WrongMember, format!("expected member {expected}, but found member {member} with another data directory")),
             Self::OtherGroup(id) => Diagnostic::new(Code::WrongMember, format!("member {id} at this address belongs to another group, or has not joined yet")),
             Self::RemovesLeader(id) => Diagnostic::new(Code::MembershipChangeRefused, format!("cannot remove member {id}, because it is the Raft leader")).with_hint("Run \"pgleap members transfer --to MEMBER\" first."),
             Self::NoMajority { member, all, up } => Diagnostic::new(Code::MembershipChangeRefused, format!("cannot remove member {member}, because the group would lose its quorum")).with_detail(format!("Voters that would be running: {up} of {all}.")).with_hint("Start another voter, or replace the lost one first."),
-            Self::UnderWay => Diagnostic::new(Code::MembershipChangeRefused, "another membership change is in progress").with_hint("Try again in a moment."),
+            Self::InProgress => Diagnostic::new(Code::MembershipChangeRefused, "another membership change is in progress").with_hint("Try again in a moment."),
             Self::CannotLead(id) => Diagnostic::new(Code::MembershipChangeRefused, format!("member {id} cannot become the Raft leader")).with_detail("It is not a voter, is down, or has not caught up.").with_hint("See \"pgleap members list\"."),
         }
     }

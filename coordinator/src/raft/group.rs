@@ -1,4 +1,4 @@
-//! PURE: the members as the group agrees on them: their numbers, addresses and data directories.
+//! The members as the group agrees on them: their numbers, addresses and data directories.
 //!
 //! Raft itself knows only numbers. Addresses and identities travel in the context of its configuration
 //! changes and are stored in the snapshot next to the state. Every data directory has a random identity. If a
@@ -16,14 +16,14 @@ use super::error::{MembershipError, RaftError};
 use pgleap_core::state::State;
 use pgleap_core::state::audit::Note;
 
-/// The most members that a group may have. More would only make it slower.
+/// The max members that a group may have. More would only make it slower.
 const MAX_MEMBERS: usize = 7;
 /// How many changes are remembered by their request id.
 const REQUESTS_KEPT: usize = 64;
 /// How many identities of removed data directories are remembered.
 const REMOVED_KEPT: usize = 256;
 
-/// A change of the group that somebody asks for.
+/// A requested membership change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Wish {
     /// Expect a new member.
@@ -61,27 +61,26 @@ pub enum Wish {
     },
 }
 
-/// Who asks for a change, and when.
+/// Who requested a change, and when.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Asked {
+pub(super) struct Origin {
     /// Role and name.
     pub(super) by: String,
     /// Identifies the request, so that a repeated one is carried out once. Empty: there is none.
     pub(super) request_id: String,
-    /// When somebody asked. None: a member acts on its own, and the audit log gets no entry.
+    /// The time of the request. None: the change is automatic, and gets no audit entry.
     pub(super) at: Option<Timestamp>,
 }
 
-impl Asked {
-    /// A change that a member makes on its own.
-    pub(super) fn by_itself(by: &str) -> Asked {
-        Asked { by: by.to_owned(), request_id: String::new(), at: None }
+impl Origin {
+    /// A change that a member makes automatically.
+    pub(super) fn automatic(by: &str) -> Origin {
+        Origin { by: by.to_owned(), request_id: String::new(), at: None }
     }
 }
 
-/// The audit entry for a configuration change. Both are one entry of the log. None: nobody asked for the
-/// change.
-pub(super) fn audited(entry: &ConfChange) -> Option<(Asked, Note)> {
+/// The audit entry for a configuration change. Both are one entry of the log. None: the change is automatic.
+pub(super) fn audited(entry: &ConfChange) -> Option<(Origin, Note)> {
     let change = Change::decode(entry.context.as_ref()).ok()?;
     let (member, at) = (change.member?, change.at.parse().ok()?);
     let verb = match entry.get_change_type() {
@@ -90,7 +89,7 @@ pub(super) fn audited(entry: &ConfChange) -> Option<(Asked, Note)> {
         _ => "members join",
     };
     let note = Note::new(verb, "", &format!("member {}", member.id), member.address);
-    Some((Asked { by: change.by, request_id: change.request_id, at: Some(at) }, note))
+    Some((Origin { by: change.by, request_id: change.request_id, at: Some(at) }, note))
 }
 
 /// Finds a member by its number.
@@ -98,19 +97,19 @@ pub(super) fn find(group: &Group, id: u64) -> Option<&Member> {
     group.members.iter().find(|member| member.id == id)
 }
 
-/// Turns a wish into a configuration change. None: the group is already as wished.
+/// Turns a request into a configuration change. None: the group is already as requested.
 ///
 /// `leader` is the member that decides. `alive` are the voters that it heard from lately, including itself.
 pub(super) fn change(
     group: &Group,
     leader: u64,
     alive: &[u64],
-    wish: &Wish,
+    request: &Wish,
 ) -> Result<Option<(ConfChangeType, Member)>, MembershipError> {
     use ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
     let known = |id: &u64| find(group, *id).ok_or(MembershipError::Unknown(*id));
     let kind = |member: &Member| if member.voter { AddNode } else { AddLearnerNode };
-    match wish {
+    match request {
         Wish::Add { member: id, address } => {
             if let Some(member) = find(group, *id) {
                 let same = member.address == *address && member.identity.is_empty();
@@ -125,9 +124,9 @@ pub(super) fn change(
             if let Some(other) = group.members.iter().find(|m| m.address == *address) {
                 return Err(MembershipError::AddressTaken(other.clone()));
             }
-            let hidden = |m: &&Member| local_only(&m.address) && !local_only(address);
-            if let Some(hidden) = group.members.iter().find(hidden) {
-                return Err(MembershipError::Hidden(hidden.clone()));
+            let local = |m: &&Member| local_only(&m.address) && !local_only(address);
+            if let Some(local) = group.members.iter().find(local) {
+                return Err(MembershipError::LocalAddress(local.clone()));
             }
             let member = Member { id: *id, address: address.clone(), identity: String::new(), voter: false };
             Ok(Some((AddLearnerNode, member)))
@@ -200,15 +199,15 @@ pub(super) fn apply(group: &mut Group, index: u64, entry: &ConfChange) {
     }
 }
 
-fn keep(list: &mut Vec<String>, item: String, most: usize) {
+fn keep(list: &mut Vec<String>, item: String, max: usize) {
     list.push(item);
-    list.drain(..list.len().saturating_sub(most));
+    list.drain(..list.len().saturating_sub(max));
 }
 
 /// A member that this one has not read about in its own log yet. Number and address are the member's own
 /// claim.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Stranger {
+pub(super) struct UnlistedMember {
     member: Member,
     /// The log index of its group, which is newer than this member's.
     as_of: u64,
@@ -217,7 +216,7 @@ pub(super) struct Stranger {
 /// Whether a stream that begins with `hello` may bring messages to the member `me` with the data directory
 /// `identity`.
 ///
-/// A member that was away does not know the members that joined meanwhile, perhaps in another one's place.
+/// A member that was down does not know the members that joined meanwhile, perhaps as replacements.
 /// They may need its vote before it can read about them. So it accepts a sender whose group is newer, and
 /// answers it at the address that it names. A member that lost its disk cannot claim a newer group: it has
 /// none until it has joined.
@@ -226,9 +225,9 @@ pub(super) fn admit(
     me: u64,
     identity: &str,
     hello: &Hello,
-) -> Result<Option<Stranger>, MembershipError> {
+) -> Result<Option<UnlistedMember>, MembershipError> {
     if hello.to != me || hello.to_identity != identity {
-        return Err(MembershipError::NotMe { asked: hello.to, member: me });
+        return Err(MembershipError::WrongRecipient { expected: hello.to, member: me });
     }
     if group.id.is_empty() || group.id != hello.group {
         return Err(MembershipError::OtherGroup(me));
@@ -243,22 +242,22 @@ pub(super) fn admit(
         Some(known) if !newer => Err(MembershipError::LostDisk(known.clone())),
         _ => {
             let member = Member { id, address, identity, voter: false };
-            Ok(newer.then_some(Stranger { member, as_of }))
+            Ok(newer.then_some(UnlistedMember { member, as_of }))
         }
     }
 }
 
-/// Remembers a stranger, and forgets those whom the log knows by now.
-pub(super) fn meet(strangers: &mut Vec<Stranger>, group: &Group, stranger: Stranger) {
-    strangers.retain(|other| other.member.id != stranger.member.id);
-    strangers.push(stranger);
-    strangers.retain(|stranger| stranger.as_of > group.as_of);
+/// Remembers an unlisted member, and forgets those that are in the log by now.
+pub(super) fn add_unlisted(unlisted_members: &mut Vec<UnlistedMember>, group: &Group, unlisted: UnlistedMember) {
+    unlisted_members.retain(|other| other.member.id != unlisted.member.id);
+    unlisted_members.push(unlisted);
+    unlisted_members.retain(|unlisted| unlisted.as_of > group.as_of);
 }
 
-/// The group with strangers in it: all members that this one answers.
-pub(super) fn with(group: &Group, strangers: &[Stranger]) -> Group {
+/// The group including unlisted members: all members that this one replies to.
+pub(super) fn with(group: &Group, unlisted_members: &[UnlistedMember]) -> Group {
     let mut group = group.clone();
-    for Stranger { member, .. } in strangers.iter().filter(|stranger| stranger.as_of > group.as_of) {
+    for UnlistedMember { member, .. } in unlisted_members.iter().filter(|unlisted| unlisted.as_of > group.as_of) {
         group.members.retain(|other| other.id != member.id);
         group.members.push(member.clone());
     }
@@ -342,7 +341,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_image_is_what_the_message_would_be() {
+    fn streamed_image_equals_the_protobuf_message() {
         let state = State { applied: 7, ..State::default() };
         let group = group(vec![member(1, "a", true)]);
         let bytes = image(&group, &state).unwrap();
@@ -358,8 +357,8 @@ mod tests {
         Group { id: "g".into(), members, ..Group::default() }
     }
 
-    fn wish(group: &Group, wish: Wish) -> Result<Option<(ConfChangeType, Member)>, MembershipError> {
-        change(group, 1, &[1, 2], &wish)
+    fn request(group: &Group, request: Wish) -> Result<Option<(ConfChangeType, Member)>, MembershipError> {
+        change(group, 1, &[1, 2], &request)
     }
 
     #[test]
@@ -367,29 +366,29 @@ mod tests {
         let mut group = group(vec![member(1, "a", true), member(2, "", false)]);
         let join =
             |identity: &str| Wish::Join { member: 2, identity: identity.into(), address: "h:1".into() };
-        let (kind, joined) = wish(&group, join("b")).unwrap().unwrap();
+        let (kind, joined) = request(&group, join("b")).unwrap().unwrap();
         apply(&mut group, 1, &entry(kind, &Change { member: Some(joined), ..Change::default() }));
-        assert_eq!(wish(&group, join("b")), Ok(None));
-        assert!(matches!(wish(&group, join("c")), Err(MembershipError::LostDisk(_))));
-        let (kind, gone) = wish(&group, Wish::Remove { member: 2 }).unwrap().unwrap();
+        assert_eq!(request(&group, join("b")), Ok(None));
+        assert!(matches!(request(&group, join("c")), Err(MembershipError::LostDisk(_))));
+        let (kind, gone) = request(&group, Wish::Remove { member: 2 }).unwrap().unwrap();
         apply(&mut group, 1, &entry(kind, &Change { member: Some(gone), ..Change::default() }));
-        assert_eq!(wish(&group, join("b")), Err(MembershipError::Unknown(2)));
+        assert_eq!(request(&group, join("b")), Err(MembershipError::Unknown(2)));
         let add = Wish::Add { member: 2, address: "127.0.0.1:2".into() };
-        let (kind, added) = wish(&group, add.clone()).unwrap().unwrap();
+        let (kind, added) = request(&group, add.clone()).unwrap().unwrap();
         apply(&mut group, 1, &entry(kind, &Change { member: Some(added), ..Change::default() }));
-        assert_eq!(wish(&group, add), Ok(None));
-        assert_eq!(wish(&group, join("b")), Err(MembershipError::Removed(2)));
-        assert!(wish(&group, join("c")).unwrap().is_some());
+        assert_eq!(request(&group, add), Ok(None));
+        assert_eq!(request(&group, join("b")), Err(MembershipError::Removed(2)));
+        assert!(request(&group, join("c")).unwrap().is_some());
     }
 
     #[test]
-    fn nobody_is_removed_whom_the_rest_needs() {
+    fn removal_that_loses_the_quorum_is_refused() {
         let three = group(vec![member(1, "a", true), member(2, "b", true), member(3, "c", true)]);
-        // 3 is away: it may go, 2 may not.
-        assert!(wish(&three, Wish::Remove { member: 3 }).unwrap().is_some());
-        let refused = wish(&three, Wish::Remove { member: 2 });
+        // Member 3 is down, so it can be removed, but member 2 cannot.
+        assert!(request(&three, Wish::Remove { member: 3 }).unwrap().is_some());
+        let refused = request(&three, Wish::Remove { member: 2 });
         assert_eq!(refused, Err(MembershipError::NoMajority { member: 2, all: 2, up: 1 }));
-        assert_eq!(wish(&three, Wish::Remove { member: 1 }), Err(MembershipError::RemovesLeader(1)));
+        assert_eq!(request(&three, Wish::Remove { member: 1 }), Err(MembershipError::RemovesLeader(1)));
     }
 
     fn hello_of(from: u64, identity: &str, as_of: u64) -> Hello {
@@ -405,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn streams_are_let_in_by_identity() {
+    fn streams_are_admitted_by_identity() {
         let mut group = group(vec![member(1, "a", true), member(2, "b", true)]);
         group.removed.push("old".into());
         group.as_of = 7;
@@ -415,22 +414,22 @@ mod tests {
         assert!(matches!(admit(&hello_of(2, "x", 7)), Err(MembershipError::LostDisk(_))));
         assert_eq!(admit(&hello_of(3, "old", 8)), Err(MembershipError::Removed(3)));
         let other_disk = Hello { to_identity: "z".into(), ..hello_of(2, "b", 7) };
-        assert!(matches!(admit(&other_disk), Err(MembershipError::NotMe { .. })));
+        assert!(matches!(admit(&other_disk), Err(MembershipError::WrongRecipient { .. })));
         let other_group = Hello { group: "h".into(), ..hello_of(2, "b", 7) };
         assert_eq!(admit(&other_group), Err(MembershipError::OtherGroup(1)));
     }
 
     #[test]
-    fn who_came_meanwhile_is_let_in_and_answered_until_the_log_tells() {
+    fn unlisted_member_is_admitted_until_the_log_catches_up() {
         let mut group = group(vec![member(1, "a", true), member(2, "b", true)]);
         group.as_of = 7;
-        let mut strangers = Vec::new();
+        let mut unlisted_members = Vec::new();
         for (id, identity) in [(2, "x"), (3, "y")] {
-            let stranger = admit(&group, 1, "a", &hello_of(id, identity, 8)).unwrap().unwrap();
-            meet(&mut strangers, &group, stranger);
+            let unlisted = admit(&group, 1, "a", &hello_of(id, identity, 8)).unwrap().unwrap();
+            add_unlisted(&mut unlisted_members, &group, unlisted);
         }
         let answered = |group: &Group| {
-            let known = with(group, &strangers);
+            let known = with(group, &unlisted_members);
             others(&known, 1).map(|other| other.identity.clone()).collect::<Vec<_>>()
         };
         assert_eq!(answered(&group), ["x", "y"]);
@@ -439,10 +438,10 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_others_cannot_reach_is_told_before_they_try() {
+    fn local_address_prevents_adding_a_remote_member() {
         let one = group(vec![member(1, "a", true)]);
-        let add = |address: &str| wish(&one, Wish::Add { member: 2, address: address.into() });
-        assert!(matches!(add("db2:7430"), Err(MembershipError::Hidden(_))));
+        let add = |address: &str| request(&one, Wish::Add { member: 2, address: address.into() });
+        assert!(matches!(add("db2:7430"), Err(MembershipError::LocalAddress(_))));
         assert!(add("127.0.0.1:7431").unwrap().is_some());
     }
 }

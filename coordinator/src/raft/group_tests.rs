@@ -8,7 +8,7 @@ use pgleap_proto::raft::Group as Members;
 use raft::eraftpb::MessageType;
 use tokio::sync::oneshot;
 
-use super::group::Asked;
+use super::group::Origin;
 use super::node::{Answer, Node};
 use super::tests::{Outbox, content, fleet};
 use super::{Member, MembershipError, ProposeError, RaftError, Reports, Wish, group, wire};
@@ -32,7 +32,7 @@ impl Net {
         let mut net = Net { dir, nodes: BTreeMap::new(), cut: BTreeSet::new(), snapshots: 0, generation: 0 };
         net.start(net.config(1));
         for id in [2, 3] {
-            net.let_in(id, &id.to_string());
+            net.add_member(id, &id.to_string());
         }
         net
     }
@@ -59,8 +59,8 @@ impl Net {
     }
 
     /// Runs `members add` and `serve --join` with this disk, until the member votes.
-    fn let_in(&mut self, id: u64, disk: &str) {
-        self.wish(&Wish::Add { member: id, address: format!("127.0.0.1:{id}") }).unwrap();
+    fn add_member(&mut self, id: u64, disk: &str) {
+        self.change(&Wish::Add { member: id, address: format!("127.0.0.1:{id}") }).unwrap();
         self.start_on(self.config(id), disk).unwrap();
         self.join(id).unwrap();
         self.until("it votes", |net| {
@@ -70,7 +70,7 @@ impl Net {
 
     fn join(&mut self, id: u64) -> Result<(), ProposeError> {
         let identity = self.nodes[&id].0.identity().to_owned();
-        self.wish(&Wish::Join { member: id, identity, address: format!("127.0.0.1:{id}") })?;
+        self.change(&Wish::Join { member: id, identity, address: format!("127.0.0.1:{id}") })?;
         let group = self.group(self.leader().unwrap()).clone();
         self.nodes.get_mut(&id).unwrap().0.introduce(group);
         Ok(())
@@ -81,14 +81,14 @@ impl Net {
     }
 
     fn round(&mut self) {
-        let mut mail = Vec::new();
+        let mut messages = Vec::new();
         for (node, outbox) in self.nodes.values_mut() {
             node.tick();
             node.advance().unwrap();
             node.flush();
-            mail.append(&mut outbox.0.lock().unwrap());
+            messages.append(&mut outbox.0.lock().unwrap());
         }
-        for message in mail {
+        for message in messages {
             let (from, to) = (message.from, message.to);
             let is_snapshot = message.get_msg_type() == MessageType::MsgSnapshot;
             let arrives = !self.cut.contains(&(from, to)) && self.admitted(from, to);
@@ -118,9 +118,9 @@ impl Net {
         let address = format!("127.0.0.1:{from}");
         let hello = group::hello(&known, from, sender.identity(), &address, other);
         match group::admit(&receiver.group, to, receiver.identity(), &hello) {
-            Ok(stranger) => {
+            Ok(unlisted) => {
                 let (receiver, _) = self.nodes.get_mut(&to).unwrap();
-                stranger.into_iter().for_each(|stranger| receiver.meet(stranger));
+                unlisted.into_iter().for_each(|unlisted| receiver.add_unlisted(unlisted));
                 true
             }
             Err(_) => false,
@@ -134,7 +134,7 @@ impl Net {
             }
             self.round();
         }
-        panic!("never came about: {what}");
+        panic!("timed out waiting until: {what}");
     }
 
     /// The leader that a majority can hear.
@@ -157,10 +157,10 @@ impl Net {
         self.leader().unwrap()
     }
 
-    fn ask(&mut self, ask: impl Fn(&mut Node<Outbox>, Answer)) -> Result<Reply, ProposeError> {
+    fn request(&mut self, request: impl Fn(&mut Node<Outbox>, Answer)) -> Result<Reply, ProposeError> {
         let leader = self.new_leader();
         let (answer, mut answered) = oneshot::channel();
-        ask(&mut self.nodes.get_mut(&leader).unwrap().0, answer);
+        request(&mut self.nodes.get_mut(&leader).unwrap().0, answer);
         for _ in 0..2000 {
             if let Ok(result) = answered.try_recv() {
                 return result;
@@ -170,10 +170,10 @@ impl Net {
         panic!("never answered");
     }
 
-    fn wish(&mut self, wish: &Wish) -> Result<(), ProposeError> {
+    fn change(&mut self, change: &Wish) -> Result<(), ProposeError> {
         loop {
-            match self.ask(|node, answer| node.change(wish, &Asked::by_itself("test"), answer)) {
-                Err(ProposeError::Membership(MembershipError::UnderWay)) => self.round(),
+            match self.request(|node, answer| node.change(change, &Origin::automatic("test"), answer)) {
+                Err(ProposeError::Membership(MembershipError::InProgress)) => self.round(),
                 other => return other.map(drop),
             }
         }
@@ -182,7 +182,7 @@ impl Net {
     fn apply(&mut self) {
         self.generation += 1;
         let generation = self.generation;
-        let reply = self.ask(|node, answer| node.propose(&fleet(generation), answer));
+        let reply = self.request(|node, answer| node.propose(&fleet(generation), answer));
         assert_eq!(reply, Ok(Reply::Fleet { generation }));
     }
 
@@ -240,8 +240,8 @@ fn a_lost_disk_is_refused_until_the_member_is_added_again() {
     assert!(matches!(refused, ProposeError::Membership(MembershipError::LostDisk(_))), "{refused}");
     assert_eq!(net.nodes[&3].0.group.id, "", "it must not learn of the group");
     net.nodes.remove(&3);
-    net.wish(&Wish::Remove { member: 3 }).unwrap();
-    net.let_in(3, "empty2");
+    net.change(&Wish::Remove { member: 3 }).unwrap();
+    net.add_member(3, "empty2");
     net.all_agree();
     // And the old disk, found again, is not taken for it.
     net.nodes.remove(&3);
@@ -250,28 +250,28 @@ fn a_lost_disk_is_refused_until_the_member_is_added_again() {
     assert!(matches!(refused, ProposeError::Membership(MembershipError::Removed(3))), "{refused}");
 }
 
-/// Five members. Member 5 is away while 4 is replaced. Then only 4, 3 and 5 are left, and only 4 can reach
+/// Five members. Member 5 is down while 4 is replaced. Then only 4, 3 and 5 are left, and only 4 can reach
 /// the others.
 #[test]
-fn one_that_was_away_works_with_who_came_in_anothers_place_meanwhile() {
+fn returning_member_accepts_a_replacement_that_joined_meanwhile() {
     let mut net = Net::three();
-    net.let_in(4, "4");
-    net.let_in(5, "5");
+    net.add_member(4, "4");
+    net.add_member(5, "5");
     net.all_agree();
-    let away = net.nodes.remove(&5).unwrap();
+    let down = net.nodes.remove(&5).unwrap();
     if net.new_leader() == 4 {
         net.nodes.get_mut(&4).unwrap().0.transfer(1).unwrap();
         net.until("another leads", |net| net.leader().is_some_and(|leader| leader != 4));
     }
     net.nodes.remove(&4);
-    net.wish(&Wish::Remove { member: 4 }).unwrap();
-    net.let_in(4, "another");
+    net.change(&Wish::Remove { member: 4 }).unwrap();
+    net.add_member(4, "another");
     net.apply();
     let applied = |net: &Net| net.nodes[&4].0.state().generation() == net.generation;
     net.until("it has caught up", applied);
     net.nodes.retain(|id, _| [3, 4].contains(id));
     net.cut.extend([(3, 5), (5, 3)]);
-    net.nodes.insert(5, away);
+    net.nodes.insert(5, down);
     net.all_agree();
     assert_eq!(net.leader(), Some(4));
 }
@@ -282,15 +282,15 @@ fn a_removed_member_ends_and_its_disk_stays_removed() {
     net.apply();
     let leader = net.new_leader();
     let gone = (1..=3).find(|id| *id != leader).unwrap();
-    let refused = net.wish(&Wish::Remove { member: leader }).unwrap_err();
+    let refused = net.change(&Wish::Remove { member: leader }).unwrap_err();
     assert_eq!(refused, ProposeError::Membership(MembershipError::RemovesLeader(leader)));
     let (node, _) = net.nodes.remove(&gone).unwrap();
     drop(node);
-    net.wish(&Wish::Remove { member: gone }).unwrap();
+    net.change(&Wish::Remove { member: gone }).unwrap();
     net.apply();
     assert_eq!(net.group(leader).members.len(), 2);
     assert_eq!(net.group(leader).removed.len(), 1);
-    // It still has its configuration of three and stands for election: the others go on undisturbed.
+    // It still has its configuration of three and stands for election, which must not disturb the others.
     net.start(net.config(gone));
     let term = net.nodes[&leader].0.view().term;
     for _ in 0..200 {
@@ -300,31 +300,31 @@ fn a_removed_member_ends_and_its_disk_stays_removed() {
 }
 
 #[test]
-fn a_member_cut_off_for_long_gets_a_snapshot_and_one_shortly_away_does_not() {
+fn snapshot_is_sent_only_after_a_long_outage() {
     let mut net = Net::three();
     net.all_agree();
     let leader = net.new_leader();
-    let away = (1..=3).find(|id| *id != leader).unwrap();
+    let down = (1..=3).find(|id| *id != leader).unwrap();
     let before = net.snapshots;
-    net.nodes.remove(&away);
+    net.nodes.remove(&down);
     net.apply();
-    net.start(net.config(away));
+    net.start(net.config(down));
     net.all_agree();
     assert_eq!(net.snapshots, before);
-    net.nodes.remove(&away);
+    net.nodes.remove(&down);
     for _ in 0..20 {
         net.apply();
     }
-    net.start(net.config(away));
+    net.start(net.config(down));
     net.all_agree();
     assert!(net.snapshots > before);
-    net.nodes.remove(&away);
-    net.start(net.config(away));
+    net.nodes.remove(&down);
+    net.start(net.config(down));
     net.all_agree();
 }
 
 #[test]
-fn a_leader_that_is_only_heard_or_only_hears_is_replaced() {
+fn leader_behind_a_one_way_partition_is_replaced() {
     for heard in [true, false] {
         let mut net = Net::three();
         net.apply();
@@ -341,7 +341,7 @@ fn a_leader_that_is_only_heard_or_only_hears_is_replaced() {
 }
 
 #[test]
-fn leadership_moves_where_it_is_told() {
+fn leadership_is_transferred_to_the_requested_member() {
     let mut net = Net::three();
     let old = net.new_leader();
     let to = (1..=3).find(|id| *id != old).unwrap();
@@ -368,7 +368,7 @@ fn a_request_repeated_to_the_next_leader_is_applied_once() {
     }
     net.until("the old one steps down", |net| net.nodes[&old].0.leading().is_none());
     assert_eq!(lost.try_recv().unwrap(), Err(ProposeError::Lost));
-    let again = net.ask(|node, answer| node.propose(&request, answer));
+    let again = net.request(|node, answer| node.propose(&request, answer));
     assert_eq!(again, Ok(Reply::Fleet { generation: 2 }), "applied once, answered twice");
     net.cut.clear();
     net.generation = 2;

@@ -9,15 +9,13 @@ use tonic::{Code, Status};
 use super::{LEADER_KEY, Raft, peers};
 use crate::explain::explain_status;
 
-/// Time between two rounds of calls.
-const AGAIN: Duration = Duration::from_millis(500);
-/// Longest wait for one answer.
-const ANSWER: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+const RPC_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Calls these coordinators, and the leader that they name, until one of them accepts this member.
 ///
 /// # Errors
-/// The reason, if the group refuses the member for good.
+/// The reason, if the group refuses the member permanently.
 pub async fn join(
     raft: &Raft,
     tls: &TlsIdentity,
@@ -26,18 +24,18 @@ pub async fn join(
     via: &[String],
 ) -> Result<(), String> {
     let request = JoinRequest { member, identity: raft.identity().to_owned(), address: address.to_owned() };
-    let mut told = String::new();
+    let mut logged = String::new();
     loop {
         let mut candidates = via.to_vec();
         let mut problems = Vec::new();
         while let Some(candidate) = candidates.pop() {
-            let status = match ask(&candidate, tls, request.clone()).await {
+            let status = match request_join(&candidate, tls, request.clone()).await {
                 Ok(JoinReply { group: Some(group) }) => {
-                    tracing::info!(member, via = candidate, "the group takes this member in");
+                    tracing::info!(member, via = candidate, "joined the group");
                     let _ = raft.introduce(group);
                     return Ok(());
                 }
-                Ok(_) => Status::unavailable("an empty answer"),
+                Ok(_) => Status::unavailable("empty response"),
                 Err(status) => status,
             };
             let leader = status.metadata().get(LEADER_KEY).and_then(|value| value.to_str().ok());
@@ -53,20 +51,20 @@ pub async fn join(
             problems.push(format!("{candidate}: {}", explain_status(&status)));
         }
         let why = problems.join("; ");
-        if why != told {
-            tracing::warn!(why, "this member could not join yet; it goes on asking");
-            told = why;
+        if why != logged {
+            tracing::warn!(why, "could not join the group; retrying");
+            logged = why;
         }
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
-async fn ask(address: &str, tls: &TlsIdentity, request: JoinRequest) -> Result<JoinReply, Status> {
-    let asking = async {
+async fn request_join(address: &str, tls: &TlsIdentity, request: JoinRequest) -> Result<JoinReply, Status> {
+    let call = async {
         let mut client = peers::client(address, tls).await.map_err(Status::unavailable)?;
         client.join(request).await.map(tonic::Response::into_inner)
     };
-    tokio::time::timeout(ANSWER, asking)
+    tokio::time::timeout(RPC_TIMEOUT, call)
         .await
-        .unwrap_or_else(|_| Err(Status::unavailable("no answer in time")))
+        .unwrap_or_else(|_| Err(Status::unavailable("the request timed out")))
 }

@@ -8,18 +8,18 @@ use raft::eraftpb::{ConfChange, ConfChangeType};
 use raft::{ProgressState, SnapshotStatus, StateRole};
 
 use super::error::{Leader, MembershipError, ProposeError, RaftError};
-use super::group::{self, Asked, Stranger, Wish};
+use super::group::{self, Origin, UnlistedMember, Wish};
 use super::node::{Answer, Node};
 use super::transport::{Transport, Undelivered};
 use pgleap_core::state::Reply;
 
 /// A learner becomes a voter when it is at most this many entries behind.
-const CAUGHT_UP: u64 = 64;
+const MAX_PROMOTION_LAG: u64 = 64;
 
 impl<T: Transport> Node<T> {
-    /// Asks for a change of the group. The answer comes when the change is applied.
-    pub(super) fn change(&mut self, wish: &Wish, asked: &Asked, answer: Answer) {
-        if let Some(result) = self.try_change(wish, asked, answer) {
+    /// Proposes a membership change. The answer is sent when the change is applied.
+    pub(super) fn change(&mut self, request: &Wish, origin: &Origin, answer: Answer) {
+        if let Some(result) = self.try_change(request, origin, answer) {
             let (answer, result) = result;
             self.answers.push((answer, result));
         }
@@ -27,26 +27,26 @@ impl<T: Transport> Node<T> {
 
     fn try_change(
         &mut self,
-        wish: &Wish,
-        asked: &Asked,
+        request: &Wish,
+        origin: &Origin,
         answer: Answer,
     ) -> Option<(Answer, Result<Reply, ProposeError>)> {
         if self.leading().is_none() {
             let refusal = self.not_leader();
             return Some((answer, Err(refusal)));
         }
-        let Asked { by, request_id, at } = asked;
+        let Origin { by, request_id, at } = origin;
         if !request_id.is_empty() && self.group.requests.contains(request_id) {
             return Some((answer, Ok(Reply::Accepted)));
         }
-        let (kind, member) = match group::change(&self.group, self.member, &self.alive(), wish) {
+        let (kind, member) = match group::change(&self.group, self.member, &self.alive(), request) {
             Ok(Some(change)) => change,
             Ok(None) => return Some((answer, Ok(Reply::Accepted))),
             Err(error) => return Some((answer, Err(error.into()))),
         };
         // Raft would silently replace the change by an empty entry.
         if self.raw.raft.has_pending_conf() {
-            return Some((answer, Err(MembershipError::UnderWay.into())));
+            return Some((answer, Err(MembershipError::InProgress.into())));
         }
         let at = at.map(|at| at.to_string()).unwrap_or_default();
         let change = Change { member: Some(member), request_id: request_id.clone(), by: by.clone(), at };
@@ -67,7 +67,7 @@ impl<T: Transport> Node<T> {
         let known = group::find(&self.group, entry.node_id).is_some();
         let mut group = Group::clone(&self.group);
         group::apply(&mut group, index, entry);
-        self.regroup(group);
+        self.set_group(group);
         let kind = entry.get_change_type();
         if kind == ConfChangeType::RemoveNode {
             self.heard.remove(&entry.node_id);
@@ -79,12 +79,12 @@ impl<T: Transport> Node<T> {
         // A new member can only begin with a snapshot that contains it.
         self.compact_now |= kind == ConfChangeType::AddLearnerNode && !known;
         tracing::info!(member = entry.node_id, change = ?kind, voters = ?self.conf.voters,
-            learners = ?self.conf.learners, "the group changed");
+            learners = ?self.conf.learners, "membership changed");
         Ok(())
     }
 
     /// Stores the new group and tells the transport about it.
-    pub(super) fn regroup(&mut self, group: Group) {
+    pub(super) fn set_group(&mut self, group: Group) {
         if *self.group != group {
             self.group = Arc::new(group);
             self.transport.members(&self.known());
@@ -92,21 +92,21 @@ impl<T: Transport> Node<T> {
     }
 
     /// Remembers a member that the log does not know yet.
-    pub(super) fn meet(&mut self, stranger: Stranger) {
-        group::meet(&mut self.strangers, &self.group, stranger);
+    pub(super) fn add_unlisted(&mut self, unlisted: UnlistedMember) {
+        group::add_unlisted(&mut self.unlisted_members, &self.group, unlisted);
         self.transport.members(&self.known());
     }
 
-    /// All members that this one answers.
+    /// All members that this one replies to.
     pub(super) fn known(&self) -> Group {
-        group::with(&self.group, &self.strangers)
+        group::with(&self.group, &self.unlisted_members)
     }
 
     /// Takes the group that the leader sent to a member without one, so that it accepts messages. The log
     /// will bring the group again.
     pub(super) fn introduce(&mut self, group: Group) {
         if self.group.id.is_empty() {
-            self.regroup(group);
+            self.set_group(group);
         }
     }
 
@@ -122,8 +122,8 @@ impl<T: Transport> Node<T> {
         Ok(())
     }
 
-    /// Changes that the leader makes on its own. Called at every tick.
-    pub(super) fn tend(&mut self) {
+    /// Proposes the leader's automatic changes. Called at every tick.
+    pub(super) fn maintain_membership(&mut self) {
         if self.leading().is_none() || self.raw.raft.has_pending_conf() {
             return;
         }
@@ -132,19 +132,19 @@ impl<T: Transport> Node<T> {
         let committed = self.raw.raft.raft_log.committed;
         let caught_up = |id: u64| {
             self.raw.raft.prs().get(id).is_some_and(|progress| {
-                progress.state == ProgressState::Replicate && progress.matched + CAUGHT_UP >= committed
+                progress.state == ProgressState::Replicate && progress.matched + MAX_PROMOTION_LAG >= committed
             })
         };
         let learner =
             self.group.members.iter().find(|m| !m.voter && !m.identity.is_empty() && caught_up(m.id));
-        let wish = match learner {
+        let request = match learner {
             _ if moved => Wish::Moved { member: self.member, address: self.address.clone() },
             Some(learner) => Wish::Promote { member: learner.id },
             None => return,
         };
-        // Nobody waits for the answer. If the change is refused, the next tick tries again.
+        // The answer is not needed: if the change is refused, the next tick retries it.
         let (answer, _) = tokio::sync::oneshot::channel();
-        self.change(&wish, &Asked::by_itself("the leader"), answer);
+        self.change(&request, &Origin::automatic("the leader"), answer);
     }
 
     /// Voters that this member heard from lately, including itself.
@@ -156,7 +156,7 @@ impl<T: Transport> Node<T> {
         self.conf.voters.iter().copied().filter(recent).collect()
     }
 
-    /// The members. On the leader also how far each of them has come.
+    /// The members, on the leader with their replication progress.
     pub(super) fn statuses(&self) -> Vec<MemberStatus> {
         let leads = self.raw.raft.state == StateRole::Leader;
         let status = |member: &pgleap_proto::raft::Member| {

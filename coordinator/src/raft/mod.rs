@@ -41,7 +41,7 @@ pub use data_dir::FILE_NAME;
 pub use deliver::RaftService;
 pub use error::{LEADER_KEY, LOST_DISK, Leader, MembershipError, ProposeError, RaftError};
 pub use group::Wish;
-use group::{Asked, Stranger};
+use group::{Origin, UnlistedMember};
 pub use join::join;
 pub use peers::Peers;
 pub use transport::{Alone, Transport, Undelivered};
@@ -49,11 +49,11 @@ pub use transport::{Alone, Transport, Undelivered};
 use crate::clock::Clock;
 use pgleap_core::state::{Command, Envelope, Reply, State};
 use engine::{Engine, Inbox};
-use node::{Answer, ELECTION_TICKS, Node, Passed};
+use node::{Answer, ELECTION_TICKS, Node, BarrierSender};
 
 const TICK: Duration = Duration::from_millis(50);
 /// How many inputs may wait. Further ones are refused as busy.
-const QUEUE: usize = 1024;
+const QUEUE_CAPACITY: usize = 1024;
 /// After this many entries a snapshot replaces the log.
 const COMPACT_AFTER: usize = 1000;
 
@@ -135,12 +135,12 @@ impl View {
 
 enum Input {
     Propose(Box<Envelope>, Answer),
-    Barrier(Passed),
+    Barrier(BarrierSender),
     Step(Box<Message>),
-    Change { wish: Wish, asked: Box<Asked>, answer: Answer },
-    Transfer(u64, Passed),
+    Change { change: Wish, origin: Box<Origin>, answer: Answer },
+    Transfer(u64, BarrierSender),
     Introduce(Group),
-    Meet(Stranger),
+    AddUnlisted(UnlistedMember),
     Statuses(oneshot::Sender<Vec<MemberStatus>>),
     Unreachable { member: u64, why: String },
     SnapshotEnded { member: u64, arrived: bool },
@@ -199,7 +199,7 @@ impl RaftThread {
     /// # Errors
     /// An error of the disk, or of a log entry that this program cannot read.
     pub async fn ended(&mut self) -> Result<(), RaftError> {
-        (&mut self.0).await.unwrap_or_else(|_| Err(RaftError::Thread("it ended without a reason".into())))
+        (&mut self.0).await.unwrap_or_else(|_| Err(RaftError::Thread("it exited without a result".into())))
     }
 }
 
@@ -226,7 +226,7 @@ impl Raft {
             .spawn(move || {
                 let result = engine.run();
                 if let Err(error) = &result {
-                    tracing::error!(%error, "the replicated log cannot go on");
+                    tracing::error!(%error, "the Raft log failed");
                 }
                 let _ = ended.send(result);
             })
@@ -237,7 +237,7 @@ impl Raft {
         ))
     }
 
-    /// Proposes a command and waits until this member has applied it. `by` names who asks.
+    /// Proposes a command and waits until this member has applied it. `by` names the caller.
     ///
     /// # Errors
     /// When this member does not lead, lost leadership meanwhile, is stopping or busy, or the state refused
@@ -274,16 +274,16 @@ impl Raft {
     ///
     /// # Errors
     /// As [`Raft::propose`], or when the group cannot be changed like this.
-    pub async fn change(&self, by: &str, request_id: &str, wish: Wish) -> Result<(), ProposeError> {
+    pub async fn change(&self, by: &str, request_id: &str, change: Wish) -> Result<(), ProposeError> {
         let (answer, answered) = oneshot::channel();
         // Changes that members make on their own do not go into the audit log.
-        let at = (!matches!(wish, Wish::Promote { .. } | Wish::Moved { .. })).then(|| self.clock.now());
-        let asked = Asked { by: by.to_owned(), request_id: request_id.to_owned(), at };
-        self.input(Input::Change { wish, asked: Box::new(asked), answer })?;
+        let at = (!matches!(change, Wish::Promote { .. } | Wish::Moved { .. })).then(|| self.clock.now());
+        let origin = Origin { by: by.to_owned(), request_id: request_id.to_owned(), at };
+        self.input(Input::Change { change, origin: Box::new(origin), answer })?;
         answered.await.unwrap_or(Err(ProposeError::Stopping)).map(drop)
     }
 
-    /// Asks to move leadership to another voter. The view shows when it has moved.
+    /// Starts a leadership transfer to another voter. The view shows when it is complete.
     ///
     /// # Errors
     /// When this member does not lead, or the other one cannot.
@@ -312,8 +312,8 @@ impl Raft {
     }
 
     /// Reports a member that the log does not know yet.
-    fn meet(&self, stranger: Stranger) -> Result<(), ProposeError> {
-        self.input(Input::Meet(stranger))
+    fn add_unlisted(&self, unlisted: UnlistedMember) -> Result<(), ProposeError> {
+        self.input(Input::AddUnlisted(unlisted))
     }
 
     /// The wall clock that gives proposals their time.
@@ -344,7 +344,7 @@ impl Raft {
         self.input(Input::Step(Box::new(message)))
     }
 
-    /// Asks the thread to end. [`RaftThread::ended`] waits for that.
+    /// Signals the thread to exit. [`RaftThread::ended`] waits for that.
     pub fn stop(&self) {
         // An error means a full queue or a thread that has ended. With a full queue the thread ends when the
         // last handle is dropped.

@@ -15,7 +15,7 @@ use slog::Drain as _;
 use tokio::sync::oneshot;
 
 use super::error::{ProposeError, RaftError};
-use super::group::{self, Stranger};
+use super::group::{self, UnlistedMember};
 use super::store::Store;
 use super::transport::Transport;
 use super::{Member, Reports, View};
@@ -24,7 +24,7 @@ use pgleap_core::state::{Envelope, Position, Reply, State};
 /// The channel for the answer to a proposal.
 pub(super) type Answer = oneshot::Sender<Result<Reply, ProposeError>>;
 /// The channel for the answer to a read barrier.
-pub(super) type Passed = oneshot::Sender<Result<(), ProposeError>>;
+pub(super) type BarrierSender = oneshot::Sender<Result<(), ProposeError>>;
 
 /// After this many bytes of entries the member takes a snapshot, whatever the number of entries.
 const COMPACT_BYTES: usize = 8 << 20;
@@ -43,7 +43,7 @@ pub(super) struct Node<T> {
     /// The members as of `state.applied`.
     pub(super) group: Arc<Group>,
     /// Members that the log does not know yet.
-    pub(super) strangers: Vec<Stranger>,
+    pub(super) unlisted_members: Vec<UnlistedMember>,
     pub(super) transport: T,
     pub(super) member: u64,
     /// The address at which others reach it. Empty: it has no other members.
@@ -66,15 +66,15 @@ pub(super) struct Node<T> {
     /// Proposals not applied yet, by the id in their entry's context.
     pub(super) pending: BTreeMap<Vec<u8>, Answer>,
     /// Read barriers whose index Raft has not confirmed, by id.
-    barriers: BTreeMap<Vec<u8>, Passed>,
+    barriers: BTreeMap<Vec<u8>, BarrierSender>,
     /// Read barriers that wait until this index is applied.
-    reads: Vec<(u64, Passed)>,
+    reads: Vec<(u64, BarrierSender)>,
     /// Answers to send once the new view is published.
     pub(super) answers: Vec<(Answer, Result<Reply, ProposeError>)>,
-    passed: Vec<Passed>,
+    passed: Vec<BarrierSender>,
     /// Applied entries, for simulations.
     #[cfg(test)]
-    pub(super) witness: Vec<Entry>,
+    pub(super) applied_entries: Vec<Entry>,
     /// The term in which the pending proposals were made.
     term: u64,
     counter: u64,
@@ -128,7 +128,7 @@ impl<T: Transport> Node<T> {
             state,
             conf,
             group: Arc::new(group),
-            strangers: Vec::new(),
+            unlisted_members: Vec::new(),
             transport,
             member: member.id,
             address: member.address.clone(),
@@ -146,7 +146,7 @@ impl<T: Transport> Node<T> {
             answers: Vec::new(),
             passed: Vec::new(),
             #[cfg(test)]
-            witness: Vec::new(),
+            applied_entries: Vec::new(),
             term: 0,
             counter: 0,
         };
@@ -161,7 +161,7 @@ impl<T: Transport> Node<T> {
     pub(super) fn tick(&mut self) {
         self.ticks += 1;
         self.raw.tick();
-        self.tend();
+        self.maintain_membership();
     }
 
     pub(super) fn election_ticks(&self) -> u64 {
@@ -173,7 +173,7 @@ impl<T: Transport> Node<T> {
         self.heard.insert(message.from, self.ticks);
         self.problems.remove(&message.from);
         if let Err(error) = self.raw.step(message) {
-            tracing::warn!(%error, "a Raft message was refused");
+            tracing::warn!(%error, "rejected a Raft message");
         }
     }
 
@@ -183,7 +183,7 @@ impl<T: Transport> Node<T> {
             _ if self.leading().is_none() => self.not_leader(),
             Err(error) => ProposeError::Unwritable(error.to_string()),
             Ok(data) if data.len() > MAX_COMMAND_BYTES => ProposeError::Unwritable(format!(
-                "it takes {} bytes in the log, at most {MAX_COMMAND_BYTES} are possible",
+                "it has {} bytes, but the maximum is {MAX_COMMAND_BYTES}",
                 data.len()
             )),
             Ok(data) => {
@@ -202,7 +202,7 @@ impl<T: Transport> Node<T> {
     }
 
     /// Answers when the state contains everything committed before the call (Raft's ReadIndex).
-    pub(super) fn barrier(&mut self, passed: Passed) {
+    pub(super) fn barrier(&mut self, passed: BarrierSender) {
         if self.leading().is_none() {
             let _ = passed.send(Err(self.not_leader()));
             return;
@@ -219,7 +219,7 @@ impl<T: Transport> Node<T> {
             progressed = true;
             self.on_ready()?;
         }
-        self.give_up_if_deposed();
+        self.fail_pending_if_deposed();
         if progressed {
             self.maybe_compact()?;
         }
@@ -234,7 +234,7 @@ impl<T: Transport> Node<T> {
         self.transport_send(ready.take_messages());
         let snapshot = (!ready.snapshot().is_empty()).then(|| ready.snapshot().clone());
         #[cfg(test)]
-        self.raw.mut_store().burn();
+        self.raw.mut_store().count_commit();
         self.raw.mut_store().persist(snapshot.as_ref(), ready.entries(), ready.hs())?;
         if let Some(snapshot) = snapshot {
             self.install(&snapshot)?;
@@ -252,7 +252,7 @@ impl<T: Transport> Node<T> {
 
     fn apply(&mut self, entries: Vec<Entry>) -> Result<(), RaftError> {
         #[cfg(test)]
-        self.witness.extend(entries.iter().cloned());
+        self.applied_entries.extend(entries.iter().cloned());
         for entry in entries {
             if self.applied_term != entry.term {
                 (self.applied_term, self.term_began) = (entry.term, entry.index);
@@ -273,9 +273,9 @@ impl<T: Transport> Node<T> {
                     let change = ConfChange::parse_from_bytes(&entry.data).map_err(raft::Error::from)?;
                     self.changed(entry.index, &change)?;
                     self.state.applied = entry.index;
-                    if let Some((asked, note)) = group::audited(&change) {
-                        let at = asked.at.unwrap_or_default();
-                        self.state.audit.record(entry.index, at, &asked.by, &asked.request_id, note);
+                    if let Some((origin, note)) = group::audited(&change) {
+                        let at = origin.at.unwrap_or_default();
+                        self.state.audit.record(entry.index, at, &origin.by, &origin.request_id, note);
                     }
                     if let Some(answer) = self.pending.remove(entry.context.as_ref() as &[u8]) {
                         self.answers.push((answer, Ok(Reply::Accepted)));
@@ -287,7 +287,7 @@ impl<T: Transport> Node<T> {
         let applied = self.state.applied;
         let (ready, wait) = self.reads.drain(..).partition(|(index, _)| *index <= applied);
         self.reads = wait;
-        let ready: Vec<(u64, Passed)> = ready;
+        let ready: Vec<(u64, BarrierSender)> = ready;
         self.passed.extend(ready.into_iter().map(|(_, passed)| passed));
         Ok(())
     }
@@ -295,7 +295,7 @@ impl<T: Transport> Node<T> {
     fn install(&mut self, snapshot: &Snapshot) -> Result<(), RaftError> {
         let (group, state) = group::read_image(&snapshot.data)?;
         self.state = state;
-        self.regroup(group);
+        self.set_group(group);
         self.conf = snapshot.get_metadata().get_conf_state().clone();
         self.applied_term = snapshot.get_metadata().term;
         Ok(())
@@ -313,9 +313,8 @@ impl<T: Transport> Node<T> {
         }
     }
 
-    /// Answers all pending proposals if the term has changed: they may never be committed, and nobody should
-    /// wait for them.
-    fn give_up_if_deposed(&mut self) {
+    /// Fails all pending proposals if the term has changed, because they may never be committed.
+    fn fail_pending_if_deposed(&mut self) {
         let term = self.raw.raft.term;
         if self.raw.raft.state == StateRole::Leader && self.term == term {
             return;
@@ -345,7 +344,7 @@ impl<T: Transport> Node<T> {
         // Everything in the snapshot is committed, so the hard state must say so, too.
         let hard_state = self.raw.raft.hard_state();
         #[cfg(test)]
-        self.raw.mut_store().burn();
+        self.raw.mut_store().count_commit();
         let image = |body: &mut dyn Write| group::write_image(&self.group, &self.state, body);
         self.raw.mut_store().compact(metadata, image, hard_state, self.compact_after / 2)
     }

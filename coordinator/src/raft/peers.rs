@@ -26,21 +26,20 @@ use super::{Reports, group, wire};
 use crate::explain::{explain, explain_status};
 
 /// How many messages may wait for one member. Further ones are dropped.
-const QUEUE: usize = 128;
+const QUEUE_CAPACITY: usize = 128;
 /// Bytes of a snapshot in one packet.
 const CHUNK_BYTES: usize = 1 << 20;
-/// Longest wait for a connection and its welcome.
-const CONNECT: Duration = Duration::from_secs(2);
-/// The coordinator gives a silent connection up within the sum of these two times.
-const KEEPALIVE: Duration = Duration::from_secs(1);
-const KEEPALIVE_ANSWER: Duration = Duration::from_secs(2);
-/// Time between two attempts to connect.
-const AGAIN: Duration = Duration::from_millis(200);
+/// Timeout for connecting, including the welcome packet.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// A silent connection is closed within the sum of these two times.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
+const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 
 /// Streams to the other members.
 #[derive(Debug)]
 pub struct Peers {
-    me: Me,
+    local: LocalMember,
     runtime: Handle,
     reports: Option<Reports>,
     /// The present group, for streams that begin later.
@@ -50,7 +49,7 @@ pub struct Peers {
 
 /// How this member introduces itself to others.
 #[derive(Debug, Clone)]
-struct Me {
+struct LocalMember {
     member: u64,
     address: String,
     identity: String,
@@ -76,21 +75,21 @@ impl Peers {
     /// The transport of this member, which others reach at `address`. Create it inside the runtime that will
     /// run the streams.
     pub fn new(member: u64, address: &str, tls: TlsIdentity) -> Peers {
-        let me = Me { member, address: address.to_owned(), identity: String::new(), tls };
+        let local = LocalMember { member, address: address.to_owned(), identity: String::new(), tls };
         let (group, _) = watch::channel(Group::default());
-        Peers { me, runtime: Handle::current(), reports: None, group, queues: HashMap::new() }
+        Peers { local, runtime: Handle::current(), reports: None, group, queues: HashMap::new() }
     }
 }
 
 impl Transport for Peers {
     fn attach(&mut self, identity: &str, reports: Reports) {
-        self.me.identity = identity.to_owned();
+        self.local.identity = identity.to_owned();
         self.reports = Some(reports);
     }
 
     fn members(&mut self, group: &Group) {
         self.group.send_replace(group.clone());
-        let wanted: Vec<&Member> = group::others(group, self.me.member).collect();
+        let wanted: Vec<&Member> = group::others(group, self.local.member).collect();
         self.queues.retain(|_, queue| {
             queue.group == group.id
                 && wanted.iter().any(|m| {
@@ -99,9 +98,9 @@ impl Transport for Peers {
         });
         for to in wanted {
             let (Some(reports), false) = (&self.reports, self.queues.contains_key(&to.id)) else { continue };
-            let (messages, queue) = mpsc::channel(QUEUE);
+            let (messages, queue) = mpsc::channel(QUEUE_CAPACITY);
             let stream = Stream {
-                me: self.me.clone(),
+                local: self.local.clone(),
                 group: self.group.subscribe(),
                 to: to.clone(),
                 reports: reports.clone(),
@@ -131,7 +130,7 @@ fn is_snapshot(message: &Message) -> bool {
 
 /// The stream to one member. It reconnects whenever the connection breaks.
 struct Stream {
-    me: Me,
+    local: LocalMember,
     group: watch::Receiver<Group>,
     /// The member as it was known when the messages were made. Messages for one data directory must not reach
     /// another one.
@@ -144,7 +143,7 @@ impl Stream {
         // Connect only when there is a message to send.
         while let Some(first) = queue.recv().await {
             let mut snapshots = 0;
-            let why = match self.carry(first, &mut queue, &mut snapshots).await {
+            let why = match self.forward(first, &mut queue, &mut snapshots).await {
                 Ok(()) => return,
                 Err(why) => why,
             };
@@ -152,7 +151,7 @@ impl Stream {
                 member = self.to.id,
                 address = self.to.address,
                 why,
-                "the stream to a member broke"
+                "outgoing Raft stream failed"
             );
             self.reports.unreachable(self.to.id, &why);
             while let Ok(message) = queue.try_recv() {
@@ -161,23 +160,23 @@ impl Stream {
             if snapshots > 0 {
                 self.reports.snapshot_ended(self.to.id, false).await;
             }
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(RECONNECT_DELAY).await;
         }
     }
 
     /// Sends messages until the connection breaks. Returns `Ok` only if there will never be another message.
     /// `snapshots` counts the snapshots on their way.
-    async fn carry(
+    async fn forward(
         &self,
         first: Message,
         queue: &mut mpsc::Receiver<Message>,
         snapshots: &mut u32,
     ) -> Result<(), String> {
         *snapshots += u32::from(is_snapshot(&first));
-        let connecting = timeout(CONNECT, self.connect()).await;
-        let silent = || format!("{} does not answer within {} s", self.to.address, CONNECT.as_secs());
+        let connecting = timeout(CONNECT_TIMEOUT, self.connect()).await;
+        let silent = || format!("no response from {} within {} s", self.to.address, CONNECT_TIMEOUT.as_secs());
         let (packets, mut acks) = connecting.map_err(|_| silent())??;
-        tracing::debug!(member = self.to.id, address = self.to.address, "a stream to a member");
+        tracing::debug!(member = self.to.id, address = self.to.address, "outgoing Raft stream opened");
         self.put(&packets, first).await?;
         loop {
             tokio::select! {
@@ -192,36 +191,36 @@ impl Stream {
                         self.reports.snapshot_ended(self.to.id, true).await;
                     }
                     Some(_) => {}
-                    None => return Err("it ended the stream; it may be restarting".to_owned()),
+                    None => return Err("the member closed the stream; it may be restarting".to_owned()),
                 }
             }
         }
     }
 
     async fn connect(&self) -> Result<(mpsc::Sender<Packet>, Streaming<Ack>), String> {
-        let mut client = client(&self.to.address, &self.me.tls).await?;
-        let Me { member, address, identity, .. } = &self.me;
+        let mut client = client(&self.to.address, &self.local.tls).await?;
+        let LocalMember { member, address, identity, .. } = &self.local;
         let hello = group::hello(&self.group.borrow(), *member, identity, address, &self.to);
         let (packets, outgoing) = mpsc::channel(4);
-        let gone = || "it ended the stream".to_owned();
+        let closed = || "the member closed the stream".to_owned();
         let hello = Packet { kind: Some(packet::Kind::Hello(hello)) };
-        packets.send(hello).await.map_err(|_| gone())?;
+        packets.send(hello).await.map_err(|_| closed())?;
         let acks = client.deliver(ReceiverStream::new(outgoing)).await;
         let mut acks = acks.map_err(|status| self.refused(&status))?.into_inner();
         match acks.message().await.map_err(|status| self.refused(&status))? {
             Some(Ack { kind: Some(ack::Kind::Welcome(_)) }) => Ok((packets, acks)),
-            _ => Err("it does not speak as a member".to_owned()),
+            _ => Err("unexpected response to the hello packet".to_owned()),
         }
     }
 
     async fn put(&self, packets: &mpsc::Sender<Packet>, message: Message) -> Result<(), String> {
-        let gone = |_| "it ended the stream".to_owned();
+        let closed = |_| "the member closed the stream".to_owned();
         let (message, snapshot) = wire::encode(message).map_err(|error| error.to_string())?;
-        wire::follows(&message).map_err(|error| error.to_string())?;
+        wire::snapshot_bytes(&message).map_err(|error| error.to_string())?;
         let packet = |kind| Packet { kind: Some(kind) };
-        packets.send(packet(packet::Kind::Message(message))).await.map_err(gone)?;
+        packets.send(packet(packet::Kind::Message(message))).await.map_err(closed)?;
         for chunk in snapshot.chunks(CHUNK_BYTES) {
-            packets.send(packet(packet::Kind::Chunk(chunk.to_vec()))).await.map_err(gone)?;
+            packets.send(packet(packet::Kind::Chunk(chunk.to_vec()))).await.map_err(closed)?;
         }
         Ok(())
     }
@@ -237,10 +236,10 @@ impl Stream {
 /// Connects to the member at this address.
 pub(super) async fn client(address: &str, identity: &TlsIdentity) -> Result<RaftClient<Channel>, String> {
     let endpoint = tls::endpoint(address)
-        .map_err(|error| format!("\"{address}\" is no host:port: {}", explain(&error)))?
-        .connect_timeout(CONNECT)
-        .http2_keep_alive_interval(KEEPALIVE)
-        .keep_alive_timeout(KEEPALIVE_ANSWER);
+        .map_err(|error| format!("invalid address \"{address}\", expected host:port: {}", explain(&error)))?
+        .connect_timeout(CONNECT_TIMEOUT)
+        .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
+        .keep_alive_timeout(KEEPALIVE_TIMEOUT);
     let channel = identity.connect(&endpoint, Role::Coordinator, "").await;
     let channel = channel.map_err(|error| format!("{address}: {}", explain(&error)))?;
     Ok(RaftClient::new(channel)

@@ -61,7 +61,7 @@ impl Letter {
     pub(crate) fn is_admitted(&self, receiver: &Raft) -> bool {
         let Some(hello) = &self.hello else { return false };
         match group::admit(&receiver.latest().group, self.to(), receiver.identity(), hello) {
-            Ok(stranger) => stranger.is_none_or(|stranger| receiver.meet(stranger).is_ok()),
+            Ok(unlisted) => unlisted.is_none_or(|unlisted| receiver.add_unlisted(unlisted).is_ok()),
             Err(MembershipError::Removed(_)) => {
                 self.reports.removed();
                 false
@@ -98,15 +98,15 @@ impl Receipt {
 
 /// A transport that passes every message to a function.
 pub(crate) struct Post {
-    carry: Arc<dyn Fn(Letter) + Send + Sync>,
+    deliver: Arc<dyn Fn(Letter) + Send + Sync>,
     identity: String,
     group: Group,
     reports: Option<Reports>,
 }
 
 impl Post {
-    pub(crate) fn new(carry: impl Fn(Letter) + Send + Sync + 'static) -> Post {
-        Post { carry: Arc::new(carry), identity: String::new(), group: Group::default(), reports: None }
+    pub(crate) fn new(deliver: impl Fn(Letter) + Send + Sync + 'static) -> Post {
+        Post { deliver: Arc::new(deliver), identity: String::new(), group: Group::default(), reports: None }
     }
 }
 
@@ -125,7 +125,7 @@ impl Transport for Post {
         for message in messages {
             let to = group::others(&self.group, message.from).find(|other| other.id == message.to);
             let hello = to.map(|to| group::hello(&self.group, message.from, &self.identity, "", to));
-            (self.carry)(Letter { message, hello, reports: reports.clone() });
+            (self.deliver)(Letter { message, hello, reports: reports.clone() });
         }
         Vec::new()
     }
@@ -146,9 +146,9 @@ impl Applied {
     /// Adds the audit entry that a change of the group leaves in the state.
     pub(crate) fn note_change(&self, state: &mut State) {
         let change = self.change.as_ref().map(|bytes| ConfChange::parse_from_bytes(bytes).unwrap());
-        if let Some((asked, note)) = change.and_then(|change| group::audited(&change)) {
-            let at = asked.at.unwrap_or_default();
-            state.audit.record(self.index, at, &asked.by, &asked.request_id, note);
+        if let Some((origin, note)) = change.and_then(|change| group::audited(&change)) {
+            let at = origin.at.unwrap_or_default();
+            state.audit.record(self.index, at, &origin.by, &origin.request_id, note);
         }
     }
 }
@@ -184,7 +184,7 @@ impl Simulated {
         self.wake.clone()
     }
 
-    /// Takes one turn. False: the member was told to stop.
+    /// Takes one turn. False: the member was stopped.
     pub(crate) fn turn(&mut self, tick: bool) -> Result<bool, RaftError> {
         self.engine.turn(None, tick)
     }
@@ -206,7 +206,7 @@ impl Simulated {
 
     /// The entries that it applied since the last call.
     pub(crate) fn applied(&mut self) -> Vec<Applied> {
-        std::mem::take(&mut self.engine.node.witness).into_iter().map(applied_entry).collect()
+        std::mem::take(&mut self.engine.node.applied_entries).into_iter().map(applied_entry).collect()
     }
 }
 

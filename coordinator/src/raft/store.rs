@@ -30,7 +30,7 @@ const PIECES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("pieces");
 /// The version of the file's layout.
 const FORMAT: u64 = 3;
 /// The previous layout, in which the snapshot's data are next to its metadata.
-const WHOLE_SNAPSHOT: u64 = 2;
+const PREVIOUS_FORMAT: u64 = 2;
 /// The most bytes of one piece. With redb's overhead it fills a page, whose size is a power of two. redb would hold a
 /// value of tens of megabytes three times in memory while writing it.
 const PIECE_BYTES: usize = 60 << 10;
@@ -49,9 +49,9 @@ pub(super) struct Store {
     /// needed only when a member lags far behind.
     snapshot: Snapshot,
     entries: VecDeque<Entry>,
-    /// How many more commits succeed. The next one fails as on a dead disk.
+    /// How many more commits succeed before one fails as on a dead disk.
     #[cfg(test)]
-    pub(super) fuse: Option<u32>,
+    pub(super) commits_until_failure: Option<u32>,
 }
 
 impl Store {
@@ -80,7 +80,7 @@ impl Store {
             snapshot: Snapshot::default(),
             entries: VecDeque::new(),
             #[cfg(test)]
-            fuse: None,
+            commits_until_failure: None,
         };
         if !store.load(member.id)? {
             store.bootstrap(member)?;
@@ -91,7 +91,7 @@ impl Store {
     /// Reads the file. False: it is new.
     fn load(&mut self, member: u64) -> Result<bool, RaftError> {
         let path = self.path.clone();
-        let damaged = |why: String| RaftError::Corrupted { path: path.clone(), why };
+        let corrupt = |why: String| RaftError::Corrupted { path: path.clone(), why };
         let read = self.database.begin_read().map_err(|e| self.failed(e))?;
         let meta = match read.open_table(META) {
             Ok(table) => table,
@@ -100,24 +100,24 @@ impl Store {
         };
         let get = |key: &str| -> Result<Vec<u8>, RaftError> {
             let value = meta.get(key).map_err(|e| self.failed(e))?;
-            value.map(|v| v.value().to_vec()).ok_or_else(|| damaged(format!("\"{key}\" is missing")))
+            value.map(|v| v.value().to_vec()).ok_or_else(|| corrupt(format!("\"{key}\" is missing")))
         };
         let number = |key: &str| -> Result<u64, RaftError> {
             let bytes = get(key)?;
-            let bytes = bytes.try_into().map_err(|_| damaged(format!("\"{key}\" is not a number")))?;
+            let bytes = bytes.try_into().map_err(|_| corrupt(format!("\"{key}\" is not a number")))?;
             Ok(u64::from_le_bytes(bytes))
         };
         let format = number("format")?;
-        if ![WHOLE_SNAPSHOT, FORMAT].contains(&format) {
+        if ![PREVIOUS_FORMAT, FORMAT].contains(&format) {
             return Err(RaftError::Newer { path: path.clone(), format });
         }
         let found = number("member")?;
         if found != member {
-            return Err(RaftError::OtherMember { path: self.path.clone(), found, asked: member });
+            return Err(RaftError::OtherMember { path: self.path.clone(), found, expected: member });
         }
         let identity =
-            String::from_utf8(get("identity")?).map_err(|_| damaged("\"identity\" is not text".into()))?;
-        let bad = |what: &str, e: protobuf::ProtobufError| damaged(format!("{what}: {e}"));
+            String::from_utf8(get("identity")?).map_err(|_| corrupt("\"identity\" is not text".into()))?;
+        let bad = |what: &str, e: protobuf::ProtobufError| corrupt(format!("{what}: {e}"));
         let hard_state =
             HardState::parse_from_bytes(&get("hard_state")?).map_err(|e| bad("hard state", e))?;
         let snapshot = Snapshot::parse_from_bytes(&get("snapshot")?).map_err(|e| bad("snapshot", e))?;
@@ -132,17 +132,17 @@ impl Store {
             let first = entries.front().map_or(entry.index.min(covered + 1), |first: &Entry| first.index);
             let expected = first + entries.len() as u64;
             if entry.index != expected || index.value() != expected {
-                return Err(damaged(format!("entry {expected} is missing, {} follows", index.value())));
+                return Err(corrupt(format!("entry {expected} is missing, {} follows", index.value())));
             }
             entries.push_back(entry);
         }
         if entries.back().is_some_and(|last| last.index < covered) {
-            return Err(damaged(format!("entry {covered} is missing, the log ends before it")));
+            return Err(corrupt(format!("entry {covered} is missing, the log ends before it")));
         }
         drop((meta, log, read));
         self.identity = identity;
         (self.hard_state, self.entries) = (hard_state, entries);
-        if format == WHOLE_SNAPSHOT {
+        if format == PREVIOUS_FORMAT {
             self.write(
                 |this, txn| {
                     let mut meta = txn.open_table(META).map_err(|e| this.failed(e))?;
@@ -287,8 +287,8 @@ impl Store {
             meta.insert("hard_state", bytes.as_slice()).map_err(|e| self.failed(e))?;
         }
         #[cfg(test)]
-        if self.fuse == Some(0) {
-            return Err(self.failed("the fuse has blown"));
+        if self.commits_until_failure == Some(0) {
+            return Err(self.failed("injected disk failure"));
         }
         txn.commit().map_err(|e| self.failed(e))
     }
@@ -320,8 +320,8 @@ impl Store {
     }
 
     #[cfg(test)]
-    pub(super) fn burn(&mut self) {
-        self.fuse = self.fuse.map(|left| left.saturating_sub(1));
+    pub(super) fn count_commit(&mut self) {
+        self.commits_until_failure = self.commits_until_failure.map(|left| left.saturating_sub(1));
     }
 
     fn failed(&self, error: impl std::fmt::Display) -> RaftError {
@@ -477,7 +477,7 @@ mod tests {
         let txn = store.database.begin_write().unwrap();
         txn.delete_table(PIECES).unwrap();
         let mut meta = txn.open_table(META).unwrap();
-        meta.insert("format", WHOLE_SNAPSHOT.to_le_bytes().as_slice()).unwrap();
+        meta.insert("format", PREVIOUS_FORMAT.to_le_bytes().as_slice()).unwrap();
         meta.insert("snapshot", snapshot.write_to_bytes().unwrap().as_slice()).unwrap();
         drop(meta);
         txn.commit().unwrap();

@@ -59,12 +59,12 @@ proptest! {
         let dir = tempfile::tempdir().unwrap();
         let mut path = dir.path().join("0.redb");
         let (mut acknowledged, mut proposed) = (0, 0);
-        for (life, (fuse, batches)) in lives.into_iter().enumerate() {
+        for (life, (commits_until_failure, batches)) in lives.into_iter().enumerate() {
             let mut node = open(&path, &small(1, vec![1]), Alone).unwrap();
             let generation = node.state().generation();
             prop_assert!(acknowledged <= generation && generation <= proposed,
                 "{acknowledged} acknowledged, {generation} found, {proposed} proposed");
-            node.store().fuse = Some(fuse);
+            node.store().commits_until_failure = Some(commits_until_failure);
             let mut next = generation;
             (acknowledged, proposed) = (generation, generation);
             for batch in batches {
@@ -134,14 +134,14 @@ fn the_file_is_refused_when_it_is_not_ours() {
     let node = open(&path, &small(1, vec![1]), Alone).unwrap();
     assert!(matches!(again(1), Err(RaftError::Locked { .. })));
     drop(node);
-    assert!(matches!(again(2), Err(RaftError::OtherMember { found: 1, asked: 2, .. })));
+    assert!(matches!(again(2), Err(RaftError::OtherMember { found: 1, expected: 2, .. })));
     std::fs::write(&path, b"this is not a database, whatever its name says").unwrap();
     let error = again(1).unwrap_err();
     assert!(matches!(error, RaftError::Corrupted { .. }), "{error}");
 }
 
 #[tokio::test]
-async fn the_thread_answers_after_the_view_shows_it() {
+async fn proposal_returns_after_the_view_is_published() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
     let (raft, mut thread) = Raft::open(&data, &Member::alone(1), Alone).unwrap();
@@ -187,14 +187,14 @@ impl Group {
     }
 
     fn round(&mut self) {
-        let mut mail = Vec::new();
+        let mut messages = Vec::new();
         for (node, outbox) in &mut self.nodes {
             node.tick();
             node.advance().unwrap();
             node.flush();
-            mail.append(&mut outbox.0.lock().unwrap());
+            messages.append(&mut outbox.0.lock().unwrap());
         }
-        for message in mail {
+        for message in messages {
             if self.cut == Some(message.from) || self.cut == Some(message.to) {
                 continue;
             }
@@ -209,7 +209,7 @@ impl Group {
             }
             self.round();
         }
-        panic!("never came about: {what}");
+        panic!("timed out waiting until: {what}");
     }
 
     fn leader(&self) -> Option<usize> {
@@ -234,7 +234,7 @@ fn three_members_agree_through_a_partition_and_a_snapshot() {
     group.apply(1);
     let old = group.leader().unwrap();
     group.cut = Some(old as u64 + 1);
-    // Committed by nobody: its asker must hear that it does not count.
+    // It is never committed, and the proposer must get an error.
     let mut lost = propose(&mut group.nodes[old].0, 99);
     for generation in 2..=20 {
         group.apply(generation);

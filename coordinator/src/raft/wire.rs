@@ -12,7 +12,7 @@ use raft::eraftpb::{ConfChange, ConfChangeType, Entry, EntryType, Message, Messa
 pub(super) const MAX_SNAPSHOT_BYTES: u64 = 256 << 20;
 
 /// The types of messages that members send each other. All others are for use inside one member, or unused.
-const SPOKEN: [MessageType; 10] = [
+const PEER_MESSAGE_TYPES: [MessageType; 10] = [
     MessageType::MsgAppend,
     MessageType::MsgAppendResponse,
     MessageType::MsgRequestVote,
@@ -34,9 +34,9 @@ pub(super) enum WireError {
     Entry,
     #[error("a configuration change of unknown type {0}")]
     Change(i32),
-    #[error("an entry of a kind that this program does not write: {0}")]
+    #[error("an entry of an unsupported kind: {0}")]
     Kind(String),
-    #[error("a snapshot of {0} bytes; at most {MAX_SNAPSHOT_BYTES} are taken")]
+    #[error("a snapshot of {0} bytes, but the maximum is {MAX_SNAPSHOT_BYTES}")]
     Size(u64),
 }
 
@@ -101,7 +101,7 @@ fn encode_snapshot(snapshot: &Snapshot, size: u64) -> wire::Snapshot {
 }
 
 /// The number of snapshot bytes that follow the message.
-pub(super) fn follows(message: &wire::Message) -> Result<u64, WireError> {
+pub(super) fn snapshot_bytes(message: &wire::Message) -> Result<u64, WireError> {
     match message.snapshot.as_ref().map_or(0, |snapshot| snapshot.size) {
         size if size > MAX_SNAPSHOT_BYTES => Err(WireError::Size(size)),
         size => Ok(size),
@@ -110,7 +110,7 @@ pub(super) fn follows(message: &wire::Message) -> Result<u64, WireError> {
 
 /// Puts the message together again, with the snapshot's bytes.
 pub(super) fn decode(wire: wire::Message, data: Vec<u8>) -> Result<Message, WireError> {
-    let kind = MessageType::from_i32(wire.r#type).filter(|kind| SPOKEN.contains(kind));
+    let kind = MessageType::from_i32(wire.r#type).filter(|kind| PEER_MESSAGE_TYPES.contains(kind));
     let mut message = Message::default();
     message.set_msg_type(kind.ok_or(WireError::Type(wire.r#type))?);
     message.to = wire.to;
@@ -201,12 +201,12 @@ mod tests {
     #[test]
     fn every_field_arrives() {
         let (wire, data) = encode(full()).unwrap();
-        assert_eq!(follows(&wire), Ok(100));
+        assert_eq!(snapshot_bytes(&wire), Ok(100));
         assert_eq!(decode(wire, data.to_vec()).unwrap(), full());
     }
 
     #[test]
-    fn what_members_do_not_say_is_refused() {
+    fn local_and_malformed_messages_are_refused() {
         let (wire, _) = encode(full()).unwrap();
         for kind in [MessageType::MsgHup, MessageType::MsgPropose, MessageType::MsgReadIndex] {
             let wire = wire::Message { r#type: kind.value(), ..wire.clone() };
@@ -216,7 +216,7 @@ mod tests {
         assert_eq!(decode(unknown, vec![]), Err(WireError::Type(99)));
         let mut huge = wire.clone();
         huge.snapshot.as_mut().unwrap().size = MAX_SNAPSHOT_BYTES + 1;
-        assert!(matches!(follows(&huge), Err(WireError::Size(_))));
+        assert!(matches!(snapshot_bytes(&huge), Err(WireError::Size(_))));
         let mut empty = wire;
         empty.entries[0].kind = None;
         assert_eq!(decode(empty, vec![]), Err(WireError::Entry));

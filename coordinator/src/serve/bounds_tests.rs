@@ -77,10 +77,10 @@ impl Serving {
     }
 }
 
-fn refused<T: std::fmt::Debug>(result: Result<T, Status>, code: Code, says: &str) {
+fn refused<T: std::fmt::Debug>(result: Result<T, Status>, code: Code, expected: &str) {
     let status = result.unwrap_err();
     assert_eq!(status.code(), code, "{status}");
-    assert!(status.message().contains(says), "{status}");
+    assert!(status.message().contains(expected), "{status}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -95,19 +95,19 @@ async fn requests_out_of_bounds_are_refused_and_change_nothing() {
     refused(
         client.cancel(cancel).await,
         Code::InvalidArgument,
-        "the request id has 1048576 bytes, at most 128",
+        "request id has 1048576 bytes",
     );
     let retry = RetryRequest { name: huge.clone(), request_id: String::new(), carry: false };
-    refused(client.retry(retry).await, Code::InvalidArgument, "at most 300 are possible");
+    refused(client.retry(retry).await, Code::InvalidArgument, "is 300");
     let accept = SwitchoverRequest { name: "x".into(), accept: vec!["y".into(); 1000], ..Default::default() };
-    refused(client.switchover(accept).await, Code::InvalidArgument, "at most 300");
+    refused(client.switchover(accept).await, Code::InvalidArgument, "is 300");
     let fleet = |toml: String| ApplyFleetRequest { toml, source: "f".into(), request_id: String::new() };
     let large = format!("{toml}# {}", "x".repeat(bounds::MAX_FLEET_BYTES));
-    refused(client.apply_fleet(fleet(large)).await, Code::InvalidArgument, "at most 4194304 are read");
+    refused(client.apply_fleet(fleet(large)).await, Code::InvalidArgument, "4194304");
     let long = format!("[fleet]\nname = \"{huge}\"\n");
-    refused(client.apply_fleet(fleet(long)).await, Code::InvalidArgument, "at most 4096 are possible");
+    refused(client.apply_fleet(fleet(long)).await, Code::InvalidArgument, "4096");
     let many = format!("{toml}{}", "[[host]]\nwrong = 1\n".repeat(20_000));
-    refused(client.apply_fleet(fleet(many)).await, Code::InvalidArgument, "more faults");
+    refused(client.apply_fleet(fleet(many)).await, Code::InvalidArgument, "Further errors are not shown");
     // Larger than any message may be; the client's own bound is lifted.
     let mut unbounded = serving.operator().await.max_encoding_message_size(usize::MAX);
     let beyond =
@@ -115,10 +115,10 @@ async fn requests_out_of_bounds_are_refused_and_change_nothing() {
     refused(unbounded.status(beyond).await, Code::OutOfRange, "too large");
     let mut members = MembersClient::new(serving.channel(Role::Operator).await);
     let add = AddRequest { member: 2, address: huge.clone(), request_id: String::new() };
-    refused(members.add(add).await, Code::InvalidArgument, "at most 300");
+    refused(members.add(add).await, Code::InvalidArgument, "is 300");
     let mut request = Request::new(StatusRequest::default());
     request.metadata_mut().insert("x", "y".repeat(200_000).parse().unwrap());
-    assert!(client.status(request).await.is_err(), "headers without end");
+    assert!(client.status(request).await.is_err(), "oversized headers");
 
     assert_eq!(serving.state().await, before);
     let state = serving.raft.latest().state;
@@ -167,7 +167,7 @@ impl Decoder for Raw {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_no_message_is_refused() {
+async fn malformed_messages_are_refused() {
     let serving = Serving::start().await;
     let before = serving.state().await;
     let mut grpc = tonic::client::Grpc::new(serving.channel(Role::Operator).await);
@@ -197,7 +197,7 @@ async fn closed(mut stream: TcpStream) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_shows_no_certificate_is_cut_off_and_holds_up_nobody() {
+async fn clients_without_certificate_are_disconnected_and_block_no_others() {
     let serving = Serving::start().await;
     let before = serving.state().await;
 
@@ -209,7 +209,7 @@ async fn who_shows_no_certificate_is_cut_off_and_holds_up_nobody() {
         FleetClient::new(channel).status(StatusRequest::default()).await.unwrap_err();
     }
 
-    // Hundreds of connections from one address that say nothing, and one that says a little.
+    // Hundreds of idle connections from one address, and one with a partial handshake.
     let from = |address: &str| {
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind(SocketAddr::new(address.parse().unwrap(), 0)).unwrap();
@@ -232,7 +232,7 @@ async fn who_shows_no_certificate_is_cut_off_and_holds_up_nobody() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn certificate_holders_are_many_but_not_too_many() {
+async fn authenticated_connections_are_limited() {
     let serving = Serving::start().await;
     let identity = serving.pki.identity(Role::Viewer, "victor");
     let connect = async || {
@@ -247,7 +247,7 @@ async fn certificate_holders_are_many_but_not_too_many() {
         assert!(held.len() <= bounds::MAX_CONNECTIONS_OF_ONE);
     }
     assert_eq!(held.len(), bounds::MAX_CONNECTIONS_OF_ONE);
-    // Those that are connected go on, and a place that is given back can be had.
+    // Existing connections keep working, and a released permit can be reused.
     held[0].list(ListRequest {}).await.unwrap();
     held.truncate(1);
     let again = async {

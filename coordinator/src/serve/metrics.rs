@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::api::Api;
 
-/// Answers until it is cancelled.
+/// Serves until it is cancelled.
 pub(super) async fn serve(listener: TcpListener, api: Arc<Api>, ended: CancellationToken) {
     let limit = ConnectionLimit::new(MAX_HEALTH_CONNECTIONS, MAX_HEALTH_CONNECTIONS_OF_ONE);
     let respond = move |request: Request<Incoming>| {

@@ -30,10 +30,10 @@ use crate::raft::{FILE_NAME, Member, Peers, Raft, RaftError, RaftService, RaftTh
 use crate::web::{self, WebConfig};
 
 /// A dead client is noticed within the sum of these two times.
-const KEEPALIVE: Duration = Duration::from_secs(15);
-const KEEPALIVE_ANSWER: Duration = Duration::from_secs(10);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long running requests may take to finish when the coordinator stops.
-const GRACE: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The settings of a coordinator.
 #[derive(Debug, Clone)]
@@ -49,8 +49,8 @@ pub struct ServeConfig {
     /// The address at which other members and the command line reach it, host:port. None: the address on
     /// which it listens.
     pub advertise: Option<String>,
-    /// Begin a new group if there is no data. Used only once for each group, because a member that lost its
-    /// disk would begin a second one.
+    /// Create a new group if there is no data. Used only once for each group, because a member that lost its
+    /// disk would create a second one.
     pub begin: bool,
     /// Members of the group that it should join. Used only while its data directory is empty.
     pub join: Vec<String>,
@@ -77,7 +77,7 @@ pub enum ServeError {
     },
     /// The number 0 was given, but members are numbered from 1.
     Member,
-    /// There is no data, and no order to begin or join a group. Only member 1 may begin one.
+    /// There is no data, and neither `--begin` nor `--join`. Only member 1 may create a group.
     NoGroup {
         /// Its number.
         member: u64,
@@ -139,16 +139,13 @@ pub struct Coordinator {
     advertise: String,
     join: Vec<String>,
     metrics: Option<TcpListener>,
-    web: Option<web::Door>,
+    web: Option<web::Listener>,
     notify_dir: PathBuf,
 }
 
 impl Coordinator {
     /// Checks the certificate, binds the address and opens the log: everything that can fail before it serves
     /// requests.
-    ///
-    /// # Errors
-    /// What is wrong, where and why, and what to do.
     pub async fn open(config: ServeConfig) -> Result<Coordinator, ServeError> {
         let ServeConfig {
             data_dir,
@@ -180,7 +177,7 @@ impl Coordinator {
         let advertise = advertise.unwrap_or_else(|| address.to_string());
         let web = match web {
             None => None,
-            Some(config) => Some(web::Door::new(bind(config.listen).await?, config, &tls_dir, &advertise)?),
+            Some(config) => Some(web::Listener::new(bind(config.listen).await?, config, &tls_dir, &advertise)?),
         };
         let nothing = || ServeError::NoGroup { member, dir: data_dir.clone() };
         let begins = begin && member == 1 && join.is_empty();
@@ -247,11 +244,11 @@ impl Coordinator {
         if let Some(listener) = metrics {
             tokio::spawn(metrics::serve(listener, api.clone(), stop.clone()));
         }
-        let url = web.as_ref().map(|door| door.url.clone());
+        let url = web.as_ref().map(|web| web.url.clone());
         let pages =
             WebServer::new(web::Site { api: api.clone(), raft: raft.clone(), audit: audit.clone(), url });
-        if let Some(door) = web {
-            tokio::spawn(door.serve(Leading::lazy(vec![advertise.clone()], identity.clone()), stop.clone()));
+        if let Some(web) = web {
+            tokio::spawn(web.serve(Leading::lazy(vec![advertise.clone()], identity.clone()), stop.clone()));
         }
         let notifier = Notifier {
             api: api.clone(),
@@ -278,8 +275,8 @@ impl Coordinator {
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
         let router = bounds::server()
             .timeout(bounds::OPERATOR_REQUEST)
-            .http2_keepalive_interval(Some(KEEPALIVE))
-            .http2_keepalive_timeout(Some(KEEPALIVE_ANSWER))
+            .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
+            .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
             .add_service(InterceptedService::new(service, leader_only.clone()))
             .add_service(InterceptedService::new(pages, leader_only))
             .add_service(members)
@@ -298,24 +295,23 @@ impl Coordinator {
             }
             std::future::pending().await
         };
-        tracing::info!(%address, version = env!("CARGO_PKG_VERSION"), "the coordinator serves");
-        service::ready(&format!("member {member} serves {address}"));
+        tracing::info!(%address, version = env!("CARGO_PKG_VERSION"), "the coordinator is ready");
+        service::ready(&format!("member {member} is listening on {address}"));
         // Nothing works without the log's thread, so the watchdog watches that.
         let alive = service::keep_alive(|| async { raft.members().await.is_ok() });
 
         let end = tokio::select! {
-            () = shutdown => End::Told,
-            result = thread.ended() => End::Log(result),
-            why = joining => End::Refused(why),
-            served = &mut serving => End::Server(match served {
-                Ok(Ok(())) => "it ended by itself".to_owned(),
+            () = shutdown => Exit::Shutdown,
+            result = thread.ended() => Exit::Log(result),
+            why = joining => Exit::Refused(why),
+            served = &mut serving => Exit::Server(match served {
+                Ok(Ok(())) => "it stopped unexpectedly".to_owned(),
                 Ok(Err(error)) => explain(&error),
                 Err(error) => error.to_string(),
             }),
-            // The driver ends only when it is told to. If it ended otherwise, this member would lead and
-            // start nothing.
-            driven = &mut driving => End::Server(match driven {
-                Ok(()) => "the driver ended by itself".to_owned(),
+            // The driver stops only when cancelled. Without it, this member would lead but start nothing.
+            driven = &mut driving => Exit::Server(match driven {
+                Ok(()) => "the driver stopped unexpectedly".to_owned(),
                 Err(error) => format!("the driver: {error}"),
             }),
             never = alive => match never {},
@@ -323,24 +319,24 @@ impl Coordinator {
         service::stopping();
         // Stop accepting requests and starting tasks first, then close the log.
         stop.cancel();
-        if matches!(end, End::Told) && tokio::time::timeout(GRACE, &mut serving).await.is_err() {
-            tracing::warn!("requests were still under way and are cut off");
+        if matches!(end, Exit::Shutdown) && tokio::time::timeout(SHUTDOWN_TIMEOUT, &mut serving).await.is_err() {
+            tracing::warn!("aborting requests that are still in progress");
         }
         serving.abort();
-        // The driver was told to end, too. Its result does not matter now.
+        // The driver was cancelled, so its result does not matter.
         if !driving.is_finished() {
             let _ = driving.await;
         }
         let _ = auditing.await;
-        if let End::Log(result) = end {
+        if let Exit::Log(result) = end {
             return Ok(result?);
         }
         raft.stop();
         thread.ended().await?;
         match end {
-            End::Server(cause) => Err(broken(cause)),
-            End::Refused(why) => Err(ServeError::Join { member, why }),
-            End::Told | End::Log(_) => Ok(()),
+            Exit::Server(cause) => Err(broken(cause)),
+            Exit::Refused(why) => Err(ServeError::Join { member, why }),
+            Exit::Shutdown | Exit::Log(_) => Ok(()),
         }
     }
 }
@@ -352,17 +348,14 @@ async fn bind(listen: SocketAddr) -> Result<(TcpListener, SocketAddr), ServeErro
 }
 
 /// Why a coordinator ends.
-enum End {
-    Told,
+enum Exit {
+    Shutdown,
     Log(Result<(), RaftError>),
     Server(String),
     Refused(String),
 }
 
 /// Opens and runs a coordinator until `shutdown`.
-///
-/// # Errors
-/// As [`Coordinator::open`] and [`Coordinator::run`].
 pub async fn serve(config: ServeConfig, shutdown: impl Future<Output = ()>) -> Result<(), ServeError> {
     Coordinator::open(config).await?.run(shutdown).await
 }

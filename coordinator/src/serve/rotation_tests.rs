@@ -1,5 +1,5 @@
-//! Certificates are replaced while requests continue: first a new CA, then new certificates, and then nobody
-//! trusts the old CA.
+//! Certificates are rotated during requests: first a new CA is trusted, then new certificates are issued,
+//! and then the old CA is removed.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -15,6 +15,7 @@ use tonic::transport::Channel;
 
 use super::*;
 use crate::testing::FakeAgent;
+use crate::testing::service::Services;
 
 /// Two CAs and a holder's directory, whose certificate comes from the first CA at the beginning.
 struct Cas(tempfile::TempDir);
@@ -34,7 +35,7 @@ impl Cas {
 
     /// The directory of a holder with a certificate of the CA `ca`. The holder trusts the CAs in `trust`.
     fn issue(&self, ca: &str, role: Role, name: &str, trust: &[&str]) -> PathBuf {
-        // Those of the new CA end later: so it can be seen which is in force.
+        // Certificates of the new CA expire later, which shows which one is in use.
         let (out, days) = (self.path(name), if ca == "new" { 2 } else { 1 });
         crate::pki::issue(
             &self.path(ca),
@@ -66,22 +67,22 @@ async fn connect(identity: &TlsIdentity, address: SocketAddr) -> Option<MembersC
     let endpoint = tls::endpoint(&address.to_string()).unwrap();
     let channel = identity.connect(&endpoint, Role::Coordinator, "").await.ok()?;
     let mut client = MembersClient::new(channel);
-    // With TLS 1.3 who is refused learns it from the first call.
+    // With TLS 1.3, a client learns of its rejection only from the first call.
     client.list(ListRequest {}).await.ok().map(|_| client)
 }
 
-/// Connects again and again until the server accepts this holder, or refuses it if `wanted` is false.
-async fn until_let_in(identity: &TlsIdentity, address: SocketAddr, wanted: bool) {
-    let asking = async {
+/// Reconnects until the server accepts this holder, or refuses it if `wanted` is false.
+async fn until_accepted(identity: &TlsIdentity, address: SocketAddr, wanted: bool) {
+    let requesting = async {
         while connect(identity, address).await.is_some() != wanted {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), asking).await.unwrap();
+    tokio::time::timeout(Duration::from_secs(30), requesting).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_ca_is_taken_up_while_requests_go_on() {
+async fn ca_is_rotated_without_failed_requests() {
     let cas = Cas::new();
     let tls_dir = cas.issue("old", Role::Coordinator, "c1", &["old"]);
     let data = tempfile::tempdir().unwrap();
@@ -106,18 +107,18 @@ async fn a_new_ca_is_taken_up_while_requests_go_on() {
     let new_only = load(&cas.issue("new", Role::Viewer, "new-only", &["new"]));
     let alice = load(&cas.issue("old", Role::Viewer, "alice", &["old"]));
     alice.watch();
-    let in_force = alice.clone();
+    let reloading = alice.clone();
 
     // One connection that lives on, and a new one for every other request.
-    let (ending, asked) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU32::new(0)));
+    let (ending, requests) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU32::new(0)));
     let mut lasting = connect(&alice, address).await.unwrap();
-    let asking = {
-        let (ending, asked) = (ending.clone(), asked.clone());
+    let requesting = {
+        let (ending, requests) = (ending.clone(), requests.clone());
         tokio::spawn(async move {
             while !ending.load(Ordering::SeqCst) {
                 lasting.list(ListRequest {}).await.unwrap();
                 assert!(connect(&alice, address).await.is_some(), "a request failed");
-                asked.fetch_add(1, Ordering::SeqCst);
+                requests.fetch_add(1, Ordering::SeqCst);
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         })
@@ -128,36 +129,36 @@ async fn a_new_ca_is_taken_up_while_requests_go_on() {
     cas.trust("c1", &["old", "new"]);
     // Its certificate is not trusted by this one yet; it would be by alice.
     let both = load(&cas.issue("new", Role::Viewer, "both", &["old", "new"]));
-    until_let_in(&both, address, true).await;
+    until_accepted(&both, address, true).await;
     cas.issue("new", Role::Coordinator, "c1", &["old", "new"]);
-    until_let_in(&new_only, address, true).await;
-    // Who still shows an old one is let in while both are trusted.
+    until_accepted(&new_only, address, true).await;
+    // An old certificate is accepted while both CAs are trusted.
     cas.trust("old-only", &["old", "new"]);
     let old_certificate = load(&cas.path("old-only"));
-    until_let_in(&old_certificate, address, true).await;
-    let before = in_force.ends();
+    until_accepted(&old_certificate, address, true).await;
+    let before = reloading.ends();
     cas.issue("new", Role::Viewer, "alice", &["old", "new"]);
-    crate::testing::poll("alice's program has the new one", || in_force.ends() > before).await;
+    crate::testing::poll("alice's certificate is reloaded", || reloading.ends() > before).await;
     cas.trust("c1", &["new"]);
-    until_let_in(&old_certificate, address, false).await;
-    until_let_in(&new_only, address, true).await;
+    until_accepted(&old_certificate, address, false).await;
+    until_accepted(&new_only, address, true).await;
     assert!(connect(&old_only, address).await.is_none());
-    let before = asked.load(Ordering::SeqCst);
-    crate::testing::poll("requests go on", || asked.load(Ordering::SeqCst) > before + 5).await;
+    let before = requests.load(Ordering::SeqCst);
+    crate::testing::poll("requests continue", || requests.load(Ordering::SeqCst) > before + 5).await;
     ending.store(true, Ordering::SeqCst);
-    asking.await.unwrap();
+    requesting.await.unwrap();
     stop.send(()).unwrap();
     serving.await.unwrap().unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_call_that_connects_again_shows_the_certificate_in_force() {
+async fn reconnect_presents_the_current_certificate() {
     let cas = Cas::new();
     let agent = FakeAgent::new("db1");
     let serve = |identity: TlsIdentity, listener: TcpListener| {
         let (stop, stopped) = oneshot::channel::<()>();
         let server = bounds::server()
-            .add_service(pgleap_proto::agent::agent_server::AgentServer::new(agent.clone()))
+            .add_service(pgleap_proto::agent::agent_server::AgentServer::new(Services(agent.clone())))
             .serve_with_incoming_shutdown(identity.incoming(listener), async move { drop(stopped.await) });
         (stop, tokio::spawn(server))
     };
@@ -182,10 +183,10 @@ async fn a_call_that_connects_again_shows_the_certificate_in_force() {
     served.await.unwrap().unwrap();
     let listener = TcpListener::bind(address).await.unwrap();
     let (_stop, _served) = serve(load(&cas.issue("new", Role::Agent, "db1", &["new"])), listener);
-    let asking = async {
+    let requesting = async {
         while hello().await.is_none() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), asking).await.unwrap();
+    tokio::time::timeout(Duration::from_secs(30), requesting).await.unwrap();
 }

@@ -44,10 +44,10 @@ impl Group {
         let first = group.open(group.config(1, "1", None, &[])).await.unwrap();
         group.run(first);
         group.leader().await;
-        // Larger than one packet, so that who joins is sent a snapshot in several.
+        // Larger than one packet, so that a joining member gets its snapshot in several chunks.
         group.apply(3 << 20).await;
         for member in [2, 3] {
-            group.let_in(member, &member.to_string()).await;
+            group.add_member(member, &member.to_string()).await;
         }
         group
     }
@@ -87,7 +87,7 @@ impl Group {
         self.serving.insert(member, Serving { raft, address, stop, task });
     }
 
-    async fn let_in(&mut self, member: u64, disk: &str) {
+    async fn add_member(&mut self, member: u64, disk: &str) {
         let via: Vec<SocketAddr> = self.serving.values().map(|serving| serving.address).collect();
         let coordinator = self.open(self.config(member, disk, None, &via)).await.unwrap();
         let address = coordinator.address().to_string();
@@ -136,7 +136,7 @@ impl Group {
         self.generation += 1;
         let generation = self.generation;
         let toml = format!("# {generation}{}", "x".repeat(bytes));
-        // The same request to whoever leads, until one answers: applied once.
+        // Repeats the request with the same id until a leader accepts it, so it is applied once.
         let id = format!("apply-{generation}");
         loop {
             let leader = &self.serving[&self.leader().await];
@@ -148,7 +148,7 @@ impl Group {
             };
             match leader.raft.propose("test", Some(id.clone()), command).await {
                 Ok(reply) => return assert_eq!(reply, Reply::Fleet { generation }),
-                Err(error) => assert!(error.ask_instead().is_some(), "{error}"),
+                Err(error) => assert!(error.redirect().is_some(), "{error}"),
             }
         }
     }
@@ -177,15 +177,15 @@ impl Group {
 
     /// Checks that the audit log of every member ends with these verbs. Entries about fleet files are left
     /// out.
-    async fn noted(&self, verbs: &[&str]) {
-        let told = |serving: &Serving| -> Vec<String> {
+    async fn until_audited(&self, verbs: &[&str]) {
+        let recorded = |serving: &Serving| -> Vec<String> {
             let state = serving.raft.latest().state;
             let verbs = state.audit.entries().map(|entry| entry.note.verb.clone());
             verbs.filter(|verb| verb != "fleet apply").collect()
         };
         poll("every member has it", || {
             self.serving.values().all(|serving| {
-                told(serving).ends_with(&verbs.iter().map(|verb| verb.to_string()).collect::<Vec<_>>())
+                recorded(serving).ends_with(&verbs.iter().map(|verb| verb.to_string()).collect::<Vec<_>>())
             })
         })
         .await;
@@ -199,7 +199,7 @@ impl Group {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_members_lose_their_leader_and_all_and_go_on() {
+async fn group_survives_losing_its_leader_and_a_full_restart() {
     let mut group = Group::three().await;
     group.all_agree().await;
     let mut client = FleetClient::new(group.following().await);
@@ -207,11 +207,11 @@ async fn three_members_lose_their_leader_and_all_and_go_on() {
     let old_address = group.kill(old).await;
     group.apply(0).await;
     assert_ne!(group.leader().await, old);
-    // The same client finds the new leader, and is told how it stands with the old one.
+    // The same client finds the new leader, which reports the state of the old one.
     let status = client.status(StatusRequest::default()).await.unwrap().into_inner().coordinator.unwrap();
     assert_eq!((status.leader, status.members.len()), (status.member, 3));
     assert_ne!(status.leader, old);
-    poll("the others are told why it does not answer", || {
+    poll("the leader reports why the old one is unreachable", || {
         let raft = &group.serving[&status.leader].raft;
         let statuses = futures::executor::block_on(raft.members()).unwrap();
         statuses.iter().any(|m| m.id == old && !m.problem.is_empty())
@@ -237,7 +237,7 @@ async fn three_members_lose_their_leader_and_all_and_go_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_names_the_leader_and_the_client_goes_there() {
+async fn follower_redirects_to_the_leader() {
     let group = Group::three().await;
     let (leader, follower) = (group.leader().await, group.follower().await);
     let (leader_at, follower_at) = (group.serving[&leader].address, group.serving[&follower].address);
@@ -253,23 +253,23 @@ async fn a_follower_names_the_leader_and_the_client_goes_there() {
     let following = Leading::open(only_follower, identity).await.unwrap();
     let status = FleetClient::new(following.clone()).status(StatusRequest::default()).await.unwrap();
     assert_eq!(status.into_inner().coordinator.unwrap().member, leader);
-    // Anyone answers who the members are; a viewer changes nothing.
+    // Any member lists the members; a viewer changes nothing.
     let mut members = MembersClient::new(group.channel(follower_at, Role::Viewer).await);
     let list = members.list(ListRequest {}).await.unwrap().into_inner();
     assert_eq!((list.member, list.leader, list.leader_address), (follower, leader, leader_at.to_string()));
-    // The leader judges, and its audit log tells every member.
+    // The leader authorizes changes, and its audit log is replicated to every member.
     let elsewhere = members.remove(RemoveRequest::default()).await.unwrap_err();
     assert_eq!(elsewhere.metadata().get(LEADER_KEY).unwrap(), &leader_at.to_string());
     let mut members = MembersClient::new(group.channel(leader_at, Role::Viewer).await);
     let refused = members.remove(RemoveRequest { member: 3, request_id: "r".into() }).await.unwrap_err();
     assert_eq!(refused.code(), Code::PermissionDenied);
-    group.noted(&["members add", "members join", "members add", "members join", "members remove"]).await;
+    group.until_audited(&["members add", "members join", "members add", "members join", "members remove"]).await;
 
     let moved =
         group.members().await.transfer(TransferRequest { to: follower, ..TransferRequest::default() }).await;
     moved.unwrap();
     assert_eq!(group.leader().await, follower);
-    group.noted(&["members remove", "members transfer"]).await;
+    group.until_audited(&["members remove", "members transfer"]).await;
     group.stop().await;
 }
 
@@ -279,11 +279,11 @@ async fn a_lost_disk_and_a_removed_member_are_refused() {
     let lost = group.follower().await;
     let address = group.kill(lost).await;
     let via: Vec<SocketAddr> = group.serving.values().map(|serving| serving.address).collect();
-    // Without --join it does not begin a group of its own, be it the first member; nor do others when they are told to.
+    // Without --join even member 1 creates no group, and other members create none even with --begin.
     let refused = group.open(group.config(lost, "empty", None, &[])).await.unwrap_err();
     assert!(matches!(refused, ServeError::NoGroup { .. }), "{refused}");
-    let told = ServeConfig { begin: true, ..group.config(3, "empty", None, &[]) };
-    let refused = group.open(told).await.unwrap_err();
+    let begin = ServeConfig { begin: true, ..group.config(3, "empty", None, &[]) };
+    let refused = group.open(begin).await.unwrap_err();
     assert!(matches!(refused, ServeError::NoGroup { member: 3, .. }), "{refused}");
     let empty = group.open(group.config(lost, "empty", Some(address), &via)).await.unwrap();
     let refused = empty.run(std::future::pending()).await.unwrap_err();
@@ -299,13 +299,13 @@ async fn a_lost_disk_and_a_removed_member_are_refused() {
     let ended = old.run(std::future::pending()).await.unwrap_err();
     assert!(matches!(ended, ServeError::Raft(RaftError::Removed { .. })), "{ended}");
 
-    group.let_in(lost, "fresh").await;
+    group.add_member(lost, "fresh").await;
     group.all_agree().await;
     group.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_members_of_the_group_are_heard() {
+async fn only_members_can_send_raft_messages() {
     let group = Group::three().await;
     let serving = &group.serving[&group.leader().await];
     let view = serving.raft.latest();
@@ -337,7 +337,7 @@ async fn only_members_of_the_group_are_heard() {
     let foreign = Hello { group: "another".into(), ..hello.clone() };
     let refused = deliver(Role::Coordinator, vec![hello_of(&foreign)]).await.unwrap_err();
     assert!(has_code(&refused, pgleap_proto::Code::WrongMember), "{refused}");
-    // With the right identity, a message in another's name, and a snapshot without end.
+    // With the right identity: a forged sender, and an oversized snapshot.
     let right = Hello { from_identity: other.identity, ..hello };
     let forged = Message { from: 9, to: view.member, ..Message::default() };
     let refused =

@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_long_is_cut_between_characters() {
+    fn long_text_is_truncated_at_a_character_boundary() {
         let mut audit = Audit::default();
         let note = Note::new("cancel", "", &"é".repeat(1 << 20), "");
         audit.record(1, at(0), "operator alice", &"x".repeat(1 << 20), note);

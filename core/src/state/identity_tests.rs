@@ -1,5 +1,5 @@
-//! Agents that lose their memory, or of which a copy answers. Every such case stops the operations that had
-//! begun there, and no others.
+//! Agents that lose their journal or are duplicated. Each case stops the operations that had started on that
+//! host, and no others.
 
 use std::sync::Arc;
 
@@ -96,7 +96,7 @@ fn a_fresh_agent_and_a_restart_stop_nothing() {
 }
 
 #[test]
-fn what_a_former_start_wrote_is_no_news() {
+fn writes_of_an_earlier_start_are_accepted() {
     let mut world = World::new();
     world.seen("h", agent("j", "1", 1), false).unwrap();
     let attempt = world.start("a", Verb::Do);
@@ -106,7 +106,7 @@ fn what_a_former_start_wrote_is_no_news() {
 }
 
 #[test]
-fn an_answer_to_an_older_question_is_refused() {
+fn stale_handshake_is_rejected() {
     let mut world = World::new();
     world.seen("h", agent("j", "1", 1), false).unwrap();
     let late =
@@ -150,10 +150,9 @@ assert!(hint.contains("pgleap retry c-1") && hint.contains("pgleap cancel c-1"),
     }
 }
 
-/// Tries every sequence of six events in two lives of one agent that may part: restarts, writes that the
-/// coordinators learn of, writes that they do not, and greetings of the life that answers at the moment. The
-/// operation must stop exactly when the answering life does not contain the last point that the coordinators
-/// know.
+/// Tries every sequence of six events on two copies of one agent that may diverge: restarts, writes that the
+/// coordinators learn of, writes that they do not, and handshakes with the copy that currently responds. The
+/// operation must stop exactly when that copy lacks the last point that the coordinators know.
 #[test]
 fn images_and_copies_in_every_order() {
     const EVENTS: u32 = 6;
@@ -164,7 +163,7 @@ fn images_and_copies_in_every_order() {
         let first = agent("j", "0", 1);
         world.seen("h", first.clone(), false).unwrap();
         world.start("a", Verb::Do);
-        // Each life is the line of its points. The second one is an image until it is started.
+        // Each copy is the list of its points. The second one is an image until it is started.
         let mut lives = [vec![first.clone()], vec![first]];
         let (mut answers, mut starts) = (0, 0);
         for turn in 0..TURNS {
@@ -187,7 +186,7 @@ fn images_and_copies_in_every_order() {
                     answers = 1 - answers;
                     write(&mut lives[answers], true);
                 }
-                // The other one answers that was never ended.
+                // The other copy, which was never stopped, responds again.
                 4 => answers = 1 - answers,
                 _ => {
                     let seen = lives[answers].last().unwrap().clone();
@@ -212,7 +211,7 @@ fn images_and_copies_in_every_order() {
 
 /// Everything that an operation can be doing when one of its agents turns out to be another one.
 #[test]
-fn whatever_it_was_doing_it_stops_and_retry_leads_on() {
+fn mismatch_stops_in_every_state_and_retry_resumes() {
     type Prepare = fn(&mut World);
     let at_gate: Prepare = |world| world.rest();
     let cases: [(&str, Prepare); 5] = [
@@ -244,7 +243,7 @@ fn whatever_it_was_doing_it_stops_and_retry_leads_on() {
         prepare(&mut world);
         assert_eq!(world.operation().status_name(), name);
         world.seen("h", agent("j", "2", 1), false).unwrap();
-        let stop = world.stop().unwrap_or_else(|| panic!("{name} goes on")).clone();
+        let stop = world.stop().unwrap_or_else(|| panic!("{name} did not stop")).clone();
         assert_eq!((stop.cancelling, stop.finishing), (name == "cancelling", name == "finishing"));
         match name {
             "stopped" => {
@@ -273,7 +272,7 @@ fn movables() -> Vec<crate::plan::PlannedStep> {
 }
 
 #[test]
-fn a_switchover_comes_to_an_end_by_the_register_and_then_it_stops() {
+fn switchover_ends_as_decided_before_the_operation_stops() {
     let attempt = |world: &mut World| {
         let started = Command::SwitchoverStarted { operation: OP.into() };
         let Ok(Reply::Started { attempt, .. }) = world.apply(started) else { panic!() };
@@ -322,7 +321,7 @@ fn a_switchover_comes_to_an_end_by_the_register_and_then_it_stops() {
                 world.apply(done).unwrap();
             }
         }
-        let stop = world.stop().unwrap_or_else(|| panic!("{stage:?} goes on"));
+        let stop = world.stop().unwrap_or_else(|| panic!("{stage:?} did not stop"));
         assert!(stop.reason.is(Code::JournalRolledBack), "{}", stop.reason);
         let writer = if stage == Stage::Decided { Side::New } else { Side::Old };
         assert_eq!(world.operation().traffic.writer, writer);
@@ -333,7 +332,7 @@ fn a_switchover_comes_to_an_end_by_the_register_and_then_it_stops() {
 }
 
 #[test]
-fn what_is_over_is_left_alone() {
+fn ended_operation_is_not_affected() {
     let mut world = World::new();
     world.seen("h", agent("j", "1", 1), false).unwrap();
     world.rest();

@@ -7,11 +7,11 @@
 //! | a refused command changes nothing but the audit log | `history` |
 //! | every request of an operator is in the audit log, accepted or refused | `check_audit` |
 //! | a snapshot and the rest of the log give the same state as the whole log | `a_snapshot_anywhere_changes_nothing` |
-//! | cancel undoes every started step, last first | `cancel_takes_back_in_reverse` |
-//! | only a decision changes the write owner, at most one for each switchover, in the term of its try; only a target that let nobody in gives it back | `check_register` |
-//! | a try that was ruled out is never decided | `the_register_moves_by_rightful_decisions_only` |
-//! | finish undoes the steps that the plan marks, last first, and nothing else | `finish_takes_back_what_is_marked` |
-//! | whatever happened, retry and honest agents bring the operation to the gate | `it_can_always_be_finished` |
+//! | cancel undoes every started step, last first | `cancel_undoes_steps_in_reverse_order` |
+//! | only a decision changes the write owner, at most one for each switchover, in the term of its attempt; it is reverted only if the target never opened | `check_write_owner` |
+//! | an aborted attempt is never decided | `write_owner_changes_only_by_valid_decisions` |
+//! | finish undoes the steps that the plan marks, last first, and nothing else | `finish_undoes_the_marked_steps` |
+//! | after any history, retry and correct agents make the operation ready for switchover | `operation_can_always_become_ready` |
 
 mod checks;
 mod examples;
@@ -25,7 +25,7 @@ use proptest::prelude::*;
 use super::samples::{done, end_step, envelope, failed, movable, plan, plan_of_masks, start_step, step};
 use super::*;
 use crate::plan::Finish;
-use checks::{check_attempts, check_audit, check_exclusive, check_register, check_start};
+use checks::{check_attempts, check_audit, check_exclusive, check_write_owner, check_start};
 use play::{Gate, can_be_cancelled, end_switchover, position, run_to_rest, started};
 use tries::{Kind, Try, any_kind, any_try, command, traffic};
 
@@ -48,7 +48,7 @@ fn history(masks: &[u16], tries: &[Try]) -> (Vec<Envelope>, State) {
         }
         check_audit(&before, &state, &envelope, result.is_ok());
         check_attempts(&before, &state, &envelope.command);
-        check_register(&before, &state, &envelope.command, position(index));
+        check_write_owner(&before, &state, &envelope.command, position(index));
         check_exclusive(&state);
     }
     (log, state)
@@ -82,7 +82,7 @@ proptest! {
     }
 
     #[test]
-    fn cancel_takes_back_in_reverse(
+    fn cancel_undoes_steps_in_reverse_order(
         masks in prop::collection::vec(any::<u16>(), 1..8),
         tries in prop::collection::vec(any_try(), 0..80),
     ) {
@@ -109,10 +109,10 @@ proptest! {
         }
     }
 
-    /// Starts at the gate, where the property matters. Coordinators of changing terms try commands in any
-    /// order.
+    /// Starts when the operation is ready for switchover. Coordinators of changing terms propose commands in
+    /// any order.
     #[test]
-    fn the_register_moves_by_rightful_decisions_only(
+    fn write_owner_changes_only_by_valid_decisions(
         tries in prop::collection::vec((any_kind(), prop::bool::weighted(0.1), prop::bool::weighted(0.15)), 0..60),
     ) {
         let mut gate = Gate::new();
@@ -128,7 +128,7 @@ proptest! {
             let command = traffic("c-1".into(), what, attempt);
             let index = before.applied + 1;
             let done = gate.apply(term, command.clone()).is_ok();
-            check_register(&before, &gate.0, &command, Position { index, term });
+            check_write_owner(&before, &gate.0, &command, Position { index, term });
             match what {
                 Kind::Failed(_) if done => prop_assert!(ruled_out.insert(attempt)),
                 Kind::Decide if done => prop_assert!(!ruled_out.contains(&attempt), "{attempt} was ruled out"),
@@ -139,7 +139,7 @@ proptest! {
     }
 
     #[test]
-    fn finish_takes_back_what_is_marked(
+    fn finish_undoes_the_marked_steps(
         masks in prop::collection::vec(any::<u16>(), 3..8),
         tries in prop::collection::vec(any_try(), 0..80),
     ) {
@@ -166,7 +166,7 @@ proptest! {
     }
 
     #[test]
-    fn it_can_always_be_finished(
+    fn operation_can_always_become_ready(
         masks in prop::collection::vec(any::<u16>(), 1..8),
         tries in prop::collection::vec(any_try(), 0..80),
     ) {

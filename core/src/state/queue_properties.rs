@@ -7,7 +7,7 @@
 //! | an operation is admitted in its window, unheld, after the waves before its own | `check_admitted` |
 //! | a held operation begins no step; outside its window an operation begins no phase that can wait | `check_begun` |
 //! | a refused command changes nothing but the audit log | `World::apply` |
-//! | every operation listed as admissible can be admitted, and no other | `what_is_admissible_is_admitted_and_nothing_else` |
+//! | every operation listed as admissible can be admitted, and no other | `exactly_the_admissible_operations_are_admitted` |
 //! | whatever happened, every queued operation is admitted when the others end | `everything_queued_is_admitted_in_the_end` |
 //! | a snapshot and the rest of the log give the same state as the whole log | `a_snapshot_anywhere_changes_nothing` |
 
@@ -59,7 +59,7 @@ proptest! {
     }
 
     #[test]
-    fn what_is_admissible_is_admitted_and_nothing_else(
+    fn exactly_the_admissible_operations_are_admitted(
         setup in any_setup(),
         tries in prop::collection::vec(any_try(), 0..120),
     ) {
@@ -81,7 +81,7 @@ proptest! {
         tries in prop::collection::vec(any_try(), 0..100),
     ) {
         let mut world = history(&setup, &tries);
-        // Its operators let go what they held, and accept what failed.
+        // Operators release their holds and accept the failures.
         let rollouts: Vec<String> = world.state.rollouts.keys().cloned().collect();
         let ids: Vec<String> = world.state.active().map(|operation| operation.id.clone()).collect();
         for name in ids.into_iter().chain(rollouts.clone()) {

@@ -7,8 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Reply;
 
-/// How many replies are kept. A client repeats a request within minutes; after a thousand others nobody
-/// repeats it.
+/// How many replies are kept. A client retries a request within minutes, long before a thousand others.
 pub const REQUESTS_KEPT: usize = 1000;
 
 /// Replies by request id.

@@ -28,9 +28,9 @@ pub struct Rollout {
     pub started_by: String,
     /// Set while an operator holds the rollout: no further operation of it is admitted.
     pub hold: Option<Hold>,
-    /// Operations that failed and count as passed, because the operator said so.
+    /// Failed operations that an operator has accepted, which count as passed.
     pub accepted: BTreeSet<String>,
-    /// How many waves, from the first, need no further soak time, because the operator said so.
+    /// How many waves, from the first, had their soak time skipped by an operator.
     pub soaked: usize,
 }
 

@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_link_works_once_and_everything_ends() {
+    fn link_works_once_and_everything_expires() {
         let at = |minutes: i64| Timestamp::from_second(minutes * 60).unwrap();
         let session = Session { name: "alice".into(), operator: true, ends: at(60) };
         let link = |digest: &str| Change::Link(digest.into(), session.clone());

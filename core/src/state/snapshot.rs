@@ -9,7 +9,7 @@ use super::State;
 
 /// The highest version of snapshots that this program reads.
 const SNAPSHOT_VERSION: u32 = 4;
-/// What it writes while no plan has shared hosts, so that older programs can read it.
+/// What it writes while no plan has shared hosts, so that older releases can read it.
 const WITHOUT_SHARED_HOSTS: u32 = 3;
 
 /// Why a snapshot cannot be read.

@@ -91,7 +91,7 @@ BEGIN
 END $$;
 ALTER FUNCTION {schema}.add_columns SET pgleap.local = 'internal' SET client_min_messages = error;
 
--- Begins to resynchronize the tables of these outlines. If an operator asks, one that has begun goes on.
+-- Starts to resynchronize the tables of these outlines. On an operator's request, one in progress continues.
 CREATE FUNCTION {schema}.resync(outlines jsonb, is_asked boolean) RETURNS void LANGUAGE plpgsql {settings}
 SET pgleap.local = 'internal' SET client_min_messages = error AS $$
 DECLARE
@@ -112,7 +112,7 @@ BEGIN
   END LOOP;
 END $$;
 
--- Whether replication goes on without a statement that could not be replayed, because its tables are resynchronized.
+-- Whether replication continues without a statement that could not be replayed, because its tables are resynchronized.
 CREATE FUNCTION {schema}.resync_instead(facts jsonb) RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
   IF NOT facts ? 'outlines' OR NOT {schema}.resyncs_automatically() AND NOT EXISTS (SELECT FROM jsonb_array_elements(facts -> 'outlines') AS o,

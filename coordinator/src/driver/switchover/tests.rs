@@ -239,12 +239,12 @@ async fn failure_before_the_decision_aborts_the_attempt() {
         let resumed = named(&calls, "resume");
         assert!(resumed.len() == 2 && resumed.iter().all(|moved| moved.what.ends_with("to old")), "{call}");
         let opened = named(&calls, "abort").into_iter().find(|moved| moved.what == "old for old").unwrap();
-        assert!(resumed.iter().all(|moved| moved.at > opened.at), "{call}: opened before clients go on");
+        assert!(resumed.iter().all(|moved| moved.at > opened.at), "{call}: opened before clients are resumed");
     }
 }
 
 #[tokio::test]
-async fn reads_that_cannot_go_along_hold_the_writes_up_unless_that_is_accepted() {
+async fn unmovable_reads_block_the_switchover_unless_accepted() {
     let fixture = Fixture::new().await;
     fixture.first.keep_reads();
     let coordinator = ready(&fixture).await;
@@ -271,7 +271,7 @@ async fn reads_that_cannot_go_along_hold_the_writes_up_unless_that_is_accepted()
 }
 
 #[tokio::test]
-async fn a_target_that_became_a_standby_meanwhile_is_not_decided_for() {
+async fn demoted_target_aborts_the_attempt() {
     let fixture = Fixture::new().await;
     let (go, wait) = watch::channel(false);
     fixture.second.answer("settle", [Answer::Hold(wait)]);

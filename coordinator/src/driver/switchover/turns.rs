@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_turn_is_of_all_hosts_or_none_and_ends_in_any_case() {
+    async fn turn_takes_all_hosts_or_none_and_always_ends() {
         let turns = Turns::default();
         let first = begun(&turns, "a", &["p1", "p2"]).unwrap();
         assert_eq!(begun(&turns, "b", &["p3", "p2"]).err(), Some(("p2".into(), "a".into())));

@@ -44,13 +44,13 @@ pub(super) fn check_start(before: &State, command: &Command, position: Position,
                 assert!(operation.status == Status::Finishing && operation.traffic.writer == Side::New);
                 assert!(
                     operation.to_finish().next().is_none(),
-                    "{step} ended before the way back was taken away"
+                    "{step} ended before reverse replication was dropped"
                 );
             } else if operation.status == Status::AtGate {
                 let under_way = matches!(operation.steps[step].state, StepState::Started(_));
                 assert!(
                     under_way || operation.may_be_late(operation.plan.step(step).unwrap()),
-                    "{step} at the gate"
+                    "{step} while ready for switchover"
                 );
             } else {
                 assert_eq!(operation.status, Status::Running);
@@ -72,7 +72,7 @@ pub(super) fn check_start(before: &State, command: &Command, position: Position,
 
 /// Checks that only a valid decision changes the write owner. It may change back once for each decision, if
 /// the target accepted no connection and its host was abandoned.
-pub(super) fn check_register(before: &State, after: &State, command: &Command, position: Position) {
+pub(super) fn check_write_owner(before: &State, after: &State, command: &Command, position: Position) {
     for (id, new) in &after.operations {
         let Some(old) = before.operations.get(id) else {
             assert_eq!((new.traffic.writer, new.traffic.count), (Side::Old, 0));

@@ -19,7 +19,7 @@ fn a_repeated_request_is_one_request() {
 }
 
 #[test]
-fn a_plan_that_points_forward_is_refused() {
+fn plan_with_a_forward_dependency_is_rejected() {
     let mut state = State::default();
     let plan = plan("c", vec![step("a", "h", "x:1", &["b"]), step("b", "h", "x:1", &[])]);
     let start = Command::StartOperation { id: "c-1".into(), plan, generation: 0 };
@@ -27,7 +27,7 @@ fn a_plan_that_points_forward_is_refused() {
 }
 
 #[test]
-fn asking_a_blocked_agent_again_makes_no_events() {
+fn retrying_a_blocked_step_records_no_events() {
     let mut state = started(vec![step("a", "h", "x:1", &[])]);
     let mut index = 1;
     for attempt in 1..5 {
@@ -117,7 +117,7 @@ fn finish_works_although_reverse_replication_never_starts() {
 }
 
 #[test]
-fn tries_end_and_the_share_of_reads_comes_back() {
+fn last_failed_attempt_restores_the_share_of_reads() {
     let mut gate = Gate::new();
     gate.traffic(5, Kind::Reads, 0).unwrap();
     let mut attempt = gate.begin(5, Side::New);
@@ -137,7 +137,7 @@ fn tries_end_and_the_share_of_reads_comes_back() {
 }
 
 #[test]
-fn cancel_between_two_tries_gives_up_the_switchover_only() {
+fn cancel_between_attempts_aborts_only_the_switchover() {
     let mut gate = Gate::new();
     let attempt = gate.begin(5, Side::New);
     assert!(gate.cancel().unwrap_err().diagnostic().is(Code::AttemptInProgress));
@@ -159,7 +159,7 @@ fn cancel_between_two_tries_gives_up_the_switchover_only() {
 }
 
 #[test]
-fn a_plan_that_cannot_move_traffic_says_so() {
+fn plan_without_routing_rejects_traffic_commands() {
     let mut state = started(vec![step("a", "h", "x:1", &[])]);
     run_to_rest(&mut state, "c-1");
     for what in [Kind::Begin(Side::New), Kind::Finish] {
@@ -195,7 +195,7 @@ fn retired_cluster_is_stopped_only_on_request_and_last() {
 /// A host of the retired cluster is permanently lost. That must not block `finish --decommission`,
 /// whatever had run on the host.
 #[test]
-fn a_host_that_never_comes_back_holds_up_no_decommission() {
+fn abandoned_host_does_not_block_decommission() {
     for begun in [false, true] {
         let mut gate = Gate(started(plan_of_masks("c", ["h", "g"], &[0; 5]).steps.clone()));
         run_to_rest(&mut gate.0, "c-1");
@@ -224,7 +224,7 @@ fn a_host_that_never_comes_back_holds_up_no_decommission() {
 }
 
 #[test]
-fn a_host_that_never_comes_back_holds_up_no_cancel_and_is_named_with_what_is_left() {
+fn abandoned_host_does_not_block_cancel_and_its_leftovers_are_listed() {
     let steps =
         || vec![step("a", "h", "x:1", &[]), step("b", "g", "x:2", &["a"]), step("c", "h", "x:1", &["b"])];
     let mut gate = Gate(started(steps()));
@@ -246,11 +246,11 @@ fn a_host_that_never_comes_back_holds_up_no_cancel_and_is_named_with_what_is_lef
 }
 
 #[test]
-fn a_decision_for_a_host_that_is_lost_goes_back_unless_it_let_clients_in() {
+fn decision_for_a_lost_host_is_reverted_unless_it_opened() {
     let mut gate = Gate::new();
     assert!(
         gate.refused(5, Kind::GiveUp, 0).is(Code::HostStillNeeded),
-        "at the gate"
+        "ready for switchover"
     );
     let attempt = gate.begin(5, Side::New);
     assert!(gate.refused(5, Kind::GiveUp, 0).is(Code::AbandonDuringAttempt));
@@ -282,7 +282,7 @@ assert!(refused.is(Code::PrimaryHostAbandoned) && refused.hint.contains("pgleap 
 }
 
 #[test]
-fn what_agents_note_is_an_event_once() {
+fn agent_notes_are_recorded_once() {
     let mut gate = Gate::new();
     let mut attempt = gate.begin(5, Side::New);
     for _ in 0..2 {
@@ -295,7 +295,7 @@ fn what_agents_note_is_an_event_once() {
     }
     let reported: Vec<_> = gate.operation().events.iter().filter(|event| event.kind == "note").collect();
     assert_eq!(reported.len(), 1);
-    assert_eq!(reported[0].message, "told once");
+    assert_eq!(reported[0].message, "noted once");
 }
 
 /// An operation that is ready for switchover, with the plan of a move within major 17.
@@ -315,7 +315,7 @@ fn redirected(plan: &Plan, to: &str) -> Command {
 }
 
 #[test]
-fn what_names_the_old_leader_is_done_again_with_another_one() {
+fn steps_that_name_the_primary_are_redone_after_a_failover() {
     let (mut gate, plan) = ready_move();
     gate.traffic(5, Kind::Reads, 0).unwrap();
     let token = gate.operation().traffic.token;
@@ -367,7 +367,7 @@ fn what_names_the_old_leader_is_done_again_with_another_one() {
 }
 
 #[test]
-fn another_old_leader_is_taken_up_where_it_can_be_only() {
+fn redirect_to_another_primary_is_accepted_only_where_it_is_safe() {
     let (mut gate, plan) = ready_move();
     let refused = |gate: &mut Gate, command| gate.apply(5, command).unwrap_err().to_string();
     let mut other = crate::plan::redirect(&plan, "old-1").unwrap();
@@ -413,7 +413,7 @@ fn host_of_a_former_primary_is_not_waited_for_and_is_updated_when_it_is_back() {
         let next = runnable(gate.operation())
             .into_iter()
             .find(|step| step.id != late)
-            .expect("somebody waits for it");
+            .expect("the host is waited for");
         let attempt = gate.start_step(&next.id, Verb::Do);
         gate.end_step(&next.id, attempt, done());
     }

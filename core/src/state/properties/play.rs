@@ -1,4 +1,4 @@
-//! A driver, agents and coordinators that behave correctly, and an operation at the gate.
+//! A driver, agents and coordinators that behave correctly, and an operation that is ready for switchover.
 
 use super::*;
 

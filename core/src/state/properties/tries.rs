@@ -51,7 +51,7 @@ pub(super) enum Try {
         what: Kind,
         stale: bool,
     },
-    /// Starts and finishes all steps up to the gate.
+    /// Runs all steps until the operation is ready for switchover.
     ToGate {
         op: usize,
     },
@@ -69,7 +69,7 @@ pub(super) enum Kind {
     Undone,
     Noted,
     Led,
-    /// The operator gives up the new leader's host.
+    /// The operator abandons the new primary's host.
     GiveUp,
     TakeBack,
     Served,
@@ -210,7 +210,7 @@ pub(super) fn traffic(operation: String, what: Kind, attempt: u64) -> Command {
             Command::SwitchoverFailed { operation, attempt, reason, evidence, again }
         }
         Kind::Undone => Command::SwitchoverUndone { operation, attempt, waited_us: Some(1) },
-        Kind::Noted => Command::SwitchoverNoted { operation, attempt, notes: vec!["told once".into()] },
+        Kind::Noted => Command::SwitchoverNoted { operation, attempt, notes: vec!["noted once".into()] },
         Kind::Led => Command::SwitchoverLed { operation, attempt },
         Kind::GiveUp => Command::Abandon { operation, host: "g".into() },
         Kind::TakeBack => Command::TakeBack { operation, attempt, evidence: vec!["not there".into()] },
@@ -221,7 +221,7 @@ pub(super) fn traffic(operation: String, what: Kind, attempt: u64) -> Command {
             let (reason, evidence) = (reason("it failed over"), Vec::new());
             Command::Disturbed { operation, reason, evidence, failover: attempt % 2 == 1 }
         }
-        // Of which plan it is: whoever uses it knows.
+        // The caller fills in the plan.
         Kind::Redirected => Command::Redirected {
             operation,
             plan: plan("none", Vec::new()),

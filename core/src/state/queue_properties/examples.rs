@@ -24,7 +24,7 @@ impl World {
         self.state.admissible(self.at()).operations
     }
 
-    fn reach_gate(&mut self, id: &str) {
+    fn run_until_ready(&mut self, id: &str) {
         self.admit(id.to_owned()).unwrap();
         self.run(id);
         assert_eq!(self.state.operations[id].status, Status::AtGate);
@@ -51,7 +51,7 @@ fn a_stopped_canary_stops_the_rest_until_it_is_retried_to_success() {
     world.run("c0-1");
     assert_eq!(world.next(), ["c1-2"]);
     // A canary that is disturbed after it was ready stops what has not started, whichever wave it is in.
-    world.reach_gate("c1-2");
+    world.run_until_ready("c1-2");
     assert_eq!(world.next(), ["c2-3", "c3-4"]);
     world.admit("c2-3".into()).unwrap();
     let disturbed = Command::Disturbed {
@@ -67,7 +67,7 @@ fn a_stopped_canary_stops_the_rest_until_it_is_retried_to_success() {
 }
 
 #[test]
-fn proceed_goes_on_in_spite_of_what_failed_and_of_that_only() {
+fn proceed_accepts_only_the_current_failures() {
     let mut world = waves(0);
     world.admit("c0-1".into()).unwrap();
     let refused = world.apply(Command::Proceed { name: "r".into() }).unwrap_err().to_string();
@@ -82,27 +82,27 @@ fn proceed_goes_on_in_spite_of_what_failed_and_of_that_only() {
 }
 
 #[test]
-fn a_new_operation_takes_the_place_of_its_clusters_cancelled_one() {
+fn new_operation_replaces_a_cancelled_one_in_its_wave() {
     let mut world = waves(0);
     world.apply(Command::Cancel { operation: "c0-1".into() }).unwrap();
     assert_eq!(world.front(), Some(WaveWait::Failed(vec!["c0-1".into()])));
     world.attempt(&Try::One { cluster: 0 });
     assert_eq!(world.front(), Some(WaveWait::UnderWay(1)));
     let [again] = &world.next()[..] else { panic!("{:?}", world.next()) };
-    world.reach_gate(&again.clone());
+    world.run_until_ready(&again.clone());
     assert_eq!(world.next(), ["c1-2"]);
 }
 
 #[test]
 fn a_wave_soaks_and_proceed_cuts_it_short() {
     let mut world = waves(24);
-    world.reach_gate("c0-1");
+    world.run_until_ready("c0-1");
     let until = Timestamp::from_second(24 * HOUR).unwrap();
     assert_eq!(world.front(), Some(WaveWait::Soaks(until)));
     let next = world.state.admissible(world.at());
     assert_eq!((next.operations.len(), next.again), (0, Some(until)));
     world.now = 24 * HOUR;
-    world.reach_gate("c1-2");
+    world.run_until_ready("c1-2");
     assert_eq!(world.next(), Vec::<String>::new());
     // A hold comes first: proceed lifts it, and nothing else.
     world.apply(Command::Hold { name: "r".into(), at: None }).unwrap();
@@ -113,7 +113,7 @@ fn a_wave_soaks_and_proceed_cuts_it_short() {
 }
 
 #[test]
-fn a_hold_keeps_the_next_step_and_lets_go_back() {
+fn hold_blocks_the_next_step_but_not_a_rollback() {
     let mut world = waves(0);
     world.admit("c0-1".into()).unwrap();
     world.apply(Command::Hold { name: "c0-1".into(), at: Some(Phase::Convert) }).unwrap();
@@ -147,7 +147,7 @@ fn a_hold_keeps_the_next_step_and_lets_go_back() {
 #[test]
 fn held_switchover_ends_with_its_attempt() {
     let mut world = waves(0);
-    world.reach_gate("c0-1");
+    world.run_until_ready("c0-1");
     let operation = || "c0-1".to_owned();
     let begin = Command::BeginSwitchover { operation: operation(), to: Side::New, accepted: Vec::new() };
     world.apply(begin).unwrap();
@@ -193,7 +193,7 @@ fn a_conversion_is_not_left_between_slots_and_subscriptions() {
 }
 
 #[test]
-fn cancelling_a_rollout_gives_up_what_has_not_begun() {
+fn cancelling_a_rollout_cancels_queued_operations() {
     let mut world = waves(0);
     world.admit("c0-1".into()).unwrap();
     world.apply(Command::Cancel { operation: "r".into() }).unwrap();

@@ -102,7 +102,7 @@ async fn opened_target_keeps_its_decision_and_is_not_waited_for() {
 }
 
 #[tokio::test]
-async fn a_pooler_whose_host_is_lost_holds_up_neither_end() {
+async fn lost_pooler_host_blocks_neither_completion_nor_abort() {
     for decided in [true, false] {
         let fixture = Fixture::new().await;
         if !decided {
@@ -149,7 +149,7 @@ async fn notes_of_preparing_agents_are_recorded() {
     let fixture = Fixture::new().await;
     fixture.first.answer("arm_pooler", [Answer::Notes("\"x\" is left alone")]);
     fixture.first.answer("arm_source", [Answer::Notes("a worker runs inside")]);
-    fixture.second.answer("arm_target", [Answer::Notes("a subscription goes on")]);
+    fixture.second.answer("arm_target", [Answer::Notes("a subscription continues")]);
     let coordinator = ready(&fixture).await;
     switch(&coordinator, Side::New).await;
     assert!(ended(&coordinator).await.decided);
@@ -160,7 +160,7 @@ async fn notes_of_preparing_agents_are_recorded() {
         recorded,
         [
             "the old primary (host h1): a worker runs inside",
-            "the new primary (host h2): a subscription goes on",
+            "the new primary (host h2): a subscription continues",
             "pooler p1 (host h1): \"x\" is left alone"
         ]
     );
