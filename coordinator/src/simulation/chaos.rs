@@ -1,6 +1,6 @@
-//! Faults, one after the other, at random times. Coordinators, their disks, agents and their machines crash.
-//! Connections are cut in one or both directions. Processes stop for a while, wall clocks jump, leadership
-//! moves. Hosts come back from an older image, or a copy answers in their place.
+//! Injects faults at random times. Coordinators, their disks, agents and their machines crash. Connections
+//! are cut in one or both directions. Processes freeze, wall clocks jump, and leadership is transferred.
+//! Hosts are restored from an older image, or replaced by a clone.
 
 use std::time::Duration;
 
@@ -8,17 +8,17 @@ use rand::Rng;
 use tokio::time::sleep;
 
 use super::sim::Shared;
-use super::temper::Weights;
+use super::profile::Weights;
 
-/// Makes faults until the healing phase begins.
-pub(super) async fn rage(sim: Shared) {
-    let every = sim.temper.every.as_millis() as u64;
-    while sim.temper.weights.total() > 0 {
-        sleep(sim.between(every / 4, every * 2)).await;
-        if sim.heals() {
+/// Injects faults until the healing phase begins.
+pub(super) async fn inject_faults(sim: Shared) {
+    let interval = sim.profile.fault_interval.as_millis() as u64;
+    while sim.profile.weights.total() > 0 {
+        sleep(sim.between(interval / 4, interval * 2)).await;
+        if sim.is_healing() {
             return;
         }
-        one(&sim);
+        inject_one(&sim);
     }
 }
 
@@ -28,7 +28,7 @@ pub(super) fn repair(sim: &Shared) {
     sim.hosts.values().for_each(|host| host.start(sim));
 }
 
-fn one(sim: &Shared) {
+fn inject_one(sim: &Shared) {
     let Weights {
         crash_coordinator,
         fail_disk,
@@ -44,60 +44,60 @@ fn one(sim: &Shared) {
         restore,
         copy,
         lose,
-    } = sim.temper.weights.clone();
-    let mut roll = sim.draw(|dice| dice.random_range(0..sim.temper.weights.total()));
-    let mut falls = |weight: u32| {
+    } = sim.profile.weights.clone();
+    let mut roll = sim.draw(|rng| rng.random_range(0..sim.profile.weights.total()));
+    let mut selected = |weight: u32| {
         let here = roll < weight;
         roll = roll.saturating_sub(weight);
         here
     };
-    if falls(crash_coordinator) {
+    if selected(crash_coordinator) {
         crash(sim, any_coordinator(sim));
-    } else if falls(fail_disk) {
-        let syncs = sim.draw(|dice| dice.random_range(0..6));
-        sim.coordinators[any_coordinator(sim)].burn(syncs);
-    } else if falls(crash_agent) {
+    } else if selected(fail_disk) {
+        let syncs = sim.draw(|rng| rng.random_range(0..6));
+        sim.coordinators[any_coordinator(sim)].fail_after(syncs);
+    } else if selected(crash_agent) {
         agent(sim, false);
-    } else if falls(crash_host) {
+    } else if selected(crash_host) {
         agent(sim, true);
-    } else if falls(cut) {
-        let (from, to) = (anybody(sim), anybody(sim));
-        part(sim, &[(from, to)]);
-    } else if falls(isolate) {
+    } else if selected(cut) {
+        let (from, to) = (any_process(sim), any_process(sim));
+        partition(sim, &[(from, to)]);
+    } else if selected(isolate) {
         isolate_one(sim);
-    } else if falls(freeze) {
-        let (name, time) = (anybody(sim), sim.between(500, 20_000));
+    } else if selected(freeze) {
+        let (name, time) = (any_process(sim), sim.between(500, 20_000));
         sim.count("freezes", format_args!("{name} is stopped for {time:?}"));
         sim.freeze(&name, time);
-    } else if falls(jump) {
-        let (name, by) = (anybody(sim), sim.draw(|dice| dice.random_range(-7_200_000..=7_200_000)));
+    } else if selected(jump) {
+        let (name, by) = (any_process(sim), sim.draw(|rng| rng.random_range(-7_200_000..=7_200_000)));
         sim.count("clock jumps", format_args!("the clock of {name} jumps by {by} ms"));
         sim.jump(&name, by);
-    } else if falls(transfer) {
+    } else if selected(transfer) {
         transfer_leadership(sim);
-    } else if falls(all_down) {
+    } else if selected(all_down) {
         (0..sim.coordinators.len()).for_each(|at| crash(sim, at));
-    } else if falls(image) {
+    } else if selected(image) {
         sim.hosts[&any_host(sim)].take_image(sim);
-    } else if falls(restore) {
-        restored(sim);
-    } else if falls(copy) {
-        copied(sim);
-    } else if falls(lose) {
-        lost(sim);
+    } else if selected(restore) {
+        restore_host(sim);
+    } else if selected(copy) {
+        clone_host(sim);
+    } else if selected(lose) {
+        lose_host(sim);
     }
 }
 
 fn any_coordinator(sim: &Shared) -> usize {
-    sim.draw(|dice| dice.random_range(0..sim.coordinators.len()))
+    sim.draw(|rng| rng.random_range(0..sim.coordinators.len()))
 }
 
 fn any_host(sim: &Shared) -> String {
-    let at = sim.draw(|dice| dice.random_range(0..sim.hosts.len()));
+    let at = sim.draw(|rng| rng.random_range(0..sim.hosts.len()));
     sim.hosts.keys().nth(at).cloned().unwrap_or_default()
 }
 
-fn anybody(sim: &Shared) -> String {
+fn any_process(sim: &Shared) -> String {
     if sim.chance(0.6) { sim.coordinators[any_coordinator(sim)].name.clone() } else { any_host(sim) }
 }
 
@@ -117,59 +117,59 @@ fn agent(sim: &Shared, machine: bool) {
     }
 }
 
-/// A host comes back in the state of an earlier image.
-fn restored(sim: &Shared) {
+/// Restores a host from an earlier image.
+fn restore_host(sim: &Shared) {
     let name = any_host(sim);
     if sim.hosts[&name].restore(sim) {
         later(sim, move |sim| sim.hosts[&name].start(sim));
     }
 }
 
-/// For a while another agent answers at a host's address.
-fn copied(sim: &Shared) {
+/// Temporarily replaces a host with a clone.
+fn clone_host(sim: &Shared) {
     let name = any_host(sim);
-    let original = sim.hosts[&name].copy_answers(sim);
+    let original = sim.hosts[&name].replace_with_clone(sim);
     sim.hosts[&name].start(sim);
     later(sim, move |sim| {
-        sim.hosts[&name].original_answers(sim, original);
+        sim.hosts[&name].reinstate(sim, original);
         sim.hosts[&name].start(sim);
     });
 }
 
-/// Loses the host of a replica for good, at most one in each cluster.
-fn lost(sim: &Shared) {
-    let (at, new) = sim.draw(|dice| (dice.random_range(0..sim.temper.clusters), dice.random_bool(0.5)));
+/// Permanently loses the host of a standby, at most one in each cluster.
+fn lose_host(sim: &Shared) {
+    let (at, new) = sim.draw(|rng| (rng.random_range(0..sim.profile.clusters), rng.random_bool(0.5)));
     let name = {
         let mut world = sim.world.lock().unwrap();
         let Some(cluster) = world.clusters.values_mut().nth(at).filter(|cluster| cluster.lost.is_none())
         else {
             return;
         };
-        cluster.lost.insert(cluster.replica(new)).clone()
+        cluster.lost.insert(cluster.standby(new)).clone()
     };
-    sim.count("hosts lost", format_args!("{name} is lost for good"));
+    sim.count("hosts lost", format_args!("{name} is permanently lost"));
     sim.hosts[&name].lose(sim);
 }
 
-/// Isolates a process: nobody hears it, or it hears nobody, or both.
+/// Cuts the incoming or outgoing connections of a process, or both.
 fn isolate_one(sim: &Shared) {
-    let name = anybody(sim);
+    let name = any_process(sim);
     let others = sim.coordinators.iter().map(|c| c.name.clone()).chain(sim.hosts.keys().cloned());
     let others: Vec<String> = others.filter(|other| *other != name).collect();
-    let ways = sim.draw(|dice| dice.random_range(1..=3));
+    let directions = sim.draw(|rng| rng.random_range(1..=3));
     let mut cuts = Vec::new();
     for other in others {
-        if ways & 1 == 1 {
+        if directions & 1 == 1 {
             cuts.push((name.clone(), other.clone()));
         }
-        if ways & 2 == 2 {
+        if directions & 2 == 2 {
             cuts.push((other, name.clone()));
         }
     }
-    part(sim, &cuts);
+    partition(sim, &cuts);
 }
 
-fn part(sim: &Shared, cuts: &[(String, String)]) {
+fn partition(sim: &Shared, cuts: &[(String, String)]) {
     let mut cuts = cuts.to_vec();
     if let [(from, to)] = &cuts[..] {
         if from == to {
@@ -192,7 +192,7 @@ fn transfer_leadership(sim: &Shared) {
     let to = any_coordinator(sim) as u64 + 1;
     let leads = |raft: &crate::raft::Raft| raft.latest().leading.is_some();
     let Some(raft) = sim.coordinators.iter().filter_map(|c| c.raft()).find(leads) else { return };
-    sim.count("transfers", format_args!("leadership is to go to c{to}"));
+    sim.count("transfers", format_args!("transferring leadership to c{to}"));
     tokio::spawn(async move { raft.transfer(to).await });
 }
 

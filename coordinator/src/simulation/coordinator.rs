@@ -1,5 +1,5 @@
-//! One coordinator: a disk that stays, and lives that end in crashes. Each life runs the real Raft member and
-//! the real driver.
+//! One coordinator: a persistent disk, and incarnations that end in crashes. Each incarnation runs the real
+//! Raft member and the real driver.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Mutex;
@@ -13,12 +13,12 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::disk::Disk;
-use super::invariants::nobody_panics;
+use super::invariants::no_panics;
 use super::link::Network as Links;
 use super::members;
 use super::network;
 use super::sim::Shared;
-use super::temper::Temper;
+use super::profile::Profile;
 use crate::clock::Clock;
 use crate::driver::{Agents, Driver, Live};
 use crate::raft::simulated::{EVERY, Post, Simulated};
@@ -29,29 +29,29 @@ pub(super) struct Coordinator {
     pub(super) id: u64,
     pub(super) name: String,
     disk: Disk,
-    /// Its settings as a member. Without voters, a group has to accept it first.
+    /// Without voters, the member must be added to a group first.
     member: Mutex<Member>,
     /// Whether the machine is set up. If so, it is started whenever it is down.
     installed: AtomicBool,
-    lives: AtomicU64,
-    running: Mutex<Option<Life>>,
+    incarnations: AtomicU64,
+    running: Mutex<Option<Incarnation>>,
 }
 
-struct Life {
+struct Incarnation {
     number: u64,
     raft: Raft,
     tasks: Vec<AbortHandle>,
 }
 
 impl Coordinator {
-    pub(super) fn new(id: u64, temper: &Temper) -> Coordinator {
+    pub(super) fn new(id: u64, profile: &Profile) -> Coordinator {
         let voters = match id {
-            _ if !temper.grows => (1..=temper.members).collect(),
+            _ if !profile.grows => (1..=profile.members).collect(),
             1 => vec![1],
             _ => vec![],
         };
-        let address = if temper.grows { address(id) } else { String::new() };
-        let compact_after = temper.compact_after;
+        let address = if profile.grows { address(id) } else { String::new() };
+        let compact_after = profile.compact_after;
         let member = Member { voters, compact_after, ..Member::first(id, &address) };
         let installed = AtomicBool::new(!member.voters.is_empty());
         Coordinator {
@@ -60,36 +60,36 @@ impl Coordinator {
             disk: Disk::default(),
             member: Mutex::new(member),
             installed,
-            lives: AtomicU64::new(0),
+            incarnations: AtomicU64::new(0),
             running: Mutex::default(),
         }
     }
 
-    /// The number of the present life. None: it is down.
-    pub(super) fn life(&self) -> Option<u64> {
-        self.running.lock().unwrap().as_ref().map(|life| life.number)
+    /// The number of the current incarnation. `None`: it is down.
+    pub(super) fn incarnation(&self) -> Option<u64> {
+        self.running.lock().unwrap().as_ref().map(|incarnation| incarnation.number)
     }
 
-    /// The Raft handle of the present life. None: it is down.
+    /// `None`: it is down.
     pub(super) fn raft(&self) -> Option<Raft> {
-        self.running.lock().unwrap().as_ref().map(|life| life.raft.clone())
+        self.running.lock().unwrap().as_ref().map(|incarnation| incarnation.raft.clone())
     }
 
     /// Kills the process. The machine loses writes that were not synced. False: it was not running.
     pub(super) fn crash(&self, sim: &Shared) -> bool {
-        let Some(life) = self.running.lock().unwrap().take() else { return false };
-        sim.draw(|dice| self.disk.crash(dice));
-        life.tasks.iter().for_each(AbortHandle::abort);
+        let Some(incarnation) = self.running.lock().unwrap().take() else { return false };
+        sim.draw(|rng| self.disk.crash(rng));
+        incarnation.tasks.iter().for_each(AbortHandle::abort);
         sim.count("coordinator crashes", format_args!("{} crashes", self.name));
         true
     }
 
-    /// Lets the power fail after this number of further syncs.
-    pub(super) fn burn(&self, syncs: u32) {
-        self.disk.burn(syncs);
+    /// Schedules a power failure after this number of further syncs.
+    pub(super) fn fail_after(&self, syncs: u32) {
+        self.disk.fail_after(syncs);
     }
 
-    /// Replaces the machine by one with an empty disk, which a group has to accept. It is not started.
+    /// Replaces the machine with one that has an empty disk and must be added to the group. Does not start it.
     pub(super) fn replace(&self, sim: &Shared) {
         self.crash(sim);
         self.disk.replace();
@@ -100,19 +100,19 @@ impl Coordinator {
 
     /// Starts the coordinator unless it runs.
     pub(super) fn start(&self, sim: &Shared) {
-        if self.life().is_some() || !self.installed.load(Ordering::Relaxed) {
+        if self.incarnation().is_some() || !self.installed.load(Ordering::Relaxed) {
             return;
         }
-        let number = self.lives.fetch_add(1, Ordering::Relaxed) + 1;
-        sim.note(format_args!("{} starts, life {number}", self.name));
+        let number = self.incarnations.fetch_add(1, Ordering::Relaxed) + 1;
+        sim.note(format_args!("{} starts, incarnation {number}", self.name));
         // Raft draws each timeout from a range. A range with a single element makes the run repeatable.
-        let election = sim.draw(|dice| dice.random_range(12..24));
+        let election = sim.draw(|rng| rng.random_range(12..24));
         let member = Member { election: election..election + 1, ..self.member.lock().unwrap().clone() };
         let joins = member.voters.is_empty();
         let (clock, name) = (sim.clone(), self.name.clone());
         let clock = Clock::of(move || clock.wall(&name));
-        let mail = sim.clone();
-        let post = Post::new(move |letter| network::post(&mail, letter));
+        let sender = sim.clone();
+        let post = Post::new(move |letter| network::post(&sender, letter));
         let (raft, member) = match Simulated::open(self.disk.open(), &member, clock, post) {
             Ok(opened) => opened,
             Err(error) => return sim.check("the log opens after a crash", Err(error.to_string())),
@@ -121,14 +121,14 @@ impl Coordinator {
         let driver = Driver::new(raft.clone(), agents.into(), Live::default().into(), &self.name);
         let mut running = self.running.lock().unwrap();
         let pump =
-            tokio::spawn(watched(sim.clone(), self.id, pump(sim.clone(), self.id, member))).abort_handle();
+            tokio::spawn(catch_panic(sim.clone(), self.id, pump(sim.clone(), self.id, member))).abort_handle();
         let driver = driver.run(CancellationToken::new());
-        let driver = tokio::spawn(watched(sim.clone(), self.id, driver)).abort_handle();
+        let driver = tokio::spawn(catch_panic(sim.clone(), self.id, driver)).abort_handle();
         let mut tasks = vec![pump, driver];
         if joins {
             tasks.push(tokio::spawn(members::join(sim.clone(), self.id, raft.clone())).abort_handle());
         }
-        *running = Some(Life { number, raft, tasks });
+        *running = Some(Incarnation { number, raft, tasks });
     }
 }
 
@@ -138,9 +138,9 @@ pub(super) fn address(id: u64) -> String {
 }
 
 /// Reports a panic. Without this, a task that panics would look like one that has ended normally.
-async fn watched(sim: Shared, id: u64, life: impl Future<Output = ()>) {
-    let ended = AssertUnwindSafe(life).catch_unwind().await;
-    sim.check("nobody panics", nobody_panics::check(&sim.coordinators[id as usize - 1].name, ended));
+async fn catch_panic(sim: Shared, id: u64, incarnation: impl Future<Output = ()>) {
+    let ended = AssertUnwindSafe(incarnation).catch_unwind().await;
+    sim.check("no panics", no_panics::check(&sim.coordinators[id as usize - 1].name, ended));
 }
 
 /// Does the work of the member's thread.
@@ -175,7 +175,7 @@ async fn pump(sim: Shared, id: u64, mut member: Simulated) {
             }
             Err(error) => {
                 if !this.disk.has_failed() {
-                    return sim.check("the log goes on", Err(format!("{}: {error}", this.name)));
+                    return sim.check("the log keeps working", Err(format!("{}: {error}", this.name)));
                 }
                 sim.count("disk failures", format_args!("the disk of {} fails", this.name));
                 this.crash(&sim);
@@ -190,10 +190,9 @@ async fn pump(sim: Shared, id: u64, mut member: Simulated) {
     }
 }
 
-/// Waits a moment, so that nothing is asked again too soon.
-pub(super) async fn breathe(sim: &Shared) {
+/// Waits before a retry.
+pub(super) async fn back_off(sim: &Shared) {
     tokio::time::sleep(sim.between(50, 500)).await;
 }
 
-/// Longest wait for an answer of a coordinator.
-pub(super) const PATIENCE: Duration = Duration::from_secs(10);
+pub(super) const RPC_TIMEOUT: Duration = Duration::from_secs(10);

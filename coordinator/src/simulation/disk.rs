@@ -13,79 +13,79 @@ enum Write {
 }
 
 #[derive(Debug, Default)]
-struct Platter {
+struct DiskState {
     /// The data that survive a crash.
     synced: Vec<u8>,
     /// The data that a reader sees.
     now: Vec<u8>,
-    since: Vec<Write>,
-    /// Counts how often the disk was opened. Older lives get errors.
-    life: u64,
+    unsynced: Vec<Write>,
+    /// Counts how often the disk was opened. Older handles get errors.
+    incarnation: u64,
     /// How many more syncs succeed before the power fails in one.
-    fuse: Option<u32>,
+    syncs_left: Option<u32>,
     failed: bool,
 }
 
 /// The disk itself. It outlives its coordinator.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Disk(Arc<Mutex<Platter>>);
+pub(super) struct Disk(Arc<Mutex<DiskState>>);
 
-/// The disk as one life of a coordinator has opened it.
+/// The disk as one incarnation of a coordinator has opened it.
 #[derive(Debug)]
 pub(super) struct Opened {
     disk: Disk,
-    life: u64,
+    incarnation: u64,
 }
 
 impl Disk {
-    /// Opens the disk for the next life.
+    /// Opens the disk for the next incarnation.
     pub(super) fn open(&self) -> Opened {
-        let mut platter = self.platter();
-        platter.life += 1;
-        (platter.fuse, platter.failed) = (None, false);
-        Opened { disk: self.clone(), life: platter.life }
+        let mut state = self.state();
+        state.incarnation += 1;
+        (state.syncs_left, state.failed) = (None, false);
+        Opened { disk: self.clone(), incarnation: state.incarnation }
     }
 
     /// Replaces the disk by an empty one.
     pub(super) fn replace(&self) {
-        let mut platter = self.platter();
-        *platter = Platter { life: platter.life + 1, ..Platter::default() };
+        let mut state = self.state();
+        *state = DiskState { incarnation: state.incarnation + 1, ..DiskState::default() };
     }
 
-    /// Crashes: the power fails and unsynced writes are torn. The life that had the disk open gets errors
+    /// Crashes: the power fails and unsynced writes are torn. The incarnation that had the disk open gets errors
     /// from now on.
-    pub(super) fn crash(&self, dice: &mut impl Rng) {
-        let mut platter = self.platter();
-        let Platter { synced, since, life, .. } = &mut *platter;
-        *life += 1;
-        for write in since.drain(..) {
+    pub(super) fn crash(&self, rng: &mut impl Rng) {
+        let mut state = self.state();
+        let DiskState { synced, unsynced, incarnation, .. } = &mut *state;
+        *incarnation += 1;
+        for write in unsynced.drain(..) {
             match write {
-                Write::Length(length) if dice.random_bool(0.5) => synced.resize(length as usize, 0),
+                Write::Length(length) if rng.random_bool(0.5) => synced.resize(length as usize, 0),
                 Write::Length(_) => {}
                 Write::Bytes(offset, bytes) => {
-                    let kept = match dice.random_range(0..4) {
+                    let kept = match rng.random_range(0..4) {
                         0 => 0,
-                        1 => dice.random_range(0..=bytes.len()),
+                        1 => rng.random_range(0..=bytes.len()),
                         _ => bytes.len(),
                     };
                     put(synced, offset, &bytes[..kept]);
                 }
             }
         }
-        platter.now = platter.synced.clone();
+        state.now = state.synced.clone();
     }
 
-    /// Lets the power fail after this number of further syncs.
-    pub(super) fn burn(&self, syncs: u32) {
-        self.platter().fuse = Some(syncs);
+    /// Schedules a power failure after this number of further syncs.
+    pub(super) fn fail_after(&self, syncs: u32) {
+        self.state().syncs_left = Some(syncs);
     }
 
-    /// Whether the power has failed because [`Disk::burn`] asked for it.
+    /// Whether the power failure of [`Disk::fail_after`] has occurred.
     pub(super) fn has_failed(&self) -> bool {
-        self.platter().failed
+        self.state().failed
     }
 
-    fn platter(&self) -> MutexGuard<'_, Platter> {
+    fn state(&self) -> MutexGuard<'_, DiskState> {
         self.0.lock().unwrap()
     }
 }
@@ -99,50 +99,50 @@ fn put(image: &mut Vec<u8>, offset: u64, bytes: &[u8]) {
 }
 
 impl Opened {
-    fn platter(&self) -> io::Result<MutexGuard<'_, Platter>> {
-        let platter = self.disk.platter();
-        if platter.life != self.life || platter.failed {
+    fn state(&self) -> io::Result<MutexGuard<'_, DiskState>> {
+        let state = self.disk.state();
+        if state.incarnation != self.incarnation || state.failed {
             return Err(io::Error::other("the simulated power is off"));
         }
-        Ok(platter)
+        Ok(state)
     }
 }
 
 impl StorageBackend for Opened {
     fn len(&self) -> io::Result<u64> {
-        Ok(self.platter()?.now.len() as u64)
+        Ok(self.state()?.now.len() as u64)
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let platter = self.platter()?;
-        let bytes = platter.now.get(offset as usize..offset as usize + out.len());
+        let state = self.state()?;
+        let bytes = state.now.get(offset as usize..offset as usize + out.len());
         out.copy_from_slice(bytes.ok_or(io::ErrorKind::UnexpectedEof)?);
         Ok(())
     }
 
     fn set_len(&self, length: u64) -> io::Result<()> {
-        let mut platter = self.platter()?;
-        platter.now.resize(length as usize, 0);
-        platter.since.push(Write::Length(length));
+        let mut state = self.state()?;
+        state.now.resize(length as usize, 0);
+        state.unsynced.push(Write::Length(length));
         Ok(())
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        let mut platter = self.platter()?;
-        put(&mut platter.now, offset, data);
-        platter.since.push(Write::Bytes(offset, data.to_vec()));
+        let mut state = self.state()?;
+        put(&mut state.now, offset, data);
+        state.unsynced.push(Write::Bytes(offset, data.to_vec()));
         Ok(())
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        let mut platter = self.platter()?;
-        if platter.fuse == Some(0) {
-            platter.failed = true;
+        let mut state = self.state()?;
+        if state.syncs_left == Some(0) {
+            state.failed = true;
             return Err(io::Error::other("the simulated power fails"));
         }
-        platter.fuse = platter.fuse.map(|left| left - 1);
-        let Platter { synced, since, .. } = &mut *platter;
-        for write in since.drain(..) {
+        state.syncs_left = state.syncs_left.map(|left| left - 1);
+        let DiskState { synced, unsynced, .. } = &mut *state;
+        for write in unsynced.drain(..) {
             match write {
                 Write::Length(length) => synced.resize(length as usize, 0),
                 Write::Bytes(offset, bytes) => put(synced, offset, &bytes),
@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_crash_keeps_what_was_synced_and_tears_the_rest() {
+    fn crash_preserves_synced_data_and_tears_the_rest() {
         let mut torn = 0;
         for seed in 0..50 {
             let disk = Disk::default();
@@ -169,7 +169,7 @@ mod tests {
             opened.sync_data().unwrap();
             opened.write(100, &[2; 100]).unwrap();
             disk.crash(&mut StdRng::seed_from_u64(seed));
-            assert!(opened.len().is_err(), "the dead cannot read");
+            assert!(opened.len().is_err(), "a handle from before the crash must fail");
             let after = disk.open();
             let mut bytes = vec![0; after.len().unwrap() as usize];
             after.read(0, &mut bytes).unwrap();

@@ -6,9 +6,9 @@ use std::fmt::Write as _;
 use pgleap_core::fleet::{FleetSpec, parse};
 
 /// How long a pause may last in operations that coordinators plan, in seconds.
-const HOLD: u64 = 6;
+const PAUSE_LIMIT_SECONDS: u64 = 6;
 
-/// The text for this number of clusters. `at_once` is the limit for operations on their way to the gate.
+/// The fleet file for this number of clusters. `at_once` is the limit on concurrent operations.
 pub(super) fn text(clusters: usize, at_once: usize) -> String {
     let mut text = format!("[fleet]\nname = \"simulated\"\n\n[limits]\noperations = {at_once}\n");
     for name in (1..=clusters).map(|n| format!("k{n}")) {
@@ -20,7 +20,6 @@ pub(super) fn text(clusters: usize, at_once: usize) -> String {
     text
 }
 
-/// The parsed text.
 pub(super) fn spec(text: &str) -> FleetSpec {
     parse(text, "the simulated fleet file").unwrap()
 }
@@ -55,7 +54,7 @@ fn cluster(name: &str) -> String {
         text,
         "\n[[cluster.balancer]]\nname = \"{name}-b\"\nhost = \"{name}p0\"\nhaproxy = {{ socket = \"/run/haproxy.sock\", backend = \
          \"reads\", old_servers = [\"o1\"], new_servers = [\"n1\"] }}\n\n[cluster.traffic]\nacquire = \"500ms\"\nhold = \
-         \"{HOLD}s\"\ntries = 3\n"
+         \"{PAUSE_LIMIT_SECONDS}s\"\ntries = 3\n"
     );
     text
 }

@@ -1,5 +1,5 @@
-//! The log as the whole group agreed on it. The ledger puts it together from the entries that members apply,
-//! replays it once in order, and compares every member with the resulting state.
+//! The committed log. The ledger assembles it from the entries that members apply, replays it once in order,
+//! and compares every member with the resulting state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,16 +9,16 @@ use super::world::cluster_of;
 use crate::raft::simulated::{Applied, Simulated};
 use pgleap_core::state::{Command, Envelope, Position, Reply, Side, State, Status, Verb};
 
-/// How many states are kept, to compare members that lag behind.
-const KEPT: usize = 4000;
+/// How many states are retained, to compare members that lag behind.
+const RETAINED_STATES: usize = 4000;
 /// A member is compared once in this number of new states.
-const COMPARED: u64 = 16;
+const COMPARE_INTERVAL: u64 = 16;
 
-/// A fencing token or token that the log gave out.
+/// A fencing token that the log issued.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Given {
+pub(super) struct Issued {
     pub(super) term: u64,
-    /// The step and the verb. None: it is a token.
+    /// The step and the verb. `None`: the token is for switchover calls.
     pub(super) step: Option<(String, Verb)>,
 }
 
@@ -33,8 +33,8 @@ pub(super) struct Ledger {
     states: BTreeMap<u64, State>,
     /// The leader of each term.
     leaders: BTreeMap<u64, u64>,
-    /// Fencing tokens and tokens, by operation and attempt.
-    pub(super) given: BTreeMap<(String, u64), Given>,
+    /// Fencing tokens, by operation and attempt.
+    pub(super) issued: BTreeMap<(String, u64), Issued>,
     /// Operators' requests that succeeded.
     pub(super) acknowledged: BTreeMap<String, Reply>,
     /// The last index at which each member was compared.
@@ -42,7 +42,7 @@ pub(super) struct Ledger {
     /// The index of each member's newest snapshot when it was last compared with the replay.
     snapshots: BTreeMap<u64, u64>,
     /// Operations whose end was checked.
-    over: BTreeSet<String>,
+    ended: BTreeSet<String>,
     /// Operations that an operator has excused, so that the next wave of the rollout could begin without
     /// them.
     excused: BTreeSet<String>,
@@ -58,7 +58,7 @@ impl Ledger {
     /// Called after a turn of a member: adds the entries that it applied, and compares its state.
     pub(super) fn observe(&mut self, sim: &Sim, id: u64, member: &mut Simulated) {
         for applied in member.applied() {
-            self.learn(sim, id, applied);
+            self.record_entry(sim, id, applied);
         }
         let applied = member.state().applied;
         sim.check("members agree", members_agree::no_gap(id, self.state.applied, applied));
@@ -68,10 +68,10 @@ impl Ledger {
             if earlier.is_none() {
                 sim.count("leaders", format_args!("c{id} leads in term {term}"));
             }
-            // A member that leads in an older term may not know yet that the term is over.
+            // A member that leads in an older term may not know yet that the term has ended.
             let newest = self.leaders.keys().next_back() == Some(&term);
             if newest && (earlier.is_none() || self.is_due(id, member.state().applied)) {
-                self.kept(sim, member.state());
+                self.check_acknowledged(sim, member.state());
             }
         }
         let snapshot = member.compacted();
@@ -83,11 +83,11 @@ impl Ledger {
     }
 
     fn is_due(&self, id: u64, applied: u64) -> bool {
-        self.compared.get(&id).is_none_or(|at| applied < *at || applied >= at + COMPARED)
+        self.compared.get(&id).is_none_or(|at| applied < *at || applied >= at + COMPARE_INTERVAL)
     }
 
     /// Checks that this state contains every command acknowledged so far.
-    pub(super) fn kept(&self, sim: &Sim, state: &State) {
+    pub(super) fn check_acknowledged(&self, sim: &Sim, state: &State) {
         sim.check("no operator's command is lost", commands_kept::check(&self.acknowledged, state));
     }
 
@@ -102,7 +102,7 @@ impl Ledger {
         }
     }
 
-    fn learn(&mut self, sim: &Sim, id: u64, applied: Applied) {
+    fn record_entry(&mut self, sim: &Sim, id: u64, applied: Applied) {
         if let Some(known) = self.entries.get(&applied.index) {
             return sim.check("members agree", members_agree::same_entry(id, known, &applied));
         }
@@ -121,7 +121,7 @@ impl Ledger {
         let Some(bytes) = &applied.command else {
             self.state.applied = applied.index;
             applied.note_change(&mut self.state);
-            return self.keep();
+            return self.retain_state();
         };
         let envelope = Envelope::decode(bytes).unwrap();
         let before = self.state.clone();
@@ -134,44 +134,44 @@ impl Ledger {
             self.summary(&envelope, result.is_ok())
         ));
         if result.is_ok() {
-            self.note_given(sim, &envelope.command, result.as_ref().ok());
-            self.note_many(sim, &before, &envelope.command);
+            self.note_issued(sim, &envelope.command, result.as_ref().ok());
+            self.note_rollout(sim, &before, &envelope.command);
         }
         self.note_changes(sim, &before);
-        self.keep();
+        self.retain_state();
     }
 
-    fn keep(&mut self) {
+    fn retain_state(&mut self) {
         self.states.insert(self.state.applied, self.state.clone());
-        while self.states.len() > KEPT {
+        while self.states.len() > RETAINED_STATES {
             self.states.pop_first();
         }
     }
 
-    /// Records fencing tokens and tokens that coordinators may send to agents from now on.
-    fn note_given(&mut self, sim: &Sim, command: &Command, reply: Option<&Reply>) {
+    /// Records fencing tokens that coordinators may send to agents from now on.
+    fn note_issued(&mut self, sim: &Sim, command: &Command, reply: Option<&Reply>) {
         let (operation, step) = match command {
             Command::StepStarted { operation, step, verb } => (operation, Some((step.clone(), *verb))),
             Command::SwitchoverStarted { operation } | Command::TakeToken { operation } => (operation, None),
             Command::SetReads { operation, .. } => {
                 let token = self.state.operations[operation].traffic.token;
-                let given = Given { term: token.term, step: None };
-                self.given.insert((operation.clone(), token.attempt), given);
+                let issued = Issued { term: token.term, step: None };
+                self.issued.insert((operation.clone(), token.attempt), issued);
                 return;
             }
             Command::Decide { .. } => return sim.trace.count("switchovers decided"),
-            Command::SwitchoverFailed { .. } => return sim.trace.count("tries failed"),
+            Command::SwitchoverFailed { .. } => return sim.trace.count("attempts failed"),
             _ => return,
         };
         let Some(Reply::Started { attempt, term }) = reply else { return };
-        let earlier = self.given.insert((operation.clone(), *attempt), Given { term: *term, step });
+        let earlier = self.issued.insert((operation.clone(), *attempt), Issued { term: *term, step });
         let twice = earlier
             .map_or(Ok(()), |earlier| Err(format!("{operation}: attempt {attempt} twice: {earlier:?}")));
-        sim.check("fences come from the log", twice);
+        sim.check("tokens come from the log", twice);
     }
 
-    /// Records and checks commands about many operations, with the state before them.
-    fn note_many(&mut self, sim: &Sim, before: &State, command: &Command) {
+    /// Records and checks the commands of rollouts. `before` is the state before the command.
+    fn note_rollout(&mut self, sim: &Sim, before: &State, command: &Command) {
         match command {
             Command::Admit { operation, plan, .. } => {
                 sim.trace.count("admitted");
@@ -204,7 +204,7 @@ impl Ledger {
             if matches!(operation.status, Status::Stopped(_)) {
                 sim.trace.count("stops");
             }
-            if !operation.is_active() && self.over.insert(id.clone()) {
+            if !operation.is_active() && self.ended.insert(id.clone()) {
                 sim.trace.count(if operation.status == Status::Cancelled { "cancelled" } else { "finished" });
                 let world = sim.world.lock().unwrap();
                 let cluster = &world.clusters[cluster_of(id)];
@@ -213,7 +213,7 @@ impl Ledger {
         }
     }
 
-    /// A short text for people and for the trace.
+    /// A short text for the trace.
     fn summary(&self, envelope: &Envelope, accepted: bool) -> String {
         let command = match &envelope.command {
             Command::StartOperation { id, .. } => format!("StartOperation {id}"),
@@ -223,8 +223,8 @@ impl Ledger {
             other => format!("{other:?}"),
         };
         // Coordinators choose object prefixes at random, so replace them.
-        let tags = self.state.operations.values().map(|operation| &operation.plan.tag);
-        let command = tags.filter(|tag| !tag.is_empty()).fold(command, |text, tag| text.replace(tag, "TAG"));
+        let prefixes = self.state.operations.values().map(|operation| &operation.plan.tag);
+        let command = prefixes.filter(|tag| !tag.is_empty()).fold(command, |text, tag| text.replace(tag, "TAG"));
         let mut command: String = command.chars().take(220).collect();
         if !accepted {
             command.push_str(" (refused)");
@@ -233,7 +233,7 @@ impl Ledger {
     }
 
     /// The write owner of an operation's cluster.
-    pub(super) fn register(&self, operation: &str) -> Side {
+    pub(super) fn write_owner(&self, operation: &str) -> Side {
         let of_cluster = |id: &str| cluster_of(id) == cluster_of(operation);
         let operations = self.state.operations.iter().filter(|(id, _)| of_cluster(id));
         let latest = operations.max_by_key(|(_, operation)| first_index(operation));

@@ -1,6 +1,6 @@
-//! Connects coordinators with agents: real clients and real services, with a simulated connection between
-//! them. A request travels on even if its caller has gone, and may arrive much later. Its answer may be lost,
-//! and a stream may break in the middle.
+//! Connects coordinators to agents: real gRPC clients and servers over a simulated connection. A request
+//! stays in flight after its caller has gone, and may arrive much later. Its reply may be lost, and a stream
+//! may break at any point.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -17,22 +17,21 @@ use tonic::codegen::http::{Request, Response};
 use tower::Service;
 
 use super::agent::AgentModel;
-use super::network::trip;
+use super::network::transmit;
 use super::sim::Shared;
 use crate::driver::{Connect, IsClosed, Link};
+use crate::testing::service::Services;
 
-/// After this time the client gives up a connection whose other end is silent.
-const SILENCE: Duration = Duration::from_secs(10);
-/// After this time the client gives up trying to connect.
-const CONNECT: Duration = Duration::from_secs(3);
-/// How often a quiet stream is checked.
-const LOOK: Duration = Duration::from_secs(5);
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// How often an idle stream is checked for a partition.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The connections of one life of a coordinator.
+/// The connections of one incarnation of a coordinator.
 pub(super) struct Network {
     sim: Shared,
     from: String,
-    life: u64,
+    incarnation: u64,
 }
 
 impl std::fmt::Debug for Network {
@@ -42,8 +41,8 @@ impl std::fmt::Debug for Network {
 }
 
 impl Network {
-    pub(super) fn new(sim: Shared, from: &str, life: u64) -> Network {
-        Network { sim, from: from.to_owned(), life }
+    pub(super) fn new(sim: Shared, from: &str, incarnation: u64) -> Network {
+        Network { sim, from: from.to_owned(), incarnation }
     }
 }
 
@@ -51,14 +50,14 @@ impl Network {
 impl Connect for Network {
     async fn connect(&self, host: &str, _address: &str) -> Result<(Link, IsClosed), String> {
         let (sim, from) = (&self.sim, &self.from);
-        if !trip(sim, from, host).await {
-            tokio::time::sleep(CONNECT).await;
+        if !transmit(sim, from, host).await {
+            tokio::time::sleep(CONNECT_TIMEOUT).await;
             return Err("timed out".to_owned());
         }
-        if sim.hosts[host].life().is_none() {
+        if sim.hosts[host].incarnation().is_none() {
             return Err("connection refused".to_owned());
         }
-        let wire = Wire { sim: sim.clone(), from: from.clone(), to: host.to_owned(), life: self.life };
+        let wire = Wire { sim: sim.clone(), from: from.clone(), to: host.to_owned(), incarnation: self.incarnation };
         Ok((Link::new(wire), Box::new(|| false)))
     }
 }
@@ -69,63 +68,63 @@ struct Wire {
     sim: Shared,
     from: String,
     to: String,
-    life: u64,
+    incarnation: u64,
 }
 
-type Answer = Pin<Box<dyn Future<Output = Result<Response<Body>, Status>> + Send>>;
+type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response<Body>, Status>> + Send>>;
 
 impl Service<Request<Body>> for Wire {
     type Response = Response<Body>;
     type Error = Status;
-    type Future = Answer;
+    type Future = ResponseFuture;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Status>> {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, request: Request<Body>) -> Answer {
+    fn call(&mut self, request: Request<Body>) -> ResponseFuture {
         let (send, receive) = oneshot::channel();
         let wire = self.clone();
         tokio::spawn(async move {
             // An error means that the caller has gone.
-            let _ = send.send(wire.carry(request).await);
+            let _ = send.send(wire.deliver(request).await);
         });
         Box::pin(async move { receive.await.unwrap_or_else(|_| Err(broken("the connection is gone"))) })
     }
 }
 
 impl Wire {
-    async fn carry(self, request: Request<Body>) -> Result<Response<Body>, Status> {
-        let Wire { sim, from, to, life } = &self;
+    async fn deliver(self, request: Request<Body>) -> Result<Response<Body>, Status> {
+        let Wire { sim, from, to, incarnation } = &self;
         let call = request.uri().path().rsplit('/').next().unwrap_or_default().to_owned();
-        if !trip(sim, from, to).await {
-            tokio::time::sleep(SILENCE).await;
-            return Err(broken("no answer to keepalive"));
+        if !transmit(sim, from, to).await {
+            tokio::time::sleep(KEEPALIVE_TIMEOUT).await;
+            return Err(broken("keepalive timed out"));
         }
         let Some(agent) = AgentModel::at(sim, to) else { return Err(broken("connection refused")) };
         if call != "Observe" && call != "RouteReads" && call != "Hello" {
-            sim.note(format_args!("{from} (life {life}) -> {to}: {call}"));
+            sim.note(format_args!("{from} (incarnation {incarnation}) -> {to}: {call}"));
         }
         let path = request.uri().path().to_owned();
         let serving = agent.clone();
         // The agent's process serves the request, so its death ends the request.
         let served = agent.spawn(async move {
             if path.starts_with("/pgleap.traffic.") {
-                TrafficServer::new(serving).call(request).await
+                TrafficServer::new(Services(serving)).call(request).await
             } else {
-                AgentServer::new(serving).call(request).await
+                AgentServer::new(Services(serving)).call(request).await
             }
         });
         let Some(Ok(response)) = served.await else { return Err(broken("connection reset by peer")) };
-        if !trip(sim, to, from).await {
-            tokio::time::sleep(SILENCE).await;
-            return Err(broken("no answer to keepalive"));
+        if !transmit(sim, to, from).await {
+            tokio::time::sleep(KEEPALIVE_TIMEOUT).await;
+            return Err(broken("keepalive timed out"));
         }
-        Ok(if call == "RunStep" { self.cuttable(response, agent) } else { response })
+        Ok(if call == "RunStep" { self.interruptible(response, agent) } else { response })
     }
 
-    /// Passes on the stream of a run, and ends it if the connection is cut or the agent dies.
-    fn cuttable(self, response: Response<Body>, agent: AgentModel) -> Response<Body> {
+    /// Forwards the stream of a step, and ends it on a partition or when the agent crashes.
+    fn interruptible(self, response: Response<Body>, agent: AgentModel) -> Response<Body> {
         let (parts, body) = response.into_parts();
         let frames = stream::unfold(Some((self, body, agent)), |open| async move {
             let (wire, mut body, agent) = open?;
@@ -134,16 +133,16 @@ impl Wire {
                     biased;
                     () = agent.died() => return Some((Err(reset()), None)),
                     frame = body.frame() => frame,
-                    () = tokio::time::sleep(LOOK) => {
+                    () = tokio::time::sleep(IDLE_CHECK_INTERVAL) => {
                         if wire.is_cut() {
                             return Some((Err(reset()), None));
                         }
                         continue;
                     }
                 };
-                if wire.is_cut() || wire.sim.fault(wire.sim.temper.loss) {
+                if wire.is_cut() || wire.sim.fault(wire.sim.profile.loss) {
                     wire.sim.trace.count("streams cut");
-                    tokio::time::sleep(SILENCE).await;
+                    tokio::time::sleep(KEEPALIVE_TIMEOUT).await;
                     return Some((Err(reset()), None));
                 }
                 wire.sim.awake(&wire.from).await;

@@ -2,35 +2,34 @@
 //! driver are the real ones. Agents, network, disks and clocks are simulated. A seed replays exactly: the
 //! same trace, event by event.
 //!
-//! A run begins with a safety phase, in which everything goes wrong that can. Messages are lost, late and out
-//! of order. Connections are cut, sometimes in one direction only. Coordinators crash, also during a write,
-//! which leaves a torn end of the file. Agents and their machines crash. Processes stop and wake up later,
-//! clocks jump, steps fail, hosts come back from older images, and copies answer in their place. Then the
-//! faults end, and everything must heal.
+//! A run begins with a fault phase. Messages are lost, delayed and reordered. Connections are cut, sometimes
+//! in one direction only. Coordinators crash, also during a write, which tears the end of the file. Agents
+//! and their machines crash. Processes freeze, clocks jump, steps fail, and hosts are restored from older
+//! images or replaced by clones. Then the faults end, and everything must heal.
 //!
 //! | invariant | what must hold | checked |
 //! | --- | --- | --- |
-//! | `one_writer.rs` | at most one side lets clients in; the sides never follow each other | at every change of a side |
-//! | `nothing_lost.rs` | the side that takes a write has every row acknowledged before | at every write |
-//! | `pooler_follows_register.rs` | a pooler resumes with the write owner | at every resume |
-//! | `fence_from_log.rs` | agents get only fencing tokens and tokens that the log gave out, each once | when an agent accepts one |
-//! | `one_runner.rs` | one run of a step at a time; steps keep the plan's order, forward and back | when a step begins to act |
-//! | `commands_kept.rs` | every later leader's state, and every later read, contains each command that an operator saw accepted | when a member leads, at reads |
+//! | `one_writer.rs` | at most one side accepts clients; replication never runs in both directions | at every change of a side |
+//! | `nothing_lost.rs` | the side that accepts a write has every row acknowledged before | at every write |
+//! | `pooler_follows_writer.rs` | a pooler resumes with the write owner | at every resume |
+//! | `tokens_from_log.rs` | agents receive only fencing tokens that the log issued, each issued once | when an agent accepts one |
+//! | `one_runner.rs` | one run of a step at a time; steps run in the plan's order and are undone in reverse | when a step starts |
+//! | `commands_kept.rs` | every later leader's state, and every later read, contains each acknowledged command | when a member is the leader, at reads |
 //! | `cancel_restores.rs` | after `cancel` the old cluster is as it was; after `finish` one side is left | when an operation ends |
 //! | `snapshot_is_replay.rs` | a snapshot equals the state that replaying the log gives | when a member was restored |
 //! | `members_agree.rs` | same index, same entries, same state; one leader in each term | at every entry; states now and then |
-//! | `nobody_panics.rs` | no coordinator panics | when a coordinator's task ends |
+//! | `no_panics.rs` | no coordinator panics | when a coordinator's task ends |
 //! | `waves_in_order.rs` | no operation begins that is in a later wave, is held, or shares a host with another operation | when an operation is admitted |
 //! | `heals.rs` | every operation reaches its gate or end, no client waits, every member has the whole log | at the end |
 //!
 //! | part | what |
 //! | --- | --- |
-//! | `sim.rs`, `temper.rs`, `trace.rs` | what all parts share; which faults a seed has; what happened |
-//! | `coordinator.rs`, `disk.rs`, `members.rs` | lives of the real coordinator on a disk that tears; a group that grows and changes |
+//! | `sim.rs`, `profile.rs`, `trace.rs` | shared state; the faults of a seed; the event trace |
+//! | `coordinator.rs`, `disk.rs`, `members.rs` | the real coordinator on a disk with torn writes; membership changes |
 //! | `network.rs`, `link.rs` | the network between coordinators; real clients and services over a simulated connection to agents |
-//! | `agent/`, `world.rs`, `fleet.rs` | the model of agents; the clusters as they really are, and their fleet file |
-//! | `operators.rs`, `chaos.rs`, `run.rs` | what operators do; faults; one seed from beginning to end |
-//! | `ledger.rs` | the log that the group agreed on, replayed once |
+//! | `agent/`, `world.rs`, `fleet.rs` | the model of agents; the actual state of the clusters, and their fleet file |
+//! | `operators.rs`, `chaos.rs`, `run.rs` | operators' commands; fault injection; one seed from start to end |
+//! | `ledger.rs` | the committed log, replayed once |
 //!
 //! `make simulate SEEDS=n FIRST=k` runs n seeds from k on. For a failing seed it prints the command that
 //! replays it. `TRACE=1` with a single seed prints everything that happens in it.
@@ -50,7 +49,7 @@ mod network;
 mod operators;
 mod run;
 mod sim;
-mod temper;
+mod profile;
 mod trace;
 mod world;
 
@@ -61,17 +60,17 @@ use std::time::{Duration, Instant};
 
 use run::Report;
 
-/// How many seeds run if none are asked for: always the same ones, from 1 on.
-const SAMPLE: u64 = 12;
+/// The number of seeds that run by default, starting at 1.
+const DEFAULT_SEEDS: u64 = 12;
 /// From this number of seeds on, every kind of fault and of ending must have happened. Some need several rare
 /// things at once.
-const ENOUGH: u64 = 400;
+const FULL_COVERAGE_SEEDS: u64 = 400;
 /// Seeds that found defects of pgleap, with what they found.
-const PINNED: &[(u64, &str)] =
-    &[(3023, "a member that had joined by itself was let in again with an emptied disk")];
+const REGRESSION_SEEDS: &[(u64, &str)] =
+    &[(3023, "a member that had joined by itself was added again with an emptied disk")];
 
-/// Events that must happen at least once in [`ENOUGH`] seeds. Otherwise the simulation has too few faults.
-const KINDS: &[&str] = &[
+/// Events that must happen at least once in [`FULL_COVERAGE_SEEDS`] seeds. Otherwise the simulation has too few faults.
+const REQUIRED_EVENTS: &[&str] = &[
     "agents copied",
     "agents killed",
     "agents restored",
@@ -98,8 +97,8 @@ const KINDS: &[&str] = &[
     "machine crashes",
     "members added",
     "members removed",
-    "old fences refused",
-    "old fencing tokens refused",
+    "stale step tokens rejected",
+    "stale switchover tokens rejected",
     "one-way cuts",
     "pauses",
     "pauses ended by agents",
@@ -115,13 +114,13 @@ const KINDS: &[&str] = &[
     "streams cut",
     "switchovers decided",
     "transfers",
-    "tries failed",
+    "attempts failed",
 ];
 
 fn number(variable: &str, default: u64) -> u64 {
     match std::env::var(variable) {
         Ok(text) if !text.is_empty() => {
-            text.parse().unwrap_or_else(|_| panic!("{variable}={text} is no number"))
+            text.parse().unwrap_or_else(|_| panic!("{variable}={text} is not a number"))
         }
         _ => default,
     }
@@ -129,7 +128,7 @@ fn number(variable: &str, default: u64) -> u64 {
 
 /// Runs these seeds on all processors.
 fn run_all(first: u64, seeds: u64) -> Vec<Report> {
-    let shown = std::env::var("TRACE").is_ok_and(|value| value == "1");
+    let print = std::env::var("TRACE").is_ok_and(|value| value == "1");
     let (next, reports) = (AtomicU64::new(first), Mutex::new(Vec::new()));
     let threads = std::thread::available_parallelism().map_or(1, |threads| threads.get());
     std::thread::scope(|scope| {
@@ -140,7 +139,7 @@ fn run_all(first: u64, seeds: u64) -> Vec<Report> {
                     if seed >= first + seeds {
                         return;
                     }
-                    let report = run::seed(seed, shown);
+                    let report = run::seed(seed, print);
                     if let Some(why) = &report.broken {
                         eprintln!("{}", failure_text(seed, why));
                     }
@@ -160,7 +159,7 @@ fn failure_text(seed: u64, why: &str) -> String {
     )
 }
 
-/// One line for people: what happened, and how fast.
+/// One line with the event counts and the speed.
 fn summary(reports: &[Report], took: Duration) -> String {
     let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
     for (kind, count) in reports.iter().flat_map(|report| &report.counts) {
@@ -181,13 +180,13 @@ fn summary(reports: &[Report], took: Duration) -> String {
 
 #[test]
 fn seeds() {
-    check_seeds(number("FIRST", 1), number("SEEDS", SAMPLE));
+    check_seeds(number("FIRST", 1), number("SEEDS", DEFAULT_SEEDS));
 }
 
 /// Runs in the group `ci`.
 #[test]
 fn further_seeds() {
-    check_seeds(SAMPLE + 1, SAMPLE);
+    check_seeds(DEFAULT_SEEDS + 1, DEFAULT_SEEDS);
 }
 
 fn check_seeds(first: u64, seeds: u64) {
@@ -197,8 +196,8 @@ fn check_seeds(first: u64, seeds: u64) {
     let broken: Vec<&Report> = reports.iter().filter(|report| report.broken.is_some()).collect();
     let named: Vec<u64> = broken.iter().map(|report| report.seed).collect();
     assert!(broken.is_empty(), "{} of {seeds} seeds break an invariant: {named:?}", broken.len());
-    if seeds >= ENOUGH {
-        let missing: Vec<&&str> = KINDS
+    if seeds >= FULL_COVERAGE_SEEDS {
+        let missing: Vec<&&str> = REQUIRED_EVENTS
             .iter()
             .filter(|kind| !reports.iter().any(|report| report.counts.contains_key(**kind)))
             .collect();
@@ -214,8 +213,8 @@ fn a_seed_replays_exactly() {
 }
 
 #[test]
-fn seeds_that_found_defects_stay_good() {
-    for (seed, found) in PINNED {
+fn regression_seeds_pass() {
+    for (seed, found) in REGRESSION_SEEDS {
         assert_eq!(run::seed(*seed, false).broken, None, "seed {seed}: {found}");
     }
 }

@@ -1,9 +1,9 @@
-//! The network between processes. Messages take time, some of them long. Some are lost. Connections are cut
-//! in one direction or both.
+//! The network between processes. Messages are delayed or lost, and connections are cut in one direction or
+//! both.
 //!
-//! Messages between two coordinators keep their order and never arrive twice, because the real transport is
-//! one stream in each direction (raft 0.7 needs that). If the stream breaks, everything on its way is lost,
-//! and the sender gets a report. Calls to agents can overtake each other.
+//! Messages between two coordinators stay in order and never arrive twice, because the real transport is one
+//! stream in each direction (raft 0.7 needs that). If the stream breaks, all messages in flight are lost and
+//! the sender is notified. Calls to agents can overtake each other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -18,7 +18,7 @@ use crate::raft::Raft;
 use crate::raft::simulated::Letter;
 
 /// How long a broken stream between coordinators takes to reconnect.
-const STREAM_AGAIN: Duration = Duration::from_millis(200);
+const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 
 /// The connections between all processes.
 #[derive(Default)]
@@ -40,8 +40,8 @@ struct Stream {
 struct Posted {
     arrives: Instant,
     breaks: u64,
-    /// The receiver's life when the message was sent. The stream ends with the receiver's process.
-    life: u64,
+    /// The receiver's incarnation when the message was sent. The stream ends with the receiver's process.
+    incarnation: u64,
     letter: Letter,
 }
 
@@ -55,7 +55,7 @@ impl Network {
     }
 
     /// Restores all connections.
-    pub(super) fn mend(&self) {
+    pub(super) fn reconnect_all(&self) {
         self.cuts.lock().unwrap().clear();
     }
 
@@ -66,19 +66,19 @@ impl Network {
 
 /// How long this message takes.
 fn delay(sim: &Shared) -> Duration {
-    let temper = &sim.temper;
-    let slow = if sim.heals() { 0.0 } else { temper.slow };
-    Duration::from_millis(sim.draw(|dice| {
-        if slow > 0.0 && dice.random_bool(slow) {
-            dice.random_range(5..=temper.slowest)
+    let profile = &sim.profile;
+    let slow = if sim.is_healing() { 0.0 } else { profile.slow };
+    Duration::from_millis(sim.draw(|rng| {
+        if slow > 0.0 && rng.random_bool(slow) {
+            rng.random_range(5..=profile.slowest)
         } else {
-            dice.random_range(0..=2)
+            rng.random_range(0..=2)
         }
     }))
 }
 
-/// Carries a call or its answer in one direction. True: it arrived.
-pub(super) async fn trip(sim: &Shared, from: &str, to: &str) -> bool {
+/// Transmits a request or reply. True: it arrived.
+pub(super) async fn transmit(sim: &Shared, from: &str, to: &str) -> bool {
     sim.awake(from).await;
     let left = sim.network.passes(from, to);
     let delay = delay(sim);
@@ -86,7 +86,7 @@ pub(super) async fn trip(sim: &Shared, from: &str, to: &str) -> bool {
         sim.trace.count("slow");
     }
     tokio::time::sleep(delay).await;
-    if sim.fault(sim.temper.loss) {
+    if sim.fault(sim.profile.loss) {
         sim.count("lost", format_args!("lost {from} -> {to}"));
         return false;
     }
@@ -101,46 +101,46 @@ pub(super) async fn trip(sim: &Shared, from: &str, to: &str) -> bool {
 /// Sends a message from one coordinator to another.
 pub(super) fn post(sim: &Shared, letter: Letter) {
     let (from, to) = (letter.from(), letter.to());
-    let Some(life) = sim.coordinators[to as usize - 1].life() else { return tell_later(letter) };
+    let Some(incarnation) = sim.coordinators[to as usize - 1].incarnation() else { return report_lost(letter) };
     let now = Instant::now();
     let mut streams = sim.network.streams.lock().unwrap();
     let stream = streams.entry((from, to)).or_insert_with(|| {
         let (queue, posted) = mpsc::unbounded_channel();
-        tokio::spawn(carry(sim.clone(), from, to, posted));
+        tokio::spawn(deliver(sim.clone(), from, to, posted));
         Stream { queue, last: now, broken: now, breaks: 0 }
     });
-    if stream.broken <= now && sim.fault(sim.temper.loss / 4.0) {
+    if stream.broken <= now && sim.fault(sim.profile.loss / 4.0) {
         sim.count("lost", format_args!("stream {from} -> {to} broke"));
-        stream.broken = now + STREAM_AGAIN;
+        stream.broken = now + RECONNECT_DELAY;
         stream.breaks += 1;
     }
     if stream.broken > now {
-        return tell_later(letter);
+        return report_lost(letter);
     }
     stream.last = (now + delay(sim)).max(stream.last);
-    let posted = Posted { arrives: stream.last, breaks: stream.breaks, life, letter };
+    let posted = Posted { arrives: stream.last, breaks: stream.breaks, incarnation, letter };
     assert!(stream.queue.send(posted).is_ok());
 }
 
-fn tell_later(letter: Letter) {
+fn report_lost(letter: Letter) {
     tokio::spawn(letter.lost().report());
 }
 
 /// Whether the receiver accepts the stream. In a group that changes, it refuses senders that do not belong to
 /// the group.
 fn admitted(sim: &Shared, letter: &Letter, receiver: &Raft) -> bool {
-    !sim.temper.grows || letter.is_admitted(receiver)
+    !sim.profile.grows || letter.is_admitted(receiver)
 }
 
-async fn carry(sim: Shared, from: u64, to: u64, mut queue: mpsc::UnboundedReceiver<Posted>) {
+async fn deliver(sim: Shared, from: u64, to: u64, mut queue: mpsc::UnboundedReceiver<Posted>) {
     let (from_name, to_name) = (format!("c{from}"), format!("c{to}"));
-    while let Some(Posted { arrives, breaks, life, letter }) = queue.recv().await {
+    while let Some(Posted { arrives, breaks, incarnation, letter }) = queue.recv().await {
         tokio::time::sleep_until(arrives).await;
-        let whole = sim.network.streams.lock().unwrap().get(&(from, to)).is_some_and(|s| s.breaks == breaks);
+        let intact = sim.network.streams.lock().unwrap().get(&(from, to)).is_some_and(|s| s.breaks == breaks);
         let receiver = &sim.coordinators[to as usize - 1];
-        match receiver.raft().filter(|_| receiver.life() == Some(life)) {
+        match receiver.raft().filter(|_| receiver.incarnation() == Some(incarnation)) {
             Some(raft)
-                if whole && sim.network.passes(&from_name, &to_name) && admitted(&sim, &letter, &raft) =>
+                if intact && sim.network.passes(&from_name, &to_name) && admitted(&sim, &letter, &raft) =>
             {
                 let (kind, term, index) = letter.what();
                 sim.note(format_args!("c{from} -> c{to}: {kind} term {term} index {index}"));
@@ -151,7 +151,7 @@ async fn carry(sim: Shared, from: u64, to: u64, mut queue: mpsc::UnboundedReceiv
                     tokio::spawn(receipt.report());
                 }
             }
-            _ => tell_later(letter),
+            _ => report_lost(letter),
         }
     }
 }

@@ -1,16 +1,15 @@
-//! Simulated operators. They ask any coordinator, go on to the leader, and repeat an unanswered request with
-//! the same id. During the faults they do what operators do. Afterwards they bring every operation to its
-//! end.
+//! Simulated operators. They try coordinators until they reach the leader, and retry a request with the same
+//! id. During the faults they issue random commands. Afterwards they bring every operation to its gate or end.
 
 use std::time::Duration;
 
 use rand::Rng;
 use tokio::time::{sleep, timeout};
 
-use super::coordinator::{PATIENCE, breathe};
+use super::coordinator::{RPC_TIMEOUT, back_off};
 use super::fleet;
 use super::invariants::heals;
-use super::network::trip;
+use super::network::transmit;
 use super::sim::Shared;
 use super::world::cluster_of;
 use pgleap_core::plan::Phase;
@@ -24,13 +23,11 @@ const ROLLOUT: &str = "rollout-000001";
 pub(super) struct Operator {
     sim: Shared,
     cluster: String,
-    /// How many requests it has made.
     requests: u64,
-    /// How many operations it has begun.
-    begun: u32,
+    operations_started: u32,
     operation: Option<String>,
-    /// The coordinator that answered last.
-    asks: u64,
+    /// The coordinator that replied last.
+    coordinator: u64,
 }
 
 impl Operator {
@@ -39,9 +36,9 @@ impl Operator {
             sim: sim.clone(),
             cluster: cluster.to_owned(),
             requests: 0,
-            begun: 0,
+            operations_started: 0,
             operation: None,
-            asks: 1,
+            coordinator: 1,
         }
     }
 
@@ -51,12 +48,12 @@ impl Operator {
         let spec = fleet::spec(&sim.fleet);
         let clusters: Vec<&str> = spec.clusters.iter().map(|cluster| cluster.name.as_str()).collect();
         let mut operators: Vec<Operator> = clusters.iter().map(|name| Operator::new(sim, name)).collect();
-        if !sim.temper.rollout {
+        if !sim.profile.rollout {
             return operators;
         }
         let (toml, policy) = (sim.fleet.clone(), spec.policy(sim.wall("operator")));
         let mut starter = Operator::new(sim, "rollout");
-        let _ = starter.ask(Command::ApplyFleet { toml, generation: 1, keeps: vec![], policy }).await;
+        let _ = starter.submit(Command::ApplyFleet { toml, generation: 1, keeps: vec![], policy }).await;
         let id = |cluster: &str| format!("{cluster}-000001");
         let new = spec.clusters.iter().map(|cluster| NewOperation {
             id: id(&cluster.name),
@@ -71,9 +68,9 @@ impl Operator {
         let rollout = Some(NewRollout { id: ROLLOUT.to_owned(), waves });
         let queue =
             Command::Queue { operations: new.collect(), rollout, generation: 1, accept_warnings: true };
-        if starter.ask(queue).await.is_ok() {
+        if starter.submit(queue).await.is_ok() {
             for operator in &mut operators {
-                operator.begun = 1;
+                operator.operations_started = 1;
                 operator.operation = Some(id(&operator.cluster));
             }
             tokio::spawn(async move { starter.oversee().await });
@@ -83,7 +80,7 @@ impl Operator {
 
     /// Holds the rollout and lets it proceed, until faults end.
     async fn oversee(mut self) {
-        while !self.sim.heals() {
+        while !self.sim.is_healing() {
             sleep(self.sim.between(5_000, 30_000)).await;
             let name = ROLLOUT.to_owned();
             let command = if self.sim.chance(0.3) {
@@ -91,18 +88,18 @@ impl Operator {
             } else {
                 Command::Proceed { name }
             };
-            let _ = self.ask(command).await;
+            let _ = self.submit(command).await;
         }
     }
 
     /// Works until faults end.
     pub(super) async fn work(&mut self) {
-        while !self.sim.heals() {
-            let pause = self.sim.between(self.sim.temper.thinking / 2, self.sim.temper.thinking * 2);
-            match self.look().await {
+        while !self.sim.is_healing() {
+            let pause = self.sim.between(self.sim.profile.think_time / 2, self.sim.profile.think_time * 2);
+            match self.read_operation().await {
                 None => self.begin().await,
-                Some(operation) => match self.think(&operation) {
-                    Some(command) => drop(self.ask(command).await),
+                Some(operation) => match self.choose_command(&operation) {
+                    Some(command) => drop(self.submit(command).await),
                     None if operation.status == Status::Cancelled => self.operation = None,
                     None => {}
                 },
@@ -111,11 +108,11 @@ impl Operator {
         }
     }
 
-    /// After the faults: works until nothing is left to decide. False: that takes too long.
+    /// After the faults: issues commands until none is needed. False: it timed out.
     pub(super) async fn conclude(&mut self) -> bool {
         let stays = self.sim.chance(0.3);
         for _ in 0..400 {
-            let Some(operation) = self.look().await else { return true };
+            let Some(operation) = self.read_operation().await else { return true };
             let id = operation.id.clone();
             let command = match operation.status {
                 _ if operation.place.hold.is_some() => Some(Command::Proceed { name: id }),
@@ -134,14 +131,14 @@ impl Operator {
                 _ => None,
             };
             if let Some(command) = command {
-                let _ = self.ask(command).await;
+                let _ = self.submit(command).await;
             }
             sleep(Duration::from_secs(2)).await;
         }
         false
     }
 
-    /// The host of the cluster that never comes back.
+    /// The permanently lost host of the cluster.
     fn lost(&self) -> Option<String> {
         self.sim.world.lock().unwrap().clusters[&self.cluster].lost.clone()
     }
@@ -162,15 +159,15 @@ impl Operator {
         Some(Command::Abandon { operation: operation.id.clone(), host: self.lost()? })
     }
 
-    /// A command that the operator might want for an operation in this state.
-    fn think(&self, operation: &Operation) -> Option<Command> {
+    /// A random command for an operation in this state.
+    fn choose_command(&self, operation: &Operation) -> Option<Command> {
         let id = operation.id.clone();
         let writer = operation.traffic.writer;
         let (lost, phases) = (self.lost(), [Phase::Convert, Phase::Upgrade, Phase::Replicate, Phase::Route]);
         let stuck = self.waits_for_lost(operation);
         let abandon = self.abandon(operation);
-        self.sim.draw(|dice| {
-            let roll = dice.random_range(0..100);
+        self.sim.draw(|rng| {
+            let roll = rng.random_range(0..100);
             let begin =
                 Command::BeginSwitchover { operation: id.clone(), to: writer.other(), accepted: vec![] };
             let hold = |at| Some(Command::Hold { name: id.clone(), at });
@@ -182,18 +179,18 @@ impl Operator {
                 }
                 Status::Queued if roll < 2 => Some(Command::Cancel { operation: id }),
                 Status::Queued | Status::Running | Status::AtGate if roll >= 97 => hold(None),
-                Status::Running if roll >= 94 => hold(Some(phases[dice.random_range(0..phases.len())])),
+                Status::Running if roll >= 94 => hold(Some(phases[rng.random_range(0..phases.len())])),
                 Status::Running if roll < 4 => Some(Command::Cancel { operation: id }),
                 Status::Running if roll < 6 => Some(begin),
                 Status::Stopped(_) if roll < 60 => Some(Command::Retry { operation: id }),
                 Status::Stopped(_) if roll < 70 => Some(Command::Cancel { operation: id }),
                 Status::AtGate if roll < 60 => Some(begin),
                 Status::AtGate if roll < 75 => {
-                    Some(Command::SetReads { operation: id, percent: dice.random_range(0..=100) })
+                    Some(Command::SetReads { operation: id, percent: rng.random_range(0..=100) })
                 }
                 Status::AtGate if roll < 80 => Some(Command::Cancel { operation: id }),
                 Status::AtGate if roll < 83 => {
-                    Some(Command::Finish { operation: id, decommission: dice.random_bool(0.5) })
+                    Some(Command::Finish { operation: id, decommission: rng.random_bool(0.5) })
                 }
                 Status::Switching if roll < 10 => Some(Command::Cancel { operation: id }),
                 _ => None,
@@ -211,51 +208,51 @@ impl Operator {
         if finished || self.lost().is_some() {
             return;
         }
-        self.begun += 1;
-        let id = format!("{}-{:06}", self.cluster, self.begun);
+        self.operations_started += 1;
+        let id = format!("{}-{:06}", self.cluster, self.operations_started);
         let hold = self.sim.between(2_000, 15_000).as_millis() as u64;
         let plan = self.sim.world.lock().unwrap().of(&id).plan(&id, hold);
         self.operation = Some(id.clone());
         let generation = self.sim.ledger.lock().unwrap().state.generation();
-        let _ = self.ask(Command::StartOperation { id, plan, generation }).await;
+        let _ = self.submit(Command::StartOperation { id, plan, generation }).await;
     }
 
-    /// The operation as the leader sees it. None: it does not exist yet. A read after an acknowledged command
-    /// contains that command.
-    async fn look(&mut self) -> Option<Operation> {
+    /// The operation according to the leader. `None`: it does not exist yet. Checks that the read contains
+    /// every acknowledged command.
+    async fn read_operation(&mut self) -> Option<Operation> {
         let id = self.operation.clone()?;
         loop {
             let acknowledged = self.sim.ledger.lock().unwrap().acknowledged.clone();
             if let Some(view) = self.read().await {
                 let kept = super::invariants::commands_kept::check(&acknowledged, &view.state);
-                self.sim.check("reads see what was acknowledged", kept);
+                self.sim.check("reads contain acknowledged commands", kept);
                 return view.state.operations.get(&id).map(|operation| Operation::clone(operation));
             }
-            breathe(&self.sim).await;
-            self.asks = self.sim.draw(|dice| dice.random_range(1..=self.sim.temper.members));
+            back_off(&self.sim).await;
+            self.coordinator = self.sim.draw(|rng| rng.random_range(1..=self.sim.profile.members));
         }
     }
 
     async fn read(&self) -> Option<View> {
-        let at = &self.sim.coordinators[self.asks as usize - 1];
-        if !trip(&self.sim, "operator", &at.name).await {
+        let at = &self.sim.coordinators[self.coordinator as usize - 1];
+        if !transmit(&self.sim, "operator", &at.name).await {
             return None;
         }
-        let read = timeout(PATIENCE, at.raft()?.clone().read()).await.ok()?.ok()?;
-        trip(&self.sim, &at.name, "operator").await.then_some(read)
+        let read = timeout(RPC_TIMEOUT, at.raft()?.clone().read()).await.ok()?.ok()?;
+        transmit(&self.sim, &at.name, "operator").await.then_some(read)
     }
 
-    /// Repeats a request until a coordinator accepts or refuses it.
-    pub(super) async fn ask(&mut self, command: Command) -> Result<Reply, Rejection> {
+    /// Retries a request until a coordinator accepts or rejects it.
+    pub(super) async fn submit(&mut self, command: Command) -> Result<Reply, Rejection> {
         self.requests += 1;
         let id = format!("{}-request-{}", self.cluster, self.requests);
-        let mut tries = 0;
+        let mut attempts = 0;
         loop {
-            tries += 1;
-            match self.ask_once(&id, &command).await {
+            attempts += 1;
+            match self.submit_once(&id, &command).await {
                 Some(Ok(reply)) => {
-                    self.sim.count("commands accepted", format_args!("{id}: {reply:?} after {tries}"));
-                    if tries > 1 {
+                    self.sim.count("commands accepted", format_args!("{id}: {reply:?} after {attempts}"));
+                    if attempts > 1 {
                         self.sim.trace.count("commands repeated");
                     }
                     self.sim.ledger.lock().unwrap().acknowledged.insert(id, reply.clone());
@@ -267,20 +264,20 @@ impl Operator {
                 }
                 _ => {}
             }
-            breathe(&self.sim).await;
-            self.asks = self.sim.draw(|dice| dice.random_range(1..=self.sim.temper.members));
+            back_off(&self.sim).await;
+            self.coordinator = self.sim.draw(|rng| rng.random_range(1..=self.sim.profile.members));
         }
     }
 
-    async fn ask_once(&self, id: &str, command: &Command) -> Option<Result<Reply, ProposeError>> {
-        let at = &self.sim.coordinators[self.asks as usize - 1];
-        if !trip(&self.sim, "operator", &at.name).await {
+    async fn submit_once(&self, id: &str, command: &Command) -> Option<Result<Reply, ProposeError>> {
+        let at = &self.sim.coordinators[self.coordinator as usize - 1];
+        if !transmit(&self.sim, "operator", &at.name).await {
             return None;
         }
         let raft = at.raft()?;
         let proposed = raft.propose("operator sim", Some(id.to_owned()), command.clone());
-        let answer = timeout(PATIENCE, proposed).await.ok()?;
-        // The command may have been carried out although its answer is lost.
-        trip(&self.sim, &at.name, "operator").await.then_some(answer)
+        let reply = timeout(RPC_TIMEOUT, proposed).await.ok()?;
+        // The command may have been applied although its reply is lost.
+        transmit(&self.sim, &at.name, "operator").await.then_some(reply)
     }
 }

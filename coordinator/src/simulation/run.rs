@@ -15,10 +15,10 @@ use super::sim::{Shared, Sim};
 use pgleap_core::state::Side;
 
 /// The simulated time in which everything has to heal.
-const HEALS_WITHIN: Duration = Duration::from_secs(1_200);
+const HEAL_TIMEOUT: Duration = Duration::from_secs(1_200);
 
 /// The simulated time in which every member of a changing group has to become a voter.
-const LONGEST: Duration = Duration::from_secs(1_500);
+const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(1_500);
 
 /// The result of a seed.
 #[derive(Debug, Clone, PartialEq)]
@@ -33,19 +33,19 @@ pub(super) struct Report {
 }
 
 /// Runs one seed.
-pub(super) fn seed(seed: u64, shown: bool) -> Report {
+pub(super) fn seed(seed: u64, print: bool) -> Report {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
         .build()
         .expect("a runtime without threads");
     runtime.block_on(async {
-        let sim = Arc::new(Sim::new(seed, shown));
-        sim.note(format_args!("{:?}", sim.temper));
+        let sim = Arc::new(Sim::new(seed, print));
+        sim.note(format_args!("{:?}", sim.profile));
         tokio::select! {
             biased;
             () = alarm(&sim) => {}
-            () = live(&sim) => {}
+            () = simulate(&sim) => {}
         }
         let report = Report {
             seed,
@@ -67,18 +67,18 @@ pub(super) fn seed(seed: u64, shown: bool) -> Report {
 
 async fn alarm(sim: &Shared) {
     loop {
-        let told = sim.alarm.notified();
+        let notified = sim.alarm.notified();
         if sim.broken().is_some() {
             return;
         }
-        told.await;
+        notified.await;
     }
 }
 
-async fn live(sim: &Shared) {
+async fn simulate(sim: &Shared) {
     chaos::repair(sim);
     tokio::spawn(clients(sim.clone()));
-    tokio::spawn(chaos::rage(sim.clone()));
+    tokio::spawn(chaos::inject_faults(sim.clone()));
     let operators = async {
         let working = Operator::roll_out(sim).await.into_iter().map(|mut operator| async move {
             operator.work().await;
@@ -87,7 +87,7 @@ async fn live(sim: &Shared) {
         join_all(working).await
     };
     let ends = async {
-        sleep(sim.temper.safety).await;
+        sleep(sim.profile.fault_phase).await;
         sim.note(format_args!("faults end"));
         sim.heal();
         chaos::repair(sim);
@@ -95,25 +95,25 @@ async fn live(sim: &Shared) {
         sleep(Duration::from_secs(61)).await;
         chaos::repair(sim);
     };
-    let (operators, (), members) = tokio::join!(operators, ends, timeout(LONGEST, members::work(sim)));
+    let (operators, (), members) = tokio::join!(operators, ends, timeout(MEMBERSHIP_TIMEOUT, members::work(sim)));
     if members.is_err() {
-        return sim.check("everything heals", Err("the group did not come to its end".to_owned()));
+        return sim.check("everything heals", Err("the membership changes did not complete".to_owned()));
     }
     let concluded =
         join_all(operators.into_iter().map(|mut operator| async move { operator.conclude().await }));
-    match timeout(HEALS_WITHIN, concluded).await {
-        Ok(concluded) if concluded.iter().all(|rests| *rests) => {}
-        _ => return sim.check("everything heals", Err(standing(sim))),
+    match timeout(HEAL_TIMEOUT, concluded).await {
+        Ok(concluded) if concluded.iter().all(|done| *done) => {}
+        _ => return sim.check("everything heals", Err(unfinished(sim))),
     }
     sleep(Duration::from_secs(30)).await;
-    rest(sim);
+    check_final_state(sim);
 }
 
 /// Describes the operations that should have ended and have not.
-fn standing(sim: &Shared) -> String {
+fn unfinished(sim: &Shared) -> String {
     let ledger = sim.ledger.lock().unwrap();
     let operations = ledger.state.operations.values().filter(|operation| operation.is_active());
-    let told = operations.map(|operation| {
+    let descriptions = operations.map(|operation| {
         let last: Vec<String> = operation
             .events
             .iter()
@@ -122,33 +122,33 @@ fn standing(sim: &Shared) -> String {
             .map(|e| format!("{} {} {}", e.step, e.kind, e.message))
             .collect();
         format!(
-            "{} is {:?}, traffic {:?}, lately {last:?}",
+            "{} is {:?}, traffic {:?}, latest events {last:?}",
             operation.id, operation.status, operation.traffic
         )
     });
-    format!("after {HEALS_WITHIN:?} without faults: {}", told.collect::<Vec<_>>().join("; "))
+    format!("after {HEAL_TIMEOUT:?} without faults: {}", descriptions.collect::<Vec<_>>().join("; "))
 }
 
 /// Checks what must hold when nothing changes any more.
-fn rest(sim: &Shared) {
+fn check_final_state(sim: &Shared) {
     let mut ledger = sim.ledger.lock().unwrap();
     for coordinator in &sim.coordinators {
         let state = coordinator.raft().map(|raft| raft.latest().state);
-        sim.check("everything heals", heals::everybody(coordinator.id, state.as_deref(), &ledger.state));
+        sim.check("everything heals", heals::member(coordinator.id, state.as_deref(), &ledger.state));
         if let Some(state) = state {
             ledger.compare(sim, coordinator.id, &state, true);
         }
     }
     let world = sim.world.lock().unwrap();
     for (name, cluster) in &world.clusters {
-        let writer = ledger.register(name);
+        let writer = ledger.write_owner(name);
         sim.check("everything heals", heals::cluster(name, cluster, writer));
     }
     let gates = ledger.state.active().count() as u64;
     (0..gates).for_each(|_| sim.trace.count("at the gate"));
 }
 
-/// Simulated clients. They write all the time: through poolers, and directly to any side that lets them in.
+/// Simulated clients. They write all the time: through poolers, and directly to any side that accepts them.
 async fn clients(sim: Shared) {
     loop {
         sleep(sim.between(20, 200)).await;

@@ -18,13 +18,13 @@ use super::coordinator::Coordinator;
 use super::fleet;
 use super::ledger::Ledger;
 use super::network::Network;
-use super::temper::Temper;
+use super::profile::Profile;
 use super::trace::Trace;
 use super::world::World;
 
 /// One simulated run.
 pub(super) struct Sim {
-    pub(super) temper: Temper,
+    pub(super) profile: Profile,
     /// The text of the run's fleet file.
     pub(super) fleet: String,
     pub(super) trace: Trace,
@@ -38,7 +38,7 @@ pub(super) struct Sim {
     broken: Mutex<Option<String>>,
     healing: AtomicBool,
     began: Instant,
-    dice: Mutex<StdRng>,
+    rng: Mutex<StdRng>,
     /// By how much each host's wall clock is wrong, in milliseconds.
     skews: Mutex<BTreeMap<String, i64>>,
     /// Until when each process is stopped, as by SIGSTOP.
@@ -46,15 +46,15 @@ pub(super) struct Sim {
 }
 
 impl Sim {
-    pub(super) fn new(seed: u64, shown: bool) -> Sim {
-        let mut dice = StdRng::seed_from_u64(seed);
-        let temper = Temper::draw(&mut dice);
-        let fleet = fleet::text(temper.clusters, temper.at_once);
+    pub(super) fn new(seed: u64, print: bool) -> Sim {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let profile = Profile::draw(&mut rng);
+        let fleet = fleet::text(profile.clusters, profile.at_once);
         let world = World::new(&fleet::spec(&fleet));
         let hosts = world.hosts().into_iter().map(|name| (name.clone(), Host::new(&name))).collect();
-        let coordinators = (1..=temper.members).map(|id| Coordinator::new(id, &temper)).collect();
+        let coordinators = (1..=profile.members).map(|id| Coordinator::new(id, &profile)).collect();
         Sim {
-            trace: Trace::new(shown),
+            trace: Trace::new(print),
             network: Network::default(),
             ledger: Mutex::new(Ledger::new()),
             world: Mutex::new(world),
@@ -64,32 +64,32 @@ impl Sim {
             broken: Mutex::default(),
             healing: AtomicBool::new(false),
             began: Instant::now(),
-            dice: Mutex::new(dice),
+            rng: Mutex::new(rng),
             skews: Mutex::default(),
             frozen: Mutex::default(),
             fleet,
-            temper,
+            profile,
         }
     }
 
     /// Draws a random value.
     pub(super) fn draw<T>(&self, draw: impl FnOnce(&mut StdRng) -> T) -> T {
-        draw(&mut self.dice.lock().unwrap())
+        draw(&mut self.rng.lock().unwrap())
     }
 
     /// True with this probability.
     pub(super) fn chance(&self, probability: f64) -> bool {
-        self.draw(|dice| dice.random_bool(probability))
+        self.draw(|rng| rng.random_bool(probability))
     }
 
     /// True with this probability, if faults are allowed. Never true while everything heals.
     pub(super) fn fault(&self, probability: f64) -> bool {
-        !self.heals() && probability > 0.0 && self.chance(probability)
+        !self.is_healing() && probability > 0.0 && self.chance(probability)
     }
 
     /// A random time between these numbers of milliseconds.
     pub(super) fn between(&self, least: u64, most: u64) -> Duration {
-        Duration::from_millis(self.draw(|dice| dice.random_range(least..=most)))
+        Duration::from_millis(self.draw(|rng| rng.random_range(least..=most)))
     }
 
     /// Simulated time since the beginning.
@@ -108,7 +108,7 @@ impl Sim {
         self.note(what);
     }
 
-    /// What the wall clock of a host shows.
+    /// The wall clock of a host.
     pub(super) fn wall(&self, host: &str) -> Timestamp {
         let skew = self.skews.lock().unwrap().get(host).copied().unwrap_or_default();
         let since = self.elapsed().as_millis() as i64 + skew;
@@ -140,11 +140,11 @@ impl Sim {
     /// Ends all faults and allows no further ones.
     pub(super) fn heal(&self) {
         self.healing.store(true, Ordering::Relaxed);
-        self.network.mend();
+        self.network.reconnect_all();
         self.frozen.lock().unwrap().clear();
     }
 
-    pub(super) fn heals(&self) -> bool {
+    pub(super) fn is_healing(&self) -> bool {
         self.healing.load(Ordering::Relaxed)
     }
 

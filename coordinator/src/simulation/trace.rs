@@ -15,18 +15,18 @@ struct Written {
 /// Everything recorded so far.
 pub(super) struct Trace {
     written: Mutex<Written>,
-    shown: bool,
+    print: bool,
 }
 
 impl Trace {
-    pub(super) fn new(shown: bool) -> Trace {
-        Trace { written: Mutex::default(), shown }
+    pub(super) fn new(print: bool) -> Trace {
+        Trace { written: Mutex::default(), print }
     }
 
     /// Records an event at this number of milliseconds of simulated time.
     pub(super) fn note(&self, at: u128, what: fmt::Arguments<'_>) {
         let text = what.to_string();
-        if self.shown {
+        if self.print {
             eprintln!("{:>9.3} {text}", at as f64 / 1000.0);
         }
         let hasher = &mut self.written.lock().unwrap().hasher;

@@ -1,6 +1,6 @@
-//! The simulated clusters as they really are: which side lets clients in, where poolers point, what steps
-//! have made, and which rows each side holds. Only agents change it, every change is checked, and it does not
-//! know the log.
+//! The actual state of the simulated clusters: which of the old and the new cluster accepts clients, where
+//! poolers point, the effects of steps, and the rows on each side. Only agents change it, every change is
+//! checked, and it is independent of the log.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,9 +25,8 @@ pub(super) struct World {
 pub(super) enum Effect {
     #[default]
     Absent,
-    /// A part of the work.
     Partial,
-    Made,
+    Complete,
 }
 
 /// The old or the new side of a cluster.
@@ -38,9 +37,9 @@ pub(super) struct SideState {
     /// Its subscriptions exist.
     pub(super) subscribed: bool,
     /// Its subscriptions are enabled.
-    pub(super) following: bool,
-    /// How many of the rows it holds. They are always the first ones.
-    pub(super) has: u64,
+    pub(super) applying: bool,
+    /// How many rows it holds. They are always a prefix of all rows.
+    pub(super) row_count: u64,
 }
 
 /// A pooler.
@@ -58,13 +57,13 @@ pub(super) struct Cluster {
     pub(super) poolers: BTreeMap<String, PoolerState>,
     /// How many rows clients know to be committed.
     pub(super) rows: u64,
-    /// What each step has made, by operation and step.
+    /// The effect of each step, by operation and step.
     pub(super) effects: BTreeMap<(String, String), Effect>,
-    /// Steps that are being done or undone at this moment.
-    pub(super) acting: BTreeMap<(String, String), Verb>,
+    /// Steps that are being run or undone.
+    pub(super) running: BTreeMap<(String, String), Verb>,
     /// Plans, by operation.
     pub(super) plans: BTreeMap<String, Arc<Plan>>,
-    /// A host that never comes back.
+    /// A permanently lost host.
     pub(super) lost: Option<String>,
 }
 
@@ -90,7 +89,7 @@ impl World {
 }
 
 impl Cluster {
-    /// The state before any upgrade: the old side takes the writes.
+    /// The state before any upgrade: the old cluster is the write owner.
     fn new(cluster: &ClusterSpec) -> Cluster {
         let poolers = cluster.poolers.iter().map(|pooler| pooler.name.clone());
         let poolers = poolers.map(|name| (name, PoolerState { to: Side::Old, paused: false })).collect();
@@ -101,7 +100,7 @@ impl Cluster {
             poolers,
             rows: 0,
             effects: BTreeMap::new(),
-            acting: BTreeMap::new(),
+            running: BTreeMap::new(),
             plans: BTreeMap::new(),
             lost: None,
         }
@@ -123,18 +122,18 @@ impl Cluster {
         self.case.facts.replies.get(host).cloned()
     }
 
-    /// The host of a replica on the old or the new side. Operations do not wait for it at the gate.
-    pub(super) fn replica(&self, new: bool) -> String {
+    /// The host of a standby of the old or the new cluster. Operations do not wait for it at the gate.
+    pub(super) fn standby(&self, new: bool) -> String {
         let cluster = &self.case.cluster;
         if new { cluster.new.nodes[1].host.clone() } else { cluster.old.nodes[1].host.clone() }
     }
 
-    /// Makes the plan of the cluster's next operation.
+    /// Builds the plan of the cluster's next operation.
     pub(super) fn plan(&mut self, operation: &str, hold_ms: u64) -> Arc<Plan> {
         self.case.cluster.traffic =
             TrafficSpec { acquire_ms: 500, hold_ms, tries: 3, ..TrafficSpec::default() };
-        let tag = format!("pgleap_{}", operation.rsplit('-').next().unwrap_or_default());
-        let plan = Arc::new(build(&self.case.cluster, &self.case.facts, operation, &tag).unwrap());
+        let prefix = format!("pgleap_{}", operation.rsplit('-').next().unwrap_or_default());
+        let plan = Arc::new(build(&self.case.cluster, &self.case.facts, operation, &prefix).unwrap());
         self.plans.insert(operation.to_owned(), plan.clone());
         plan
     }
@@ -150,37 +149,37 @@ impl Cluster {
     pub(super) fn open(&mut self, sim: &Sim, side: Side, open: bool) {
         sim.note(format_args!("the {side} side: open {open}"));
         self.side(side).open = open;
-        self.look(sim);
+        self.check_one_writer(sim);
     }
 
     /// Enables or disables a side's subscriptions.
-    pub(super) fn follow(&mut self, sim: &Sim, side: Side, following: bool) {
-        self.side(side).following = following;
-        self.look(sim);
+    pub(super) fn enable_subscriptions(&mut self, sim: &Sim, side: Side, applying: bool) {
+        self.side(side).applying = applying;
+        self.check_one_writer(sim);
     }
 
-    fn look(&self, sim: &Sim) {
+    fn check_one_writer(&self, sim: &Sim) {
         sim.check("one writer", one_writer::check(&self.old, &self.new));
     }
 
-    /// A client writes to this side if the side lets it in.
+    /// A client writes to this side unless it is fenced.
     pub(super) fn write(&mut self, sim: &Sim, side: Side) {
         if !self.side(side).open {
             return;
         }
-        let (rows, has) = (self.rows, self.side(side).has);
+        let (rows, has) = (self.rows, self.side(side).row_count);
         sim.check("nothing is lost", nothing_lost::check(side, rows, has));
         self.rows += 1;
-        self.side(side).has = self.rows;
+        self.side(side).row_count = self.rows;
     }
 
-    /// Each side that follows receives a part of the rows that it lacks.
+    /// Each subscriber receives some of its missing rows.
     pub(super) fn replicate(&mut self) {
-        let (rows, old, new) = (self.rows, self.old.following, self.new.following);
-        for (side, _) in [(Side::Old, old), (Side::New, new)].into_iter().filter(|(_, following)| *following)
+        let (rows, old, new) = (self.rows, self.old.applying, self.new.applying);
+        for (side, _) in [(Side::Old, old), (Side::New, new)].into_iter().filter(|(_, applying)| *applying)
         {
             let side = self.side(side);
-            side.has = rows.min(side.has + 1 + (rows - side.has) / 2);
+            side.row_count = rows.min(side.row_count + 1 + (rows - side.row_count) / 2);
         }
     }
 
@@ -196,37 +195,35 @@ impl Cluster {
         self.subscriptions(sim, &planned, effect);
     }
 
-    /// Applies steps that make one side follow the other.
+    /// Applies the steps that create or drop subscriptions.
     fn subscriptions(&mut self, sim: &Sim, step: &PlannedStep, effect: Effect) {
         match (&step.action.kind, step.phase, effect) {
-            (Some(Kind::EnableSubscriptions(_)), Phase::Replicate, Effect::Made) => {
+            (Some(Kind::EnableSubscriptions(_)), Phase::Replicate, Effect::Complete) => {
                 self.new.subscribed = true;
-                self.follow(sim, Side::New, true);
+                self.enable_subscriptions(sim, Side::New, true);
             }
             (Some(Kind::EnableSubscriptions(_)), Phase::Replicate, Effect::Absent) => {
                 self.new.subscribed = false;
-                self.follow(sim, Side::New, false);
+                self.enable_subscriptions(sim, Side::New, false);
             }
-            (Some(Kind::Subscribe(_)), Phase::Route, Effect::Made) => self.old.subscribed = true,
+            (Some(Kind::Subscribe(_)), Phase::Route, Effect::Complete) => self.old.subscribed = true,
             (Some(Kind::Subscribe(_)), Phase::Route, Effect::Absent) => {
                 self.old.subscribed = false;
-                self.follow(sim, Side::Old, false);
+                self.enable_subscriptions(sim, Side::Old, false);
             }
             // The new cluster is made from the old one, so it has the same rows.
-            (Some(Kind::RecoverTo(_)), _, Effect::Made) => self.new.has = self.rows,
+            (Some(Kind::RecoverTo(_)), _, Effect::Complete) => self.new.row_count = self.rows,
             _ => {}
         }
     }
 
-    /// A step begins to act.
     pub(super) fn begin(&mut self, sim: &Sim, operation: &str, step: &str, verb: Verb) {
         let key = (operation.to_owned(), step.to_owned());
         sim.check("one runner", one_runner::check(self, operation, step, verb));
-        self.acting.insert(key, verb);
+        self.running.insert(key, verb);
     }
 
-    /// A step stops acting.
     pub(super) fn end(&mut self, operation: &str, step: &str) {
-        self.acting.remove(&(operation.to_owned(), step.to_owned()));
+        self.running.remove(&(operation.to_owned(), step.to_owned()));
     }
 }

@@ -163,7 +163,7 @@ pub async fn fixture(more: &str) -> Fixture {
     fixture
 }
 
-/// Makes a host's agent hold this step back until the sender sends true.
+/// Makes a host's agent block in this step until the sender sends true.
 pub fn held_up(fixture: &Fixture, host: usize, step: &str) -> watch::Sender<bool> {
     let (go, wait) = watch::channel(false);
     fixture.agents[host - 1].script(step, [Behaviour::Hold(wait)]);

@@ -1,7 +1,9 @@
-//! For tests: certificates, and agents that follow a script instead of touching anything.
+//! Test support: certificates, the fake agent, and a coordinator with fake agents.
 
 mod agent;
 pub mod fixture;
+pub mod service;
+pub mod steps;
 mod traffic;
 
 use std::path::Path;
@@ -10,13 +12,13 @@ use std::time::Duration;
 use jiff::Timestamp;
 use pgleap_common::tls::{Role, TlsFiles, TlsIdentity};
 
-pub use agent::{Behaviour, FakeAgent, done};
+pub use agent::{Behaviour, FakeAgent};
 pub use traffic::{Answer, Moved};
 
 use crate::raft::{Alone, Member, Raft, RaftThread};
 use pgleap_core::state::State;
 
-/// A CA in a directory of its own.
+/// A CA in a temporary directory.
 pub struct Pki(tempfile::TempDir);
 
 impl Pki {
@@ -38,7 +40,7 @@ impl Pki {
     }
 }
 
-/// The only member of a group, with this data directory.
+/// Opens a single-member group.
 pub fn open_raft(data_dir: &Path) -> (Raft, RaftThread) {
     Raft::open(data_dir, &Member::alone(1), Alone).unwrap()
 }
@@ -49,15 +51,15 @@ pub async fn until(raft: &Raft, what: &str, condition: impl Fn(&State) -> bool) 
     let reached =
         tokio::time::timeout(Duration::from_secs(20), view.wait_for(|view| condition(&view.state))).await;
     if !matches!(reached, Ok(Ok(_))) {
-        panic!("never came about: {what}; the state is {:#?}", raft.latest().state.operations);
+        panic!("timed out waiting for: {what}; the state is {:#?}", raft.latest().state.operations);
     }
 }
 
-/// Checks the condition again and again until it holds. For conditions that notify nobody.
+/// Polls until the condition holds. For conditions without a notification.
 pub async fn poll(what: &str, condition: impl Fn() -> bool) {
     let deadline = tokio::time::Instant::now() + Duration::from_secs(20);
     while !condition() {
-        assert!(tokio::time::Instant::now() < deadline, "never came about: {what}");
+        assert!(tokio::time::Instant::now() < deadline, "timed out waiting for: {what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }

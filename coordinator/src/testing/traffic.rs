@@ -1,17 +1,16 @@
-//! The scripted agent's part that moves traffic. It records the order of calls and tokens, and fails when
-//! the script says so.
+//! The script for switchover calls. It records the order of calls and tokens, and injects failures.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use pgleap_common::tls::{Peer, Role};
-use pgleap_proto::traffic::traffic_server::Traffic;
+use pgleap_proto::Diagnostic;
 use pgleap_proto::traffic::*;
 use tokio::sync::watch;
-use tonic::{Request, Response, Status};
+use tonic::Status;
 
 use super::agent::FakeAgent;
+use super::service::{SwitchoverCall, stale_token};
 
 /// Numbers the calls to all agents of a process in their order.
 static CLOCK: AtomicU64 = AtomicU64::new(0);
@@ -19,16 +18,17 @@ static CLOCK: AtomicU64 = AtomicU64::new(0);
 /// What the next call of a kind does.
 #[derive(Debug, Clone)]
 pub enum Answer {
+    /// Fails with the first line as the message and the other lines as evidence.
     Fail(&'static str),
-    /// Behaves as if the agent were not there.
+    /// Behaves as if the agent were unreachable.
     Away,
     /// Behaves as an agent of a release without this call.
     Older,
-    /// Reports that these processes hold up a pause, or would.
+    /// Reports that these backends block a pause.
     Blocked(Vec<i32>),
     /// Succeeds and returns a note.
     Notes(&'static str),
-    /// Answers when the sender sends true or is dropped.
+    /// Replies when the sender sends true or is dropped.
     Hold(watch::Receiver<bool>),
 }
 
@@ -43,216 +43,179 @@ pub struct Moved {
     pub token: (u64, u64),
 }
 
-/// What each agent records.
 #[derive(Debug, Default)]
-pub struct Traffics {
-    moved: Mutex<Vec<Moved>>,
+pub(super) struct TrafficScript {
+    calls: Mutex<Vec<Moved>>,
     script: Mutex<HashMap<&'static str, VecDeque<Answer>>>,
-    newest: Mutex<BTreeMap<String, (u64, u64)>>,
-    standby: Mutex<bool>,
-    open: Mutex<bool>,
-    fenced: Mutex<bool>,
-    writer: Mutex<i32>,
-    reads_stay: Mutex<bool>,
-    wal: Mutex<Option<KeptWal>>,
-    apply: Mutex<Vec<ApplyState>>,
-    comparisons: Mutex<Vec<pgleap_proto::traffic::Comparison>>,
+    newest_tokens: Mutex<BTreeMap<String, (u64, u64)>>,
+    no_read_servers: Mutex<bool>,
+    observed: Mutex<ObserveReply>,
 }
 
 impl FakeAgent {
     /// Adds the answers to the next calls of this kind.
     pub fn answer(&self, call: &'static str, answers: impl IntoIterator<Item = Answer>) {
-        self.traffics().script.lock().unwrap().entry(call).or_default().extend(answers);
+        self.traffic().script.lock().unwrap().entry(call).or_default().extend(answers);
     }
 
+    /// The switchover calls received.
     pub fn moved(&self) -> Vec<Moved> {
-        self.traffics().moved.lock().unwrap().clone()
+        self.traffic().calls.lock().unwrap().clone()
     }
 
     /// Pretends that a coordinator of a later term has called before.
     pub fn remember_traffic_token(&self, operation: &str, token: (u64, u64)) {
-        self.traffics().newest.lock().unwrap().insert(operation.to_owned(), token);
+        self.traffic().newest_tokens.lock().unwrap().insert(operation.to_owned(), token);
     }
 
     /// Makes every server of this host report that it is in recovery.
     pub fn demote(&self) {
-        *self.traffics().standby.lock().unwrap() = true;
+        self.traffic().observed.lock().unwrap().in_recovery = true;
     }
 
-    /// Makes every server of this host report that it lets clients in.
+    /// Makes every server of this host report that it accepts clients.
     pub fn let_in(&self) {
-        *self.traffics().open.lock().unwrap() = true;
+        self.traffic().observed.lock().unwrap().open = true;
     }
 
-    /// Makes every server of this host report that it keeps clients out.
+    /// Makes every server of this host report that it is fenced.
     pub fn keep_out(&self) {
-        *self.traffics().fenced.lock().unwrap() = true;
+        self.traffic().observed.lock().unwrap().fenced = true;
     }
 
-    /// Sets the side that this agent finds open.
+    /// Sets the write owner that this agent reports.
     pub fn sees_writer(&self, side: i32) {
-        *self.traffics().writer.lock().unwrap() = side;
+        self.traffic().observed.lock().unwrap().writer = side;
     }
 
-    /// Sets what the operation's slots keep on every server of this host.
+    /// Sets the WAL that the operation's slots retain on every server of this host.
     pub fn keeps(&self, wal: KeptWal) {
-        *self.traffics().wal.lock().unwrap() = Some(wal);
+        self.traffic().observed.lock().unwrap().wal = Some(wal);
     }
 
-    /// Sets how every server of this host applies the other side's changes.
+    /// Sets the apply state of every server of this host.
     pub fn applies(&self, state: ApplyState) {
-        *self.traffics().apply.lock().unwrap() = vec![state];
+        self.traffic().observed.lock().unwrap().apply = vec![state];
     }
 
     /// Sets the result of the latest validation on this host.
-    pub fn validated(&self, result: pgleap_proto::traffic::Comparison) {
-        *self.traffics().comparisons.lock().unwrap() = vec![result];
+    pub fn validated(&self, result: Comparison) {
+        self.traffic().observed.lock().unwrap().comparisons = vec![result];
     }
 
-    /// Leaves this host's balancer without a usable server of the new side.
+    /// Leaves this host's balancer without a usable server of the new cluster.
     pub fn keep_reads(&self) {
-        *self.traffics().reads_stay.lock().unwrap() = true;
+        *self.traffic().no_read_servers.lock().unwrap() = true;
+    }
+}
+
+impl TrafficScript {
+    pub(super) fn observe(&self, healthy: ObserveReply) -> ObserveReply {
+        let ObserveReply { in_recovery, open, fenced, writer, wal, apply, comparisons, .. } =
+            self.observed.lock().unwrap().clone();
+        ObserveReply { in_recovery, open, fenced, writer, wal, apply, comparisons, ..healthy }
     }
 
-    async fn admit(
+    pub(super) async fn handle(
         &self,
-        peer: Result<Peer, Status>,
-        call: &'static str,
-        what: String,
-        token: Option<&FencingToken>,
-    ) -> Result<Option<Answer>, Status> {
-        peer?.require(&[Role::Coordinator], call)?;
-        let FencingToken { operation, term, attempt } =
-            token.cloned().ok_or_else(|| Status::invalid_argument("no fencing token"))?;
-        let traffics = self.traffics();
-        let newest = {
-            let mut newest = traffics.newest.lock().unwrap();
+        host: &str,
+        token: FencingToken,
+        call: &mut SwitchoverCall,
+    ) -> Result<(), Status> {
+        let FencingToken { operation, term, attempt } = token;
+        let (token, method) = ((term, attempt), call.method());
+        {
+            let mut newest = self.newest_tokens.lock().unwrap();
             let newest = newest.entry(operation).or_default();
-            *newest = (*newest).max((term, attempt));
-            *newest
-        };
+            if token < *newest {
+                return Err(stale_token("the fencing token is stale"));
+            }
+            *newest = token;
+        }
         let at = CLOCK.fetch_add(1, Ordering::SeqCst);
-        let (host, token) = (self.host().to_owned(), (term, attempt));
-        if token < newest {
-            return Err(Status::aborted("the fencing token is old"));
-        }
-        traffics.moved.lock().unwrap().push(Moved { at, host, call, what, token });
-        if call == "route_reads" && *traffics.reads_stay.lock().unwrap() {
-            return Ok(Some(Answer::Notes("nobody is up there")));
-        }
-        let answer = traffics.script.lock().unwrap().get_mut(call).and_then(VecDeque::pop_front);
+        self.calls.lock().unwrap().push(Moved { at, host: host.into(), call: method, what: subject(call), token });
+        let answer = if method == "route_reads" && *self.no_read_servers.lock().unwrap() {
+            Some(Answer::Notes("no server is up"))
+        } else {
+            self.script.lock().unwrap().get_mut(method).and_then(VecDeque::pop_front)
+        };
         match answer {
-            Some(Answer::Fail(why)) => Err(Status::failed_precondition(why)),
-            Some(Answer::Away) => Err(Status::unavailable("nobody is there")),
-            Some(Answer::Older) => Err(Status::unimplemented("")),
+            Some(Answer::Fail(text)) => {
+                let error = Diagnostic::unspecified(text.lines().next().unwrap_or_default());
+                let status = error.into_status(tonic::Code::FailedPrecondition);
+                return Err(Status::with_details(status.code(), text, status.details().to_vec().into()));
+            }
+            Some(Answer::Away) => return Err(Status::unavailable("connection refused")),
+            Some(Answer::Older) => return Err(Status::unimplemented("")),
             Some(Answer::Hold(mut go)) => {
                 let _ = go.wait_for(|go| *go).await;
-                Ok(None)
+                fill_reply(call, None);
             }
-            other => Ok(other),
+            other => fill_reply(call, other),
         }
+        Ok(())
     }
 }
 
-fn side(side: i32) -> String {
-    Side::try_from(side).unwrap().as_str_name().to_lowercase()
-}
-
-fn notes(answer: Option<Answer>) -> Vec<String> {
-    match answer {
-        Some(Answer::Notes(note)) => vec![note.to_owned()],
-        _ => Vec::new(),
+/// The arguments of a call that tests assert.
+fn subject(call: &SwitchoverCall) -> String {
+    use SwitchoverCall as C;
+    let side = |side: i32| Side::try_from(side).unwrap().as_str_name().to_lowercase();
+    match call {
+        C::ArmPooler(r, _) => r.pooler.as_ref().unwrap().name.clone(),
+        C::CloseIdle(r, _) => r.pooler.clone(),
+        C::WarmUp(r, _) => r.target.to_string(),
+        C::InUse(r, _) => r.pooler.clone(),
+        C::Pause(r, _) => r.pooler.clone(),
+        C::Resume(r, _) => format!("{} to {}", r.pooler, side(r.to)),
+        C::ArmSource(r, _) => side(r.side),
+        C::ArmTarget(r, _) => format!("{} with {}", side(r.side), r.sequences.len()),
+        C::Settle(r, _) => format!("{} at {}", r.mark, r.lsn),
+        C::Seal(r, _) => r.lsn.to_string(),
+        C::Lead(r, _) => side(r.side),
+        C::Follow(r, _) => format!("{} from {}", side(r.side), r.positions[0].lsn),
+        C::Abort(r, _) => {
+            format!("{} for {}{}", side(r.side), side(r.writer), if r.unopened { ", unopened" } else { "" })
+        }
+        C::Blockers(r, _) => format!("{:?}", r.pids),
+        C::RouteReads(r, _) => r.percent.to_string(),
+        _ => String::new(),
     }
 }
 
-fn pooler(pooler: &Option<Pooler>) -> String {
-    pooler.as_ref().unwrap().name.clone()
-}
-
-/// Each method checks the call, records it and answers.
-macro_rules! calls {
-    ($($name:ident($request:ty) -> $reply:ty: |$r:ident| $what:expr, |$answer:ident| $make:expr;)*) => {
-        #[tonic::async_trait]
-        impl Traffic for FakeAgent {
-            $(async fn $name(&self, request: Request<$request>) -> Result<Response<$reply>, Status> {
-                let peer = Peer::of(&request);
-                self.is_meant(&request)?;
-                let $r = request.into_inner();
-                let what: String = $what;
-                let $answer = self.admit(peer, stringify!($name), what, $r.token.as_ref()).await?;
-                Ok(Response::new($make))
-            })*
-
-            async fn carry(&self, _: Request<CarryRequest>) -> Result<Response<CarryReply>, Status> {
-                Err(Status::unimplemented("no rows are kept here"))
-            }
-
-            async fn observe(&self, request: Request<ObserveRequest>) -> Result<Response<ObserveReply>, Status> {
-                self.is_meant(&request)?;
-                let in_recovery = *self.traffics().standby.lock().unwrap();
-                Ok(Response::new(ObserveReply {
-                    running: true,
-                    in_recovery,
-                    open: *self.traffics().open.lock().unwrap(),
-                    fenced: *self.traffics().fenced.lock().unwrap(),
-                    timeline: 1,
-                    system_identifier: 7,
-                    lag_bytes: 10,
-                    writer: *self.traffics().writer.lock().unwrap(),
-                    wal: self.traffics().wal.lock().unwrap().clone(),
-                    apply: self.traffics().apply.lock().unwrap().clone(),
-                    comparisons: self.traffics().comparisons.lock().unwrap().clone(),
-                    ..ObserveReply::default()
-                }))
-            }
+fn fill_reply(call: &mut SwitchoverCall, answer: Option<Answer>) {
+    use SwitchoverCall as C;
+    let notes = if let Some(Answer::Notes(note)) = answer { vec![note.to_owned()] } else { Vec::new() };
+    match (call, answer) {
+        (C::ArmPooler(_, reply), _) => reply.notes = notes,
+        (C::ArmTarget(_, reply), _) => reply.notes = notes,
+        (C::ArmSource(_, reply), _) => {
+            reply.notes = notes;
+            reply.sequences = vec![SequenceState { name: "s".into(), ..SequenceState::default() }];
         }
-    };
-}
-
-calls! {
-    arm_pooler(ArmPoolerRequest) -> ArmPoolerReply: |r| pooler(&r.pooler), |a| ArmPoolerReply { notes: notes(a), ..ArmPoolerReply::default() };
-    close_idle(CloseIdleRequest) -> CloseIdleReply: |r| r.pooler.clone(), |_a| CloseIdleReply {};
-    warm_up(WarmUpRequest) -> WarmUpReply: |r| r.target.to_string(), |_a| WarmUpReply {};
-    in_use(InUseRequest) -> InUseReply: |r| r.pooler.clone(), |a| match a {
-        Some(Answer::Blocked(pids)) => InUseReply { pids },
-        _ => InUseReply::default(),
-    };
-    pause(PauseRequest) -> PauseReply: |r| r.pooler.clone(), |a| match a {
-        Some(Answer::Blocked(blocking_pids)) => PauseReply { blocking_pids, reason: "in use".into(), ..PauseReply::default() },
-        _ => PauseReply { paused: true, ..PauseReply::default() },
-    };
-    resume(ResumeRequest) -> ResumeReply: |r| format!("{} to {}", r.pooler, side(r.to)), |_a| ResumeReply::default();
-    arm_source(ArmSourceRequest) -> ArmSourceReply: |r| side(r.side), |a| ArmSourceReply {
-        notes: notes(a),
-        sequences: vec![SequenceState { name: "s".into(), ..SequenceState::default() }],
-        ..ArmSourceReply::default()
-    };
-    arm_target(ArmTargetRequest) -> ArmTargetReply: |r| format!("{} with {}", side(r.side), r.sequences.len()), |a| ArmTargetReply {
-        notes: notes(a),
-        ..ArmTargetReply::default()
-    };
-    fence(FenceRequest) -> FenceReply: |_r| String::new(), |_a| FenceReply {
-        lsn: 500,
-        mark: 42,
-        timings: vec![Timing { name: "clients".into(), us: 3 }],
-        ..FenceReply::default()
-    };
-    settle(SettleRequest) -> SettleReply: |r| format!("{} at {}", r.mark, r.lsn), |_a| SettleReply {
-        positions: vec![SlotAt { database: "app".into(), slot: "slot".into(), lsn: 900 }],
-        ..SettleReply::default()
-    };
-    seal(SealRequest) -> SealReply: |r| r.lsn.to_string(), |_a| SealReply::default();
-    lead(LeadRequest) -> LeadReply: |r| side(r.side), |_a| LeadReply::default();
-    follow(FollowRequest) -> FollowReply: |r| format!("{} from {}", side(r.side), r.positions[0].lsn), |_a| FollowReply::default();
-    abort(AbortRequest) -> AbortReply: |r| {
-        let unopened = if r.unopened { ", unopened" } else { "" };
-        format!("{} for {}{unopened}", side(r.side), side(r.writer))
-    }, |_a| AbortReply { unopened: r.unopened, ..AbortReply::default() };
-    blockers(BlockersRequest) -> BlockersReply: |r| format!("{:?}", r.pids), |_a| BlockersReply {
-        blockers: r.pids.iter().map(|pid| Blocker { pid: *pid, database: "app".into(), user: "u".into(), age_ms: 60_000, query: "SELECT pg_sleep(60)".into(), ..Blocker::default() }).collect(),
-    };
-    route_reads(RouteReadsRequest) -> RouteReadsReply: |r| r.percent.to_string(), |a| match a {
-        Some(Answer::Notes(why)) => RouteReadsReply { reason: why.into(), ..RouteReadsReply::default() },
-        _ => RouteReadsReply { effective_percent: r.percent, ..RouteReadsReply::default() },
-    };
+        (C::InUse(_, reply), Some(Answer::Blocked(pids))) => reply.pids = pids,
+        (C::Pause(_, reply), Some(Answer::Blocked(blocking_pids))) => {
+            *reply = PauseReply { blocking_pids, reason: "in use".into(), ..PauseReply::default() };
+        }
+        (C::Fence(_, reply), _) => {
+            (reply.lsn, reply.mark) = (500, 42);
+            reply.timings = vec![Timing { name: "clients".into(), us: 3 }];
+        }
+        (C::Settle(_, reply), _) => {
+            reply.positions = vec![SlotAt { database: "app".into(), slot: "slot".into(), lsn: 900 }];
+        }
+        (C::Abort(request, reply), _) => reply.unopened = request.unopened,
+        (C::Blockers(request, reply), _) => reply.blockers.extend(request.pids.iter().map(|pid| Blocker {
+            pid: *pid,
+            database: "app".into(),
+            user: "u".into(),
+            age_ms: 60_000,
+            query: "SELECT pg_sleep(60)".into(),
+            ..Blocker::default()
+        })),
+        (C::RouteReads(_, reply), Some(Answer::Notes(reason))) => {
+            *reply = RouteReadsReply { reason: reason.into(), ..RouteReadsReply::default() };
+        }
+        _ => {}
+    }
 }

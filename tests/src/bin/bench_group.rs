@@ -1,5 +1,5 @@
 //! `make bench-group` runs three real coordinators with 10, 100 and 1,000 simulated agents, upgrades all
-//! clusters at once, and kills the leading coordinator in the middle.
+//! clusters at once, and kills the leader in the middle.
 //!
 //! It prints tables and writes `target/bench/group.json`.
 //!
@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use pgleap_tests::swarm::bench::{Options, measure};
-use pgleap_tests::swarm::figures::{Spread, Whole};
+use pgleap_tests::swarm::figures::{Spread, BenchReport};
 use pgleap_tests::swarm::{Arena, disk, files, report};
 
 #[tokio::main]
@@ -36,7 +36,7 @@ async fn bench() -> Result<()> {
     let options = options()?;
     files::allow_many()?;
     let mut arena = Arena::make()?;
-    let mut whole = Whole {
+    let mut results = BenchReport {
         processors: std::thread::available_parallelism().map_or(1, usize::from),
         disk_sync_ms: Spread::of(&disk::sync_times(&arena.base.path)?),
         step_ms: [options.work, options.long_work].map(|work| work.as_millis() as u64),
@@ -45,12 +45,12 @@ async fn bench() -> Result<()> {
     for agents in &options.sizes {
         writeln!(std::io::stderr(), "{agents} agents")?;
         let figures = measure(&arena, *agents, &options).await.with_context(|| format!("{agents} agents"))?;
-        whole.sizes.push(figures);
+        results.sizes.push(figures);
     }
     let directory = arena.base.binaries.target_dir().join("bench");
     std::fs::create_dir_all(&directory)?;
-    std::fs::write(directory.join("group.json"), serde_json::to_string_pretty(&whole)?)?;
-    writeln!(std::io::stdout().lock(), "{}", report::tables(&whole))?;
+    std::fs::write(directory.join("group.json"), serde_json::to_string_pretty(&results)?)?;
+    writeln!(std::io::stdout().lock(), "{}", report::tables(&results))?;
     arena.base.passed();
     Ok(())
 }
@@ -64,7 +64,7 @@ fn options() -> Result<Options> {
     if let Ok(sizes) = std::env::var("PGLEAP_GROUP_AGENTS") {
         let sizes = sizes.split(',').map(|size| size.trim().parse()).collect::<Result<Vec<usize>, _>>();
         options.sizes = sizes.context("PGLEAP_GROUP_AGENTS")?;
-        ensure!(options.sizes.iter().all(|size| *size >= 10), "PGLEAP_GROUP_AGENTS: ten agents at least");
+        ensure!(options.sizes.iter().all(|size| *size >= 10), "PGLEAP_GROUP_AGENTS: at least 10 agents are required");
     }
     if let Some(ms) = number("PGLEAP_GROUP_STEP_MS")? {
         options.work = Duration::from_millis(ms);
@@ -72,8 +72,8 @@ fn options() -> Result<Options> {
     if let Some(ms) = number("PGLEAP_GROUP_LONG_STEP_MS")? {
         options.long_work = Duration::from_millis(ms);
     }
-    if let Some(deaths) = number("PGLEAP_GROUP_DEATHS")? {
-        options.kills = u32::try_from(deaths)?;
+    if let Some(kills) = number("PGLEAP_GROUP_DEATHS")? {
+        options.kills = u32::try_from(kills)?;
     }
     Ok(options)
 }

@@ -1,5 +1,5 @@
-//! The surroundings of the benchmark: a directory that is removed at the end, the `pgleap` program, and the
-//! certificates of one fleet.
+//! The environment of the benchmark: a temporary directory, the `pgleap` program, and the certificates of one
+//! fleet.
 
 use std::path::PathBuf;
 
@@ -13,17 +13,14 @@ use crate::harness::Base;
 /// One directory for any number of groups and swarms, which run one after another.
 #[derive(Debug)]
 pub struct Arena {
-    /// The directory. Dropping it ends all processes that are left.
+    /// The directory. Dropping it terminates all remaining processes.
     pub base: Base,
     /// The `pgleap` program.
     pub pgleap: PathBuf,
 }
 
 impl Arena {
-    /// Makes the directory and the CA, and copies the program to a place where the fleet's user can run it.
-    ///
-    /// # Errors
-    /// When a program is missing or the directory cannot be made.
+    /// Creates the directory and the CA, and copies the program to a place where the fleet's user can run it.
     pub fn make() -> Result<Arena> {
         let base = Base::new()?;
         base.install(&["pgleap"])?;
@@ -33,9 +30,6 @@ impl Arena {
     }
 
     /// Returns the directory with the certificate of this holder. Issues the certificate at the first call.
-    ///
-    /// # Errors
-    /// When it cannot be issued.
     pub fn issued(&self, role: Role, name: &str) -> Result<PathBuf> {
         let out = self.base.join(format!("pki/{role}-{name}"));
         if !out.exists() {
@@ -48,9 +42,6 @@ impl Arena {
     }
 
     /// Like [`Arena::issued`], but loads the certificate.
-    ///
-    /// # Errors
-    /// When it cannot be issued or read.
     pub fn identity(&self, role: Role, name: &str) -> Result<TlsIdentity> {
         Ok(TlsFiles::in_directory(&self.issued(role, name)?).load()?)
     }

@@ -1,5 +1,5 @@
-//! The two runs for each size of fleet. The first runs undisturbed, to measure costs. In the second, the
-//! leading coordinator is killed again and again.
+//! The two runs for each size of fleet. The first measures resource use without faults. In the second, the
+//! leader is killed repeatedly.
 
 use std::time::Duration;
 
@@ -16,10 +16,10 @@ use super::layout::PROBE;
 use super::load::{Load, prepare};
 use super::probe::Probe;
 use super::serve::Swarm;
-use super::verify::Story;
+use super::verify::History;
 
 /// Longest wait until all operations are at their gates.
-const LIMIT: Duration = Duration::from_secs(1800);
+const GATE_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// Options of the benchmark.
 #[derive(Debug, Clone)]
@@ -46,13 +46,10 @@ impl Default for Options {
 }
 
 /// Does both runs for one size.
-///
-/// # Errors
-/// When an operation does not reach its gate, or a check fails.
 pub async fn measure(arena: &Arena, agents: usize, options: &Options) -> Result<Figures> {
     let (undisturbed, steps) = undisturbed(arena, agents, options).await.context("undisturbed")?;
     let disturbed =
-        disturbed(arena, agents, options.long_work, options.kills).await.context("with deaths")?;
+        disturbed(arena, agents, options.long_work, options.kills).await.context("with failovers")?;
     Ok(Figures { agents, operations: agents / 10 * 3, steps, undisturbed, disturbed })
 }
 
@@ -64,8 +61,8 @@ async fn undisturbed(arena: &Arena, agents: usize, options: &Options) -> Result<
     let (leader, led, before) = (group.leader().await?, term(&group).await?, group.usage()?);
     let probe = Probe::begin(operator.clone());
     let load = Load::begin(&operator, &swarm).await?;
-    load.wait_gates(&operator, &swarm, LIMIT).await?;
-    let answers = probe.end().await?;
+    load.wait_gates(&operator, &swarm, GATE_TIMEOUT).await?;
+    let latencies = probe.end().await?;
     let after = group.usage()?;
     let one_leader = term(&group).await? == led;
     let processes = before.iter().zip(&after).map(|((index, before), (_, after))| {
@@ -74,19 +71,19 @@ async fn undisturbed(arena: &Arena, agents: usize, options: &Options) -> Result<
     let processes = processes.collect();
     let events = operator.events().await?;
     let seconds = seconds_to_gates(&load, &events)?;
-    let hosts = swarm.book.steps();
-    let story = story(&load, &hosts, &events);
-    let turnaround_ms = Spread::of(&story.turnarounds());
-    must_hold(story.faults())?;
+    let hosts = swarm.recorder.steps();
+    let history = history(&load, &hosts, &events);
+    let turnaround_ms = Spread::of(&history.turnarounds());
+    must_hold(history.violations())?;
     let files = end(&mut group)?;
     let undisturbed = Undisturbed {
         start_seconds: load.start_seconds,
         seconds,
         steps_per_second: load.steps() as f64 / seconds,
         turnaround_ms,
-        commit_ms: Spread::of(&answers.commit),
-        status_ms: Spread::of(&answers.status),
-        status_all_ms: Spread::of(&answers.all),
+        commit_ms: Spread::of(&latencies.commit),
+        status_ms: Spread::of(&latencies.status),
+        status_all_ms: Spread::of(&latencies.all),
         processes,
         files,
         one_leader,
@@ -96,9 +93,6 @@ async fn undisturbed(arena: &Arena, agents: usize, options: &Options) -> Result<
 
 /// Runs a load in which leaders are killed. The kills are spread evenly over the steps. Each killed
 /// coordinator is restarted before the next one is killed.
-///
-/// # Errors
-/// When an operation does not reach its gate, or a check fails.
 pub async fn disturbed(arena: &Arena, agents: usize, work: Duration, kills: u32) -> Result<Disturbed> {
     let swarm = Swarm::serve(arena, agents, work)?;
     let mut group = Group::begin(arena, &format!("deaths-{agents}")).await?;
@@ -108,28 +102,28 @@ pub async fn disturbed(arena: &Arena, agents: usize, work: Duration, kills: u32)
     let mut failovers: Vec<Failover> = Vec::new();
     for kill in 1..=u64::from(kills) {
         let due = load.steps() * kill / (u64::from(kills) + 1);
-        load.wait_acts(&operator, &swarm, due, LIMIT).await?;
-        let failover = kill_leader(&mut group, &swarm.book).await?;
+        load.wait_runs(&operator, &swarm, due, GATE_TIMEOUT).await?;
+        let failover = kill_leader(&mut group, &swarm.recorder).await?;
         failovers.push(failover);
-        group.revive(failover.killed - 1).await?;
+        group.restart(failover.killed - 1).await?;
     }
-    load.wait_gates(&operator, &swarm, LIMIT).await?;
+    load.wait_gates(&operator, &swarm, GATE_TIMEOUT).await?;
     let events = operator.events().await?;
-    let hosts = swarm.book.steps();
-    let story = story(&load, &hosts, &events);
-    let joined = story.joined();
-    must_hold(story.faults())?;
-    let (seconds, refused) = (seconds_to_gates(&load, &events)?, swarm.book.calls_refused());
+    let hosts = swarm.recorder.steps();
+    let history = history(&load, &hosts, &events);
+    let joined = history.joined();
+    must_hold(history.violations())?;
+    let (seconds, refused) = (seconds_to_gates(&load, &events)?, swarm.recorder.calls_rejected());
     end(&mut group)?;
     Ok(Disturbed { seconds, failovers, joined, refused })
 }
 
-fn story<'s>(
+fn history<'s>(
     load: &'s Load,
-    hosts: &'s std::collections::BTreeMap<super::book::Key, super::book::StepSeen>,
+    hosts: &'s std::collections::BTreeMap<super::recorder::Key, super::recorder::StepRecord>,
     events: &'s [OperationEvent],
-) -> Story<'s> {
-    Story { operations: &load.operations, plans: &load.plans, hosts, events }
+) -> History<'s> {
+    History { operations: &load.operations, plans: &load.plans, hosts, events }
 }
 
 /// Returns the seconds from the first `start` until the last operation was at its gate, according to the
@@ -137,7 +131,7 @@ fn story<'s>(
 fn seconds_to_gates(load: &Load, events: &[OperationEvent]) -> Result<f64> {
     let gates = events.iter().filter(|event| event.kind == "waiting");
     let times = gates.map(|event| event.at.parse::<Timestamp>()).collect::<Result<Vec<_>, _>>()?;
-    let last = times.into_iter().max().context("no operation came to its gate")?;
+    let last = times.into_iter().max().context("no operation reached its gate")?;
     Ok(last.duration_since(load.began).as_secs_f64())
 }
 
@@ -147,8 +141,8 @@ async fn term(group: &Group<'_>) -> Result<u64> {
     Ok(reply.coordinator.context("the status names no coordinator")?.term)
 }
 
-fn must_hold(faults: Vec<String>) -> Result<()> {
-    ensure!(faults.is_empty(), "{}", faults.join("\n"));
+fn must_hold(violations: Vec<String>) -> Result<()> {
+    ensure!(violations.is_empty(), "{}", violations.join("\n"));
     Ok(())
 }
 

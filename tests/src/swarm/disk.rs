@@ -1,4 +1,4 @@
-//! Reads what coordinators have left on the disk after their end, and measures how fast the disk is.
+//! Reads the files of stopped coordinators, and measures the disk's sync latency.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -14,7 +14,7 @@ const PIECES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("pieces");
 const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
 
 /// Number of measured writes.
-const SYNCS: usize = 200;
+const SYNC_SAMPLES: usize = 200;
 
 /// The content of one member's file.
 #[derive(Debug, Clone, Default, Serialize)]
@@ -27,14 +27,14 @@ pub struct Stored {
     pub entries: u64,
     /// Size of these entries.
     pub entry_bytes: u64,
-    /// Number of entries that the group has agreed on since it exists.
+    /// Number of entries committed since the group was created.
     pub last_index: u64,
 }
 
 /// A member's log: entries by index.
 pub type Log = BTreeMap<u64, Vec<u8>>;
 
-/// Reads the file of a member that has ended.
+/// Reads the file of a stopped member.
 ///
 /// # Errors
 /// When the member runs, when it was killed and not restarted, or when the file is not one that a coordinator
@@ -84,19 +84,16 @@ pub fn differences(logs: &[Log]) -> Vec<String> {
 
 /// Measures how long it takes to write one page with fdatasync, in milliseconds. Every commit needs at least
 /// one such write.
-///
-/// # Errors
-/// When the file cannot be written.
 pub fn sync_times(directory: &Path) -> Result<Vec<f64>> {
     let path = directory.join("sync.tmp");
     let mut file = std::fs::File::create(&path)?;
     let page = [7_u8; 4096];
     let mut times = Vec::new();
-    for _ in 0..SYNCS {
-        let begun = Instant::now();
+    for _ in 0..SYNC_SAMPLES {
+        let start = Instant::now();
         file.write_all(&page)?;
         file.sync_data()?;
-        times.push(begun.elapsed().as_secs_f64() * 1000.0);
+        times.push(start.elapsed().as_secs_f64() * 1000.0);
     }
     std::fs::remove_file(&path)?;
     Ok(times)

@@ -1,21 +1,20 @@
 //! What a simulated agent reports about its host: a healthy cluster, so that no check finds anything.
 
+use pgleap_coordinator::testing::service::SYSTEM_IDENTIFIER;
 use pgleap_proto::agent::{
     BinariesFacts, DatabaseFacts, DirectoryFacts, ExtensionFacts, HostFacts, InspectReply, InspectRequest,
     NodeFacts, NodeQuery, ReachFacts, ServerFacts, StandbyFacts,
 };
 use pgleap_proto::node::{Conninfo, ControlData, Node};
+use pgleap_proto::{Code, Diagnostic};
 
-use super::layout::ClusterAt;
+use super::layout::SwarmCluster;
 
 const GIB: u64 = 1 << 30;
-/// System identifier of every old cluster. They may be equal, because nothing compares two clusters.
-pub(super) const SYSTEM: u64 = 7_439_082_316_409_839_321;
 /// Port of every server.
 const PORT: u32 = 5432;
 
-/// Returns the answer to `Inspect`.
-pub(super) fn inspect(cluster: &ClusterAt, host: &str, request: &InspectRequest) -> InspectReply {
+pub(super) fn inspect(cluster: &SwarmCluster, host: &str, request: &InspectRequest) -> InspectReply {
     let facts = HostFacts {
         name: host.to_owned(),
         os: "Debian 12".into(),
@@ -28,9 +27,10 @@ pub(super) fn inspect(cluster: &ClusterAt, host: &str, request: &InspectRequest)
     InspectReply { host: Some(facts), nodes, ..InspectReply::default() }
 }
 
-fn node(cluster: &ClusterAt, query: &NodeQuery) -> NodeFacts {
+fn node(cluster: &SwarmCluster, query: &NodeQuery) -> NodeFacts {
     let node = query.node.clone().unwrap_or_default();
     let runs = !query.expect_absent;
+    let error = (!runs).then(|| Diagnostic::new(Code::ServerDown, "the server is not running"));
     NodeFacts {
         name: node.name.clone(),
         patroni: None,
@@ -50,9 +50,10 @@ fn node(cluster: &ClusterAt, query: &NodeQuery) -> NodeFacts {
             hanging: String::new(),
         }),
         tablespace_dirs: Vec::new(),
-        control: runs.then(|| ControlData { state: "in production".into(), ..control(1) }),
+        control: runs.then(control),
         running: runs,
-        connect_error: if runs { String::new() } else { "no such file".into() },
+        connect_error: error.as_ref().map(ToString::to_string).unwrap_or_default(),
+        connect_diagnostic: error,
         server: runs.then(|| server(cluster, &node)),
         reach: query.reach.iter().map(|target| reach(cluster, target)).collect(),
         port_conflict: String::new(),
@@ -60,23 +61,30 @@ fn node(cluster: &ClusterAt, query: &NodeQuery) -> NodeFacts {
     }
 }
 
-/// Returns the control data of a server on this timeline.
-pub(super) fn control(timeline: u32) -> ControlData {
+fn control() -> ControlData {
     ControlData {
-        system_identifier: SYSTEM,
-        timeline,
+        system_identifier: SYSTEM_IDENTIFIER,
+        state: "in production".into(),
+        timeline: 1,
         wal_segment_size: 16 << 20,
         data_checksum_version: 1,
         ..ControlData::default()
     }
 }
 
-/// The new leader does not run yet. A refused connection to it shows that the network lets connections
-/// through.
-fn reach(cluster: &ClusterAt, target: &Conninfo) -> ReachFacts {
+/// The new primary is not running yet. A refused connection shows that its address is reachable.
+fn reach(cluster: &SwarmCluster, target: &Conninfo) -> ReachFacts {
     let to_new = cluster.new.iter().any(|place| place.agent.ip().to_string() == target.host);
-    let error = if to_new { "connection refused" } else { "" };
-    ReachFacts { target: Some(target.clone()), sql_error: error.into(), replication_error: error.into() }
+    let error = to_new.then(|| Diagnostic::new(Code::UpstreamConnectionFailed, "connection refused"));
+    let text = error.as_ref().map(ToString::to_string).unwrap_or_default();
+    ReachFacts {
+        target: Some(target.clone()),
+        sql_error: text.clone(),
+        replication_error: text,
+        sql_diagnostic: error.clone(),
+        replication_diagnostic: error,
+        unreachable: Some(false),
+    }
 }
 
 fn binaries(node: &Node) -> BinariesFacts {
@@ -97,7 +105,7 @@ fn binaries(node: &Node) -> BinariesFacts {
     }
 }
 
-fn server(cluster: &ClusterAt, node: &Node) -> ServerFacts {
+fn server(cluster: &SwarmCluster, node: &Node) -> ServerFacts {
     let settings = [
         ("wal_level", "logical"),
         ("max_replication_slots", "20"),
@@ -114,10 +122,10 @@ fn server(cluster: &ClusterAt, node: &Node) -> ServerFacts {
         ("data_checksums", "on"),
         ("data_directory", &node.data_dir),
     ];
-    let leads = cluster.leads(&node.name);
-    let leader = cluster.old.first().map(|place| place.agent.ip().to_string()).unwrap_or_default();
-    let (upstream_host, upstream_port) = if leads { (String::new(), 0) } else { (leader, PORT) };
-    let standbys = cluster.old.iter().skip(1).filter(|_| leads).map(|place| StandbyFacts {
+    let is_primary = cluster.is_primary(&node.name);
+    let primary = cluster.old.first().map(|place| place.agent.ip().to_string()).unwrap_or_default();
+    let (upstream_host, upstream_port) = if is_primary { (String::new(), 0) } else { (primary, PORT) };
+    let standbys = cluster.old.iter().skip(1).filter(|_| is_primary).map(|place| StandbyFacts {
         application_name: place.name.clone(),
         client_addr: place.agent.ip().to_string(),
         state: "streaming".into(),
@@ -126,8 +134,8 @@ fn server(cluster: &ClusterAt, node: &Node) -> ServerFacts {
     });
     ServerFacts {
         version_num: 150_019,
-        in_recovery: !leads,
-        system_identifier: SYSTEM,
+        in_recovery: !is_primary,
+        system_identifier: SYSTEM_IDENTIFIER,
         timeline: 1,
         settings: settings.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),
         databases: vec![

@@ -37,7 +37,7 @@ impl Spread {
 pub struct Cost {
     /// Number of the member.
     pub member: usize,
-    /// Whether the member led from beginning to end.
+    /// Whether the member was the leader throughout.
     pub led: bool,
     /// Resident memory before the load, in bytes.
     pub at_rest: u64,
@@ -66,14 +66,14 @@ impl Cost {
 /// The first run: all operations at once, and no coordinator is killed.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct Undisturbed {
-    /// Seconds from the first `start` to the last answer to a `start`.
+    /// Seconds from the first `start` to the last reply to a `start`.
     pub start_seconds: f64,
     /// Seconds from the first `start` until the last operation was at its gate.
     pub seconds: f64,
     /// Number of all steps, divided by `seconds`.
     pub steps_per_second: f64,
-    /// How long a step begins after the last step that it waits for has ended, in milliseconds. In between,
-    /// the coordinators commit twice and greet the agent once.
+    /// Delay from the end of a step's last dependency to its start, in milliseconds. In between, the
+    /// coordinators commit twice and perform one handshake with the agent.
     pub turnaround_ms: Spread,
     /// Time for a small change, in milliseconds.
     pub commit_ms: Spread,
@@ -85,11 +85,11 @@ pub struct Undisturbed {
     pub processes: Vec<Cost>,
     /// Content of each member's file after the member has ended.
     pub files: Vec<Stored>,
-    /// Whether one member led all the time.
+    /// Whether the leader never changed.
     pub one_leader: bool,
 }
 
-/// The second run: all operations at once, and the leader is killed again and again.
+/// The second run: all operations at once, and the leader is killed repeatedly.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct Disturbed {
     /// Seconds from the first `start` until the last operation was at its gate.
@@ -98,7 +98,7 @@ pub struct Disturbed {
     pub failovers: Vec<Failover>,
     /// How often a new leader started a step that was already running or done.
     pub joined: u64,
-    /// How many calls the agents refused because their fencing token was old.
+    /// How many calls the agents rejected because their fencing token was stale.
     pub refused: u64,
 }
 
@@ -119,7 +119,7 @@ pub struct Figures {
 
 /// The results of the whole benchmark.
 #[derive(Debug, Clone, Default, Serialize)]
-pub struct Whole {
+pub struct BenchReport {
     /// Number of processors of the machine, on which everything runs.
     pub processors: usize,
     /// Time to write one page with fdatasync while nothing else runs, in milliseconds.
@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn percentiles_are_values_that_were_seen() {
+    fn percentiles_are_measured_values() {
         let spread = Spread::of(&(1..=200).rev().map(f64::from).collect::<Vec<_>>());
         assert_eq!((spread.count, spread.p50, spread.p99, spread.max), (200, 100.0, 198.0, 200.0));
         assert_eq!(Spread::of(&[]).max, 0.0);

@@ -13,9 +13,6 @@ use crate::harness::Base;
 const SOFT: &str = "--nofile=1024:";
 
 /// Raises this process's limit of open files to the highest allowed value.
-///
-/// # Errors
-/// When the operating system refuses.
 pub fn allow_many() -> Result<()> {
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, hard, hard).context("raising the limit of open files")

@@ -16,8 +16,8 @@ use crate::harness::eventually;
 use crate::harness::ports::Port;
 use crate::harness::process::Process;
 
-/// Longest wait until a member answers, votes or is back.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Longest wait for a member to respond, become a voter or catch up.
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of members in every group.
 pub const MEMBERS: usize = 3;
 
@@ -51,9 +51,6 @@ pub struct Usage {
 
 impl Group<'_> {
     /// Starts the first member, and adds the others.
-    ///
-    /// # Errors
-    /// When a member does not start or does not become a voter.
     pub async fn begin<'a>(arena: &'a Arena, name: &str) -> Result<Group<'a>> {
         arena.base.make_dir(name)?;
         let ports = (0..MEMBERS).map(|_| Port::reserve()).collect::<Result<Vec<_>>>()?;
@@ -68,7 +65,7 @@ impl Group<'_> {
             let request = AddRequest { member: number, address: address.clone(), request_id: request_id() };
             group.operator.members_at(0)?.add(request).await?;
             group.start(index)?;
-            eventually(&format!("coordinator {number} to vote"), PATIENCE, || async {
+            eventually(&format!("coordinator {number} to vote"), MEMBER_TIMEOUT, || async {
                 let list = group.list(0).await?;
                 let votes = |role: &str| role != "added" && role != "learner";
                 Ok(list.members.iter().any(|m| m.id == number && votes(&m.role)).then_some(()))
@@ -99,16 +96,13 @@ impl Group<'_> {
 
     async fn list(&self, index: usize) -> Result<ListReply> {
         let mut client = self.operator.members_at(index)?;
-        let asked = tokio::time::timeout(Duration::from_secs(2), client.list(ListRequest {})).await;
-        Ok(asked.context("no answer")??.into_inner())
+        let reply = tokio::time::timeout(Duration::from_secs(2), client.list(ListRequest {})).await;
+        Ok(reply.context("no reply")??.into_inner())
     }
 
-    /// Waits until a member says that it leads, and returns its index.
-    ///
-    /// # Errors
-    /// When no member does within a minute.
+    /// Waits until a member reports that it is the leader, and returns its index.
     pub async fn leader(&self) -> Result<usize> {
-        eventually("a leading coordinator", PATIENCE, || async {
+        eventually("a leader", MEMBER_TIMEOUT, || async {
             for index in self.running() {
                 if let Ok(list) = self.list(index).await
                     && list.leader == list.member
@@ -128,23 +122,17 @@ impl Group<'_> {
     }
 
     /// Sends SIGKILL to a member.
-    ///
-    /// # Errors
-    /// When the member does not run.
     pub fn kill(&mut self, index: usize) -> Result<()> {
         let process = self.member_mut(index)?.process.take();
-        process.with_context(|| format!("coordinator {} does not run", index + 1))?.kill();
+        process.with_context(|| format!("coordinator {} is not running", index + 1))?.kill();
         Ok(())
     }
 
     /// Starts a member that was killed, and waits until it has caught up with its leader.
-    ///
-    /// # Errors
-    /// When the member does not come back.
-    pub async fn revive(&mut self, index: usize) -> Result<()> {
+    pub async fn restart(&mut self, index: usize) -> Result<()> {
         self.start(index)?;
         let number = index as u64 + 1;
-        eventually(&format!("coordinator {number} to be back"), PATIENCE, || async {
+        eventually(&format!("coordinator {number} to catch up"), MEMBER_TIMEOUT, || async {
             let leader = self.leader().await?;
             let list = self.list(leader).await?;
             let most = list.members.iter().map(|m| m.matched).max().unwrap_or_default();
@@ -155,21 +143,15 @@ impl Group<'_> {
         .await
     }
 
-    /// Fails if a member has ended by itself.
-    ///
-    /// # Errors
-    /// When a member has ended; the error contains the end of its log.
+    /// Fails if a member has exited unexpectedly.
     pub fn check(&mut self) -> Result<()> {
         self.members.iter_mut().filter_map(|member| member.process.as_mut()).try_for_each(Process::check)
     }
 
     /// Returns what each running member has used, with its index.
-    ///
-    /// # Errors
-    /// When the usage cannot be read.
     pub fn usage(&self) -> Result<Vec<(usize, Usage)>> {
         let usage = |index: usize| -> Result<(usize, Usage)> {
-            let process = self.member(index)?.process.as_ref().context("it does not run")?;
+            let process = self.member(index)?.process.as_ref().context("it is not running")?;
             let (resident, peak) = process.memory().context("its memory cannot be read")?;
             Ok((index, Usage { resident, peak, cpu: cpu(process.pid())? }))
         };
@@ -177,14 +159,11 @@ impl Group<'_> {
     }
 
     /// Stops all members with SIGTERM, as systemd does.
-    ///
-    /// # Errors
-    /// When a member had ended by itself, or does not end.
     pub fn stop(&mut self) -> Result<()> {
         self.check()?;
         for (index, member) in self.members.iter_mut().enumerate() {
             if let Some(mut process) = member.process.take() {
-                ensure!(process.terminate(), "coordinator {} did not end when it was told to", index + 1);
+                ensure!(process.terminate(), "coordinator {} did not exit on SIGTERM", index + 1);
             }
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! PURE: the hosts and clusters of a fleet with a given number of agents, and its fleet file.
+//! The hosts and clusters of a fleet with a given number of agents, and its fleet file.
 //!
 //! Each ten hosts form three clusters: one with two old and two new nodes, and two with one old and two new
 //! nodes. Beside them there is a small cluster with a balancer, the probe. It exists only to answer requests
@@ -19,9 +19,9 @@ pub struct SwarmNode {
     pub agent: SocketAddrV4,
 }
 
-/// One cluster. The first node of each side is its leader.
+/// One cluster. The first node of each side is its primary.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ClusterAt {
+pub struct SwarmCluster {
     /// Name of the cluster.
     pub name: String,
     /// Nodes of the old side.
@@ -36,9 +36,9 @@ pub struct Layout {
     /// Number of agents, without the two agents of the probe.
     pub agents: usize,
     /// The clusters that make up the load.
-    pub clusters: Vec<ClusterAt>,
+    pub clusters: Vec<SwarmCluster>,
     /// The probe.
-    pub probe: ClusterAt,
+    pub probe: SwarmCluster,
 }
 
 impl Layout {
@@ -56,7 +56,7 @@ impl Layout {
                 (1..=count).map(node).collect()
             };
             let (old, new) = (nodes("o", old), nodes("n", new));
-            ClusterAt { name, old, new }
+            SwarmCluster { name, old, new }
         };
         let probe = cluster(PROBE.to_owned(), 1, 1);
         let clusters = (0..agents / 10 * 3)
@@ -66,7 +66,7 @@ impl Layout {
     }
 
     /// Returns all clusters, the probe first.
-    pub fn all(&self) -> impl Iterator<Item = &ClusterAt> {
+    pub fn all(&self) -> impl Iterator<Item = &SwarmCluster> {
         std::iter::once(&self.probe).chain(&self.clusters)
     }
 
@@ -79,26 +79,26 @@ impl Layout {
     }
 
     fn write(&self, out: &mut String) -> std::fmt::Result {
-        for node in self.all().flat_map(ClusterAt::nodes) {
+        for node in self.all().flat_map(SwarmCluster::nodes) {
             writeln!(out, "[[host]]\nname = \"{}\"\nagent = \"{}\"", node.name, node.agent)?;
         }
         self.all().try_for_each(|cluster| cluster.write(out))
     }
 }
 
-impl ClusterAt {
+impl SwarmCluster {
     /// Returns all nodes, the old ones first.
     pub fn nodes(&self) -> impl Iterator<Item = &SwarmNode> {
         self.old.iter().chain(&self.new)
     }
 
-    /// Whether this host's node leads its side.
-    pub fn leads(&self, host: &str) -> bool {
+    /// Whether this host's node is the old or the new primary.
+    pub fn is_primary(&self, host: &str) -> bool {
         [&self.old, &self.new].iter().any(|side| side.first().is_some_and(|node| node.name == host))
     }
 
     fn write(&self, out: &mut String) -> std::fmt::Result {
-        let ClusterAt { name, old, new } = self;
+        let SwarmCluster { name, old, new } = self;
         writeln!(
             out,
             "[[cluster]]\nname = \"{name}\"\n[cluster.old]\nversion = 15\nbin_dir = \"/usr/lib/postgresql/15/bin\"\n\
@@ -147,14 +147,14 @@ mod tests {
         for (agents, clusters) in [(10, 3), (100, 30), (1000, 300)] {
             let layout = Layout::new(agents, 7432);
             assert_eq!(layout.clusters.len(), clusters);
-            let nodes: Vec<&SwarmNode> = layout.all().flat_map(ClusterAt::nodes).collect();
+            let nodes: Vec<&SwarmNode> = layout.all().flat_map(SwarmCluster::nodes).collect();
             assert_eq!(nodes.len(), agents + 2);
             assert_eq!(nodes.iter().map(|node| node.agent).collect::<BTreeSet<_>>().len(), agents + 2);
         }
     }
 
     #[test]
-    fn the_coordinator_takes_its_fleet_file() {
+    fn fleet_file_is_valid() {
         let layout = Layout::new(20, 7432);
         let fleet = pgleap_core::fleet::parse(&layout.toml(), "swarm.toml").unwrap();
         assert_eq!((fleet.hosts.len(), fleet.clusters.len()), (22, 7));

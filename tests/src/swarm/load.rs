@@ -7,8 +7,9 @@ use anyhow::{Context, Result, bail, ensure};
 use futures::future::try_join_all;
 use jiff::Timestamp;
 use pgleap_proto::fleet::{ApplyFleetRequest, OperationStatus, PlanReply, PlanRequest, StartRequest};
+use pgleap_proto::states::OperationState;
 
-use super::layout::{ClusterAt, Layout, PROBE};
+use super::layout::{SwarmCluster, Layout, PROBE};
 use super::operator::{Operator, request_id};
 use super::serve::Swarm;
 use crate::harness::eventually;
@@ -29,14 +30,11 @@ pub struct Load {
 }
 
 /// Applies the fleet file, and brings the probe to its gate.
-///
-/// # Errors
-/// When the coordinators refuse, or the probe does not reach its gate.
 pub async fn prepare(operator: &Operator, layout: &Layout) -> Result<()> {
     let id = request_id();
     let request = ApplyFleetRequest { toml: layout.toml(), source: "swarm.toml".into(), request_id: id };
     operator
-        .ask("fleet apply", |mut client| {
+        .call("fleet apply", |mut client| {
             let request = request.clone();
             async move { client.apply_fleet(request).await }
         })
@@ -54,7 +52,7 @@ async fn start(operator: &Operator, cluster: &str) -> Result<String> {
     // Do not accept warnings: the simulated hosts are healthy, so there must be none.
     let request = StartRequest { cluster, request_id, accept_warnings: false };
     let reply = operator
-        .ask("start", |mut client| {
+        .call("start", |mut client| {
             let request = request.clone();
             async move { client.start(request).await }
         })
@@ -64,7 +62,7 @@ async fn start(operator: &Operator, cluster: &str) -> Result<String> {
 
 async fn plan(operator: &Operator, cluster: &str) -> Result<PlanReply> {
     operator
-        .ask("plan", |mut client| {
+        .call("plan", |mut client| {
             let request = PlanRequest { cluster: cluster.to_owned() };
             async move { client.plan(request).await }
         })
@@ -73,10 +71,10 @@ async fn plan(operator: &Operator, cluster: &str) -> Result<PlanReply> {
 
 /// Returns `Some` if the operation is at its gate. Fails if the operation has stopped.
 fn at_gate(status: &OperationStatus) -> Result<Option<()>> {
-    if status.state == "stopped" {
+    if status.is(OperationState::Stopped) {
         bail!("{} stopped: {} {:?}", status.operation, status.reason, status.evidence);
     }
-    Ok((status.state == "waiting").then_some(()))
+    Ok(status.is(OperationState::Waiting).then_some(()))
 }
 
 /// Returns the plan of every cluster.
@@ -109,14 +107,11 @@ fn renamed(plan: &PlanReply, cluster: &str) -> PlanReply {
 
 impl Load {
     /// Starts an operation for every cluster except the probe, all at once.
-    ///
-    /// # Errors
-    /// When the coordinators refuse one.
     pub async fn begin(operator: &Operator, swarm: &Swarm) -> Result<Load> {
         let plans = plans(operator, &swarm.layout).await?;
-        let before = swarm.book.acts_ended();
+        let before = swarm.recorder.runs_ended();
         let began = Timestamp::now();
-        let clusters: Vec<&ClusterAt> = swarm.layout.clusters.iter().collect();
+        let clusters: Vec<&SwarmCluster> = swarm.layout.clusters.iter().collect();
         let started = clusters.iter().map(|cluster| async {
             let operation = start(operator, &cluster.name).await?;
             anyhow::Ok((cluster.name.clone(), operation))
@@ -134,52 +129,45 @@ impl Load {
     }
 
     /// Returns how many steps of this load have run.
-    pub fn acts_ended(&self, swarm: &Swarm) -> u64 {
-        swarm.book.acts_ended().saturating_sub(self.before)
+    pub fn runs_ended(&self, swarm: &Swarm) -> u64 {
+        swarm.recorder.runs_ended().saturating_sub(self.before)
     }
 
     /// Waits until this number of steps has run. Fails if an operation stops meanwhile.
-    ///
-    /// # Errors
-    /// When an operation stops, or `limit` has passed.
-    pub async fn wait_acts(
+    pub async fn wait_runs(
         &self,
         operator: &Operator,
         swarm: &Swarm,
-        acts: u64,
+        runs: u64,
         limit: Duration,
     ) -> Result<()> {
-        let (mut seen, mut still) = (0, 0_u32);
-        let what = format!("{acts} steps");
+        let (mut previous, mut idle_polls) = (0, 0_u32);
+        let what = format!("{runs} steps");
         let waited = eventually(&what, limit, || {
-            let now = self.acts_ended(swarm);
-            still = if now == seen { still + 1 } else { 0 };
-            seen = now;
-            // Ask for the status only when no step makes progress, because the status of all operations is a
-            // large answer.
-            let suspicious = still > 0 && still.is_multiple_of(100);
+            let now = self.runs_ended(swarm);
+            idle_polls = if now == previous { idle_polls + 1 } else { 0 };
+            previous = now;
+            // The status of all operations is large, so request it only when no step makes progress.
+            let stalled = idle_polls > 0 && idle_polls.is_multiple_of(100);
             async move {
-                let stopped = if suspicious { stopped(operator).await? } else { None };
-                Ok(stopped.map(Err).or((now >= acts).then_some(Ok(()))))
+                let stopped = if stalled { stopped(operator).await? } else { None };
+                Ok(stopped.map(Err).or((now >= runs).then_some(Ok(()))))
             }
         });
-        waited.await.with_context(|| format!("{} steps were done", self.acts_ended(swarm)))?
+        waited.await.with_context(|| format!("{} steps were done", self.runs_ended(swarm)))?
     }
 
     /// Waits until every operation is at its gate.
-    ///
-    /// # Errors
-    /// When an operation stops, or `limit` has passed.
     pub async fn wait_gates(
         &self,
         operator: &Operator,
         swarm: &Swarm,
         limit: Duration,
     ) -> Result<Vec<OperationStatus>> {
-        self.wait_acts(operator, swarm, self.steps(), limit).await?;
+        self.wait_runs(operator, swarm, self.steps(), limit).await?;
         let statuses = eventually("all operations at their gates", limit, || async {
             let operations = operator.status("").await?.operations;
-            let open = operations.iter().filter(|status| status.state == "running").count();
+            let open = operations.iter().filter(|status| status.is(OperationState::Running)).count();
             Ok((open == 0).then_some(operations))
         })
         .await?;
@@ -195,7 +183,7 @@ impl Load {
 /// Returns an operation that has stopped, as an error.
 async fn stopped(operator: &Operator) -> Result<Option<anyhow::Error>> {
     let operations = operator.status("").await?.operations;
-    let stopped = operations.into_iter().find(|status| status.state == "stopped");
+    let stopped = operations.into_iter().find(|status| status.is(OperationState::Stopped));
     Ok(stopped.map(|status| {
         anyhow::anyhow!("{} stopped: {} {:?}", status.operation, status.reason, status.evidence)
     }))

@@ -1,17 +1,15 @@
-//! Runs a group of three real coordinators with a thousand simulated agents. Measures what the group costs,
-//! and checks that it loses nothing.
+//! Runs a group of three real coordinators with a thousand fake agents, measures its resource use, and
+//! checks that it loses nothing.
 //!
-//! The coordinators are real processes with real files and real mutual TLS. The network to the agents is real
-//! too. Only the work of the agents is simulated: a step waits for a known time (`agent`), and `book`
-//! remembers it as a host's disk would.
+//! The coordinators are real processes with real files and mutual TLS, and the network to the agents is real.
+//! Only the work is simulated: a step sleeps for a known time (`agent`), and `recorder` records it.
 //!
-//! `verify` checks what must be true afterwards, whatever was killed meanwhile. `report` prints the
-//! measurements.
+//! `verify` checks the invariants afterwards, and `report` prints the measurements.
 
 mod agent;
 pub mod arena;
 pub mod bench;
-pub mod book;
+pub mod recorder;
 pub mod disk;
 mod facts;
 pub mod failover;
@@ -21,15 +19,13 @@ pub mod group;
 pub mod layout;
 pub mod load;
 pub mod operator;
-mod outputs;
 pub mod probe;
 pub mod report;
 pub mod serve;
-mod traffic;
 pub mod verify;
 
 pub use arena::Arena;
-pub use book::Book;
+pub use recorder::Recorder;
 pub use group::Group;
 pub use layout::Layout;
 pub use load::Load;

@@ -1,5 +1,5 @@
-//! A program in the role of the operator. It sends many requests at once, over one connection to each
-//! coordinator. It repeats each request with the same request id until the leader has answered.
+//! The operator's client. It sends many requests at once, over one connection to each coordinator, and
+//! retries each with the same request id until the leader replies.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -13,15 +13,13 @@ use pgleap_proto::raft::members_client::MembersClient;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
-/// Longest wait until a member accepts a connection.
-const CONNECT: Duration = Duration::from_secs(1);
-/// Pause before a request is repeated.
-const AGAIN: Duration = Duration::from_millis(5);
-/// How long a request is repeated while no leader answers.
-const PATIENCE: Duration = Duration::from_secs(60);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_millis(5);
+/// How long a request is retried while there is no leader.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Metadata key with which another member names the leader.
 const LEADER_KEY: &str = "pgleap-leader";
-/// Interval of keepalive messages, and also the longest wait for their answer. A connection is closed when
+/// Interval of keepalive messages, and also the longest wait for their reply. A connection is closed when
 /// the member has been silent for twice this time.
 const KEEPALIVE: Duration = Duration::from_secs(2);
 
@@ -31,19 +29,16 @@ const KEEPALIVE: Duration = Duration::from_secs(2);
 pub struct Operator {
     addresses: Vec<String>,
     channels: Vec<Channel>,
-    /// Index of the member that answered as the leader last.
+    /// Index of the member that replied as the leader last.
     current: AtomicUsize,
 }
 
 impl Operator {
     /// Creates connections to members at these addresses. They connect at the first request.
-    ///
-    /// # Errors
-    /// When an address or the identity cannot be used.
     pub fn new(identity: &TlsIdentity, addresses: &[String]) -> Result<Operator> {
         let channel = |address: &String| -> Result<Channel> {
             let endpoint = tls::endpoint(address)?
-                .connect_timeout(CONNECT)
+                .connect_timeout(CONNECT_TIMEOUT)
                 .http2_keep_alive_interval(KEEPALIVE)
                 .keep_alive_timeout(KEEPALIVE);
             Ok(identity.connect_lazy(&endpoint, Role::Coordinator, ""))
@@ -53,39 +48,30 @@ impl Operator {
     }
 
     /// Returns a client of one member, by its index.
-    ///
-    /// # Errors
-    /// When there is no such member.
     pub fn at(&self, index: usize) -> Result<FleetClient<Channel>> {
         let channel = self.channels.get(index).context("no such member")?.clone();
         Ok(FleetClient::new(channel).max_decoding_message_size(4 * MAX_MESSAGE_BYTES))
     }
 
     /// Returns a client for requests about the group itself.
-    ///
-    /// # Errors
-    /// When there is no such member.
     pub fn members_at(&self, index: usize) -> Result<MembersClient<Channel>> {
         Ok(MembersClient::new(self.channels.get(index).context("no such member")?.clone()))
     }
 
-    /// Sends a request to the leader, and repeats it until there is an answer.
-    ///
-    /// # Errors
-    /// When the leader refuses, or no member leads for a minute.
-    pub async fn ask<T, F, Fut>(&self, what: &str, ask: F) -> Result<T>
+    /// Sends a request to the leader, and retries it until there is a reply.
+    pub async fn call<T, F, Fut>(&self, what: &str, call: F) -> Result<T>
     where
         F: Fn(FleetClient<Channel>) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + RETRY_TIMEOUT;
         loop {
             let index = self.current.load(Ordering::Relaxed);
-            let status = match ask(self.at(index)?).await {
+            let status = match call(self.at(index)?).await {
                 Ok(reply) => return Ok(reply.into_inner()),
                 Err(status) => status,
             };
-            if !worth_repeating(&status) || Instant::now() > deadline {
+            if !is_retryable(&status) || Instant::now() > deadline {
                 bail!("{what}: {:?}: {}", status.code(), status.message());
             }
             let named = status.metadata().get(LEADER_KEY).and_then(|value| value.to_str().ok());
@@ -93,16 +79,13 @@ impl Operator {
             let next = named.unwrap_or((index + 1) % self.channels.len().max(1));
             // Change the index only if no other request has found the leader meanwhile.
             let _ = self.current.compare_exchange(index, next, Ordering::Relaxed, Ordering::Relaxed);
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
     /// Returns the status of a cluster or an operation, or of all operations if `name` is empty.
-    ///
-    /// # Errors
-    /// As [`Operator::ask`].
     pub async fn status(&self, name: &str) -> Result<StatusReply> {
-        self.ask("status", |mut client| {
+        self.call("status", |mut client| {
             let request = StatusRequest { name: name.to_owned(), ..StatusRequest::default() };
             async move { client.status(request).await }
         })
@@ -110,21 +93,15 @@ impl Operator {
     }
 
     /// Returns the status of one cluster's operation.
-    ///
-    /// # Errors
-    /// As [`Operator::ask`], or when the cluster has no operation.
     pub async fn operation(&self, cluster: &str) -> Result<OperationStatus> {
         let reply = self.status(cluster).await?;
         reply.operations.into_iter().next().with_context(|| format!("cluster {cluster} has no operation"))
     }
 
     /// Returns all events so far, of all operations.
-    ///
-    /// # Errors
-    /// As [`Operator::ask`], or when the stream breaks.
     pub async fn events(&self) -> Result<Vec<OperationEvent>> {
         let mut stream = self
-            .ask("events", |mut client| async move {
+            .call("events", |mut client| async move {
                 client.events(pgleap_proto::fleet::EventsRequest::default()).await
             })
             .await?;
@@ -136,8 +113,8 @@ impl Operator {
     }
 }
 
-/// Whether repeating the request can help, because it reached a member that does not lead or that died.
-fn worth_repeating(status: &Status) -> bool {
+/// Whether the request reached a follower or a member that died.
+fn is_retryable(status: &Status) -> bool {
     let broken = [Code::Unavailable, Code::Aborted, Code::Cancelled, Code::Unknown, Code::DeadlineExceeded];
     broken.contains(&status.code())
 }

@@ -1,7 +1,7 @@
-//! Measures how long an operator waits for answers while all operations run. Three loops run beside the load,
+//! Measures request latency while all operations run. Three loops run beside the load,
 //! each with one request at a time:
 //!
-//! - `commit` sends `switch-reads` for the probe, back and forth. The answer comes after the leader has
+//! - `commit` sends `switch-reads` for the probe, back and forth. The reply comes after the leader has
 //!   confirmed with a round of heartbeats that it leads, a majority has the entry on disk, and the leader has
 //!   applied it.
 //! - `status` asks for one operation. This is a linearizable read, and includes the lag of its subscriptions.
@@ -18,13 +18,13 @@ use super::layout::PROBE;
 use super::operator::{Operator, request_id};
 
 /// Pauses between two requests of each loop.
-const COMMIT_EVERY: Duration = Duration::from_millis(25);
-const STATUS_EVERY: Duration = Duration::from_millis(50);
-const ALL_EVERY: Duration = Duration::from_secs(1);
+const COMMIT_INTERVAL: Duration = Duration::from_millis(25);
+const STATUS_INTERVAL: Duration = Duration::from_millis(50);
+const STATUS_ALL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Answer times, in milliseconds.
+/// Latencies, in milliseconds.
 #[derive(Debug, Clone, Default)]
-pub struct Answers {
+pub struct Latencies {
     /// Times for a small change.
     pub commit: Vec<f64>,
     /// Times for the status of one operation.
@@ -37,29 +37,26 @@ pub struct Answers {
 #[derive(Debug)]
 pub struct Probe {
     stop: watch::Sender<bool>,
-    task: tokio::task::JoinHandle<Result<Answers>>,
+    task: tokio::task::JoinHandle<Result<Latencies>>,
 }
 
 impl Probe {
     /// Starts to send requests.
     pub fn begin(operator: Arc<Operator>) -> Probe {
-        let (stop, told) = watch::channel(false);
+        let (stop, stopped) = watch::channel(false);
         let task = tokio::spawn(async move {
             let (commit, status, all) = tokio::join!(
-                repeat(COMMIT_EVERY, told.clone(), |turn| set_reads(&operator, turn)),
-                repeat(STATUS_EVERY, told.clone(), |_| async { operator.status(PROBE).await.map(drop) }),
-                repeat(ALL_EVERY, told.clone(), |_| async { operator.status("").await.map(drop) }),
+                repeat(COMMIT_INTERVAL, stopped.clone(), |turn| set_reads(&operator, turn)),
+                repeat(STATUS_INTERVAL, stopped.clone(), |_| async { operator.status(PROBE).await.map(drop) }),
+                repeat(STATUS_ALL_INTERVAL, stopped.clone(), |_| async { operator.status("").await.map(drop) }),
             );
-            Ok(Answers { commit: commit?, status: status?, all: all? })
+            Ok(Latencies { commit: commit?, status: status?, all: all? })
         });
         Probe { stop, task }
     }
 
-    /// Stops, and returns the answer times.
-    ///
-    /// # Errors
-    /// When a request was refused.
-    pub async fn end(self) -> Result<Answers> {
+    /// Stops, and returns the latencies.
+    pub async fn end(self) -> Result<Latencies> {
         self.stop.send_replace(true);
         self.task.await?
     }
@@ -67,29 +64,29 @@ impl Probe {
 
 async fn set_reads(operator: &Operator, turn: u32) -> Result<()> {
     let request = SwitchReadsRequest { name: PROBE.into(), percent: turn % 100, request_id: request_id() };
-    let told = operator.ask("switch-reads", |mut client| {
+    let reply = operator.call("switch-reads", |mut client| {
         let request = request.clone();
         async move { client.switch_reads(request).await }
     });
-    told.await.map(drop)
+    reply.await.map(drop)
 }
 
-async fn repeat<F, Fut>(every: Duration, told: watch::Receiver<bool>, mut ask: F) -> Result<Vec<f64>>
+async fn repeat<F, Fut>(interval: Duration, stopped: watch::Receiver<bool>, mut call: F) -> Result<Vec<f64>>
 where
     F: FnMut(u32) -> Fut,
     Fut: Future<Output = Result<()>>,
 {
     let mut took = Vec::new();
-    let mut next = tokio::time::interval(every);
+    let mut next = tokio::time::interval(interval);
     next.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     for turn in 0.. {
         next.tick().await;
-        if *told.borrow() {
+        if *stopped.borrow() {
             break;
         }
-        let asked = Instant::now();
-        ask(turn).await?;
-        took.push(asked.elapsed().as_secs_f64() * 1000.0);
+        let start = Instant::now();
+        call(turn).await?;
+        took.push(start.elapsed().as_secs_f64() * 1000.0);
     }
     Ok(took)
 }

@@ -3,22 +3,22 @@
 use comfy_table::presets::UTF8_BORDERS_ONLY;
 use comfy_table::{CellAlignment, Table};
 
-use super::figures::{Cost, Figures, Spread, Whole};
+use super::figures::{Cost, Figures, Spread, BenchReport};
 
 /// Returns all tables, one after another.
-pub fn tables(whole: &Whole) -> String {
-    let disk = whole.disk_sync_ms;
+pub fn tables(report: &BenchReport) -> String {
+    let disk = report.disk_sync_ms;
     let head = format!(
         "{} processors for everything; a write of one page with fdatasync takes {:.2} ms (p99 {:.2})",
-        whole.processors, disk.p50, disk.p99
+        report.processors, disk.p50, disk.p99
     );
-    let [short, long] = whole.step_ms;
+    let [short, long] = report.step_ms;
     format!(
-        "{head}\n\nAll operations at once, steps of {short} ms\n{}\n\nWhat the group takes for it\n{}\n\n\
-         The leader killed again and again, steps of {long} ms\n{}",
-        load(&whole.sizes),
-        costs(&whole.sizes),
-        deaths(&whole.sizes)
+        "{head}\n\nAll operations at once, steps of {short} ms\n{}\n\nResource use of the coordinators\n{}\n\n\
+         Repeated leader failures, steps of {long} ms\n{}",
+        load(&report.sizes),
+        costs(&report.sizes),
+        failovers(&report.sizes)
     )
 }
 
@@ -74,15 +74,15 @@ fn costs(sizes: &[Figures]) -> Table {
     let mut table = table(&[
         "agents",
         "member",
-        "at rest, MB",
+        "idle, MB",
         "at gate, MB",
         "peak, MB",
-        "processor, s",
+        "CPU, s",
         "file, MB",
         "snapshot, MB",
-        "entries kept",
+        "entries retained",
         "entries, MB",
-        "agreed on",
+        "committed",
     ]);
     for size in sizes {
         for (cost, file) in size.undisturbed.processes.iter().zip(&size.undisturbed.files) {
@@ -106,16 +106,16 @@ fn costs(sizes: &[Figures]) -> Table {
     table
 }
 
-fn deaths(sizes: &[Figures]) -> Table {
+fn failovers(sizes: &[Figures]) -> Table {
     let mut table = table(&[
         "agents",
-        "deaths",
-        "next answer, ms",
-        "at most",
+        "failovers",
+        "next reply, ms",
+        "max",
         "next step, ms",
-        "at most",
+        "max",
         "steps joined",
-        "old fences refused",
+        "stale tokens rejected",
         "all at gate, s",
     ]);
     for size in sizes {

@@ -1,5 +1,5 @@
-//! What an agent keeps on disk: accepted fencing tokens with their outcomes, unsealed and sealed fences of
-//! leaders, and pauses that it has to end. An older image of it may come back later.
+//! An agent's durable state: accepted fencing tokens with their outcomes, unsealed and sealed fences of
+//! primaries, and pauses that it has to end. An older image of it may be restored later.
 
 use std::collections::BTreeMap;
 
@@ -13,18 +13,18 @@ pub(super) type Order = (u64, u64);
 #[derive(Clone)]
 pub(super) struct Journal {
     id: String,
-    /// Every start of the agent: the number of its life, and the generation at which it began. The last one
-    /// is the present life.
+    /// Every start of the agent: the number of its incarnation, and the generation at which it began. The last one
+    /// is the present incarnation.
     starts: Vec<(u64, u64)>,
     /// Counts the records written.
     generation: u64,
     /// The newest term of all fencing tokens.
     term: u64,
     steps: BTreeMap<(String, String), Record>,
-    /// Fences of leaders, by operation.
+    /// Fences of primaries, by operation.
     pub(super) fences: BTreeMap<String, FenceRecord>,
     /// Pauses that the agent has to end, by operation and pooler.
-    pub(super) owed: BTreeMap<(String, String), Owed>,
+    pub(super) pending_pause: BTreeMap<(String, String), PendingPause>,
 }
 
 #[derive(Clone)]
@@ -34,7 +34,7 @@ struct Record {
     ended: Option<Finished>,
 }
 
-/// A fence that a switchover has set on a leader.
+/// A fence that a switchover has set on a primary.
 #[derive(Clone)]
 pub(super) struct FenceRecord {
     pub(super) token: Order,
@@ -44,7 +44,7 @@ pub(super) struct FenceRecord {
 
 /// A pause that the agent has to end.
 #[derive(Clone)]
-pub(super) struct Owed {
+pub(super) struct PendingPause {
     pub(super) id: u64,
     pub(super) armed: ArmPoolerRequest,
     /// When the pause has to end, by the host's wall clock, in milliseconds.
@@ -61,25 +61,25 @@ impl Journal {
             term: 0,
             steps: BTreeMap::new(),
             fences: BTreeMap::new(),
-            owed: BTreeMap::new(),
+            pending_pause: BTreeMap::new(),
         }
     }
 
     /// Records another start of the agent.
-    pub(super) fn begin(&mut self, life: u64) {
+    pub(super) fn begin(&mut self, incarnation: u64) {
         self.generation += 1;
-        self.starts.push((life, self.generation));
+        self.starts.push((incarnation, self.generation));
     }
 
     /// The agent's present identity.
     pub(super) fn identity(&self) -> AgentIdentity {
-        let incarnation = self.starts.last().map(|(life, _)| life.to_string()).unwrap_or_default();
+        let incarnation = self.starts.last().map(|(incarnation, _)| incarnation.to_string()).unwrap_or_default();
         AgentIdentity { journal: self.id.clone(), incarnation, generation: self.generation }
     }
 
-    /// Whether `known` is a point of this agent's own past or present.
+    /// Whether `known` is in the history of this journal.
     pub(super) fn remembers(&self, known: &AgentIdentity) -> bool {
-        let at = self.starts.iter().rposition(|(life, _)| life.to_string() == known.incarnation);
+        let at = self.starts.iter().rposition(|(incarnation, _)| incarnation.to_string() == known.incarnation);
         let line = at.map(|at| {
             let ended = self.starts.get(at + 1).map_or(self.generation, |(_, next)| next - 1);
             self.starts[at].1..=ended
@@ -87,8 +87,8 @@ impl Journal {
         known.journal == self.id && line.is_some_and(|line| line.contains(&known.generation))
     }
 
-    /// Records the fencing token of a start, or refuses it. Returns the outcome if exactly this start has
-    /// ended already.
+    /// Records the fencing token of an attempt, or rejects it. Returns the outcome if this attempt has
+    /// already finished.
     pub(super) fn accept(
         &mut self,
         operation: &str,
@@ -102,10 +102,10 @@ impl Journal {
         let key = (operation.to_owned(), step.to_owned());
         if let Some(known) = self.steps.get(&key) {
             if token.1 < known.token.1 {
-                return Err(format!("start {} of {step} is older than {}", token.1, known.token.1));
+                return Err(format!("attempt {} of {step} is older than {}", token.1, known.token.1));
             }
             if token.1 == known.token.1 && undo != known.undo {
-                return Err(format!("start {} of {step} was accepted with the other verb", token.1));
+                return Err(format!("attempt {} of {step} was accepted with the other verb", token.1));
             }
             if token == known.token
                 && let Some(ended) = &known.ended
@@ -120,7 +120,7 @@ impl Journal {
         Ok(None)
     }
 
-    /// Records the outcome of the newest accepted start.
+    /// Records the outcome of the latest accepted attempt.
     pub(super) fn finish(&mut self, operation: &str, step: &str, outcome: &Finished) {
         if let Some(record) = self.steps.get_mut(&(operation.to_owned(), step.to_owned())) {
             record.ended = Some(outcome.clone());

@@ -1,20 +1,19 @@
-//! A model of an agent that keeps the real agent's contract. It makes fencing tokens and tokens durable
-//! before anything acts, and refuses older ones. A new call for a running step joins it, and an undo cuts the
-//! step off. A call of a switchover runs to its end, whether anybody waits or not. What the agent owes to
-//! clients (the end of a pause, the end of an unsealed fence) survives it.
+//! A model of the real agent's contract. It makes a fencing token durable before acting on it, and rejects
+//! older ones. A new call for a running step joins it, and an undo interrupts it. A switchover call runs to
+//! completion even without a caller. The deadlines of pauses and of unsealed fences survive a crash.
 //!
-//! | file | what |
+//! | file | content |
 //! | --- | --- |
 //! | `journal.rs` | what survives the agent's process |
-//! | `steps.rs` | RunStep: probe, act, verify and undo on the simulated world |
-//! | `sides.rs` | the two leaders in a switchover |
+//! | `steps.rs` | RunStep: probe, run, verify and undo on the simulated world |
+//! | `primaries.rs` | the two primaries in a switchover |
 //! | `poolers.rs` | poolers, and the deadline of their pauses |
-//! | `service.rs` | the gRPC services on top of these |
+//! | `service.rs` | the model as the backend of the fake agent |
 
 mod journal;
 mod poolers;
 mod service;
-mod sides;
+mod primaries;
 mod steps;
 
 use std::collections::BTreeMap;
@@ -27,7 +26,7 @@ use tokio::task::AbortHandle;
 use super::sim::{Shared, Sim};
 use journal::{Journal, Order};
 use poolers::Slot;
-use sides::Armed;
+use primaries::Armed;
 use steps::{Job, Run};
 
 /// Poolers, by operation and name.
@@ -43,17 +42,17 @@ pub(super) struct Host {
     memory: Mutex<BTreeMap<String, Order>>,
     process: Mutex<Option<Arc<Process>>>,
     lost: AtomicBool,
-    lives: Mutex<u64>,
+    incarnations: Mutex<u64>,
     /// Programs that survive the agent, by operation and step.
     jobs: Mutex<BTreeMap<(String, String), Job>>,
 }
 
-/// The state directory of an agent while a copy answers in its place.
+/// The state directory of an agent while a clone runs in its place.
 pub(super) struct Original(Journal);
 
-/// One life of the agent, with everything that only its memory holds.
+/// One incarnation of the agent, with its volatile state.
 struct Process {
-    life: u64,
+    incarnation: u64,
     died: Notify,
     tasks: Mutex<Tasks>,
     runs: Mutex<BTreeMap<(String, String), Run>>,
@@ -67,7 +66,7 @@ struct Tasks {
     handles: Vec<AbortHandle>,
 }
 
-/// One life of the agent of one host.
+/// One incarnation of the agent of one host.
 #[derive(Clone)]
 pub(super) struct AgentModel {
     sim: Weak<Sim>,
@@ -84,13 +83,13 @@ impl Host {
             memory: Mutex::default(),
             process: Mutex::default(),
             lost: AtomicBool::new(false),
-            lives: Mutex::default(),
+            incarnations: Mutex::default(),
             jobs: Mutex::default(),
         }
     }
 
-    pub(super) fn life(&self) -> Option<u64> {
-        self.process.lock().unwrap().as_ref().map(|process| process.life)
+    pub(super) fn incarnation(&self) -> Option<u64> {
+        self.process.lock().unwrap().as_ref().map(|process| process.incarnation)
     }
 
     /// Kills the agent's process. False: it was not running.
@@ -127,44 +126,44 @@ impl Host {
         true
     }
 
-    /// Lets another agent answer in this one's place. It begins with a copy of the state directory. Returns
+    /// Replaces the agent with a clone that starts from a copy of the state directory. Returns
     /// the original directory.
-    pub(super) fn copy_answers(&self, sim: &Shared) -> Original {
+    pub(super) fn replace_with_clone(&self, sim: &Shared) -> Original {
         let copied = self.image.lock().unwrap().clone();
         self.crash(sim);
         let mut journal = self.journal.lock().unwrap();
         let copy = copied.unwrap_or_else(|| journal.clone());
-        sim.count("agents copied", format_args!("a copy answers in the place of {}", self.name));
+        sim.count("agents copied", format_args!("a clone replaces {}", self.name));
         Original(std::mem::replace(&mut *journal, copy))
     }
 
-    /// Removes the copy and lets the original answer again.
-    pub(super) fn original_answers(&self, sim: &Shared, original: Original) {
+    /// Removes the clone and reinstates the original.
+    pub(super) fn reinstate(&self, sim: &Shared, original: Original) {
         self.crash(sim);
-        sim.note(format_args!("{} answers for itself again", self.name));
+        sim.note(format_args!("the original of {} is back", self.name));
         *self.journal.lock().unwrap() = original.0;
     }
 
-    /// Takes the machine down for good.
+    /// Takes the machine down permanently.
     pub(super) fn lose(&self, sim: &Shared) {
         self.crash_machine(sim);
         self.lost.store(true, Ordering::Relaxed);
     }
 
-    /// Starts the agent unless it runs or is lost. It takes over the fences and pauses that an earlier life
+    /// Starts the agent unless it runs or is lost. It takes over the fences and pauses that an earlier incarnation
     /// began.
     pub(super) fn start(&self, sim: &Shared) {
-        if self.life().is_some() || self.lost.load(Ordering::Relaxed) {
+        if self.incarnation().is_some() || self.lost.load(Ordering::Relaxed) {
             return;
         }
-        let life = {
-            let mut lives = self.lives.lock().unwrap();
-            *lives += 1;
-            *lives
+        let incarnation = {
+            let mut incarnations = self.incarnations.lock().unwrap();
+            *incarnations += 1;
+            *incarnations
         };
-        sim.note(format_args!("the agent of {} starts, life {life}", self.name));
+        sim.note(format_args!("the agent of {} starts, incarnation {incarnation}", self.name));
         let process = Arc::new(Process {
-            life,
+            incarnation,
             died: Notify::new(),
             tasks: Mutex::default(),
             runs: Mutex::default(),
@@ -172,7 +171,7 @@ impl Host {
             slots: Mutex::default(),
         });
         *self.process.lock().unwrap() = Some(process.clone());
-        self.journal.lock().unwrap().begin(life);
+        self.journal.lock().unwrap().begin(incarnation);
         let agent = AgentModel { sim: Arc::downgrade(sim), host: self.name.clone(), process };
         agent.take_over_fences();
         agent.take_over_pauses();
@@ -199,7 +198,7 @@ impl AgentModel {
         let mut tasks = self.process.tasks.lock().unwrap();
         if !tasks.dead {
             let task = tokio::spawn(async move {
-                // An error means that nobody waits for the result.
+                // The caller may have gone.
                 let _ = send.send(work.await);
             });
             tasks.handles.retain(|task| !task.is_finished());

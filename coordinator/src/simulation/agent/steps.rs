@@ -1,38 +1,38 @@
-//! RunStep on the simulated world. A step's effect is absent, partial or made, and making it takes time. Some
-//! steps run as jobs: programs that continue when the agent dies. The agent's next life joins them.
+//! RunStep on the simulated world. A step takes time, and its effect is absent, partial or complete. Some
+//! steps run as jobs: programs that outlive the agent. The agent's next incarnation joins them.
 
 use std::sync::{Arc, Mutex};
 
 use pgleap_proto::Diagnostic;
-use pgleap_proto::agent::{Blocked, Done, Failed, FencingToken, Finished, StepRequest, finished};
+use pgleap_proto::agent::{Finished, StepRequest};
 use pgleap_proto::step::Action;
 use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::AgentModel;
-use crate::simulation::invariants::fence_from_log;
+use crate::simulation::invariants::tokens_from_log;
 use crate::simulation::sim::Shared;
 use crate::simulation::world::Effect;
 use pgleap_core::state::Verb;
-use crate::testing;
+use crate::testing::service::stale_token;
+use crate::testing::steps::{blocked, done, failed, token_of};
 
 /// A step that is running.
 pub(super) struct Run {
     id: u64,
     undo: bool,
     outcome: Outcome,
-    /// Cancelled to cut the run off.
-    cut: CancellationToken,
-    /// Cancelled when the run has stopped acting.
-    gone: CancellationToken,
+    interrupt: CancellationToken,
+    /// Cancelled when the run has stopped.
+    stopped: CancellationToken,
 }
 
 /// How a run ended, for callers that wait for it.
 #[derive(Clone, Default)]
 pub(super) struct Outcome {
     value: Arc<Mutex<Option<Finished>>>,
-    told: CancellationToken,
+    ready: CancellationToken,
 }
 
 /// A program that survives the agent.
@@ -50,100 +50,101 @@ impl Outcome {
 
     fn finish_with(&self, finished: Finished) {
         *self.value.lock().unwrap() = Some(finished);
-        self.told.cancel();
+        self.ready.cancel();
     }
 
     /// Waits until the run has ended.
     pub(super) async fn wait(self) -> Option<Finished> {
-        self.told.cancelled().await;
+        self.ready.cancelled().await;
         self.value.lock().unwrap().clone()
     }
 }
 
-/// Marks a step as acting in the world, until it is dropped.
-struct Acting {
+/// Marks a step as running in the world until it is dropped.
+struct RunGuard {
     sim: Shared,
     operation: String,
     step: String,
 }
 
-impl Acting {
-    fn begin(sim: &Shared, operation: &str, step: &str, verb: Verb) -> Acting {
+impl RunGuard {
+    fn begin(sim: &Shared, operation: &str, step: &str, verb: Verb) -> RunGuard {
         sim.world.lock().unwrap().of(operation).begin(sim, operation, step, verb);
-        Acting { sim: sim.clone(), operation: operation.to_owned(), step: step.to_owned() }
+        RunGuard { sim: sim.clone(), operation: operation.to_owned(), step: step.to_owned() }
     }
 }
 
-impl Drop for Acting {
+impl Drop for RunGuard {
     fn drop(&mut self) {
         self.sim.world.lock().unwrap().of(&self.operation).end(&self.operation, &self.step);
     }
 }
 
-/// Reports that a run has stopped acting, however it ended.
-struct Gone(CancellationToken);
+/// Signals that a run has stopped, however it ended.
+struct StopGuard(CancellationToken);
 
-impl Drop for Gone {
+impl Drop for StopGuard {
     fn drop(&mut self) {
         self.0.cancel();
     }
 }
 
 impl AgentModel {
-    /// Runs a step, joins its run, or returns the outcome of exactly this start.
+    /// Starts a step, joins its run, or returns the recorded outcome of this attempt.
     pub(super) fn run(&self, request: StepRequest) -> Result<Outcome, Status> {
         let undo = request.verb() == pgleap_proto::agent::Verb::Undo;
-        let StepRequest { operation, step, token, action, .. } = request;
-        let FencingToken { term, attempt } = token.ok_or_else(|| Status::invalid_argument("no fence"))?;
+        let (term, attempt) = token_of(&request);
+        let StepRequest { operation, step, action, .. } = request;
         let step = step.replace(':', "/");
         let key = (operation.clone(), step.clone());
         let mut runs = self.process.runs.lock().unwrap();
         let accepted = self.journal(|journal| journal.accept(&operation, &step, (term, attempt), undo));
         let sim = self.sim();
         let ended = accepted.map_err(|why| {
-            sim.count("old fences refused", format_args!("{}: refused {why}", self.host));
-            Status::aborted(why)
+            sim.count("stale step tokens rejected", format_args!("{}: rejected: {why}", self.host));
+            stale_token(why)
         })?;
         let verb = if undo { Verb::Undo } else { Verb::Do };
         let known =
-            fence_from_log::step(&sim.ledger.lock().unwrap(), &operation, &step, (term, attempt), verb);
-        sim.check("fences come from the log", known);
+            tokens_from_log::step(&sim.ledger.lock().unwrap(), &operation, &step, (term, attempt), verb);
+        sim.check("tokens come from the log", known);
         if let Some(outcome) = ended {
             return Ok(Outcome::of(outcome));
         }
         if let Some(run) = runs.get(&key) {
             if run.undo && !undo {
-                return Err(Status::failed_precondition("it is still being undone"));
+                let error = Diagnostic::unspecified("the step is still being undone");
+                return Err(error.into_status(tonic::Code::FailedPrecondition));
             }
             if run.undo == undo {
                 sim.trace.count("runs joined");
                 return Ok(run.outcome.clone());
             }
         }
-        let (cut, gone) = (CancellationToken::new(), CancellationToken::new());
+        let (interrupt, stopped) = (CancellationToken::new(), CancellationToken::new());
         let outcome = Outcome::default();
         let id = attempt;
         let earlier = runs.insert(
             key.clone(),
-            Run { id, undo, outcome: outcome.clone(), cut: cut.clone(), gone: gone.clone() },
+            Run { id, undo, outcome: outcome.clone(), interrupt: interrupt.clone(), stopped: stopped.clone() },
         );
         drop(runs);
         let agent = self.clone();
-        let telling = outcome.clone();
+        let pending = outcome.clone();
         drop(self.spawn(async move {
-            let _gone = Gone(gone);
+            let _stopped = StopGuard(stopped);
             if let Some(earlier) = earlier {
-                earlier.cut.cancel();
-                earlier.gone.cancelled().await;
-                earlier.outcome.finish_with(failed("it was cut off, because it is to be undone"));
+                earlier.interrupt.cancel();
+                earlier.stopped.cancelled().await;
+                earlier.outcome.finish_with(failed("the step was interrupted by its undo", vec![]));
             }
             let finished = tokio::select! {
                 biased;
-                () = cut.cancelled() => return,
+                () = interrupt.cancelled() => return,
                 finished = agent.perform(&operation, &step, undo, action) => finished,
             };
             agent.ended(&key, id, &finished);
-            telling.finish_with(finished);
+            pending.finish_with(finished);
         }));
         Ok(outcome)
     }
@@ -160,57 +161,56 @@ impl AgentModel {
         let sim = self.sim();
         tokio::time::sleep(sim.between(0, 3)).await;
         if undo {
-            self.take_back(operation, step).await
+            self.undo_step(operation, step).await
         } else {
-            self.bring_about(operation, step, action).await
+            self.do_step(operation, step, action).await
         }
     }
 
-    async fn bring_about(&self, operation: &str, step: &str, action: Option<Action>) -> Finished {
+    async fn do_step(&self, operation: &str, step: &str, action: Option<Action>) -> Finished {
         let sim = self.sim();
         let effect = sim.world.lock().unwrap().of(operation).effect(operation, step);
-        if effect == Effect::Made {
+        if effect == Effect::Complete {
             return done(action.as_ref(), true);
         }
-        if sim.fault(sim.temper.blocked) {
+        if sim.fault(sim.profile.blocked) {
             sim.trace.count("steps blocked");
-            let blocked = Blocked::new(Diagnostic::unspecified("the simulated world is not ready"));
-            return Finished { outcome: Some(finished::Outcome::Blocked(blocked)) };
+            return blocked("simulated precondition is not met");
         }
-        sim.count("steps run", format_args!("{}: {operation} {step} acts", self.host));
+        sim.count("steps run", format_args!("{}: {operation} {step} runs", self.host));
         if let Some(running) = self.job(operation, step) {
             running.cancelled().await;
         } else if sim.chance(0.3) {
             self.start_job(operation, step).cancelled().await;
         } else {
-            let _acting = Acting::begin(&sim, operation, step, Verb::Do);
+            let _guard = RunGuard::begin(&sim, operation, step, Verb::Do);
             set(&sim, operation, step, Effect::Partial);
-            tokio::time::sleep(sim.between(0, sim.temper.longest_act)).await;
-            if sim.fault(sim.temper.failing) {
+            tokio::time::sleep(sim.between(0, sim.profile.longest_step)).await;
+            if sim.fault(sim.profile.failing) {
                 sim.count("steps failed", format_args!("{operation} {step} fails"));
-                return failed("the simulated step broke");
+                return failed("simulated step failure", vec![]);
             }
-            set(&sim, operation, step, Effect::Made);
+            set(&sim, operation, step, Effect::Complete);
         }
         match sim.world.lock().unwrap().of(operation).effect(operation, step) {
-            Effect::Made => done(action.as_ref(), false),
-            // The machine crashed under the job, or an undo from another life killed the job.
-            _ => failed("the simulated program was killed"),
+            Effect::Complete => done(action.as_ref(), false),
+            // The machine crashed under the job, or an undo from another incarnation killed the job.
+            _ => failed("the simulated program was killed", vec![]),
         }
     }
 
-    async fn take_back(&self, operation: &str, step: &str) -> Finished {
+    async fn undo_step(&self, operation: &str, step: &str) -> Finished {
         let sim = self.sim();
         self.kill_job(operation, step).await;
         sim.count("steps undone", format_args!("{}: {operation} {step} is undone", self.host));
-        let _acting = Acting::begin(&sim, operation, step, Verb::Undo);
+        let _guard = RunGuard::begin(&sim, operation, step, Verb::Undo);
         if sim.world.lock().unwrap().of(operation).effect(operation, step) != Effect::Absent {
             set(&sim, operation, step, Effect::Partial);
         }
-        tokio::time::sleep(sim.between(0, sim.temper.longest_act)).await;
-        if sim.fault(sim.temper.failing) {
+        tokio::time::sleep(sim.between(0, sim.profile.longest_step)).await;
+        if sim.fault(sim.profile.failing) {
             sim.count("steps failed", format_args!("{operation} {step} cannot be undone"));
-            return failed("the simulated undo broke");
+            return failed("simulated undo failure", vec![]);
         }
         set(&sim, operation, step, Effect::Absent);
         done(None, false)
@@ -227,17 +227,17 @@ impl AgentModel {
         let sim = self.sim();
         sim.trace.count("jobs");
         let done = CancellationToken::new();
-        let acting = Acting::begin(&sim, operation, step, Verb::Do);
-        let gone = Gone(done.clone());
-        let (program, took) = (sim.clone(), sim.between(0, 2 * sim.temper.longest_act));
+        let guard = RunGuard::begin(&sim, operation, step, Verb::Do);
+        let stopped = StopGuard(done.clone());
+        let (program, took) = (sim.clone(), sim.between(0, 2 * sim.profile.longest_step));
         let key = (operation.to_owned(), step.to_owned());
         let (operation, step) = key.clone();
         set(&sim, &operation, &step, Effect::Partial);
         let task = tokio::spawn(async move {
-            let _gone = gone;
+            let _stopped = stopped;
             tokio::time::sleep(took).await;
-            set(&program, &operation, &step, Effect::Made);
-            drop(acting);
+            set(&program, &operation, &step, Effect::Complete);
+            drop(guard);
         });
         let job = Job { task: task.abort_handle(), done: done.clone() };
         sim.hosts[&self.host].jobs.lock().unwrap().insert(key, job);
@@ -263,17 +263,4 @@ impl Job {
 
 fn set(sim: &Shared, operation: &str, step: &str, effect: Effect) {
     sim.world.lock().unwrap().of(operation).set_effect(sim, operation, step, effect);
-}
-
-fn done(action: Option<&Action>, already: bool) -> Finished {
-    let outcome = match testing::done(action) {
-        finished::Outcome::Done(done) => finished::Outcome::Done(Done { already, ..done }),
-        other => other,
-    };
-    Finished { outcome: Some(outcome) }
-}
-
-fn failed(message: &str) -> Finished {
-    let failed = Failed::new(Diagnostic::unspecified(message), Vec::new());
-    Finished { outcome: Some(finished::Outcome::Failed(failed)) }
 }

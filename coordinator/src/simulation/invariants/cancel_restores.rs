@@ -16,22 +16,22 @@ pub(in crate::simulation) fn check(operation: &Operation, cluster: &Cluster) -> 
         Side::New => (&cluster.new, &cluster.old),
     };
     if !state.open || other.open {
-        return Err(format!("{id} is over and the {writer} side is {state:?}, the other {other:?}"));
+        return Err(format!("{id} has ended, but the {writer} side is {state:?}, the other {other:?}"));
     }
-    if state.has != cluster.rows {
-        return Err(format!("{id} is over and the {writer} side has {} of {} rows", state.has, cluster.rows));
+    if state.row_count != cluster.rows {
+        return Err(format!("{id} has ended, but the {writer} side has {} of {} rows", state.row_count, cluster.rows));
     }
-    let astray = |pooler: &crate::simulation::world::PoolerState| pooler.paused || pooler.to != writer;
-    if let Some((name, pooler)) = cluster.poolers.iter().find(|(_, pooler)| astray(pooler)) {
-        return Err(format!("{id} is over and {name} is {pooler:?}"));
+    let misrouted = |pooler: &crate::simulation::world::PoolerState| pooler.paused || pooler.to != writer;
+    if let Some((name, pooler)) = cluster.poolers.iter().find(|(_, pooler)| misrouted(pooler)) {
+        return Err(format!("{id} has ended, but {name} is {pooler:?}"));
     }
     for step in &operation.plan.steps {
-        let goes = cancelled
+        let undone = cancelled
             || step.finish == Finish::TakeBack
             || step.finish == Finish::TakeBackWhenLeading && writer == Side::New;
         let effect = cluster.effect(id, &step.id);
-        if goes && effect != Effect::Absent && !operation.abandoned.contains(&step.host) {
-            return Err(format!("{id} is over and {effect:?} of step {} is left", step.id));
+        if undone && effect != Effect::Absent && !operation.abandoned.contains(&step.host) {
+            return Err(format!("{id} has ended, but {effect:?} of step {} is left", step.id));
         }
     }
     Ok(())

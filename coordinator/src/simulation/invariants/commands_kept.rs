@@ -1,4 +1,4 @@
-//! Every later leader's state contains each command that an operator saw accepted, with the same answer.
+//! Every later leader's state contains each acknowledged command, with the same reply.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ pub(in crate::simulation) fn check(
     for (id, reply) in acknowledged {
         let known = state.requests.get(id);
         if known != Some(reply) {
-            return Err(format!("request {id} was answered {reply:?}, and a leader knows {known:?}"));
+            return Err(format!("request {id} was acknowledged with {reply:?}, but a leader has {known:?}"));
         }
     }
     Ok(())

@@ -14,17 +14,17 @@ pub(in crate::simulation) fn cluster(name: &str, cluster: &Cluster, writer: Side
     if let Some((pooler, state)) =
         cluster.poolers.iter().find(|(_, state)| state.paused || state.to != writer)
     {
-        return Err(format!("{pooler} is {state:?} at the end, and the register names the {writer} side"));
+        return Err(format!("{pooler} is {state:?} at the end, but the write owner is the {writer} cluster"));
     }
     let open = match writer {
         Side::Old => cluster.old.open,
         Side::New => cluster.new.open,
     };
-    if open { Ok(()) } else { Err(format!("the {writer} side of {name} lets nobody in at the end")) }
+    if open { Ok(()) } else { Err(format!("the {writer} side of {name} is fenced at the end")) }
 }
 
 /// Checked at the end of a run, for each member.
-pub(in crate::simulation) fn everybody(
+pub(in crate::simulation) fn member(
     id: u64,
     state: Option<&State>,
     expected: &State,

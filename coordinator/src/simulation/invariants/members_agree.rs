@@ -36,6 +36,6 @@ pub(in crate::simulation) fn no_gap(id: u64, known: u64, applied: u64) -> Result
     if applied <= known {
         Ok(())
     } else {
-        Err(format!("c{id} has applied {applied}, and nobody what comes after {known}"))
+        Err(format!("c{id} has applied {applied}, but no member has applied the entry after {known}"))
     }
 }

@@ -1,5 +1,5 @@
-//! The side that takes a client's write has every row that was acknowledged before. Otherwise one of the two
-//! would be lost or applied in another order.
+//! The side that accepts a write has every row that was acknowledged before. Otherwise one of the two would
+//! be lost or applied out of order.
 
 use pgleap_core::state::Side;
 

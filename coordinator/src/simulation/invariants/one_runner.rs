@@ -1,11 +1,11 @@
-//! At most one run of a step acts at a time, whether it does or undoes the step. Steps also keep their order:
-//! a step acts only when the steps before it are made, and is undone only when no step after it is left. Only
-//! one step is undone at a time.
+//! At most one run of a step, or of its undo, is in progress at a time. A step runs only when its dependencies
+//! are complete, and is undone only when no dependent step has an effect left. Only one step is undone at a
+//! time.
 
 use crate::simulation::world::{Cluster, Effect};
 use pgleap_core::state::Verb;
 
-/// Checked when a step begins to act.
+/// Checked when a step starts.
 pub(in crate::simulation) fn check(
     cluster: &Cluster,
     operation: &str,
@@ -13,20 +13,20 @@ pub(in crate::simulation) fn check(
     verb: Verb,
 ) -> Result<(), String> {
     let key = (operation.to_owned(), step.to_owned());
-    if let Some(other) = cluster.acting.get(&key) {
+    if let Some(other) = cluster.running.get(&key) {
         return Err(format!("{operation} {step}: {verb:?} begins while {other:?} runs"));
     }
     let Some(plan) = cluster.plans.get(operation) else {
         return Err(format!("{operation} has no plan"));
     };
     let planned = plan.step(step).ok_or_else(|| format!("{operation} has no step {step}"))?;
-    let beside =
-        |verb: Verb| cluster.acting.iter().filter(move |((of, _), other)| of == operation && **other == verb);
+    let concurrent =
+        |verb: Verb| cluster.running.iter().filter(move |((of, _), other)| of == operation && **other == verb);
     match verb {
         Verb::Do => {
-            let open = planned.after.iter().find(|id| cluster.effect(operation, id) != Effect::Made);
+            let open = planned.after.iter().find(|id| cluster.effect(operation, id) != Effect::Complete);
             if let Some(open) = open {
-                return Err(format!("{operation} {step} acts, and {open} before it is not made"));
+                return Err(format!("{operation} {step} runs before its dependency {open} is complete"));
             }
         }
         Verb::Undo => {
@@ -40,10 +40,10 @@ pub(in crate::simulation) fn check(
                     && cluster.effect(operation, &other.id) != Effect::Absent
             });
             if let Some(left) = left {
-                return Err(format!("{operation} {step} is taken back, and {} after it is left", left.id));
+                return Err(format!("{operation} {step} is undone before its dependent {}", left.id));
             }
-            if let Some(((_, other), _)) = beside(Verb::Undo).next() {
-                return Err(format!("{operation} {step} is taken back beside {other}"));
+            if let Some(((_, other), _)) = concurrent(Verb::Undo).next() {
+                return Err(format!("{operation} {step} is undone concurrently with {other}"));
             }
         }
     }

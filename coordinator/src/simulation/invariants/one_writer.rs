@@ -1,18 +1,18 @@
-//! At most one side of a cluster lets clients in, and the two sides never follow each other (such a loop
-//! would carry rows round for ever).
+//! At most one of the old and the new cluster accepts clients, and they never replicate from each other at
+//! the same time (rows would loop forever).
 
 use crate::simulation::world::SideState;
 
 /// Checked at every change of a side.
 pub(in crate::simulation) fn check(old: &SideState, new: &SideState) -> Result<(), String> {
     if old.open && new.open {
-        return Err("both sides let clients in".to_owned());
+        return Err("both clusters accept clients".to_owned());
     }
-    if old.following && new.following {
-        return Err("both sides follow each other".to_owned());
+    if old.applying && new.applying {
+        return Err("both clusters have enabled subscriptions".to_owned());
     }
-    if (old.open && old.following) || (new.open && new.following) {
-        return Err(format!("a side takes writes and follows: old {old:?}, new {new:?}"));
+    if (old.open && old.applying) || (new.open && new.applying) {
+        return Err(format!("a subscriber accepts writes: old {old:?}, new {new:?}"));
     }
     Ok(())
 }

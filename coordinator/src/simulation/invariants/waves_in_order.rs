@@ -15,7 +15,7 @@ pub(in crate::simulation) fn check(
     plan: &Plan,
     excused: &BTreeSet<String>,
 ) -> Result<(), String> {
-    let Some(operation) = before.operations.get(id) else { return Err(format!("{id} is admitted unknown")) };
+    let Some(operation) = before.operations.get(id) else { return Err(format!("{id} is admitted but unknown")) };
     if operation.place.hold.as_ref().is_some_and(|hold| hold.at.is_none()) {
         return Err(format!("{id} is admitted and held"));
     }
@@ -33,9 +33,9 @@ pub(in crate::simulation) fn check(
     }
     let earlier = rollout.waves.iter().take_while(|wave| !wave.operations.iter().any(|of| of == id));
     for other in earlier.flat_map(|wave| &wave.operations).filter(|other| !excused.contains(*other)) {
-        let standing = before.operations.get(other).map(|other| Operation::clone(other));
-        if !standing.as_ref().is_some_and(has_passed) {
-            let status = standing.map(|other| other.status);
+        let found = before.operations.get(other).map(|other| Operation::clone(other));
+        if !found.as_ref().is_some_and(has_passed) {
+            let status = found.map(|other| other.status);
             return Err(format!("{id} is admitted, and {other} of an earlier wave is {status:?}"));
         }
     }

@@ -1,7 +1,7 @@
 //! Records what happened on the hosts: which steps the coordinators requested, with which fencing tokens, and
 //! when each step really ran.
 //!
-//! The record outlives every coordinator, like a host's disk. This module only records; `verify` judges.
+//! The record outlives every coordinator, like a host's disk. `verify` evaluates it.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,15 +15,15 @@ pub type Key = (String, String);
 
 /// What happened to one step.
 #[derive(Debug, Clone, Default)]
-pub struct StepSeen {
+pub struct StepRecord {
     /// How often the step ran.
-    pub acts: u32,
+    pub runs: u32,
     /// When the first run began.
     pub begun: Option<Instant>,
     /// When the first run ended.
     pub ended: Option<Instant>,
     /// Every fencing token (term and attempt) with which an agent accepted the step, in the order of arrival.
-    pub fences: Vec<(u64, u64)>,
+    pub tokens: Vec<(u64, u64)>,
 }
 
 /// The newest term in which a step began, and when the first step of that term began.
@@ -31,42 +31,42 @@ pub type Newest = (u64, Option<Instant>);
 
 /// The record that all agents of a fleet share.
 #[derive(Debug)]
-pub struct Book {
-    steps: Mutex<BTreeMap<Key, StepSeen>>,
+pub struct Recorder {
+    steps: Mutex<BTreeMap<Key, StepRecord>>,
     ended: AtomicU64,
-    refused: AtomicU64,
+    rejected: AtomicU64,
     newest: watch::Sender<Newest>,
 }
 
-impl Default for Book {
+impl Default for Recorder {
     fn default() -> Self {
         let (newest, _) = watch::channel((0, None));
-        Book { steps: Mutex::default(), ended: AtomicU64::new(0), refused: AtomicU64::new(0), newest }
+        Recorder { steps: Mutex::default(), ended: AtomicU64::new(0), rejected: AtomicU64::new(0), newest }
     }
 }
 
-impl Book {
+impl Recorder {
     /// Records that an agent accepted a step with this fencing token.
-    pub(super) fn accepted(&self, key: &Key, fence: (u64, u64)) {
+    pub(super) fn accepted(&self, key: &Key, token: (u64, u64)) {
         let mut steps = self.lock();
-        let seen = steps.entry(key.clone()).or_default();
-        if seen.fences.last() != Some(&fence) {
-            seen.fences.push(fence);
+        let record = steps.entry(key.clone()).or_default();
+        if record.tokens.last() != Some(&token) {
+            record.tokens.push(token);
         }
     }
 
-    /// Records that an agent refused an old fencing token.
-    pub(super) fn refused(&self) {
-        self.refused.fetch_add(1, Ordering::Relaxed);
+    /// Records that an agent rejected a stale fencing token.
+    pub(super) fn rejected(&self) {
+        self.rejected.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Records that a step begins to run, requested in this term.
-    pub(super) fn begun(&self, key: &Key, term: u64) {
+    pub(super) fn started(&self, key: &Key, term: u64) {
         let now = Instant::now();
         let mut steps = self.lock();
-        let seen = steps.entry(key.clone()).or_default();
-        seen.acts += 1;
-        seen.begun.get_or_insert(now);
+        let record = steps.entry(key.clone()).or_default();
+        record.runs += 1;
+        record.begun.get_or_insert(now);
         drop(steps);
         self.newest.send_if_modified(|newest| {
             let newer = term > newest.0;
@@ -84,13 +84,13 @@ impl Book {
     }
 
     /// Returns how often a step has run to its end, over all steps.
-    pub fn acts_ended(&self) -> u64 {
+    pub fn runs_ended(&self) -> u64 {
         self.ended.load(Ordering::Relaxed)
     }
 
-    /// Returns how many calls were refused because their fencing token was old.
-    pub fn calls_refused(&self) -> u64 {
-        self.refused.load(Ordering::Relaxed)
+    /// Returns how many calls were rejected because their fencing token was stale.
+    pub fn calls_rejected(&self) -> u64 {
+        self.rejected.load(Ordering::Relaxed)
     }
 
     /// Returns a channel with the newest term in which a step began.
@@ -99,11 +99,11 @@ impl Book {
     }
 
     /// Returns everything recorded so far.
-    pub fn steps(&self) -> BTreeMap<Key, StepSeen> {
+    pub fn steps(&self) -> BTreeMap<Key, StepRecord> {
         self.lock().clone()
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Key, StepSeen>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Key, StepRecord>> {
         self.steps.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

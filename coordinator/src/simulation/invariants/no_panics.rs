@@ -7,6 +7,6 @@ pub(in crate::simulation) fn check(who: &str, ended: Result<(), Box<dyn Any + Se
     ended.map_err(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str);
         let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
-        format!("{who}: {}", text.unwrap_or("it does not say why"))
+        format!("{who}: {}", text.unwrap_or("no message"))
     })
 }

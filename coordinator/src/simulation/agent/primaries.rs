@@ -1,9 +1,10 @@
-//! The two leaders in a switchover. Calls of one operation exclude each other on each of the two roles. If a
-//! newer token arrived while a call waited, the call is void.
+//! The two primaries in a switchover. The calls of one operation are serialized on each of the two roles. A
+//! call fails if a newer token arrived while it waited.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use pgleap_proto::{Code, Diagnostic};
 use pgleap_proto::traffic::{
     AbortRequest, ArmSourceRequest, ArmTargetRequest, FenceReply, FenceRequest, FollowRequest, LeadRequest,
     SealRequest, SettleReply, SettleRequest, SlotAt,
@@ -17,12 +18,11 @@ use crate::simulation::sim::Shared;
 use crate::simulation::world::{Cluster, SideState};
 use pgleap_core::state::Side;
 
-/// Time between two looks.
-const AGAIN: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 type Role<T> = Arc<tokio::sync::Mutex<Option<T>>>;
 
-/// What one operation has armed on this host.
+/// What one operation has prepared on this host.
 #[derive(Default)]
 pub(super) struct Armed {
     newest: Mutex<Order>,
@@ -30,14 +30,14 @@ pub(super) struct Armed {
     target: Role<Target>,
 }
 
-/// The leader that takes the writes.
+/// The publisher.
 pub(super) struct Source {
     token: Order,
     side: Side,
     fenced: Option<(Instant, u64)>,
 }
 
-/// The leader that follows.
+/// The subscriber.
 pub(super) struct Target {
     token: Order,
     side: Side,
@@ -54,6 +54,10 @@ pub(super) fn side_of(side: i32) -> Side {
     if side == Side::New.message() { Side::New } else { Side::Old }
 }
 
+pub(super) fn expired(message: &str) -> Diagnostic {
+    Diagnostic::new(Code::AttemptExpired, message)
+}
+
 impl Call {
     fn sim(&self) -> Shared {
         self.agent.sim()
@@ -68,22 +72,22 @@ impl Call {
         armed
     }
 
-    async fn hold<T>(&self, role: Role<T>) -> Result<OwnedMutexGuard<Option<T>>, String> {
+    async fn lock<T>(&self, role: Role<T>) -> Result<OwnedMutexGuard<Option<T>>, Diagnostic> {
         let held = role.lock_owned().await;
         let newest = *self.armed().newest.lock().unwrap();
         if newest > self.token {
-            Err("this call is void: a newer try has begun".to_owned())
+            Err(expired("the call has been superseded"))
         } else {
             Ok(held)
         }
     }
 
-    async fn source(&self) -> Result<OwnedMutexGuard<Option<Source>>, String> {
-        self.hold(self.armed().source.clone()).await
+    async fn source(&self) -> Result<OwnedMutexGuard<Option<Source>>, Diagnostic> {
+        self.lock(self.armed().source.clone()).await
     }
 
-    async fn target(&self) -> Result<OwnedMutexGuard<Option<Target>>, String> {
-        self.hold(self.armed().target.clone()).await
+    async fn target(&self) -> Result<OwnedMutexGuard<Option<Target>>, Diagnostic> {
+        self.lock(self.armed().target.clone()).await
     }
 
     fn world<T>(&self, work: impl FnOnce(&Shared, &mut Cluster) -> T) -> T {
@@ -96,40 +100,41 @@ impl Call {
     }
 
     /// Takes some time, and may fail.
-    async fn work(&self) -> Result<(), String> {
+    async fn work(&self) -> Result<(), Diagnostic> {
         let sim = self.sim();
         sleep(sim.between(0, 20)).await;
-        if sim.fault(sim.temper.stumbling) { Err("the simulated server stumbled".to_owned()) } else { Ok(()) }
+        if sim.fault(sim.profile.failing_calls) { Err(Diagnostic::unspecified("simulated server failure")) } else { Ok(()) }
     }
 
-    pub(super) async fn arm_source(self, request: ArmSourceRequest) -> Result<(), String> {
+    pub(super) async fn arm_source(self, request: &ArmSourceRequest) -> Result<(), Diagnostic> {
         let mut held = self.source().await?;
         *held = None;
         let side = side_of(request.side);
         self.work().await?;
         if !self.side(side).open {
-            return Err(format!("the {side} leader is fenced already"));
+            return Err(Diagnostic::new(Code::SourceAlreadyFenced, format!("the {side} primary is already fenced")));
         }
         *held = Some(Source { token: self.token, side, fenced: None });
         Ok(())
     }
 
-    pub(super) async fn arm_target(self, request: ArmTargetRequest) -> Result<(), String> {
+    pub(super) async fn arm_target(self, request: &ArmTargetRequest) -> Result<(), Diagnostic> {
         let mut held = self.target().await?;
         *held = None;
         let side = side_of(request.side);
         self.work().await?;
-        if !self.side(side).following {
-            return Err(format!("the {side} leader does not follow"));
+        if !self.side(side).applying {
+            let message = format!("the subscriptions of the {side} primary are disabled");
+            return Err(Diagnostic::new(Code::AttemptSubscriptionDisabled, message));
         }
         *held = Some(Target { token: self.token, side });
         Ok(())
     }
 
-    pub(super) async fn fence(self, request: FenceRequest) -> Result<FenceReply, String> {
+    pub(super) async fn fence(self, request: &FenceRequest) -> Result<FenceReply, Diagnostic> {
         let mut held = self.source().await?;
         let Some(source) = held.as_mut().filter(|source| source.token == self.token) else {
-            return Err("the leader that takes writes is not prepared for this try".to_owned());
+            return Err(expired("the publisher is not prepared for this attempt"));
         };
         if let Some((_, rows)) = source.fenced {
             return Ok(FenceReply { lsn: rows, ..FenceReply::default() });
@@ -139,7 +144,7 @@ impl Call {
         self.agent.journal(|journal| journal.fences.insert(self.operation.clone(), record));
         self.agent.memory(|memory| memory.insert(self.operation.clone(), self.token));
         // The most dangerous moment to take an image of the host.
-        if self.sim().fault(self.sim().temper.imaging) {
+        if self.sim().fault(self.sim().profile.imaging) {
             self.sim().hosts[&self.agent.host].take_image(&self.sim());
         }
         let fenced = self.work().await;
@@ -149,96 +154,96 @@ impl Call {
             *held = None;
             return Err(why);
         }
-        let rows = self.side(side).has;
+        let rows = self.side(side).row_count;
         source.fenced = Some((deadline, rows));
         let agent = self.agent.clone();
         drop(self.agent.spawn(agent.lift_later(self.operation.clone(), self.token, deadline)));
         Ok(FenceReply { lsn: rows, mark: self.token.1 as i64, ..FenceReply::default() })
     }
 
-    pub(super) async fn settle(self, request: SettleRequest) -> Result<SettleReply, String> {
+    pub(super) async fn settle(self, request: &SettleRequest) -> Result<SettleReply, Diagnostic> {
         let held = self.target().await?;
         let Some(target) = held.as_ref().filter(|target| target.token == self.token) else {
-            return Err("the leader that follows is not prepared for this try".to_owned());
+            return Err(expired("the subscriber is not prepared for this attempt"));
         };
         let until = Instant::now() + Duration::from_millis(request.timeout_ms);
-        while self.side(target.side).has < request.lsn {
+        while self.side(target.side).row_count < request.lsn {
             if Instant::now() > until {
-                return Err("the last write did not arrive".to_owned());
+                return Err(Diagnostic::unspecified("the subscriber did not catch up in time"));
             }
-            sleep(AGAIN).await;
+            sleep(POLL_INTERVAL).await;
             self.world(|_, cluster| cluster.replicate());
         }
         self.work().await?;
-        self.world(|sim, cluster| cluster.follow(sim, target.side, false));
+        self.world(|sim, cluster| cluster.enable_subscriptions(sim, target.side, false));
         let at = SlotAt { database: "app".to_owned(), slot: "slot".to_owned(), lsn: request.lsn };
         Ok(SettleReply { positions: vec![at], ..SettleReply::default() })
     }
 
-    pub(super) async fn seal(self, request: SealRequest) -> Result<(), String> {
+    pub(super) async fn seal(self, request: &SealRequest) -> Result<(), Diagnostic> {
         let held = self.source().await?;
         let fenced = held.as_ref().filter(|source| source.token == self.token);
         let Some((source, (deadline, rows))) = fenced.and_then(|source| Some((source, source.fenced?)))
         else {
-            return Err("nothing was fenced in this try".to_owned());
+            return Err(expired("the publisher was not fenced in this attempt"));
         };
         self.work().await?;
         if rows != request.lsn || self.side(source.side).open {
-            return Err("the fence is not what was sealed".to_owned());
+            return Err(Diagnostic::new(Code::WritesBehindFence, "the publisher has changed since it was fenced"));
         }
         if Instant::now() >= deadline {
-            return Err("the time of the fence is over".to_owned());
+            return Err(expired("the fence has expired"));
         }
         self.agent.memory(|memory| memory.remove(&self.operation));
         self.agent.journal(|journal| {
             let record = journal.fences.get_mut(&self.operation).filter(|record| record.token == self.token);
-            record.map(|record| record.sealed = true).ok_or_else(|| "the fence was lifted".to_owned())
+            record.map(|record| record.sealed = true).ok_or_else(|| expired("the fence was lifted"))
         })
     }
 
-    pub(super) async fn lead(self, request: LeadRequest) -> Result<(), String> {
+    pub(super) async fn lead(self, request: &LeadRequest) -> Result<(), Diagnostic> {
         let mut held = self.target().await?;
         *held = None;
         let side = side_of(request.side);
         self.work().await?;
         self.world(|sim, cluster| {
-            cluster.follow(sim, side, false);
+            cluster.enable_subscriptions(sim, side, false);
             cluster.open(sim, side, true);
         });
         Ok(())
     }
 
-    pub(super) async fn follow(self, request: FollowRequest) -> Result<(), String> {
+    pub(super) async fn follow(self, request: &FollowRequest) -> Result<(), Diagnostic> {
         let mut held = self.source().await?;
         *held = None;
         let side = side_of(request.side);
         self.work().await?;
         let state = self.side(side);
         if state.open {
-            return Err(format!("the {side} leader should follow, but lets clients in"));
+            return Err(Diagnostic::new(Code::SourceNoLongerFenced, format!("the {side} primary is not fenced")));
         }
         if !state.subscribed {
-            return Err(format!("the {side} leader has no subscription"));
+            return Err(Diagnostic::unspecified(format!("the {side} primary has no subscription")));
         }
-        self.world(|sim, cluster| cluster.follow(sim, side, true));
+        self.world(|sim, cluster| cluster.enable_subscriptions(sim, side, true));
         self.agent.forget_fence(&self.operation);
         Ok(())
     }
 
-    pub(super) async fn abort(self, request: AbortRequest) -> Result<(), String> {
+    pub(super) async fn abort(self, request: &AbortRequest) -> Result<(), Diagnostic> {
         let (mut source, mut target) = (self.source().await?, self.target().await?);
         (*source, *target) = (None, None);
         let (side, writer) = (side_of(request.side), side_of(request.writer));
         self.work().await?;
         if side == writer {
             self.world(|sim, cluster| {
-                cluster.follow(sim, side, false);
+                cluster.enable_subscriptions(sim, side, false);
                 cluster.open(sim, side, true);
             });
         } else {
             self.world(|sim, cluster| cluster.open(sim, side, false));
             if self.side(side).subscribed {
-                self.world(|sim, cluster| cluster.follow(sim, side, true));
+                self.world(|sim, cluster| cluster.enable_subscriptions(sim, side, true));
             }
         }
         self.agent.forget_fence(&self.operation);
@@ -265,13 +270,13 @@ impl AgentModel {
         }
     }
 
-    /// Forgets a fence, because the write owner in the log is in force now.
+    /// Removes the record of a fence, because the write owner in the log is now in effect.
     fn forget_fence(&self, operation: &str) {
         self.memory(|memory| memory.remove(operation));
         self.journal(|journal| journal.fences.remove(operation));
     }
 
-    /// Lifts unsealed fences of an earlier life at once, unless only the disk knows them.
+    /// Lifts the unsealed fences of an earlier incarnation at once, unless they are recorded only on disk.
     pub(super) fn take_over_fences(&self) {
         let fences: Vec<(String, FenceRecord)> = self.journal(|journal| {
             journal.fences.iter().map(|(of, record)| (of.clone(), record.clone())).collect()

@@ -1,5 +1,5 @@
-//! The character of a run: which faults it has and how often. Each seed leaves some kinds out, so that others
-//! occur alone.
+//! The profile of a run: which faults it has and how often. Each seed omits some kinds, so that others occur
+//! in isolation.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use rand::rngs::StdRng;
 
 /// Drawn once for each run.
 #[derive(Debug, Clone)]
-pub(super) struct Temper {
+pub(super) struct Profile {
     /// Number of coordinators: one, three or five.
     pub(super) members: u64,
     /// The group grows: members join one after the other, and are replaced again and again.
@@ -16,14 +16,14 @@ pub(super) struct Temper {
     pub(super) clusters: usize,
     /// One rollout upgrades all clusters in waves.
     pub(super) rollout: bool,
-    /// How many operations may be on their way to the gate at the same time.
+    /// How many operations may be in progress before their gates at the same time.
     pub(super) at_once: usize,
     /// After this number of entries a member takes a snapshot.
     pub(super) compact_after: usize,
     /// How long the phase with faults lasts.
-    pub(super) safety: Duration,
+    pub(super) fault_phase: Duration,
     /// Average time between two faults.
-    pub(super) every: Duration,
+    pub(super) fault_interval: Duration,
     /// How often each kind of fault is drawn, relative to the others.
     pub(super) weights: Weights,
     /// Share of messages that are lost.
@@ -36,14 +36,14 @@ pub(super) struct Temper {
     pub(super) failing: f64,
     /// Share of steps that cannot be done at first.
     pub(super) blocked: f64,
-    /// Share of calls that fail while traffic moves.
-    pub(super) stumbling: f64,
-    /// How often an image of a host is taken while its agent fences a leader.
+    /// Share of switchover calls that fail.
+    pub(super) failing_calls: f64,
+    /// How often an image of a host is taken while its agent fences a primary.
     pub(super) imaging: f64,
-    /// The longest time that an act of a step takes, in milliseconds.
-    pub(super) longest_act: u64,
+    /// The longest duration of a step, in milliseconds.
+    pub(super) longest_step: u64,
     /// The average time between two decisions of an operator, in milliseconds.
-    pub(super) thinking: u64,
+    pub(super) think_time: u64,
 }
 
 /// How often each kind of fault is drawn.
@@ -65,9 +65,9 @@ pub(super) struct Weights {
     pub(super) lose: u32,
 }
 
-impl Temper {
-    pub(super) fn draw(dice: &mut StdRng) -> Temper {
-        let mut some = |most: u32| if dice.random_bool(0.6) { dice.random_range(1..=most) } else { 0 };
+impl Profile {
+    pub(super) fn draw(rng: &mut StdRng) -> Profile {
+        let mut some = |most: u32| if rng.random_bool(0.6) { rng.random_range(1..=most) } else { 0 };
         let weights = Weights {
             crash_coordinator: some(6),
             fail_disk: some(4),
@@ -84,31 +84,31 @@ impl Temper {
             copy: some(2),
             lose: some(1),
         };
-        let mut rate = |most: f64| if dice.random_bool(0.6) { dice.random_range(0.0..most) } else { 0.0 };
+        let mut rate = |most: f64| if rng.random_bool(0.6) { rng.random_range(0.0..most) } else { 0.0 };
         let (loss, slow) = (rate(0.03), rate(0.05));
-        let (failing, blocked, stumbling) = (rate(0.04), rate(0.05), rate(0.08));
+        let (failing, blocked, failing_calls) = (rate(0.04), rate(0.05), rate(0.08));
         let imaging = rate(1.0);
-        let rollout = dice.random_bool(0.3);
-        let members = [1, 3, 3, 3, 5][dice.random_range(0..5)];
-        Temper {
+        let rollout = rng.random_bool(0.3);
+        let members = [1, 3, 3, 3, 5][rng.random_range(0..5)];
+        Profile {
             members,
-            grows: members > 1 && dice.random_bool(0.35),
-            clusters: if rollout { dice.random_range(2..=3) } else { dice.random_range(1..=2) },
+            grows: members > 1 && rng.random_bool(0.35),
+            clusters: if rollout { rng.random_range(2..=3) } else { rng.random_range(1..=2) },
             rollout,
-            at_once: dice.random_range(1..=3),
-            compact_after: dice.random_range(10..200),
-            safety: Duration::from_secs(dice.random_range(60..240)),
-            every: Duration::from_millis(dice.random_range(1500..12_000)),
+            at_once: rng.random_range(1..=3),
+            compact_after: rng.random_range(10..200),
+            fault_phase: Duration::from_secs(rng.random_range(60..240)),
+            fault_interval: Duration::from_millis(rng.random_range(1500..12_000)),
             weights,
             loss,
             slow,
-            slowest: [400, 3_000, 40_000][dice.random_range(0..3)],
+            slowest: [400, 3_000, 40_000][rng.random_range(0..3)],
             failing,
             blocked,
-            stumbling,
+            failing_calls,
             imaging,
-            longest_act: [50, 500, 3_000][dice.random_range(0..3)],
-            thinking: dice.random_range(1_000..8_000),
+            longest_step: [50, 500, 3_000][rng.random_range(0..3)],
+            think_time: rng.random_range(1_000..8_000),
         }
     }
 }
