@@ -245,9 +245,11 @@ impl AgentConfig {
             }
         }
         if self.roots.is_empty() {
-            return Err("roots is empty, so the agent could not access any directory. List the directories that \
+            return Err(
+                "roots is empty, so the agent could not access any directory. List the directories that \
                         contain the data directories."
-                .to_owned());
+                    .to_owned(),
+            );
         }
         if self.roots.iter().any(|root| root == Path::new("/")) {
             return Err(
@@ -260,7 +262,9 @@ impl AgentConfig {
             one.validate()?;
             if self.patroni.iter().skip(at + 1).any(|other| other.scope == one.scope) {
                 let scope = one.scope.as_deref().unwrap_or("(any)");
-                return Err(format!("patroni {scope} is specified twice. Use one [[patroni]] for each scope."));
+                return Err(format!(
+                    "patroni {scope} is specified twice. Use one [[patroni]] for each scope."
+                ));
             }
         }
         for (at, hook) in self.hook.iter().enumerate() {
@@ -279,7 +283,8 @@ impl AgentConfig {
             return Ok(candidate);
         }
         let roots: Vec<_> = self.roots.iter().map(|root| root.display().to_string()).collect();
-        let message = format!("\"{path}\" on host {} is outside the directories that this agent may access", self.host);
+        let message =
+            format!("\"{path}\" on host {} is outside the directories that this agent may access", self.host);
         Err(StepError::new(Code::DirectoryNotPermitted, message)
             .with_detail(format!("The allowed directories are {}.", roots.join(", ")))
             .with_hint(
@@ -329,7 +334,10 @@ mod tests {
             (("[\"/srv/pg\"]", "[\"srv\"]"), "roots"),
             (("host", "hots"), "hots"),
             (("7420", "x"), "listen"),
-            (("[\"/srv/pg\"]", "[\"/srv/pg\"]\n[[patroni]]\nstart = [\"/bin/true\"]"), "config, start and stop"),
+            (
+                ("[\"/srv/pg\"]", "[\"/srv/pg\"]\n[[patroni]]\nstart = [\"/bin/true\"]"),
+                "config, start and stop",
+            ),
             (
                 (
                     "[\"/srv/pg\"]",

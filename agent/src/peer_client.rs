@@ -48,20 +48,25 @@ async fn open(address: &str, host: &str, identity: &TlsIdentity) -> Result<Chann
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW);
     // Limits the wait for a listener that never responds, so that it does not hold up a step.
-    let connected = tokio::time::timeout(CONNECT_TIMEOUT, identity.connect(&endpoint, Role::Agent, host)).await;
+    let connected =
+        tokio::time::timeout(CONNECT_TIMEOUT, identity.connect(&endpoint, Role::Agent, host)).await;
     let timed_out = |_| StepError::unspecified(format!("no response within {} s", CONNECT_TIMEOUT.as_secs()));
     connected.map_err(timed_out).with_context(context)?.with_context(context)
-    }
+}
 
-    /// Converts the status of a failed call to another agent, and keeps its code, SQLSTATE and evidence. `context`
-    /// has the form "could not hash rows".
-    pub fn refused(host: &str, context: &str, status: &Status) -> StepError {
+/// Converts the status of a failed call to another agent, and keeps its code, SQLSTATE and evidence. `context`
+/// has the form "could not hash rows".
+pub fn refused(host: &str, context: &str, status: &Status) -> StepError {
     let error = match Diagnostic::from_status(status) {
         Some(diagnostic) => {
             let evidence = status.message().strip_prefix(&diagnostic.to_string()).unwrap_or_default();
             StepError::from(diagnostic).with_evidence(evidence.lines().skip(1))
         }
-        None if matches!(status.code(), tonic::Code::Unavailable | tonic::Code::Unknown | tonic::Code::Cancelled) => {
+        None if matches!(
+            status.code(),
+            tonic::Code::Unavailable | tonic::Code::Unknown | tonic::Code::Cancelled
+        ) =>
+        {
             StepError::new(Code::PeerAgentUnreachable, status.message())
                 .with_detail("The connection was lost.")
                 .with_hint("Retry when that agent is running again.")
@@ -69,7 +74,7 @@ async fn open(address: &str, host: &str, identity: &TlsIdentity) -> Result<Chann
         None => StepError::unspecified(status.message()),
     };
     error.context(format_args!("{context} on host {host}"))
-    }
+}
 
 #[cfg(test)]
 mod tests {
@@ -88,7 +93,8 @@ mod tests {
     #[test]
     fn error_of_other_agent_arrives_whole() {
         let diagnostic = Diagnostic::new(Code::ConnectionFailed, "a").with_detail("B.").with_hint("C.");
-        let sent = StepError::from(Diagnostic { sqlstate: "3D000".into(), ..diagnostic }).with_evidence(["d", "e"]);
+        let sent =
+            StepError::from(Diagnostic { sqlstate: "3D000".into(), ..diagnostic }).with_evidence(["d", "e"]);
         let status = sent.clone().into_status(tonic::Code::FailedPrecondition);
         assert_eq!(refused("db2", "x", &status), sent.context("x on host db2"));
     }

@@ -181,18 +181,17 @@ async fn only_indexes_with_changed_collation_are_rebuilt() {
     assert_eq!(found.rebuilt, of_en.len() as u64);
     assert_eq!(found.changed.len(), 2, "{found:?}");
     assert!(
-        found.changed[0].starts_with("collation pg_catalog.en-x-icu of database \"app\": version changed from 1.2 to "),
+        found.changed[0]
+            .starts_with("collation pg_catalog.en-x-icu of database \"app\": version changed from 1.2 to "),
         "{found:?}"
     );
     assert!(
-        found.changed[1].starts_with("the default collation of database \"it's\": version changed from 1.2 to "),
+        found.changed[1]
+            .starts_with("the default collation of database \"it's\": version changed from 1.2 to "),
         "{found:?}"
     );
     assert_eq!(found.left.len(), 1, "{found:?}");
-    assert!(
-        found.left[0].contains("public.parts in database \"app\""),
-        "{found:?}"
-    );
+    assert!(found.left[0].contains("public.parts in database \"app\""), "{found:?}");
     assert_eq!(world.unrecorded(), "", "also of the database that allows no connections");
 
     let before = world.files();

@@ -193,7 +193,9 @@ impl Agent {
             observed.as_ref().is_some_and(|observed| {
                 let same = observed.slots.len() == slots && observed.bytes >= bytes;
                 // Slots that were dropped meanwhile count as observed.
-                observed.free_bytes == disk.free() && observed.unknown.is_empty() && (same || observed.released.is_some())
+                observed.free_bytes == disk.free()
+                    && observed.unknown.is_empty()
+                    && (same || observed.released.is_some())
             })
         })
         .await;

@@ -38,7 +38,7 @@ impl Abandon {
             return Ok(out.value(&reply)?);
         }
         out.line(&reply.operation)?;
-        out.talk(&format!("continuing without host \"{}\"; next: pgleap watch {}", self.host, self.name));
+        out.notice(&format!("continuing without host \"{}\"; next: pgleap watch {}", self.host, self.name));
         Ok(())
     }
 }

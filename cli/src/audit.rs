@@ -29,7 +29,9 @@ fn since(text: &str) -> Result<Timestamp, String> {
         Err(_) => text.parse().ok(),
     };
     let when = ago.filter(|ago| !ago.is_negative()).and_then(|ago| Timestamp::now().checked_sub(ago).ok());
-    when.ok_or_else(|| "expected a time such as 2026-11-27T18:00:00Z, or a duration such as 30min, 2h or 3d".to_owned())
+    when.ok_or_else(|| {
+        "expected a time such as 2026-11-27T18:00:00Z, or a duration such as 30min, 2h or 3d".to_owned()
+    })
 }
 
 impl Audit {
@@ -46,7 +48,7 @@ impl Audit {
         }
         if reply.forgotten > 0 {
             let discarded = count(reply.forgotten, "older entry was", "older entries were");
-            out.talk(&format!("{discarded} discarded because the audit log is full"));
+            out.notice(&format!("{discarded} discarded because the audit log is full"));
         }
         Ok(())
     }
@@ -80,7 +82,9 @@ mod tests {
     fn since_accepts_a_time_or_a_duration() {
         assert_eq!(since("1970-01-01T00:00:00Z").unwrap(), Timestamp::UNIX_EPOCH);
         let now = Timestamp::now();
-        for (text, hours) in [("2h", 2), ("3d", 72), ("3 d", 72), ("+3d", 72), ("120min", 2), ("1h 60m", 2), ("PT2H", 2)] {
+        for (text, hours) in
+            [("2h", 2), ("3d", 72), ("3 d", 72), ("+3d", 72), ("120min", 2), ("1h 60m", 2), ("PT2H", 2)]
+        {
             let ago = now.duration_since(since(text).unwrap());
             assert_eq!((ago.as_secs() + 1) / 3600, hours, "{text}");
         }

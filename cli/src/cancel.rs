@@ -36,7 +36,7 @@ impl Cancel {
             return Ok(out.value(&reply)?);
         }
         out.line(&reply.operation)?;
-        out.talk(&format!("cancelling; next: pgleap watch {}", self.name));
+        out.notice(&format!("cancelling; next: pgleap watch {}", self.name));
         Ok(())
     }
 }

@@ -68,18 +68,21 @@ impl Check {
 
     fn conclude(&self, out: &Out, summary: &CheckSummary) -> Outcome {
         let CheckSummary { ok, notes, warnings, errors, next } = summary;
-        out.talk(&format!(
+        out.notice(&format!(
             "{ok} ok, {}, {}, {}",
             count(*notes, "note", "notes"),
             count(*warnings, "warning", "warnings"),
             count(*errors, "error", "errors")
         ));
         if *errors > 0 {
-            out.talk(&format!("nothing was changed; fix the errors, then run: pgleap check {}", self.cluster));
+            out.notice(&format!(
+                "nothing was changed; fix the errors, then run: pgleap check {}",
+                self.cluster
+            ));
             return Err(Failure::CheckFailed);
         }
         let plan = format!("pgleap plan {}", self.cluster);
-        out.talk(&format!("next: {}", if next.is_empty() { &plan } else { next }));
+        out.notice(&format!("next: {}", if next.is_empty() { &plan } else { next }));
         Ok(())
     }
 }

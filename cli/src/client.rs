@@ -59,13 +59,13 @@ impl Connection {
 
     async fn leading(&self, addresses: Vec<String>) -> Result<Leading, Failure> {
         let identity = self.identity()?;
-        if let Some(left) = identity.ends_soon() {
+        if let Some(left) = identity.expires_soon() {
             let (dir, left) = (self.tls_dir(), format::seconds(left.as_secs_f64()));
             let text = format!(
                 "warning: the certificate in \"{}\" expires in {left}\nhint: Renew it with \"pgleap pki issue\".",
                 dir.display()
             );
-            Out::new(false).talk(&text);
+            Out::new(false).notice(&text);
         }
         // Load renewed certificates: `watch` and `events --follow` may run for days.
         identity.watch();

@@ -64,7 +64,11 @@ impl Connection {
         let text = if path.exists() { text_file::read(&path)? } else { String::new() };
         let file = toml::from_str(&text).map_err(|error| {
             let error = error.to_string();
-            Diagnostic::unspecified(format!("could not parse file \"{}\": {}", path.display(), error.trim_end()))
+            Diagnostic::unspecified(format!(
+                "could not parse file \"{}\": {}",
+                path.display(),
+                error.trim_end()
+            ))
         })?;
         choose(self, environment, file, &home()).map_err(|error| error.context(path.display()).into())
     }
@@ -94,7 +98,8 @@ fn choose(
         })
     };
     let explicit = options.context.as_ref().map(named).transpose()?.unwrap_or_default();
-    let fallback = environment.context.as_ref().or(file.context.as_ref()).filter(|_| options.context.is_none());
+    let fallback =
+        environment.context.as_ref().or(file.context.as_ref()).filter(|_| options.context.is_none());
     let fallback = fallback.map(named).transpose()?.unwrap_or_default();
     let tls_dir = |context: Context| context.tls_dir.map(|dir| from_home(dir, home));
     Ok(Connection {
@@ -102,7 +107,11 @@ fn choose(
             .or_else(|| explicit.coordinator.clone())
             .or(environment.coordinator)
             .or_else(|| fallback.coordinator.clone()),
-        tls_dir: options.tls_dir.or_else(|| tls_dir(explicit)).or(environment.tls_dir).or_else(|| tls_dir(fallback)),
+        tls_dir: options
+            .tls_dir
+            .or_else(|| tls_dir(explicit))
+            .or(environment.tls_dir)
+            .or_else(|| tls_dir(fallback)),
         context: options.context,
     })
 }
@@ -119,7 +128,10 @@ mod tests {
     const FILE: &str = "context = 'staging'\n[contexts.production]\ncoordinator = 'c1,c2'\ntls_dir = '~/production'\n\
                         [contexts.staging]\ncoordinator = 's1'\n";
 
-    fn resolve(options: [Option<&str>; 3], environment: [Option<&str>; 3]) -> Result<(String, String), Diagnostic> {
+    fn resolve(
+        options: [Option<&str>; 3],
+        environment: [Option<&str>; 3],
+    ) -> Result<(String, String), Diagnostic> {
         let [coordinator, tls_dir, context] = options.map(|value| value.map(str::to_owned));
         let options = Connection { coordinator, tls_dir: tls_dir.map(PathBuf::from), context };
         let [coordinator, tls_dir, context] = environment.map(|value| value.map(str::to_owned));
@@ -135,7 +147,10 @@ mod tests {
         let (none, variables) = ([None; 3], [Some("e1"), Some("/env"), None]);
         assert_eq!(resolve(none, none), is("s1", ""));
         assert_eq!(resolve(none, variables), is("e1", "/env"));
-        assert_eq!(resolve([None, None, Some("production")], variables), is("c1,c2", "/home/alice/production"));
+        assert_eq!(
+            resolve([None, None, Some("production")], variables),
+            is("c1,c2", "/home/alice/production")
+        );
         assert_eq!(resolve([Some("t1"), None, Some("production")], none), is("t1", "/home/alice/production"));
         assert_eq!(resolve(none, [None, None, Some("production")]), is("c1,c2", "/home/alice/production"));
     }

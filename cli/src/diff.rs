@@ -17,7 +17,11 @@ pub struct Diff {
 const CLASSES: [(&str, Tone, &str); 4] = [
     ("missing", Tone::Bad, "Not replicated: changed on the publisher and missing on the subscriber"),
     ("unexplained", Tone::Warn, "Unexplained: it is unknown which cluster was changed"),
-    ("closes-way-back", Tone::Warn, "Maintenance that prevents rollback once an incompatible value is written"),
+    (
+        "closes-way-back",
+        Tone::Warn,
+        "Maintenance that prevents rollback once an incompatible value is written",
+    ),
     ("maintenance", Tone::Good, "Maintenance: no action is needed"),
 ];
 
@@ -51,7 +55,8 @@ fn render(reply: &DiffReply, out: &Out) -> Vec<String> {
         lines.push(format!("Cannot determine which cluster was changed: {}.", reply.unexplained));
     }
     for (class, tone, title) in CLASSES {
-        let mut differences = reply.differences.iter().filter(|difference| difference.class == class).peekable();
+        let mut differences =
+            reply.differences.iter().filter(|difference| difference.class == class).peekable();
         if differences.peek().is_some() {
             lines.extend([String::new(), out.paint(tone, title)]);
         }

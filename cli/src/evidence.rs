@@ -26,7 +26,7 @@ impl Evidence {
                 }
             }
             if reply.hosts.iter().all(|host| host.lines.is_empty()) {
-                out.talk("no row data: \"pgleap status\" and \"pgleap events\" omit nothing");
+                out.notice("no row data: \"pgleap status\" and \"pgleap events\" omit nothing");
             }
         }
         let missing: Vec<String> = reply

@@ -98,7 +98,7 @@ fn search(out: &Out, query: &str) -> Entries {
     };
     let former = FORMER_TERMS.iter().find(|(former, _)| former.eq_ignore_ascii_case(query));
     if let Some((former, term)) = former {
-        out.talk(&format!("\"{former}\" is a term of earlier releases; searching for \"{term}\""));
+        out.notice(&format!("\"{former}\" is a term of earlier releases; searching for \"{term}\""));
     }
     let wanted = words(former.map_or(query, |(_, term)| term));
     entries_where(|table, entry| {
@@ -122,7 +122,8 @@ fn checks<'e>(entry: &'e Entry, query: &str) -> Vec<(&'e str, &'static str, &'st
 
 fn to_json(table: &Table, entry: &Entry, query: &str) -> Value {
     let checks = checks(entry, query).into_iter();
-    let checks = checks.map(|(name, verifies, hint)| json!({ "name": name, "verifies": verifies, "do": hint }));
+    let checks =
+        checks.map(|(name, verifies, hint)| json!({ "name": name, "verifies": verifies, "do": hint }));
     json!({
         "code": entry.code,
         "why": entry.why,
@@ -147,7 +148,10 @@ fn render(out: &Out, table: &Table, entry: &Entry, query: &str) -> String {
         for (name, verifies, hint) in checks {
             let name = out.paint(Tone::Strong, name);
             let check = if verifies.is_empty() { name } else { format!("{name}: {}", plain(verifies)) };
-            rows.extend([("check", check), ("hint", plain(if hint.is_empty() { &entry.cure } else { hint }))]);
+            rows.extend([
+                ("check", check),
+                ("hint", plain(if hint.is_empty() { &entry.cure } else { hint })),
+            ]);
         }
     } else {
         rows.extend([("check", entry.checks.concat()), ("hint", plain(&entry.cure))]);

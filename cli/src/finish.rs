@@ -46,7 +46,7 @@ impl Finish {
             stay_on: self.stay_on.unwrap_or_default(),
         };
         let reply = client.finish(request).await?.into_inner();
-        out.talk(&outcome);
+        out.notice(&outcome);
         if !self.no_wait {
             return watch::follow(connection, out, &reply.operation, true).await;
         }
@@ -54,7 +54,7 @@ impl Finish {
             return Ok(out.value(&reply)?);
         }
         out.line(&reply.operation)?;
-        out.talk(&format!("finishing; next: pgleap watch {}", self.name));
+        out.notice(&format!("finishing; next: pgleap watch {}", self.name));
         Ok(())
     }
 }

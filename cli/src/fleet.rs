@@ -56,7 +56,7 @@ async fn apply(connection: &Connection, out: &mut Out, file: &Path) -> Outcome {
     for change in &reply.changes {
         out.line(change)?;
     }
-    out.talk(&format!("applied fleet file \"{}\" (generation {})", file.display(), reply.generation));
+    out.notice(&format!("applied fleet file \"{}\" (generation {})", file.display(), reply.generation));
     Ok(())
 }
 
@@ -70,7 +70,10 @@ async fn dry_run(connection: &Connection, out: &mut Out, file: &Path) -> Outcome
     let changes = match active.await {
         Ok(reply) => diff(&parse(&reply.toml, "the active fleet file").unwrap_or_default(), &spec),
         Err(Failure::Refused(error) | Failure::Unreachable(error)) => {
-            out.talk(&format!("{} is valid; could not compare it with the active file: {error}", file.display()));
+            out.notice(&format!(
+                "{} is valid; could not compare it with the active file: {error}",
+                file.display()
+            ));
             return Ok(());
         }
         Err(other) => return Err(other),
@@ -82,7 +85,7 @@ async fn dry_run(connection: &Connection, out: &mut Out, file: &Path) -> Outcome
         out.line(change)?;
     }
     let changed = if changes.is_empty() { "changes nothing" } else { "would make these changes" };
-    out.talk(&format!("{} is valid and {changed}; next: pgleap fleet apply {0}", file.display()));
+    out.notice(&format!("{} is valid and {changed}; next: pgleap fleet apply {0}", file.display()));
     Ok(())
 }
 
@@ -92,12 +95,12 @@ async fn show(connection: &Connection, out: &mut Out) -> Outcome {
         return Ok(out.value(&reply)?);
     }
     if reply.generation == 0 {
-        out.talk("no fleet file has been applied; next: pgleap fleet apply FILE");
+        out.notice("no fleet file has been applied; next: pgleap fleet apply FILE");
         return Ok(());
     }
     out.line(reply.toml.trim_end())?;
-    out.talk("");
-    out.talk(&format!(
+    out.notice("");
+    out.notice(&format!(
         "generation {}, applied {} by {}",
         reply.generation, reply.applied_at, reply.applied_by
     ));
@@ -107,7 +110,7 @@ async fn show(connection: &Connection, out: &mut Out) -> Outcome {
         } else {
             out.paint(Tone::Bad, &agent.error)
         };
-        out.talk(&format!("agent {} at {}: {state}", agent.host, agent.address));
+        out.notice(&format!("agent {} at {}: {state}", agent.host, agent.address));
     }
     Ok(())
 }

@@ -26,9 +26,12 @@ impl Hold {
         }
         out.line(&reply.name)?;
         for note in &reply.notes {
-            out.talk(&format!("note: {note}"));
+            out.notice(&format!("note: {note}"));
         }
-        out.talk(&format!("on hold; clients and replication are not paused; next: pgleap proceed {}", self.name));
+        out.notice(&format!(
+            "on hold; clients and replication are not paused; next: pgleap proceed {}",
+            self.name
+        ));
         Ok(())
     }
 }
@@ -48,7 +51,7 @@ impl Proceed {
             return Ok(out.value(&reply)?);
         }
         out.line(&reply.name)?;
-        out.talk(&format!("resumed; next: pgleap watch {}", self.name));
+        out.notice(&format!("resumed; next: pgleap watch {}", self.name));
         Ok(())
     }
 }

@@ -65,7 +65,8 @@ impl Import {
                 first
             }
             None => Some(self.source.parse().map_err(|error: pgleap_common::patroni::AddressError| {
-                Diagnostic::unspecified(error.to_string()).with_detail("There is no file with that name either.")
+                Diagnostic::unspecified(error.to_string())
+                    .with_detail("There is no file with that name either.")
             })?),
         };
         let access = self.access(sources.config.as_ref())?;
@@ -84,9 +85,11 @@ impl Import {
         let source = if imported.without_patroni { "PostgreSQL" } else { &self.source };
         out.line(toml(imported, source).trim_end())?;
         for note in &imported.notes {
-            out.talk(&format!("note: {note}"));
+            out.notice(&format!("note: {note}"));
         }
-        out.talk("next: review the output, add [fleet] and the new cluster, then run \"pgleap fleet apply FILE\"");
+        out.notice(
+            "next: review the output, add [fleet] and the new cluster, then run \"pgleap fleet apply FILE\"",
+        );
         Ok(())
     }
 
@@ -154,7 +157,9 @@ impl Import {
         };
         match rest.get::<Value>("/config").await {
             Ok(dynamic) => sources.dynamic = Some(dynamic),
-            Err(error) => drop(sources.unreachable.insert("(dynamic configuration)".into(), error.to_string())),
+            Err(error) => {
+                drop(sources.unreachable.insert("(dynamic configuration)".into(), error.to_string()))
+            }
         }
         sources.cluster = Some(cluster.clone());
         let requests = cluster.members.iter().map(|member| async {

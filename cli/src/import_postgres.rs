@@ -28,8 +28,8 @@ const SERVER_INFO_SQL: &str = "SELECT json_build_object('version', current_setti
     'replicas', (SELECT coalesce(json_agg(json_build_object('name', application_name, 'address', host(client_addr), \
                                                             'user', usename) ORDER BY application_name), '[]') \
                  FROM pg_stat_replication WHERE state IN ('streaming', 'catchup')))";
-                 /// How psql's verbose errors show SQLSTATE `insufficient_privilege`.
-                 const INSUFFICIENT_PRIVILEGE: &str = " 42501: ";
+/// How psql's verbose errors show SQLSTATE `insufficient_privilege`.
+const INSUFFICIENT_PRIVILEGE: &str = " 42501: ";
 
 #[derive(Debug, Default, Deserialize)]
 struct ServerInfo {
@@ -59,14 +59,27 @@ struct Replica {
 
 /// Queries the primary.
 pub(super) async fn query(source: &str) -> Result<ImportedCluster, Failure> {
-    let failed = |cause: &dyn std::fmt::Display| Diagnostic::unspecified(format!("could not query PostgreSQL: {cause}"));
+    let failed = |cause: &dyn std::fmt::Display| {
+        Diagnostic::unspecified(format!("could not query PostgreSQL: {cause}"))
+    };
     let psql = tokio::process::Command::new("psql")
-        .args(["-XAtqw", "-v", "ON_ERROR_STOP=1", "-v", "VERBOSITY=verbose", "-c", SERVER_INFO_SQL, "-d", source])
+        .args([
+            "-XAtqw",
+            "-v",
+            "ON_ERROR_STOP=1",
+            "-v",
+            "VERBOSITY=verbose",
+            "-c",
+            SERVER_INFO_SQL,
+            "-d",
+            source,
+        ])
         .env("PGCONNECT_TIMEOUT", "10")
         .stdin(Stdio::null())
         .output();
     let output = psql.await.map_err(|error| {
-        Diagnostic::unspecified(format!("could not run psql: {error}")).with_hint("Install the PostgreSQL client.")
+        Diagnostic::unspecified(format!("could not run psql: {error}"))
+            .with_hint("Install the PostgreSQL client.")
     })?;
     if !output.status.success() {
         let stderr = String::from_utf8_lossy(&output.stderr);
@@ -160,7 +173,8 @@ mod tests {
             "socket_dirs": "/var/run/postgresql", "superuser": "postgres", "bin_dir": "/usr/lib/postgresql/15/bin",
             "replicas": [{"name": "walreceiver", "address": "10.0.0.2", "user": "repl"}],
         });
-        let text = pgleap_core::patroni::toml(&describe(serde_json::from_value(info).unwrap(), "db1"), "psql");
+        let text =
+            pgleap_core::patroni::toml(&describe(serde_json::from_value(info).unwrap(), "db1"), "psql");
         for line in [
             "name = \"main\"",
             "version = 15",
@@ -197,7 +211,8 @@ mod tests {
         let old = import(&["repl"]).unwrap().clusters.remove(0).old;
         assert_eq!((old.nodes[0].name.as_str(), old.replication.user.as_str()), ("127-0-0-1", "repl"));
         for roles in [[].as_slice(), &["a", "b"]] {
-            let keys: Vec<String> = import(roles).unwrap_err().faults.into_iter().map(|fault| fault.key).collect();
+            let keys: Vec<String> =
+                import(roles).unwrap_err().faults.into_iter().map(|fault| fault.key).collect();
             assert_eq!(keys, ["cluster.old.replication"]);
         }
     }

@@ -53,12 +53,12 @@ use std::process::ExitCode;
 
 use clap::{Args, FromArgMatches, Parser, Subcommand};
 
-use pgleap_core::codes::{self, Occasion};
-use pgleap_proto::{Code, Diagnostic};
-use pgleap_core::format;
 use context::Environment;
 use output::Out;
+use pgleap_core::codes::{self, Occasion};
+use pgleap_core::format;
 use pgleap_proto::traffic::Side;
+use pgleap_proto::{Code, Diagnostic};
 
 /// Why a subcommand did not succeed. Each reason has an exit code, listed in `--help`.
 #[derive(Debug)]
@@ -98,7 +98,8 @@ impl From<Diagnostic> for Failure {
 
 impl From<tonic::Status> for Failure {
     fn from(status: tonic::Status) -> Self {
-        let error = Diagnostic::from_status(&status).unwrap_or_else(|| Diagnostic::or_text(None, status.message()));
+        let error =
+            Diagnostic::from_status(&status).unwrap_or_else(|| Diagnostic::or_text(None, status.message()));
         if status.code() != tonic::Code::Unavailable {
             return Failure::Refused(error);
         }
@@ -324,7 +325,11 @@ async fn execute(cli: Cli, subcommand: &str, version: &str) -> ExitCode {
     let connection = match &cli.command {
         Command::Serve(_) => Ok(cli.connection.for_service(environment)),
         // These need no coordinator.
-        Command::Pki(_) | Command::Explain(_) | Command::Completions(_) | Command::Manual(_) | Command::Version => Ok(cli.connection),
+        Command::Pki(_)
+        | Command::Explain(_)
+        | Command::Completions(_)
+        | Command::Manual(_)
+        | Command::Version => Ok(cli.connection),
         _ => cli.connection.resolved(environment),
     };
     let outcome = match connection {

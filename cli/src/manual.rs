@@ -18,7 +18,11 @@ impl Manual {
         let written = std::fs::create_dir_all(&self.dir)
             .and_then(|()| clap_mangen::generate_to(Cli::command(), &self.dir));
         written.map_err(|error| {
-            Diagnostic::unspecified(format!("could not write man pages to \"{}\": {error}", self.dir.display())).into()
+            Diagnostic::unspecified(format!(
+                "could not write man pages to \"{}\": {error}",
+                self.dir.display()
+            ))
+            .into()
         })
     }
 }

@@ -61,8 +61,7 @@ impl Members {
             }
             Command::Remove { member } => {
                 let request = RemoveRequest { member, request_id: request_id() };
-                let next =
-                    format!("member {member} was removed; stop it and empty its data directory");
+                let next = format!("member {member} was removed; stop it and empty its data directory");
                 (client.remove(request).await?.into_inner(), next)
             }
             Command::Transfer { to } => {
@@ -71,7 +70,7 @@ impl Members {
             }
         };
         print_members(out, &reply)?;
-        out.talk(&next);
+        out.notice(&next);
         Ok(())
     }
 }
@@ -145,7 +144,9 @@ pub(super) fn summary(out: &Out, status: Option<&CoordinatorStatus>) -> Option<S
     let others = status.members.iter().filter(|member| member.id != status.leader);
     let others: Vec<String> = others
         .map(|member| match member.seconds_since_contact {
-            seconds if (0.0..CONTACT_TIMEOUT_SECONDS).contains(&seconds) => format!("{} {}", member.id, member.role),
+            seconds if (0.0..CONTACT_TIMEOUT_SECONDS).contains(&seconds) => {
+                format!("{} {}", member.id, member.role)
+            }
             ..0.0 => out.paint(Tone::Warn, &format!("{} {} (never in contact)", member.id, member.role)),
             seconds => {
                 out.paint(Tone::Warn, &format!("{} (no contact for {})", member.id, format::seconds(seconds)))

@@ -103,7 +103,7 @@ impl Out {
     }
 
     /// Prints a notice to stderr.
-    pub fn talk(&self, text: &str) {
+    pub fn notice(&self, text: &str) {
         // A closed stderr must not terminate a subcommand during an operation.
         let _ = writeln!(io::stderr().lock(), "{text}");
     }
@@ -111,12 +111,13 @@ impl Out {
     /// Prompts for confirmation of `action`. Any answer other than yes is a refusal. Without a terminal, the
     /// action proceeds unless it is irreversible.
     pub(super) fn confirm(&self, action: &str, effect: &str, irreversible: bool) -> Result<(), Failure> {
-        let unconfirmed = Diagnostic::new(Code::ConfirmationRequired, format!("cannot {action} without confirmation"));
+        let unconfirmed =
+            Diagnostic::new(Code::ConfirmationRequired, format!("cannot {action} without confirmation"));
         if !io::stdin().is_terminal() {
             let error = unconfirmed.with_detail(effect).with_hint("Use --yes to confirm.");
             return if irreversible { Err(error.into()) } else { Ok(()) };
         }
-        self.talk(&format!("{effect}\nDo you want to {action}? [y/N]"));
+        self.notice(&format!("{effect}\nDo you want to {action}? [y/N]"));
         let mut answer = String::new();
         io::stdin().lock().read_line(&mut answer)?;
         match answer.trim() {
@@ -129,12 +130,14 @@ impl Out {
     pub fn error(&mut self, error: &Diagnostic, code: &str) {
         if self.json {
             let (message, Diagnostic { detail, hint, .. }) = (error.to_string(), error);
-            let error = serde_json::json!({ "code": code, "message": message, "detail": detail, "hint": hint });
+            let error =
+                serde_json::json!({ "code": code, "message": message, "detail": detail, "hint": hint });
             // The subcommand has failed already.
             let _ = self.value(&serde_json::json!({ "error": error }));
         }
-        let label = if io::stderr().is_terminal() { self.paint(Tone::Bad, "error:") } else { "error:".to_owned() };
-        self.talk(&format!("{label} {}", error_text(error, code)));
+        let label =
+            if io::stderr().is_terminal() { self.paint(Tone::Bad, "error:") } else { "error:".to_owned() };
+        self.notice(&format!("{label} {}", error_text(error, code)));
     }
 
     /// Prints text, wrapped between words on a terminal.
@@ -178,7 +181,8 @@ mod tests {
 
         let mut out = Out::captured(true);
         out.error(&error, "PGL-2101");
-        let expected = serde_json::json!({ "code": "PGL-2101", "message": "m. D. H.", "detail": "D.", "hint": "H." });
+        let expected =
+            serde_json::json!({ "code": "PGL-2101", "message": "m. D. H.", "detail": "D.", "hint": "H." });
         assert_eq!(serde_json::from_str::<serde_json::Value>(&out.data()).unwrap()["error"], expected);
     }
 }

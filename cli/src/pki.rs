@@ -67,16 +67,22 @@ impl Pki {
         match self.command {
             Command::Init { dir } => {
                 pki::init(&dir, Timestamp::now()).map_err(refused)?;
-                out.talk(&format!("created a CA in \"{}\"; do not store ca.key on the fleet's hosts", dir.display()));
+                out.notice(&format!(
+                    "created a CA in \"{}\"; do not store ca.key on the fleet's hosts",
+                    dir.display()
+                ));
             }
             Command::Issue { dir, role, name, out: target, days, trust } => {
                 pki::issue(&dir, role, &name, &target, days, &trust, Timestamp::now()).map_err(refused)?;
                 let days = count(days, "day", "days");
-                out.talk(&format!("issued a certificate for {role} {name} in \"{}\", valid for {days}", target.display()));
+                out.notice(&format!(
+                    "issued a certificate for {role} {name} in \"{}\", valid for {days}",
+                    target.display()
+                ));
             }
             Command::Trust { out: target, ca } => {
                 pki::trust(&target, &ca).map_err(refused)?;
-                out.talk(&format!("\"{}\" now trusts {}", target.display(), count(ca.len(), "CA", "CAs")));
+                out.notice(&format!("\"{}\" now trusts {}", target.display(), count(ca.len(), "CA", "CAs")));
             }
         }
         Ok(())

@@ -34,10 +34,13 @@ impl Plan {
         }
         out.line(&render_summary(out, &reply))?;
         if self.summary {
-            out.talk(&format!("next: pgleap start {0}   (for every step: pgleap plan {0})", reply.cluster));
+            out.notice(&format!("next: pgleap start {0}   (for every step: pgleap plan {0})", reply.cluster));
         } else {
             out.line(&render_steps(out, &reply))?;
-            out.talk(&format!("next: pgleap start {0}   (for an overview: pgleap plan {0} --summary)", reply.cluster));
+            out.notice(&format!(
+                "next: pgleap start {0}   (for an overview: pgleap plan {0} --summary)",
+                reply.cluster
+            ));
         }
         Ok(())
     }
@@ -75,7 +78,9 @@ fn render_summary(out: &Out, plan: &PlanReply) -> String {
         lines.push(format!("  {phase:<9} {size:>8}  {:<48}  {hosts}", purpose(phase, plan)));
     }
     if plan.steps.iter().all(|step| step.undoable) {
-        lines.push("  every step can be undone; clients stay on the old cluster until the switchover".to_owned());
+        lines.push(
+            "  every step can be undone; clients stay on the old cluster until the switchover".to_owned(),
+        );
     }
     for (number, step) in (1..).zip(&plan.steps).filter(|(_, step)| !step.undoable) {
         lines.push(out.paint(Tone::Warn, &format!("  step {number} cannot be undone: {}", step.title)));
@@ -139,7 +144,9 @@ mod tests {
         let steps = vec![step("seed", "n2", true), step("seed", "n1", true), step("retire", "o1", false)];
         let plan = PlanReply { cluster: "ledger".into(), old_major: 15, new_major: 18, steps };
         let summary = render_summary(&Out::captured(false), &plan);
-        let [title, seed, retire, warning] = summary.lines().collect::<Vec<_>>()[..] else { panic!("{summary}") };
+        let [title, seed, retire, warning] = summary.lines().collect::<Vec<_>>()[..] else {
+            panic!("{summary}")
+        };
         assert_eq!(title, "ledger  15 → 18, 3 steps");
         assert!(seed.contains("2 steps") && seed.ends_with("on n1, n2"), "{seed}");
         assert!(retire.contains("1 step ") && retire.contains("--decommission"), "{retire}");

@@ -78,7 +78,7 @@ impl Rehearse {
         }
         let request = StartRequest { cluster: cluster.clone(), request_id: request_id(), accept_warnings };
         let operation = connection.open().await?.start(request).await?.into_inner().operation;
-        out.talk(&format!(
+        out.notice(&format!(
             "started operation {operation}; it continues if this command is interrupted; to undo it: pgleap cancel {operation}"
         ));
         let mut report = Report { operation: operation.clone(), ..Report::default() };
@@ -98,7 +98,12 @@ impl Rehearse {
                 Err(status) => report.statements_refused = status.message().to_owned(),
             }
             if report.status.traffic.is_some() {
-                let request = TrySwitchoverRequest { name: operation.clone(), to: Side::New.into(), accept, list_blockers: false };
+                let request = TrySwitchoverRequest {
+                    name: operation.clone(),
+                    to: Side::New.into(),
+                    accept,
+                    list_blockers: false,
+                };
                 match client.try_switchover(request).await {
                     Ok(reply) => report.switchover = Some(reply.into_inner()),
                     Err(status) => report.switchover_refused = status.message().to_owned(),
@@ -115,7 +120,7 @@ impl Rehearse {
                 out.line(&line)?;
             }
         }
-        out.talk(&match (is_kept, &outcome) {
+        out.notice(&match (is_kept, &outcome) {
             (true, _) => format!(
                 "the operation was not undone; inspect it with \"pgleap status {operation}\", then run: pgleap cancel {operation}"
             ),
@@ -169,7 +174,9 @@ fn render(report: &Report, out: &Out) -> Vec<String> {
             Some(code) => {
                 out.paint(Tone::Bad, &format!("  the command failed with exit code {code} after {seconds}"))
             }
-            None => out.paint(Tone::Bad, &format!("  the command was terminated by a signal after {seconds}")),
+            None => {
+                out.paint(Tone::Bad, &format!("  the command was terminated by a signal after {seconds}"))
+            }
         });
     }
     lines.push(String::new());

@@ -40,16 +40,18 @@ fn first_standby(file: &str, cluster: &str) -> Result<Endpoint, Diagnostic> {
         Diagnostic::new(Code::ClusterNotInFleet, format!("cluster \"{cluster}\" is not in the fleet file"))
     })?;
     let standby = spec.new.nodes.get(1).ok_or_else(|| {
-        Diagnostic::unspecified(format!("cannot use --run because the new cluster of \"{cluster}\" has no standby"))
-            .with_detail("The new primary rejects client connections until it accepts writes.")
-            .with_hint("Use --sql, which needs no standby.")
+        Diagnostic::unspecified(format!(
+            "cannot use --run because the new cluster of \"{cluster}\" has no standby"
+        ))
+        .with_detail("The new primary rejects client connections until it accepts writes.")
+        .with_hint("Use --sql, which needs no standby.")
     })?;
     Ok(Endpoint { host: standby.address.clone(), port: standby.port })
 }
 
 /// Runs the command in a shell. Its output goes to stderr, because stdout is reserved for the report.
 pub(super) async fn run(out: &mut Out, command: &str, at: &Endpoint) -> CommandResult {
-    out.talk(&format!("running \"{command}\" with PGHOST={} and PGPORT={}", at.host, at.port));
+    out.notice(&format!("running \"{command}\" with PGHOST={} and PGPORT={}", at.host, at.port));
     let started = Instant::now();
     let mut shell = tokio::process::Command::new("sh");
     shell.args(["-c", command]).env("PGHOST", &at.host).env("PGPORT", at.port.to_string());
@@ -57,7 +59,7 @@ pub(super) async fn run(out: &mut Out, command: &str, at: &Endpoint) -> CommandR
     let code = match shell.status().await {
         Ok(status) => status.code(),
         Err(error) => {
-            out.talk(&format!("could not start the command: {error}"));
+            out.notice(&format!("could not start the command: {error}"));
             Some(NOT_STARTED)
         }
     };

@@ -25,10 +25,13 @@ impl Retry {
             return Ok(out.value(&reply)?);
         }
         for CarriedRows { database, table, rows } in &reply.carried {
-            out.talk(&format!("copied {} of table {table} in database \"{database}\"", count(*rows, "row", "rows")));
+            out.notice(&format!(
+                "copied {} of table {table} in database \"{database}\"",
+                count(*rows, "row", "rows")
+            ));
         }
         out.line(&reply.operation)?;
-        out.talk(&format!("retrying; next: pgleap watch {}", self.name));
+        out.notice(&format!("retrying; next: pgleap watch {}", self.name));
         Ok(())
     }
 }

@@ -48,7 +48,9 @@ fn pieces(mut rest: &str) -> impl Iterator<Item = &str> {
     std::iter::from_fn(move || {
         let plain = strip_ansi_codes(rest);
         let plain = plain.trim_start_matches('(');
-        let is_quoted_command = COMMANDS.iter().any(|command| plain.strip_prefix('"').is_some_and(|inner| inner.starts_with(command)));
+        let is_quoted_command = COMMANDS
+            .iter()
+            .any(|command| plain.strip_prefix('"').is_some_and(|inner| inner.starts_with(command)));
         let whole = if plain.starts_with('`') {
             rest.match_indices('`').nth(1).map_or(0, |(at, _)| at)
         } else if is_quoted_command {

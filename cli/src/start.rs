@@ -45,11 +45,11 @@ impl Start {
         }
         out.line(&reply.operation)?;
         if reply.waits_for.is_empty() {
-            out.talk(&format!(
+            out.notice(&format!(
                 "started; next: pgleap watch {cluster}   (to undo: pgleap cancel {cluster})"
             ));
         } else {
-            out.talk(&format!(
+            out.notice(&format!(
                 "queued: {}; it starts automatically; next: pgleap watch {cluster}   (to cancel: pgleap cancel {cluster})",
                 reply.waits_for
             ));
@@ -73,15 +73,22 @@ impl Start {
         out.line(&rollout)?;
         let waves = operations.iter().map(|operation| operation.wave).max().unwrap_or_default();
         for wave in 1..=waves {
-            let clusters: Vec<&str> =
-                operations.iter().filter(|operation| operation.wave == wave).map(|operation| operation.cluster.as_str()).collect();
-            out.talk(&format!("  wave {wave}: {}: {}", count(clusters.len(), "cluster", "clusters"), clusters.join(" ")));
+            let clusters: Vec<&str> = operations
+                .iter()
+                .filter(|operation| operation.wave == wave)
+                .map(|operation| operation.cluster.as_str())
+                .collect();
+            out.notice(&format!(
+                "  wave {wave}: {}: {}",
+                count(clusters.len(), "cluster", "clusters"),
+                clusters.join(" ")
+            ));
         }
         for skipped in &unready {
             let first = skipped.problems.first().map_or("", String::as_str);
-            out.talk(&out.paint(Tone::Warn, &format!("  skipped: {}: {first}", skipped.cluster)));
+            out.notice(&out.paint(Tone::Warn, &format!("  skipped: {}: {first}", skipped.cluster)));
         }
-        out.talk(&format!(
+        out.notice(&format!(
             "{} automatically; next: pgleap status {rollout}   (to pause: pgleap hold {rollout})",
             count(operations.len(), "operation is queued and starts", "operations are queued and start")
         ));

@@ -87,7 +87,9 @@ pub(super) fn render(reply: &CompareStatementsReply, out: &Out) -> Vec<String> {
         regressed.len(),
         others.len()
     ));
-    for (tone, title, group) in [(Tone::Warn, "more expensive", regressed), (Tone::Dim, "different plan", others)] {
+    for (tone, title, group) in
+        [(Tone::Warn, "more expensive", regressed), (Tone::Dim, "different plan", others)]
+    {
         for statement in group {
             lines.extend([
                 String::new(),
@@ -109,8 +111,12 @@ pub(super) fn render(reply: &CompareStatementsReply, out: &Out) -> Vec<String> {
 }
 
 fn costs(statement: &StatementComparison) -> String {
-    let mut text =
-        format!("estimated cost {:.0} -> {:.0}, {}", statement.cost_before, statement.cost_after, count(statement.calls.round() as u64, "call", "calls"));
+    let mut text = format!(
+        "estimated cost {:.0} -> {:.0}, {}",
+        statement.cost_before,
+        statement.cost_after,
+        count(statement.calls.round() as u64, "call", "calls")
+    );
     for (ms, word) in [(statement.mean_ms_before, "before"), (statement.mean_ms_after, "after")] {
         if ms > 0.0 {
             text.push_str(&format!(", {ms:.1} ms {word}"));
@@ -151,7 +157,11 @@ mod tests {
         let reply = CompareStatementsReply {
             old_major: 15,
             new_major: 18,
-            statements: vec![statement("SELECT  a\nFROM t", true, true), statement("SELECT 1", false, false), refused],
+            statements: vec![
+                statement("SELECT  a\nFROM t", true, true),
+                statement("SELECT 1", false, false),
+                refused,
+            ],
             sql_seconds: 0.0,
         };
         let expected = "\

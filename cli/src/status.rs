@@ -2,7 +2,7 @@
 
 use clap::Args;
 use jiff::{SignedDuration, Timestamp};
-use pgleap_common::tls::ENDS_SOON;
+use pgleap_common::tls::EXPIRY_WARNING_PERIOD;
 use pgleap_common::units::bytes;
 use pgleap_proto::Code;
 use pgleap_proto::fleet::fleet_client::FleetClient;
@@ -12,8 +12,8 @@ use pgleap_proto::states::{OperationState, StepState};
 use super::format;
 use super::output::{Out, Tone};
 use super::{Connection, Failure, Outcome, members, summary, traffic};
-use pgleap_core::codes::{self, Occasion, with_code};
 use pgleap_coordinator::leading::Leading;
+use pgleap_core::codes::{self, Occasion, with_code};
 
 #[derive(Debug, Args)]
 pub struct Status {
@@ -39,7 +39,8 @@ impl Status {
             Err(Failure::Refused(error))
                 if codes::specific(Occasion::Command("status"), &error) == Some(Code::NoOperationStarted) =>
             {
-                let next = out.paint(Tone::Strong, &format!("pgleap check {name}   (then: pgleap start {name})"));
+                let next =
+                    out.paint(Tone::Strong, &format!("pgleap check {name}   (then: pgleap start {name})"));
                 let cluster = out.paint(Tone::Strong, &name);
                 return Ok(out.line(&format!("{cluster}  not started\n  {} {next}", label(out, "next")))?);
             }
@@ -87,7 +88,7 @@ pub(super) fn render(out: &Out, reply: &StatusReply, all_steps: bool) -> String 
 fn certificate(out: &Out, coordinator: &CoordinatorStatus) -> Option<String> {
     let expires: Timestamp = coordinator.certificate_ends.parse().ok()?;
     let left = expires.duration_since(Timestamp::now());
-    let soon = SignedDuration::try_from(ENDS_SOON).is_ok_and(|soon| left < soon);
+    let soon = SignedDuration::try_from(EXPIRY_WARNING_PERIOD).is_ok_and(|soon| left < soon);
     let member = coordinator.member;
     soon.then(|| {
         let left = format::seconds(left.as_secs_f64());
@@ -103,7 +104,9 @@ fn render_operation(out: &Out, operation: &OperationStatus, all_steps: bool, lin
     let tone = match operation.state() {
         Some(OperationState::Stopped) => Tone::Bad,
         Some(OperationState::Queued) => Tone::Dim,
-        Some(OperationState::Cancelling | OperationState::Cancelled | OperationState::Switching) => Tone::Warn,
+        Some(OperationState::Cancelling | OperationState::Cancelled | OperationState::Switching) => {
+            Tone::Warn
+        }
         _ if operation.needs_attention => Tone::Bad,
         _ => Tone::Good,
     };
@@ -149,7 +152,8 @@ fn render_operation(out: &Out, operation: &OperationStatus, all_steps: bool, lin
         ));
     }
     for step in &operation.steps {
-        let in_progress = !matches!(step.state(), Some(StepState::Pending | StepState::Done | StepState::Undone));
+        let in_progress =
+            !matches!(step.state(), Some(StepState::Pending | StepState::Done | StepState::Undone));
         if all_steps || in_progress {
             lines.push(render_step(out, step));
         }
@@ -209,7 +213,8 @@ fn render_problems(out: &Out, operation: &OperationStatus, lines: &mut Vec<Strin
         let checks = operation.deferred_checks.join(", ");
         show("note", None, &format!("checked only by a switchover or dry run: {checks}"));
     }
-    let blocking: Vec<_> = operation.blockers.iter().filter_map(|blocker| blocker.diagnostic.as_ref()).collect();
+    let blocking: Vec<_> =
+        operation.blockers.iter().filter_map(|blocker| blocker.diagnostic.as_ref()).collect();
     for problem in &operation.problems {
         // The first problem that needs attention is already shown as the reason.
         let is_shown = operation.reason.starts_with(&problem.message)

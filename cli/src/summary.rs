@@ -26,7 +26,11 @@ pub(super) fn render(out: &Out, reply: &StatusReply, lines: &mut Vec<String>) {
         0 => String::new(),
         limit => format!(" of at most {limit}"),
     };
-    lines.push(format!("  {} {}{limit} being prepared for switchover", label(out, "active"), summary.working));
+    lines.push(format!(
+        "  {} {}{limit} being prepared for switchover",
+        label(out, "active"),
+        summary.working
+    ));
     for rollout in &summary.rollouts {
         render_rollout(out, rollout, lines);
     }
@@ -61,7 +65,9 @@ fn priority(operation: &OperationStatus) -> u8 {
 fn line(out: &Out, operation: &OperationStatus) -> String {
     let tone = match operation.state() {
         Some(OperationState::Stopped) => Tone::Bad,
-        Some(OperationState::Cancelling | OperationState::Switching | OperationState::Finishing) => Tone::Warn,
+        Some(OperationState::Cancelling | OperationState::Switching | OperationState::Finishing) => {
+            Tone::Warn
+        }
         _ if operation.needs_attention => Tone::Bad,
         _ => Tone::Good,
     };
@@ -137,7 +143,9 @@ fn state_counts(out: &Out, states: &[StateCount]) -> String {
         let text = format!("{} {}", state.count, state.state);
         match state.state() {
             Some(OperationState::Stopped) => out.paint(Tone::Bad, &text),
-            Some(OperationState::Cancelled | OperationState::Cancelling | OperationState::Switching) => out.paint(Tone::Warn, &text),
+            Some(OperationState::Cancelled | OperationState::Cancelling | OperationState::Switching) => {
+                out.paint(Tone::Warn, &text)
+            }
             _ => text,
         }
     };

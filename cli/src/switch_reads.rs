@@ -28,7 +28,7 @@ impl SwitchReads {
             return Ok(out.value(&reply)?);
         }
         out.line(&reply.operation)?;
-        out.talk(&format!(
+        out.notice(&format!(
             "requested {percent}% of reads on the new cluster; for the effective percentage: pgleap status {name}"
         ));
         Ok(())

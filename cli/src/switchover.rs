@@ -3,8 +3,7 @@
 use clap::Args;
 use pgleap_common::units::count;
 use pgleap_proto::fleet::{
-    LastSwitchover, SwitchoverRequest, SwitchoverStatus, TrySwitchoverReply,
-    TrySwitchoverRequest,
+    LastSwitchover, SwitchoverRequest, SwitchoverStatus, TrySwitchoverReply, TrySwitchoverRequest,
 };
 use pgleap_proto::states::SwitchoverStage;
 use pgleap_proto::traffic::Side;
@@ -55,12 +54,16 @@ pub struct Switchover {
 impl Switchover {
     pub(super) async fn run(self, connection: &Connection, out: &mut Out, to: Side) -> Outcome {
         let name = self.name.clone();
-        let outcome =
-            if self.dry_run { self.dry_run(connection, out, to).await } else { self.switch(connection, out, to).await };
+        let outcome = if self.dry_run {
+            self.dry_run(connection, out, to).await
+        } else {
+            self.switch(connection, out, to).await
+        };
         match outcome {
             // Before a switchover, a user who asks for a rollback probably wants to undo the upgrade.
             Err(Failure::Refused(error))
-                if to == Side::Old && (error.is(Code::AlreadySwitched) || error.is(Code::NotReadyForSwitchover)) =>
+                if to == Side::Old
+                    && (error.is(Code::AlreadySwitched) || error.is(Code::NotReadyForSwitchover)) =>
             {
                 let hint = format!(
                     "To undo an upgrade while the old cluster accepts writes, run \"pgleap cancel {name}\"."
@@ -84,7 +87,7 @@ impl Switchover {
                 return Ok(out.value(&reply)?);
             }
             out.line(&reply.operation)?;
-            out.talk(&format!("in progress; next: pgleap watch {}", self.name));
+            out.notice(&format!("in progress; next: pgleap watch {}", self.name));
             return Ok(());
         }
         let last = wait(connection, out, &reply.operation).await?;
@@ -97,7 +100,12 @@ impl Switchover {
     }
 
     async fn dry_run(self, connection: &Connection, out: &mut Out, to: Side) -> Outcome {
-        let request = TrySwitchoverRequest { name: self.name, to: to.into(), accept: self.accept, list_blockers: false };
+        let request = TrySwitchoverRequest {
+            name: self.name,
+            to: to.into(),
+            accept: self.accept,
+            list_blockers: false,
+        };
         let reply = connection.open().await?.try_switchover(request).await?.into_inner();
         if out.json {
             out.value(&reply)?;
@@ -123,7 +131,7 @@ async fn wait(connection: &Connection, out: &mut Out, operation: &str) -> Result
             (Some(current), _) => {
                 let text = progress(&current);
                 if text != shown && !out.json {
-                    out.talk(&text);
+                    out.notice(&text);
                 }
                 shown = text;
             }
@@ -143,7 +151,13 @@ pub(super) fn stage(switchover: &SwitchoverStatus) -> &str {
 }
 
 fn progress(current: &SwitchoverStatus) -> String {
-    let mut text = format!("to the {} cluster: attempt {} of {}, {}", current.to, current.tries, current.most, stage(current));
+    let mut text = format!(
+        "to the {} cluster: attempt {} of {}, {}",
+        current.to,
+        current.tries,
+        current.most,
+        stage(current)
+    );
     if !current.reason.is_empty() {
         text.push_str(&format!("; {}", current.reason));
         text.extend(current.evidence.iter().map(|line| format!("\n    {line}")));
@@ -166,8 +180,10 @@ fn downtime(last: &LastSwitchover) -> String {
 /// The result of a dry run as text.
 pub(super) fn render_dry_run(out: &Out, reply: &TrySwitchoverReply) -> String {
     if !reply.reason.is_empty() {
-        let mut text =
-            out.paint(Tone::Bad, &format!("the switchover would be aborted: {}", with_code(&reply.reason, &reply.code)));
+        let mut text = out.paint(
+            Tone::Bad,
+            &format!("the switchover would be aborted: {}", with_code(&reply.reason, &reply.code)),
+        );
         text.extend(reply.evidence.iter().chain(&reply.notes).map(|line| format!("\n    {line}")));
         return text;
     }

@@ -18,8 +18,8 @@ use pgleap_proto::{Code, Diagnostic};
 
 use super::output::Out;
 use super::{Cli, Failure, Outcome, run};
-use pgleap_coordinator::testing::fixture::{Fixture, Serving, WAVES, fixture, held_up};
 use pgleap_coordinator::testing::Behaviour;
+use pgleap_coordinator::testing::fixture::{Fixture, Serving, WAVES, fixture, held_up};
 
 /// A user with a certificate.
 struct User {
@@ -93,18 +93,16 @@ impl User {
 #[test]
 fn invalid_usage_is_rejected() {
     Cli::command().debug_assert();
-    for wrong in
-        [
-            vec!["start"],
-            vec!["start", "--all", "ledger"],
-            vec!["hold"],
-            vec!["status", "--brief", "--steps"],
-            vec!["status", "-o", "yaml"],
-            vec!["switch-reads", "ledger"],
-            vec!["switch-reads", "ledger", "101%"],
-            vec!["switch-reads", "ledger", "10", "--percent", "20"],
-        ]
-    {
+    for wrong in [
+        vec!["start"],
+        vec!["start", "--all", "ledger"],
+        vec!["hold"],
+        vec!["status", "--brief", "--steps"],
+        vec!["status", "-o", "yaml"],
+        vec!["switch-reads", "ledger"],
+        vec!["switch-reads", "ledger", "101%"],
+        vec!["switch-reads", "ledger", "10", "--percent", "20"],
+    ] {
         let line = std::iter::once("pgleap").chain(wrong.iter().copied());
         assert!(Cli::try_parse_from(line).is_err(), "{wrong:?}");
     }
@@ -170,7 +168,10 @@ async fn familiar_spellings_work_through_an_upgrade() {
     assert!(alice.refused("status ledger --json").await.is(Code::NoOperationStarted));
     assert!(alice.refused("status ledgre").await.is(Code::NoSuchOperation));
     let summary = alice.stdout("plan ledger --summary").await;
-    assert!(summary.lines().count() < 20 && alice.stdout("plan ledger").await.starts_with(&summary), "{summary}");
+    assert!(
+        summary.lines().count() < 20 && alice.stdout("plan ledger").await.starts_with(&summary),
+        "{summary}"
+    );
 
     alice.run("upgrade ledger --accept-warnings").await.unwrap();
     alice.run("watch ledger --until-idle").await.unwrap();
@@ -273,7 +274,10 @@ async fn diff_fails_only_for_unreplicated_schema_changes() {
     old.defines(State::Now, table("integer", 4));
     new.defines(State::Now, table("bigint", 8));
     let unknown = alice.run("diff ledger").await;
-    assert!(matches!(unknown, Err(Failure::NeedsAttention)), "the origin of the change is unknown: {unknown:?}");
+    assert!(
+        matches!(unknown, Err(Failure::NeedsAttention)),
+        "the origin of the change is unknown: {unknown:?}"
+    );
     for time in [State::OldAtConversion, State::NewAtConversion] {
         new.defines(time, table("integer", 4));
     }
@@ -353,8 +357,13 @@ fn status_screen() {
         next: next.into(),
         ..OperationStatus::default()
     };
-    let progress =
-        |done, total, unit: &str| Progress { done, total, unit: unit.into(), message: "base".into() };
+    let progress = |done, total, unit: &str| Progress {
+        done,
+        total,
+        unit: unit.into(),
+        message: "base".into(),
+        diagnostic: None,
+    };
     let running = OperationStatus {
         steps: vec![
             step("Publish all tables of every database of o1", "o1", "done", 0.3),
@@ -456,9 +465,8 @@ fn status_screen() {
         steps: vec![step("Publish all tables of every database of o1", "o1", "undone", 0.3)],
         phases: vec![phase("check", 4.1, true)],
         lag: vec![LagStatus { database: "app".into(), bytes: -1, active: false }],
-        over:
-            "PostgreSQL 18 serves on n1 and n2; the old cluster (PostgreSQL 15) is permanently fenced"
-                .into(),
+        over: "PostgreSQL 18 serves on n1 and n2; the old cluster (PostgreSQL 15) is permanently fenced"
+            .into(),
         left: vec![
             "backups and archive: set up its own".into(),
             "the old servers, o1 and o2, still run: stop them".into(),

@@ -26,13 +26,24 @@ pub(super) fn render(out: &Out, traffic: &TrafficStatus, lines: &mut Vec<String>
     for balancer in &traffic.balancers {
         lines.push(format!("  {} {}", label(out, "reads"), reads(out, traffic.reads, balancer)));
     }
-    lines.extend(traffic.nodes.iter().map(|status| format!("  {} {}", label(out, "node"), node(out, status))));
     lines
-        .extend(traffic.comparisons.iter().map(|result| format!("  {} {}", label(out, "rows"), rows(out, result))));
+        .extend(traffic.nodes.iter().map(|status| format!("  {} {}", label(out, "node"), node(out, status))));
+    lines.extend(
+        traffic.comparisons.iter().map(|result| format!("  {} {}", label(out, "rows"), rows(out, result))),
+    );
     if let Some(current) = &traffic.switchover {
-        let text = format!("to the {} cluster by {}: attempt {} of {}, {}", current.to, current.by, current.tries, current.most, stage(current));
+        let text = format!(
+            "to the {} cluster by {}: attempt {} of {}, {}",
+            current.to,
+            current.by,
+            current.tries,
+            current.most,
+            stage(current)
+        );
         lines.push(format!("  {} {}", label(out, "switch"), out.paint(Tone::Warn, &text)));
-        lines.extend(current.waiting.iter().map(|cause| format!("           {}", out.paint(Tone::Warn, cause))));
+        lines.extend(
+            current.waiting.iter().map(|cause| format!("           {}", out.paint(Tone::Warn, cause))),
+        );
         lines.extend(
             format::held_clients(&current.clients).map(|text| format!("  {} {text}", label(out, "clients"))),
         );

@@ -98,7 +98,7 @@ pub(super) async fn show(
                 let text = estimator.text(&progress);
                 if !out.terminal && estimator.last_printed.elapsed() >= PROGRESS_INTERVAL {
                     estimator.last_printed = Instant::now();
-                    out.talk(&text);
+                    out.notice(&text);
                 }
                 spinner.set_message(text);
             }
@@ -125,8 +125,8 @@ pub(super) async fn show(
         return Err(error.with_hint("Run the command again.").into());
     }
     if is_different {
-        out.talk(&format!("to see the keys of rows that differ: pgleap evidence {name}"));
-        out.talk(&format!("to copy a table again: pgleap resync {name} --tables TABLE"));
+        out.notice(&format!("to see the keys of rows that differ: pgleap evidence {name}"));
+        out.notice(&format!("to copy a table again: pgleap resync {name} --tables TABLE"));
         return Err(Failure::NeedsAttention);
     }
     Ok(())
@@ -135,7 +135,7 @@ pub(super) async fn show(
 impl Estimator {
     /// `1200 of 6000 rows, 12.0 s left: …`
     fn text(&mut self, progress: &Progress) -> String {
-        let Progress { done, total, unit, message } = progress;
+        let Progress { done, total, unit, message, .. } = progress;
         let amount = format::amount(*done, *total, unit);
         let (started, at) = *self.first.get_or_insert((Instant::now(), *done));
         let (now, left) = (done.saturating_sub(at), total.saturating_sub(*done));
@@ -236,7 +236,13 @@ ok         1 of 2 indexes of the new cluster passed amcheck";
     #[tokio::test(start_paused = true)]
     async fn remaining_time_is_estimated_from_the_rate() {
         let mut estimator = Estimator { first: None, last_printed: Instant::now() };
-        let at = |done| Progress { done, total: 6000, unit: "rows".into(), message: "app".into() };
+        let at = |done| Progress {
+            done,
+            total: 6000,
+            unit: "rows".into(),
+            message: "app".into(),
+            diagnostic: None,
+        };
         assert_eq!(estimator.text(&at(1000)), "1000 of 6000 rows: app");
         tokio::time::advance(Duration::from_secs(10)).await;
         assert_eq!(estimator.text(&at(2000)), "2000 of 6000 rows, 40.0 s left: app");

@@ -35,7 +35,8 @@ fn whole_units(text: &str, unit: Duration, unit_name: &str) -> Result<u32, Strin
     if let Ok(number) = text.parse() {
         return Ok(number);
     }
-    let (ms, unit_ms) = (parse_duration(text).map_err(|error| error.to_string())?.as_millis(), unit.as_millis());
+    let (ms, unit_ms) =
+        (parse_duration(text).map_err(|error| error.to_string())?.as_millis(), unit.as_millis());
     if !ms.is_multiple_of(unit_ms) {
         return Err(format!("expected a whole number of {unit_name}"));
     }

@@ -43,7 +43,12 @@ pub(super) async fn follow(connection: &Connection, out: &mut Out, name: &str, u
 
 /// Follows an operation until it is idle, for a subcommand that prints its own result. Unless `verbose`, only
 /// phases and problems remain on the screen. With `--json`, nothing is printed.
-pub(super) async fn until_idle(connection: &Connection, out: &mut Out, operation: &str, verbose: bool) -> Outcome {
+pub(super) async fn until_idle(
+    connection: &Connection,
+    out: &mut Out,
+    operation: &str,
+    verbose: bool,
+) -> Outcome {
     let view = (!out.json).then(|| View { terse: !verbose, ..View::default() });
     observe(connection, out, operation, true, view).await
 }
@@ -113,7 +118,11 @@ impl<'c> Poller<'c> {
     }
 
     /// Waits until a coordinator returns the status.
-    pub(super) async fn poll(&mut self, out: &mut Out, request: StatusRequest) -> Result<StatusReply, Failure> {
+    pub(super) async fn poll(
+        &mut self,
+        out: &mut Out,
+        request: StatusRequest,
+    ) -> Result<StatusReply, Failure> {
         let mut unreachable_since: Option<tokio::time::Instant> = None;
         loop {
             match self.fetch(request.clone()).await {
@@ -121,7 +130,7 @@ impl<'c> Poller<'c> {
                 Err(Failure::Unreachable(error)) => {
                     self.client = None;
                     let since = *unreachable_since.get_or_insert_with(|| {
-                        out.talk(&format!("{}; retrying", error.message));
+                        out.notice(&format!("{}; retrying", error.message));
                         tokio::time::Instant::now()
                     });
                     if since.elapsed() > RECONNECT_TIMEOUT {
@@ -184,8 +193,15 @@ impl View {
 
     fn show_changes(&mut self, out: &mut Out, operation: &OperationStatus) -> std::io::Result<()> {
         // If the operation is already ending when `watch` starts, omit the steps that were done before.
-        let is_ending =
-            matches!(operation.state(), Some(OperationState::Cancelling | OperationState::Cancelled | OperationState::Finishing | OperationState::Finished));
+        let is_ending = matches!(
+            operation.state(),
+            Some(
+                OperationState::Cancelling
+                    | OperationState::Cancelled
+                    | OperationState::Finishing
+                    | OperationState::Finished
+            )
+        );
         let is_new = !self.states.contains_key(&operation.operation);
         if self.terse && !is_ending && self.phase != operation.phase {
             self.phase.clone_from(&operation.phase);
@@ -195,15 +211,18 @@ impl View {
             let key = (operation.operation.clone(), step.id.clone());
             let before = self.steps.insert(key, step.state.clone());
             let is_old = is_new && is_ending && step.is(StepState::Done);
-            let is_omitted = self.terse && !matches!(step.state(), Some(StepState::Failed | StepState::Blocked));
-            if before.as_deref().unwrap_or(StepState::Pending.as_str()) == step.state || is_old || is_omitted {
+            let is_omitted =
+                self.terse && !matches!(step.state(), Some(StepState::Failed | StepState::Blocked));
+            if before.as_deref().unwrap_or(StepState::Pending.as_str()) == step.state || is_old || is_omitted
+            {
                 continue;
             }
-            let took = if matches!(step.state(), Some(StepState::Done | StepState::Failed | StepState::Undone)) {
-                format!("  {}", format::seconds(step.seconds))
-            } else {
-                String::new()
-            };
+            let took =
+                if matches!(step.state(), Some(StepState::Done | StepState::Failed | StepState::Undone)) {
+                    format!("  {}", format::seconds(step.seconds))
+                } else {
+                    String::new()
+                };
             let message = if step.message.is_empty() { String::new() } else { format!("  {}", step.message) };
             out.line(&format!(
                 "{}  {:<8} {}  {}{took}{message}",
@@ -215,7 +234,9 @@ impl View {
         }
         let state = format!("{} {}", operation.state, operation.reason);
         let has_changed = self.states.insert(operation.operation.clone(), state.clone()) != Some(state);
-        let is_omitted = self.terse && !has_problem(operation) && matches!(operation.state(), Some(OperationState::Waiting | OperationState::Cancelled));
+        let is_omitted = self.terse
+            && !has_problem(operation)
+            && matches!(operation.state(), Some(OperationState::Waiting | OperationState::Cancelled));
         if has_changed && !is_omitted {
             let reason = if operation.reason.is_empty() {
                 String::new()
@@ -232,7 +253,9 @@ impl View {
             for left in &operation.left {
                 out.line(&format!("    to do: {left}"))?;
             }
-            if !operation.next.is_empty() && !matches!(operation.state(), Some(OperationState::Running | OperationState::Switching)) {
+            if !operation.next.is_empty()
+                && !matches!(operation.state(), Some(OperationState::Running | OperationState::Switching))
+            {
                 out.line(&format!("    next: {}", operation.next))?;
             }
         }
@@ -261,9 +284,18 @@ mod tests {
                 ..StepStatus::default()
             };
             let steps = ["first", "second"].into_iter().zip(steps.iter().copied()).map(step).collect();
-            let operation = OperationStatus { state: (*state).into(), phase: "seed".into(), steps, ..OperationStatus::default() };
-            view.show(&mut out, &StatusReply { operations: vec![operation], ..StatusReply::default() }, false)
-                .unwrap();
+            let operation = OperationStatus {
+                state: (*state).into(),
+                phase: "seed".into(),
+                steps,
+                ..OperationStatus::default()
+            };
+            view.show(
+                &mut out,
+                &StatusReply { operations: vec![operation], ..StatusReply::default() },
+                false,
+            )
+            .unwrap();
         }
         out.data()
     }
@@ -273,7 +305,10 @@ mod tests {
         let text = printed(true, &[("running", ["done", "running"]), ("waiting", ["done", "done"])]);
         assert_eq!(text, "  phase seed\n  running\n");
         let text = printed(true, &[("stopped", ["done", "failed"])]);
-        assert!(text.contains("failed   second") && text.contains("stopped") && !text.contains("first"), "{text}");
+        assert!(
+            text.contains("failed   second") && text.contains("stopped") && !text.contains("first"),
+            "{text}"
+        );
     }
 
     #[test]

@@ -25,7 +25,7 @@ impl Web {
         let mut client = connection.web().await?;
         if self.end_sessions {
             client.end_sessions(EndSessionsRequest {}).await?;
-            out.talk("all sessions and links were revoked");
+            out.notice("all sessions and links were revoked");
             return Ok(());
         }
         let reply =
@@ -34,7 +34,7 @@ impl Web {
             return Ok(out.value(&reply)?);
         }
         out.line(&reply.url)?;
-        out.talk(&format!(
+        out.notice(&format!(
             "the link can be used once, within {} minutes; the session expires at {}",
             LINK_LIFE.as_mins(),
             reply.ends

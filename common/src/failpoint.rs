@@ -48,20 +48,20 @@ pub fn step_failpoint(undo: bool, index: usize) -> &'static str {
 /// A failure that a test injected at the named failpoint.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("failpoint {0}: failure injected by a test")]
-pub struct Asked(pub &'static str);
+pub struct InjectedFailure(pub &'static str);
 
 /// Aborts, pauses or fails if a test has enabled this failpoint.
-pub async fn reach(name: &'static str) -> Result<(), Asked> {
+pub async fn reach(name: &'static str) -> Result<(), InjectedFailure> {
     reach_of(name, "").await
 }
 
 /// Like [`reach`], for a failpoint that can be addressed as `NAME@INSTANCE`.
-pub async fn reach_of(name: &'static str, instance: &str) -> Result<(), Asked> {
+pub async fn reach_of(name: &'static str, instance: &str) -> Result<(), InjectedFailure> {
     #[cfg(debug_assertions)]
     for point in control::points(name, instance) {
         point.abort_if_enabled();
         if point.fails() {
-            return Err(Asked(name));
+            return Err(InjectedFailure(name));
         }
         point.hold().await;
     }
@@ -75,7 +75,11 @@ pub async fn reach_of(name: &'static str, instance: &str) -> Result<(), Asked> {
 /// # Errors
 /// If a failure is injected, the future is dropped.
 #[cfg(debug_assertions)]
-pub async fn during<F: Future>(name: &'static str, instance: &str, future: F) -> Result<F::Output, Asked> {
+pub async fn during<F: Future>(
+    name: &'static str,
+    instance: &str,
+    future: F,
+) -> Result<F::Output, InjectedFailure> {
     use std::task::Poll;
     if control::points(name, instance).is_empty() {
         return Ok(future.await);
@@ -97,7 +101,11 @@ pub async fn during<F: Future>(name: &'static str, instance: &str, future: F) ->
 
 /// In a release build, only awaits the future.
 #[cfg(not(debug_assertions))]
-pub async fn during<F: Future>(_name: &'static str, _thing: &str, future: F) -> Result<F::Output, Asked> {
+pub async fn during<F: Future>(
+    _name: &'static str,
+    _thing: &str,
+    future: F,
+) -> Result<F::Output, InjectedFailure> {
     Ok(future.await)
 }
 

@@ -21,7 +21,7 @@ use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 pub use browsers::BrowserTls;
 pub use client::endpoint;
-pub use identity::{ENDS_SOON, TlsFiles, TlsIdentity};
+pub use identity::{EXPIRY_WARNING_PERIOD, TlsFiles, TlsIdentity};
 pub use link::{KeepAlive, Link};
 pub use pem_file::{Certificate, certificates};
 pub use server::{Connection, Incoming};
@@ -77,7 +77,9 @@ impl FromStr for Role {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         Role::ALL.into_iter().find(|role| role.to_string() == text).ok_or_else(|| {
-            TlsError::Role(format!("unknown role \"{text}\" (expected coordinator, agent, operator or viewer)"))
+            TlsError::Role(format!(
+                "unknown role \"{text}\" (expected coordinator, agent, operator or viewer)"
+            ))
         })
     }
 }
@@ -114,9 +116,7 @@ impl Peer {
             _ => None,
         });
         let (Some(uri), None) = (uris.next(), uris.next()) else {
-            return Err(TlsError::Role(format!(
-                "expected exactly one {URI_SCHEME} name"
-            )));
+            return Err(TlsError::Role(format!("expected exactly one {URI_SCHEME} name")));
         };
         let (role, name) =
             uri.split_once('/').ok_or_else(|| TlsError::Role(format!("{URI_SCHEME}{uri} has no name")))?;
@@ -189,10 +189,24 @@ impl TlsError {
     /// Its code and texts.
     pub fn diagnostic(&self) -> Diagnostic {
         match self {
-            Self::Read { path, source } => Diagnostic::new(Code::InvalidClientCertificate, format!("could not read {}: {source}", path.display())).with_hint("Issue a certificate with \"pgleap pki issue\", or specify its directory with \
-                     --tls-dir."),
-            Self::Unusable { path, why } => Diagnostic::new(Code::InvalidClientCertificate, format!("could not use {}: {why}", path.display())).with_hint("Issue a new certificate with \"pgleap pki issue\"."),
-            Self::Exposed { path, mode } => Diagnostic::unspecified(format!("private key {} has mode {mode:03o}, so other users can read it", path.display())).with_hint(format!("Run \"chmod 600 {}\".", path.display())),
+            Self::Read { path, source } => Diagnostic::new(
+                Code::InvalidClientCertificate,
+                format!("could not read {}: {source}", path.display()),
+            )
+            .with_hint(
+                "Issue a certificate with \"pgleap pki issue\", or specify its directory with \
+                     --tls-dir.",
+            ),
+            Self::Unusable { path, why } => Diagnostic::new(
+                Code::InvalidClientCertificate,
+                format!("could not use {}: {why}", path.display()),
+            )
+            .with_hint("Issue a new certificate with \"pgleap pki issue\"."),
+            Self::Exposed { path, mode } => Diagnostic::unspecified(format!(
+                "private key {} has mode {mode:03o}, so other users can read it",
+                path.display()
+            ))
+            .with_hint(format!("Run \"chmod 600 {}\".", path.display())),
             Self::Role(why) => Diagnostic::unspecified(format!("invalid certificate: {why}")),
         }
     }

@@ -60,8 +60,11 @@ impl Leading {
                 Err(error) => tried.push(format!("{address}: {error}")),
             }
         }
-        Err(Diagnostic::new(Code::NoCoordinator, format!("could not connect to a coordinator ({})", tried.join("; ")))
-            .with_hint("Check that \"pgleap serve\" is running, and that --coordinator has its address."))
+        Err(Diagnostic::new(
+            Code::NoCoordinator,
+            format!("could not connect to a coordinator ({})", tried.join("; ")),
+        )
+        .with_hint("Check that \"pgleap serve\" is running, and that --coordinator has its address."))
     }
 }
 
@@ -136,7 +139,8 @@ impl Group {
             };
             self.set_current(None);
             if Instant::now() >= deadline {
-                let error = Diagnostic::new(Code::CoordinatorBusy, format!("no coordinator is available: {why}"));
+                let error =
+                    Diagnostic::new(Code::CoordinatorBusy, format!("no coordinator is available: {why}"));
                 return Err(error.into_status(tonic::Code::Unavailable));
             }
             sleep(RETRY_DELAY).await;

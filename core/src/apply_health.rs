@@ -193,8 +193,10 @@ fn left_ddl(follower: Follower<'_>, left: &LeftDdl) -> Problem {
         let message = format!("{name} is still running {what}, which has completed on the {writer} cluster");
         (Kind::DdlRunning, Code::DdlStillRunning, message, wait())
     } else if tag == "INSERT" {
-        let message = format!("rows of {object} on the {writer} cluster are not replicated to {name}: {reason}");
-        let hint = format!("Add a primary key to {object} on the {writer} cluster. Its rows are then copied.");
+        let message =
+            format!("rows of {object} on the {writer} cluster are not replicated to {name}: {reason}");
+        let hint =
+            format!("Add a primary key to {object} on the {writer} cluster. Its rows are then copied.");
         (Kind::Ddl, Code::TableNotPublished, message, hint)
     } else {
         let table = format!("{}.ddl", ident(schema));
@@ -256,7 +258,8 @@ fn of_database(follower: Follower<'_>, state: &ApplyState, max_age: Duration) ->
         let certain = repeated || state.failing_ms >= CERTAIN_MS;
         let cause = Cause::of(state);
         let (code, message) = if state.failures == 0 && state.error.is_empty() {
-            let message = format!("{name} has no apply worker for the changes of the {writer} cluster; {reason}");
+            let message =
+                format!("{name} has no apply worker for the changes of the {writer} cluster; {reason}");
             (Code::NoApplyWorker, message)
         } else {
             (cause.code(side), format!("{name} cannot apply the changes of the {writer} cluster: {reason}"))

@@ -26,8 +26,11 @@ fn failing(error: &[&str]) -> ApplyState {
 #[test]
 fn unknown_state_is_no_problem() {
     let node = Node::default();
-    let silent =
-        problems(Follower { cluster: "shop", side: Side::New, node: &node }, &ObserveReply::default(), MAX_AGE);
+    let silent = problems(
+        Follower { cluster: "shop", side: Side::New, node: &node },
+        &ObserveReply::default(),
+        MAX_AGE,
+    );
     assert_eq!(silent, []);
     assert_eq!(evaluate(Side::New, ApplyState { running: true, ..ApplyState::default() }), []);
 }
@@ -42,7 +45,10 @@ fn failing_worker_is_reported_with_the_server_error() {
     assert_eq!(problem.code, Code::ApplyColumnMissing);
     assert!(problem.message.contains("n1") && problem.message.ends_with(missing), "{problem:?}");
     assert_eq!(problem.evidence, ["CONTEXT: processing", "failing for 5 s, 2 times"]);
-    assert!(problem.cure.contains("pgleap resync shop --database shop --tables public.coupon"), "{problem:?}");
+    assert!(
+        problem.cure.contains("pgleap resync shop --database shop --tables public.coupon"),
+        "{problem:?}"
+    );
     assert!(problem.cure.contains("add the column"), "{problem:?}");
     assert!(!problem.is_accepted(&[CONFLICTS.into(), LAG.into()]), "it could not succeed");
 

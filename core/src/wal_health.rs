@@ -35,7 +35,9 @@ pub fn slots_released(cluster: &str, writer: Side, kept: &KeptWal, released: &Re
     let error = Diagnostic::new(Code::SlotsReleased, message);
     match writer {
         Side::Old => error
-            .with_detail("The old cluster is unaffected, but the new cluster can no longer replicate from it.")
+            .with_detail(
+                "The old cluster is unaffected, but the new cluster can no longer replicate from it.",
+            )
             .with_hint(format!(
                 "Run \"pgleap cancel {cluster}\", free disk space, and then run \"pgleap start {cluster}\"."
             )),

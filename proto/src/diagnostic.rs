@@ -97,7 +97,8 @@ impl Diagnostic {
     /// The fields of a status from [`Diagnostic::into_status`]. `None`: the status comes from the transport or
     /// from an earlier release.
     pub fn from_status(status: &Status) -> Option<Diagnostic> {
-        let mut fields = Diagnostic::decode(status.details()).ok().filter(|fields| *fields != Diagnostic::default())?;
+        let mut fields =
+            Diagnostic::decode(status.details()).ok().filter(|fields| *fields != Diagnostic::default())?;
         if fields.message.is_empty() {
             status.message().clone_into(&mut fields.message);
         }

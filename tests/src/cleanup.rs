@@ -24,12 +24,12 @@ impl Scenario {
 
     /// Checks that the old cluster is as it was, and that nothing of the new cluster is left.
     pub async fn as_found(&self, before: &[Snapshot]) -> Result<()> {
-        self.old_as_found(before).await?;
+        self.old_cluster_unchanged(before).await?;
         self.nothing_of_the_new_cluster()
     }
 
     /// Checks that the old cluster is as it was.
-    pub async fn old_as_found(&self, before: &[Snapshot]) -> Result<()> {
+    pub async fn old_cluster_unchanged(&self, before: &[Snapshot]) -> Result<()> {
         for (node, before) in self.fleet.old.nodes.iter().zip(before) {
             let what = format!("{} to be as it was found", node.name);
             // PostgreSQL still lists a walsender for a moment after it was ended.
@@ -68,7 +68,7 @@ impl Scenario {
 
     /// Checks a server of the cluster that `finish` abandoned. Its databases must still be fenced, and
     /// nothing else of pgleap may be left.
-    pub async fn is_clean_and_closed(&self, server: &Server) -> Result<()> {
+    pub async fn is_clean_and_fenced(&self, server: &Server) -> Result<()> {
         let left = self.made_by_pgleap(server).await?;
         let (locks, others): (Vec<&String>, Vec<&String>) =
             left.iter().partition(|what| what.starts_with("pgleap.closed="));
@@ -93,7 +93,7 @@ impl Scenario {
     /// subscription, schema, role, replication origin or fence of pgleap. None of its nodes may have a slot,
     /// a setting or a file that is named after pgleap.
     pub async fn nothing_is_left(&self, side: Side) -> Result<()> {
-        self.leader_is_free(side).await?;
+        self.primary_is_clean(side).await?;
         let nodes = match side {
             Side::Old => &self.fleet.old.nodes,
             Side::New => &self.fleet.new,
@@ -106,7 +106,7 @@ impl Scenario {
 
     /// The part of [`Scenario::nothing_is_left`] that checks the primary. Standbys may still use things that
     /// are named after pgleap.
-    pub async fn leader_is_free(&self, side: Side) -> Result<()> {
+    pub async fn primary_is_clean(&self, side: Side) -> Result<()> {
         let leader = self.leader(side);
         ensure!(self.open_sides().await.contains(&side), "clients cannot write to {}", leader.name);
         let all = "SELECT string_agg(what, ', ') FROM (

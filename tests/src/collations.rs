@@ -8,7 +8,7 @@ use crate::scenario::Scenario;
 
 /// Creates a table of names in the first database of the old cluster, and records a version of their
 /// collation that no host has. Returns false and creates nothing if PostgreSQL was built without ICU.
-pub async fn sorted_by_an_old_version(scenario: &Scenario) -> Result<bool> {
+pub async fn create_outdated_collation(scenario: &Scenario) -> Result<bool> {
     let database = scenario.databases.first().context("no database")?;
     let icu = "SELECT count(*)::text FROM pg_collation WHERE collname = 'en-x-icu'";
     if scenario.fleet.old.primary().value(database, icu).await?.as_deref() == Some("0") {
@@ -23,7 +23,7 @@ pub async fn sorted_by_an_old_version(scenario: &Scenario) -> Result<bool> {
 
 /// Checks that each new node has recorded its host's version of the collation, and that the operation reports
 /// the rebuilt index.
-pub async fn sorted_by_the_new_version(scenario: &Scenario) -> Result<()> {
+pub async fn check_collation_refreshed(scenario: &Scenario) -> Result<()> {
     let database = scenario.databases.first().context("no database")?;
     let sql = "SELECT (collversion = pg_collation_actual_version(oid))::text FROM pg_collation WHERE collname = 'en-x-icu'";
     for node in &scenario.fleet.new {

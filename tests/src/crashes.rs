@@ -71,7 +71,7 @@ pub fn mixed(seed: u64) -> impl FnMut(&str) -> Crash {
 
 /// What an operation does while processes are killed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Course {
+pub enum CrashScope {
     /// It runs its steps.
     Upgrade,
     /// It undoes every step.
@@ -80,12 +80,12 @@ pub enum Course {
     Finish,
 }
 
-impl Course {
+impl CrashScope {
     /// Whether the operation reaches a step of the plan, according to the step table.
     fn reaches(self, phase: &str, step: &str) -> bool {
         let name = step.trim_start_matches(phase).trim_start_matches('.').split('/').next();
         let mut named = rows().filter(|row| row.phase.to_string() == phase && Some(row.name) == name);
-        self != Course::Finish || named.any(|row| row.finish == Finish::TakeBack)
+        self != CrashScope::Finish || named.any(|row| row.finish == Finish::TakeBack)
     }
 }
 
@@ -103,7 +103,7 @@ struct Armed {
 
 /// Crashes at the steps of one operation.
 #[derive(Debug)]
-pub struct Storm {
+pub struct CrashInjector {
     armed: Vec<Armed>,
     /// The reason of each time that the operation stopped and was retried.
     pub stops: Vec<String>,
@@ -111,14 +111,18 @@ pub struct Storm {
     killed: Vec<Server>,
 }
 
-impl Storm {
+impl CrashInjector {
     /// Prepares a crash for every step that the operation will run or undo. Call this before the operation
     /// begins to do so.
-    pub async fn arm(fleet: &Fleet, course: Course, mut choose: impl FnMut(&str) -> Crash) -> Result<Storm> {
+    pub async fn arm(
+        fleet: &Fleet,
+        course: CrashScope,
+        mut choose: impl FnMut(&str) -> Crash,
+    ) -> Result<CrashInjector> {
         let printed = fleet.pgleap_ok(&["plan", &fleet.name, "--json"]).await?;
         let plan: PlanReply = serde_json::from_str(&printed)?;
         ensure!(!plan.steps.is_empty(), "the plan has no steps");
-        let failpoints = if course == Course::Upgrade { STEP_FAILPOINTS } else { UNDO_FAILPOINTS };
+        let failpoints = if course == CrashScope::Upgrade { STEP_FAILPOINTS } else { UNDO_FAILPOINTS };
         let only = std::env::var(STEP_FILTER_VARIABLE).unwrap_or_default();
         let mut armed = Vec::new();
         let met = |step: &PlanStep| course.reaches(&step.phase, &step.id) && step.id.contains(&only);
@@ -132,12 +136,12 @@ impl Storm {
             armed.push(Armed { step: step.id, host: step.host, crash, failpoint, met: false });
         }
         ensure!(armed.len() > 2 || !only.is_empty(), "{course:?} reaches {armed:?} only");
-        Ok(Storm { armed, stops: Vec::new(), killed: Vec::new() })
+        Ok(CrashInjector { armed, stops: Vec::new(), killed: Vec::new() })
     }
 
     /// Kills and restarts processes until the operation satisfies `over`. Retries the operation when it
     /// stops.
-    pub async fn rage(
+    pub async fn run_with_crashes(
         &mut self,
         fleet: &mut Fleet,
         over: impl Fn(&OperationStatus) -> bool,
@@ -211,7 +215,9 @@ impl Storm {
                 && match code {
                     Some(Code::ServerDown | Code::ConnectionFailed) => node,
                     Some(Code::UpstreamConnectionFailed) => names(format!("port {} ", server.port)),
-                    Some(Code::CleanupServerDown) => node && names(format!("\"{}\"", server.data_dir.display())),
+                    Some(Code::CleanupServerDown) => {
+                        node && names(format!("\"{}\"", server.data_dir.display()))
+                    }
                     // A step may give a failed connection a code of its own.
                     _ => names(format!("node {} (port {},", server.name, server.port)),
                 }

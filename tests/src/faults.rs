@@ -10,7 +10,7 @@ use crate::harness::failpoints::COORDINATOR;
 use crate::harness::pgleap::Running;
 use crate::ledger;
 use crate::scenario::Scenario;
-use crate::switching::{ACCEPT_WATCHED, SWITCH_LIMIT, Side, verb};
+use crate::switching::{ACCEPT_WATCHED, SWITCHOVER_TIMEOUT, Side, verb};
 
 /// Failpoints of the coordinator, in the order in which a switchover reaches them.
 pub const COORDINATOR_FAILPOINTS: [&str; 9] = [
@@ -129,7 +129,7 @@ pub fn sample(seed: u64, count: usize) -> Vec<Fault> {
 }
 
 /// Timeout until clients are served again after the killed process was restarted.
-pub const SERVED: Duration = Duration::from_secs(30);
+pub const SERVICE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Causes one fault in one switchover, and checks the result. The switchover moves writes away from the cluster
 /// that has them now, under a load of its own.
@@ -160,7 +160,7 @@ async fn inject(scenario: &mut Scenario, fault: Fault, number: i32) -> Result<()
             kill_and_start(scenario, from, victim).await?;
             scenario.fleet.release(COORDINATOR, place)?;
             // Depending on the failpoint, the switchover succeeds or is aborted. Both are correct.
-            verb.end(SWITCH_LIMIT).await?;
+            verb.end(SWITCHOVER_TIMEOUT).await?;
         }
         Fault::AgentDies { place, role } => {
             let host = host(scenario, from, role)?;
@@ -173,7 +173,7 @@ async fn inject(scenario: &mut Scenario, fault: Fault, number: i32) -> Result<()
             dies(scenario, &host, place, verb).await?;
         }
     }
-    scenario.write_more_within(30, SERVED).await?;
+    scenario.write_more_within(30, SERVICE_TIMEOUT).await?;
     let writer = at_rest(scenario).await?;
     scenario.write_more(30).await?;
     watch.end().await?;
@@ -220,7 +220,7 @@ fn host(scenario: &Scenario, from: Side, role: HostRole) -> Result<String> {
 
 /// Waits until the coordinator is held. Fails immediately if the command exits before.
 pub async fn held(scenario: &Scenario, place: &str, verb: &Running) -> Result<()> {
-    let come = eventually(&format!("the coordinator to reach {place}"), SWITCH_LIMIT, || async {
+    let come = eventually(&format!("the coordinator to reach {place}"), SWITCHOVER_TIMEOUT, || async {
         let held = scenario.fleet.is_held(COORDINATOR, place)?;
         Ok((held || verb.has_ended()).then_some(held))
     })
@@ -233,14 +233,16 @@ pub async fn held(scenario: &Scenario, place: &str, verb: &Running) -> Result<()
 pub async fn dies(scenario: &mut Scenario, process: &str, place: &str, verb: Running) -> Result<()> {
     let began = std::time::Instant::now();
     while !scenario.fleet.has_ended(process) {
-        if began.elapsed() > SWITCH_LIMIT || (verb.has_ended() && began.elapsed() > Duration::from_secs(20)) {
-            let ran = verb.end(SWITCH_LIMIT).await?;
+        if began.elapsed() > SWITCHOVER_TIMEOUT
+            || (verb.has_ended() && began.elapsed() > Duration::from_secs(20))
+        {
+            let ran = verb.end(SWITCHOVER_TIMEOUT).await?;
             bail!("{process} never reached {place}; the command exited with {}: {}", ran.code, ran.text());
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     scenario.fleet.start_daemon(process).await?;
-    verb.end(SWITCH_LIMIT).await.map(drop)
+    verb.end(SWITCHOVER_TIMEOUT).await.map(drop)
 }
 
 async fn kill_and_start(scenario: &mut Scenario, from: Side, victim: Victim) -> Result<()> {
@@ -268,7 +270,7 @@ async fn kill_and_start(scenario: &mut Scenario, from: Side, victim: Victim) -> 
 /// Waits for the state after any switchover: one cluster accepts writes, all poolers point to it, none is paused,
 /// and the other cluster replicates from it. Returns the cluster that accepts writes.
 pub async fn at_rest(scenario: &Scenario) -> Result<Side> {
-    eventually("poolers, fences and replication to agree", SWITCH_LIMIT, || async {
+    eventually("poolers, fences and replication to agree", SWITCHOVER_TIMEOUT, || async {
         let writer = scenario.writer(Duration::from_secs(5)).await?;
         scenario.follows(writer.other()).await?;
         scenario.poolers_point_to(writer).await?;

@@ -7,13 +7,13 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
 
-use crate::faults::{COORDINATOR_FAILPOINTS, SERVED, at_rest, begin, held, load};
+use crate::faults::{COORDINATOR_FAILPOINTS, SERVICE_TIMEOUT, at_rest, begin, held, load};
 use crate::harness::coordinators::member_host;
 use crate::harness::eventually;
 use crate::harness::failpoints::COORDINATOR;
 use crate::harness::network::Network;
 use crate::scenario::Scenario;
-use crate::switching::{SWITCH_LIMIT, Side};
+use crate::switching::{SWITCHOVER_TIMEOUT, Side};
 
 /// One direction of a connection: the second host gets nothing that the first one sends.
 pub type Link = (String, String);
@@ -28,17 +28,17 @@ fn between(from: &[String], to: &[String], both: bool) -> Vec<Link> {
 
 /// Random network failures: cuts a random part of the network for a random time, restores it, and starts over.
 #[derive(Debug)]
-pub struct Weather {
+pub struct RandomCuts {
     rng: StdRng,
     hosts: Vec<String>,
     /// Number of cuts so far, for messages.
     pub cuts: u32,
 }
 
-impl Weather {
+impl RandomCuts {
     /// Creates random failures. The same seed gives the same failures.
-    pub fn new(seed: u64, hosts: Vec<String>) -> Weather {
-        Weather { rng: StdRng::seed_from_u64(seed), hosts, cuts: 0 }
+    pub fn new(seed: u64, hosts: Vec<String>) -> RandomCuts {
+        RandomCuts { rng: StdRng::seed_from_u64(seed), hosts, cuts: 0 }
     }
 
     /// Causes failures until the future `disturbed` has ended, and then restores the network.
@@ -157,7 +157,9 @@ pub const DEADLINE: Duration = Duration::from_secs(30);
 fn served_meanwhile((place, between, direction): Partition) -> bool {
     match between {
         Between::Target => !["switchover.sealed", "switchover.decided"].contains(&place),
-        Between::Source if direction == Direction::Outbound => !["switchover.fenced", "switchover.settled"].contains(&place),
+        Between::Source if direction == Direction::Outbound => {
+            !["switchover.fenced", "switchover.settled"].contains(&place)
+        }
         _ => true,
     }
 }
@@ -196,18 +198,19 @@ async fn inject(scenario: &mut Scenario, partition: Partition, number: i32) -> R
         scenario.write_more_within(30, DEADLINE).await.context("while the cut lasts")?;
     } else {
         let (before, poolers) = (scenario.acknowledged(), scenario.fleet.poolers.len());
-        let ended = eventually("the poolers to poll both clusters, or clients to be served", DEADLINE, || {
-            let now = scenario.acknowledged();
-            let warnings =
-                warnings_of_poolers(scenario).map(|now| now.iter().zip(&warnings).filter(|(a, b)| a > b).count());
-            async move { Ok((warnings? == poolers || now > before + 30).then_some(())) }
-        });
+        let ended =
+            eventually("the poolers to poll both clusters, or clients to be served", DEADLINE, || {
+                let now = scenario.acknowledged();
+                let warnings = warnings_of_poolers(scenario)
+                    .map(|now| now.iter().zip(&warnings).filter(|(a, b)| a > b).count());
+                async move { Ok((warnings? == poolers || now > before + 30).then_some(())) }
+            });
         ended.await.context("while the cut lasts")?;
     }
     scenario.fleet.base.network.restore_all()?;
     // The failpoint of the cut decides whether the switchover succeeds or is aborted. Both are correct.
-    verb.end(SWITCH_LIMIT).await?;
-    scenario.write_more_within(30, SERVED).await.context("after the network was restored")?;
+    verb.end(SWITCHOVER_TIMEOUT).await?;
+    scenario.write_more_within(30, SERVICE_TIMEOUT).await.context("after the network was restored")?;
     let writer = at_rest(scenario).await?;
     scenario.write_more(30).await?;
     watch.end().await?;
@@ -260,7 +263,7 @@ mod tests {
     fn cuts_and_samples_are_determined_by_the_seed() {
         let hosts = || ["a", "b", "c", "d"].map(String::from).to_vec();
         let days = |seed| {
-            let mut weather = Weather::new(seed, hosts());
+            let mut weather = RandomCuts::new(seed, hosts());
             (0..20).map(|_| weather.next()).collect::<Vec<_>>()
         };
         assert_eq!(days(1), days(1));

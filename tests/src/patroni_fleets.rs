@@ -16,7 +16,7 @@ use crate::switching::{self, Side};
 /// Scope of the Patroni that takes over new clusters.
 const NEW_SCOPE: &str = "ledger18";
 /// Timeout until pgleap has noticed and reported a failover.
-pub const NOTICED: Duration = Duration::from_secs(120);
+pub const DETECTION_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for a reload of the configuration.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -114,7 +114,7 @@ impl Scenario {
 
     /// Moves writes to the new cluster, back, and to the new cluster again. Clients write more after each
     /// switchover. Checks that the two clusters are never open at the same time.
-    pub async fn there_back_and_there(&self) -> Result<()> {
+    pub async fn switch_three_times(&self) -> Result<()> {
         let watch = self.watch_sides();
         for _ in 0..3 {
             self.switch().await?;

@@ -159,7 +159,9 @@ pub async fn stop(directory: &Path) -> Result<bool> {
     if runs {
         let pid = std::fs::read_to_string(directory.join("pid"))?.trim().parse::<i32>();
         kill(
-            Pid::from_raw(pid.context("the running playground has not written its process ID yet; try again")?),
+            Pid::from_raw(
+                pid.context("the running playground has not written its process ID yet; try again")?,
+            ),
             Signal::SIGTERM,
         )?;
         eventually("the playground to stop", STOP_TIMEOUT, || async {

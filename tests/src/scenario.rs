@@ -94,7 +94,7 @@ impl Scenario {
             Scenario { fleet, databases: schema::DATABASES.map(str::to_owned).into(), loads: Vec::new() }
         } else {
             let mut scenario = Scenario::begin(options).await?;
-            scenario.to_the_gate().await?;
+            scenario.prepare_for_switchover().await?;
             saved.save(&mut scenario.fleet).await?;
             scenario
         };
@@ -155,14 +155,14 @@ impl Scenario {
     /// Each transaction must be on the new primary, on every new standby, and still on the old primary. No
     /// transaction may have failed.
     pub async fn prove(&mut self) -> Result<Proof> {
-        let proof = self.prove_what_was_written().await?;
+        let proof = self.prove_allowing_failures().await?;
         proof.records.iter().try_for_each(Record::none_failed)?;
         Ok(proof)
     }
 
     /// Like [`Scenario::prove`], but transactions may have failed, because servers were killed. All
     /// acknowledged transactions must be there, and no refused transaction may be there.
-    pub async fn prove_what_was_written(&mut self) -> Result<Proof> {
+    pub async fn prove_allowing_failures(&mut self) -> Result<Proof> {
         let status = self.fleet.wait_done(LIMIT).await?;
         let validated = validated(&status);
         ensure!(validated.differing.is_empty(), "validation: {:?}", validated.differing);
@@ -177,10 +177,7 @@ impl Scenario {
             for record in &records {
                 let verdict = verify(record, |database| server.config(database)).await?;
                 verdict.require(&server.name)?;
-                ensure!(
-                    verdict.acknowledged == record.acknowledged(),
-                    "not every transaction was verified"
-                );
+                ensure!(verdict.acknowledged == record.acknowledged(), "not every transaction was verified");
                 if server.name != primary.name {
                     verdicts.push((server.name.clone(), verdict));
                 }

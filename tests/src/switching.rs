@@ -24,7 +24,7 @@ pub const ACCEPT: &str = "materialized-views";
 /// The same for scenarios in which a [`SideWatch`] connects to the servers without a pooler.
 pub const ACCEPT_WATCHED: &str = "materialized-views,direct-clients";
 /// Timeout for a switchover, including everything before the pause.
-pub const SWITCH_LIMIT: Duration = Duration::from_secs(120);
+pub const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Traffic settings with deadlines below the defaults, for scenarios that wait for one to expire.
 pub const SHORT_DEADLINES: [(&str, &str); 3] = [("acquire", "\"1s\""), ("hold", "\"6s\""), ("tries", "2")];
@@ -96,7 +96,7 @@ impl Scenario {
     }
 
     /// Runs `pgleap start`, and waits until the operation is ready for switchover.
-    pub async fn to_the_gate(&self) -> Result<()> {
+    pub async fn prepare_for_switchover(&self) -> Result<()> {
         self.start().await?;
         self.fleet.wait_done(LIMIT).await.map(drop)
     }
@@ -112,7 +112,7 @@ impl Scenario {
                 ways.extend([leader.direct(database), leader.config_as(APP, database)]);
             }
             for way in ways {
-                if takes_writes(&way).await {
+                if accepts_writes(&way).await {
                     open.push(side);
                     break;
                 }
@@ -122,10 +122,10 @@ impl Scenario {
     }
 
     /// Waits until an ordinary client cannot write on a server.
-    pub async fn keeps_clients_out(&self, server: &Server, limit: Duration) -> Result<()> {
+    pub async fn wait_until_fenced(&self, server: &Server, limit: Duration) -> Result<()> {
         let way = server.direct(&self.databases[0]);
         eventually(&format!("{} to reject clients", server.name), limit, || async {
-            Ok((!takes_writes(&way).await).then_some(()))
+            Ok((!accepts_writes(&way).await).then_some(()))
         })
         .await
     }
@@ -155,13 +155,16 @@ impl Scenario {
 
     /// Runs the command that moves writes away from a cluster, whatever its result.
     pub async fn try_switch(&self, from: Side) -> Result<Ran> {
-        self.fleet.begin(&[verb(from), &self.fleet.name, "--accept", ACCEPT_WATCHED]).end(SWITCH_LIMIT).await
+        self.fleet
+            .begin(&[verb(from), &self.fleet.name, "--accept", ACCEPT_WATCHED])
+            .end(SWITCHOVER_TIMEOUT)
+            .await
     }
 
     /// Runs a switchover away from `from` with `--dry-run`.
     pub async fn dry_run(&self, from: Side) -> Result<Ran> {
         let arguments = [verb(from), &self.fleet.name, "--dry-run", "--accept", ACCEPT_WATCHED];
-        self.fleet.begin(&arguments).end(SWITCH_LIMIT).await
+        self.fleet.begin(&arguments).end(SWITCHOVER_TIMEOUT).await
     }
 
     /// Waits until every entry of every pooler points to that cluster's primary, and none is paused.
@@ -261,10 +264,7 @@ impl Scenario {
             for record in records {
                 let verdict = verify(record, |database| server.config(database)).await?;
                 verdict.require(&server.name)?;
-                ensure!(
-                    verdict.acknowledged == record.acknowledged(),
-                    "not every transaction was verified"
-                );
+                ensure!(verdict.acknowledged == record.acknowledged(), "not every transaction was verified");
             }
         }
         Ok(())
@@ -300,7 +300,7 @@ pub async fn repair(server: &Server, database: &str, sql: &str) -> Result<()> {
 }
 
 /// Whether a client can begin to write. Leaves nothing behind.
-pub async fn takes_writes(way: &tokio_postgres::Config) -> bool {
+pub async fn accepts_writes(way: &tokio_postgres::Config) -> bool {
     let Ok(client) = connect(way).await else { return false };
     let sql = "BEGIN; INSERT INTO load.marks VALUES (gen_random_uuid()); ROLLBACK";
     client.batch_execute(sql).await.is_ok()
@@ -334,7 +334,7 @@ async fn watch(ways: [tokio_postgres::Config; 2], stop: Arc<AtomicBool>, rounds:
     let [old, new] = &ways;
     let mut both = 0;
     while !stop.load(Ordering::Relaxed) {
-        if takes_writes(old).await && takes_writes(new).await && takes_writes(old).await {
+        if accepts_writes(old).await && accepts_writes(new).await && accepts_writes(old).await {
             both += 1;
         }
         rounds.fetch_add(1, Ordering::Relaxed);

@@ -65,7 +65,11 @@ async fn save_snapshot(state_dir: &Path, operation: &str, node: &Node, state: St
     // An older record would be wrong from now on.
     remove(state_dir, operation, state, node)?;
     let sql = "SELECT datname::text FROM pg_database WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2";
-    let rows = sql::connect_any(node).await?.query(sql, &[]).await.with_context(|| "could not list the databases")?;
+    let rows = sql::connect_any(node)
+        .await?
+        .query(sql, &[])
+        .await
+        .with_context(|| "could not list the databases")?;
     let databases: Vec<String> = rows.iter().map(|row| row.get(0)).collect();
     let found = super::read(node, &databases, "").await?;
     let (state_dir, operation, name) = (state_dir.to_owned(), operation.to_owned(), name(state, node));
@@ -95,7 +99,8 @@ pub(super) async fn load(
     node: &Node,
 ) -> Result<Option<Definitions>> {
     let (state_dir, operation, name) = (state_dir.to_owned(), operation.to_owned(), name(state, node));
-    let kept: Option<SchemaSnapshot> = off_runtime(move || records::load(&state_dir, &operation, &name)).await?;
+    let kept: Option<SchemaSnapshot> =
+        off_runtime(move || records::load(&state_dir, &operation, &name)).await?;
     Ok(kept.map(|SchemaSnapshot(all)| BTreeMap::from_iter(all)))
 }
 

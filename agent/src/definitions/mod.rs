@@ -24,9 +24,9 @@ use serde::{Deserialize, Serialize};
 use tokio_postgres::Row;
 use tokio_postgres::types::ToSql;
 
+use crate::error::redact::without_secrets;
 use crate::error::{Result, WithContext, required};
 use crate::pg::sql::{self, PRINTED_ALIKE, Session};
-use crate::error::redact::without_secrets;
 pub(crate) use kept::is_kept;
 pub use kept::{forget, keep, keep_takeover, remove};
 use queries::{IN_DATABASE, OF_SERVER, PASSWORDS, Query, SCOPE};
@@ -101,7 +101,10 @@ async fn connect(node: &Node, database: Option<&str>) -> Result<Session> {
         None => sql::connect_any(node).await?,
     };
     let begin = format!("{PRINTED_ALIKE}; {SETTINGS}; BEGIN READ ONLY");
-    session.batch_execute(&begin).await.with_context(|| "could not start a transaction to read the schema")?;
+    session
+        .batch_execute(&begin)
+        .await
+        .with_context(|| "could not start a transaction to read the schema")?;
     Ok(session)
 }
 
@@ -116,7 +119,11 @@ async fn read_all(
         let sql = format!("{SCOPE} {}", query.sql);
         let rows = session.query(&sql, parameters).await;
         let rows = rows.with_context(|| {
-            let place = if database.is_empty() { "the server".to_owned() } else { format!("database \"{database}\"") };
+            let place = if database.is_empty() {
+                "the server".to_owned()
+            } else {
+                format!("database \"{database}\"")
+            };
             format!("could not read the schema ({}) of {place}", query.what)
         })?;
         for row in &rows {

@@ -47,7 +47,10 @@ pub(super) async fn reload(session: &Session) -> Result<()> {
             let evidence = errors(session).await?;
             let error = StepError::new(
                 Code::FenceIneffective,
-                format!("the server did not reload its configuration within {} seconds", RELOAD_TIMEOUT.as_secs()),
+                format!(
+                    "the server did not reload its configuration within {} seconds",
+                    RELOAD_TIMEOUT.as_secs()
+                ),
             );
             return Err(match evidence.first() {
                 Some(first) => error.with_detail(format!("The configuration contains an error: {first}.")),
@@ -84,7 +87,8 @@ pub(super) async fn signal_reload(session: &Session) -> Result<()> {
 pub(crate) async fn errors(session: &Session) -> Result<Vec<String>> {
     let sql = "SELECT sourcefile || ' line ' || sourceline || ': ' || error FROM pg_file_settings \
                WHERE error IS NOT NULL AND error <> 'setting could not be applied' ORDER BY seqno";
-    let rows = session.query(sql, &[]).await.with_context(|| "could not check the configuration for errors")?;
+    let rows =
+        session.query(sql, &[]).await.with_context(|| "could not check the configuration for errors")?;
     let mut errors: Vec<String> = rows.iter().map(|row| row.get(0)).collect();
     errors.extend(hba_errors(session).await?);
     Ok(errors)

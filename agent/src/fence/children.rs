@@ -176,7 +176,8 @@ pub(super) async fn evict(
         left.retain(|child| !signaled.contains_key(&child.pid) || child.is_alive());
         // All remaining processes have been signaled. Querying the server now would only take CPU time
         // from them.
-        let leaving = |child: &Child| signaled.get(&child.pid).is_some_and(|at| at.elapsed() < SIGNAL_INTERVAL);
+        let leaving =
+            |child: &Child| signaled.get(&child.pid).is_some_and(|at| at.elapsed() < SIGNAL_INTERVAL);
         if !left.is_empty() && left.iter().all(leaving) && wait.again().await {
             continue;
         }
@@ -193,11 +194,16 @@ pub(super) async fn evict(
         let clients: Vec<i32> =
             left.iter().map(|child| child.pid).filter(|pid| known.contains_key(pid) && due(*pid)).collect();
         if !clients.is_empty() {
-            session.fetch(TERMINATE, &[&clients]).await.with_context(|| "could not terminate client sessions")?;
+            session
+                .fetch(TERMINATE, &[&clients])
+                .await
+                .with_context(|| "could not terminate client sessions")?;
         }
         let starting: Vec<Child> = left
             .iter()
-            .filter(|child| !known.contains_key(&child.pid) && wait.elapsed() >= STARTUP_GRACE_PERIOD && due(child.pid))
+            .filter(|child| {
+                !known.contains_key(&child.pid) && wait.elapsed() >= STARTUP_GRACE_PERIOD && due(child.pid)
+            })
             .copied()
             .collect();
         for child in &starting {
@@ -226,7 +232,7 @@ fn not_terminated(left: &[Child], known: &BTreeMap<i32, Activity>, limit: Durati
         ),
     )
     .with_detail(format!("The first is {}.", processes.first().map_or("", String::as_str)))
-.with_evidence(processes)
+    .with_evidence(processes)
 }
 
 /// Recognizes the server's own processes that are not in `pg_stat_activity` by their titles: "postgres:

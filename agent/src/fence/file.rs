@@ -148,15 +148,17 @@ impl HbaFile {
             {
                 return Err(StepError::new(
                     Code::OtherOperationsFence,
-                    format!("file \"{}\" contains the fence of another operation, {found}", self.path.display()),
+                    format!(
+                        "file \"{}\" contains the fence of another operation, {found}",
+                        self.path.display()
+                    ),
                 )
                 .with_hint("Cancel or finish that operation first."));
             }
             (Content::Fenced { intact: false, .. }, _) => self.keep_edited(&current, &mut notes)?,
             _ => {}
         }
-        let mode =
-            fs::metadata(&self.path).with_context(could_not("stat", &self.path))?.permissions().mode();
+        let mode = fs::metadata(&self.path).with_context(could_not("stat", &self.path))?.permissions().mode();
         let temporary = self.beside("pgleap-tmp");
         write_new(&temporary, text.as_bytes(), mode).with_context(could_not("write", &temporary))?;
         self.rename(&temporary, &self.path)?;
@@ -201,9 +203,8 @@ impl HbaFile {
     /// the file system cannot do that.
     fn exchange(&self, text: &str) -> Result<bool> {
         let open = self.open_path();
-        let mode =
-                fs::metadata(&self.path).with_context(could_not("stat", &self.path))?.permissions().mode();
-            write_new(&open, text.as_bytes(), mode).with_context(could_not("write", &open))?;
+        let mode = fs::metadata(&self.path).with_context(could_not("stat", &self.path))?.permissions().mode();
+        write_new(&open, text.as_bytes(), mode).with_context(could_not("write", &open))?;
         let flags = RenameFlags::RENAME_EXCHANGE;
         if renameat2(AT_FDCWD, &open, AT_FDCWD, &self.path, flags).is_err() {
             fs::remove_file(&open).with_context(could_not("remove", &open))?;
@@ -267,8 +268,9 @@ impl HbaFile {
     }
 
     pub(super) fn rename(&self, from: &Path, to: &Path) -> Result<()> {
-        fs::rename(from, to)
-            .with_context(|| format!("could not rename file \"{}\" to \"{}\"", from.display(), to.display()))?;
+        fs::rename(from, to).with_context(|| {
+            format!("could not rename file \"{}\" to \"{}\"", from.display(), to.display())
+        })?;
         self.sync()
     }
 

@@ -68,7 +68,8 @@ async fn resolve(session: &Session, roles: &[String], names: &[String]) -> Resul
                  ELSE EXISTS (SELECT FROM up JOIN pg_roles g ON g.oid = up.oid \
                               WHERE up.role = asked.role AND g.rolname::text = substr(name, 2)) END FROM asked";
     let rows = session.query(sql, &[&roles, &names]).await;
-    let rows = rows
-        .with_context(|| "could not resolve the groups and regular expressions in the client authentication file")?;
+    let rows = rows.with_context(
+        || "could not resolve the groups and regular expressions in the client authentication file",
+    )?;
     Ok(rows.iter().map(|row| ((row.get(0), row.get(1)), row.get(2))).collect())
 }

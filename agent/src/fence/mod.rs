@@ -208,7 +208,10 @@ pub async fn prepare(config: &AgentConfig, node: &Node, operation: &str, logins:
         Some(session) => memberships::of_running(session, &rules, &kept).await?,
         None => memberships::of_stopped(&config.state_dir, operation, node, &rules)?,
     };
-    let lines = hba::narrowed(&rules, &kept, &answers).map_err(|refused| refused.diagnostic()).with_context(cannot).with_code(Code::CannotFence)?;
+    let lines = hba::narrowed(&rules, &kept, &answers)
+        .map_err(|refused| refused.diagnostic())
+        .with_context(cannot)
+        .with_code(Code::CannotFence)?;
     let text = file::marked(operation, &lines);
     let (node, operation, state_dir) = (node.clone(), operation.to_owned(), config.state_dir.clone());
     Ok(Fence { node, operation, file, text, made_from, kept, state_dir, bystanders: Bystanders::default() })
@@ -355,7 +358,10 @@ pub async fn open_clone(node: &Node) -> Result<Vec<String>> {
         return Ok(Vec::new());
     }
     let mut notes = file.restore()?;
-    notes.push(format!("lifted the fence in \"{}\", which was copied from the primary", file.path().display()));
+    notes.push(format!(
+        "lifted the fence in \"{}\", which was copied from the primary",
+        file.path().display()
+    ));
     Ok(notes)
 }
 

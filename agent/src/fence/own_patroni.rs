@@ -70,7 +70,9 @@ pub(super) fn rules(config: &AgentConfig, node: &Node, file: &str) -> String {
 impl Activity {
     /// Whether this is a reading session of the node's own Patroni.
     pub(super) fn is_own_patroni(&self, kept: &Kept) -> bool {
-        APPLICATION_NAMES.contains(&self.application.as_str()) && !self.has_xid && self.comes_as_own_patroni(kept)
+        APPLICATION_NAMES.contains(&self.application.as_str())
+            && !self.has_xid
+            && self.comes_as_own_patroni(kept)
     }
 
     /// Whether the session has the role and an address of the node's own Patroni.

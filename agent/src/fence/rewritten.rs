@@ -236,8 +236,7 @@ impl Watch {
     fn write_spare(&self) -> Result<()> {
         let Some(_claim) = self.claim() else { return Ok(()) };
         let (path, spare) = (self.fence.file.path(), spare(&self.fence.file));
-        let mode =
-            fs::metadata(path).with_context(could_not("stat", path))?.permissions().mode() & 0o777;
+        let mode = fs::metadata(path).with_context(could_not("stat", path))?.permissions().mode() & 0o777;
         let written = fs::write(&spare, &self.fence.text)
             .and_then(|()| fs::set_permissions(&spare, Permissions::from_mode(mode)));
         written.with_context(could_not("write", &spare))
@@ -307,7 +306,8 @@ impl Watch {
         let ServerState::Running { pid } = ctl::state(node).await? else { return Ok(()) };
         let session = sql::connect_any(node).await?;
         apply::reload(&session).await?;
-        let terminated = children::evict(&session, processes::children(pid)?, &self.fence.kept, TERMINATE_TIMEOUT).await?;
+        let terminated =
+            children::evict(&session, processes::children(pid)?, &self.fence.kept, TERMINATE_TIMEOUT).await?;
         if terminated > 0 {
             tracing::warn!(
                 code = %Code::PatroniOverwroteFence,

@@ -87,13 +87,19 @@ const SCHEDULER_SETTINGS: &str = "SELECT CASE WHEN pg_is_in_recovery() THEN '' E
 
 /// Prepares the statement of [`running`].
 pub(super) async fn ready(session: &Session) -> Result<()> {
-    session.ready(SCHEDULER_SETTINGS).await.map(drop).with_context(|| "could not prepare to check for schedulers")
+    session
+        .ready(SCHEDULER_SETTINGS)
+        .await
+        .map(drop)
+        .with_context(|| "could not prepare to check for schedulers")
 }
 
 /// The scheduler that launches jobs in a running server. A standby launches none.
 pub(crate) async fn running(session: &Session) -> Result<Option<Scheduler>> {
-    let row =
-        session.fetch_one(SCHEDULER_SETTINGS, &[]).await.with_context(|| "could not check whether a scheduler launches jobs")?;
+    let row = session
+        .fetch_one(SCHEDULER_SETTINGS, &[])
+        .await
+        .with_context(|| "could not check whether a scheduler launches jobs")?;
     let (libraries, launch, dbname): (&str, Option<&str>, Option<&str>) =
         (row.get(0), row.get(1), row.get(2));
     Ok(active_scheduler(libraries, launch, dbname))

@@ -9,7 +9,7 @@ use tokio_postgres::Statement;
 use super::Mode;
 use crate::error::{Result, WithContext};
 use crate::pg::sql::{Session, ident, literal};
-use crate::upgrade::altered_settings::{self, Change, Outcome, NOTICE_PREFIX};
+use crate::upgrade::altered_settings::{self, Change, NOTICE_PREFIX, Outcome};
 
 /// Records what has changed on `side`, which is the publisher.
 pub async fn share(home: &Session, schema: &str, side: &str) -> Result<()> {
@@ -93,8 +93,10 @@ impl AlterSystem {
     }
 
     async fn pending(&self, home: &Session, all: bool) -> Result<Vec<(String, Change)>> {
-        let rows =
-            home.query(&self.rows, &[&all]).await.with_context(|| "could not list the ALTER SYSTEM changes")?;
+        let rows = home
+            .query(&self.rows, &[&all])
+            .await
+            .with_context(|| "could not list the ALTER SYSTEM changes")?;
         Ok(rows
             .iter()
             .map(|row| (row.get(0), Change { name: row.get(1), was: row.get(2), now: row.get(3) }))

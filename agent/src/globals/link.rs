@@ -42,14 +42,20 @@ impl Link {
 
     pub async fn globals(&self, known_digest: &str, known_initial_id: &str) -> Result<GlobalsReply> {
         let mut peer = self.peer.clone();
-        self.call("could not read roles and settings", peer.globals(self.request(known_digest, known_initial_id)))
-            .await
+        self.call(
+            "could not read roles and settings",
+            peer.globals(self.request(known_digest, known_initial_id)),
+        )
+        .await
     }
 
     pub async fn user_mappings(&self, database: &str) -> Result<Vec<UserMapping>> {
         let request =
             UserMappingsRequest { node: Some(self.publisher.clone()), database: database.to_owned() };
-        Ok(self.call("could not read user mappings", self.peer.clone().user_mappings(request)).await?.mappings)
+        Ok(self
+            .call("could not read user mappings", self.peer.clone().user_mappings(request))
+            .await?
+            .mappings)
     }
 
     /// The publisher's WAL position, and the position that all slots of the subscriber have confirmed.
@@ -59,7 +65,8 @@ impl Link {
             slots: self.slots.clone(),
             nudge: false,
         };
-        let reply = self.call("could not read the slot positions", self.peer.clone().slot_positions(request)).await?;
+        let reply =
+            self.call("could not read the slot positions", self.peer.clone().slot_positions(request)).await?;
         Ok((reply.current_lsn, reply.slots.iter().map(|slot| slot.confirmed_lsn).min().unwrap_or(0)))
     }
 
@@ -78,7 +85,10 @@ impl Link {
         call: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<T> {
         let host = &self.publisher.host;
-        match tokio::time::timeout(RPC_TIMEOUT, call).await.with_context(|| format!("{context} on host {host}"))? {
+        match tokio::time::timeout(RPC_TIMEOUT, call)
+            .await
+            .with_context(|| format!("{context} on host {host}"))?
+        {
             Ok(reply) => Ok(reply.into_inner()),
             Err(status) if status.code() == tonic::Code::Unimplemented => Err(StepError::new(
                 Code::AgentTooOld,

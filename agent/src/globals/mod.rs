@@ -58,8 +58,10 @@ impl Mode {
     pub(crate) async fn of(home: &Session, schema: &str) -> Result<Mode> {
         let [shared, ddl] = ["shared", "ddl"].map(|table| format!("{}.{table}", ident(schema)));
         let sql = "SELECT to_regclass($1) IS NOT NULL, to_regclass($2) IS NOT NULL";
-        let row =
-            home.fetch_one(sql, &[&shared, &ddl]).await.with_context(|| format!("could not look up table {ddl}"))?;
+        let row = home
+            .fetch_one(sql, &[&shared, &ddl])
+            .await
+            .with_context(|| format!("could not look up table {ddl}"))?;
         Ok(match (row.get(0), row.get(1)) {
             (true, _) => Mode::Table,
             (false, true) => Mode::Agents,

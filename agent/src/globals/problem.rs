@@ -4,8 +4,8 @@ use pgleap_proto::traffic::LeftDdl;
 
 use super::state::{Key, Property};
 use super::statements::granted;
-use crate::pg::sql::ident;
 use crate::error::redact::redacted;
+use crate::pg::sql::ident;
 
 /// A change that was not applied. Each merge finds its problems again.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -20,7 +20,10 @@ const FOR_CHANGES: &str = "SET log_statement = none; SET log_min_error_statement
 /// Prepares a session for [`snapshot`] and for statements that contain secrets.
 pub async fn for_changes(session: Session) -> Result<Session> {
     let settings = format!("{}; {FOR_CHANGES}", sql::PRINTED_ALIKE);
-    session.batch_execute(&settings).await.with_context(|| "could not prepare a session for changes of roles")?;
+    session
+        .batch_execute(&settings)
+        .await
+        .with_context(|| "could not prepare a session for changes of roles")?;
     Ok(session)
 }
 

@@ -190,8 +190,11 @@ pub(crate) async fn subscribes(session: &Session, cluster: &Cluster, side: Side)
 /// The parser's own message could quote a secret.
 fn decode<T: serde::de::DeserializeOwned>(json: &[u8]) -> Result<T> {
     serde_json::from_slice(json).map_err(|_| {
-        StepError::new(Code::IncompatibleRequest, "could not decode the roles and settings from the other agent")
-            .with_hint("Install the same pgleap version on both hosts.")
+        StepError::new(
+            Code::IncompatibleRequest,
+            "could not decode the roles and settings from the other agent",
+        )
+        .with_hint("Install the same pgleap version on both hosts.")
     })
 }
 
@@ -230,7 +233,8 @@ impl Merging<'_> {
         if self.pass != Pass::Last {
             // DDL from before the rename still needs the former name.
             let (current, confirmed) = self.subscriber.link.positions().await?;
-            let observed_at = waiting.filter(|(observed, _)| *observed == found).map_or(current, |(_, lsn)| lsn);
+            let observed_at =
+                waiting.filter(|(observed, _)| *observed == found).map_or(current, |(_, lsn)| lsn);
             self.progress.waiting = Some((found.clone(), observed_at));
             if confirmed < observed_at {
                 return Ok(names);
@@ -266,9 +270,10 @@ impl Merging<'_> {
             let done = match action {
                 _ if key.roles().any(|role| missing.contains(role)) => false,
                 Action::Run(statements) => self.run(&key, &statements).await?,
-                Action::Keep => {
-                    self.leave(Problem::notice(&key, "it was set to another value on the subscriber, which is kept"))
-                }
+                Action::Keep => self.leave(Problem::notice(
+                    &key,
+                    "it was set to another value on the subscriber, which is kept",
+                )),
                 Action::AlterSystem(change) => {
                     match altered_settings::apply(session, &change, node.major).await? {
                         Outcome::Unchanged => true,

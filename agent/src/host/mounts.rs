@@ -18,7 +18,8 @@ pub struct Space {
 /// The disk space of the file system that holds this path, or why it is unknown. Follows links.
 pub async fn space(path: &Path) -> Result<Space, String> {
     let target = path.to_owned();
-    match tokio::time::timeout(RESPONSE_TIMEOUT, tokio::task::spawn_blocking(move || statvfs(&target))).await {
+    match tokio::time::timeout(RESPONSE_TIMEOUT, tokio::task::spawn_blocking(move || statvfs(&target))).await
+    {
         Ok(Ok(Ok(stat))) => {
             let bytes = |blocks: u64| blocks.saturating_mul(stat.fragment_size());
             Ok(Space { free: bytes(stat.blocks_available()), size: bytes(stat.blocks()) })

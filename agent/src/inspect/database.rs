@@ -209,8 +209,10 @@ pub(super) async fn names(session: &Session, statement: &str) -> Result<Vec<Stri
 /// As [`names`], for a query whose second column is the statement that fixes the first, or NULL, and whose third
 /// column is whether that statement rewrites the table.
 async fn with_fixes(session: &Session, statement: &str) -> Result<(Vec<String>, Vec<CureFacts>)> {
-    let rows =
-        session.query(statement, &[]).await.with_context(|| "could not list the tables without a replica identity")?;
+    let rows = session
+        .query(statement, &[])
+        .await
+        .with_context(|| "could not list the tables without a replica identity")?;
     let mut names: Vec<String> = rows.iter().take(MAX_LISTED).map(|row| row.get(0)).collect();
     let fixes = rows.iter().take(MAX_LISTED).filter_map(|row| {
         let statement: Option<String> = row.get(1);

@@ -50,8 +50,9 @@ pub async fn inspect(config: &Arc<AgentConfig>, request: &InspectRequest) -> Ins
     }
     if let Some(query) = &request.admission {
         let admission = admission::facts(config, query).await;
-        let admission =
-            admission.inspect_err(|error| tracing::warn!(%error, "could not evaluate the client authentication rules"));
+        let admission = admission.inspect_err(
+            |error| tracing::warn!(%error, "could not evaluate the client authentication rules"),
+        );
         return InspectReply { admission: admission.ok(), ..InspectReply::default() };
     }
     if let Some(query) = &request.logins {

@@ -7,12 +7,12 @@ use pgleap_proto::agent::Outage;
 use pgleap_proto::node::Node;
 
 use crate::config::AgentConfig;
+use crate::error::redact::redacted;
 use crate::error::{Code, StepError};
 use crate::host::mounts;
 use crate::pg::ctl::{self, ServerState};
 use crate::pg::marker;
 use crate::pg::server_log::{ServerLog, complaint};
-use crate::error::redact::redacted;
 
 /// With fewer free bytes a server cannot create another WAL segment.
 const WAL_SEGMENT_BYTES: u64 = 16 << 20;
@@ -26,15 +26,20 @@ pub(super) async fn find(config: &AgentConfig, node: &Node) -> Option<Outage> {
     let stopped = ctl::state(node).await.ok()? == ServerState::Stopped;
     let evidence: Vec<String> = ServerLog::whole(node).evidence(20).into_iter().map(redacted).collect();
     // A log that is itself on the full disk does not contain the error.
-    let least =
-        if evidence.iter().any(|line| line.contains("No space left on device")) { WAL_SEGMENT_BYTES } else { 1 };
+    let least = if evidence.iter().any(|line| line.contains("No space left on device")) {
+        WAL_SEGMENT_BYTES
+    } else {
+        1
+    };
     let is_full = |place: &PathBuf| {
         statvfs(place).is_ok_and(|disk| disk.blocks_available().saturating_mul(disk.fragment_size()) < least)
     };
     let full = [data_dir.to_owned(), data_dir.join("pg_wal")].into_iter().find(is_full);
     let (condition, hint) = match (stopped, full) {
         (false, None) => return None,
-        (true, None) => ("has exited".to_owned(), "Fix the cause, then retry, which starts the server again."),
+        (true, None) => {
+            ("has exited".to_owned(), "Fix the cause, then retry, which starts the server again.")
+        }
         (_, Some(path)) => (
             format!("has a full disk at \"{}\": No space left on device", path.display()),
             "Free disk space there, then retry.",

@@ -26,7 +26,8 @@ async fn query(config: &AgentConfig, node: &Node, patroni: &Patroni) -> Result<P
     let rest = rest(config, patroni)?;
     let status: Status = rest.get("/patroni").await.with_context(|| "could not read Patroni's status")?;
     let cluster: Cluster = rest.get("/cluster").await.with_context(|| "could not list Patroni's members")?;
-    let dynamic: Value = rest.get("/config").await.with_context(|| "could not read Patroni's configuration")?;
+    let dynamic: Value =
+        rest.get("/config").await.with_context(|| "could not read Patroni's configuration")?;
     let member = |member: &pgleap_common::patroni::Member| PatroniMember {
         name: member.name.clone(),
         role: member.role.clone(),

@@ -14,8 +14,10 @@ const UNREACHABLE_MESSAGES: [&str; 6] =
 pub(super) async fn facts(node: &Node, target: &Conninfo) -> ReachFacts {
     let sql = format!("{} connect_timeout=10", pg::conninfo(target, Some("postgres"), "pgleap"));
     let replication = format!("{} replication=true connect_timeout=10", pg::conninfo(target, None, "pgleap"));
-    let (sql, replication) =
-        tokio::join!(try_statement(node, &sql, "SELECT 1"), try_statement(node, &replication, "IDENTIFY_SYSTEM"));
+    let (sql, replication) = tokio::join!(
+        try_statement(node, &sql, "SELECT 1"),
+        try_statement(node, &replication, "IDENTIFY_SYSTEM")
+    );
     let text = |error: &Option<StepError>| error.as_ref().map(ToString::to_string).unwrap_or_default();
     let replication_error = text(&replication);
     let lowercase = replication_error.to_lowercase();
@@ -27,10 +29,11 @@ pub(super) async fn facts(node: &Node, target: &Conninfo) -> ReachFacts {
         replication_diagnostic: replication.map(|error| error.diagnostic),
         unreachable: Some(UNREACHABLE_MESSAGES.iter().any(|message| lowercase.contains(message))),
     }
-    }
+}
 
-    /// Runs the statement, and returns its error.
-    async fn try_statement(node: &Node, conninfo: &str, statement: &str) -> Option<StepError> {
-    let psql = pg::program(node, "psql").args(["-X", "-A", "-t", "-q", "-w", "-d", conninfo, "-c", statement]);
+/// Runs the statement, and returns its error.
+async fn try_statement(node: &Node, conninfo: &str, statement: &str) -> Option<StepError> {
+    let psql =
+        pg::program(node, "psql").args(["-X", "-A", "-t", "-q", "-w", "-d", conninfo, "-c", statement]);
     psql.run().await.err().map(|error| error.with_code(Code::UpstreamConnectionFailed))
-    }
+}

@@ -9,10 +9,10 @@ use pgleap_proto::node::Node;
 use tokio_postgres::Row;
 
 use super::database;
-use crate::error::{Result, WithContext};
-use crate::pg::sql::Session;
 use crate::error::redact::without_secrets;
 use crate::error::values::statement;
+use crate::error::{Result, WithContext};
+use crate::pg::sql::Session;
 
 /// Number of databases to read at the same time.
 const PARALLEL_DATABASES: usize = 4;

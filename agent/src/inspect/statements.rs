@@ -129,7 +129,8 @@ async fn statistics(node: &Node) -> Result<Option<Statistics>> {
         let session = sql::connect(node, &database).await?;
         let place = "SELECT n.nspname::text FROM pg_extension e JOIN pg_namespace n ON n.oid = e.extnamespace \
                      WHERE e.extname = 'pg_stat_statements'";
-        let place = session.query_opt(place, &[]).await.with_context(|| "could not look up pg_stat_statements")?;
+        let place =
+            session.query_opt(place, &[]).await.with_context(|| "could not look up pg_stat_statements")?;
         if let Some(row) = place {
             return Ok(Some(Statistics { schema: row.get(0), session }));
         }

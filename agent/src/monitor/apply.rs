@@ -12,11 +12,11 @@ use pgleap_proto::Lsn;
 use pgleap_proto::traffic::{ApplyConflict, ApplyState};
 use serde_json::Value;
 
+use crate::error::redact::redacted;
 use crate::error::{Result, WithContext};
 use crate::pg::log_entries::{self, Entry};
 use crate::pg::sql::{self, Session};
 use crate::pg::{log_files, server_log};
-use crate::error::redact::redacted;
 
 /// A worker that has run this long without a failure counts as healthy, even if nothing arrives: the
 /// publisher's heartbeat may be missing.

@@ -105,7 +105,8 @@ impl Upkeep {
             "SELECT count(*) FROM {}.ddl WHERE tag NOT IN ('REASSIGN OWNED', 'TRUNCATE')",
             sql::ident(&self.cluster.tag)
         );
-        let count = session.query_one(&count, &[]).await.with_context(|| "could not count DDL statements")?.get(0);
+        let count =
+            session.query_one(&count, &[]).await.with_context(|| "could not count DDL statements")?.get(0);
         if count > 0 && self.searched.get(database) != Some(&count) {
             self.monitored.found_hazards(database, hazards::find(session, self.node.major).await?);
             self.searched.insert(database.to_owned(), count);
@@ -126,7 +127,9 @@ impl Upkeep {
         let (horizon, wait) = (self.listed.get(database), Wait::of(UPKEEP_INTERVAL));
         while session.execute(OLDER_TRANSACTIONS, &[&horizon]).await.with_context(context)? > 0 {
             if !wait.again().await {
-                return Err(StepError::unspecified("the migration is waiting for a long-running transaction"));
+                return Err(StepError::unspecified(
+                    "the migration is waiting for a long-running transaction",
+                ));
             }
         }
         Ok(())

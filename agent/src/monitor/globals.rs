@@ -53,7 +53,8 @@ pub(super) async fn watch(node: Arc<MonitoredNode>, config: Arc<AgentConfig>, tl
         let begun = Instant::now();
         let mut problems = match watch.pull(home).await {
             Ok(least) => {
-                (succeeded, pause) = (Instant::now(), (begun.elapsed() * BACKOFF_FACTOR).clamp(least, MERGE_RETRY_INTERVAL));
+                (succeeded, pause) =
+                    (Instant::now(), (begun.elapsed() * BACKOFF_FACTOR).clamp(least, MERGE_RETRY_INTERVAL));
                 watch.last.as_ref().map(|(_, report, _)| report.problems.clone()).unwrap_or_default()
             }
             Err(error) => {
@@ -62,7 +63,9 @@ pub(super) async fn watch(node: Arc<MonitoredNode>, config: Arc<AgentConfig>, tl
                     reason = %error,
                     "could not merge roles and settings"
                 );
-                if succeeded.elapsed() < FAILURE_GRACE_PERIOD || !watch.subscribes(home).await.unwrap_or(false) {
+                if succeeded.elapsed() < FAILURE_GRACE_PERIOD
+                    || !watch.subscribes(home).await.unwrap_or(false)
+                {
                     continue;
                 }
                 vec![Problem::unknown(error.to_string())]
@@ -104,7 +107,10 @@ impl Watch {
         }
         let subscriber = match last {
             Some((subscriber, report, at)) => {
-                if at.elapsed() < MERGE_RETRY_INTERVAL && !report.waiting && !subscriber.has_changed(&report.digest).await? {
+                if at.elapsed() < MERGE_RETRY_INTERVAL
+                    && !report.waiting
+                    && !subscriber.has_changed(&report.digest).await?
+                {
                     self.last = Some((subscriber, report, at));
                     return Ok(PULL_INTERVAL);
                 }

@@ -51,7 +51,8 @@ fn wanted(side: Side, sample: &Sample, now_us: i64) -> Option<Action> {
 pub(super) async fn guard(monitored: Arc<MonitoredNode>, operation: String, config: Arc<AgentConfig>) {
     let mut last_logged = String::new();
     loop {
-        if let Some(action) = monitored.sample().and_then(|sample| wanted(monitored.side, &sample, now_us())) {
+        if let Some(action) = monitored.sample().and_then(|sample| wanted(monitored.side, &sample, now_us()))
+        {
             let done = perform(action, &monitored, &operation, &config).await;
             let problem = done.map_or_else(|error| error.to_string(), |()| String::new());
             if problem != last_logged && !problem.is_empty() {
@@ -67,7 +68,12 @@ pub(super) async fn guard(monitored: Arc<MonitoredNode>, operation: String, conf
     }
 }
 
-async fn perform(action: Action, monitored: &MonitoredNode, operation: &str, config: &AgentConfig) -> Result<()> {
+async fn perform(
+    action: Action,
+    monitored: &MonitoredNode,
+    operation: &str,
+    config: &AgentConfig,
+) -> Result<()> {
     let node = monitored.record.node.clone().unwrap_or_default();
     let _held = hold(&node).await;
     // The undo of the record opens the node under the same lock. After that the node must not be fenced.

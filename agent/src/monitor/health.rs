@@ -100,9 +100,11 @@ fn primary(sample: &Sample, side: Side) -> Result<(), String> {
     match sample.writer {
         Some(writer) if writer == side => Ok(()),
         Some(writer) => Err(format!("the {} cluster accepts writes", writer.name())),
-        None => {
-            Err(sample.lag.clone().err().unwrap_or_else(|| "it is unknown which cluster accepts writes".to_owned()))
-        }
+        None => Err(sample
+            .lag
+            .clone()
+            .err()
+            .unwrap_or_else(|| "it is unknown which cluster accepts writes".to_owned())),
     }
 }
 
@@ -238,7 +240,8 @@ mod tests {
     #[test]
     fn a_stale_sample_counts_as_missing() {
         let leader = sample(false, Side::New);
-        for check in [HealthCheck::Primary, HealthCheck::Replica, HealthCheck::ReadOnly, HealthCheck::Health] {
+        for check in [HealthCheck::Primary, HealthCheck::Replica, HealthCheck::ReadOnly, HealthCheck::Health]
+        {
             assert!(!run_check(check, &leader, Bounds::default(), STALE_US + 1).passed, "{check:?}");
             let view = NodeView { node: "n1", side: Side::New, sample: None };
             assert!(!evaluate(check, view, Bounds::default(), 0).passed, "{check:?}");

@@ -67,7 +67,9 @@ impl HeartbeatWriter {
         if sql::in_recovery(any).await? {
             return Ok(PrimaryState::Standby);
         }
-        let Some(_may) = crate::switchover::may_write(node, any).await? else { return Ok(PrimaryState::Fenced) };
+        let Some(_may) = crate::switchover::may_write(node, any).await? else {
+            return Ok(PrimaryState::Fenced);
+        };
         self.share(tag, side, databases).await;
         for result in self.write(node, tag, side, databases).await {
             if let Err(error) = result {
@@ -97,7 +99,8 @@ impl HeartbeatWriter {
         let home = globals::home(databases.iter().map(String::as_str));
         let Some(session) = home.and_then(|home| self.sessions.get(home)) else { return };
         let begun = Instant::now();
-        let shared = tokio::time::timeout(2 * STATEMENT_TIMEOUT, legacy::share(session, tag, side.name())).await;
+        let shared =
+            tokio::time::timeout(2 * STATEMENT_TIMEOUT, legacy::share(session, tag, side.name())).await;
         self.next_share = Some(Instant::now() + begun.elapsed() * BACKOFF_FACTOR);
         if let Ok(Err(error)) = shared {
             tracing::warn!(reason = %error, "could not replicate changes of roles");
@@ -123,7 +126,8 @@ impl HeartbeatWriter {
         let update = statements::beat(tag, side.name());
         let (sessions, update) = (&self.sessions, update.as_str());
         let beats = databases.iter().map(|database| async move {
-            let context = || format!("could not write the marker of database \"{database}\" on node {}", node.name);
+            let context =
+                || format!("could not write the marker of database \"{database}\" on node {}", node.name);
             let Some(session) = sessions.get(database) else {
                 return Err(StepError::unspecified(format!("{}: no connection", context())));
             };

@@ -32,7 +32,9 @@ impl Trail {
             self.0.clear();
         }
         self.0.push_back((at_us, lsn));
-        while self.0.len() > MAX_TRAIL_POSITIONS || self.0.front().is_some_and(|(first, _)| at_us - first > TRAIL_RETENTION_US) {
+        while self.0.len() > MAX_TRAIL_POSITIONS
+            || self.0.front().is_some_and(|(first, _)| at_us - first > TRAIL_RETENTION_US)
+        {
             self.0.pop_front();
         }
     }

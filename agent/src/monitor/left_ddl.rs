@@ -11,10 +11,10 @@ use pgleap_proto::traffic::LeftDdl;
 
 use super::nodes::MonitoredNode;
 use super::resync::is_task;
+use crate::error::redact::redacted;
 use crate::error::{Result, WithContext, required};
 use crate::globals::user_mappings;
 use crate::pg::sql::{self, Session, ident};
-use crate::error::redact::redacted;
 use crate::switchover::left_ddl::IS_LEFT;
 use crate::upgrade::altered_settings;
 
@@ -49,7 +49,8 @@ pub(super) async fn watch(monitored: Arc<MonitoredNode>, tls: TlsIdentity) {
 /// Reads and remembers the statements that are left. Empty on a publisher, and for operations of older
 /// releases.
 pub(super) async fn read(monitored: &MonitoredNode) -> Result<Vec<LeftDdl>> {
-    let (node, cluster) = (required(&monitored.record.node, "node")?, required(&monitored.record.cluster, "cluster")?);
+    let (node, cluster) =
+        (required(&monitored.record.node, "node")?, required(&monitored.record.cluster, "cluster")?);
     let schema = &cluster.tag;
     let subscription = if monitored.side == Side::Old { &cluster.reverse_tag } else { schema };
     let mut left = Vec::new();
@@ -59,7 +60,11 @@ pub(super) async fn read(monitored: &MonitoredNode) -> Result<Vec<LeftDdl>> {
         let table = format!("{}.ddl", ident(schema));
         let follows = "SELECT to_regclass($1) IS NOT NULL AND NOT pg_is_in_recovery() AND EXISTS (SELECT FROM pg_subscription s \
             JOIN pg_database d ON d.oid = s.subdbid WHERE s.subname::text = $2 AND s.subenabled AND d.datname = current_database())";
-        if !session.fetch_one(follows, &[&table, &subscription]).await.with_context(context)?.get::<_, bool>(0)
+        if !session
+            .fetch_one(follows, &[&table, &subscription])
+            .await
+            .with_context(context)?
+            .get::<_, bool>(0)
         {
             continue;
         }

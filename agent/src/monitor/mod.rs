@@ -20,13 +20,13 @@ mod clock;
 mod ddl_upkeep;
 mod globals;
 pub(crate) mod guard;
-pub mod heartbeat;
 mod health;
-mod nodes;
+pub mod heartbeat;
 mod lag;
-mod primaries;
 mod left_ddl;
 mod metrics;
+mod nodes;
+mod primaries;
 pub mod reads;
 pub mod resync;
 mod sampler;
@@ -106,7 +106,8 @@ impl Monitor {
         let node = crate::error::required(&request.node, "node")?;
         let monitored = self.monitors.node(&request.operation, &node.name);
         // A request that names the cluster asks for more, and always gets a new sample.
-        let newest = monitored.as_ref().filter(|_| request.cluster.is_none()).and_then(|monitored| monitored.sample());
+        let newest =
+            monitored.as_ref().filter(|_| request.cluster.is_none()).and_then(|monitored| monitored.sample());
         let why = match (&monitored, &newest) {
             (None, _) => "it is not monitored by this agent",
             (Some(_), None) => "its lag is not known yet",

@@ -16,8 +16,8 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::apply::ApplyWatch;
 use super::guard::guard;
-use super::heartbeat::{PrimaryState, HeartbeatWriter};
 use super::health::NodeView;
+use super::heartbeat::{HeartbeatWriter, PrimaryState};
 use super::primaries::Primaries;
 use super::reads::balancer;
 use super::reads::bounds::Bounds;
@@ -220,7 +220,9 @@ impl NodeMonitors {
         }
         *unreadable = problem;
         let mut nodes = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
-        nodes.retain(|key, (monitored, _)| wanted.get(key).is_some_and(|(_, record)| *record == monitored.record));
+        nodes.retain(|key, (monitored, _)| {
+            wanted.get(key).is_some_and(|(_, record)| *record == monitored.record)
+        });
         for (key, (side, record)) in wanted {
             let operation = key.0.clone();
             nodes.entry(key).or_insert_with(|| {
@@ -375,7 +377,11 @@ async fn maintain_primary(monitored: Arc<MonitoredNode>) {
             Err(error) => (problem, pause) = (error.to_string(), HEARTBEAT_INTERVAL),
         }
         if problem != last_logged && !problem.is_empty() {
-            tracing::warn!(node = node.name, reason = problem, "could not write heartbeats or advance idle slots");
+            tracing::warn!(
+                node = node.name,
+                reason = problem,
+                "could not write heartbeats or advance idle slots"
+            );
         }
         last_logged = problem;
         tokio::time::sleep(pause).await;

@@ -118,7 +118,9 @@ impl Knowledge {
         let side = match (open(Side::Old), open(Side::New)) {
             (true, true) => {
                 self.last = None;
-                return Err("both primaries accept clients, so it is unknown which cluster accepts writes".to_owned());
+                return Err(
+                    "both primaries accept clients, so it is unknown which cluster accepts writes".to_owned()
+                );
             }
             (true, false) => Some(Side::Old),
             (false, true) => Some(Side::New),
@@ -145,7 +147,11 @@ impl Knowledge {
             }
             None => format!("the {} primary's agent: {}", side.name(), self.track(side).error),
         };
-        format!("it is unknown which cluster accepts writes: {}; {}", describe(Side::Old), describe(Side::New))
+        format!(
+            "it is unknown which cluster accepts writes: {}; {}",
+            describe(Side::Old),
+            describe(Side::New)
+        )
     }
 }
 
@@ -196,10 +202,9 @@ impl Poller {
         };
         let sent_us = now_us();
         let reply = client.leadership(request).await;
-        let reply =
-            reply.map_err(|status| {
-                peer_client::refused(&host, "could not check which cluster accepts writes", &status)
-            })?;
+        let reply = reply.map_err(|status| {
+            peer_client::refused(&host, "could not check which cluster accepts writes", &status)
+        })?;
         Ok(Observation::of(reply.get_ref(), sent_us, now_us()))
     }
 }

@@ -164,7 +164,10 @@ impl Sampler {
     }
 
     /// The state of the server, and what it holds. The second part may be unknown even if the first is known.
-    async fn server(&mut self, primaries: &Primaries) -> Result<(Server, Result<Vec<DatabaseProgress>, String>)> {
+    async fn server(
+        &mut self,
+        primaries: &Primaries,
+    ) -> Result<(Server, Result<Vec<DatabaseProgress>, String>)> {
         let node = self.node();
         let session = any(&mut self.sessions, &node, &self.record).await?;
         let context = || format!("could not read the state of node {}", node.name);
@@ -271,7 +274,8 @@ impl Sampler {
             "SELECT side, (extract(epoch FROM at) * 1000000)::bigint, to_regclass($1) IS NOT NULL FROM {schema}.marker \
              WHERE isfinite(at)"
         );
-        let context = || format!("could not read the marker of database \"{database}\" on node {}", node.name);
+        let context =
+            || format!("could not read the marker of database \"{database}\" on node {}", node.name);
         let rows = session.query(&statement, &[&format!("{schema}.state")]).await.with_context(context)?;
         let mut incomplete = None;
         if rows.first().is_some_and(|row| row.get(2)) {

@@ -112,7 +112,7 @@ impl<'n> Daemon<'n> {
 
     /// Whether this Patroni runs. Fails if the REST API belongs to another cluster.
     pub async fn is_running(&self) -> Result<bool> {
-        if let Err(RestError::Away { .. }) = self.rest.get::<Value>("/patroni").await {
+        if let Err(RestError::Unreachable { .. }) = self.rest.get::<Value>("/patroni").await {
             return Ok(false);
         }
         check_scope(&self.rest, &self.patroni).await.map(|_| true)
@@ -120,7 +120,8 @@ impl<'n> Daemon<'n> {
 
     /// The member's state in its cluster; `None` if the cluster does not know the member yet.
     pub(super) async fn look(&self) -> Result<Option<Seen>> {
-        let status: Status = self.rest.get("/patroni").await.with_context(|| "could not get Patroni's status")?;
+        let status: Status =
+            self.rest.get("/patroni").await.with_context(|| "could not get Patroni's status")?;
         let cluster: Cluster =
             self.rest.get("/cluster").await.with_context(|| "could not list Patroni's members")?;
         let own = cluster.members.into_iter().find(|member| member.name == status.patroni.name);
@@ -135,7 +136,8 @@ impl<'n> Daemon<'n> {
         let session = sql::connect_any(self.node).await?;
         let sql = "SELECT source = 'command line' AND setting = $1 FROM pg_catalog.pg_settings WHERE name = 'cluster_name'";
         let row = session.query_one(sql, &[&self.patroni.scope]).await;
-        let row = row.with_context(|| format!("could not check whether Patroni started node {}", self.node.name))?;
+        let row =
+            row.with_context(|| format!("could not check whether Patroni started node {}", self.node.name))?;
         Ok(row.get(0))
     }
 
@@ -179,7 +181,11 @@ impl<'n> Daemon<'n> {
                                 self.node.name
                             ),
                         );
-                        restart_delay = Some(Wait::of(if self.restart().await? { RESTART_RETRY_DELAY } else { BUSY_RETRY_DELAY }));
+                        restart_delay = Some(Wait::of(if self.restart().await? {
+                            RESTART_RETRY_DELAY
+                        } else {
+                            BUSY_RETRY_DELAY
+                        }));
                     }
                     "waiting for it to restart the server".to_owned()
                 }
@@ -234,7 +240,7 @@ impl<'n> Daemon<'n> {
     async fn restart(&self) -> Result<bool> {
         match self.rest.change(pgleap_common::patroni::POST, "/restart", &json!({})).await {
             // Patroni answers after the restart, which may take longer than the time limit of a request.
-            Ok(_) | Err(RestError::Away { .. }) => Ok(true),
+            Ok(_) | Err(RestError::Unreachable { .. }) => Ok(true),
             Err(RestError::Refused { .. }) => Ok(false),
             Err(other) => {
                 Err(other).with_context(|| format!("could not have Patroni restart node {}", self.node.name))
@@ -257,8 +263,8 @@ impl<'n> Daemon<'n> {
                         self.rest.address(),
                         self.section
                     ),
-                    )
-                    .with_hint(format!("Stop it on host {}, then retry.", self.node.host)));
+                )
+                .with_hint(format!("Stop it on host {}, then retry.", self.node.host)));
             }
         }
         Ok(())
@@ -273,8 +279,8 @@ impl<'n> Daemon<'n> {
                     "agent.toml on host {} has no {verb} command for Patroni of cluster {scope}",
                     self.node.host
                 ),
-                )
-                .with_hint(format!("Add \"{verb}\" to {}, restart the agent, then retry.", self.section)));
+            )
+            .with_hint(format!("Add \"{verb}\" to {}, restart the agent, then retry.", self.section)));
         };
         let program = Program::new(path).args(arguments.iter().cloned());
         let ended = tokio::time::timeout(COMMAND_TIMEOUT, program.run()).await;
@@ -316,7 +322,7 @@ pub async fn to_come(config: &AgentConfig, node: &Node, patroni: &Patroni) -> Pa
             String::new()
         }
         Ok(rest) => match rest.get::<Status>("/patroni").await {
-            Err(RestError::Away { .. }) => String::new(),
+            Err(RestError::Unreachable { .. }) => String::new(),
             Ok(status) => format!("member {} of cluster {}", status.patroni.name, status.patroni.scope),
             Err(other) => other.to_string(),
         },

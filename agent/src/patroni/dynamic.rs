@@ -83,9 +83,9 @@ fn ignored_slots(config: &Value) -> Result<Vec<Value>> {
         other => Err(StepError::new(
             Code::PatroniConfigurationChanged,
             format!("ignore_slots in Patroni's configuration is not a list: {other}"),
-            )
-            .with_detail("With this value Patroni ignores no slot.")
-            .with_hint("Correct it with \"patronictl edit-config\", then retry.")),
+        )
+        .with_detail("With this value Patroni ignores no slot.")
+        .with_hint("Correct it with \"patronictl edit-config\", then retry.")),
     }
 }
 

@@ -91,7 +91,9 @@ impl Validator<'_> {
         match hba::narrowed(&file.hba.join("\n"), &kept, &Answers::new()) {
             // Only the server knows groups, and included files may come with the data. Both are asked later.
             Ok(_) | Err(Refused::Unknown { .. } | Refused::OtherFile { .. }) => {}
-            Err(refused) => self.report(format!("postgresql.pg_hba: {refused}"), "Correct postgresql.pg_hba."),
+            Err(refused) => {
+                self.report(format!("postgresql.pg_hba: {refused}"), "Correct postgresql.pg_hba.")
+            }
         }
     }
 

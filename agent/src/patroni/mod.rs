@@ -9,11 +9,11 @@
 mod daemon;
 pub mod dynamic;
 mod hba;
-mod validator;
 pub mod member;
 mod seed;
 mod streams;
 mod template;
+mod validator;
 
 use std::path::Path;
 use std::time::Duration;
@@ -56,8 +56,9 @@ pub fn rest(config: &AgentConfig, patroni: &Patroni) -> Result<Rest> {
 }
 
 fn open(config: &AgentConfig, scope: &str, address: &str) -> Result<Rest> {
-    let address: Address =
-        address.parse().with_context(|| format!("invalid REST API address for Patroni of cluster {scope}"))?;
+    let address: Address = address
+        .parse()
+        .with_context(|| format!("invalid REST API address for Patroni of cluster {scope}"))?;
     let access = access(config, scope)?;
     Rest::new(address, &access)
         .with_context(|| format!("cannot use [[patroni]] in agent.toml for cluster {scope}"))
@@ -108,7 +109,9 @@ pub async fn check_scope(rest: &Rest, patroni: &Patroni) -> Result<Status> {
                 patroni.scope
             ),
         )
-        .with_hint("Cancel the operation, correct rest or scope in the fleet file, apply it, and start again."));
+        .with_hint(
+            "Cancel the operation, correct rest or scope in the fleet file, apply it, and start again.",
+        ));
     }
     Ok(status)
 }
@@ -121,15 +124,18 @@ pub async fn cycles(config: &AgentConfig, entry: &str, rest: &Rest, limit: Durat
     let one = |name: String, api_url: String| async move {
         let polling = async {
             let rest = open(config, entry, &api_url)?;
-            let dcs_last_seen_at = async || rest.get::<Status>("/patroni").await.map(|status| status.dcs_last_seen);
-            let mut last = dcs_last_seen_at().await.with_context(|| format!("could not query member {name}"))?;
+            let dcs_last_seen_at =
+                async || rest.get::<Status>("/patroni").await.map(|status| status.dcs_last_seen);
+            let mut last =
+                dcs_last_seen_at().await.with_context(|| format!("could not query member {name}"))?;
             let (mut changes, wait) = (0, Wait::of(limit));
             // The first cycle may have begun before this call, so a second one has to end, too.
             while changes < 2 {
                 if !wait.again().await {
                     return Ok(false);
                 }
-                let now = dcs_last_seen_at().await.with_context(|| format!("could not query member {name}"))?;
+                let now =
+                    dcs_last_seen_at().await.with_context(|| format!("could not query member {name}"))?;
                 changes += i32::from(now > last);
                 last = now;
             }

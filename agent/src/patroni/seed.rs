@@ -40,7 +40,9 @@ impl<'n> Seed<'n> {
     pub fn of(config: &AgentConfig, node: &'n Node, patroni: &'n SeedPatroni) -> Result<Seed<'n>> {
         let Some(own) = entry(config, &patroni.entry).and_then(|entry| entry.seed.clone()) else {
             let Complaint { what, cure: hint, .. } = no_entry(node, patroni);
-            return Err(StepError::new(Code::PatroniCommandMissing, what).with_hint(hint).with_hint("Then retry."));
+            return Err(StepError::new(Code::PatroniCommandMissing, what)
+                .with_hint(hint)
+                .with_hint("Then retry."));
         };
         let daemon = Daemon::of_seed(config, node, patroni, &own)?;
         Ok(Seed { node, patroni, own, daemon })
@@ -65,8 +67,8 @@ impl<'n> Seed<'n> {
         let parsed = Template::parse(&text, &template.display().to_string())
             .map_err(|message| StepError::new(Code::PatroniTemplateUnusable, message))?;
         let part = parsed.part(&Part { node: self.node, patroni: self.patroni, remote, slot, settings });
-        let part =
-            serde_json::to_string_pretty(&part).with_context(|| "could not generate Patroni's configuration")?;
+        let part = serde_json::to_string_pretty(&part)
+            .with_context(|| "could not generate Patroni's configuration")?;
         // JSON is valid YAML.
         let part = format!(
             "# Written by pgleap, over what {} says. It is removed again.\n{part}\n",
@@ -188,10 +190,7 @@ impl<'n> Seed<'n> {
 
 fn no_entry(node: &Node, patroni: &SeedPatroni) -> Complaint {
     complaint(
-        format!(
-            "agent.toml on host {} does not define how to start the Patroni of a seed",
-            node.host
-        ),
+        format!("agent.toml on host {} does not define how to start the Patroni of a seed", node.host),
         format!(
             "Add [patroni.seed] to the [[patroni]] section of cluster {}, and restart the agent.",
             patroni.entry
@@ -212,12 +211,13 @@ fn read(
         ));
     };
     let path = template.display().to_string();
-    let text = std::fs::read_to_string(template).map_err(|error| complaint(
-        format!("could not read file \"{path}\" (template of [patroni.seed] in agent.toml): {error}"),
-        "Put the template there, readable by the agent's user.",
-    ))?;
-    let parsed = Template::parse(&text, &path)
-        .map_err(|what| complaint(what, "Correct the file."))?;
+    let text = std::fs::read_to_string(template).map_err(|error| {
+        complaint(
+            format!("could not read file \"{path}\" (template of [patroni.seed] in agent.toml): {error}"),
+            "Put the template there, readable by the agent's user.",
+        )
+    })?;
+    let parsed = Template::parse(&text, &path).map_err(|what| complaint(what, "Correct the file."))?;
     let mut complaints = parsed.validate(&path, node, patroni);
     if let Some(foreign_file) = foreign_file(directory) {
         complaints.push(complaint(
@@ -276,7 +276,7 @@ pub async fn seed_facts(config: &AgentConfig, node: &Node, patroni: &SeedPatroni
             let cluster: Cluster = rest.get("/cluster").await.unwrap_or_default();
             facts.members = cluster.members.iter().map(member).collect();
         }
-        Err(RestError::Away { .. }) => {}
+        Err(RestError::Unreachable { .. }) => {}
         Err(other) => {
             let hint = "Stop the process that listens there, or correct rest in the fleet file.";
             facts.complaints.push(complaint_from(StepError::from_error(&other), hint));

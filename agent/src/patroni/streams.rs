@@ -52,7 +52,8 @@ impl Role for Streams<'_> {
         let sql = "SELECT coalesce(slot_name, ''), coalesce(sender_port, 0) FROM pg_catalog.pg_stat_wal_receiver \
                    WHERE status = 'streaming' AND pg_is_in_recovery()";
         let rows = session.query(sql, &[]).await;
-        let rows = rows.with_context(|| format!("could not check the WAL receiver of node {}", self.node.name))?;
+        let rows =
+            rows.with_context(|| format!("could not check the WAL receiver of node {}", self.node.name))?;
         let Some(row) = rows.first() else { return Ok(false) };
         let slot = self.slot.is_empty() || row.get::<_, &str>(0) == self.slot;
         // Compares only the port, because a name and an address cannot be compared.

@@ -149,7 +149,10 @@ impl Template {
             }
         }
         if self.text("/tags/failover_priority") == "0" {
-            validator.report("tags.failover_priority: 0 prevents the member from becoming leader".to_owned(), "Remove it.");
+            validator.report(
+                "tags.failover_priority: 0 prevents the member from becoming leader".to_owned(),
+                "Remove it.",
+            );
         }
         validator.finish()
     }
@@ -250,7 +253,8 @@ impl Template {
     }
 }
 
-const HBA_HINT: &str = "Remove it: the file is copied with the data, and the new cluster's is derived from it.";
+const HBA_HINT: &str =
+    "Remove it: the file is copied with the data, and the new cluster's is derived from it.";
 
 /// Keys that must be missing or false, each with the reason and a hint.
 const REFUSED: [(&str, &str, &str); 7] = [

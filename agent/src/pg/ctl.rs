@@ -111,7 +111,9 @@ struct PgCtl {
 
 impl PgCtl {
     fn ctl(&self, verb: &str) -> crate::host::program::Program {
-        program(&self.node, "pg_ctl").args([verb, "-D", &self.node.data_dir]).within(START_STOP_TIMEOUT + PG_CTL_MARGIN)
+        program(&self.node, "pg_ctl")
+            .args([verb, "-D", &self.node.data_dir])
+            .within(START_STOP_TIMEOUT + PG_CTL_MARGIN)
     }
 
     async fn start_within(&self, seconds: &str, settings: &[(&str, &str)], log: LogTarget) -> Result<()> {
@@ -128,7 +130,8 @@ impl PgCtl {
         }
         // Comes last, and only raises settings for which the caller has no higher value.
         for (name, value) in primary_limits::missing(&self.node).await? {
-            let requested = settings.iter().find(|(key, _)| *key == name).and_then(|(_, text)| text.parse().ok());
+            let requested =
+                settings.iter().find(|(key, _)| *key == name).and_then(|(_, text)| text.parse().ok());
             if requested.is_none_or(|requested: u64| requested < value) {
                 options.push_str(&format!("-c {name}={value} "));
             }
@@ -224,8 +227,11 @@ impl UnderPatroni {
     fn refuse(&self, code: Code, action: &str) -> StepError {
         let Node { name, patroni, .. } = &self.ctl.node;
         let scope = patroni.as_ref().map(|patroni| patroni.scope.as_str()).unwrap_or_default();
-        StepError::new(code, format!("cannot {action} the server of node {name} because it is managed by Patroni"))
-            .with_detail(format!("Patroni of cluster {scope} would revert the change."))
+        StepError::new(
+            code,
+            format!("cannot {action} the server of node {name} because it is managed by Patroni"),
+        )
+        .with_detail(format!("Patroni of cluster {scope} would revert the change."))
     }
 
     async fn started(&self) -> Result<()> {

@@ -47,7 +47,8 @@ pub async fn find(session: &Session, major: u32) -> Result<Vec<Hazard>> {
     ];
     let mut hazards = Vec::new();
     for (_, query, effect, fix) in kinds.into_iter().filter(|(applies, ..)| *applies) {
-        let rows = session.query(query, &[]).await.with_context(|| "could not check for replication hazards")?;
+        let rows =
+            session.query(query, &[]).await.with_context(|| "could not check for replication hazards")?;
         let objects = rows.iter().map(|row| row.get::<_, &str>(0));
         let objects = objects.filter(|object| !object.starts_with("pgleap_")).take(MAX_REPORTED);
         hazards.extend(

@@ -49,14 +49,18 @@ impl Fork {
 pub fn read(data_dir: &Path, timeline: u32) -> Result<Fork> {
     let fork = all(data_dir, timeline)?.pop();
     fork.ok_or_else(|| {
-        StepError::unspecified(format!("file \"{}\" names no parent timeline", path(data_dir, timeline).display()))
+        StepError::unspecified(format!(
+            "file \"{}\" names no parent timeline",
+            path(data_dir, timeline).display()
+        ))
     })
 }
 
 /// Every ancestor of timeline `timeline` of a data directory, the oldest first.
 pub fn all(data_dir: &Path, timeline: u32) -> Result<Vec<Fork>> {
     let path = path(data_dir, timeline);
-    let text = std::fs::read_to_string(&path).with_context(|| format!("could not read file \"{}\"", path.display()))?;
+    let text = std::fs::read_to_string(&path)
+        .with_context(|| format!("could not read file \"{}\"", path.display()))?;
     Ok(parse(&text))
 }
 

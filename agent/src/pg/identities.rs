@@ -52,10 +52,13 @@ pub async fn keep(
         if created.is_err() {
             let _ = session.batch_execute("ROLLBACK").await;
         }
-        created.with_context(|| format!("could not create event trigger \"{publication}\" in database \"{database}\""))?;
+        created.with_context(|| {
+            format!("could not create event trigger \"{publication}\" in database \"{database}\"")
+        })?;
     }
     wait_for_older_changes(session, database, limit, report).await?;
-    let context = || format!("could not list the tables without a usable replica identity in database \"{database}\"");
+    let context =
+        || format!("could not list the tables without a usable replica identity in database \"{database}\"");
     let sql =
         format!("SELECT u.oid, u.nspname || '.' || u.relname FROM ({}) AS u ORDER BY 2", identity::UNUSABLE);
     let rows = session.query(&sql, &[]).await.with_context(context)?;
@@ -65,7 +68,9 @@ pub async fn keep(
         call_with_lock_retries(session, &replace, oid).await.map_err(|error| {
             error
                 .with_code(Code::NoReplicaIdentity)
-                .context(format!("could not change the replica identity of table {table} in database \"{database}\""))
+                .context(format!(
+                    "could not change the replica identity of table {table} in database \"{database}\""
+                ))
                 .with_detail("UPDATE and DELETE would fail on this table once it is published.")
                 .with_hint("Add a primary key, or wait until the table is not locked, then retry.")
         })?;
@@ -112,7 +117,9 @@ pub async fn wait_for_older_changes(
                 limit.as_secs()
             );
             return Err(StepError::new(Code::UncapturedDdl, message)
-                .with_detail("A table that this transaction creates could not be updated once it is published.")
+                .with_detail(
+                    "A table that this transaction creates could not be updated once it is published.",
+                )
                 .with_hint("Terminate the transaction or wait for it to finish, then retry."));
         }
         let now = transactions().await?;
@@ -135,11 +142,15 @@ pub async fn let_go(session: &Session, publication: &str, database: &str, report
         call_with_lock_retries(session, &give_back, oid).await.map_err(|error| {
             error
                 .with_code(Code::ReplicaIdentityNotRestored)
-                .context(format!("could not restore the replica identity of table {table} in database \"{database}\""))
+                .context(format!(
+                    "could not restore the replica identity of table {table} in database \"{database}\""
+                ))
                 .with_hint("Retry when the table is not in use.")
         })?;
-        report
-            .log("pgleap", format!("restored the replica identity of table {table} in database \"{database}\""));
+        report.log(
+            "pgleap",
+            format!("restored the replica identity of table {table} in database \"{database}\""),
+        );
     }
     session.batch_execute(&identity::drop_schema(publication)).await.with_context(context)
 }

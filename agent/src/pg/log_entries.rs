@@ -184,7 +184,8 @@ fn parse_json(line: &str) -> Option<Entry> {
     let value: Value = serde_json::from_str(line).ok()?;
     let text = |key: &str| value.get(key).and_then(Value::as_str).map(|text| text.replace('\n', " "));
     let first = (text("error_severity")?, text("message")?);
-    let parts = EXTRA_PARTS.iter().filter_map(|(label, _)| Some(((*label).to_owned(), text(&label.to_lowercase())?)));
+    let parts =
+        EXTRA_PARTS.iter().filter_map(|(label, _)| Some(((*label).to_owned(), text(&label.to_lowercase())?)));
     let sqlstate = text("state_code").unwrap_or_default();
     Some(Entry { parts: std::iter::once(first).chain(parts).collect(), sqlstate })
 }

@@ -69,13 +69,13 @@ fn csv_and_json_give_the_same_entry() {
     let entries = parse(&format!("cut\"}}\n{line}\n"), Format::Json);
     assert_eq!(failure(&entries).lines(), expected);
     assert_eq!(failure(&entries).sqlstate, "42703");
-    }
+}
 
-    #[test]
-    fn only_verbose_text_log_has_sqlstate() {
+#[test]
+fn only_verbose_text_log_has_sqlstate() {
     let entries = parse("[1] FEHLER:  42P01: fehlt\n[1] ERROR:  FATAL: x\n[1] ERROR:  x\n", Format::Text);
     assert_eq!(entries.iter().map(|entry| &*entry.sqlstate).collect::<Vec<_>>(), ["42P01", "", ""]);
-    }
+}
 
 #[test]
 fn names_are_matched_whole() {

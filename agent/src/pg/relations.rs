@@ -37,7 +37,8 @@ pub async fn subscribed(session: &Session, subscription: &str) -> Result<Subscri
                JOIN pg_namespace n ON n.oid = c.relnamespace JOIN pg_database d ON d.oid = s.subdbid \
                WHERE s.subname::text = $1 AND d.datname = current_database() AND c.relkind <> 'S'";
     let rows = session.query(sql, &[&subscription]).await;
-    let rows = rows.with_context(|| format!("could not read the tables of subscription \"{subscription}\""))?;
+    let rows =
+        rows.with_context(|| format!("could not read the tables of subscription \"{subscription}\""))?;
     Ok(rows.iter().map(|row| ((row.get(0), row.get(1)), row.get(2))).collect())
 }
 
@@ -65,13 +66,13 @@ pub fn differences(published: &[(String, String)], subscribed: &Subscribed) -> B
         published.iter().filter(|(schema, table)| !is_of_pg_repack(schema, table)).collect();
     let describe = |(schema, table): &(String, String), what: &str| format!("{schema}.{table}: {what}");
     let missing = published.iter().filter(|table| !subscribed.contains_key(**table));
-    let missing =
-        missing.map(|table| describe(table, "published but not subscribed, so its changes are skipped silently"));
+    let missing = missing
+        .map(|table| describe(table, "published but not subscribed, so its changes are skipped silently"));
     let extra = subscribed.keys().filter(|table| !published.contains(table));
     let extra = extra.map(|table| describe(table, "subscribed but not published"));
     let unready = subscribed.iter().filter(|(_, state)| *state != "r");
-    let unready =
-        unready.map(|(table, state)| describe(table, &format!("not ready: its rows are being copied ({state})")));
+    let unready = unready
+        .map(|(table, state)| describe(table, &format!("not ready: its rows are being copied ({state})")));
     missing.chain(extra).chain(unready).collect()
 }
 
@@ -111,9 +112,13 @@ pub fn check_same(database: &str, found: &BTreeSet<String>) -> Result<()> {
         return Ok(());
     }
     let sample = found.iter().take(3).cloned().collect::<Vec<_>>().join("; ");
-    let message = format!("the subscription and its publication have different tables in database \"{database}\": {sample}");
+    let message = format!(
+        "the subscription and its publication have different tables in database \"{database}\": {sample}"
+    );
     Err(StepError::new(Code::TableSetsDiffer, message)
-        .with_hint("Make these tables the same in both clusters, or wait until their rows are copied, then retry.")
+        .with_hint(
+            "Make these tables the same in both clusters, or wait until their rows are copied, then retry.",
+        )
         .with_evidence(found.iter().cloned()))
 }
 

@@ -118,7 +118,9 @@ pub async fn drop(session: &Session, name: &str) -> Result<()> {
         match current.active_pid {
             Some(pid) => {
                 let terminated = session.execute("SELECT pg_terminate_backend($1)", &[&pid]).await;
-                terminated.with_context(|| format!("could not terminate process {pid}, which uses replication slot \"{name}\""))?;
+                terminated.with_context(|| {
+                    format!("could not terminate process {pid}, which uses replication slot \"{name}\"")
+                })?;
             }
             None => {
                 match session.execute("SELECT pg_drop_replication_slot($1)", &[&name]).await {
@@ -126,12 +128,15 @@ pub async fn drop(session: &Session, name: &str) -> Result<()> {
                     // Another session has dropped the slot or uses it since the last check, so this checks
                     // again.
                     Err(e) if !wait.is_over() && is_race(&e) => {}
-                    Err(e) => return Err(e).with_context(|| format!("could not drop replication slot \"{name}\"")),
+                    Err(e) => {
+                        return Err(e).with_context(|| format!("could not drop replication slot \"{name}\""));
+                    }
                 }
             }
         }
         if !wait.again().await {
-            let detail = current.active_pid.map(|pid| format!("Process {pid} still uses it after being terminated."));
+            let detail =
+                current.active_pid.map(|pid| format!("Process {pid} still uses it after being terminated."));
             let message = format!("could not drop replication slot \"{name}\" because it is still in use");
             return Err(StepError::new(Code::SlotNotDropped, message)
                 .with_detail(detail.unwrap_or_default())

@@ -65,7 +65,8 @@ pub fn write_upstream(node: &Node, upstream: &Conninfo, slot: &str) -> Result<()
     let changes = [("primary_conninfo", Some(conninfo.as_str())), ("primary_slot_name", Some(slot))];
     auto_conf::edit(data_dir, &changes)?;
     let signal = data_dir.join("standby.signal");
-    crate::host::durable::write(&signal, b"").with_context(|| format!("could not write file \"{}\"", signal.display()))?;
+    crate::host::durable::write(&signal, b"")
+        .with_context(|| format!("could not write file \"{}\"", signal.display()))?;
     remove_recovery_signal(node)
 }
 
@@ -77,7 +78,8 @@ pub fn remove_recovery_signal(node: &Node) -> Result<()> {
     if !signal.exists() {
         return Ok(());
     }
-    crate::host::durable::remove(&signal).with_context(|| format!("could not remove file \"{}\"", signal.display()))
+    crate::host::durable::remove(&signal)
+        .with_context(|| format!("could not remove file \"{}\"", signal.display()))
 }
 
 /// Command-line settings of a standby that pgleap starts. The standby uses no archive, follows its upstream's
@@ -176,7 +178,8 @@ pub async fn wait_for(
     loop {
         if manager.state().await? == ServerState::Stopped {
             let evidence = log.evidence(20);
-            let message = format!("standby {} exited while catching up with {}", node.name, upstream::place(upstream));
+            let message =
+                format!("standby {} exited while catching up with {}", node.name, upstream::place(upstream));
             let detail = complaint(&evidence).map(|line| format!("The server log reports: {line}."));
             return Err(StepError::new(Code::StandbyNotStreaming, message)
                 .with_detail(detail.unwrap_or_default())
@@ -244,7 +247,8 @@ impl<'a> Watch<'a> {
         self.from = Some(from);
         let message = if now.is_streaming() { "replaying" } else { "waiting for the WAL stream" };
         cx.report.progress(now.replayed.since(from), self.goal.lsn.since(from), "bytes", message);
-        let permanent_error = if now.is_streaming() { None } else { log.lines().iter().find_map(|l| permanent_error_hint(l)) };
+        let permanent_error =
+            if now.is_streaming() { None } else { log.lines().iter().find_map(|l| permanent_error_hint(l)) };
         if let Some(hint) = permanent_error
             && self.permanent_error.get_or_insert_with(|| Wait::of(PERMANENT_ERROR_TIMEOUT)).is_over()
         {
@@ -266,7 +270,8 @@ impl<'a> Watch<'a> {
             0 => String::new(),
             wanted => format!(" on timeline {wanted} (it is on {})", now.timeline),
         };
-        let problem = if now.is_streaming() { "has not reached" } else { "is not streaming and cannot reach" };
+        let problem =
+            if now.is_streaming() { "has not reached" } else { "is not streaming and cannot reach" };
         let message = format!(
             "standby {} {problem} {}{timeline} of {}",
             self.node.name,
@@ -282,7 +287,10 @@ impl<'a> Watch<'a> {
 /// The hint for a permanent error in the log. Without one, the step fails later with the log as evidence.
 fn permanent_error_hint(line: &str) -> Option<&'static str> {
     let known = [
-        ("No space left on device", "Its log reports \"No space left on device\". Free disk space, then retry."),
+        (
+            "No space left on device",
+            "Its log reports \"No space left on device\". Free disk space, then retry.",
+        ),
         (
             "has already been removed",
             "The upstream server has removed WAL that the standby needs. To recreate the standby, cancel the \
@@ -346,7 +354,13 @@ mod tests {
         let gone = "FATAL:  could not receive data from WAL stream: ERROR:  requested WAL segment 000000010000000000000003 has already been removed";
         assert!(permanent_error_hint(gone).unwrap().contains("removed WAL"));
         assert!(permanent_error_hint("LOG:  new timeline 2 forked off current database system timeline 1 before current recovery point 0/5000").is_some());
-        assert_eq!(permanent_error_hint("FATAL:  could not connect to the primary server: Connection refused"), None);
-        assert_eq!(permanent_error_hint("LOG:  started streaming WAL from primary at 0/3000000 on timeline 1"), None);
+        assert_eq!(
+            permanent_error_hint("FATAL:  could not connect to the primary server: Connection refused"),
+            None
+        );
+        assert_eq!(
+            permanent_error_hint("LOG:  started streaming WAL from primary at 0/3000000 on timeline 1"),
+            None
+        );
     }
 }

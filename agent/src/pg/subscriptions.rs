@@ -175,7 +175,10 @@ pub async fn drop_without_slot(session: &Session, name: &str) -> Result<()> {
          ALTER SUBSCRIPTION {sub} DISABLE; ALTER SUBSCRIPTION {sub} SET (slot_name = NONE); \
          DROP SUBSCRIPTION {sub}; COMMIT"
     );
-    session.batch_execute(&statements).await.with_context(|| format!("could not drop subscription \"{name}\""))
+    session
+        .batch_execute(&statements)
+        .await
+        .with_context(|| format!("could not drop subscription \"{name}\""))
 }
 
 /// Removes positions of origins that have no name.

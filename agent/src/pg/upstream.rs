@@ -70,8 +70,9 @@ pub async fn query<T: DeserializeOwned>(
         .run()
         .await
         .map_err(|e| unreachable(node, upstream, &format!("in database \"{database}\""), e))?;
-    serde_json::from_str(printed.stdout.trim())
-        .with_context(|| format!("could not parse the result from {} in database \"{database}\"", place(upstream)))
+    serde_json::from_str(printed.stdout.trim()).with_context(|| {
+        format!("could not parse the result from {} in database \"{database}\"", place(upstream))
+    })
 }
 
 /// The first rows of a table, within about `bytes`, as text. Unlike a query, `COPY` of a table involves neither the

@@ -42,7 +42,9 @@ impl Console {
         let timed_out = |message: String| StepError::timeout(Code::PoolerNotStaged, message);
         let connected = match tokio::time::timeout(CONNECT_TIMEOUT, config.connect(NoTls)).await {
             Ok(Ok(connected)) => Ok(connected),
-            Ok(Err(error)) if is_backlog_full(&error) => Err(timed_out("its listen backlog is full".to_owned())),
+            Ok(Err(error)) if is_backlog_full(&error) => {
+                Err(timed_out("its listen backlog is full".to_owned()))
+            }
             Ok(Err(error)) => Err(StepError::from_error(&error).with_code(Code::PoolerNotStaged)),
             Err(_) => Err(timed_out(format!("no response within {} s", CONNECT_TIMEOUT.as_secs()))),
         };
@@ -86,7 +88,11 @@ impl Console {
         response.map_err(|_| {
             StepError::timeout(
                 Code::PoolerNotStaged,
-                format!("{} did not respond to {command} within {} s", self.process, COMMAND_TIMEOUT.as_secs()),
+                format!(
+                    "{} did not respond to {command} within {} s",
+                    self.process,
+                    COMMAND_TIMEOUT.as_secs()
+                ),
             )
         })?
     }

@@ -117,8 +117,10 @@ pub(super) async fn enforce_deadline(poolers: Weak<Poolers>, key: Key, lease: Pa
             (Some(end), Some(poolers)) => match poolers.end_lease(&key, &lease, end).await {
                 Ok(true) => return,
                 // The configuration on disk points there already, but the process has to come back.
-                Ok(false) => StepError::new(Code::PauseNotEnded, "the pooler is not running or not responding")
-                    .with_hint("Start it, or let the stopped process continue."),
+                Ok(false) => {
+                    StepError::new(Code::PauseNotEnded, "the pooler is not running or not responding")
+                        .with_hint("Start it, or let the stopped process continue.")
+                }
                 Err(error) => error,
             },
         };

@@ -153,8 +153,11 @@ impl Poolers {
             ?left,
             "pooler was paused before the agent restarted; resuming it at its deadline"
         );
-        let slot =
-            Slot { lease: Some(lease.clone()), waited: Waited::taken_over(&lease, now_us()), ..Slot::default() };
+        let slot = Slot {
+            lease: Some(lease.clone()),
+            waited: Waited::taken_over(&lease, now_us()),
+            ..Slot::default()
+        };
         self.slots().insert(key.clone(), Arc::new(tokio::sync::Mutex::new(slot)));
         self.watch(key, lease, left);
     }
@@ -196,9 +199,9 @@ impl Poolers {
             // Only a switchover checks this, because a step on this host could not restart the primary. A
             // hook has its own route.
             if !matches!(pooler.kind, Some(pooler::Kind::Hook(_))) {
-                endpoint::probe(&ends.to)
-                    .await
-                    .with_context(|| format!("cannot move pooler {} on host {}", key.1, poolers.config.host))?;
+                endpoint::probe(&ends.to).await.with_context(|| {
+                    format!("cannot move pooler {} on host {}", key.1, poolers.config.host)
+                })?;
             }
             let mut driver = of(&poolers.config, &key.0, pooler)?;
             // A retry would not help: an unresponsive process stays unresponsive.
@@ -274,7 +277,8 @@ impl Poolers {
             let pause_lock = poolers.pause_lock.lock().await;
             poolers.check_exclusive(&key, required(&ready.request.pooler, "pooler")?)?;
             // Written before anything is paused, so that the pause ends whatever happens from here on.
-            let new_lease = poolers.save_lease(&key, &ready.request, aliases.clone(), request.hold_ms).await?;
+            let new_lease =
+                poolers.save_lease(&key, &ready.request, aliases.clone(), request.hold_ms).await?;
             drop(pause_lock);
             *lease = Some(new_lease.clone());
             poolers.watch(key.clone(), new_lease, Duration::from_millis(request.hold_ms));
@@ -408,8 +412,9 @@ impl Poolers {
             Some((token?.operation, process(&pooler?.kind?)?))
         });
         let saved = SavedSettings::all(&self.config.state_dir).into_iter();
-        let saved = saved
-            .filter_map(|saved| Some((saved.operation, process(&pooler::Kind::Pgbouncer(saved.definition?))?)));
+        let saved = saved.filter_map(|saved| {
+            Some((saved.operation, process(&pooler::Kind::Pgbouncer(saved.definition?))?))
+        });
         let mut others = paused.chain(saved).filter(|(operation, _)| *operation != key.0);
         match others.find(|(_, process)| *process == own) {
             None => Ok(()),
@@ -420,7 +425,9 @@ impl Poolers {
                     key.1, self.config.host
                 ),
             )
-            .with_detail("It also serves the clients of that cluster, and will be available within seconds.")),
+            .with_detail(
+                "It also serves the clients of that cluster, and will be available within seconds.",
+            )),
         }
     }
 
@@ -495,7 +502,8 @@ impl Poolers {
         F: Future<Output = Result<T>> + Send,
         W: FnOnce(Arc<Poolers>, Key, tokio::sync::OwnedMutexGuard<Slot>) -> F + Send + 'static,
     {
-        let poolers = self.own.upgrade().ok_or_else(|| StepError::unspecified("the agent is shutting down"))?;
+        let poolers =
+            self.own.upgrade().ok_or_else(|| StepError::unspecified("the agent is shutting down"))?;
         let slot = self.slot(&key);
         let task = tokio::spawn(async move {
             let slot = slot.lock_owned().await;

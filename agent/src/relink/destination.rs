@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use pgleap_proto::node::Node;
 
 use super::command::{contents, excluded};
-use super::layout::{Pair, dotted, standby_tablespace, check_path};
+use super::layout::{Pair, check_path, dotted, standby_tablespace};
 use super::remote::Layout;
 use crate::context::Context;
 use crate::error::{Code, Result, StepError, WithContext};
@@ -78,7 +78,9 @@ pub fn plan(cx: &Context, seed: &Node, node: &Node, primary: &Node, layout: &Lay
             ),
         )
         .with_detail("rsync can link them only if their relative position is the same on both hosts.")
-        .with_hint("Cancel the operation, correct the directories in the fleet file, apply it, and start again."));
+        .with_hint(
+            "Cancel the operation, correct the directories in the fleet file, apply it, and start again.",
+        ));
     }
     check_directories(&local, seed_dir, data_dir)?;
     let mut transfers = vec![Transfer {

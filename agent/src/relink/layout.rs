@@ -68,8 +68,9 @@ pub fn check_path(path: &Path) -> Result<()> {
         Some(_) if path.components().any(|c| matches!(c, Component::ParentDir)) => "contains \"..\"",
         Some(_) => return Ok(()),
     };
-    Err(StepError::new(Code::RelinkLayout, format!("{} {why}", path.display()))
-        .with_hint("Cancel the operation, choose another directory in the fleet file, apply it, and start again."))
+    Err(StepError::new(Code::RelinkLayout, format!("{} {why}", path.display())).with_hint(
+        "Cancel the operation, choose another directory in the fleet file, apply it, and start again.",
+    ))
 }
 
 /// Where a tablespace of the primary is on the standby. Translates the path first to that of the old cluster,

@@ -138,7 +138,8 @@ fn list(offer: &Offer, percent: u32, sender: &mpsc::Sender<Listed>) -> io::Resul
         let mut min_remaining = MIN_SAMPLED_RELATIONS;
         walk(&root, &mut |found| {
             let linked_to = link_sources.of(&found)?;
-            let hash = method(&found, &linked_to, percent, &mut min_remaining).map(|m| (found.file.clone(), m));
+            let hash =
+                method(&found, &linked_to, percent, &mut min_remaining).map(|m| (found.file.clone(), m));
             let listed = Listed { entry: entry_of(&found, linked_to), hash };
             sender.blocking_send(listed).map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe))
         })?;

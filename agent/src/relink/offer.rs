@@ -54,9 +54,7 @@ pub struct OfferedTablespace {
 pub fn file(state_dir: &Path, operation: &str) -> Result<PathBuf> {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     if operation.is_empty() || operation.starts_with('.') || !operation.chars().all(plain) {
-        return Err(StepError::unspecified(format!(
-            "invalid operation name {operation:?}"
-        )));
+        return Err(StepError::unspecified(format!("invalid operation name {operation:?}")));
     }
     Ok(state_dir.join("offers").join(format!("{operation}.json")))
 }

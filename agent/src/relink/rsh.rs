@@ -78,7 +78,8 @@ async fn transfer(arguments: RshArguments) -> Result<u8> {
     make_blocking(std::io::stdin())?;
     make_blocking(std::io::stdout())?;
     let RshArguments { tls_dir, agent, host, operation, command } = arguments;
-    let tls = TlsFiles::in_directory(&tls_dir).load().with_context(|| "could not read the agent's certificate")?;
+    let tls =
+        TlsFiles::in_directory(&tls_dir).load().with_context(|| "could not read the agent's certificate")?;
     let mut client = peer_client::connect(&agent, &host, &tls).await?;
     let (frames, outgoing) = mpsc::channel(MAX_QUEUED_FRAMES);
     let open = RsyncOpen { operation, arguments: command.into_iter().skip(1).collect() };

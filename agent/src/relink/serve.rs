@@ -86,9 +86,12 @@ fn start(arguments: &[String]) -> Result<Child, Status> {
     command.current_dir("/").stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     command.kill_on_drop(true);
     command.spawn().map_err(|error| {
-        StepError::new(Code::RelinkTransferFailed, format!("could not start rsync on the primary's host: {error}"))
-            .with_hint("Install rsync.")
-            .into_status(tonic::Code::FailedPrecondition)
+        StepError::new(
+            Code::RelinkTransferFailed,
+            format!("could not start rsync on the primary's host: {error}"),
+        )
+        .with_hint("Install rsync.")
+        .into_status(tonic::Code::FailedPrecondition)
     })
 }
 

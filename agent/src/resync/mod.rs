@@ -15,9 +15,9 @@ use pgleap_proto::step::{Validate, ValidatedOutput};
 use serde::Deserialize;
 
 use self::tasks::{Action, Task, Tasks};
+use crate::error::redact::redacted;
 use crate::error::{Code, Diagnostic, Result, StepError, WithContext, required};
 use crate::peer_client;
-use crate::error::redact::redacted;
 use crate::validate::record::Progress;
 use crate::validate::request::Compare;
 use crate::validate::scope::Scope;
@@ -56,15 +56,18 @@ impl Resync<'_> {
             let before = found.len();
             for tasks in &databases {
                 let text = self.call(tasks, Call::FindTables(pattern.clone())).await??;
-                let outlines: Vec<Outline> =
-                    serde_json::from_str(&text).with_context(|| "could not parse the publisher's table list")?;
+                let outlines: Vec<Outline> = serde_json::from_str(&text)
+                    .with_context(|| "could not parse the publisher's table list")?;
                 found.extend((!outlines.is_empty()).then_some((tasks, text)));
                 let name = |Outline { name: (schema, table) }| (&tasks.database, format!("{schema}.{table}"));
                 named.extend(outlines.into_iter().map(name));
             }
             if found.len() == before {
-                return Err(StepError::new(Code::ResyncFailed, format!("no replicated table matches \"{pattern}\""))
-                    .with_hint("Use schema.table or table, with * as a wildcard."));
+                return Err(StepError::new(
+                    Code::ResyncFailed,
+                    format!("no replicated table matches \"{pattern}\""),
+                )
+                .with_hint("Use schema.table or table, with * as a wildcard."));
             }
         }
         for (tasks, outlines) in found {
@@ -107,7 +110,8 @@ impl Resync<'_> {
             }
             let copying: Vec<&Task> = all.iter().filter(|task| task.is_copying()).collect();
             let Some(first) = copying.first() else { return failures(&all).map_or(Ok(all), Err) };
-            let activity = if let Action::Wait(text) = &first.action { text } else { "waiting for the publisher" };
+            let activity =
+                if let Action::Wait(text) = &first.action { text } else { "waiting for the publisher" };
             let (done, total) = ((all.len() - copying.len()) as u64, all.len() as u64);
             let message = format!("{}: {}: {activity}", first.database, first.table);
             self.compare.report.progress(done, total, "tables", message);
@@ -160,7 +164,12 @@ impl Resync<'_> {
         }
     }
 
-    async fn compare(&self, databases: &[Tasks], mut due: Vec<Task>, requested: bool) -> Result<ValidatedOutput> {
+    async fn compare(
+        &self,
+        databases: &[Tasks],
+        mut due: Vec<Task>,
+        requested: bool,
+    ) -> Result<ValidatedOutput> {
         due.retain(|task| task.action == Action::Compare);
         if due.is_empty() {
             return Ok(ValidatedOutput::default());

@@ -15,7 +15,8 @@ const IS_OURS: &str = "SELECT EXISTS (SELECT FROM pg_namespace n JOIN pg_roles r
 /// Calls one of the functions of `resync_publisher.sql`.
 pub async fn answer(node: &Node, request: &ResyncRequest) -> Result<ResyncReply> {
     let ResyncRequest { database, schema, call, .. } = request;
-    let context = || format!("could not resynchronize tables in database \"{database}\" from node {}", node.name);
+    let context =
+        || format!("could not resynchronize tables in database \"{database}\" from node {}", node.name);
     let session = sql::connect(node, database).await?;
     let is_ours: bool = session.query_one(IS_OURS, &[schema]).await.with_context(context)?.get(0);
     if !is_ours || fence::state_by(&session).await?.keeps_writes_out() {

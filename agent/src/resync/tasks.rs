@@ -71,7 +71,10 @@ impl Tasks {
                 "wait" => Action::Wait(row.get(3)),
                 "failed" => Action::Failed(row.get(3)),
                 other => {
-                    return Err(StepError::unspecified(format!("{}: unknown action \"{other}\"", self.context())));
+                    return Err(StepError::unspecified(format!(
+                        "{}: unknown action \"{other}\"",
+                        self.context()
+                    )));
                 }
             };
             Ok(Task { database: self.database.clone(), table: row.get(1), token: row.get(0), action })

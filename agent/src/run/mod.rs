@@ -52,10 +52,10 @@ pub enum RunError {
     ShuttingDown,
     /// A test made the run fail here.
     #[error(transparent)]
-    Failpoint(#[from] failpoint::Asked),
-    }
+    Failpoint(#[from] failpoint::InjectedFailure),
+}
 
-    impl RunError {
+impl RunError {
     /// The error as the coordinator receives it.
     pub fn diagnostic(&self) -> Diagnostic {
         match self {
@@ -72,7 +72,7 @@ pub enum RunError {
     fn invalid(message: String) -> RunError {
         RunError::Invalid(Diagnostic::unspecified(message))
     }
-    }
+}
 
 /// The events and the outcome of a run.
 #[derive(Debug)]

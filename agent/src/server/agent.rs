@@ -15,12 +15,12 @@ use pgleap_proto::traffic::Pooler;
 use tonic::{Request, Response, Status};
 
 use super::callers::Callers;
-use super::{ReplyStream, Host, comparison, events, facts, journal_failure, task_failure};
+use super::{Host, ReplyStream, comparison, events, facts, journal_failure, task_failure};
 use crate::definitions;
 use crate::host::jobs;
 use crate::inspect::statements;
-use crate::state::evidence;
 use crate::run::{RunError, Runner};
+use crate::state::evidence;
 use crate::state::journal::JournalError;
 use crate::state::readers;
 use crate::step::convert::halt_standby;

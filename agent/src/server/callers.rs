@@ -38,7 +38,8 @@ impl Callers {
         let peer = self.reads(request, action)?;
         let Caller { group, meant } = Caller::of(request);
         let (Some(meant), false) = (meant, group.is_empty()) else {
-            let message = format!("the request of {peer} does not identify its coordinator group and this agent");
+            let message =
+                format!("the request of {peer} does not identify its coordinator group and this agent");
             return Err(Diagnostic::new(Code::IncompatibleRequest, message)
                 .with_detail("The coordinator and the agent have different versions.")
                 .with_hint("Install the same pgleap version on both.")

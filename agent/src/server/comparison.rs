@@ -9,8 +9,8 @@ use pgleap_proto::step::{Output, ValidatedOutput, output};
 use tokio::sync::watch;
 
 use super::Host;
-use crate::error::{Code, Result, StepError};
 use crate::error::redact::redacted;
+use crate::error::{Code, Result, StepError};
 use crate::report::Reporter;
 use crate::resync::Resync;
 use crate::run::Watch;
@@ -54,8 +54,10 @@ async fn compare(
             Some(What::Indexes(params)) => {
                 indexes::check(params, report).await.map(output::Kind::CheckedIndexes)
             }
-            None => Err(StepError::new(Code::IncompatibleRequest, "this agent is older than the coordinator")
-                .with_hint("Update pgleap-agent.")),
+            None => {
+                Err(StepError::new(Code::IncompatibleRequest, "this agent is older than the coordinator")
+                    .with_hint("Update pgleap-agent."))
+            }
         }
     };
     until_switchover(operation, work).await

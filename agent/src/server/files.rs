@@ -5,7 +5,7 @@ use pgleap_common::tls::Peer;
 use pgleap_proto::agent::{ManifestEntry, ManifestRequest, RsyncFrame};
 use tonic::{Status, Streaming};
 
-use super::{ReplyStream, Host};
+use super::{Host, ReplyStream};
 use crate::error::Diagnostic;
 use crate::relink;
 

@@ -12,7 +12,7 @@ use pgleap_proto::agent::{
 };
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{ReplyStream, Host, files, rows};
+use super::{Host, ReplyStream, files, rows};
 
 pub(super) struct PeerService {
     pub(super) host: Arc<Host>,

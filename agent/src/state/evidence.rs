@@ -9,9 +9,9 @@ use pgleap_proto::node::Node;
 use serde::{Deserialize, Serialize};
 
 use crate::error::Result;
+use crate::error::redact::without_secrets;
 use crate::pg::log_entries::{self, Entry};
 use crate::pg::{log_files, server_log};
-use crate::error::redact::without_secrets;
 use crate::state::records::{self, Record};
 
 /// Number of failures to show for each server, the newest ones.

@@ -33,9 +33,11 @@ impl TokenError {
     /// The error as the coordinator receives it.
     pub fn diagnostic(&self) -> Diagnostic {
         match self {
-            TokenError::Missing => Diagnostic::new(Code::IncompatibleRequest, "the request has no fencing token")
-                .with_detail("The coordinator and the agent have different versions.")
-                .with_hint("Install the same pgleap version on both."),
+            TokenError::Missing => {
+                Diagnostic::new(Code::IncompatibleRequest, "the request has no fencing token")
+                    .with_detail("The coordinator and the agent have different versions.")
+                    .with_hint("Install the same pgleap version on both.")
+            }
             TokenError::Journal(error) => error.diagnostic(),
         }
     }

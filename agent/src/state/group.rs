@@ -19,10 +19,14 @@ pub enum ForgetError {
     #[error(transparent)]
     Journal(#[from] JournalError),
     /// No agent has ever run here.
-    #[error("\"{0}\" does not exist: no agent has run with this state_dir yet, so there is no group to forget")]
+    #[error(
+        "\"{0}\" does not exist: no agent has run with this state_dir yet, so there is no group to forget"
+    )]
     NoJournal(PathBuf),
     /// A program of a step still runs.
-    #[error("cannot forget the group while {0} is running. Wait for it to finish or terminate it, then retry.")]
+    #[error(
+        "cannot forget the group while {0} is running. Wait for it to finish or terminate it, then retry."
+    )]
     JobRunning(String),
     /// Steps were accepted and have not ended.
     #[error(

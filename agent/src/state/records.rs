@@ -56,8 +56,9 @@ pub fn path<R: Record>(state_dir: &Path, operation: &str, name: &str) -> Result<
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     for part in [operation, name] {
         if part.is_empty() || part.starts_with('.') || !part.chars().all(plain) {
-            return Err(StepError::unspecified(format!("invalid record name \"{part}\""))
-                .with_detail("A name consists of letters, digits and the characters - _ . as in the fleet file."));
+            return Err(StepError::unspecified(format!("invalid record name \"{part}\"")).with_detail(
+                "A name consists of letters, digits and the characters - _ . as in the fleet file.",
+            ));
         }
     }
     Ok(state_dir.join(R::DIRECTORY).join(operation).join(format!("{name}.json")))
@@ -113,7 +114,9 @@ pub fn remove<R: Record>(state_dir: &Path, operation: &str, name: &str) -> Resul
         // Fails while the directory contains other records, which is intended.
         Ok(()) => drop(path.parent().map(std::fs::remove_dir)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(error) => return Err(error).with_context(|| format!("could not remove file \"{}\"", path.display())),
+        Err(error) => {
+            return Err(error).with_context(|| format!("could not remove file \"{}\"", path.display()));
+        }
     }
     Ok(())
 }

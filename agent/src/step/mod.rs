@@ -106,8 +106,11 @@ pub(crate) fn not_primary(node: &Node, action: &str, undo: bool) -> StepError {
         "Make the node the primary again and retry, or cancel the operation and start a new one, \
          which detects the primary automatically."
     };
-    StepError::new(Code::NodeIsStandby, format!("cannot {action} on node {} because it is a standby", node.name))
-        .with_hint(hint)
+    StepError::new(
+        Code::NodeIsStandby,
+        format!("cannot {action} on node {} because it is a standby", node.name),
+    )
+    .with_hint(hint)
 }
 
 /// Replaces the general code of a failed program with the step's own. Other errors keep their codes.
@@ -132,8 +135,17 @@ pub(crate) async fn is_gone(cx: &Context, node: &Node) -> Result<bool> {
         cx.report.log("pgleap", format!("node {} is not running; there is nothing to undo in it", node.name));
         return Ok(true);
     }
-    Err(StepError::new(Code::CleanupServerDown, format!("cannot remove pgleap's objects from node {} (\"{}\") because it is stopped", node.name, node.data_dir))
+    Err(StepError::new(
+        Code::CleanupServerDown,
+        format!(
+            "cannot remove pgleap's objects from node {} (\"{}\") because it is stopped",
+            node.name, node.data_dir
+        ),
+    )
     .with_detail("The objects would still exist at its next start.")
-    .with_hint(format!("Start the node, as a standby if another node has become the primary, then retry. If host \
-             {} is permanently lost, run \"pgleap abandon {} {}\".", node.host, cx.operation, node.host)))
+    .with_hint(format!(
+        "Start the node, as a standby if another node has become the primary, then retry. If host \
+             {} is permanently lost, run \"pgleap abandon {} {}\".",
+        node.host, cx.operation, node.host
+    )))
 }

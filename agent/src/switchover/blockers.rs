@@ -4,8 +4,8 @@
 use pgleap_proto::traffic::{Blocker, BlockersReply, BlockersRequest};
 
 use super::view::missing_field;
-use crate::error::{Result, WithContext};
 use crate::error::values::statement;
+use crate::error::{Result, WithContext};
 use crate::validate::sessions;
 
 /// The reply contains at most this many characters of a statement.

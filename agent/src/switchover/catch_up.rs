@@ -82,9 +82,8 @@ async fn follow_to_mark(target: &Target, request: &SettleRequest, limit: Wait) -
             let found: i64 = found.with_context(context)?.get(0);
             if found == mark {
                 drop(polling);
-                let all_ran = async {
-                    left_ddl.refuse(&target.view, database, !request.refuse_left_ddl).await
-                };
+                let all_ran =
+                    async { left_ddl.refuse(&target.view, database, !request.refuse_left_ddl).await };
                 return try_join(all_ran, writer.set(database, positions)).await;
             }
             if polling.is_none() {
@@ -92,12 +91,15 @@ async fn follow_to_mark(target: &Target, request: &SettleRequest, limit: Wait) -
                 continue;
             }
             if !limit.again().await {
-                return Err(StepError::timeout(Code::PauseLimitExceeded, format!(
-                    "the last write of the publisher did not arrive in database \"{name}\" of node {} \
+                return Err(StepError::timeout(
+                    Code::PauseLimitExceeded,
+                    format!(
+                        "the last write of the publisher did not arrive in database \"{name}\" of node {} \
                      within {} ms",
-                    target.view.node().name,
-                    limit.elapsed().as_millis()
-                )));
+                        target.view.node().name,
+                        limit.elapsed().as_millis()
+                    ),
+                ));
             }
         }
     });

@@ -111,7 +111,8 @@ async fn check_slots_drained(source: &Source, lsn: Lsn, limit: Wait) -> Result<(
 
 async fn check_slot_empty(source: &Source, database: &Database) -> Result<()> {
     let name = source.view.own_slot(&database.facts);
-    let row = database.session.fetch_one(REMAINING_CHANGES, &[&name, &ident(source.view.publication())]).await;
+    let row =
+        database.session.fetch_one(REMAINING_CHANGES, &[&name, &ident(source.view.publication())]).await;
     let changes: i64 =
         row.with_context(|| format!("could not read the changes in replication slot \"{name}\""))?.get(0);
     if changes == 0 {
@@ -125,7 +126,10 @@ async fn check_slot_empty(source: &Source, database: &Database) -> Result<()> {
             source.view.node().name
         ),
     )
-    .with_detail(format!("{} in replication slot \"{name}\".", count(changes, "change remains", "changes remain")))
+    .with_detail(format!(
+        "{} in replication slot \"{name}\".",
+        count(changes, "change remains", "changes remain")
+    ))
     .with_hint(
         "Stop whatever writes inside the server, such as a scheduler or a superuser on the local socket. \
          Then retry the switchover.",

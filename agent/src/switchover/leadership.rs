@@ -43,7 +43,11 @@ pub(crate) async fn leadership(request: LeadershipRequest) -> Result<LeadershipR
     query_state(&node, &session, reply).await
 }
 
-async fn query_state(node: &Node, session: &sql::Session, mut reply: LeadershipReply) -> Result<LeadershipReply> {
+async fn query_state(
+    node: &Node,
+    session: &sql::Session,
+    mut reply: LeadershipReply,
+) -> Result<LeadershipReply> {
     let sql = "SELECT pg_is_in_recovery(), \
                (CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_lsn() END)::text AS lsn, \
                CASE WHEN pg_is_in_recovery() THEN (SELECT timeline_id FROM pg_control_checkpoint()) \

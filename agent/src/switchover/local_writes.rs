@@ -108,10 +108,17 @@ pub(super) async fn refuse(view: &View, sessions: &Sessions, upto: Lsn) -> Resul
         ),
     )
     .with_detail("The publisher does not have these changes.")
-    .with_hint(format!("Find the rows and copy them to the publisher ({RUNBOOK_SECTION}), then retry the switchover."))
+    .with_hint(format!(
+        "Find the rows and copy them to the publisher ({RUNBOOK_SECTION}), then retry the switchover."
+    ))
     .with_evidence(found.iter().map(describe)))
 }
 
 fn describe(local_writes: &StrayRows) -> String {
-    format!("database \"{}\": {} of {}", local_writes.database, units::count(local_writes.rows, "row", "rows"), local_writes.table)
+    format!(
+        "database \"{}\": {} of {}",
+        local_writes.database,
+        units::count(local_writes.rows, "row", "rows"),
+        local_writes.table
+    )
 }

@@ -164,7 +164,9 @@ pub(super) fn open_when_started(node: Node, operation: String) {
             let _held = crate::fence::hold(&node).await;
             match fence::open_databases(&node, &operation).await {
                 Ok(()) => return,
-                Err(error) => tracing::warn!(node = node.name, %error, "could not open the databases; retrying"),
+                Err(error) => {
+                    tracing::warn!(node = node.name, %error, "could not open the databases; retrying")
+                }
             }
         }
     });

@@ -24,27 +24,27 @@
 
 mod abort;
 mod blockers;
-mod reconcile;
 mod catch_up;
 mod confirm_lockout;
 mod globals;
 mod leadership;
 pub(crate) mod left_ddl;
+mod local_writes;
 mod lock_out;
 mod lockout_record;
 mod memory;
 mod open;
 mod own_subscriptions;
+pub(crate) mod pause_window;
 mod prepare;
+mod reconcile;
 mod refresh_sequences;
 mod reverse_replication;
 mod running_transactions;
-pub(crate) mod pause_window;
 mod sequences;
 mod sessions;
 mod slots;
 mod standbys;
-mod local_writes;
 mod tables;
 mod unlogged;
 mod view;
@@ -65,9 +65,9 @@ use pgleap_proto::traffic::{
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
-pub(crate) use reconcile::read as offered_rows;
 pub(crate) use leadership::leadership;
 pub use memory::Memory;
+pub(crate) use reconcile::read as offered_rows;
 pub use slots::{Idle, advance_idle};
 
 use lockout_record::Records;
@@ -132,9 +132,11 @@ impl Call {
     fn not_prepared<T>(&self, what: &str, under: Option<&FencingToken>) -> Result<T> {
         let detail = match under {
             Some(other) => format!("It was prepared for term {}, attempt {}.", other.term, other.attempt),
-            None => "Nothing is prepared: the agent was restarted, or it lifted its fence because no decision \
+            None => {
+                "Nothing is prepared: the agent was restarted, or it lifted its fence because no decision \
                      arrived in time."
-                .to_owned(),
+                    .to_owned()
+            }
         };
         Err(StepError::new(
             Code::AttemptExpired,

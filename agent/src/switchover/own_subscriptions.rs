@@ -183,7 +183,10 @@ async fn name_slot(view: &View, database: &Database) -> Result<()> {
     let sql = format!("ALTER SUBSCRIPTION {} SET (slot_name = {})", ident(name), literal(slot).trim_start());
     let named = database.session.batch_execute(&sql).await;
     named.with_context(|| {
-        format!("could not set the slot of subscription \"{name}\" in database \"{}\"", database.facts.database)
+        format!(
+            "could not set the slot of subscription \"{name}\" in database \"{}\"",
+            database.facts.database
+        )
     })
 }
 
@@ -250,7 +253,8 @@ pub(super) async fn wait_running(view: &View, sessions: &Sessions, limit: Wait) 
         for worker in all.iter().filter_map(|found| found.worker) {
             first_observed.entry(worker).or_insert_with(Instant::now);
         }
-        let steady = |pid: i32| first_observed.get(&pid).is_some_and(|since| since.elapsed() >= MIN_WORKER_UPTIME);
+        let steady =
+            |pid: i32| first_observed.get(&pid).is_some_and(|since| since.elapsed() >= MIN_WORKER_UPTIME);
         let silent = |found: &Subscription| {
             !found.enabled || !found.worker.is_some_and(|pid| found.received.is_valid() || steady(pid))
         };
@@ -258,7 +262,9 @@ pub(super) async fn wait_running(view: &View, sessions: &Sessions, limit: Wait) 
         if !limit.again().await {
             let database = sessions.0.get(at).map_or("", |database| database.facts.database.as_str());
             let (code, problem) = match all.get(at) {
-                Some(found) if !found.enabled => (Code::AttemptSubscriptionDisabled, "was disabled concurrently"),
+                Some(found) if !found.enabled => {
+                    (Code::AttemptSubscriptionDisabled, "was disabled concurrently")
+                }
                 Some(found) if found.worker.is_none() => (Code::TargetNotStreaming, "has no apply worker"),
                 _ => (Code::TargetNotStreaming, "has received nothing from the publisher"),
             };

@@ -17,7 +17,10 @@ static DEFERRED_UNTIL: Mutex<BTreeMap<String, Instant>> = Mutex::new(BTreeMap::n
 
 /// Clients wait for this node, or will in a moment.
 pub(super) fn extend(node: &Node) {
-    DEFERRED_UNTIL.lock().unwrap_or_else(PoisonError::into_inner).insert(node.data_dir.clone(), Instant::now() + DEFER_DURATION);
+    DEFERRED_UNTIL
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
+        .insert(node.data_dir.clone(), Instant::now() + DEFER_DURATION);
 }
 
 /// Whether maintenance has to wait.

@@ -309,8 +309,7 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
         globals: Subscriber::connect(
             &call.config,
             &view.cluster,
-            Side::of_message(request.side)
-                .ok_or_else(|| missing_field("side"))?,
+            Side::of_message(request.side).ok_or_else(|| missing_field("side"))?,
             &call.tls,
         )
         .await?,
@@ -387,8 +386,9 @@ async fn check_tables(target: &mut Target, limit: Duration) -> Result<()> {
             };
             let tables = target.peer.tables(request).await;
             let host = other.node.as_ref().map_or("", |node| node.host.as_str());
-            let tables =
-                tables.map_err(|status| peer_client::refused(host, "could not list the published tables", &status))?;
+            let tables = tables.map_err(|status| {
+                peer_client::refused(host, "could not list the published tables", &status)
+            })?;
             let published: Vec<(String, String)> =
                 tables.into_inner().tables.into_iter().map(|table| (table.schema, table.table)).collect();
             let subscribed = relations::subscribed(&database.session, &subscription).await?;
@@ -431,12 +431,16 @@ pub(super) async fn confirmed(target: &Target, nudge: bool) -> Result<Confirmed>
     let request = SlotPositionsRequest { node: other.node.clone(), slots: slots.clone(), nudge };
     let host = other.node.as_ref().map_or("", |node| node.host.as_str());
     let reply = target.peer.clone().slot_positions(request).await;
-    let reply =
-        reply.map_err(|status| peer_client::refused(host, "could not read the slot positions", &status))?.into_inner();
+    let reply = reply
+        .map_err(|status| peer_client::refused(host, "could not read the slot positions", &status))?
+        .into_inner();
     let mut lowest: Option<(Lsn, String)> = None;
     for slot in slots {
         let found = reply.slots.iter().find(|found| found.slot == slot).ok_or_else(|| {
-            StepError::new(Code::AttemptSlotLost, format!("replication slot \"{slot}\" does not exist on host {host}"))
+            StepError::new(
+                Code::AttemptSlotLost,
+                format!("replication slot \"{slot}\" does not exist on host {host}"),
+            )
         })?;
         let at = (Lsn(found.confirmed_lsn), slot);
         lowest = Some(lowest.map_or(at.clone(), |low| low.min(at)));
@@ -464,7 +468,10 @@ async fn wait_for_lag(target: &mut Target, max_lag: u64, wait_ms: u64) -> Result
         if !wait.again().await {
             return Err(StepError::new(
                 Code::TargetLagging,
-                format!("the replication lag of node {} is too large for a switchover", target.view.node().name),
+                format!(
+                    "the replication lag of node {} is too large for a switchover",
+                    target.view.node().name
+                ),
             )
             .with_detail(format!(
                 "Replication slot \"{}\" is {} of WAL behind, and the limit is {}.",

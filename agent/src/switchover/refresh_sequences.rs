@@ -46,7 +46,8 @@ pub(super) async fn run(view: &View, database: &Database) -> Result<()> {
             ident(name)
         );
         session.batch_execute(&refresh).await?;
-        let (left, wait) = (format!("SELECT FROM {rows} AND srsubstate <> 'r' LIMIT 1"), Wait::of(COPY_TIMEOUT));
+        let (left, wait) =
+            (format!("SELECT FROM {rows} AND srsubstate <> 'r' LIMIT 1"), Wait::of(COPY_TIMEOUT));
         while session.execute(&left, &[]).await? > 0 && wait.again().await {}
         Ok::<_, tokio_postgres::Error>(())
     };

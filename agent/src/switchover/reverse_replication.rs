@@ -30,8 +30,11 @@ pub(super) async fn run(call: &Call, request: FollowRequest) -> Result<FollowRep
             Content::Fenced { intact: true, .. } => Code::ReverseReplicationNotStarted,
             _ => Code::SourceNoLongerFenced,
         };
-        let message =
-            format!("node {} cannot become the subscriber because it is {}", view.node().name, state.describe());
+        let message = format!(
+            "node {} cannot become the subscriber because it is {}",
+            view.node().name,
+            state.describe()
+        );
         return Err(StepError::new(code, message).with_hint("Resume the operation to fence the node again."));
     }
     let sealed = call.records.read(&call.token.operation)?.filter(|record| record.sealed);
@@ -44,7 +47,12 @@ pub(super) async fn run(call: &Call, request: FollowRequest) -> Result<FollowRep
     // removed.
     call.records.remove(&call.token.operation)?;
     drop(held);
-    own_subscriptions::wait_running(&view, &sessions, Wait::quick(Duration::from_millis(WORKER_START_TIMEOUT_MS))).await?;
+    own_subscriptions::wait_running(
+        &view,
+        &sessions,
+        Wait::quick(Duration::from_millis(WORKER_START_TIMEOUT_MS)),
+    )
+    .await?;
     watch.lap("running");
     pgleap_common::failpoint::reach("side.followed")
         .await

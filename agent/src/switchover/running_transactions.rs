@@ -29,7 +29,10 @@ pub(super) async fn note_before(node: &Node, session: &Session) -> Result<()> {
     }
     // Sends each statement separately: `statement_timeout` counts from the first statement of a message.
     let context = || "could not log the running transactions";
-    session.batch_execute(&format!("SET statement_timeout = '{STATEMENT_TIMEOUT_MS}ms'")).await.with_context(context)?;
+    session
+        .batch_execute(&format!("SET statement_timeout = '{STATEMENT_TIMEOUT_MS}ms'"))
+        .await
+        .with_context(context)?;
     let name = "'pgleap_note_' || pg_backend_pid()";
     let create = format!("SELECT pg_create_logical_replication_slot({name}, 'pgoutput', true)");
     if let Err(error) = session.batch_execute(&create).await {

@@ -41,8 +41,9 @@ async fn list(database: &Database, tag: &str) -> Result<Vec<(u32, SequenceState)
                WHERE c.relpersistence <> 't' AND n.nspname NOT IN ('pg_catalog', 'information_schema') \
                AND n.nspname::text <> $1 ORDER BY c.oid";
     let rows = database.session.query(sql, &[&tag]).await;
-    let rows =
-        rows.with_context(|| format!("could not list the sequences in database \"{}\"", database.facts.database))?;
+    let rows = rows.with_context(|| {
+        format!("could not list the sequences in database \"{}\"", database.facts.database)
+    })?;
     let read = |row: &tokio_postgres::Row| {
         let sequence = SequenceState {
             database: database.facts.database.clone(),
@@ -81,10 +82,12 @@ impl Reader {
     /// Lists the sequences and prepares the statements.
     pub async fn prepare(database: &Database, major: u32, tag: &str) -> Result<Reader> {
         let restricted = database.session.batch_execute(NO_VIEWS).await;
-        restricted
-            .with_context(|| format!("could not prepare a session in database \"{}\"", database.facts.database))?;
+        restricted.with_context(|| {
+            format!("could not prepare a session in database \"{}\"", database.facts.database)
+        })?;
         let sequences = list(database, tag).await?;
-        let context = || format!("could not prepare to read the sequences in database \"{}\"", database.facts.database);
+        let context =
+            || format!("could not prepare to read the sequences in database \"{}\"", database.facts.database);
         let function = if major >= 18 { BY_FUNCTION } else { BY_OLDER_FUNCTION };
         let function = database.session.prepare(function).await.with_context(context)?;
         let mut reader = Reader { sequences, function, by_name: Vec::new(), tag: tag.to_owned() };
@@ -111,7 +114,11 @@ impl Reader {
     }
 
     /// The positions that the function and these statements know.
-    async fn query_positions(&self, database: &Database, by_name: &[Statement]) -> Result<Vec<Option<Position>>, Error> {
+    async fn query_positions(
+        &self,
+        database: &Database,
+        by_name: &[Statement],
+    ) -> Result<Vec<Option<Position>>, Error> {
         let oids: Vec<u32> = self.sequences.iter().map(|(oid, _)| *oid).collect();
         let named = try_join_all(by_name.iter().map(|statement| database.session.query(statement, &[])));
         let batches = oids.chunks(BATCH_SIZE).zip((0_i64..).step_by(BATCH_SIZE));
@@ -227,7 +234,8 @@ impl Writer {
         // Settle brings all of them to the disk at once.
         let sql = "SELECT count(setval(t.oid::regclass, t.value, t.called)), set_config('synchronous_commit', 'off', true) \
                    FROM unnest($1::oid[], $2::int8[], $3::bool[]) AS t(oid, value, called)";
-        let context = || format!("could not prepare to set the sequences in database \"{}\"", database.facts.database);
+        let context =
+            || format!("could not prepare to set the sequences in database \"{}\"", database.facts.database);
         let statement = database.session.prepare(sql).await.with_context(context)?;
         let files = "SELECT oid, relfilenode FROM pg_class WHERE oid = ANY ($1::oid[])";
         let oids: Vec<u32> = listed.iter().map(|(oid, _)| *oid).collect();
@@ -349,15 +357,19 @@ pub(super) fn differences(source: &[SequenceState], target: &[SequenceState]) ->
         match target.get(key) {
             None => found.push(format!("{} is missing on the subscriber", qualified_name(ours))),
             Some(theirs) if theirs != ours => {
-                found.push(format!("{} has {} instead of {}", qualified_name(ours), options(theirs), options(ours)));
+                found.push(format!(
+                    "{} has {} instead of {}",
+                    qualified_name(ours),
+                    options(theirs),
+                    options(ours)
+                ));
             }
             Some(_) => {}
         }
     }
     let extra = target.iter().filter(|(key, _)| !source.contains_key(*key));
-    found.extend(
-        extra.map(|(_, theirs)| format!("{} exists only on the subscriber", qualified_name(theirs))),
-    );
+    found
+        .extend(extra.map(|(_, theirs)| format!("{} exists only on the subscriber", qualified_name(theirs))));
     found
 }
 

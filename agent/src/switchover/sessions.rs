@@ -59,7 +59,8 @@ impl Sessions {
         let home = globals::home(self.0.iter().map(|database| database.facts.database.as_str()));
         let home = self.all().find(|database| home.is_none_or(|home| home == database.facts.database));
         home.ok_or_else(|| {
-            StepError::new(Code::Internal, "the cluster has no database").with_detail("This is a bug in pgleap.")
+            StepError::new(Code::Internal, "the cluster has no database")
+                .with_detail("This is a bug in pgleap.")
         })
     }
 
@@ -100,7 +101,8 @@ impl Sessions {
     pub fn other(&self) -> Result<&Session> {
         let other = self.0.first().filter(|_| self.1.is_some()).map(|database| &database.session);
         other.ok_or_else(|| {
-            StepError::new(Code::Internal, "there is no second session").with_detail("This is a bug in pgleap.")
+            StepError::new(Code::Internal, "there is no second session")
+                .with_detail("This is a bug in pgleap.")
         })
     }
 }
@@ -136,10 +138,16 @@ pub(super) async fn check_primary(view: &View, session: &Session) -> Result<Prim
     // the previous one.
     let sql = "SELECT substr(pg_walfile_name(pg_current_wal_insert_lsn()), 1, 8), system_identifier::text \
                FROM pg_control_system()";
-    let row = session.query_one(sql, &[]).await.with_context(|| "could not read the timeline and system identifier")?;
+    let row = session
+        .query_one(sql, &[])
+        .await
+        .with_context(|| "could not read the timeline and system identifier")?;
     Ok(Primary {
         timeline: u32::from_str_radix(row.get(0), 16).with_context(|| "could not parse the timeline")?,
-        system_identifier: row.get::<_, &str>(1).parse().with_context(|| "could not parse the system identifier")?,
+        system_identifier: row
+            .get::<_, &str>(1)
+            .parse()
+            .with_context(|| "could not parse the system identifier")?,
     })
 }
 

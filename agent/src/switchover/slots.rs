@@ -83,11 +83,14 @@ pub struct Idle {
 pub async fn advance_idle(cluster: &Cluster, node: &pgleap_proto::node::Node, side: Side) -> Result<Idle> {
     let view = View::new(cluster.clone(), side.into())?;
     if view.node() != node {
-        return Err(StepError::unspecified(format!("cannot advance the replication slots of node {}", node.name))
-            .with_detail(format!(
-                "Slots are advanced only on the primary of a cluster, which is node {}.",
-                view.node().name
-            )));
+        return Err(StepError::unspecified(format!(
+            "cannot advance the replication slots of node {}",
+            node.name
+        ))
+        .with_detail(format!(
+            "Slots are advanced only on the primary of a cluster, which is node {}.",
+            view.node().name
+        )));
     }
     // Connects before it takes the lock, since connecting takes too long for others to wait.
     let sessions = Sessions::open(&view).await?;
@@ -128,7 +131,10 @@ async fn check_subscribes(view: &View, sessions: &Sessions) -> Result<()> {
     if let Some(at) = own.iter().position(|found| !found.enabled) {
         return Err(StepError::new(
             Code::ReverseSlotsInvalid,
-            format!("cannot advance the replication slots of node {} because they are not idle", view.node().name),
+            format!(
+                "cannot advance the replication slots of node {} because they are not idle",
+                view.node().name
+            ),
         )
         .with_detail(format!(
             "Its subscription \"{}\" in database \"{}\" is disabled.",
@@ -141,11 +147,7 @@ async fn check_subscribes(view: &View, sessions: &Sessions) -> Result<()> {
 
 /// Moves one slot by at most [`MAX_ADVANCE_BYTES`] bytes, and only past replicated changes. Returns the other
 /// rows if it finds any.
-async fn advance_step(
-    view: &View,
-    database: &Database,
-    position: Lsn,
-) -> Result<(SlotAt, Vec<StrayRows>)> {
+async fn advance_step(view: &View, database: &Database, position: Lsn) -> Result<(SlotAt, Vec<StrayRows>)> {
     let slot = find(view, database).await?;
     let next = position.min(Lsn(slot.confirmed.0.saturating_add(MAX_ADVANCE_BYTES)));
     if slot.confirmed < next {
@@ -245,8 +247,8 @@ pub(super) async fn skip_delivered(view: &View, database: &Database) -> Result<O
 pub(super) async fn marker_position(view: &View, database: &Database, row: &str) -> Result<Lsn> {
     let sql = format!("SELECT mark FROM {}.marker WHERE side = $1", ident(&view.cluster.tag));
     let found = database.session.query_opt(&sql, &[&row]).await;
-    let found =
-        found.with_context(|| format!("could not read the marker in database \"{}\"", database.facts.database))?;
+    let found = found
+        .with_context(|| format!("could not read the marker in database \"{}\"", database.facts.database))?;
     Ok(found.map_or(Lsn::INVALID, |found| Lsn(found.get::<_, i64>(0).cast_unsigned())))
 }
 
@@ -263,7 +265,9 @@ pub(super) async fn advance_one(view: &View, database: &Database, position: Lsn)
     if slot.confirmed >= position {
         return Ok(at(slot.confirmed));
     }
-    let context = || format!("could not advance replication slot \"{name}\" on node {} to {position}", view.node().name);
+    let context = || {
+        format!("could not advance replication slot \"{name}\" on node {} to {position}", view.node().name)
+    };
     let reached = {
         // Uses the position that was read while the node was fenced, and not one that the server finds later.
         let position = position.to_string();

@@ -74,7 +74,11 @@ pub(super) async fn check_same(
                 database.facts.database
             ),
         )
-        .with_detail(format!("The database had {} and now has {}.", count(before.count, "table", "tables"), now.count))
+        .with_detail(format!(
+            "The database had {} and now has {}.",
+            count(before.count, "table", "tables"),
+            now.count
+        ))
         .with_hint("Retry the switchover, so that their sequences are copied too."))
     });
     try_join_all(each).await.map(drop)

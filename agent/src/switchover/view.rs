@@ -33,7 +33,10 @@ impl View {
         if node.host != config.host {
             return Err(StepError::new(
                 Code::Internal,
-                format!("node {} is on host {}, but this is the agent of host {}", node.name, node.host, config.host),
+                format!(
+                    "node {} is on host {}, but this is the agent of host {}",
+                    node.name, node.host, config.host
+                ),
             )
             .with_detail("This is a bug in pgleap."));
         }
@@ -46,7 +49,9 @@ impl View {
                     node.data_dir, node.name, config.host
                 ),
             )
-            .with_hint("Add its parent directory to \"roots\" in agent.toml, restart the agent, then retry."));
+            .with_hint(
+                "Add its parent directory to \"roots\" in agent.toml, restart the agent, then retry.",
+            ));
         }
         Ok(view)
     }

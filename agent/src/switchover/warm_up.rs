@@ -8,7 +8,7 @@ use futures::future::try_join_all;
 
 use super::prepare::{Source, Target};
 use super::sessions::{check_none_prepared, flushed, make_durable};
-use super::{own_subscriptions, running_transactions, slots, standbys, local_writes, tables, workers};
+use super::{local_writes, own_subscriptions, running_transactions, slots, standbys, tables, workers};
 use crate::error::{Result, WithContext};
 use crate::fence;
 use crate::globals::legacy;
@@ -53,7 +53,11 @@ pub(super) async fn target(target: &Target) -> Result<()> {
     workers::warm_up(session).await?;
     let databases = sessions.0.iter().zip(&target.marks).zip(&target.writers).zip(&target.left_ddl);
     let each = databases.map(|(((database, mark), writer), left_ddl)| async move {
-        database.session.query(mark, &[&view.other_row()]).await.with_context(|| "could not prepare statements")?;
+        database
+            .session
+            .query(mark, &[&view.other_row()])
+            .await
+            .with_context(|| "could not prepare statements")?;
         writer.warm_up(database).await?;
         left_ddl.first(database, false).await?;
         local_writes::warm_up(view, database).await

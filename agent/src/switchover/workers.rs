@@ -35,7 +35,8 @@ const WORKERS: &str = "SELECT w.pid FROM pg_stat_subscription w JOIN pg_subscrip
 /// Terminates the workers, and waits until they have exited.
 pub(super) async fn end(view: &View, session: &Session, which: Workers, limit: Wait) -> Result<()> {
     let (name, all) = (view.subscription(), which == Workers::All);
-    let context = || format!("could not terminate the workers of subscription \"{name}\" on node {}", view.node().name);
+    let context =
+        || format!("could not terminate the workers of subscription \"{name}\" on node {}", view.node().name);
     let mut signaled = Vec::<i32>::new();
     loop {
         let rows = session.fetch(WORKERS, &[&name, &all, &signaled]).await.with_context(context)?;

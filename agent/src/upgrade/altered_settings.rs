@@ -86,7 +86,10 @@ async fn own(session: &Session, name: &str) -> Result<LocalSetting> {
 
 /// Reloads the configuration.
 pub async fn reload(session: &Session) -> Result<()> {
-    session.batch_execute("SELECT pg_reload_conf()").await.with_context(|| "could not reload the configuration")
+    session
+        .batch_execute("SELECT pg_reload_conf()")
+        .await
+        .with_context(|| "could not reload the configuration")
 }
 
 /// The name of a setting in this major.
@@ -184,7 +187,10 @@ mod tests {
     #[test]
     fn a_value_that_differs_on_purpose_stays() {
         let change = (Some("4MB"), Some("9MB"));
-        assert_eq!(decision("work_mem", change, altered("4MB")), run(r#"ALTER SYSTEM SET "work_mem" TO '9MB'"#));
+        assert_eq!(
+            decision("work_mem", change, altered("4MB")),
+            run(r#"ALTER SYSTEM SET "work_mem" TO '9MB'"#)
+        );
         assert_eq!(decision("work_mem", change, altered("64MB")), Decision::Nothing);
         assert_eq!(decision("work_mem", change, altered("9MB")), Decision::Nothing);
     }
@@ -194,8 +200,10 @@ mod tests {
         let reset = (Some("4MB"), None);
         assert_eq!(decision("work_mem", reset, altered("4MB")), run(r#"ALTER SYSTEM RESET "work_mem""#));
         assert_eq!(decision("work_mem", reset, known("user")), Decision::Nothing);
-        let inherited =
-            LocalSetting { elsewhere: Some(("postgresql.conf, line 9".into(), "4MB".into())), ..known("user") };
+        let inherited = LocalSetting {
+            elsewhere: Some(("postgresql.conf, line 9".into(), "4MB".into())),
+            ..known("user")
+        };
         let Decision::Notice(why) = decision("work_mem", reset, inherited) else { panic!("not a notice") };
         assert!(why.contains("postgresql.conf, line 9"), "{why}");
     }
@@ -203,13 +211,27 @@ mod tests {
     #[test]
     fn host_specific_and_restart_settings_are_not_applied() {
         let is_notice = |name, own| matches!(decision(name, (None, Some("x")), own), Decision::Notice(_));
-        assert!(is_notice("archive_command", known("sighup")) && is_notice("recovery_target_time", known("sighup")));
+        assert!(
+            is_notice("archive_command", known("sighup"))
+                && is_notice("recovery_target_time", known("sighup"))
+        );
         assert!(is_notice("db_user_namespace", LocalSetting::default()));
-        assert!(matches!(decision("shared_buffers", (None, Some("9GB")), known("postmaster")), Decision::NeedsDecision(_)));
-        let in_file =
-            LocalSetting { elsewhere: Some(("postgresql.conf, line 9".into(), "9GB".into())), ..known("postmaster") };
+        assert!(matches!(
+            decision("shared_buffers", (None, Some("9GB")), known("postmaster")),
+            Decision::NeedsDecision(_)
+        ));
+        let in_file = LocalSetting {
+            elsewhere: Some(("postgresql.conf, line 9".into(), "9GB".into())),
+            ..known("postmaster")
+        };
         assert_eq!(decision("shared_buffers", (None, Some("9GB")), in_file.clone()), Decision::Nothing);
-        assert!(matches!(decision("shared_buffers", (Some("9GB"), None), in_file), Decision::NeedsDecision(_)));
-        assert!(!is_notice("cron.launch_active_jobs", known("sighup")), "differs between the clusters on purpose");
+        assert!(matches!(
+            decision("shared_buffers", (Some("9GB"), None), in_file),
+            Decision::NeedsDecision(_)
+        ));
+        assert!(
+            !is_notice("cron.launch_active_jobs", known("sighup")),
+            "differs between the clusters on purpose"
+        );
     }
 }

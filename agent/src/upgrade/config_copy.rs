@@ -33,7 +33,10 @@ pub struct Outside {
 pub async fn outside(session: &Session) -> Result<Option<Outside>> {
     let sql = "SELECT current_setting('config_file'), current_setting('data_directory'), current_setting('hba_file'), \
                current_setting('ident_file')";
-    let row = session.query_one(sql, &[]).await.with_context(|| "could not read the locations of the configuration files")?;
+    let row = session
+        .query_one(sql, &[])
+        .await
+        .with_context(|| "could not read the locations of the configuration files")?;
     let path = |at: usize| PathBuf::from(row.get::<_, String>(at));
     Ok((!path(0).starts_with(path(1))).then(|| Outside { hba: path(2), ident: path(3) }))
 }
@@ -52,7 +55,8 @@ fn copy_path(node: &Node, slot: &str) -> PathBuf {
 pub async fn put(node: &Node, session: &Session, outside: &Outside, slot: &str) -> Result<()> {
     let (to, unfinished) = (copy_path(node, slot), copy_path(node, &format!("{slot}.tmp")));
     remove_tree(&unfinished)?;
-    let context = || format!("could not copy the configuration of node {} to \"{}\"", node.name, to.display());
+    let context =
+        || format!("could not copy the configuration of node {} to \"{}\"", node.name, to.display());
     crate::host::durable::private_directory(&unfinished).with_context(context)?;
     for (file, name) in [(&outside.hba, "pg_hba.conf"), (&outside.ident, "pg_ident.conf")] {
         copy_rules(file, &unfinished, name, node.major)?;

@@ -45,15 +45,22 @@ fn directory(node: &Node) -> &Path {
 pub fn write(cx: &Context, node: &Node, from: &Path) -> Result<()> {
     cx.confine(&node.config_file)?;
     let to = directory(node);
-    let context = || format!("could not write the configuration of node {} to \"{}\"", node.name, to.display());
+    let context =
+        || format!("could not write the configuration of node {} to \"{}\"", node.name, to.display());
     crate::host::durable::private_directory(to).with_context(context)?;
     let mut settings = format!("\n# Places of this server.\n{}", line("data_directory", &node.data_dir));
     for (setting, name) in RULES {
         let path = to.join(name);
         if !is_free(cx, &path)? {
-            return Err(StepError::new(Code::NewDirectoryUnusable, format!("file \"{}\" already exists, but \"{}\" does not", path.display(), node.config_file))
-            .with_hint(format!("Move the existing file away, or write the missing one for PostgreSQL {}, then \
-                     retry.", node.major)));
+            return Err(StepError::new(
+                Code::NewDirectoryUnusable,
+                format!("file \"{}\" already exists, but \"{}\" does not", path.display(), node.config_file),
+            )
+            .with_hint(format!(
+                "Move the existing file away, or write the missing one for PostgreSQL {}, then \
+                     retry.",
+                node.major
+            )));
         }
         let text = std::fs::read_to_string(from.join(name)).with_context(context)?;
         copy_included(&text, node.major, from, to)?;
@@ -73,17 +80,22 @@ pub fn write(cx: &Context, node: &Node, from: &Path) -> Result<()> {
 /// Fails if the data directory has only initdb's configuration, because the primary uses a user-provided one.
 pub fn check_source(node: &Node, data_dir: &Path) -> Result<()> {
     let source = data_dir.join("postgresql.conf");
-    let text = std::fs::read_to_string(&source).with_context(|| format!("could not access \"{}\"", source.display()))?;
+    let text = std::fs::read_to_string(&source)
+        .with_context(|| format!("could not access \"{}\"", source.display()))?;
     if text.contains(TAKEN_OVER) {
         return Ok(());
     }
-    Err(StepError::new(Code::NewDirectoryUnusable, format!("config_file \"{}\" of node {} does not exist", node.config_file, node.name))
+    Err(StepError::new(
+        Code::NewDirectoryUnusable,
+        format!("config_file \"{}\" of node {} does not exist", node.config_file, node.name),
+    )
     .with_detail("The new primary uses a configuration file that pgleap did not write.")
     .with_hint(format!("Write one for PostgreSQL {} on host {} as well, then retry.", node.major, node.host)))
 }
 
 fn put(path: &Path, text: &str) -> Result<()> {
-    crate::host::durable::write(path, text.as_bytes()).with_context(|| format!("could not write \"{}\"", path.display()))
+    crate::host::durable::write(path, text.as_bytes())
+        .with_context(|| format!("could not write \"{}\"", path.display()))
 }
 
 /// `start.conf` of Debian's packages, if the configuration is where they look for clusters.
@@ -120,7 +132,8 @@ pub fn remove(cx: &Context, node: &Node) -> Result<()> {
     let files = std::iter::once(PathBuf::from(&node.config_file)).chain(rules).chain(debian_start(node));
     for file in files {
         if file.exists() && is_free(cx, &file)? {
-            crate::host::durable::remove(&file).with_context(|| format!("could not remove \"{}\"", file.display()))?;
+            crate::host::durable::remove(&file)
+                .with_context(|| format!("could not remove \"{}\"", file.display()))?;
         }
     }
     // The directory remains if it contains other files.

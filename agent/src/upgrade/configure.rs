@@ -57,7 +57,10 @@ pub async fn write(cx: &Context, seed: &Node, node: &Node, facts: &SeedFacts, st
             config_file::write(cx, node, staging).with_code(Code::NewDirectoryUnusable)?;
         }
     } else {
-        cx.report.log("pgleap", format!("using the existing configuration file \"{}\" unchanged", node.config_file));
+        cx.report.log(
+            "pgleap",
+            format!("using the existing configuration file \"{}\" unchanged", node.config_file),
+        );
     }
     check(node, staging).await?;
     super::new_dir::sync_tree(staging)
@@ -88,7 +91,8 @@ fn copy_files(
     for (source, name) in [(&facts.hba_file, "pg_hba.conf"), (&facts.ident_file, "pg_ident.conf")] {
         let to = staging.join(name);
         copy(source, &to)?;
-        let text = std::fs::read_to_string(source).with_context(|| format!("could not access \"{}\"", source.display()))?;
+        let text = std::fs::read_to_string(source)
+            .with_context(|| format!("could not access \"{}\"", source.display()))?;
         let copied = hba::carried_over(disowned(&text), seed.major, node.major);
         std::fs::write(&to, copied).with_context(|| format!("could not write \"{}\"", to.display()))?;
         let directory = source.parent().unwrap_or(Path::new("/"));
@@ -101,7 +105,10 @@ fn copy_files(
         } else if from.exists() {
             copy(&from, &staging.join(file))?;
         } else {
-            cx.report.log("pgleap", format!("file \"{}\" is named in a setting but does not exist", from.display()));
+            cx.report.log(
+                "pgleap",
+                format!("file \"{}\" is named in a setting but does not exist", from.display()),
+            );
         }
     }
     Ok(())
@@ -130,10 +137,21 @@ async fn check(node: &Node, staging: &Path) -> Result<()> {
     }
     postgres.run().await.map(|_| ()).map_err(|error| {
         let first = error.evidence.iter().find(|line| line.contains("LOG:") || line.contains("FATAL:"));
-        StepError::new(Code::SettingRejected, format!("PostgreSQL {} rejects a setting that was copied for node {} on host {}: {}", node.major, node.name, node.host, first.cloned().unwrap_or_else(|| error.to_string())))
+        StepError::new(
+            Code::SettingRejected,
+            format!(
+                "PostgreSQL {} rejects a setting that was copied for node {} on host {}: {}",
+                node.major,
+                node.name,
+                node.host,
+                first.cloned().unwrap_or_else(|| error.to_string())
+            ),
+        )
         .with_detail(format!("The binaries are in \"{}\".", node.bin_dir))
-        .with_hint("On the old cluster, remove the setting or change it to a value that both major \
-                 versions accept.")
+        .with_hint(
+            "On the old cluster, remove the setting or change it to a value that both major \
+                 versions accept.",
+        )
         .with_evidence(error.evidence.iter().cloned())
     })
 }

@@ -52,7 +52,8 @@ pub async fn settings(session: &Session) -> std::result::Result<Vec<Setting>, to
 /// Reads the facts.
 pub async fn read(seed: &Node) -> Result<SeedFacts> {
     let session = sql::connect(seed, "template1").await?;
-    let context = || format!("could not read the properties of node {} (PostgreSQL {})", seed.name, seed.major);
+    let context =
+        || format!("could not read the properties of node {} (PostgreSQL {})", seed.name, seed.major);
     // The session's own settings would hide those of the files.
     session.batch_execute("RESET ALL; SET search_path = ''").await.with_context(context)?;
     let locale = match seed.major {
@@ -79,10 +80,14 @@ pub async fn read(seed: &Node) -> Result<SeedFacts> {
         .with_context(context)?;
     let provider: String = row.try_get("provider").with_context(context)?;
     let provider = LocaleProvider::from_catalog(&provider).ok_or_else(|| {
-        StepError::new(Code::SettingRejected, format!("{}: unknown locale provider \"{provider}\"", context()))
+        StepError::new(
+            Code::SettingRejected,
+            format!("{}: unknown locale provider \"{provider}\"", context()),
+        )
     })?;
     let control = control::read(seed, Path::new(&seed.data_dir)).await?;
-    let metadata = std::fs::metadata(&seed.data_dir).with_context(|| format!("could not access \"{}\"", seed.data_dir))?;
+    let metadata = std::fs::metadata(&seed.data_dir)
+        .with_context(|| format!("could not access \"{}\"", seed.data_dir))?;
     let mode = metadata.permissions().mode();
     let settings = settings(&session).await.with_context(context)?;
     let text = |column: &str| row.try_get::<_, String>(column).with_context(context);

@@ -64,7 +64,8 @@ pub async fn of(subject: Subject<'_>, jobs: usize) -> Result<Option<String>> {
     });
     let mut queries = futures::stream::iter(queries).buffered(jobs);
     while let Some((database, printed)) = queries.try_next().await? {
-        let found: Catalogs = serde_json::from_str(printed.trim()).with_context(|| "could not parse the catalog summary")?;
+        let found: Catalogs =
+            serde_json::from_str(printed.trim()).with_context(|| "could not parse the catalog summary")?;
         if found.hidden {
             return Ok(None);
         }

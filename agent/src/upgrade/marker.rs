@@ -72,10 +72,22 @@ impl Marker {
     pub fn own(data_dir: &Path, operation: &str) -> Result<Marker> {
         match Marker::read(data_dir)? {
             Some(marker) if marker.operation == operation => Ok(marker),
-            Some(marker) => Err(StepError::new(Code::OtherOperationsDirectory, format!("directory \"{}\" was created by operation {}, not by {operation}", data_dir.display(), marker.operation))
-            .with_hint("Cancel that operation. Remove the directory only if \"pgleap status\" shows that \
-                     the operation was canceled or does not exist.")),
-            None => Err(StepError::new(Code::ForeignDirectory, format!("cannot use directory \"{}\" because pgleap did not create it", data_dir.display()))
+            Some(marker) => Err(StepError::new(
+                Code::OtherOperationsDirectory,
+                format!(
+                    "directory \"{}\" was created by operation {}, not by {operation}",
+                    data_dir.display(),
+                    marker.operation
+                ),
+            )
+            .with_hint(
+                "Cancel that operation. Remove the directory only if \"pgleap status\" shows that \
+                     the operation was canceled or does not exist.",
+            )),
+            None => Err(StepError::new(
+                Code::ForeignDirectory,
+                format!("cannot use directory \"{}\" because pgleap did not create it", data_dir.display()),
+            )
             .with_detail(format!("It has no file \"{FILE}\"."))
             .with_hint("Move the directory away, cancel the operation, and start a new one.")),
         }

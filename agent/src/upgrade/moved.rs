@@ -54,6 +54,9 @@ pub async fn write(cx: &Context, node: &Node, moved: &Moved) -> Result<()> {
     auto_conf::edit(Path::new(&node.data_dir), &changes)?;
     let assignments: Vec<String> =
         changes.iter().map(|(name, value)| format!("{name} = '{}'", value.unwrap_or_default())).collect();
-    cx.report.log("pgleap", format!("set in postgresql.auto.conf of node {}: {}", node.name, assignments.join(", ")));
+    cx.report.log(
+        "pgleap",
+        format!("set in postgresql.auto.conf of node {}: {}", node.name, assignments.join(", ")),
+    );
     Ok(())
 }

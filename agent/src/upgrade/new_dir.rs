@@ -35,18 +35,36 @@ pub fn check(cx: &Context, seed: &Node, node: &Node) -> Result<()> {
     let data_dir = cx.confine(&node.data_dir)?;
     if Marker::read(data_dir)?.is_some() {
         Marker::own(data_dir, &cx.operation)?;
-    } else if let Some(first) = first_entry(data_dir).with_context(|| format!("could not access \"{}\"", data_dir.display()))? {
-        return Err(StepError::new(Code::NewDirectoryUnusable, format!("new data directory \"{}\" of node {} on host {} is not empty", node.data_dir, node.name, node.host))
+    } else if let Some(first) =
+        first_entry(data_dir).with_context(|| format!("could not access \"{}\"", data_dir.display()))?
+    {
+        return Err(StepError::new(
+            Code::NewDirectoryUnusable,
+            format!(
+                "new data directory \"{}\" of node {} on host {} is not empty",
+                node.data_dir, node.name, node.host
+            ),
+        )
         .with_detail(format!("It contains \"{first}\" and was not created by pgleap."))
-        .with_hint("Empty the directory and retry. Alternatively, cancel the operation, set another \
-                 directory in the fleet file, apply the file, and start a new operation."));
+        .with_hint(
+            "Empty the directory and retry. Alternatively, cancel the operation, set another \
+                 directory in the fleet file, apply the file, and start a new operation.",
+        ));
     }
     let (old, new) = (device(Path::new(&seed.data_dir))?, device(data_dir)?);
     if old != new {
-        return Err(StepError::new(Code::LinkModeImpossible, format!("\"{}\" and \"{}\" on host {} are on different file systems", seed.data_dir, node.data_dir, node.host))
+        return Err(StepError::new(
+            Code::LinkModeImpossible,
+            format!(
+                "\"{}\" and \"{}\" on host {} are on different file systems",
+                seed.data_dir, node.data_dir, node.host
+            ),
+        )
         .with_detail("pg_upgrade --link cannot create hard links between file systems.")
-        .with_hint("Cancel the operation, set a new data directory on the file system of the old one in \
-                 the fleet file, apply the file, and start a new operation."));
+        .with_hint(
+            "Cancel the operation, set a new data directory on the file system of the old one in \
+                 the fleet file, apply the file, and start a new operation.",
+        ));
     }
     Ok(())
 }
@@ -54,7 +72,9 @@ pub fn check(cx: &Context, seed: &Node, node: &Node) -> Result<()> {
 /// The file system of a path, or of its nearest existing parent.
 fn device(path: &Path) -> Result<u64> {
     let existing = path.ancestors().find(|p| p.exists()).unwrap_or(Path::new("/"));
-    Ok(std::fs::metadata(existing).with_context(|| format!("could not access \"{}\"", existing.display()))?.dev())
+    Ok(std::fs::metadata(existing)
+        .with_context(|| format!("could not access \"{}\"", existing.display()))?
+        .dev())
 }
 
 /// Claims the directory: creates it and its parents if necessary, and marks it. Only this function makes a
@@ -68,7 +88,9 @@ pub fn claim(cx: &Context, node: &Node, initdb: Vec<String>) -> Result<Marker> {
     let made = known.map_or_else(|| missing, |marker| marker.made);
     let context = || format!("could not create new data directory \"{}\"", data_dir.display());
     crate::host::durable::private_directory(data_dir).with_context(context).map_err(|error| {
-        error.with_code(Code::NewDirectoryUnusable).with_hint("Make its parent directory writable for the agent's user.")
+        error
+            .with_code(Code::NewDirectoryUnusable)
+            .with_hint("Make its parent directory writable for the agent's user.")
     })?;
     let marker = Marker {
         operation: cx.operation.clone(),
@@ -91,7 +113,10 @@ pub async fn initdb(cx: &Context, node: &Node, marker: &Marker) -> Result<PathBu
     let staging = data_dir.join(STAGING);
     let initdb = program(node, "initdb").arg("-D").arg(staging.to_string_lossy());
     cx.jobs.run(JOB, &initdb.args(marker.initdb.clone())).await.map_err(|error| {
-        error.context(format!("could not initialize a PostgreSQL {} cluster for node {} on host {}", node.major, node.name, node.host))
+        error.context(format!(
+            "could not initialize a PostgreSQL {} cluster for node {} on host {}",
+            node.major, node.name, node.host
+        ))
     })?;
     Ok(staging)
 }
@@ -100,7 +125,9 @@ pub async fn initdb(cx: &Context, node: &Node, marker: &Marker) -> Result<PathBu
 pub fn finish(node: &Node, marker: &mut Marker) -> Result<()> {
     let data_dir = Path::new(&node.data_dir);
     let staging = data_dir.join(STAGING);
-    let context = || format!("could not move the new cluster from \"{}\" to \"{}\"", staging.display(), data_dir.display());
+    let context = || {
+        format!("could not move the new cluster from \"{}\" to \"{}\"", staging.display(), data_dir.display())
+    };
     for entry in std::fs::read_dir(&staging).with_context(context)? {
         let entry = entry.with_context(context)?;
         std::fs::rename(entry.path(), data_dir.join(entry.file_name())).with_context(context)?;
@@ -117,7 +144,10 @@ pub fn finish(node: &Node, marker: &mut Marker) -> Result<()> {
 pub async fn recreate(cx: &Context, node: &Node, marker: &mut Marker) -> Result<()> {
     let data_dir = cx.confine(&node.data_dir)?;
     if marker.stage == Some(Stage::Started) {
-        return Err(StepError::new(Code::NotFreshCluster, format!("cannot recreate \"{}\" because its server has already been started", node.data_dir)));
+        return Err(StepError::new(
+            Code::NotFreshCluster,
+            format!("cannot recreate \"{}\" because its server has already been started", node.data_dir),
+        ));
     }
     if marker.stage != Some(Stage::Initdb) {
         // Removes an older copy: the configuration in the directory is complete, and it may have been edited

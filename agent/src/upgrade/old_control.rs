@@ -24,7 +24,9 @@ pub fn put_back(data_dir: &Path) -> Result<bool> {
         std::fs::rename(data_dir.join(ASIDE), data_dir.join(NAME))?;
         std::fs::File::open(data_dir.join("global"))?.sync_all()
     };
-    rename().with_context(|| format!("could not rename \"{ASIDE}\" back in \"{}\"", data_dir.display())).map(|()| true)
+    rename()
+        .with_context(|| format!("could not rename \"{ASIDE}\" back in \"{}\"", data_dir.display()))
+        .map(|()| true)
 }
 
 #[cfg(test)]

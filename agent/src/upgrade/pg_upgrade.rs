@@ -69,7 +69,10 @@ fn config_file(node: &Node) -> Result<String> {
     }
     let plain = |c: char| c.is_ascii_alphanumeric() || "/._-+:@,".contains(c);
     if !path.chars().all(plain) {
-        return Err(StepError::new(Code::UpgradeCheckFailed, format!("cannot pass config_file \"{path}\" of node {} to pg_upgrade", node.name))
+        return Err(StepError::new(
+            Code::UpgradeCheckFailed,
+            format!("cannot pass config_file \"{path}\" of node {} to pg_upgrade", node.name),
+        )
         .with_detail("The path contains shell metacharacters.")
         .with_hint("Rename the file."));
     }
@@ -79,7 +82,8 @@ fn config_file(node: &Node) -> Result<String> {
 /// The step's own empty working directory, in which `pg_upgrade` leaves its scripts.
 pub fn work_dir(cx: &Context) -> Result<PathBuf> {
     let directory = cx.config.state_dir.join("work").join(&cx.operation).join(&cx.step);
-    crate::host::durable::private_directory(&directory).with_context(|| format!("could not access \"{}\"", directory.display()))?;
+    crate::host::durable::private_directory(&directory)
+        .with_context(|| format!("could not access \"{}\"", directory.display()))?;
     Ok(directory)
 }
 
@@ -117,16 +121,25 @@ fn explain(error: &StepError, program: &Program, seed: &Node, node: &Node) -> St
         all().find(|line| marks.iter().any(|m| line.contains(m))).map(|l| l.trim().to_owned())
     };
     let explained = if let Some(line) = first(&["No space left on device", "Disk quota exceeded"]) {
-        StepError::new(Code::UpgradeDiskFull, format!("pg_upgrade ran out of disk space on host {}: {line}", node.host))
-            .with_hint(format!("Free disk space on the file system of \"{}\", then retry.", node.data_dir))
+        StepError::new(
+            Code::UpgradeDiskFull,
+            format!("pg_upgrade ran out of disk space on host {}: {line}", node.host),
+        )
+        .with_hint(format!("Free disk space on the file system of \"{}\", then retry.", node.data_dir))
     } else {
         let cause = check_failure(&error.evidence)
             .or_else(|| first(&["FATAL:", "ERROR:", "could not load library"]))
             .unwrap_or_else(|| error.to_string());
         let is_check = program.args.iter().any(|arg| arg == "--check");
         let code = if is_check { Code::UpgradeCheckFailed } else { Code::UpgradeFailed };
-        StepError::new(code, format!("pg_upgrade from \"{}\" to \"{}\" on host {} failed: {cause}", seed.data_dir, node.data_dir, node.host))
-            .with_hint(format!("See its reports below and in \"{}/pg_upgrade_output.d\".", node.data_dir))
+        StepError::new(
+            code,
+            format!(
+                "pg_upgrade from \"{}\" to \"{}\" on host {} failed: {cause}",
+                seed.data_dir, node.data_dir, node.host
+            ),
+        )
+        .with_hint(format!("See its reports below and in \"{}/pg_upgrade_output.d\".", node.data_dir))
     };
     explained.with_evidence(details).with_evidence(error.evidence.iter().cloned())
 }
@@ -172,7 +185,10 @@ pub async fn stop_leftover_servers(cx: &Context, seed: &Node, node: &Node) -> Re
     for (node, mode) in [(seed, StopMode::Fast), (node, StopMode::Immediate)] {
         let server = ctl::manager(node);
         if let ServerState::Running { pid } = server.state().await? {
-            cx.report.log("pgleap", format!("stopping a server left running in \"{}\" (process {pid})", node.data_dir));
+            cx.report.log(
+                "pgleap",
+                format!("stopping a server left running in \"{}\" (process {pid})", node.data_dir),
+            );
             server.stop(mode).await?;
         }
     }
@@ -215,7 +231,10 @@ pub async fn terminate(data_dir: &str) -> Result<()> {
             signal = Signal::SIGKILL;
         }
         if !wait.again().await {
-            return Err(StepError::new(Code::ProcessesNotTerminated, format!("could not terminate pg_upgrade for \"{data_dir}\", even with SIGKILL"))
+            return Err(StepError::new(
+                Code::ProcessesNotTerminated,
+                format!("could not terminate pg_upgrade for \"{data_dir}\", even with SIGKILL"),
+            )
             .with_detail("The process is probably blocked on an unresponsive disk.")
             .with_hint("Check its state with ps, then retry."));
         }
@@ -300,7 +319,10 @@ mod tests {
         let data_types = "Checking data type usage     failed check: Checking for incompatible \"aclitem\" data type\n\n\
             Data type checks failed: \nYour installation contains x\nFailure, exiting";
         let data_types: Vec<String> = data_types.lines().map(str::to_owned).collect();
-        assert_eq!(check_failure(&data_types).unwrap(), "Data type checks failed: Your installation contains x");
+        assert_eq!(
+            check_failure(&data_types).unwrap(),
+            "Data type checks failed: Your installation contains x"
+        );
         assert_eq!(check_failure(&["Failure, exiting".to_owned()]), None);
     }
 

@@ -73,7 +73,8 @@ pub const LEFT_OUT: &[(&str, &str)] = &[
 ];
 
 /// As [`LEFT_OUT`], for all names that begin with these words.
-pub const LEFT_OUT_PREFIXES: &[(&str, &str)] = &[("recovery_target", "applies to the old cluster's recovery")];
+pub const LEFT_OUT_PREFIXES: &[(&str, &str)] =
+    &[("recovery_target", "applies to the old cluster's recovery")];
 
 /// Settings that name a file or directory that the server reads. pgleap copies it if it is in the data
 /// directory.

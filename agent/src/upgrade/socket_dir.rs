@@ -18,7 +18,10 @@ pub fn make(cx: &Context, purpose: &str) -> Result<PathBuf> {
     crate::host::durable::private_directory(&directory).with_context(context)?;
     let found = std::fs::symlink_metadata(&directory).with_context(context)?;
     if !found.is_dir() || found.uid() != nix::unistd::geteuid().as_raw() {
-        return Err(StepError::new(Code::DirectoryNotPermitted, format!("socket directory \"{}\" belongs to another user", directory.display()))
+        return Err(StepError::new(
+            Code::DirectoryNotPermitted,
+            format!("socket directory \"{}\" belongs to another user", directory.display()),
+        )
         .with_hint("Remove it."));
     }
     std::fs::set_permissions(&directory, std::fs::Permissions::from_mode(0o700)).with_context(context)?;

@@ -10,11 +10,15 @@ use crate::error::{Result, WithContext};
 pub fn locations(data_dir: &Path) -> Result<Vec<(String, PathBuf)>> {
     let links = data_dir.join("pg_tblspc");
     let mut found = Vec::new();
-    for entry in std::fs::read_dir(&links).with_context(|| format!("could not access \"{}\"", links.display()))? {
+    for entry in
+        std::fs::read_dir(&links).with_context(|| format!("could not access \"{}\"", links.display()))?
+    {
         let entry = entry.with_context(|| format!("could not access \"{}\"", links.display()))?;
         let path = entry.path();
-        if entry.file_type().with_context(|| format!("could not access \"{}\"", path.display()))?.is_symlink() {
-            let target = std::fs::read_link(&path).with_context(|| format!("could not access \"{}\"", path.display()))?;
+        if entry.file_type().with_context(|| format!("could not access \"{}\"", path.display()))?.is_symlink()
+        {
+            let target = std::fs::read_link(&path)
+                .with_context(|| format!("could not access \"{}\"", path.display()))?;
             found.push((entry.file_name().to_string_lossy().into_owned(), links.join(target)));
         }
     }
@@ -27,7 +31,9 @@ pub fn of_major(locations: &[(String, PathBuf)], major: u32) -> Result<Vec<PathB
     let prefix = format!("PG_{major}_");
     let mut found = Vec::new();
     for (_, location) in locations {
-        for entry in std::fs::read_dir(location).with_context(|| format!("could not access \"{}\"", location.display()))? {
+        for entry in std::fs::read_dir(location)
+            .with_context(|| format!("could not access \"{}\"", location.display()))?
+        {
             let entry = entry.with_context(|| format!("could not access \"{}\"", location.display()))?;
             if entry.file_name().to_string_lossy().starts_with(&prefix) {
                 found.push(entry.path());
@@ -48,7 +54,8 @@ pub fn remove_of_major(cx: &Context, seed_data_dir: &Path, major: u32) -> Result
     for directory in of_major(&existing, major)? {
         cx.confine(&directory.to_string_lossy())?;
         cx.report.log("pgleap", format!("removing \"{}\"", directory.display()));
-        std::fs::remove_dir_all(&directory).with_context(|| format!("could not remove \"{}\"", directory.display()))?;
+        std::fs::remove_dir_all(&directory)
+            .with_context(|| format!("could not remove \"{}\"", directory.display()))?;
     }
     Ok(())
 }

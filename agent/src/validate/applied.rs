@@ -113,15 +113,17 @@ fn usable(position: Option<SlotPosition>, slot: &str, node: &str) -> Result<Slot
         None => Err(StepError::new(
             Code::ReplicationObjectMissing,
             format!("replication slot \"{slot}\" does not exist on node {node}"),
-            )
-            .with_detail(NOT_REPLICATED)
-            .with_hint(RESTART_HINT)),
+        )
+        .with_detail(NOT_REPLICATED)
+        .with_hint(RESTART_HINT)),
         Some(position) if position.wal_status == "lost" => Err(StepError::new(
             Code::ReplicationObjectMissing,
-            format!("replication slot \"{slot}\" on node {node} has lost required WAL (max_slot_wal_keep_size)"),
-            )
-            .with_detail(NOT_REPLICATED)
-            .with_hint(RESTART_HINT)),
+            format!(
+                "replication slot \"{slot}\" on node {node} has lost required WAL (max_slot_wal_keep_size)"
+            ),
+        )
+        .with_detail(NOT_REPLICATED)
+        .with_hint(RESTART_HINT)),
         Some(position) => Ok(position),
     }
 }

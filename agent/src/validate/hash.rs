@@ -146,7 +146,9 @@ async fn by_key(reader: &Reader<'_>, request: &HashRowsRequest, table: &Table) -
 
 async fn by_keys(reader: &Reader<'_>, request: &HashRowsRequest, table: &Table) -> Result<HashRowsReply> {
     if request.keys.iter().any(|key| key.column.len() != table.key.len()) {
-        return Err(StepError::unspecified("the number of key values does not match the number of key columns"));
+        return Err(StepError::unspecified(
+            "the number of key values does not match the number of key columns",
+        ));
     }
     let values: Vec<&str> = (0..table.key.len())
         .flat_map(|at| request.keys.iter().filter_map(move |key| key.column.get(at).map(String::as_str)))
@@ -226,9 +228,9 @@ async fn describe(client: &Client, request: &HashRowsRequest) -> Result<Table> {
             StepError::unspecified(format!(
                 "table {}.{} in database \"{}\" does not exist, or has no column {name}",
                 request.schema, request.table, request.database
-                ))
-                .with_detail("It was altered or dropped during the comparison.")
-                .with_sqlstate(&SqlState::UNDEFINED_COLUMN)
+            ))
+            .with_detail("It was altered or dropped during the comparison.")
+            .with_sqlstate(&SqlState::UNDEFINED_COLUMN)
         })
     };
     let key = request.key.iter().map(of).collect::<Result<Vec<_>>>()?;
@@ -240,9 +242,9 @@ async fn describe(client: &Client, request: &HashRowsRequest) -> Result<Table> {
         return Err(StepError::unspecified(format!(
             "table {}.{} in database \"{}\" does not exist",
             request.schema, request.table, request.database
-            ))
-            .with_detail("It was dropped during the comparison.")
-            .with_sqlstate(&SqlState::UNDEFINED_TABLE));
+        ))
+        .with_detail("It was dropped during the comparison.")
+        .with_sqlstate(&SqlState::UNDEFINED_TABLE));
     }
     Ok(Table { relation: String::new(), columns, key, row_text: request.row_text })
 }
@@ -281,7 +283,6 @@ async fn query(client: &Client, sql: &str, parameters: &[(&(dyn ToSql + Sync), T
 async fn read(reader: &Reader<'_>, sql: &str, columns: &str, values: &[&str]) -> Result<Vec<Row>> {
     reader.query(sql, columns, values).await.map_err(|error| StepError::from_error(&error))
 }
-
 
 fn get<'r, T: tokio_postgres::types::FromSql<'r>>(row: &'r Row, at: usize) -> Result<T> {
     row.try_get(at).with_context(|| "could not read a row hash")

@@ -11,9 +11,9 @@ use tokio_postgres::error::SqlState;
 
 use super::scope::Scope;
 use super::sessions;
+use crate::error::redact::redacted;
 use crate::error::{Result, StepError, WithContext, required};
 use crate::pg::sql::{Session, ident};
-use crate::error::redact::redacted;
 use crate::report::Reporter;
 
 /// Schema for the extension in a database that does not have it.
@@ -128,8 +128,8 @@ async fn installed_in(session: &Session, node: &Node, database: &str) -> Result<
         return Err(StepError::unspecified(format!(
             "extension \"amcheck\" is not available on host {} for PostgreSQL {}",
             node.host, node.major
-            ))
-            .with_hint("Install the package with PostgreSQL's contrib modules."));
+        ))
+        .with_hint("Install the package with PostgreSQL's contrib modules."));
     }
     Ok(installed)
 }

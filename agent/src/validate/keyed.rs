@@ -60,7 +60,8 @@ pub async fn compare(job: &Job, segment: Segment) -> Result<u64, Stop> {
         let next = if job.scope.takes_chunk() || (end.is_none() && compared == 0) {
             let chunk = HashRowsRequest { after: after.clone(), upto: upto.clone(), ..job.request() };
             let hash = async |side: &Side| side.hash_rows(chunk.clone()).await.map_err(Stop::from_read_error);
-            let (publisher, subscriber, next) = tokio::try_join!(hash(&job.publisher), hash(&job.subscriber), next)?;
+            let (publisher, subscriber, next) =
+                tokio::try_join!(hash(&job.publisher), hash(&job.subscriber), next)?;
             if subscriber.disordered {
                 return Err(Stop::Disordered);
             }

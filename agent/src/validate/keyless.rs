@@ -7,7 +7,7 @@ use pgleap_proto::Lsn;
 use pgleap_proto::agent::HashRowsRequest;
 use tokio::time::sleep;
 
-use super::settle::{Difference, Round, RowState, Verdict, Suspect};
+use super::settle::{Difference, Round, RowState, Suspect, Verdict};
 use super::side::Side;
 use super::sums::{self, Buckets};
 use super::suspects::{Job, Stop};
@@ -107,7 +107,9 @@ async fn settle(job: &Job, buckets: u32, group: &[u32]) -> Result<u64, Stop> {
             };
             let count = |side: &BTreeMap<i64, u64>| side.get(hash).copied().unwrap_or(0);
             let what = match difference {
-                Difference::NotReplicated => format!("its changes do not arrive on {}", job.subscriber.node.name),
+                Difference::NotReplicated => {
+                    format!("its changes do not arrive on {}", job.subscriber.node.name)
+                }
                 _ => format!(
                     "{} on {}, {} on {}",
                     count(&after),

@@ -107,9 +107,7 @@ pub fn pair(
         if let Strategy::Buckets { why } = &strategy
             && !why.is_empty()
         {
-            paired
-                .notes
-                .push(format!("{database}: {name}: compared by full scans instead of by key: {why}"));
+            paired.notes.push(format!("{database}: {name}: compared by full scans instead of by key: {why}"));
         }
         paired.pairs.push(Pair {
             schema: facts.schema,
@@ -151,7 +149,10 @@ fn have_the_same_columns(one: &TableFacts, other: &TableFacts) -> bool {
 /// Ranges need the same order of keys on both clusters, and an index in that order on both. If the operating
 /// systems have different versions of a collation, a range of keys contains other rows on each cluster, whatever
 /// the state of the index.
-fn strategy((on_publisher, publisher): (&str, &TableFacts), (on_subscriber, subscriber): (&str, &TableFacts)) -> Strategy {
+fn strategy(
+    (on_publisher, publisher): (&str, &TableFacts),
+    (on_subscriber, subscriber): (&str, &TableFacts),
+) -> Strategy {
     if publisher.key.is_empty() {
         return Strategy::Buckets { why: String::new() };
     }
@@ -242,8 +243,11 @@ mod tests {
     #[test]
     fn key_is_used_only_with_equal_sort_order() {
         let ordered = |order: &str| TableFacts { key_order: order.into(), ..table("a", &["name"]) };
-        let strategy = |old: &str, new: &str| pair(&[ordered(old)], &[ordered(new)], None).pairs[0].strategy.clone();
+        let strategy =
+            |old: &str, new: &str| pair(&[ordered(old)], &[ordered(new)], None).pairs[0].strategy.clone();
         assert_eq!(strategy("c en_US 2.36", "c en_US 2.36"), Strategy::Key(vec!["name".into()]));
-        assert!(matches!(strategy("c en_US 2.36", "c en_US 2.43"), Strategy::Buckets { why } if why.contains("2.43")));
+        assert!(
+            matches!(strategy("c en_US 2.36", "c en_US 2.43"), Strategy::Buckets { why } if why.contains("2.43"))
+        );
     }
 }

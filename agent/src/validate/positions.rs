@@ -76,7 +76,9 @@ async fn nudge(node: &Node, database: &str) -> Result<()> {
              SELECT pg_catalog.pg_logical_emit_message(true, 'pgleap', 'nudge'); COMMIT",
         )
         .await
-        .with_context(|| format!("could not advance the slots of database \"{database}\" on node {}", node.name))?;
+        .with_context(|| {
+            format!("could not advance the slots of database \"{database}\" on node {}", node.name)
+        })?;
     session.release();
     Ok(())
 }

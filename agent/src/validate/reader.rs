@@ -33,7 +33,8 @@ const BODY: &str = "BEGIN \
     RETURN QUERY EXECUTE query USING given; END";
 
 /// Keeps users' event triggers from firing, and the commit from waiting for a standby.
-const LOCAL_SETTINGS: &str = "SET LOCAL session_replication_role = replica; SET LOCAL synchronous_commit = off";
+const LOCAL_SETTINGS: &str =
+    "SET LOCAL session_replication_role = replica; SET LOCAL synchronous_commit = off";
 
 /// The table's owner, if it cannot read all rows.
 const RESTRICTED_OWNER: &str = "SELECT rolname::text FROM pg_class c JOIN pg_roles r ON r.oid = relowner WHERE c.oid = to_regclass($1) \

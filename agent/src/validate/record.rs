@@ -240,7 +240,8 @@ impl Progress {
 /// The latest results of an operation, for its status.
 pub fn latest(state_dir: &Path, operation: &str) -> Vec<Comparison> {
     let now = now();
-    let read = RESULTS.iter().filter_map(|name| records::load::<Completed>(state_dir, operation, name).ok()?);
+    let read =
+        RESULTS.iter().filter_map(|name| records::load::<Completed>(state_dir, operation, name).ok()?);
     let comparison = |Completed { at, tables, rows, differing, scope, unresolved }| Comparison {
         seconds_ago: now.saturating_sub(at),
         tables,

@@ -15,8 +15,8 @@ use super::scope::Scope;
 use super::side::{Local, Remote, Side};
 use crate::config::AgentConfig;
 use crate::error::{Result, StepError, required};
-use crate::state::evidence;
 use crate::report::Reporter;
+use crate::state::evidence;
 use crate::wait::Wait;
 
 /// Default if the request sets no value.

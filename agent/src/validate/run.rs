@@ -175,16 +175,19 @@ impl Comparison {
             None => None,
         };
         let publication = known.as_ref().map_or("", |known| known.publication.as_str());
-        let (mut publisher, mut subscriber) =
-            tokio::try_join!(self.publisher.tables(database, publication), self.subscriber.tables(database, ""))?;
+        let (mut publisher, mut subscriber) = tokio::try_join!(
+            self.publisher.tables(database, publication),
+            self.subscriber.tables(database, "")
+        )?;
         // The tables of DDL replication hold separate state in each cluster. The schema has the name of the
         // subscription of the new cluster, to which that of the old cluster adds `_r`.
         let schema = self.subscription.as_deref().map(|name| name.strip_suffix("_r").unwrap_or(name));
         let is_ddl_table = |facts: &TableFacts| {
             Some(facts.schema.as_str()) == schema && ddl::TABLES.contains(&facts.table.as_str())
         };
-        let is_excluded =
-            |facts: &TableFacts| is_ddl_table(facts) || relations::is_of_pg_repack(&facts.schema, &facts.table);
+        let is_excluded = |facts: &TableFacts| {
+            is_ddl_table(facts) || relations::is_of_pg_repack(&facts.schema, &facts.table)
+        };
         let scope = self.progress.scope();
         let id = |facts: &TableFacts| (facts.schema.clone(), facts.table.clone());
         let all = publisher.tables.iter().chain(&subscriber.tables);
@@ -193,11 +196,14 @@ impl Comparison {
             tables.retain(|facts| !is_excluded(facts) && wanted.contains(&id(facts)));
         }
         if publisher.calibration != subscriber.calibration {
-            return Err(StepError::new(Code::HashesIncomparable, format!(
-                "cannot compare rows, because nodes {} and {} print or hash equal values differently in \
+            return Err(StepError::new(
+                Code::HashesIncomparable,
+                format!(
+                    "cannot compare rows, because nodes {} and {} print or hash equal values differently in \
                  database \"{database}\"",
-                self.publisher.node.name, self.subscriber.node.name
-            ))
+                    self.publisher.node.name, self.subscriber.node.name
+                ),
+            )
             .with_detail("The cause can be a different byte order, or a build with other defaults.")
             .with_evidence([
                 format!("{}: {}", self.publisher.node.name, publisher.calibration),
@@ -273,7 +279,10 @@ impl Comparison {
                     failed.insert(name, error);
                 }
                 Err(Stop::Disordered) => {
-                    failed.insert(name, StepError::unspecified("unexpected sort order in a table without a key"));
+                    failed.insert(
+                        name,
+                        StepError::unspecified("unexpected sort order in a table without a key"),
+                    );
                 }
             }
         }

@@ -93,7 +93,8 @@ impl Suspect {
     pub fn evaluate(&mut self, round: &Round) -> Verdict {
         self.rounds += 1;
         let Round { before, subscriber, after } = round;
-        let subscriber_changed = self.last_state.replace(subscriber.clone()).is_some_and(|last| last != *subscriber);
+        let subscriber_changed =
+            self.last_state.replace(subscriber.clone()).is_some_and(|last| last != *subscriber);
         if subscriber.rows == before.rows || subscriber.rows == after.rows {
             return Verdict::Equal;
         }
@@ -118,7 +119,11 @@ impl Suspect {
         let known = !before.versions.is_empty();
         let steady = known || !subscriber_changed;
         self.confirmations = if steady { self.confirmations + 1 } else { 1 };
-        let needed = if known || !subscriber.versions.is_empty() { CONFIRMATIONS } else { CONFIRMATIONS_WITHOUT_VERSION };
+        let needed = if known || !subscriber.versions.is_empty() {
+            CONFIRMATIONS
+        } else {
+            CONFIRMATIONS_WITHOUT_VERSION
+        };
         self.total_confirmations += u32::from(known);
         if self.confirmations < needed && self.total_confirmations < 2 * CONFIRMATIONS {
             return Verdict::Open;

@@ -13,8 +13,8 @@ use pgleap_proto::agent::{
 use pgleap_proto::node::Node;
 use tokio::time::{Instant, sleep};
 use tokio_postgres::error::SqlState;
-use tonic::{Response, Status};
 use tonic::transport::Channel;
+use tonic::{Response, Status};
 
 use super::limit::RateLimit;
 use super::{hash, tables};
@@ -65,11 +65,15 @@ impl Remote {
 impl Source for Remote {
     async fn tables(&self, request: TablesRequest) -> Result<TablesReply> {
         let reply = self.client.clone().tables(request).await;
-        reply.map(Response::into_inner).map_err(|status| peer_error(&self.host, "could not list tables", &status))
+        reply
+            .map(Response::into_inner)
+            .map_err(|status| peer_error(&self.host, "could not list tables", &status))
     }
     async fn hash_rows(&self, request: HashRowsRequest) -> Result<HashRowsReply> {
         let reply = self.client.clone().hash_rows(request).await;
-        reply.map(Response::into_inner).map_err(|status| peer_error(&self.host, "could not hash rows", &status))
+        reply
+            .map(Response::into_inner)
+            .map_err(|status| peer_error(&self.host, "could not hash rows", &status))
     }
     async fn slot_positions(&self, request: SlotPositionsRequest) -> Result<SlotPositionsReply> {
         let reply = self.client.clone().slot_positions(request).await;

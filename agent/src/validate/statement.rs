@@ -91,7 +91,9 @@ impl Column {
                     oid::BPCHAR if row_text > 0 => (format!("({one} || {two})::bpchar"), column.clone()),
                     _ => (format!("{one} || {two}"), format!("{column}::text")),
                 };
-                format!("CASE WHEN pg_catalog.octet_length({column}) > {MAX_INLINE_BYTES} THEN {long} ELSE {short} END")
+                format!(
+                    "CASE WHEN pg_catalog.octet_length({column}) > {MAX_INLINE_BYTES} THEN {long} ELSE {short} END"
+                )
             }
             // Each major quotes names that are its own keywords.
             object if OBJECTS.contains(&object) => {

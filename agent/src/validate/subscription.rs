@@ -30,18 +30,18 @@ pub async fn read(node: &Node, database: &str, subscription: &str) -> Result<Sub
         StepError::new(
             Code::ReplicationObjectMissing,
             format!("subscription \"{subscription}\" does not exist {place}"),
-            )
-            .with_hint("Cancel the operation and start a new one.")
+        )
+        .with_hint("Cancel the operation and start a new one.")
     })?;
     if !found.enabled {
         return Err(StepError::new(
             Code::ValidationStalled,
             format!("cannot compare rows, because subscription \"{subscription}\" {place} is disabled"),
-            )
-            .with_detail("An error of the apply worker disables the subscription.")
-            .with_hint(format!(
-                "Fix the error in the server log, run ALTER SUBSCRIPTION {subscription} ENABLE, and retry."
-            )));
+        )
+        .with_detail("An error of the apply worker disables the subscription.")
+        .with_hint(format!(
+            "Fix the error in the server log, run ALTER SUBSCRIPTION {subscription} ENABLE, and retry."
+        )));
     }
     let publications = found.publications;
     if publications.is_empty() || publications.contains(',') {

@@ -12,7 +12,7 @@ use super::applied::Applied;
 use super::hash;
 use super::pairing::{Pair, Strategy};
 use super::scope::Scope;
-use super::settle::{Difference, Round, RowState, Verdict, Suspect};
+use super::settle::{Difference, Round, RowState, Suspect, Verdict};
 use super::side::{Side, is_transient};
 use super::tally::Tally;
 use crate::error::{Result, StepError};
@@ -231,8 +231,9 @@ async fn sample_states(
         Ok::<_, Stop>(states)
     };
     let (publisher, subscriber) = tokio::try_join!(states(&job.publisher), states(&job.subscriber))?;
-    let matched =
-        subscriber.into_iter().filter(|(key, states)| publisher.get(key).is_some_and(|o| !o.is_disjoint(states)));
+    let matched = subscriber
+        .into_iter()
+        .filter(|(key, states)| publisher.get(key).is_some_and(|o| !o.is_disjoint(states)));
     Ok(matched.map(|(key, _)| key).collect())
 }
 
@@ -244,8 +245,7 @@ async fn moving_row(job: &Job, key: &Key) -> Result<u64, Stop> {
         job.tally.moving(&format!("{}: {}", job.database, job.name()), 1);
         return Ok(0);
     }
-    let example =
-        format!("{}: columns {} differ, while others keep changing", show(key), wrong.join(", "));
+    let example = format!("{}: columns {} differ, while others keep changing", show(key), wrong.join(", "));
     job.tally.differs(&job.database, &job.name(), 1, Some(example));
     Ok(1)
 }

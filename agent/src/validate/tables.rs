@@ -96,7 +96,8 @@ const MAX_SPLITS: usize = 31;
 pub async fn tables(request: TablesRequest) -> Result<TablesReply> {
     let node =
         request.node.clone().ok_or_else(|| StepError::unspecified("the request for tables has no node"))?;
-    let context = || format!("could not list the tables of database \"{}\" on node {}", request.database, node.name);
+    let context =
+        || format!("could not list the tables of database \"{}\" on node {}", request.database, node.name);
     let lease = sessions::lease(&node, &request.database).await?;
     if !request.publication.is_empty() {
         let there = lease
@@ -112,9 +113,11 @@ pub async fn tables(request: TablesRequest) -> Result<TablesReply> {
                 format!(
                     "publication \"{}\" does not exist in database \"{}\" on node {}",
                     request.publication, request.database, node.name
-                    ),
-                    )
-                    .with_detail("Nothing is replicated from it. The publication was dropped, or the operation was canceled."));
+                ),
+            )
+            .with_detail(
+                "Nothing is replicated from it. The publication was dropped, or the operation was canceled.",
+            ));
         }
     }
     let calibration: String = lease

@@ -170,7 +170,10 @@ impl Tally {
         let mut message =
             format!("{tables} of {of} tables, {} parts read again; {what}", self.reread.load(Relaxed));
         if differing > 0 {
-            message.push_str(&format!("; {}", pgleap_common::units::count(differing, "table differs", "tables differ")));
+            message.push_str(&format!(
+                "; {}",
+                pgleap_common::units::count(differing, "table differs", "tables differ")
+            ));
         }
         // The estimate may be too low. The progress never exceeds the expected number.
         let expected = self.expected.load(Relaxed).max(rows);

@@ -110,10 +110,7 @@ pub fn remember(cx: &Context, node: &Node, slots: &[OwnSlot]) -> Result<()> {
         None => Ok(()),
         Some(released) => Err(StepError::new(
             Code::RetryAfterSlotsReleased,
-            format!(
-                "the replication slots of node {} were dropped before they filled its disk",
-                node.name
-            ),
+            format!("the replication slots of node {} were dropped before they filled its disk", node.name),
         )
         .with_detail(format!(
             "The WAL that the other cluster still needs was removed with them. Dropped slots: {}.",
@@ -147,7 +144,10 @@ pub async fn holds_back(cx: &Context, node: &Node) -> Option<StepError> {
         Ok(space) => space,
         Err(why) => {
             // The limits must not stop an operation on a host where they cannot be checked.
-            cx.report.log("pgleap", format!("could not determine the free WAL disk space of node {}: {why}", node.name));
+            cx.report.log(
+                "pgleap",
+                format!("could not determine the free WAL disk space of node {}: {why}", node.name),
+            );
             return None;
         }
     };

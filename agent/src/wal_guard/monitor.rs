@@ -82,7 +82,10 @@ impl WalGuards {
                 Ok(Some(record)) => {
                     let observation = observe(&mut session, &record).await;
                     let retained = describe(&record, &observation, &mut estimator, started.elapsed());
-                    self.observed.lock().unwrap_or_else(PoisonError::into_inner).insert(key.clone(), retained);
+                    self.observed
+                        .lock()
+                        .unwrap_or_else(PoisonError::into_inner)
+                        .insert(key.clone(), retained);
                     match observation {
                         Ok((space, Ok(reading))) => {
                             release(state_dir, key, &record, space, &reading).await.err()
@@ -120,7 +123,9 @@ async fn observe(session: &mut Option<Session>, record: &GuardedSlots) -> Observ
     };
     let read = match tokio::time::timeout(QUERY_TIMEOUT, query).await {
         Ok(read) => read.map_err(|error| error.to_string()),
-        Err(_) => Err(format!("node {} did not respond within {} s", record.node.name, QUERY_TIMEOUT.as_secs())),
+        Err(_) => {
+            Err(format!("node {} did not respond within {} s", record.node.name, QUERY_TIMEOUT.as_secs()))
+        }
     };
     if read.is_err() {
         // The session may still be waiting for a reply that never comes.
@@ -129,7 +134,12 @@ async fn observe(session: &mut Option<Session>, record: &GuardedSlots) -> Observ
     Ok((space, read))
 }
 
-fn describe(record: &GuardedSlots, observation: &Observation, estimator: &mut RateEstimator, at: Duration) -> KeptWal {
+fn describe(
+    record: &GuardedSlots,
+    observation: &Observation,
+    estimator: &mut RateEstimator,
+    at: Duration,
+) -> KeptWal {
     let mut kept =
         KeptWal { node: record.node.name.clone(), released: record.released.clone(), ..KeptWal::default() };
     let space = match observation {
@@ -172,7 +182,8 @@ async fn release(
     reading: &Reading,
 ) -> Result<()> {
     let started = record.released.as_ref().map_or(&[][..], |released| &released.slots);
-    let to_drop = to_release(&record.guard, (space, reading.closed), &reading.slots, reading.segment, started);
+    let to_drop =
+        to_release(&record.guard, (space, reading.closed), &reading.slots, reading.segment, started);
     if to_drop.is_empty() {
         return Ok(());
     }
@@ -213,7 +224,12 @@ async fn release(
 
 /// Records the release before it happens, so that a crash cannot hide it. False: the record is gone, because
 /// the slots are being undone.
-fn record_release(state_dir: &Path, (operation, node): &Key, to_drop: &[&SlotState], space: Space) -> Result<bool> {
+fn record_release(
+    state_dir: &Path,
+    (operation, node): &Key,
+    to_drop: &[&SlotState],
+    space: Space,
+) -> Result<bool> {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let mut recorded = false;
     change(state_dir, (operation, node), |record| {

@@ -151,7 +151,10 @@ fn clone_of_node_survives_crashes_and_undo_removes_it() {
         servers.undo("clone", Kind::CloneNode(step.clone())).await;
         assert_eq!(servers.ask(&node, "postgres", rows).await, "100000");
         let error = cloned(servers, &CloneNode { system_identifier: 1, ..step }).await.unwrap_err();
-        assert!(error.is(Code::CloneDirectoryNotEmpty) && error.message.contains("system identifier"), "{error}");
+        assert!(
+            error.is(Code::CloneDirectoryNotEmpty) && error.message.contains("system identifier"),
+            "{error}"
+        );
     });
 }
 

@@ -224,7 +224,9 @@ fn publish_refuses_table_that_would_become_read_only() {
             .await;
         let error = servers.step("publish", publish(&new)).await.unwrap_err();
         assert!(
-            error.is(Code::NoReplicaIdentity) && error.message.contains("public.computed") && error.to_string().contains("primary key"),
+            error.is(Code::NoReplicaIdentity)
+                && error.message.contains("public.computed")
+                && error.to_string().contains("primary key"),
             "{error}"
         );
         servers

@@ -235,7 +235,10 @@ fn standby_without_wal_and_subscription_at_wrong_lsn_are_refused() {
             target_lsn,
         });
         let error = servers.step("enable", enable(target_lsn)).await.unwrap_err();
-        assert!(error.is(Code::ReplicationPositionLost) && error.message.contains("does not exist"), "{error}");
+        assert!(
+            error.is(Code::ReplicationPositionLost) && error.message.contains("does not exist"),
+            "{error}"
+        );
         servers.step("subscribe", subscribe.clone()).await.unwrap();
         let error = servers.step("enable", enable(target_lsn + 8)).await.unwrap_err();
         assert!(error.is(Code::ReplicationPositionLost) && error.detail.contains("twice"), "{error}");

@@ -324,7 +324,8 @@ impl Pool {
         let checkout_timeout =
             [user, Some(&definition)].into_iter().flatten().find_map(|of| of.get("connect_timeout"));
         let usual = if kind == Kind::PgCat { 1000 } else { 5000 };
-        let checkout_timeout = checkout_timeout.and_then(Value::as_integer).map_or(usual, |ms| u64::try_from(ms).unwrap());
+        let checkout_timeout =
+            checkout_timeout.and_then(Value::as_integer).map_or(usual, |ms| u64::try_from(ms).unwrap());
         Pool {
             name: name.to_owned(),
             host: host.to_owned(),

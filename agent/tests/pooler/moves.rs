@@ -41,11 +41,7 @@ fn pgbouncer_moves_to_new_side_and_back_under_load() {
         {
             let armed = world.arm(&pooler, to).await.unwrap();
             assert_eq!(armed.aliases, ["app", "app_rw", "shop"]);
-            assert!(
-                armed.notes.iter().any(|note| note.contains("\"elsewhere\"")),
-                "{:?}",
-                armed.notes
-            );
+            assert!(armed.notes.iter().any(|note| note.contains("\"elsewhere\"")), "{:?}", armed.notes);
             let paused = world.pause(&pooler, 10_000, 60_000).await.unwrap();
             assert!(paused.paused, "{paused:?}");
             // Nothing of theirs is on a server, so the rows stand still.
@@ -97,7 +93,11 @@ fn pgbouncer_of_two_clusters_is_moved_for_one_at_a_time() {
         world.old = other;
         let busy = world.arm(&pooler, Side::New).await.unwrap_err();
         assert_eq!(busy.code(), tonic::Code::DeadlineExceeded);
-        assert!(has_code(&busy, Code::PoolerNotPrepared) && busy.message().contains(&first.to_string()), "{}", busy.message());
+        assert!(
+            has_code(&busy, Code::PoolerNotPrepared) && busy.message().contains(&first.to_string()),
+            "{}",
+            busy.message()
+        );
 
         let second = std::mem::replace(&mut world.operation, first);
         let shop = std::mem::replace(&mut world.old, ledger);
@@ -187,7 +187,11 @@ fn pgbouncer_before_haproxy_moves_from_proxy_to_proxy() {
         definition.new_endpoint = format!("127.0.0.1:{nowhere}");
         let unled = world.arm(&dead, Side::New).await.unwrap_err();
         assert!(unled.message().contains("proxy"), "{}", unled.message());
-        assert!(has_code(&refused, Code::PoolerNotStaged) && refused.message().contains("\"by\""), "{}", refused.message());
+        assert!(
+            has_code(&refused, Code::PoolerNotStaged) && refused.message().contains("\"by\""),
+            "{}",
+            refused.message()
+        );
     });
 }
 

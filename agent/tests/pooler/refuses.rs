@@ -57,9 +57,20 @@ fn unmovable_pgbouncer_is_refused_with_reason() {
             Pooler { name: "x".into(), kind: Some(pooler::Kind::Pgbouncer(definition)) }
         };
         refused(world, &with(&|d| d.port = 1), Code::PoolerNotStaged, ".s.PGSQL.1 ").await;
-        refused(world, &with(&|d| d.config = "/etc/pgbouncer/pgbouncer.ini".into()), Code::DirectoryNotPermitted, "roots").await;
-        refused(world, &with(&|d| d.config = session.config.display().to_string()), Code::PoolerNotStaged, &good.config.to_string_lossy())
-            .await;
+        refused(
+            world,
+            &with(&|d| d.config = "/etc/pgbouncer/pgbouncer.ini".into()),
+            Code::DirectoryNotPermitted,
+            "roots",
+        )
+        .await;
+        refused(
+            world,
+            &with(&|d| d.config = session.config.display().to_string()),
+            Code::PoolerNotStaged,
+            &good.config.to_string_lossy(),
+        )
+        .await;
         refused(world, &with(&|d| d.config.push_str(".none")), Code::PoolerConfigurationFile, ".none").await;
 
         let none = world.bouncer("none", free_port(), "a = host=127.0.0.1 port=1", "").await;

@@ -7,7 +7,7 @@ use pgleap_proto::traffic::Side;
 
 use crate::in_world;
 use crate::support::free_port;
-use crate::world::{has_code, Bouncer, World};
+use crate::world::{Bouncer, World, has_code};
 
 fn stage(world: &World, bouncer: &Bouncer) -> Kind {
     Kind::StagePooler(StagePooler {
@@ -90,6 +90,9 @@ fn a_new_leader_that_is_down_stops_a_switchover_and_not_the_step() {
         world.new.port = free_port().into();
         world.servers.step("route.stage_pooler", stage(world, &bouncer)).await.unwrap();
         let refused = world.arm(&pooler, Side::New).await.unwrap_err();
-        assert!(has_code(&refused, Code::PoolerNotStaged) && refused.message().contains("could not reach"), "{refused}");
+        assert!(
+            has_code(&refused, Code::PoolerNotStaged) && refused.message().contains("could not reach"),
+            "{refused}"
+        );
     });
 }

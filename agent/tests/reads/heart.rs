@@ -91,7 +91,10 @@ async fn leader_writes_heartbeat_until_it_is_fenced() {
     // Fenced, and not subscribed: the source in the middle of a switchover. What its slot holds is not
     // applied anywhere.
     let refused = pgleap_agent::switchover::advance_idle(&cluster, &node, wire::Side::Old).await.unwrap_err();
-    assert!(refused.is(pgleap_proto::Code::ReverseSlotsInvalid) && refused.detail.contains("is disabled"), "{refused}");
+    assert!(
+        refused.is(pgleap_proto::Code::ReverseSlotsInvalid) && refused.detail.contains("is disabled"),
+        "{refused}"
+    );
     assert_eq!(old.sql("postgres", "SELECT confirmed_flush_lsn FROM pg_replication_slots"), before);
     old.sql("postgres", "SET transaction_read_only = off; ALTER SUBSCRIPTION t_r ENABLE");
     eventually("its idle slot moves on once it follows", async || {

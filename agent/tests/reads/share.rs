@@ -218,7 +218,10 @@ async fn unusable_haproxy_configuration_is_refused_with_hint() {
     // Without HAProxy there is nothing to restore, and the undo succeeds.
     drop(haproxy);
     let error = agent.route(&balancer, 5).await.unwrap_err();
-    assert!(code(&error) == Some(Code::BalancerUnusable) && error.message().contains("stats socket"), "{error}");
+    assert!(
+        code(&error) == Some(Code::BalancerUnusable) && error.message().contains("stats socket"),
+        "{error}"
+    );
     agent.undo(stage(&balancer)).await;
 }
 

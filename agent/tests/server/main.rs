@@ -189,7 +189,10 @@ async fn agent_refuses_every_role_but_coordinator() {
     for role in [Role::Agent, Role::Operator, Role::Viewer] {
         let status = agent.hello(role).await.unwrap_err();
         assert_eq!(status.code(), Code::PermissionDenied, "{role}");
-        assert!(has_code(&status, ErrorCode::PermissionDenied) && status.message().contains("coordinator"), "{status}");
+        assert!(
+            has_code(&status, ErrorCode::PermissionDenied) && status.message().contains("coordinator"),
+            "{status}"
+        );
         let mut client = agent.client(role).await;
         let status = client.run_step(request("s", 1, 1, Verb::Do)).await.unwrap_err();
         assert_eq!(status.code(), Code::PermissionDenied, "{role}");

@@ -96,7 +96,9 @@ fn rows_written_to_an_unlogged_table_before_the_fence_need_consent() {
             match pair.seal_with(&token, fenced.lsn, needs_empty).await {
                 Ok(()) => assert!(!is_refused),
                 Err(error) => assert!(
-                    is_refused && error.is(Code::UnloggedTableNotEmpty) && error.message.contains("public.locks"),
+                    is_refused
+                        && error.is(Code::UnloggedTableNotEmpty)
+                        && error.message.contains("public.locks"),
                     "{error}"
                 ),
             }
@@ -232,7 +234,8 @@ fn local_writes_are_counted_and_block_switchover() {
             for _ in 0..2 {
                 let idle = pgleap_agent::switchover::advance_idle(&pair.cluster, &here.node, follower).await;
                 let local_rows = idle.unwrap().local_rows;
-                let found = local_rows.iter().map(|one| (one.database.as_str(), one.table.as_str(), one.rows));
+                let found =
+                    local_rows.iter().map(|one| (one.database.as_str(), one.table.as_str(), one.rows));
                 assert_eq!(found.collect::<Vec<_>>(), [("app", "public.t", 2)]);
             }
             assert_eq!(slot("confirmed_flush_lsn"), before);
@@ -333,10 +336,16 @@ fn missing_synchronized_standby_is_named_before_any_pause() {
         names("away");
         let idle = pgleap_agent::switchover::advance_idle(&pair.cluster, &pair.old.node, Side::Old).await;
         let refused = idle.unwrap_err();
-        assert!(refused.is(Code::SynchronizedStandbyWait) && refused.detail.contains("\"away\""), "{refused}");
+        assert!(
+            refused.is(Code::SynchronizedStandbyWait) && refused.detail.contains("\"away\""),
+            "{refused}"
+        );
         // The rollback is refused before any client is paused.
         let refused = pair.arm(&pair.token(), Side::New).await.unwrap_err();
-        assert!(refused.is(Code::SynchronizedStandbyWait) && refused.detail.contains("\"away\""), "{refused}");
+        assert!(
+            refused.is(Code::SynchronizedStandbyWait) && refused.detail.contains("\"away\""),
+            "{refused}"
+        );
         names("");
         pair.switch(Side::New).await;
     });

@@ -199,7 +199,8 @@ fn unpublishable_table_accepts_writes_and_is_replicated_once_it_has_a_key() {
         );
         client("UPDATE area SET a = a + 1; DELETE FROM area WHERE a = 5");
         commit(meanwhile);
-        let outcome = format!("SELECT tag, outcome FROM {TAG}.ddl WHERE settings ->> 'table' = 'public.area'");
+        let outcome =
+            format!("SELECT tag, outcome FROM {TAG}.ddl WHERE settings ->> 'table' = 'public.area'");
         pair.old.until("app", &format!("SELECT EXISTS ({outcome})"));
         assert_eq!(
             pair.old.sql("app", &outcome).trim(),
@@ -353,7 +354,8 @@ fn operator_decides_whether_ddl_is_replicated() {
 
         decide("warn");
         writer.sql("app", "CREATE TABLE by_person (id int PRIMARY KEY); INSERT INTO by_person VALUES (1)");
-        let id = wait_for_pending_ddl(follower, "was not carried over: the operator wants it done by hand").await;
+        let id =
+            wait_for_pending_ddl(follower, "was not carried over: the operator wants it done by hand").await;
         run_locally(&pair, Side::Old, "CREATE TABLE by_person (id int PRIMARY KEY)");
         run_locally(&pair, Side::Old, &format!("INSERT INTO {TAG}.by_hand VALUES ('{id}')"));
         follower.until("app", "SELECT count(*) = 1 FROM by_person");

@@ -9,7 +9,7 @@ use pgleap_common::statements::{create_subscription_owner, let_subscription_owne
 use pgleap_proto::step::{Validate, ValidatedOutput};
 use pgleap_proto::traffic::Side;
 
-use crate::ddl::{arrived, wait_for_pending_ddl, check_same, commit, identities, run_locally, transaction};
+use crate::ddl::{arrived, check_same, commit, identities, run_locally, transaction, wait_for_pending_ddl};
 use crate::pair::{OPERATION, Pair, TAG, other};
 use crate::replay::run_strictly;
 use crate::scenario;

@@ -169,7 +169,10 @@ fn pause_terminates_only_blocking_transactions_over_the_age_limit() {
             holder.query_one("SELECT 1", &[]).await.unwrap();
         }
         let blockers = pair.blockers(&pids[..1], 1).await.unwrap().blockers;
-        assert_eq!(blockers.iter().map(|one| (one.pid, one.terminated)).collect::<Vec<_>>(), [(pids[0], true)]);
+        assert_eq!(
+            blockers.iter().map(|one| (one.pid, one.terminated)).collect::<Vec<_>>(),
+            [(pids[0], true)]
+        );
         eventually("it is ended", async || holder.query_one("SELECT 1", &[]).await.is_err()).await;
         // Equally old, but not blocking the pause.
         bystander.batch_execute("COMMIT").await.unwrap();

@@ -42,10 +42,7 @@ async fn move_within_major_continues_in_seed_directories() {
         .await;
     // Started outside of pgleap, without the settings of a subscriber.
     let error = world.run("start-n1", leader.clone()).await.unwrap_err();
-    assert!(
-        error.is(Code::NotPromoted) && error.detail.contains("archive_mode = on"),
-        "{error}"
-    );
+    assert!(error.is(Code::NotPromoted) && error.detail.contains("archive_mode = on"), "{error}");
 
     let rows = world.value(&n1, "app", rows_query()).await;
     let control = stopped(world.twice("stop-n1", stop_leader(&world.new[0])).await).control.unwrap();

@@ -14,7 +14,9 @@ async fn rehearsal_refuses_new_binaries_older_than_old_minor() {
     let node = Node { name: "n1".into(), major: 18, bin_dir: b18, data_dir, ..world.old.clone() };
     let error = world.run("rehearse", rehearse(&world, &node, &world.old)).await.unwrap_err();
     assert!(
-        error.is(Code::SchemaRestoreFailed) && error.message.contains("pg_attver") && error.hint.contains("minor release"),
+        error.is(Code::SchemaRestoreFailed)
+            && error.message.contains("pg_attver")
+            && error.hint.contains("minor release"),
         "{error}"
     );
     assert!(error.evidence.iter().any(|line| line.contains("SET (pg_attver=")), "{:#?}", error.evidence);

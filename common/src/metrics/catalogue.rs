@@ -73,7 +73,11 @@ pub const COORDINATOR: &[Metric] = &[
         "part",
         "Histogram of pause durations by part, for switchovers that this coordinator completed; part `all` is the whole pause",
     ),
-    ("pgleap_switchover_last_part_seconds", "cluster, part", "Duration of each part of the last pause"),
+    (
+        "pgleap_switchover_last_part_seconds",
+        "cluster, part",
+        "Duration of each part of the last pause: `fence` (lock out), `settle` (catch up), `seal` (confirm), `lead` (open) and others",
+    ),
     (
         "pgleap_node_lag_bytes",
         "cluster, node, side, scope",

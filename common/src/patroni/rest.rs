@@ -4,13 +4,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pgleap_proto::{Code, Diagnostic};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST};
 use hyper::{Method, Request, StatusCode};
+use pgleap_proto::{Code, Diagnostic};
 use rustls::ClientConfig;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -58,7 +58,7 @@ pub enum RestError {
         why: String,
     },
     /// There is no connection, or it broke.
-    Away {
+    Unreachable {
         /// Its address.
         at: String,
         /// Why.
@@ -104,15 +104,43 @@ impl RestError {
     /// Its code and texts.
     pub fn diagnostic(&self) -> Diagnostic {
         match self {
-            Self::File { path, why } => Diagnostic::new(Code::PatroniTlsFileMissing, format!("could not use {}: {why}", path.display())).with_detail("The file is needed to connect to Patroni's REST API over HTTPS."),
-            Self::Away { at, why } => Diagnostic::new(Code::PatroniUnreachable, format!("Patroni's REST API at {at} is unreachable: {why}")),
-            Self::PlaintextPassword { at, what } => Diagnostic::unspecified(format!("cannot send the password for {what} to {at} over plain HTTP")).with_hint("Configure a certificate for Patroni's REST API (restapi.certfile), and use an https:// \
-                     address."),
-            Self::Unauthorized { at, status } if *status == StatusCode::FORBIDDEN => Diagnostic::new(Code::PatroniReadOnly, format!("Patroni's REST API at {at} denied access ({status})")).with_hint("Configure a client certificate (restapi.verify_client), or add this host to \
-                     restapi.allowlist."),
-            Self::Unauthorized { at, status } => Diagnostic::new(Code::PatroniUnreachable, format!("Patroni's REST API at {at} requires authentication ({status})")).with_hint("Configure the user and password of restapi.authentication."),
-            Self::Refused { at, what, status, text } => Diagnostic::new(Code::PatroniRejected, format!("Patroni's REST API at {at} refused {what}: {status} {text}")),
-            Self::UnexpectedResponse { at, path, why } => Diagnostic::new(Code::WrongPatroni, format!("unexpected response to {path} from {at}: {why}")).with_hint("Check that this is the address of Patroni's REST API."),
+            Self::File { path, why } => Diagnostic::new(
+                Code::PatroniTlsFileMissing,
+                format!("could not use {}: {why}", path.display()),
+            )
+            .with_detail("The file is needed to connect to Patroni's REST API over HTTPS."),
+            Self::Unreachable { at, why } => Diagnostic::new(
+                Code::PatroniUnreachable,
+                format!("Patroni's REST API at {at} is unreachable: {why}"),
+            ),
+            Self::PlaintextPassword { at, what } => Diagnostic::unspecified(format!(
+                "cannot send the password for {what} to {at} over plain HTTP"
+            ))
+            .with_hint(
+                "Configure a certificate for Patroni's REST API (restapi.certfile), and use an https:// \
+                     address.",
+            ),
+            Self::Unauthorized { at, status } if *status == StatusCode::FORBIDDEN => Diagnostic::new(
+                Code::PatroniReadOnly,
+                format!("Patroni's REST API at {at} denied access ({status})"),
+            )
+            .with_hint(
+                "Configure a client certificate (restapi.verify_client), or add this host to \
+                     restapi.allowlist.",
+            ),
+            Self::Unauthorized { at, status } => Diagnostic::new(
+                Code::PatroniUnreachable,
+                format!("Patroni's REST API at {at} requires authentication ({status})"),
+            )
+            .with_hint("Configure the user and password of restapi.authentication."),
+            Self::Refused { at, what, status, text } => Diagnostic::new(
+                Code::PatroniRejected,
+                format!("Patroni's REST API at {at} refused {what}: {status} {text}"),
+            ),
+            Self::UnexpectedResponse { at, path, why } => {
+                Diagnostic::new(Code::WrongPatroni, format!("unexpected response to {path} from {at}: {why}"))
+                    .with_hint("Check that this is the address of Patroni's REST API.")
+            }
         }
     }
 }
@@ -186,7 +214,7 @@ impl Rest {
         path: &str,
         body: Option<&Value>,
     ) -> Result<(StatusCode, Bytes), RestError> {
-        let unreachable = |why: String| RestError::Away { at: self.address.to_string(), why };
+        let unreachable = |why: String| RestError::Unreachable { at: self.address.to_string(), why };
         let sending = async {
             let tcp = TcpStream::connect((self.address.host.as_str(), self.address.port)).await;
             let tcp = tcp.map_err(|error| unreachable(error.to_string()))?;

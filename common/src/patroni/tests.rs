@@ -104,7 +104,11 @@ async fn reads_and_changes_through_a_protected_api() {
     let (address, access) = protected(directory.path()).await;
     let rest = Rest::new(address, &access).unwrap();
     let status: Status = rest.get("/patroni").await.unwrap();
-    assert_eq!((status.role.as_str(), status.patroni.scope.as_str()), ("replica", "s"), "503 is a valid response");
+    assert_eq!(
+        (status.role.as_str(), status.patroni.scope.as_str()),
+        ("replica", "s"),
+        "503 is a valid response"
+    );
     let patch = json!({"ignore_slots": [{"name": "a"}]});
     let echoed: Value = serde_json::from_str(&rest.change(PATCH, "/config", &patch).await.unwrap()).unwrap();
     assert_eq!(echoed, patch);
@@ -122,11 +126,14 @@ async fn wrong_credentials_are_refused_and_not_printed() {
     };
     let wrong = Some(("rest".to_owned(), "wrong".to_owned()));
     let error = get(Access { login: wrong, ..access.clone() }).await;
-    assert!(matches!(error, RestError::Unauthorized { .. }) && !error.to_string().contains("wrong"), "{error}");
-    assert!(matches!(get(Access { identity: None, ..access.clone() }).await, RestError::Away { .. }));
+    assert!(
+        matches!(error, RestError::Unauthorized { .. }) && !error.to_string().contains("wrong"),
+        "{error}"
+    );
+    assert!(matches!(get(Access { identity: None, ..access.clone() }).await, RestError::Unreachable { .. }));
     let other = directory.path().join("other.crt");
     std::fs::write(&other, ca().pem).unwrap();
-    assert!(matches!(get(Access { ca: Some(other), ..access.clone() }).await, RestError::Away { .. }));
+    assert!(matches!(get(Access { ca: Some(other), ..access.clone() }).await, RestError::Unreachable { .. }));
     let gone = Access { ca: Some(directory.path().join("gone.crt")), ..access.clone() };
     let error = Rest::new(address.clone(), &gone).unwrap_err().to_string();
     assert!(error.contains("gone.crt"), "{error}");

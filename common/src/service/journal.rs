@@ -114,7 +114,8 @@ fn entry(level: Level, target: &str, identifier: &str, fields: &Fields) -> Vec<u
 
 /// Appends a field in the form that can contain any value: name, newline, length in 64 bits, value, newline.
 fn put(entry: &mut Vec<u8>, name: &str, value: &str) {
-    let end = (0..=MAX_FIELD_BYTES.min(value.len())).rev().find(|at| value.is_char_boundary(*at)).unwrap_or(0);
+    let end =
+        (0..=MAX_FIELD_BYTES.min(value.len())).rev().find(|at| value.is_char_boundary(*at)).unwrap_or(0);
     let value = value.get(..end).unwrap_or_default();
     entry.extend_from_slice(name.as_bytes());
     entry.push(b'\n');

@@ -198,7 +198,7 @@ pub fn drop_event_triggers(schema: &str) -> String {
 pub const TABLES: [&str; 7] = ["marker", "ddl", "by_hand", "copied", "state", "local_changes", "shared"];
 
 /// Restores the timeouts of login roles. Run it before the schema is dropped.
-pub fn give_timeouts_back(schema: &str) -> String {
+pub fn restore_timeouts(schema: &str) -> String {
     format!("SELECT {}.be_patient(false)", ident(schema))
 }
 

@@ -39,7 +39,9 @@ impl BrowserTls {
         if std::mem::replace(&mut current.0, stamp) != stamp {
             match read(&self.files) {
                 Ok(renewed) => current.1 = renewed,
-                Err(error) => tracing::warn!(%error, "could not reload the web page's certificate; keeping the current one"),
+                Err(error) => {
+                    tracing::warn!(%error, "could not reload the web page's certificate; keeping the current one")
+                }
             }
         }
         current.1.clone()

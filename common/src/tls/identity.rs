@@ -23,7 +23,7 @@ use super::{Peer, TlsError};
 /// How often the files are checked for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A certificate that expires within this time causes a warning.
-pub const ENDS_SOON: Duration = Duration::from_secs(14 * 24 * 60 * 60);
+pub const EXPIRY_WARNING_PERIOD: Duration = Duration::from_secs(14 * 24 * 60 * 60);
 /// Time between two such warnings.
 const WARN_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 /// The name of HTTP/2 in TLS's protocol negotiation.
@@ -114,7 +114,8 @@ impl TlsFiles {
         }
         let chain = certificates(&self.certificate)?;
         let key = PrivateKeyDer::from_pem_slice(&bytes(&self.key)?).map_err(|e| unusable(&self.key, e))?;
-        let leaf = chain.first().ok_or_else(|| unusable(&self.certificate, "the file contains no certificate"))?;
+        let leaf =
+            chain.first().ok_or_else(|| unusable(&self.certificate, "the file contains no certificate"))?;
         let (peer, ends) = (Peer::from_der(leaf)?, ends(leaf).map_err(|e| unusable(&self.certificate, e))?);
         let (client, server) = configs(&provider, roots, chain, key).map_err(|e| {
             let key = self.key.display();
@@ -199,9 +200,9 @@ impl TlsIdentity {
     }
 
     /// The time until its certificate expires, if it is due for renewal.
-    pub fn ends_soon(&self) -> Option<Duration> {
+    pub fn expires_soon(&self) -> Option<Duration> {
         let left = self.ends().duration_since(SystemTime::now()).unwrap_or_default();
-        (left < ENDS_SOON).then_some(left)
+        (left < EXPIRY_WARNING_PERIOD).then_some(left)
     }
 
     pub(super) fn current(&self) -> Arc<Loaded> {
@@ -236,7 +237,7 @@ async fn watch_files(shared: Weak<Shared>) {
                 }
             }
         }
-        if let Some(left) = identity.ends_soon()
+        if let Some(left) = identity.expires_soon()
             && warned.is_none_or(|at| at.elapsed() >= WARN_INTERVAL)
         {
             warned = Some(Instant::now());

@@ -82,7 +82,7 @@ fn invalid_files_are_not_reloaded() {
     identity.forbid(0o027).unwrap();
     reload(&identity).unwrap();
     assert!(identity.ends() > before.ends);
-    assert_eq!(identity.ends_soon(), None);
+    assert_eq!(identity.expires_soon(), None);
 }
 
 #[test]

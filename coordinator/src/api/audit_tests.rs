@@ -60,7 +60,9 @@ async fn actions_and_refusals_are_logged_and_survive_a_restart() {
     ];
     assert_eq!(summary(&all), expected);
     assert!(
-        all[1].detail.contains("127.0.0.1") && all[1].reason.contains("viewer") && all[1].reason.contains("operator"),
+        all[1].detail.contains("127.0.0.1")
+            && all[1].reason.contains("viewer")
+            && all[1].reason.contains("operator"),
         "{:?}",
         all[1]
     );

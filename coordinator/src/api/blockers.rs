@@ -70,7 +70,8 @@ impl Api {
             Source::Cached(inspection) => (self.cached_results(operation, topology, inspection), &[][..]),
             Source::Agents(accepted) => (self.run_checks(operation, topology, accepted).await, accepted),
         };
-        results.map_or_else(|error| vec![blocker(error, None, Vec::new())], |results| results.blockers(accepted))
+        results
+            .map_or_else(|error| vec![blocker(error, None, Vec::new())], |results| results.blockers(accepted))
     }
 
     fn cached_results(
@@ -81,7 +82,10 @@ impl Api {
     ) -> Result<Results, Diagnostic> {
         let traffic = self.live.traffic_now(&operation.id);
         Ok(Results {
-            inspection: inspection.map(|inspection| inspection.blockers.clone()).transpose()?.unwrap_or_default(),
+            inspection: inspection
+                .map(|inspection| inspection.blockers.clone())
+                .transpose()?
+                .unwrap_or_default(),
             replication: follower_status::certain_problems(operation, topology, &traffic),
             schema: Vec::new(),
             rows: self.cached_row_blockers(operation, topology),
@@ -146,9 +150,15 @@ pub(super) fn first_items(items: impl Iterator<Item = String>, total: usize) -> 
 }
 
 /// The error that lists all blockers, if there are any.
-pub(super) fn refusal(cluster: &str, to: Side, blockers: &[Blocker], accepted: &[String]) -> Option<Diagnostic> {
+pub(super) fn refusal(
+    cluster: &str,
+    to: Side,
+    blockers: &[Blocker],
+    accepted: &[String],
+) -> Option<Diagnostic> {
     let first = blockers.first()?.diagnostic.clone().unwrap_or_default();
-    let (verb, action) = if to == Side::New { ("switchover", "switch over") } else { ("reverse", "roll back") };
+    let (verb, action) =
+        if to == Side::New { ("switchover", "switch over") } else { ("reverse", "roll back") };
     // Replication problems have their own codes in the status, and share one as refusals.
     let code = specific(Occasion::Command(verb), &first).unwrap_or(Code::ReplicationUnhealthy);
     let more = match blockers.len() - 1 {
@@ -160,10 +170,13 @@ pub(super) fn refusal(cluster: &str, to: Side, blockers: &[Blocker], accepted: &
         lines.map(|line| format!("  {line}\n")).collect::<String>()
     };
     let complete = list(usize::MAX);
-    let list = if complete.len() <= MAX_DETAIL_BYTES { complete } else { shortened(list(1), MAX_DETAIL_BYTES) };
+    let list =
+        if complete.len() <= MAX_DETAIL_BYTES { complete } else { shortened(list(1), MAX_DETAIL_BYTES) };
     let message = format!("cannot {action} cluster \"{cluster}\": {}{more}", shortened(first.message, 1024));
     let detail = format!("Blockers:\n{list}Nothing was changed, and no client was paused.");
-    Some(Diagnostic::new(code, message).with_detail(detail).with_hint(hint(verb, cluster, blockers, accepted)))
+    Some(
+        Diagnostic::new(code, message).with_detail(detail).with_hint(hint(verb, cluster, blockers, accepted)),
+    )
 }
 
 /// Has one command with the values that were given and those that are still needed.
@@ -204,8 +217,10 @@ pub(super) fn validate_accept(accepted: &[String]) -> Result<(), Diagnostic> {
     let names = acceptable();
     match accepted.iter().find(|name| !names.contains(&name.as_str()) && !name.starts_with(PREFIX)) {
         None => Ok(()),
-        Some(name) => Err(Diagnostic::new(Code::InvalidAccept, format!("invalid value \"{name}\" for --accept"))
-            .with_hint(format!("Valid values are {}.", names.join(", ")))),
+        Some(name) => {
+            Err(Diagnostic::new(Code::InvalidAccept, format!("invalid value \"{name}\" for --accept"))
+                .with_hint(format!("Valid values are {}.", names.join(", "))))
+        }
     }
 }
 
@@ -224,7 +239,8 @@ pub(super) mod tests {
     }
 
     fn problem(kind: Kind, code: Code) -> Problem {
-        let (database, table, message, cure) = (String::new(), String::new(), "message".into(), String::new());
+        let (database, table, message, cure) =
+            (String::new(), String::new(), "message".into(), String::new());
         Problem { kind, code, certain: true, database, table, message, evidence: Vec::new(), cure }
     }
 
@@ -255,8 +271,10 @@ pub(super) mod tests {
 
     #[test]
     fn long_refusal_keeps_every_code_and_the_command() {
-        let clients =
-            Blocker { items: vec!["x".repeat(100); 1000], ..sample(Code::DirectClients, Some("direct-clients")) };
+        let clients = Blocker {
+            items: vec!["x".repeat(100); 1000],
+            ..sample(Code::DirectClients, Some("direct-clients"))
+        };
         let blockers = [clients, sample(Code::TargetLessDurable, Some("no-archive"))];
         let text = refusal("shop", Side::New, &blockers, &[]).unwrap().to_string();
         assert!(text.len() < MAX_REFUSAL_BYTES, "{}", text.len());

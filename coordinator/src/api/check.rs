@@ -16,10 +16,10 @@ use tonic::Status;
 use super::error::{cluster, refused, spec};
 use super::operation_check::{Inputs, evaluate};
 use super::{Api, Events};
+use crate::explain::explain_status;
 use pgleap_core::check::owners::Owners;
 use pgleap_core::check::{Facts, rehearsal, run};
 use pgleap_core::codes::{Occasion, shown};
-use crate::explain::explain_status;
 use pgleap_core::fleet::ClusterSpec;
 use pgleap_core::state::{Operation, Status as Stands};
 
@@ -111,11 +111,13 @@ impl Run {
             }
             Ok(Finished { outcome: None }) => {
                 let message = "the rehearsal ended without a result".to_owned();
-                self.rehearsal_finding(Severity::Error, subject, message, "Run the check again.".to_owned()).await
+                self.rehearsal_finding(Severity::Error, subject, message, "Run the check again.".to_owned())
+                    .await
             }
             Err(why) => {
                 let message = format!("could not run the rehearsal: {why}");
-                let hint = "Make sure that the agent is running on that host, and run the check again.".to_owned();
+                let hint =
+                    "Make sure that the agent is running on that host, and run the check again.".to_owned();
                 self.rehearsal_finding(Severity::Error, subject, message, hint).await
             }
         }
@@ -152,8 +154,7 @@ impl Run {
         message: String,
         hint: String,
     ) -> Option<()> {
-        let why =
-            "pg_upgrade restores the schema on the new major version. An error there stops the upgrade midway.";
+        let why = "pg_upgrade restores the schema on the new major version. An error there stops the upgrade midway.";
         self.finding(Finding {
             check: REHEARSAL.to_owned(),
             severity: severity.into(),

@@ -47,7 +47,7 @@ impl Api {
         if let Err(NotCompared { error, .. }) = &compared {
             tracing::warn!(operation = operation.id, %error, "could not compare the schemas before a switchover");
         }
-        evaluate_schemas(compared, &operation.plan.cluster, operation.plan.records_definitions(), accepted)
+        evaluate_schemas(compared, &operation.plan.cluster, operation.plan.records_schema(), accepted)
     }
 
     /// Reads the results of the latest validations, unless differing rows are accepted. `wait`: first wait for
@@ -75,14 +75,22 @@ impl Api {
     }
 
     /// As [`Api::row_blockers`], from the monitor's last poll.
-    pub(super) fn cached_row_blockers(&self, operation: &Operation, topology: &TrafficTopology) -> Vec<Blocker> {
+    pub(super) fn cached_row_blockers(
+        &self,
+        operation: &Operation,
+        topology: &TrafficTopology,
+    ) -> Vec<Blocker> {
         let results = self.validations(operation, topology).into_values().flatten().collect();
         evaluate_rows(results, &operation.plan.cluster).into_iter().collect()
     }
 
     /// The validation results by host. A result stays on the host that ran the validation, which may be that of
     /// a former primary.
-    fn validations(&self, operation: &Operation, topology: &TrafficTopology) -> HashMap<String, Vec<Comparison>> {
+    fn validations(
+        &self,
+        operation: &Operation,
+        topology: &TrafficTopology,
+    ) -> HashMap<String, Vec<Comparison>> {
         let nodes = self.live.traffic_now(&operation.id).nodes;
         let results = topology.nodes.iter().filter_map(|(_, at)| {
             let reply = nodes.get(&at.what.name)?.as_ref().ok()?;
@@ -188,7 +196,8 @@ fn evaluate_schemas(
         match accept::find(value, &values) {
             Ok(object) => blocking.retain(|one| one.object != *object),
             Err(reason) => {
-                let error = Diagnostic::new(Code::AmbiguousAccept, format!("--accept value \"{value}\" {reason}"));
+                let error =
+                    Diagnostic::new(Code::AmbiguousAccept, format!("--accept value \"{value}\" {reason}"));
                 let hint = format!("Run \"pgleap diff {cluster}\" to see the value for each difference.");
                 blockers.push(blocker(error.with_hint(hint), None, vec![value.clone()]));
             }
@@ -208,8 +217,11 @@ fn evaluate_schemas(
     });
     // Single values keep the comparison in effect for differences that arise later.
     let single: BTreeSet<&String> = blocking.iter().map(|one| &values[&one.object]).collect();
-    let accept =
-        if blocking.len() <= MAX_ITEMS { single.into_iter().cloned().collect() } else { vec![DDL.to_owned()] };
+    let accept = if blocking.len() <= MAX_ITEMS {
+        single.into_iter().cloned().collect()
+    } else {
+        vec![DDL.to_owned()]
+    };
     blockers.push(Blocker { diagnostic: Some(error), accept, items: first_items(lines, blocking.len()) });
     blockers
 }
@@ -238,7 +250,8 @@ mod tests {
     fn failed_or_partial_schema_comparison_is_a_blocker() {
         let partial = found(&[]).map(|compared| Compared { left_out: 37, ..compared });
         let table = |class| found(&[difference(class, "app", "public.t")]);
-        let many: Vec<_> = (0..12).map(|n| difference(Class::Missing, "app", &format!("public.t{n}"))).collect();
+        let many: Vec<_> =
+            (0..12).map(|n| difference(Class::Missing, "app", &format!("public.t{n}"))).collect();
         for (compared, code, accept, data) in [
             (failed("lock timeout"), Code::SchemasNotCompared, "ddl", "lock timeout"),
             (partial, Code::SchemasNotCompared, "ddl", "37"),

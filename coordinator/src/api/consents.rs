@@ -41,7 +41,8 @@ impl Api {
         let declared = topology.poolers.len();
         let first = direct_clients(source, &self.pooler_facts(topology).await, declared).unwrap_or_default();
         let (from, address) = (to.other(), topology.address(to));
-        let consent = |found: &BTreeMap<Group, usize>| direct_clients_blocker(found, declared, from, &address);
+        let consent =
+            |found: &BTreeMap<Group, usize>| direct_clients_blocker(found, declared, from, &address);
         // Without a pooler, every client is direct, including those that are not connected at this moment.
         if declared == 0 || first.is_empty() {
             return Ok(consent(&first));
@@ -118,7 +119,9 @@ pub(super) fn safeguards(source: &ServerFacts, target: &ServerFacts) -> Vec<Bloc
     let archive = lacks_archive(source, target).then(|| {
         let error = Diagnostic::new(Code::TargetLessDurable, "the other cluster does not archive WAL")
             .with_detail("There would be no point-in-time recovery for data written after the switchover.")
-            .with_hint("Set up a separate archive for it (another prefix or stanza), and take a base backup.");
+            .with_hint(
+                "Set up a separate archive for it (another prefix or stanza), and take a base backup.",
+            );
         blocker(error, Some(NO_ARCHIVE), Vec::new())
     });
     standby.into_iter().chain(archive).collect()
@@ -179,8 +182,9 @@ mod tests {
         ]);
         // As SHOW spells it while archive_mode is off.
         let bare = server(&[("archive_mode", "off"), ("archive_command", "(disabled)")]);
-        let names =
-            |source, target| safeguards(source, target).into_iter().flat_map(|one| one.accept).collect::<Vec<_>>();
+        let names = |source, target| {
+            safeguards(source, target).into_iter().flat_map(|one| one.accept).collect::<Vec<_>>()
+        };
         assert_eq!(names(&safe, &bare), [NO_SYNCHRONOUS_STANDBY, NO_ARCHIVE]);
         assert!(names(&bare, &safe).is_empty() && names(&safe, &safe).is_empty());
         // After the switchover it is reported until it is set up.

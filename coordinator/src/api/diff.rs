@@ -13,11 +13,11 @@ use prost::Message as _;
 use tonic::{Request, Status};
 
 use super::Api;
-use crate::driver::status_diagnostic;
 use super::error::{agent_too_old, find, no_response, plan_too_old, precondition, refused};
+use crate::driver::status_diagnostic;
+use crate::raft::audit::Authorized;
 use pgleap_core::definitions::{Difference, Earlier, Objects, States, accept};
 use pgleap_core::plan::{OnHost, TrafficTopology};
-use crate::raft::audit::Asked;
 use pgleap_core::state::{Operation, StepState};
 
 /// Longest wait for one agent's reply.
@@ -64,7 +64,11 @@ struct Source<'a> {
 }
 
 impl Api {
-    pub(super) async fn show_diff(&self, caller: &Asked, request: DiffRequest) -> Result<DiffReply, Status> {
+    pub(super) async fn show_diff(
+        &self,
+        caller: &Authorized,
+        request: DiffRequest,
+    ) -> Result<DiffReply, Status> {
         let state = self.raft.read().await.map_err(refused)?.state;
         let operation = find(&state, &request.name)?;
         let topology = comparable(operation).map_err(precondition)?;
@@ -164,7 +168,11 @@ impl Api {
         let OnHost { host, agent, what: node } = source.at;
         let is_now = source.time == Time::Now;
         let call = async {
-            let client = self.agents.client(host, agent).await.map_err(|error| NotCompared::failed(error.diagnostic()));
+            let client = self
+                .agents
+                .client(host, agent)
+                .await
+                .map_err(|error| NotCompared::failed(error.diagnostic()));
             // The recorded schemas are optional.
             let mut client = match client {
                 Err(_) if !is_now => return Ok(None),
@@ -174,7 +182,9 @@ impl Api {
                 DefinitionsRequest { node: Some(node.clone()), state: source.time.into(), ..request };
             let explain = |status: Status| match status.code() {
                 tonic::Code::Unimplemented => NotCompared { error: agent_too_old(host), agent_too_old: true },
-                _ => NotCompared::failed(status_diagnostic(&status).context(format!("node {} on host {host}", node.name))),
+                _ => NotCompared::failed(
+                    status_diagnostic(&status).context(format!("node {} on host {host}", node.name)),
+                ),
             };
             let replies = client.definitions(Request::new(request)).await;
             if replies.as_ref().is_err_and(|status| status.code() == tonic::Code::Unavailable) {
@@ -209,8 +219,10 @@ impl Api {
 pub(super) fn comparable(operation: &Operation) -> Result<TrafficTopology, Diagnostic> {
     let cluster = &operation.plan.cluster;
     if !operation.is_active() {
-        let message =
-            format!("nothing to compare: the operation of cluster \"{cluster}\" is {}", operation.status_name());
+        let message = format!(
+            "nothing to compare: the operation of cluster \"{cluster}\" is {}",
+            operation.status_name()
+        );
         return Err(Diagnostic::new(Code::CannotCompare, message).with_detail("Only one cluster is left."));
     }
     let topology = operation.plan.traffic_topology().ok_or_else(plan_too_old)?;

@@ -7,8 +7,8 @@ use std::time::Duration;
 use pgleap_proto::{Code, Diagnostic};
 use tonic::Status;
 
-use pgleap_core::fleet::{self, ClusterSpec, FleetSpec};
 use crate::raft::ProposeError;
+use pgleap_core::fleet::{self, ClusterSpec, FleetSpec};
 use pgleap_core::state::{Operation, Rejection, Reply, State};
 
 /// The most clusters that a message lists.
@@ -87,7 +87,8 @@ pub(super) fn find<'s>(state: &'s State, name: &str) -> Result<&'s Arc<Operation
             return not_found(Diagnostic::new(Code::NoOperationStarted, message).with_hint(hint));
         }
         let fleet = spec(state).ok();
-        let clusters = fleet.iter().flat_map(|fleet| fleet.clusters.iter().map(|cluster| cluster.name.as_str()));
+        let clusters =
+            fleet.iter().flat_map(|fleet| fleet.clusters.iter().map(|cluster| cluster.name.as_str()));
         let known: Vec<&str> = clusters.chain(state.operations.keys().map(|id| &**id)).collect();
         let similar = fleet::nearest(name, &known).map(|similar| format!("Did you mean \"{similar}\"?"));
         not_found(
@@ -106,9 +107,12 @@ pub(super) fn spec(state: &State) -> Result<Arc<FleetSpec>, Status> {
     })?;
     fleet::in_force(&fleet.toml).map_err(|error| {
         precondition(
-            Diagnostic::new(Code::ClusterNotInFleet, "this version of pgleap cannot use the active fleet file")
-                .with_detail(error.to_string())
-                .with_hint("Apply a corrected fleet file."),
+            Diagnostic::new(
+                Code::ClusterNotInFleet,
+                "this version of pgleap cannot use the active fleet file",
+            )
+            .with_detail(error.to_string())
+            .with_hint("Apply a corrected fleet file."),
         )
     })
 }

@@ -14,8 +14,8 @@ use tonic::{Request, Status};
 use super::Api;
 use super::error::{find, no_response, refused};
 use crate::explain::explain_status;
+use crate::raft::audit::Authorized;
 use pgleap_core::plan::Plan;
-use crate::raft::audit::Asked;
 
 /// Longest wait for a host's agent.
 const RPC_TIMEOUT: Duration = Duration::from_secs(10);
@@ -23,7 +23,7 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(10);
 impl Api {
     pub(super) async fn show_evidence(
         &self,
-        caller: &Asked,
+        caller: &Authorized,
         request: EvidenceRequest,
     ) -> Result<EvidenceReply, Status> {
         let state = self.raft.read().await.map_err(refused)?.state;

@@ -70,7 +70,9 @@ fn describe_hold(status: &mut OperationStatus, operation: &Operation) {
                 status.steps.iter().filter(|step| !step.is(StepState::Pending) && !step.is(StepState::Done));
             let rest = match in_progress.count() {
                 0 => "no step is in progress".to_owned(),
-                steps => format!("{} in progress and will complete", units::count(steps, "step is", "steps are")),
+                steps => {
+                    format!("{} in progress and will complete", units::count(steps, "step is", "steps are"))
+                }
             };
             let retains = operation.retains().map(|what| format!("; {what}")).unwrap_or_default();
             status.reason = format!("{}; {rest}{retains}", status.held);
@@ -162,9 +164,13 @@ fn present(state: &State, rollout: &Rollout, now: Timestamp) -> RolloutStatus {
                 format!("{retry}   (or continue with the next wave: pgleap proceed {id})"),
             )
         }
-        (None, Some(WaveWait::UnderWay(number))) => {
+        (None, Some(WaveWait::InProgress(number))) => {
             let operations = units::count(*number, "operation", "operations");
-            (RolloutState::Running, format!("wave {wave} of {of} has {operations} in progress"), String::new())
+            (
+                RolloutState::Running,
+                format!("wave {wave} of {of} has {operations} in progress"),
+                String::new(),
+            )
         }
         (None, Some(WaveWait::Soaks(until))) => (
             RolloutState::Running,
@@ -176,11 +182,11 @@ fn present(state: &State, rollout: &Rollout, now: Timestamp) -> RolloutStatus {
     };
     let waves = (0..).zip(&rollout.waves).map(|(n, wave): (usize, _)| WaveStatus {
         state: match n.cmp(&front.open) {
-                std::cmp::Ordering::Less => WaveState::Passed,
-                std::cmp::Ordering::Equal => WaveState::Open,
-                std::cmp::Ordering::Greater => WaveState::Waiting,
-            }
-            .into(),
+            std::cmp::Ordering::Less => WaveState::Passed,
+            std::cmp::Ordering::Equal => WaveState::Open,
+            std::cmp::Ordering::Greater => WaveState::Waiting,
+        }
+        .into(),
         total: count(wave.operations.len()),
         states: counts(wave.operations.iter().filter_map(|id| Some(state.operations.get(id)?.state()))),
     });

@@ -23,7 +23,10 @@ impl Api {
         if let Some(held) = self.held.get(&operation.id) {
             switchover.clients = held;
         } else if let Some(topology) = operation.plan.traffic_topology() {
-            let calls = topology.poolers.into_iter().map(|at| tokio::time::timeout(RPC_TIMEOUT, self.waiting_clients(at)));
+            let calls = topology
+                .poolers
+                .into_iter()
+                .map(|at| tokio::time::timeout(RPC_TIMEOUT, self.waiting_clients(at)));
             switchover.clients = join_all(calls).await.into_iter().flatten().flatten().collect();
             self.held.put(&operation.id, switchover.clients.clone());
         }

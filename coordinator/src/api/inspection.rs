@@ -68,8 +68,9 @@ impl Api {
         let mut cache = self.inspections.0.lock().unwrap_or_else(PoisonError::into_inner);
         cache.retain(|_, entry| entry.started.elapsed() < CACHE_TTL);
         let cached = cache.get(&key);
-        let is_fresh =
-            |entry: &&CacheEntry| entry.started.elapsed() < REFRESH_INTERVAL || entry.result.borrow().is_none();
+        let is_fresh = |entry: &&CacheEntry| {
+            entry.started.elapsed() < REFRESH_INTERVAL || entry.result.borrow().is_none()
+        };
         if let Some(entry) = cached.filter(is_fresh) {
             return entry.result.clone();
         }
@@ -117,7 +118,7 @@ impl Api {
                 tasks.chain(consents.iter().map(reminder)).collect()
             });
             let mut blockers =
-                unreplicated::blockers(topology, (&source, target.as_ref()), operation.plan.carries_ddl());
+                unreplicated::blockers(topology, (&source, target.as_ref()), operation.plan.replicates_ddl());
             blockers.extend(consents);
             Ok(Inspection { blockers: Ok(blockers), reminders })
         };

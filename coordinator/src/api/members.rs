@@ -9,8 +9,8 @@ use pgleap_proto::{Code, Diagnostic};
 use tonic::{Request, Response, Status};
 
 use super::error::{invalid, precondition, refused, stopping};
-use crate::raft::audit::{Asked, Audited, Auditor, CHANGE, LOOK};
-use crate::raft::{Raft, View, Wish};
+use crate::raft::audit::{Audited, Auditor, Authorized, CHANGE, READ};
+use crate::raft::{MembershipChange, Raft, View};
 
 /// Longest wait for a leadership transfer. Raft itself times out sooner.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -31,7 +31,7 @@ impl MembersApi {
     }
 
     /// Authorizes a membership change. Only the Raft leader does that, so that the audit log has the result.
-    async fn admit<T: Audited>(&self, request: Request<T>, what: &str) -> Result<(Asked, T), Status> {
+    async fn admit<T: Audited>(&self, request: Request<T>, what: &str) -> Result<(Authorized, T), Status> {
         match self.raft.latest().not_leading() {
             Some(error) => Err(refused(error)),
             None => self.audit.admit(request, CHANGE, what).await,
@@ -40,9 +40,9 @@ impl MembersApi {
 
     async fn change(
         &self,
-        caller: Asked,
+        caller: Authorized,
         request_id: &str,
-        wish: Wish,
+        wish: MembershipChange,
     ) -> Result<Response<ChangeReply>, Status> {
         let by = caller.peer.to_string();
         tracing::info!(by, ?wish, "membership change requested");
@@ -50,7 +50,7 @@ impl MembersApi {
         caller.answer(changed.map(|()| reply(&self.raft.latest())).map_err(refused)).await
     }
 
-    async fn move_to(&self, caller: &Asked, to: u64) -> Result<ChangeReply, Status> {
+    async fn move_to(&self, caller: &Authorized, to: u64) -> Result<ChangeReply, Status> {
         let mut view = self.raft.watch();
         // The request is repeated after leadership has moved: done.
         if view.borrow().leader != Some(to) {
@@ -58,12 +58,16 @@ impl MembersApi {
             self.audit.done(caller).await?;
             self.raft.transfer(to).await.map_err(refused)?;
         }
-        let moved = tokio::time::timeout(TRANSFER_TIMEOUT, view.wait_for(|view| view.leader == Some(to))).await;
+        let moved =
+            tokio::time::timeout(TRANSFER_TIMEOUT, view.wait_for(|view| view.leader == Some(to))).await;
         match moved {
             Ok(Ok(view)) => Ok(reply(&view)),
             Ok(Err(_)) => Err(stopping()),
             Err(_) => {
-                let message = format!("could not transfer leadership to member {to} within {} s", TRANSFER_TIMEOUT.as_secs());
+                let message = format!(
+                    "could not transfer leadership to member {to} within {} s",
+                    TRANSFER_TIMEOUT.as_secs()
+                );
                 let error = Diagnostic::new(Code::MembershipChangeRefused, message);
                 Err(precondition(error.with_hint("Run \"pgleap members list\" to see whether it is up.")))
             }
@@ -78,7 +82,7 @@ fn reply(view: &View) -> ChangeReply {
 #[tonic::async_trait]
 impl Members for MembersApi {
     async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListReply>, Status> {
-        self.audit.admit(request, LOOK, "list the members").await?;
+        self.audit.admit(request, READ, "list the members").await?;
         let members = self.raft.members().await.map_err(refused)?;
         let view = self.raft.latest();
         let leader = view.leader.unwrap_or_default();
@@ -93,13 +97,13 @@ impl Members for MembersApi {
         if let Err(status) = check_address(&address) {
             return caller.answer(Err(status)).await;
         }
-        self.change(caller, &request_id, Wish::Add { member, address }).await
+        self.change(caller, &request_id, MembershipChange::Add { member, address }).await
     }
 
     async fn remove(&self, request: Request<RemoveRequest>) -> Result<Response<ChangeReply>, Status> {
         let (caller, request) = self.admit(request, "remove a member").await?;
         let RemoveRequest { member, request_id } = request;
-        self.change(caller, &request_id, Wish::Remove { member }).await
+        self.change(caller, &request_id, MembershipChange::Remove { member }).await
     }
 
     async fn transfer(&self, request: Request<TransferRequest>) -> Result<Response<ChangeReply>, Status> {

@@ -70,7 +70,7 @@ use tonic::{Request, Response, Status};
 
 use crate::driver::{Agents, Live};
 use crate::raft::Raft;
-use crate::raft::audit::{Auditor, CHANGE, LOOK};
+use crate::raft::audit::{Auditor, CHANGE, READ};
 use inspection::Inspections;
 use recent::Recent;
 
@@ -126,13 +126,13 @@ impl Fleet for Api {
         &self,
         request: Request<ShowFleetRequest>,
     ) -> Result<Response<ShowFleetReply>, Status> {
-        self.audit.admit(request, LOOK, "show the fleet file").await?;
+        self.audit.admit(request, READ, "show the fleet file").await?;
         self.show().await.map(Response::new)
     }
 
     async fn check(&self, request: Request<CheckRequest>) -> Result<Response<Self::CheckStream>, Status> {
         // The rehearsal keeps a host busy for minutes, so a viewer may not start it.
-        let roles = if request.get_ref().quick { LOOK } else { CHANGE };
+        let roles = if request.get_ref().quick { READ } else { CHANGE };
         let (caller, request) =
             self.audit.admit(request, roles, "run the full check (a viewer can use --quick)").await?;
         if request.quick {
@@ -143,7 +143,7 @@ impl Fleet for Api {
     }
 
     async fn plan(&self, request: Request<PlanRequest>) -> Result<Response<PlanReply>, Status> {
-        let (_, request) = self.audit.admit(request, LOOK, "show a plan").await?;
+        let (_, request) = self.audit.admit(request, READ, "show a plan").await?;
         self.show_plan(request).await.map(Response::new)
     }
 
@@ -175,12 +175,12 @@ impl Fleet for Api {
     }
 
     async fn status(&self, request: Request<StatusRequest>) -> Result<Response<StatusReply>, Status> {
-        let (_, request) = self.audit.admit(request, LOOK, "show the status").await?;
+        let (_, request) = self.audit.admit(request, READ, "show the status").await?;
         self.show_status(request).await.map(Response::new)
     }
 
     async fn events(&self, request: Request<EventsRequest>) -> Result<Response<Self::EventsStream>, Status> {
-        let (_, request) = self.audit.admit(request, LOOK, "show events").await?;
+        let (_, request) = self.audit.admit(request, READ, "show events").await?;
         self.stream_events(request).await.map(Response::new)
     }
 
@@ -272,7 +272,7 @@ impl Fleet for Api {
     }
 
     async fn audit(&self, request: Request<AuditRequest>) -> Result<Response<AuditReply>, Status> {
-        let (_, request) = self.audit.admit(request, LOOK, "show the audit log").await?;
+        let (_, request) = self.audit.admit(request, READ, "show the audit log").await?;
         self.show_audit(request).await.map(Response::new)
     }
 }

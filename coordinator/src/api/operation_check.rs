@@ -13,9 +13,9 @@ use pgleap_proto::node::Node;
 use pgleap_proto::step::action::Kind;
 
 use super::status::next;
+use crate::driver::TrafficNow;
 use pgleap_core::check::owners::Owners;
 use pgleap_core::check::{Facts, View, run_some};
-use crate::driver::TrafficNow;
 use pgleap_core::fleet::ClusterSpec;
 use pgleap_core::plan::{Phase, PlannedStep};
 use pgleap_core::state::{Operation, Side, Status, StepState};
@@ -212,7 +212,11 @@ impl Health<'_> {
             for name in names {
                 match server.slots.iter().find(|slot| slot.name == name) {
                     None => {
-                        issues.push(Issue::error(node, format!("replication slot \"{name}\" is missing"), self.lost()));
+                        issues.push(Issue::error(
+                            node,
+                            format!("replication slot \"{name}\" is missing"),
+                            self.lost(),
+                        ));
                     }
                     Some(slot) if read && !slot.active => {
                         let message = format!("replication slot \"{name}\" is inactive and retains WAL");
@@ -290,7 +294,9 @@ impl Health<'_> {
             let Some(Ok(observation)) = self.traffic.nodes.get(&node.name) else { continue };
             let message = match (observation.fenced, observation.open) {
                 (true, _) if side == writer => "the node should accept writes, but is fenced",
-                (false, true) if side != writer => "the node is not fenced, although the other cluster accepts writes",
+                (false, true) if side != writer => {
+                    "the node is not fenced, although the other cluster accepts writes"
+                }
                 _ => continue,
             };
             issues.push(Issue::error(node, message.to_owned(), None));
@@ -384,7 +390,11 @@ mod tests {
         use pgleap_core::codes::{Occasion, shown};
         let checks = [OPERATION, NODES, SLOTS, PUBLICATIONS, SUBSCRIPTIONS, FENCE].map(|(name, _)| name);
         for name in checks.into_iter().chain([super::super::check::REHEARSAL]) {
-            assert_ne!(shown(Occasion::Check(name), &pgleap_proto::Diagnostic::unspecified("x")), "", "{name}");
+            assert_ne!(
+                shown(Occasion::Check(name), &pgleap_proto::Diagnostic::unspecified("x")),
+                "",
+                "{name}"
+            );
         }
     }
 

@@ -83,8 +83,9 @@ fn poolers(topology: &TrafficTopology) -> Vec<String> {
             "poolers: {which} point to {leader}, even after a failover; configure them to follow the primary"
         )
     });
-    let by_endpoint = (!endpoints.is_empty())
-        .then(|| format!("endpoints of poolers: keep {} pointing to the primary", list(&Vec::from_iter(endpoints))));
+    let by_endpoint = (!endpoints.is_empty()).then(|| {
+        format!("endpoints of poolers: keep {} pointing to the primary", list(&Vec::from_iter(endpoints)))
+    });
     direct.into_iter().chain(by_endpoint).collect()
 }
 

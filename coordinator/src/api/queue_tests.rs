@@ -248,7 +248,10 @@ async fn outside_its_window_an_operation_is_queued_with_the_time() {
     let mut client = fixture.client(&serving, Role::Operator).await;
     client.apply_fleet(fixture.apply()).await.unwrap();
     let started = client.start(start("canary")).await.unwrap().into_inner();
-    assert_eq!(status(&mut client, "canary").await.operations[0].code, ErrorCode::QueuedForWindow.to_string());
+    assert_eq!(
+        status(&mut client, "canary").await.operations[0].code,
+        ErrorCode::QueuedForWindow.to_string()
+    );
     assert!(started.waits_for.contains("12:00 UTC"), "{started:?}");
     // Without the window it starts automatically.
     let toml = fixture.toml.replace(&window, "");

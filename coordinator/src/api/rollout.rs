@@ -11,10 +11,12 @@ use tonic::Status;
 use super::Api;
 use super::error::{UNCHANGED, cluster, given, invalid, precondition, refused, reused, spec};
 use super::start::new_operation;
+use crate::names::new_id;
 use pgleap_core::check::{self, ready};
 use pgleap_core::fleet::{ClusterSpec, FleetSpec, divide};
-use crate::names::new_id;
-use pgleap_core::state::{Command, NewOperation, NewRollout, Rejection, Reply, State, Status as Stands, Wave};
+use pgleap_core::state::{
+    Command, NewOperation, NewRollout, Rejection, Reply, State, Status as Stands, Wave,
+};
 
 /// How many clusters are inspected at the same time. Each has a few hosts, and the work is theirs, not the
 /// coordinator's.

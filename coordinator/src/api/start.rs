@@ -11,11 +11,11 @@ use tonic::Status;
 
 use super::Api;
 use super::error::{UNCHANGED, cluster, given, operation_of, precondition, refused, spec};
+use crate::names::{new_id, new_tag};
+use crate::raft::ProposeError;
 use pgleap_core::check::{self, Unready, ready};
 use pgleap_core::fleet::{ClusterSpec, FleetSpec};
-use crate::names::{new_id, new_tag};
 use pgleap_core::plan::{PlanError, build, present};
-use crate::raft::ProposeError;
 use pgleap_core::state::{Admission, Command, NewOperation, Rejection, State};
 
 impl Api {
@@ -96,10 +96,14 @@ fn started(state: &State, id: String) -> StartReply {
 fn not_ready(cluster: &str, unready: &Unready) -> Status {
     let Unready { what, errors, lines } = unready;
     let error = match errors {
-        true => Diagnostic::new(Code::ClusterNotReady, format!("cluster \"{cluster}\" is not ready ({what})"))
-            .with_hint(format!("Run \"pgleap check {cluster}\" for details.")),
-        false => Diagnostic::new(Code::CheckWarnings, format!("the check of cluster \"{cluster}\" found {what}"))
-            .with_hint("Fix the warnings, or start with --accept-warnings."),
+        true => {
+            Diagnostic::new(Code::ClusterNotReady, format!("cluster \"{cluster}\" is not ready ({what})"))
+                .with_hint(format!("Run \"pgleap check {cluster}\" for details."))
+        }
+        false => {
+            Diagnostic::new(Code::CheckWarnings, format!("the check of cluster \"{cluster}\" found {what}"))
+                .with_hint("Fix the warnings, or start with --accept-warnings.")
+        }
     };
     let lines = lines.iter().map(|line| format!("  {line}")).collect::<Vec<_>>().join("\n");
     precondition(error.with_detail(format!("Findings:\n{lines}\n{UNCHANGED}")))

@@ -12,8 +12,8 @@ use super::Api;
 use super::diff::comparable;
 use super::error::{agent_too_old, find, invalid, no_response, precondition, refused};
 use crate::driver::status_diagnostic;
+use crate::raft::audit::Authorized;
 use pgleap_core::plan::{OnHost, Side};
-use crate::raft::audit::Asked;
 use pgleap_core::statements::compare;
 
 /// Longest wait for one agent. The given SQL may run for a long time.
@@ -25,7 +25,7 @@ const MAX_STATEMENTS: u32 = 500;
 impl Api {
     pub(super) async fn show_statements(
         &self,
-        caller: &Asked,
+        caller: &Authorized,
         request: CompareStatementsRequest,
     ) -> Result<CompareStatementsReply, Status> {
         let state = self.raft.read().await.map_err(refused)?.state;
@@ -33,7 +33,9 @@ impl Api {
         let topology = comparable(operation).map_err(precondition)?;
         let top = if request.top == 0 { DEFAULT_STATEMENTS } else { request.top };
         if top > MAX_STATEMENTS {
-            return Err(invalid(Diagnostic::unspecified(format!("cannot compare more than {MAX_STATEMENTS} statements"))));
+            return Err(invalid(Diagnostic::unspecified(format!(
+                "cannot compare more than {MAX_STATEMENTS} statements"
+            ))));
         }
         self.audit.done(caller).await?;
         // Only the cluster that accepts writes has the clients' statements in `pg_stat_statements`.

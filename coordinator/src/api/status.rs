@@ -3,24 +3,24 @@
 use std::time::Duration;
 
 use futures::future::{join, join_all};
-use pgleap_proto::Diagnostic;
-use pgleap_proto::states::StepState as ShownState;
 use jiff::Timestamp;
+use pgleap_proto::Diagnostic;
 use pgleap_proto::fleet::{
     Blocker, CoordinatorStatus, LagStatus, OperationStatus, PhaseTime, Reminder, StatusReply, StatusRequest,
     StepStatus,
 };
 use pgleap_proto::raft::MemberStatus;
+use pgleap_proto::states::StepState as ShownState;
 use tonic::Status;
 
 use super::blockers::Source;
 use super::error::{find, refused};
 use super::over::over;
 use super::{Api, fleet_status, follower_status, forecast, traffic_status, wal_status};
-use pgleap_core::codes::{Occasion, shown, specific};
 use crate::driver::{LiveStatus, TrafficNow};
-use pgleap_core::plan::PlannedStep;
 use crate::raft::View;
+use pgleap_core::codes::{Occasion, shown, specific};
+use pgleap_core::plan::PlannedStep;
 use pgleap_core::state::operation::StepRecord;
 use pgleap_core::state::{Admission, Operation, Side, Stage, State, Status as Stands, StepState, Verb};
 
@@ -79,7 +79,8 @@ impl Api {
         let details = match extent {
             Extent::Brief | Extent::Known => vec![Default::default(); selected.len()],
             Extent::Whole => {
-                let details = selected.iter().map(|operation| join(self.lag(operation), self.readiness(operation)));
+                let details =
+                    selected.iter().map(|operation| join(self.lag(operation), self.readiness(operation)));
                 join_all(details).await
             }
         };
@@ -88,8 +89,12 @@ impl Api {
         let admission = Admission::of(&view.state, now);
         let operations = selected.iter().zip(details).map(|(operation, (lag, readiness))| {
             let Readiness { blockers, deferred_checks, reminders } = readiness;
-            let mut status =
-                OperationStatus { blockers, deferred_checks, reminders, ..present(operation, lag, &live, now) };
+            let mut status = OperationStatus {
+                blockers,
+                deferred_checks,
+                reminders,
+                ..present(operation, lag, &live, now)
+            };
             let traffic = self.live.traffic_now(&operation.id);
             follower_status::add(&mut status, operation, &traffic);
             wal_status::add(&mut status, operation, &traffic);
@@ -331,7 +336,9 @@ pub(super) fn next(operation: &Operation) -> String {
             format!("pgleap watch {id}")
         }
         Stands::Stopped(stop) if stop.failover && writer == Side::New => {
-            format!("pgleap finish {cluster}   (or, once the former primary is primary again: pgleap retry {id})")
+            format!(
+                "pgleap finish {cluster}   (or, once the former primary is primary again: pgleap retry {id})"
+            )
         }
         Stands::Stopped(stop) if stop.cancelling || stop.finishing || writer == Side::New => {
             format!("pgleap retry {id}")
@@ -417,7 +424,10 @@ mod tests {
         let live = LiveStatus { progress: Some(progress.clone()), remaining: Some(3.0), waiting: None };
         let status = after(vec![start("seed.a")], live);
         let step = &status.steps[0];
-        assert_eq!((step.state(), step.seconds, step.remaining_seconds), (Some(ShownState::Running), 10.0, 3.0));
+        assert_eq!(
+            (step.state(), step.seconds, step.remaining_seconds),
+            (Some(ShownState::Running), 10.0, 3.0)
+        );
         assert_eq!(step.progress, Some(progress));
         // A step that has not started shows neither, whatever was reported before.
         assert_eq!((status.steps[1].remaining_seconds, &status.steps[1].progress), (-1.0, &None));
@@ -429,7 +439,9 @@ mod tests {
     fn unreachable_agent_is_the_reason() {
         let waiting = Some(Diagnostic::new(Code::StepAgentUnreachable, "h1 is unreachable"));
         let status = after(vec![start("seed.a")], LiveStatus { waiting, ..LiveStatus::default() });
-        assert!(status.steps[0].is(ShownState::Blocked) && status.diagnostic().is(Code::StepAgentUnreachable));
+        assert!(
+            status.steps[0].is(ShownState::Blocked) && status.diagnostic().is(Code::StepAgentUnreachable)
+        );
         assert_eq!(status.reason, "seed.a: h1 is unreachable");
     }
 
@@ -452,7 +464,10 @@ mod tests {
             finish("seed.b/n2", 2, None),
         ];
         let status = after(commands, LiveStatus::default());
-        assert_eq!((status.state(), status.steps_done, status.steps_total), (Some(OperationState::Waiting), 2, 2));
+        assert_eq!(
+            (status.state(), status.steps_done, status.steps_total),
+            (Some(OperationState::Waiting), 2, 2)
+        );
         assert_eq!((status.phases[0].seconds, status.phases[0].complete), (3.0, true));
         assert!(status.diagnostic.is_none() && !status.reason.is_empty());
     }

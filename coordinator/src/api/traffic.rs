@@ -84,7 +84,10 @@ impl Api {
         let found = find(&state, &request.name)?.clone();
         let topology =
             found.plan.traffic_topology().filter(|_| found.traffic.writer != to).ok_or_else(|| {
-                let error = Diagnostic::new(Code::AlreadySwitched, format!("the {to} cluster already accepts writes"));
+                let error = Diagnostic::new(
+                    Code::AlreadySwitched,
+                    format!("the {to} cluster already accepts writes"),
+                );
                 precondition(error.with_detail(UNCHANGED))
             })?;
         let last = found.traffic.last.as_ref().filter(|last| last.decided);
@@ -107,11 +110,13 @@ impl Api {
         }
         let parts = (self.raft.clone(), self.agents.clone(), self.live.clone());
         // The dry run has to abort what it prepared, even if the caller disconnects.
-        let task = tokio::spawn(async move { dry_run(parts, &found, to, &request.accept, ABORT_TIMEOUT).await });
+        let task =
+            tokio::spawn(async move { dry_run(parts, &found, to, &request.accept, ABORT_TIMEOUT).await });
         let DryRun { reason, evidence, in_the_way, notes, expected } =
             task.await.map_err(internal)?.map_err(refused)?;
         reply.reason = reason.as_ref().map(Diagnostic::to_string).unwrap_or_default();
-        (reply.diagnostic, reply.evidence, reply.in_the_way, reply.notes) = (reason, evidence, in_the_way, notes);
+        (reply.diagnostic, reply.evidence, reply.in_the_way, reply.notes) =
+            (reason, evidence, in_the_way, notes);
         reply.code = shown(Occasion::Try, &reply.diagnostic());
         reply.expected_ms = expected.iter().map(|part| part.us as f64 / 1000.0).reduce(|sum, ms| sum + ms);
         reply.expected_parts = expected;
@@ -158,7 +163,10 @@ fn course(topology: &TrafficTopology, operation: &Operation, to: Side) -> Vec<St
     course.push(match poolers.is_empty() {
         true => "no pooler is declared: every client loses its connection".to_owned(),
         false => {
-            format!("clients wait: {} wait for open transactions, for at most {acquire} ms", poolers.join(", "))
+            format!(
+                "clients wait: {} wait for open transactions, for at most {acquire} ms",
+                poolers.join(", ")
+            )
         }
     });
     course.push(format!("{from} is fenced, and {there} applies the remaining changes"));
@@ -189,7 +197,8 @@ fn stays_on(operation: &Operation, stay_on: u32) -> Result<(), Diagnostic> {
     };
     let cluster = &plan.cluster;
     if operation.traffic.count == 0 && stay_on != stays {
-        let message = format!("cannot finish: writes were never switched to the new cluster (PostgreSQL {goes})");
+        let message =
+            format!("cannot finish: writes were never switched to the new cluster (PostgreSQL {goes})");
         return Err(Diagnostic::new(Code::NoSwitchoverYet, message)
             .with_detail(format!(
                 "Cluster \"{cluster}\" would stay on PostgreSQL {stays} permanently, and the new servers would be \
@@ -205,11 +214,12 @@ fn stays_on(operation: &Operation, stay_on: u32) -> Result<(), Diagnostic> {
             .with_detail(format!(
                 "The {writer} cluster accepts writes, so PostgreSQL {stays} would stay. {UNCHANGED}"
             ))
-            .with_hint(format!("Run \"pgleap finish {cluster} --stay-on {stays}\", or switch writes first.")));
+            .with_hint(format!(
+                "Run \"pgleap finish {cluster} --stay-on {stays}\", or switch writes first."
+            )));
     }
     Ok(())
 }
-
 
 #[cfg(test)]
 mod tests {

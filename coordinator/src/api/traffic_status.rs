@@ -5,8 +5,8 @@ use pgleap_proto::fleet::{BalancerStatus, LastSwitchover, NodeStatus, Switchover
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{Comparison, ObserveReply, RouteReadsReply};
 
-use pgleap_core::codes::{Occasion, shown};
 use crate::driver::{TrafficNow, strays};
+use pgleap_core::codes::{Occasion, shown};
 use pgleap_core::plan::{Phase, Side, TrafficTopology};
 use pgleap_core::state::{Operation, Status as Stands, StepState, Traffic};
 
@@ -26,7 +26,8 @@ pub(super) fn present(operation: &Operation, now: &TrafficNow, at: Timestamp) ->
     }
     let Traffic { writer, reads, count, .. } = operation.traffic;
     // The coordinator monitors the nodes only while the operation is ready for switchover.
-    let settled = operation.status == Stands::AtGate && at.duration_since(operation.status_since) > GRACE_PERIOD;
+    let settled =
+        operation.status == Stands::AtGate && at.duration_since(operation.status_since) > GRACE_PERIOD;
     Some(TrafficStatus {
         writer: writer.to_string(),
         switchovers: count,

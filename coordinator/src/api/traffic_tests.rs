@@ -1,12 +1,12 @@
 //! The commands that switch traffic, over mutual TLS, with scripted agents.
 
 use pgleap_common::tls::Role;
+use pgleap_proto::Code as ErrorCode;
 use pgleap_proto::agent::Verb;
 use pgleap_proto::fleet::fleet_client::FleetClient;
 use pgleap_proto::fleet::*;
 use pgleap_proto::states::OperationState;
 use pgleap_proto::traffic::{Comparison, Side};
-use pgleap_proto::Code as ErrorCode;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
@@ -61,7 +61,11 @@ async fn status_dry_run_and_refusal_report_the_same_blockers() {
     app.unlogged_tables_are_empty = false;
     fixture.agents[0].inspected(facts);
     let unresolved_tables = vec!["app: public.orders".into()];
-    fixture.agents[2].validated(Comparison { unresolved: Some(1), unresolved_tables, ..Comparison::default() });
+    fixture.agents[2].validated(Comparison {
+        unresolved: Some(1),
+        unresolved_tables,
+        ..Comparison::default()
+    });
     fixture.agents[2].fails_definitions(Status::failed_precondition("lock timeout"));
 
     let dry_run = |list_blockers| TrySwitchoverRequest {
@@ -140,7 +144,10 @@ async fn differing_rows_need_consent_in_both_directions() {
         let refused = client.switchover(to(side, &format!("{name}-0"), &["ddl"])).await.unwrap_err();
         let error = diagnostic(&refused);
         assert!(error.is(ErrorCode::ValidationFoundDifferences), "{error:?}");
-        assert!(error.detail.contains("app: public.orders") && error.hint.contains("differing-rows"), "{error:?}");
+        assert!(
+            error.detail.contains("app: public.orders") && error.hint.contains("differing-rows"),
+            "{error:?}"
+        );
         let switched = switch(&mut client, to(side, &format!("{name}-1"), &["differing-rows"])).await;
         assert_eq!(switched.traffic.unwrap().writer, name);
     }
@@ -197,7 +204,10 @@ async fn switchover_rollback_switchover_and_finish() {
     assert!(diagnostic(&refused).is(ErrorCode::AlreadySwitched), "{refused}");
     let cancel = CancelRequest { name: "ledger".into(), request_id: "c-1".into() };
     let refused = client.cancel(cancel).await.unwrap_err();
-    assert!(["pgleap reverse", "pgleap finish"].iter().all(|next| refused.message().contains(next)), "{refused}");
+    assert!(
+        ["pgleap reverse", "pgleap finish"].iter().all(|next| refused.message().contains(next)),
+        "{refused}"
+    );
 
     // The new primary is running by now.
     facts.nodes[0].server.as_mut().unwrap().databases.iter_mut().for_each(|db| db.large_objects = 0);

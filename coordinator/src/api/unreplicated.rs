@@ -24,17 +24,20 @@ pub(super) fn blockers(
     (source, target): (&ServerFacts, Option<&ServerFacts>),
     replicates_ddl: bool,
 ) -> Vec<Blocker> {
-    let to_blocker = |message: &str, accept, items: Vec<String>, complete: &dyn Fn(Diagnostic) -> Diagnostic| {
-        let diagnostic = complete(Diagnostic::new(Code::DataNotReplicated, message));
-        (!items.is_empty()).then(|| blocker(diagnostic, accept, items))
-    };
+    let to_blocker =
+        |message: &str, accept, items: Vec<String>, complete: &dyn Fn(Diagnostic) -> Diagnostic| {
+            let diagnostic = complete(Diagnostic::new(Code::DataNotReplicated, message));
+            (!items.is_empty()).then(|| blocker(diagnostic, accept, items))
+        };
     let is_replicated = |database: &&DatabaseFacts| {
         topology.cluster.databases.iter().any(|known| known.database == database.name)
     };
     let databases = || source.databases.iter().filter(is_replicated);
     let counted = |number: fn(&DatabaseFacts) -> u64, singular, plural| -> Vec<String> {
         let affected = databases().filter(|database| number(database) > 0);
-        affected.map(|one| format!("{} in database \"{}\"", count(number(one), singular, plural), one.name)).collect()
+        affected
+            .map(|one| format!("{} in database \"{}\"", count(number(one), singular, plural), one.name))
+            .collect()
     };
 
     let prepared = source.prepared.iter().map(|prepared| {
@@ -65,7 +68,10 @@ pub(super) fn blockers(
     });
 
     let unlogged = databases().flat_map(|database| {
-        database.unlogged_tables.iter().map(|table| format!("table {table} in database \"{}\"", database.name))
+        database
+            .unlogged_tables
+            .iter()
+            .map(|table| format!("table {table} in database \"{}\"", database.name))
     });
     let total = databases().map(|database| database.unlogged_tables.len()).sum();
     let unlogged = first_items(unlogged, total);
@@ -74,11 +80,12 @@ pub(super) fn blockers(
     });
 
     let views = counted(|database| database.materialized_views, "materialized view", "materialized views");
-    let views = to_blocker("materialized views are not replicated", Some(MATERIALIZED_VIEWS), views, &|error| {
-        error
-            .with_detail("On the other cluster they have the contents of their latest refresh there.")
-            .with_hint("Refresh them after the switchover.")
-    });
+    let views =
+        to_blocker("materialized views are not replicated", Some(MATERIALIZED_VIEWS), views, &|error| {
+            error
+                .with_detail("On the other cluster they have the contents of their latest refresh there.")
+                .with_hint("Refresh them after the switchover.")
+        });
 
     let unlogged = unlogged.filter(|_| !unlogged_are_empty(source, target));
     [prepared, created, large, unlogged, views.filter(|_| !replicates_ddl)].into_iter().flatten().collect()
@@ -145,7 +152,10 @@ mod tests {
         let found = of_databases(vec![database("app")], false);
         assert_eq!(summary(&found), [LARGE_OBJECTS, UNLOGGED, MATERIALIZED_VIEWS].map(expected));
         assert!(found[1].items[0].contains("public.cache"), "{found:?}");
-        assert_eq!(summary(&of_databases(vec![database("app")], true)), [LARGE_OBJECTS, UNLOGGED].map(expected));
+        assert_eq!(
+            summary(&of_databases(vec![database("app")], true)),
+            [LARGE_OBJECTS, UNLOGGED].map(expected)
+        );
 
         let created = DatabaseFacts { allow_connections: true, ..database("created") };
         let template = DatabaseFacts { is_template: true, ..created.clone() };

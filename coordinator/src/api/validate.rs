@@ -17,8 +17,8 @@ use tonic::Status;
 use super::error::{agent_too_old, find, invalid, plan_too_old, precondition, refused};
 use super::{Api, Events};
 use crate::driver::status_diagnostic;
+use crate::raft::audit::Authorized;
 use pgleap_core::plan::{OnHost, Side, TrafficTopology};
-use crate::raft::audit::Asked;
 use pgleap_core::state::{Operation, Status as Stands, StepState};
 
 /// One call to an agent.
@@ -30,15 +30,18 @@ struct Call {
 impl Api {
     pub(super) async fn run_validate(
         &self,
-        caller: &Asked,
+        caller: &Authorized,
         request: ValidateRequest,
     ) -> Result<Events<ValidateEvent>, Status> {
         let state = self.raft.read().await.map_err(refused)?.state;
         let operation = find(&state, &request.name)?;
         if request.sample_percent > 100 {
-            return Err(invalid(Diagnostic::unspecified("the sample size must be between 1 and 100 percent")));
+            return Err(invalid(Diagnostic::unspecified(
+                "the sample size must be between 1 and 100 percent",
+            )));
         }
-        let topology = comparable(operation, |kind| matches!(kind, Kind::Validate(_))).map_err(precondition)?;
+        let topology =
+            comparable(operation, |kind| matches!(kind, Kind::Validate(_))).map_err(precondition)?;
         let writer = operation.traffic.writer;
         let mut calls = vec![to_subscriber(
             operation,
@@ -53,13 +56,15 @@ impl Api {
 
     pub(super) async fn run_resync(
         &self,
-        caller: &Asked,
+        caller: &Authorized,
         ResyncRequest { name, tables, database }: ResyncRequest,
     ) -> Result<Events<ValidateEvent>, Status> {
         let state = self.raft.read().await.map_err(refused)?.state;
         let operation = find(&state, &name)?;
         if tables.is_empty() {
-            return Err(invalid(Diagnostic::unspecified("no tables were specified for the resynchronization")));
+            return Err(invalid(Diagnostic::unspecified(
+                "no tables were specified for the resynchronization",
+            )));
         }
         // A table may be what keeps the new cluster from catching up.
         let topology = comparable(operation, |kind| matches!(kind, Kind::CatchUp(_)));
@@ -78,7 +83,7 @@ impl Api {
     /// Makes the calls one after another, and returns their events.
     async fn relay(
         &self,
-        caller: &Asked,
+        caller: &Authorized,
         topology: &TrafficTopology,
         writer: Side,
         calls: Vec<Call>,
@@ -117,8 +122,9 @@ impl Api {
         out: &mpsc::Sender<Result<ValidateEvent, Status>>,
     ) -> Option<Result<(), Status>> {
         let OnHost { host, agent, what: node } = at;
-        let failed =
-            |error: Diagnostic| Some(Err(precondition(error.context(format!("node {} on host {host}", node.name)))));
+        let failed = |error: Diagnostic| {
+            Some(Err(precondition(error.context(format!("node {} on host {host}", node.name)))))
+        };
         // A resynchronization changes something, so it names the agent that the log knows.
         let meant = self.raft.latest().state.agents.get(&host).map(Meant::from);
         let client = match meant.filter(|_| matches!(request.what, Some(What::Resync(_)))) {
@@ -131,7 +137,9 @@ impl Api {
         };
         let mut events = match client.compare(request).await {
             Ok(events) => events.into_inner(),
-            Err(status) if status.code() == tonic::Code::Unimplemented => return failed(agent_too_old(&host)),
+            Err(status) if status.code() == tonic::Code::Unimplemented => {
+                return failed(agent_too_old(&host));
+            }
             Err(status) => return failed(status_diagnostic(&status)),
         };
         loop {
@@ -182,7 +190,8 @@ fn comparable(operation: &Operation, from: fn(&Kind) -> bool) -> Result<TrafficT
     let cluster = &operation.plan.cluster;
     let (status, topology) = (operation.status_name(), operation.plan.traffic_topology());
     let topology = topology.ok_or_else(plan_too_old)?;
-    let error = |reason: String| Diagnostic::new(Code::CannotCompare, format!("cannot compare rows: {reason}"));
+    let error =
+        |reason: String| Diagnostic::new(Code::CannotCompare, format!("cannot compare rows: {reason}"));
     match &operation.status {
         Stands::Switching => {
             return Err(error(format!("a switchover of cluster \"{cluster}\" is in progress"))

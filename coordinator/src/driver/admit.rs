@@ -10,11 +10,11 @@ use pgleap_proto::{Code, Diagnostic};
 use super::backoff::Backoff;
 use super::errors::unreachable_code;
 use super::task::TaskContext;
+use crate::names::new_tag;
+use crate::raft::View;
 use pgleap_core::check::{self, ready};
 use pgleap_core::fleet;
-use crate::names::new_tag;
 use pgleap_core::plan::build;
-use crate::raft::View;
 use pgleap_core::state::{Command, Status};
 
 /// The first and the longest delay before an unreachable agent is called again.
@@ -88,7 +88,9 @@ impl AdmissionTask {
         let owners = state.owners(fleet);
         let facts = self.context.agents.facts(cluster).await;
         if let Some((host, why)) = facts.unreachable.first_key_value() {
-            let message = format!("cannot start the queued operation: the agent on host \"{host}\" is unreachable: {why}");
+            let message = format!(
+                "cannot start the queued operation: the agent on host \"{host}\" is unreachable: {why}"
+            );
             return Some(Err(Diagnostic::new(unreachable_code(why), message)));
         }
         if let Err(unready) =
@@ -102,9 +104,7 @@ impl AdmissionTask {
             );
         }
         match build(cluster, &facts, &self.context.operation, &new_tag()) {
-            Err(error) => {
-                not_ready(error.diagnostic(), "Fix the cause", Vec::new())
-            }
+            Err(error) => not_ready(error.diagnostic(), "Fix the cause", Vec::new()),
             Ok(plan) => {
                 let (operation, plan) =
                     (self.context.operation.clone(), Arc::new(plan.for_log(fleet.shared_hosts(cluster))));

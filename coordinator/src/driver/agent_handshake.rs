@@ -14,8 +14,8 @@ use super::agents::{AgentCalls, Agents};
 use super::errors::no_response;
 use super::task::propose;
 use crate::explain::explain_status;
-use pgleap_core::plan::OnHost;
 use crate::raft::{ProposeError, Raft};
+use pgleap_core::plan::OnHost;
 use pgleap_core::state::{Command, Rejection, State};
 
 /// Timeout of a handshake.
@@ -74,7 +74,9 @@ impl Handshake<'_> {
             let HelloReply { identity, remembers, version, operations, .. } =
                 self.ask(host, address, HelloRequest { known: known.clone(), offers: true }).await?;
             let Some(seen) = identity else {
-                return Err(format!("pgleap-agent {version} does not report its identity and must be updated"));
+                return Err(format!(
+                    "pgleap-agent {version} does not report its identity and must be updated"
+                ));
             };
             let meant = Meant::from(&seen);
             let same = |known: &AgentIdentity| remembers && Meant::from(known) == meant;
@@ -98,7 +100,11 @@ impl Handshake<'_> {
                 && let Err(status) = client.forget(ForgetRequest { operations }).await
             {
                 // The next handshake requests it again.
-                tracing::info!(host, why = explain_status(&status), "could not make the agent forget ended operations");
+                tracing::info!(
+                    host,
+                    why = explain_status(&status),
+                    "could not make the agent forget ended operations"
+                );
             }
             return Ok(VerifiedAgent { client, meant });
         }

@@ -6,11 +6,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use pgleap_common::tls::{KeepAlive, Role, TlsIdentity};
+use pgleap_proto::Diagnostic;
 use pgleap_proto::MAX_MESSAGE_BYTES;
 use pgleap_proto::agent::agent_client::AgentClient;
 use pgleap_proto::caller::{Caller, Meant};
 use pgleap_proto::traffic::traffic_client::TrafficClient;
-use pgleap_proto::Diagnostic;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::Status;
 use tonic::body::Body;

@@ -10,8 +10,8 @@ use tonic::Response;
 use super::agent_handshake::{Handshake, RecordWhen};
 use super::agents::Agents;
 use super::errors::{no_response, status_diagnostic, typed};
-use pgleap_core::plan::{OnHost, Side, TrafficTopology};
 use crate::raft::Raft;
+use pgleap_core::plan::{OnHost, Side, TrafficTopology};
 
 /// Timeout for one part. Agents time out earlier.
 const RPC_TIMEOUT: Duration = Duration::from_secs(120);
@@ -36,7 +36,9 @@ pub(crate) async fn carry_over(
             part: part.into(),
             carried,
         };
-        part_of(handshake, at, request).await.map_err(|error| error.context(format!("node \"{}\"", at.what.name)))
+        part_of(handshake, at, request)
+            .await
+            .map_err(|error| error.context(format!("node \"{}\"", at.what.name)))
     };
     let (subscriber, mut carried, mut all) = (writer.other(), Vec::new(), Vec::<StrayRows>::new());
     for _ in 0..MAX_ROUNDS {
@@ -53,12 +55,15 @@ pub(crate) async fn carry_over(
             ask(subscriber, CarryPart::Clear, Vec::new()).await?;
             ask(writer, CarryPart::Write, Vec::new()).await
         };
-        carried = moved.await.map_err(|error| interrupted(&topology.leader(subscriber).what.name, error))?.carried;
+        carried =
+            moved.await.map_err(|error| interrupted(&topology.leader(subscriber).what.name, error))?.carried;
         all.extend(offered);
     }
     let node = &topology.leader(subscriber).what.name;
-    Err(Diagnostic::unspecified(format!("a client keeps writing to node \"{node}\" while its rows are copied"))
-        .with_hint("Stop that client first."))
+    Err(Diagnostic::unspecified(format!(
+        "a client keeps writing to node \"{node}\" while its rows are copied"
+    ))
+    .with_hint("Stop that client first."))
 }
 
 /// The error for a failure between clearing the tables and writing the rows. The rows may then be only in

@@ -16,7 +16,7 @@ impl StepTask {
     /// Why the step may not start. None: it may. Unreachable hosts are no reason: their steps wait for them.
     pub(super) async fn check_again(&self) -> Option<Failed> {
         let phase = self.step.phase;
-        if phase.checked_again().is_empty() || !self.begins_its_phase() {
+        if phase.repeated_checks().is_empty() || !self.begins_its_phase() {
             return None;
         }
         let _permit = self.context.agents.turn_to_inspect().await;
@@ -25,7 +25,7 @@ impl StepTask {
         let requests = requests.filter(|(_, request)| !request.nodes.is_empty()).collect();
         let facts = self.context.agents.facts_by(&cluster, requests).await;
         let unready =
-            ready(&run_some(&cluster, &facts, &Owners::default(), phase.checked_again()), true).err()?;
+            ready(&run_some(&cluster, &facts, &Owners::default(), phase.repeated_checks()), true).err()?;
         let message = format!("the check before phase {phase} found {} since the start", unready.what);
         let hint = format!("Follow the hint of each finding, then run \"pgleap retry {}\".", cluster.name);
         Some(Failed::new(Diagnostic::new(Code::RecheckFailed, message).with_hint(hint), unready.lines))

@@ -59,7 +59,8 @@ mod tests {
 
     #[test]
     fn error_of_a_released_agent_gets_its_code_by_text() {
-        let (error, evidence) = with_evidence(&Status::internal("node o1 has 2 prepared transactions (a)\nline"));
+        let (error, evidence) =
+            with_evidence(&Status::internal("node o1 has 2 prepared transactions (a)\nline"));
         let code = specific(Occasion::Try, &error);
         assert!(typed(error.clone(), code).is(Code::PreparedTransactions));
         assert!(typed(error, None).is_unspecified());

@@ -8,8 +8,8 @@ use pgleap_proto::agent::{InspectReply, InspectRequest};
 
 use super::agents::Agents;
 use super::errors::no_response;
-use pgleap_core::check::{Facts, files_needed, queries};
 use crate::explain::explain_status;
+use pgleap_core::check::{Facts, files_needed, queries};
 use pgleap_core::fleet::ClusterSpec;
 
 /// Longest wait for one host. Inspection opens every database of every node on it.

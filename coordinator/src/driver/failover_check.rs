@@ -10,8 +10,8 @@ use pgleap_proto::traffic::{ObserveReply, ObserveRequest};
 
 use super::agent_handshake::Handshake;
 use super::agents::Agents;
-use pgleap_core::plan::{OnHost, Seen, Side, Survival, TrafficTopology, redirect, survival};
 use crate::raft::Raft;
+use pgleap_core::plan::{NodeReport, OnHost, Side, Survival, TrafficTopology, redirect, survival};
 use pgleap_core::state::{Command, Operation};
 
 /// Whether an operation can continue after a failover of its old cluster.
@@ -43,8 +43,8 @@ impl Observations {
 
     /// Whether `operation` can continue, according to these observations.
     pub fn failover_verdict(&self, operation: &Operation) -> FailoverVerdict {
-        let seen: Vec<Seen<'_>> =
-            self.0.iter().map(|(side, at, reply)| Seen { side: *side, at, reply }).collect();
+        let seen: Vec<NodeReport<'_>> =
+            self.0.iter().map(|(side, at, reply)| NodeReport { side: *side, at, reply }).collect();
         match survival(&operation.plan, operation.old_timeline(), &seen) {
             Survival::Unclear(why) => FailoverVerdict::Unclear(why),
             Survival::Lost(why) => FailoverVerdict::Lost(why),

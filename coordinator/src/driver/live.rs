@@ -152,7 +152,9 @@ impl Live {
             }
             let now = Instant::now();
             live.samples.push_back((now, progress.done));
-            while live.samples.len() > 2 && live.samples.front().is_some_and(|(at, _)| now - *at > RATE_WINDOW) {
+            while live.samples.len() > 2
+                && live.samples.front().is_some_and(|(at, _)| now - *at > RATE_WINDOW)
+            {
                 live.samples.pop_front();
             }
             live.progress = Some(progress);

@@ -65,9 +65,9 @@ pub(crate) use switchover::{DryRun, dry_run};
 pub(crate) use task::propose;
 
 use crate::raft::{Raft, View};
-use pgleap_core::state::{Operation, Rollout, State, StepToRun};
 use admit::AdmissionTask;
 use desired_tasks::{TaskKind, desired_tasks, is_watching};
+use pgleap_core::state::{Operation, Rollout, State, StepToRun};
 use reads::ReadsTask;
 use step::StepTask;
 use switchover::SwitchoverTask;
@@ -167,7 +167,11 @@ impl Driver {
         let moments = self.known.values().filter_map(|known| known.opens).chain(self.queue.again);
         let left = moments.min()?.duration_since(self.raft.now());
         // A time that has passed already: the last check came a moment too early, so check again soon.
-        Some(Duration::try_from(left).unwrap_or_default().clamp(Duration::from_millis(10), CLOCK_POLL_INTERVAL))
+        Some(
+            Duration::try_from(left)
+                .unwrap_or_default()
+                .clamp(Duration::from_millis(10), CLOCK_POLL_INTERVAL),
+        )
     }
 
     fn reconcile(&mut self, view: &View, now: Timestamp, by_clock: bool) {

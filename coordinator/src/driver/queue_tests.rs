@@ -12,12 +12,12 @@ use tokio_util::sync::CancellationToken;
 
 use super::desired_tasks::desired_tasks;
 use super::{Agents, Driver, Live};
+use crate::raft::{Raft, RaftThread, View};
+use crate::testing::{FakeAgent, Pki, open_raft};
 use pgleap_core::fleet::{Limits, Policy};
 use pgleap_core::plan::{Plan, PlannedStep};
-use crate::raft::{Raft, RaftThread, View};
 use pgleap_core::state::samples::{done, end_step, envelope, plan, start_step, step};
 use pgleap_core::state::{Command, NewOperation, Position, Reply, State, Status, Verb, runnable};
-use crate::testing::{FakeAgent, Pki, open_raft};
 
 /// A driver that gets its views from the test. Its tasks never run.
 struct ByHand {

@@ -14,8 +14,8 @@ use tokio::sync::Notify;
 use super::errors::no_response;
 use super::task::TaskContext;
 use crate::explain::explain_status;
-use pgleap_core::plan::{OnHost, TrafficTopology};
 use crate::raft::Raft;
+use pgleap_core::plan::{OnHost, TrafficTopology};
 use pgleap_core::state::{Command, Reply, Status, Traffic};
 
 /// Time between two calls to a balancer. A change of the desired share is sent at once.

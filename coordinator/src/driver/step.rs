@@ -19,9 +19,9 @@ use super::errors::{status_diagnostic, unreachable_code};
 use super::offers;
 use super::task::TaskContext;
 use crate::explain::explain_status;
+use crate::raft::LOST_DISK;
 use pgleap_core::codes::{Occasion, specific};
 use pgleap_core::plan::{PlannedStep, bind, for_finish};
-use crate::raft::LOST_DISK;
 use pgleap_core::state::{Command, Outcome, Reply, Status as OperationStatus, StepState, Verb};
 
 const RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(5));
@@ -215,7 +215,9 @@ impl StepTask {
             for _ in 0..OFFER_ATTEMPTS {
                 match handshake.offer(&self.context.operation, &offered).await {
                     Ok(()) => break,
-                    Err(why) => tracing::warn!(host = offered.host, why, "could not grant other agents read access"),
+                    Err(why) => {
+                        tracing::warn!(host = offered.host, why, "could not grant other agents read access")
+                    }
                 }
                 backoff.wait().await;
             }
@@ -312,12 +314,15 @@ impl StepTask {
             Verb::Do => Code::StepAgentUnreachable,
         };
         let hint = match self.verb {
-            Verb::Undo => format!("If the host is permanently lost, run \"pgleap abandon {operation} {host}\"."),
+            Verb::Undo => {
+                format!("If the host is permanently lost, run \"pgleap abandon {operation} {host}\".")
+            }
             Verb::Do => String::new(),
         };
         self.context.live.waits(operation, &self.step.id, |since: Timestamp| {
-            let message =
-                format!("the agent on host \"{host}\" at {address} has been unreachable since {since:.0}: {cause}");
+            let message = format!(
+                "the agent on host \"{host}\" at {address} has been unreachable since {since:.0}: {cause}"
+            );
             Diagnostic::new(code, message)
                 .with_detail("The operation resumes automatically when the agent responds.")
                 .with_hint(hint)

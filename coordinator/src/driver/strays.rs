@@ -57,8 +57,11 @@ pub fn written(
              to the {writer} cluster. Handle updated, deleted or unwanted rows manually: see the commands below, \
              and {GUIDE}."
         ));
-    let mut evidence: Vec<String> =
-        seen.strays.iter().map(|stray| format!("{}: {}", table(stray), count(stray.rows, "row", "rows"))).collect();
+    let mut evidence: Vec<String> = seen
+        .strays
+        .iter()
+        .map(|stray| format!("{}: {}", table(stray), count(stray.rows, "row", "rows")))
+        .collect();
     let mut databases: Vec<(&str, &str)> =
         seen.strays.iter().map(|stray| (stray.database.as_str(), stray.slot.as_str())).collect();
     databases.dedup();

@@ -14,11 +14,11 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::{Agents, Driver, Live};
-use pgleap_core::plan::PlannedStep;
 use crate::raft::{Raft, RaftThread};
+use crate::testing::{Behaviour, FakeAgent, Pki, open_raft, poll, until};
+use pgleap_core::plan::PlannedStep;
 use pgleap_core::state::samples::{plan, step};
 use pgleap_core::state::{Command, Operation, Status, StepState};
-use crate::testing::{Behaviour, FakeAgent, Pki, open_raft, poll, until};
 
 pub(super) const OP: &str = "c-000001";
 

@@ -17,7 +17,8 @@ use pgleap_core::state::Verb;
 /// The primary. None: there is none, or more than one.
 fn leader<'n>(observations: &[(&'n OnHost<Node>, Option<ObserveReply>)]) -> Option<&'n OnHost<Node>> {
     let leads = |reply: &ObserveReply| reply.running && !reply.in_recovery;
-    let mut leading = observations.iter().filter(|(_, reply)| reply.as_ref().is_some_and(leads)).map(|(at, _)| *at);
+    let mut leading =
+        observations.iter().filter(|(_, reply)| reply.as_ref().is_some_and(leads)).map(|(at, _)| *at);
     leading.next().filter(|_| leading.next().is_none())
 }
 

@@ -10,11 +10,11 @@ use pgleap_proto::traffic::{KeptWal, ReleasedSlots};
 use tokio::sync::watch;
 
 use crate::driver::tests::{Coordinator, Fixture, OP};
+use crate::testing::Behaviour;
 use pgleap_core::fleet::GuardSpec;
 use pgleap_core::plan::{Plan, PlannedStep};
 use pgleap_core::state::samples::plan;
 use pgleap_core::state::{Command, Operation, Status};
-use crate::testing::Behaviour;
 
 /// A step that makes slots on node o1, and one after it.
 fn steps(fixture: &Fixture) -> Vec<PlannedStep> {

@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use pgleap_common::service;
-use pgleap_proto::{Code, Diagnostic, Lsn};
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{AbortRequest, ObserveReply, ObserveRequest, SlotAt};
+use pgleap_proto::{Code, Diagnostic, Lsn};
 use tonic::Response;
 
 use super::agent_handshake::RecordWhen;
@@ -77,8 +77,11 @@ impl Disturbance {
     /// Whether both polls found the same problem. The detail and hint of a failover can differ each time.
     fn is_same(&self, other: &Disturbance) -> bool {
         match (self, other) {
-            (Disturbance::FailedOver(error), Disturbance::FailedOver(other)) => error.message == other.message,
-            (Disturbance::Unclear(..), Disturbance::Unclear(..)) | (Disturbance::LocalWrites(..), Disturbance::LocalWrites(..)) => true,
+            (Disturbance::FailedOver(error), Disturbance::FailedOver(other)) => {
+                error.message == other.message
+            }
+            (Disturbance::Unclear(..), Disturbance::Unclear(..))
+            | (Disturbance::LocalWrites(..), Disturbance::LocalWrites(..)) => true,
             _ => self == other,
         }
     }
@@ -125,7 +128,8 @@ impl WatchTask {
             let known = self.context.known().filter(|known| known.status == Status::AtGate);
             let Some(known) = known.filter(|_| self.context.leads()) else { return };
             let writer = known.traffic.writer;
-            let observations = join_all(self.topology.nodes.iter().map(|(side, at)| self.observation(*side, at))).await;
+            let observations =
+                join_all(self.topology.nodes.iter().map(|(side, at)| self.observation(*side, at))).await;
             let observations: Vec<Observation<'_>> = observations.into_iter().flatten().collect();
             half_open = self.open_databases(writer, &observations, &half_open).await;
             let timeline = if known.plan.may_survive() { known.old_timeline() } else { 0 };
@@ -158,8 +162,12 @@ impl WatchTask {
                         }
                         return;
                     }
-                    Disturbance::FailedOver(reason) | Disturbance::Unclear(reason) => (reason, evidence, true),
-                    Disturbance::Open(reason) => (reason, self.repair_fence(&known, writer.other()).await, false),
+                    Disturbance::FailedOver(reason) | Disturbance::Unclear(reason) => {
+                        (reason, evidence, true)
+                    }
+                    Disturbance::Open(reason) => {
+                        (reason, self.repair_fence(&known, writer.other()).await, false)
+                    }
                     Disturbance::Closed(reason) => (reason, self.repair_fence(&known, writer).await, false),
                     Disturbance::Jobs(reason) => (reason, evidence, false),
                     Disturbance::LocalWrites(reason, evidence) => (reason, evidence, false),
@@ -187,8 +195,9 @@ impl WatchTask {
             _ => None,
         });
         // If the new cluster failed over as well, the operation cannot survive.
-        let both =
-            wrongs.iter().any(|(side, wrong)| *side == Side::New && matches!(wrong, Disturbance::FailedOver(..)));
+        let both = wrongs
+            .iter()
+            .any(|(side, wrong)| *side == Side::New && matches!(wrong, Disturbance::FailedOver(..)));
         let Some(what) = failed.filter(|_| !both) else {
             return (wrongs.into_iter().next().map(|(_, wrong)| wrong), None);
         };
@@ -199,7 +208,11 @@ impl WatchTask {
         {
             FailoverVerdict::GoesOn(to, command) => (Some(Disturbance::Survived(to)), Some(command)),
             FailoverVerdict::Lost(why) => {
-                let code = if why.is(Code::SubscriberAhead) { Code::SubscriberAhead } else { Code::FailoverNotAdopted };
+                let code = if why.is(Code::SubscriberAhead) {
+                    Code::SubscriberAhead
+                } else {
+                    Code::FailoverNotAdopted
+                };
                 let error = not_survived(Diagnostic::new(code, what), "The operation cannot continue", why);
                 (Some(Disturbance::FailedOver(error)), None)
             }
@@ -207,7 +220,8 @@ impl WatchTask {
                 // Until that is known, report any other problem first.
                 let other = wrongs.into_iter().map(|(_, wrong)| wrong);
                 let other = other.into_iter().find(|wrong| !matches!(wrong, Disturbance::FailedOver(..)));
-                let unknown = "It is unknown whether the primary has everything that the new cluster has applied";
+                let unknown =
+                    "It is unknown whether the primary has everything that the new cluster has applied";
                 let error = not_survived(Diagnostic::new(Code::FailoverUnverified, what), unknown, why);
                 (Some(other.unwrap_or(Disturbance::Unclear(error))), None)
             }
@@ -223,7 +237,9 @@ impl WatchTask {
         observations: &[Observation<'_>],
         before: &BTreeSet<String>,
     ) -> BTreeSet<String> {
-        let closed = observations.iter().filter(|observation| strays::is_half_open(observation.side, writer, &observation.reply));
+        let closed = observations
+            .iter()
+            .filter(|observation| strays::is_half_open(observation.side, writer, &observation.reply));
         let closed: Vec<&Observation<'_>> = closed.collect();
         for observation in closed.iter().filter(|observation| before.contains(&observation.at.what.name)) {
             for line in self.repair_fence_at(observation.at, observation.side, writer).await {
@@ -353,7 +369,9 @@ fn disturbance(
         }
     };
     let error = Diagnostic::new(Code::FailoverNotAdopted, what);
-    Some(Disturbance::FailedOver(error.with_detail(consequence(side, writer)).with_hint(recovery_hint(writer))))
+    Some(Disturbance::FailedOver(
+        error.with_detail(consequence(side, writer)).with_hint(recovery_hint(writer)),
+    ))
 }
 
 /// Reports a primary whose fence contradicts the write owner, or a subscriber that runs scheduled jobs.
@@ -368,7 +386,8 @@ fn wrong_fence(side: Side, writer: Side, node: &str, seen: &ObserveReply) -> Opt
     };
     if side != writer && seen.open {
         let what = format!("accepted connections although the {writer} cluster accepts writes");
-        let error = error(Code::FenceRestored, what).with_detail("Its client authentication file was replaced.");
+        let error =
+            error(Code::FenceRestored, what).with_detail("Its client authentication file was replaced.");
         return Some(Disturbance::Open(local_writes(error)));
     }
     if side != writer && !seen.scheduler.is_empty() {
@@ -377,8 +396,12 @@ fn wrong_fence(side: Side, writer: Side, node: &str, seen: &ObserveReply) -> Opt
     }
     if side == writer && seen.fenced {
         let error = error(Code::PrimaryWasFenced, "was fenced although it should accept writes".to_owned())
-            .with_detail("An earlier fence reappeared, possibly because an old image of its files was restored.")
-            .with_hint("Make sure that nothing else on that host was restored to an earlier state, then retry.");
+            .with_detail(
+                "An earlier fence reappeared, possibly because an old image of its files was restored.",
+            )
+            .with_hint(
+                "Make sure that nothing else on that host was restored to an earlier state, then retry.",
+            );
         return Some(Disturbance::Closed(error));
     }
     None
@@ -388,9 +411,11 @@ fn wrong_fence(side: Side, writer: Side, node: &str, seen: &ObserveReply) -> Opt
 /// PostgreSQL 17 no standby has them.
 fn consequence(side: Side, writer: Side) -> String {
     match (side == writer, writer) {
-        (true, Side::Old) => "The logical slots from which the new cluster replicates did not fail over, so it \
+        (true, Side::Old) => {
+            "The logical slots from which the new cluster replicates did not fail over, so it \
                               is unknown which changes the new cluster misses."
-            .to_owned(),
+                .to_owned()
+        }
         (true, Side::New) => "The logical slots from which the old cluster replicates did not fail over, so \
                               rollback is no longer possible."
             .to_owned(),
@@ -416,8 +441,11 @@ fn recovery_hint(writer: Side) -> String {
 /// Evidence for a failover of the subscriber: how far its new primary had come when first seen, next to
 /// what was confirmed to the slots. (Slots also advance over WAL without changes.)
 fn gap(writer: Side, observations: &[Observation<'_>], topology: &TrafficTopology) -> Vec<String> {
-    let confirmed = observations.iter().find(|observation| observation.at.what.name == topology.leader(writer).what.name);
-    let leads = |observation: &&Observation<'_>| observation.side != writer && observation.reply.running && !observation.reply.in_recovery;
+    let confirmed =
+        observations.iter().find(|observation| observation.at.what.name == topology.leader(writer).what.name);
+    let leads = |observation: &&Observation<'_>| {
+        observation.side != writer && observation.reply.running && !observation.reply.in_recovery
+    };
     let (Some(from), Some(to)) = (confirmed, observations.iter().find(leads)) else { return Vec::new() };
     let line = |slot: &SlotAt| {
         let (node, database) = (&to.at.what.name, &slot.database);

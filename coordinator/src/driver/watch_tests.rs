@@ -22,7 +22,11 @@ fn failover_is_reported_with_what_must_be_redone() {
     let opened = poll(new, "n1", true, open);
     assert!(matches!(&opened, Some(Disturbance::Open(error)) if error.is(Code::FenceRestored)), "{opened:?}");
     let jobs = ObserveReply { scheduler: "pg_cron launches jobs in it".into(), ..seen(false, 1) };
-    assert_eq!(poll(old, "o1", true, jobs.clone()), None, "the cluster that accepts writes launches its jobs");
+    assert_eq!(
+        poll(old, "o1", true, jobs.clone()),
+        None,
+        "the cluster that accepts writes launches its jobs"
+    );
     let launched = poll(new, "n1", true, jobs);
     let Some(Disturbance::Jobs(error)) = launched else { panic!("{launched:?}") };
     assert!(error.is(Code::SubscriberSchedulerEnabled) && error.message.contains("pg_cron"), "{error}");
@@ -30,7 +34,10 @@ fn failover_is_reported_with_what_must_be_redone() {
     assert_eq!(poll(new, "n1", true, fenced.clone()), None);
     assert_eq!(poll(old, "o2", false, ObserveReply { in_recovery: true, ..fenced.clone() }), None);
     let closed = poll(old, "o1", true, fenced);
-    assert!(matches!(&closed, Some(Disturbance::Closed(error)) if error.is(Code::PrimaryWasFenced)), "{closed:?}");
+    assert!(
+        matches!(&closed, Some(Disturbance::Closed(error)) if error.is(Code::PrimaryWasFenced)),
+        "{closed:?}"
+    );
     let mut poll = |sides, node: &str, leader, reply: ObserveReply| match poll(sides, node, leader, reply) {
         Some(Disturbance::FailedOver(error)) if error.is(Code::FailoverNotAdopted) => error,
         other => panic!("{other:?}"),
@@ -52,7 +59,9 @@ fn timeline_change_before_the_first_poll_is_noticed() {
         disturbance((Side::Old, Side::Old), "o1", (true, known), &seen(false, 2), &mut BTreeMap::new())
     };
     assert_eq!(poll(2), None);
-    assert!(matches!(poll(1), Some(Disturbance::FailedOver(error)) if error.message.contains("was on timeline 1")));
+    assert!(
+        matches!(poll(1), Some(Disturbance::FailedOver(error)) if error.message.contains("was on timeline 1"))
+    );
     let new = disturbance((Side::New, Side::Old), "n1", (true, 1), &seen(false, 2), &mut BTreeMap::new());
     assert_eq!(new, None, "the known timeline is that of the old cluster");
 }

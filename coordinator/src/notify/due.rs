@@ -1,7 +1,7 @@
 //! Which notifications are due. An *event* has an index in the log; a *condition* lasts for a while.
 
 use jiff::{SignedDuration, Timestamp};
-use pgleap_common::tls::ENDS_SOON;
+use pgleap_common::tls::EXPIRY_WARNING_PERIOD;
 use pgleap_proto::Code;
 use pgleap_proto::fleet::StatusReply;
 use pgleap_proto::states::OperationState;
@@ -75,7 +75,12 @@ pub(super) fn events(fleet: &str, state: &State, after: u64, now: Timestamp) -> 
                 cluster: operation.plan.cluster.clone(),
                 operation: operation.id.clone(),
                 at: one.at,
-                text: format!("{}: {}: {}", operation.plan.cluster, title(event), with_code(&one.message, &code)),
+                text: format!(
+                    "{}: {}: {}",
+                    operation.plan.cluster,
+                    title(event),
+                    with_code(&one.message, &code)
+                ),
                 code,
                 next: String::new(),
                 index: Some(one.index),
@@ -145,7 +150,7 @@ pub(super) fn conditions(
     }
     if let Some(own) = &status.coordinator
         && let Ok(ends) = own.certificate_ends.parse::<Timestamp>()
-        && ends < now + ENDS_SOON
+        && ends < now + EXPIRY_WARNING_PERIOD
     {
         let text = format!(
             "the certificate of coordinator {} expires at {ends}; renew it, and those issued with it",

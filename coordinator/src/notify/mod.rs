@@ -13,10 +13,10 @@ use futures::future::join_all;
 use tokio::time::Instant;
 
 use crate::api::{Api, Extent};
-use pgleap_core::fleet::{self, NotifySpec};
 use crate::raft::{ProposeError, Raft};
-use pgleap_core::state::{Command, Sent};
 use due::Notification;
+use pgleap_core::fleet::{self, NotifySpec};
+use pgleap_core::state::{Command, Sent};
 
 /// Time between two polls, and the first delay after a failure.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -53,7 +53,10 @@ impl Notifier {
     }
 
     /// Serves all receivers concurrently. None: there is none, or this coordinator is not the Raft leader.
-    async fn round(&self, mut memories: BTreeMap<String, ReceiverState>) -> Option<BTreeMap<String, ReceiverState>> {
+    async fn round(
+        &self,
+        mut memories: BTreeMap<String, ReceiverState>,
+    ) -> Option<BTreeMap<String, ReceiverState>> {
         self.raft.latest().leading?;
         let spec = fleet::in_force(&self.raft.latest().state.fleet.as_ref()?.toml).ok()?;
         spec.receivers.first()?;
@@ -112,8 +115,10 @@ impl Notifier {
                     why,
                     "could not send a notification; retrying later"
                 );
-                memory.failed =
-                    Some((Instant::now(), memory.failed.map_or(POLL_INTERVAL, |(_, wait)| MAX_RETRY_DELAY.min(wait * 2))));
+                memory.failed = Some((
+                    Instant::now(),
+                    memory.failed.map_or(POLL_INTERVAL, |(_, wait)| MAX_RETRY_DELAY.min(wait * 2)),
+                ));
                 return self.record(receiver, Some(&after), &sent).await;
             }
             (sent, memory.failed) = (after, None);

@@ -80,8 +80,9 @@ async fn post(url: &str, secret: Option<String>, body: String) -> Result<(), Str
     let (tls, host) =
         (url.scheme_str() == Some("https"), url.host().unwrap_or_default().trim_matches(['[', ']']));
     let port = url.port_u16().unwrap_or(if tls { 443 } else { 80 });
-    let tcp =
-        TcpStream::connect((host, port)).await.map_err(|error| format!("could not connect to {host}: {error}"))?;
+    let tcp = TcpStream::connect((host, port))
+        .await
+        .map_err(|error| format!("could not connect to {host}: {error}"))?;
     let (status, _) = if tls {
         let config = http::client(None, None).map_err(|(path, why)| format!("{}: {why}", path.display()))?;
         http::exchange_over_tls(tcp, (Arc::new(config), host), request, MAX_RESPONSE_BYTES).await?

@@ -7,9 +7,9 @@ mod files;
 
 use std::path::{Path, PathBuf};
 
-use pgleap_proto::{Code, Diagnostic};
 use jiff::{Span, Timestamp, tz::TimeZone};
 use pgleap_common::tls::{Role, URI_SCHEME, server_name};
+use pgleap_proto::{Code, Diagnostic};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, SanType, date_time_ymd,
@@ -61,15 +61,40 @@ impl PkiError {
     /// Its code and texts.
     pub fn diagnostic(&self) -> Diagnostic {
         match self {
-            Self::CaExists(path) => Diagnostic::new(Code::CaExists, format!("{} already exists", path.display())).with_detail("A new CA would invalidate every certificate issued so far.").with_hint("Choose another directory with --dir, or remove the old CA manually if it was never \
-                     used."),
-            Self::NoCa { path, source } => Diagnostic::unspecified(format!("could not read {}: {source}", path.display())).with_hint(format!("Create the CA first with \"pgleap pki init --dir {}\".", path.parent().unwrap_or(path).display())),
-            Self::NotCa { path, why } => Diagnostic::unspecified(format!("{}: {why}", path.display())).with_hint("Specify the ca.crt that \"pgleap pki init\" created."),
-            Self::Name(name) => Diagnostic::unspecified(format!("invalid certificate name \"{name}\"")).with_detail("A name consists of letters, digits, \"-\" and \".\". Each part between dots has at \
-                     most 63 characters, and does not start or end with \"-\".").with_hint("For an agent, use its host's name in the fleet file."),
-            Self::Write { path, source } => Diagnostic::unspecified(format!("could not write {}: {source}", path.display())),
-            Self::Lifetime(days) => Diagnostic::unspecified(format!("invalid certificate lifetime of {days} days")).with_hint("Use --days between 1 and 3650."),
-            Self::Crypto(error) => Diagnostic::unspecified(format!("could not create the certificate: {error}")),
+            Self::CaExists(path) => {
+                Diagnostic::new(Code::CaExists, format!("{} already exists", path.display()))
+                    .with_detail("A new CA would invalidate every certificate issued so far.")
+                    .with_hint(
+                        "Choose another directory with --dir, or remove the old CA manually if it was never \
+                     used.",
+                    )
+            }
+            Self::NoCa { path, source } => {
+                Diagnostic::unspecified(format!("could not read {}: {source}", path.display())).with_hint(
+                    format!(
+                        "Create the CA first with \"pgleap pki init --dir {}\".",
+                        path.parent().unwrap_or(path).display()
+                    ),
+                )
+            }
+            Self::NotCa { path, why } => Diagnostic::unspecified(format!("{}: {why}", path.display()))
+                .with_hint("Specify the ca.crt that \"pgleap pki init\" created."),
+            Self::Name(name) => Diagnostic::unspecified(format!("invalid certificate name \"{name}\""))
+                .with_detail(
+                    "A name consists of letters, digits, \"-\" and \".\". Each part between dots has at \
+                     most 63 characters, and does not start or end with \"-\".",
+                )
+                .with_hint("For an agent, use its host's name in the fleet file."),
+            Self::Write { path, source } => {
+                Diagnostic::unspecified(format!("could not write {}: {source}", path.display()))
+            }
+            Self::Lifetime(days) => {
+                Diagnostic::unspecified(format!("invalid certificate lifetime of {days} days"))
+                    .with_hint("Use --days between 1 and 3650.")
+            }
+            Self::Crypto(error) => {
+                Diagnostic::unspecified(format!("could not create the certificate: {error}"))
+            }
         }
     }
 }

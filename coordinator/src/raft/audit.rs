@@ -22,7 +22,7 @@ use pgleap_core::state::{Command, Rejection};
 /// The roles that may change things.
 pub const CHANGE: &[Role] = &[Role::Operator];
 /// The roles that may read.
-pub const LOOK: &[Role] = &[Role::Operator, Role::Viewer];
+pub const READ: &[Role] = &[Role::Operator, Role::Viewer];
 
 /// After the first refusal of one person and verb, further ones are only counted for this time.
 const AGGREGATION_WINDOW: Duration = Duration::from_secs(50);
@@ -66,7 +66,7 @@ struct Counted {
 
 /// An authorized request.
 #[derive(Debug)]
-pub struct Asked {
+pub struct Authorized {
     /// The caller.
     pub peer: Peer,
     auditor: Auditor,
@@ -90,7 +90,7 @@ impl Auditor {
         request: Request<T>,
         roles: &[Role],
         what: &str,
-    ) -> Result<(Asked, T), Status> {
+    ) -> Result<(Authorized, T), Status> {
         let note = request.get_ref().note();
         let peer = self.require(&request, roles, what, note.clone()).await?;
         let request = request.into_inner();
@@ -99,7 +99,7 @@ impl Auditor {
             self.refused(&peer.to_string(), "", note.refused(status.message())).await;
             return Err(status);
         }
-        Ok((Asked { peer, auditor: self.clone(), note, request_id }, request))
+        Ok((Authorized { peer, auditor: self.clone(), note, request_id }, request))
     }
 
     /// The same for a request that is not [`Audited`] itself.
@@ -132,7 +132,7 @@ impl Auditor {
     ///
     /// # Errors
     /// The entry could not be written, so the caller must not perform the action.
-    pub async fn done(&self, asked: &Asked) -> Result<(), Status> {
+    pub async fn done(&self, asked: &Authorized) -> Result<(), Status> {
         let command = Command::Audit { note: asked.note.clone() };
         let request_id = (!asked.request_id.is_empty()).then(|| asked.request_id.clone());
         self.raft.propose(&asked.peer.to_string(), request_id, command).await?;
@@ -248,7 +248,7 @@ fn shortened(status: Status) -> Status {
     Status::with_details_and_metadata(status.code(), text, details, status.metadata().clone())
 }
 
-impl Asked {
+impl Authorized {
     /// Turns the result into the response. Records a refusal unless the log has done so, or the client only
     /// has to retry, perhaps on another member.
     pub async fn answer<T>(self, result: Result<T, Status>) -> Result<Response<T>, Status> {
@@ -261,7 +261,7 @@ impl Asked {
             || status.metadata().contains_key(LEADER_KEY);
         let noted = status.source().is_some_and(|source| source.is::<Rejection>());
         if !again && !noted {
-            let Asked { peer, auditor, note, request_id } = self;
+            let Authorized { peer, auditor, note, request_id } = self;
             auditor.refused(&peer.to_string(), &request_id, note.refused(status.message())).await;
         }
         Err(status)

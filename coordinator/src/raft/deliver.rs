@@ -21,7 +21,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::audit::Auditor;
 use super::group::{self, UnlistedMember};
-use super::{MembershipError, ProposeError, Raft, Wish, wire};
+use super::{MembershipChange, MembershipError, ProposeError, Raft, wire};
 use pgleap_core::state::audit::Note;
 
 /// Metadata key that tells a member that it was removed.
@@ -83,7 +83,7 @@ impl RaftService {
         if moved {
             let (raft, hello) = (self.raft.clone(), hello.clone());
             tokio::spawn(async move {
-                let change = Wish::Moved { member: hello.from, address: hello.address };
+                let change = MembershipChange::Moved { member: hello.from, address: hello.address };
                 if let Err(error) = raft.change("the member itself", "", change).await {
                     tracing::warn!(member = hello.from, %error, "could not record the member's new address");
                 }
@@ -104,7 +104,8 @@ impl raft_server::Raft for RaftService {
         self.audit.require(&request, &[Role::Coordinator], "send Raft messages", note).await?;
         let mut packets = request.into_inner();
         let first = tokio::time::timeout(HELLO_TIMEOUT, packets.message()).await;
-        let first = first.map_err(|_| Status::deadline_exceeded("timed out waiting for the hello packet"))??;
+        let first =
+            first.map_err(|_| Status::deadline_exceeded("timed out waiting for the hello packet"))??;
         let Some(WirePacket { kind: Some(packet::Kind::Hello(hello)) }) = first else {
             return Err(Status::invalid_argument("a stream must start with a hello packet"));
         };
@@ -128,9 +129,11 @@ impl raft_server::Raft for RaftService {
             self.audit.require(&request, &[Role::Coordinator], "join the group", note).await?.to_string();
         let JoinRequest { member, identity, address } = request.into_inner();
         if identity.is_empty() || [&identity, &address].iter().any(|text| text.len() > MAX_NAME_BYTES) {
-            return Err(Status::invalid_argument("the identity is missing, or the identity or address is too long"));
+            return Err(Status::invalid_argument(
+                "the identity is missing, or the identity or address is too long",
+            ));
         }
-        self.raft.change(&by, "", Wish::Join { member, identity, address }).await?;
+        self.raft.change(&by, "", MembershipChange::Join { member, identity, address }).await?;
         Ok(Response::new(JoinReply { group: Some(self.raft.latest().group.as_ref().clone()) }))
     }
 }
@@ -167,7 +170,9 @@ impl Reader {
                         self.acknowledge(ack::Kind::SnapshotReceived(SnapshotReceived {})).await;
                     }
                 }
-                Some(packet::Kind::Hello(_)) | None => return Err(invalid_stream("a second hello or an empty packet")),
+                Some(packet::Kind::Hello(_)) | None => {
+                    return Err(invalid_stream("a second hello or an empty packet"));
+                }
             }
         }
         Ok(())
@@ -197,7 +202,9 @@ impl Reader {
 
     /// Adds a part of a snapshot. True: the snapshot is complete and Raft has it.
     fn chunk(&mut self, bytes: &[u8]) -> Result<bool, Status> {
-        let Some((_, size, data)) = &mut self.snapshot else { return Err(invalid_stream("a chunk outside a snapshot")) };
+        let Some((_, size, data)) = &mut self.snapshot else {
+            return Err(invalid_stream("a chunk outside a snapshot"));
+        };
         data.extend_from_slice(bytes);
         match (data.len() as u64).cmp(size) {
             std::cmp::Ordering::Less => return Ok(false),

@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use pgleap_proto::{Code, Diagnostic};
 use pgleap_proto::raft::Member;
+use pgleap_proto::{Code, Diagnostic};
 use tonic::Status;
 
 use pgleap_core::state::Rejection;
@@ -96,23 +96,61 @@ impl RaftError {
     /// Its code and texts.
     pub fn diagnostic(&self) -> Diagnostic {
         match self {
-            Self::DataDir { path, why } => Diagnostic::new(Code::InvalidServeSettings, format!("data directory {}: {why}", path.display())),
-            Self::Locked { path } => Diagnostic::new(Code::InvalidServeSettings, format!("{} is in use by another \"pgleap serve\"", path.display())).with_hint("Stop that process, or use another --data-dir."),
-            Self::Corrupted { path, why } => Diagnostic::new(Code::LogCorrupt, format!("{} is corrupt: {why}", path.display())).with_hint(format!("Never restore it from a copy. {LOST_DISK}")),
-            Self::Newer { path, format } => Diagnostic::new(Code::LogTooNew, format!("{} has unsupported format {format}", path.display())).with_hint("Start the pgleap version that wrote it."),
-            Self::OtherMember { path, found, expected } => Diagnostic::new(Code::InvalidServeSettings, format!("{} belongs to member {found}, not to member {expected}", path.display())).with_hint("Use this member's own data directory."),
-            Self::Removed { member } => Diagnostic::new(Code::NotAMember, format!("member {member} was removed from its group")).with_hint("To rejoin, run \"pgleap members add\", empty the data directory and start the member \
-                     with --join."),
-            Self::Image(why) => Diagnostic::new(Code::LogFailure, format!("could not read the snapshot: {why}")),
+            Self::DataDir { path, why } => Diagnostic::new(
+                Code::InvalidServeSettings,
+                format!("data directory {}: {why}", path.display()),
+            ),
+            Self::Locked { path } => Diagnostic::new(
+                Code::InvalidServeSettings,
+                format!("{} is in use by another \"pgleap serve\"", path.display()),
+            )
+            .with_hint("Stop that process, or use another --data-dir."),
+            Self::Corrupted { path, why } => {
+                Diagnostic::new(Code::LogCorrupt, format!("{} is corrupt: {why}", path.display()))
+                    .with_hint(format!("Never restore it from a copy. {LOST_DISK}"))
+            }
+            Self::Newer { path, format } => Diagnostic::new(
+                Code::LogTooNew,
+                format!("{} has unsupported format {format}", path.display()),
+            )
+            .with_hint("Start the pgleap version that wrote it."),
+            Self::OtherMember { path, found, expected } => Diagnostic::new(
+                Code::InvalidServeSettings,
+                format!("{} belongs to member {found}, not to member {expected}", path.display()),
+            )
+            .with_hint("Use this member's own data directory."),
+            Self::Removed { member } => Diagnostic::new(
+                Code::NotAMember,
+                format!("member {member} was removed from its group"),
+            )
+            .with_hint(
+                "To rejoin, run \"pgleap members add\", empty the data directory and start the member \
+                     with --join.",
+            ),
+            Self::Image(why) => {
+                Diagnostic::new(Code::LogFailure, format!("could not read the snapshot: {why}"))
+            }
             Self::Store { path, why } => Diagnostic::unspecified(format!("{}: {why}", path.display())),
-            Self::Entry { index, source: source @ DecodeError::Newer { .. } } => Diagnostic::new(Code::LogTooNew, format!("could not read log entry {index}: {source}")),
-            Self::Entry { index, source } => Diagnostic::new(Code::LogFailure, format!("could not read log entry {index}: {source}")),
-            Self::JointChange { index } => Diagnostic::new(Code::LogFailure, format!("log entry {index} changes several members at once")).with_detail("pgleap never writes such an entry, so another program may have written it."),
-            Self::Snapshot(error @ RestoreError::Newer(_)) => Diagnostic::new(Code::LogTooNew, error.to_string()),
+            Self::Entry { index, source: source @ DecodeError::Newer { .. } } => {
+                Diagnostic::new(Code::LogTooNew, format!("could not read log entry {index}: {source}"))
+            }
+            Self::Entry { index, source } => {
+                Diagnostic::new(Code::LogFailure, format!("could not read log entry {index}: {source}"))
+            }
+            Self::JointChange { index } => Diagnostic::new(
+                Code::LogFailure,
+                format!("log entry {index} changes several members at once"),
+            )
+            .with_detail("pgleap never writes such an entry, so another program may have written it."),
+            Self::Snapshot(error @ RestoreError::Newer(_)) => {
+                Diagnostic::new(Code::LogTooNew, error.to_string())
+            }
             Self::Snapshot(error) => Diagnostic::new(Code::LogFailure, error.to_string()),
             Self::Encode(error) => Diagnostic::unspecified(format!("could not write the snapshot: {error}")),
             Self::Raft(error) => Diagnostic::unspecified(format!("Raft error: {error}")),
-            Self::Thread(why) => Diagnostic::new(Code::LogFailure, format!("the thread of the Raft log failed: {why}")),
+            Self::Thread(why) => {
+                Diagnostic::new(Code::LogFailure, format!("the thread of the Raft log failed: {why}"))
+            }
         }
     }
 }
@@ -141,15 +179,34 @@ impl ProposeError {
     /// Its code and texts.
     pub fn diagnostic(&self) -> Diagnostic {
         match self {
-            Self::NotLeader(Some(Leader { member, address })) if address.is_empty() => Diagnostic::unspecified("this coordinator is not the Raft leader").with_detail(format!("The leader is member {member}.")).with_hint("Connect to the leader, or try again in a moment."),
-            Self::NotLeader(Some(Leader { member, address })) => Diagnostic::unspecified("this coordinator is not the Raft leader").with_detail(format!("The leader is member {member} at {address}.")).with_hint("Connect to the leader, or try again in a moment."),
-            Self::NotLeader(None) => Diagnostic::new(Code::NoQuorum, "the coordinators have no Raft leader").with_detail("A majority of the members must be running and able to reach each other.").with_hint("Try again in a moment."),
-            Self::Lost => Diagnostic::new(Code::LeadershipLost, "this coordinator lost the Raft leadership during the command").with_detail("The command may still take effect.").with_hint("Check with \"pgleap status\", and repeat the command if it did not."),
+            Self::NotLeader(Some(Leader { member, address })) if address.is_empty() => {
+                Diagnostic::unspecified("this coordinator is not the Raft leader")
+                    .with_detail(format!("The leader is member {member}."))
+                    .with_hint("Connect to the leader, or try again in a moment.")
+            }
+            Self::NotLeader(Some(Leader { member, address })) => {
+                Diagnostic::unspecified("this coordinator is not the Raft leader")
+                    .with_detail(format!("The leader is member {member} at {address}."))
+                    .with_hint("Connect to the leader, or try again in a moment.")
+            }
+            Self::NotLeader(None) => Diagnostic::new(Code::NoQuorum, "the coordinators have no Raft leader")
+                .with_detail("A majority of the members must be running and able to reach each other.")
+                .with_hint("Try again in a moment."),
+            Self::Lost => Diagnostic::new(
+                Code::LeadershipLost,
+                "this coordinator lost the Raft leadership during the command",
+            )
+            .with_detail("The command may still take effect.")
+            .with_hint("Check with \"pgleap status\", and repeat the command if it did not."),
             Self::Membership(error) => error.diagnostic(),
             Self::Rejected(rejection) => rejection.diagnostic(),
-            Self::Busy => Diagnostic::new(Code::CoordinatorBusy, "the coordinator is busy").with_hint("Try again in a moment."),
-            Self::Stopping => Diagnostic::new(Code::CoordinatorBusy, "the coordinator is shutting down").with_hint("Try again when it has restarted."),
-            Self::Unwritable(why) => Diagnostic::unspecified(format!("could not write the command to the Raft log: {why}")),
+            Self::Busy => Diagnostic::new(Code::CoordinatorBusy, "the coordinator is busy")
+                .with_hint("Try again in a moment."),
+            Self::Stopping => Diagnostic::new(Code::CoordinatorBusy, "the coordinator is shutting down")
+                .with_hint("Try again when it has restarted."),
+            Self::Unwritable(why) => {
+                Diagnostic::unspecified(format!("could not write the command to the Raft log: {why}"))
+            }
         }
     }
 }
@@ -257,22 +314,78 @@ impl MembershipError {
     /// Its code and texts.
     pub fn diagnostic(&self) -> Diagnostic {
         match self {
-            Self::Unknown(id) => Diagnostic::new(Code::MembershipChangeRefused, format!("the group has no member {id}")).with_hint(format!("Run \"pgleap members list\" to see the members, or add it with \"pgleap members add \
-                     --member {id} --address HOST:PORT\".")),
-            Self::Exists(Member { id, address, .. }) => Diagnostic::new(Code::MembershipChangeRefused, format!("member {id} already exists at {address}")).with_hint(format!("Use another number, or run \"pgleap members remove --member {id}\" first.")),
-            Self::AddressTaken(Member { id, address, .. }) => Diagnostic::new(Code::MembershipChangeRefused, format!("{address} is the address of member {id}")).with_hint("Specify the new member's own --address."),
-            Self::Number => Diagnostic::new(Code::MembershipChangeRefused, "a member number must be at least 1"),
-            Self::Full => Diagnostic::new(Code::MembershipChangeRefused, "the group has the maximum number of members").with_detail("Three members tolerate one failure, and five tolerate two."),
-            Self::LocalAddress(Member { id, address, .. }) => Diagnostic::new(Code::MembershipChangeRefused, format!("member {id} advertises the local address {address}, which other hosts cannot reach")).with_hint("Restart it with --listen and --advertise HOST:PORT, then add the new member."),
-            Self::LostDisk(Member { id, .. }) => Diagnostic::new(Code::MemberDirectoryChanged, format!("member {id} joined the group with a different data directory")).with_detail("If its disk was lost, its votes and log entries are missing.").with_hint(format!("Run \"pgleap members remove --member {id}\", add it again, and start it with an empty \
-                     directory and --join.")),
-            Self::Removed(id) => Diagnostic::new(Code::NotAMember, format!("member {id} with this data directory was removed from the group")).with_hint("Empty the directory, add the member again, and start it with --join."),
-            Self::WrongRecipient { expected, member } => Diagnostic::new(Code::WrongMember, format!("expected member {expected}, but found member {member} with another data directory")),
-            Self::OtherGroup(id) => Diagnostic::new(Code::WrongMember, format!("member {id} at this address belongs to another group, or has not joined yet")),
-            Self::RemovesLeader(id) => Diagnostic::new(Code::MembershipChangeRefused, format!("cannot remove member {id}, because it is the Raft leader")).with_hint("Run \"pgleap members transfer --to MEMBER\" first."),
-            Self::NoMajority { member, all, up } => Diagnostic::new(Code::MembershipChangeRefused, format!("cannot remove member {member}, because the group would lose its quorum")).with_detail(format!("Voters that would be running: {up} of {all}.")).with_hint("Start another voter, or replace the lost one first."),
-            Self::InProgress => Diagnostic::new(Code::MembershipChangeRefused, "another membership change is in progress").with_hint("Try again in a moment."),
-            Self::CannotLead(id) => Diagnostic::new(Code::MembershipChangeRefused, format!("member {id} cannot become the Raft leader")).with_detail("It is not a voter, is down, or has not caught up.").with_hint("See \"pgleap members list\"."),
+            Self::Unknown(id) => {
+                Diagnostic::new(Code::MembershipChangeRefused, format!("the group has no member {id}"))
+                    .with_hint(format!(
+                        "Run \"pgleap members list\" to see the members, or add it with \"pgleap members add \
+                     --member {id} --address HOST:PORT\"."
+                    ))
+            }
+            Self::Exists(Member { id, address, .. }) => Diagnostic::new(
+                Code::MembershipChangeRefused,
+                format!("member {id} already exists at {address}"),
+            )
+            .with_hint(format!("Use another number, or run \"pgleap members remove --member {id}\" first.")),
+            Self::AddressTaken(Member { id, address, .. }) => Diagnostic::new(
+                Code::MembershipChangeRefused,
+                format!("{address} is the address of member {id}"),
+            )
+            .with_hint("Specify the new member's own --address."),
+            Self::Number => {
+                Diagnostic::new(Code::MembershipChangeRefused, "a member number must be at least 1")
+            }
+            Self::Full => {
+                Diagnostic::new(Code::MembershipChangeRefused, "the group has the maximum number of members")
+                    .with_detail("Three members tolerate one failure, and five tolerate two.")
+            }
+            Self::LocalAddress(Member { id, address, .. }) => Diagnostic::new(
+                Code::MembershipChangeRefused,
+                format!("member {id} advertises the local address {address}, which other hosts cannot reach"),
+            )
+            .with_hint("Restart it with --listen and --advertise HOST:PORT, then add the new member."),
+            Self::LostDisk(Member { id, .. }) => Diagnostic::new(
+                Code::MemberDirectoryChanged,
+                format!("member {id} joined the group with a different data directory"),
+            )
+            .with_detail("If its disk was lost, its votes and log entries are missing.")
+            .with_hint(format!(
+                "Run \"pgleap members remove --member {id}\", add it again, and start it with an empty \
+                     directory and --join."
+            )),
+            Self::Removed(id) => Diagnostic::new(
+                Code::NotAMember,
+                format!("member {id} with this data directory was removed from the group"),
+            )
+            .with_hint("Empty the directory, add the member again, and start it with --join."),
+            Self::WrongRecipient { expected, member } => Diagnostic::new(
+                Code::WrongMember,
+                format!("expected member {expected}, but found member {member} with another data directory"),
+            ),
+            Self::OtherGroup(id) => Diagnostic::new(
+                Code::WrongMember,
+                format!("member {id} at this address belongs to another group, or has not joined yet"),
+            ),
+            Self::RemovesLeader(id) => Diagnostic::new(
+                Code::MembershipChangeRefused,
+                format!("cannot remove member {id}, because it is the Raft leader"),
+            )
+            .with_hint("Run \"pgleap members transfer --to MEMBER\" first."),
+            Self::NoMajority { member, all, up } => Diagnostic::new(
+                Code::MembershipChangeRefused,
+                format!("cannot remove member {member}, because the group would lose its quorum"),
+            )
+            .with_detail(format!("Voters that would be running: {up} of {all}."))
+            .with_hint("Start another voter, or replace the lost one first."),
+            Self::InProgress => {
+                Diagnostic::new(Code::MembershipChangeRefused, "another membership change is in progress")
+                    .with_hint("Try again in a moment.")
+            }
+            Self::CannotLead(id) => Diagnostic::new(
+                Code::MembershipChangeRefused,
+                format!("member {id} cannot become the Raft leader"),
+            )
+            .with_detail("It is not a voter, is down, or has not caught up.")
+            .with_hint("See \"pgleap members list\"."),
         }
     }
 }

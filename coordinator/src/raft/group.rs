@@ -25,7 +25,7 @@ const REMOVED_KEPT: usize = 256;
 
 /// A requested membership change.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Wish {
+pub enum MembershipChange {
     /// Expect a new member.
     Add {
         /// Its number.
@@ -104,13 +104,13 @@ pub(super) fn change(
     group: &Group,
     leader: u64,
     alive: &[u64],
-    request: &Wish,
+    request: &MembershipChange,
 ) -> Result<Option<(ConfChangeType, Member)>, MembershipError> {
     use ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
     let known = |id: &u64| find(group, *id).ok_or(MembershipError::Unknown(*id));
     let kind = |member: &Member| if member.voter { AddNode } else { AddLearnerNode };
     match request {
-        Wish::Add { member: id, address } => {
+        MembershipChange::Add { member: id, address } => {
             if let Some(member) = find(group, *id) {
                 let same = member.address == *address && member.identity.is_empty();
                 return if same { Ok(None) } else { Err(MembershipError::Exists(member.clone())) };
@@ -131,7 +131,7 @@ pub(super) fn change(
             let member = Member { id: *id, address: address.clone(), identity: String::new(), voter: false };
             Ok(Some((AddLearnerNode, member)))
         }
-        Wish::Join { member: id, identity, address } => {
+        MembershipChange::Join { member: id, identity, address } => {
             let member = known(id)?;
             if group.removed.contains(identity) {
                 return Err(MembershipError::Removed(*id));
@@ -145,16 +145,16 @@ pub(super) fn change(
             let joined = Member { identity: identity.clone(), address: address.clone(), ..member.clone() };
             Ok(Some((AddLearnerNode, joined)))
         }
-        Wish::Promote { member: id } => {
+        MembershipChange::Promote { member: id } => {
             let member = known(id)?;
             Ok((!member.voter).then(|| (AddNode, Member { voter: true, ..member.clone() })))
         }
-        Wish::Moved { member: id, address } => {
+        MembershipChange::Moved { member: id, address } => {
             let member = known(id)?;
             let moved = Member { address: address.clone(), ..member.clone() };
             Ok((moved != *member).then(|| (kind(member), moved)))
         }
-        Wish::Remove { member: id } => {
+        MembershipChange::Remove { member: id } => {
             let member = known(id)?;
             if *id == leader {
                 return Err(MembershipError::RemovesLeader(*id));
@@ -248,7 +248,11 @@ pub(super) fn admit(
 }
 
 /// Remembers an unlisted member, and forgets those that are in the log by now.
-pub(super) fn add_unlisted(unlisted_members: &mut Vec<UnlistedMember>, group: &Group, unlisted: UnlistedMember) {
+pub(super) fn add_unlisted(
+    unlisted_members: &mut Vec<UnlistedMember>,
+    group: &Group,
+    unlisted: UnlistedMember,
+) {
     unlisted_members.retain(|other| other.member.id != unlisted.member.id);
     unlisted_members.push(unlisted);
     unlisted_members.retain(|unlisted| unlisted.as_of > group.as_of);
@@ -257,7 +261,9 @@ pub(super) fn add_unlisted(unlisted_members: &mut Vec<UnlistedMember>, group: &G
 /// The group including unlisted members: all members that this one replies to.
 pub(super) fn with(group: &Group, unlisted_members: &[UnlistedMember]) -> Group {
     let mut group = group.clone();
-    for UnlistedMember { member, .. } in unlisted_members.iter().filter(|unlisted| unlisted.as_of > group.as_of) {
+    for UnlistedMember { member, .. } in
+        unlisted_members.iter().filter(|unlisted| unlisted.as_of > group.as_of)
+    {
         group.members.retain(|other| other.id != member.id);
         group.members.push(member.clone());
     }
@@ -357,23 +363,29 @@ mod tests {
         Group { id: "g".into(), members, ..Group::default() }
     }
 
-    fn request(group: &Group, request: Wish) -> Result<Option<(ConfChangeType, Member)>, MembershipError> {
+    fn request(
+        group: &Group,
+        request: MembershipChange,
+    ) -> Result<Option<(ConfChangeType, Member)>, MembershipError> {
         change(group, 1, &[1, 2], &request)
     }
 
     #[test]
     fn a_number_is_bound_to_one_data_directory_until_it_is_removed() {
         let mut group = group(vec![member(1, "a", true), member(2, "", false)]);
-        let join =
-            |identity: &str| Wish::Join { member: 2, identity: identity.into(), address: "h:1".into() };
+        let join = |identity: &str| MembershipChange::Join {
+            member: 2,
+            identity: identity.into(),
+            address: "h:1".into(),
+        };
         let (kind, joined) = request(&group, join("b")).unwrap().unwrap();
         apply(&mut group, 1, &entry(kind, &Change { member: Some(joined), ..Change::default() }));
         assert_eq!(request(&group, join("b")), Ok(None));
         assert!(matches!(request(&group, join("c")), Err(MembershipError::LostDisk(_))));
-        let (kind, gone) = request(&group, Wish::Remove { member: 2 }).unwrap().unwrap();
+        let (kind, gone) = request(&group, MembershipChange::Remove { member: 2 }).unwrap().unwrap();
         apply(&mut group, 1, &entry(kind, &Change { member: Some(gone), ..Change::default() }));
         assert_eq!(request(&group, join("b")), Err(MembershipError::Unknown(2)));
-        let add = Wish::Add { member: 2, address: "127.0.0.1:2".into() };
+        let add = MembershipChange::Add { member: 2, address: "127.0.0.1:2".into() };
         let (kind, added) = request(&group, add.clone()).unwrap().unwrap();
         apply(&mut group, 1, &entry(kind, &Change { member: Some(added), ..Change::default() }));
         assert_eq!(request(&group, add), Ok(None));
@@ -385,10 +397,13 @@ mod tests {
     fn removal_that_loses_the_quorum_is_refused() {
         let three = group(vec![member(1, "a", true), member(2, "b", true), member(3, "c", true)]);
         // Member 3 is down, so it can be removed, but member 2 cannot.
-        assert!(request(&three, Wish::Remove { member: 3 }).unwrap().is_some());
-        let refused = request(&three, Wish::Remove { member: 2 });
+        assert!(request(&three, MembershipChange::Remove { member: 3 }).unwrap().is_some());
+        let refused = request(&three, MembershipChange::Remove { member: 2 });
         assert_eq!(refused, Err(MembershipError::NoMajority { member: 2, all: 2, up: 1 }));
-        assert_eq!(request(&three, Wish::Remove { member: 1 }), Err(MembershipError::RemovesLeader(1)));
+        assert_eq!(
+            request(&three, MembershipChange::Remove { member: 1 }),
+            Err(MembershipError::RemovesLeader(1))
+        );
     }
 
     fn hello_of(from: u64, identity: &str, as_of: u64) -> Hello {
@@ -440,7 +455,7 @@ mod tests {
     #[test]
     fn local_address_prevents_adding_a_remote_member() {
         let one = group(vec![member(1, "a", true)]);
-        let add = |address: &str| request(&one, Wish::Add { member: 2, address: address.into() });
+        let add = |address: &str| request(&one, MembershipChange::Add { member: 2, address: address.into() });
         assert!(matches!(add("db2:7430"), Err(MembershipError::LocalAddress(_))));
         assert!(add("127.0.0.1:7431").unwrap().is_some());
     }

@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 use super::group::Origin;
 use super::node::{Answer, Node};
 use super::tests::{Outbox, content, fleet};
-use super::{Member, MembershipError, ProposeError, RaftError, Reports, Wish, group, wire};
+use super::{Member, MembershipChange, MembershipError, ProposeError, RaftError, Reports, group, wire};
 use pgleap_core::state::{Envelope, Reply};
 
 /// Members on a network whose connections can be cut, in one direction, too.
@@ -60,7 +60,7 @@ impl Net {
 
     /// Runs `members add` and `serve --join` with this disk, until the member votes.
     fn add_member(&mut self, id: u64, disk: &str) {
-        self.change(&Wish::Add { member: id, address: format!("127.0.0.1:{id}") }).unwrap();
+        self.change(&MembershipChange::Add { member: id, address: format!("127.0.0.1:{id}") }).unwrap();
         self.start_on(self.config(id), disk).unwrap();
         self.join(id).unwrap();
         self.until("it votes", |net| {
@@ -70,7 +70,7 @@ impl Net {
 
     fn join(&mut self, id: u64) -> Result<(), ProposeError> {
         let identity = self.nodes[&id].0.identity().to_owned();
-        self.change(&Wish::Join { member: id, identity, address: format!("127.0.0.1:{id}") })?;
+        self.change(&MembershipChange::Join { member: id, identity, address: format!("127.0.0.1:{id}") })?;
         let group = self.group(self.leader().unwrap()).clone();
         self.nodes.get_mut(&id).unwrap().0.introduce(group);
         Ok(())
@@ -170,7 +170,7 @@ impl Net {
         panic!("never answered");
     }
 
-    fn change(&mut self, change: &Wish) -> Result<(), ProposeError> {
+    fn change(&mut self, change: &MembershipChange) -> Result<(), ProposeError> {
         loop {
             match self.request(|node, answer| node.change(change, &Origin::automatic("test"), answer)) {
                 Err(ProposeError::Membership(MembershipError::InProgress)) => self.round(),
@@ -240,7 +240,7 @@ fn a_lost_disk_is_refused_until_the_member_is_added_again() {
     assert!(matches!(refused, ProposeError::Membership(MembershipError::LostDisk(_))), "{refused}");
     assert_eq!(net.nodes[&3].0.group.id, "", "it must not learn of the group");
     net.nodes.remove(&3);
-    net.change(&Wish::Remove { member: 3 }).unwrap();
+    net.change(&MembershipChange::Remove { member: 3 }).unwrap();
     net.add_member(3, "empty2");
     net.all_agree();
     // And the old disk, found again, is not taken for it.
@@ -264,7 +264,7 @@ fn returning_member_accepts_a_replacement_that_joined_meanwhile() {
         net.until("another leads", |net| net.leader().is_some_and(|leader| leader != 4));
     }
     net.nodes.remove(&4);
-    net.change(&Wish::Remove { member: 4 }).unwrap();
+    net.change(&MembershipChange::Remove { member: 4 }).unwrap();
     net.add_member(4, "another");
     net.apply();
     let applied = |net: &Net| net.nodes[&4].0.state().generation() == net.generation;
@@ -282,11 +282,11 @@ fn a_removed_member_ends_and_its_disk_stays_removed() {
     net.apply();
     let leader = net.new_leader();
     let gone = (1..=3).find(|id| *id != leader).unwrap();
-    let refused = net.change(&Wish::Remove { member: leader }).unwrap_err();
+    let refused = net.change(&MembershipChange::Remove { member: leader }).unwrap_err();
     assert_eq!(refused, ProposeError::Membership(MembershipError::RemovesLeader(leader)));
     let (node, _) = net.nodes.remove(&gone).unwrap();
     drop(node);
-    net.change(&Wish::Remove { member: gone }).unwrap();
+    net.change(&MembershipChange::Remove { member: gone }).unwrap();
     net.apply();
     assert_eq!(net.group(leader).members.len(), 2);
     assert_eq!(net.group(leader).removed.len(), 1);

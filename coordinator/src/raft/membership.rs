@@ -8,7 +8,7 @@ use raft::eraftpb::{ConfChange, ConfChangeType};
 use raft::{ProgressState, SnapshotStatus, StateRole};
 
 use super::error::{Leader, MembershipError, ProposeError, RaftError};
-use super::group::{self, Origin, UnlistedMember, Wish};
+use super::group::{self, MembershipChange, Origin, UnlistedMember};
 use super::node::{Answer, Node};
 use super::transport::{Transport, Undelivered};
 use pgleap_core::state::Reply;
@@ -18,7 +18,7 @@ const MAX_PROMOTION_LAG: u64 = 64;
 
 impl<T: Transport> Node<T> {
     /// Proposes a membership change. The answer is sent when the change is applied.
-    pub(super) fn change(&mut self, request: &Wish, origin: &Origin, answer: Answer) {
+    pub(super) fn change(&mut self, request: &MembershipChange, origin: &Origin, answer: Answer) {
         if let Some(result) = self.try_change(request, origin, answer) {
             let (answer, result) = result;
             self.answers.push((answer, result));
@@ -27,7 +27,7 @@ impl<T: Transport> Node<T> {
 
     fn try_change(
         &mut self,
-        request: &Wish,
+        request: &MembershipChange,
         origin: &Origin,
         answer: Answer,
     ) -> Option<(Answer, Result<Reply, ProposeError>)> {
@@ -132,14 +132,15 @@ impl<T: Transport> Node<T> {
         let committed = self.raw.raft.raft_log.committed;
         let caught_up = |id: u64| {
             self.raw.raft.prs().get(id).is_some_and(|progress| {
-                progress.state == ProgressState::Replicate && progress.matched + MAX_PROMOTION_LAG >= committed
+                progress.state == ProgressState::Replicate
+                    && progress.matched + MAX_PROMOTION_LAG >= committed
             })
         };
         let learner =
             self.group.members.iter().find(|m| !m.voter && !m.identity.is_empty() && caught_up(m.id));
         let request = match learner {
-            _ if moved => Wish::Moved { member: self.member, address: self.address.clone() },
-            Some(learner) => Wish::Promote { member: learner.id },
+            _ if moved => MembershipChange::Moved { member: self.member, address: self.address.clone() },
+            Some(learner) => MembershipChange::Promote { member: learner.id },
             None => return,
         };
         // The answer is not needed: if the change is refused, the next tick retries it.

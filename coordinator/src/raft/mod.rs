@@ -40,16 +40,16 @@ use tokio::sync::{oneshot, watch};
 pub use data_dir::FILE_NAME;
 pub use deliver::RaftService;
 pub use error::{LEADER_KEY, LOST_DISK, Leader, MembershipError, ProposeError, RaftError};
-pub use group::Wish;
+pub use group::MembershipChange;
 use group::{Origin, UnlistedMember};
 pub use join::join;
 pub use peers::Peers;
 pub use transport::{Alone, Transport, Undelivered};
 
 use crate::clock::Clock;
-use pgleap_core::state::{Command, Envelope, Reply, State};
 use engine::{Engine, Inbox};
-use node::{Answer, ELECTION_TICKS, Node, BarrierSender};
+use node::{Answer, BarrierSender, ELECTION_TICKS, Node};
+use pgleap_core::state::{Command, Envelope, Reply, State};
 
 const TICK: Duration = Duration::from_millis(50);
 /// How many inputs may wait. Further ones are refused as busy.
@@ -137,7 +137,7 @@ enum Input {
     Propose(Box<Envelope>, Answer),
     Barrier(BarrierSender),
     Step(Box<Message>),
-    Change { change: Wish, origin: Box<Origin>, answer: Answer },
+    Change { change: MembershipChange, origin: Box<Origin>, answer: Answer },
     Transfer(u64, BarrierSender),
     Introduce(Group),
     AddUnlisted(UnlistedMember),
@@ -274,10 +274,16 @@ impl Raft {
     ///
     /// # Errors
     /// As [`Raft::propose`], or when the group cannot be changed like this.
-    pub async fn change(&self, by: &str, request_id: &str, change: Wish) -> Result<(), ProposeError> {
+    pub async fn change(
+        &self,
+        by: &str,
+        request_id: &str,
+        change: MembershipChange,
+    ) -> Result<(), ProposeError> {
         let (answer, answered) = oneshot::channel();
         // Changes that members make on their own do not go into the audit log.
-        let at = (!matches!(change, Wish::Promote { .. } | Wish::Moved { .. })).then(|| self.clock.now());
+        let at = (!matches!(change, MembershipChange::Promote { .. } | MembershipChange::Moved { .. }))
+            .then(|| self.clock.now());
         let origin = Origin { by: by.to_owned(), request_id: request_id.to_owned(), at };
         self.input(Input::Change { change, origin: Box::new(origin), answer })?;
         answered.await.unwrap_or(Err(ProposeError::Stopping)).map(drop)

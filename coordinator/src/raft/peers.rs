@@ -174,7 +174,8 @@ impl Stream {
     ) -> Result<(), String> {
         *snapshots += u32::from(is_snapshot(&first));
         let connecting = timeout(CONNECT_TIMEOUT, self.connect()).await;
-        let silent = || format!("no response from {} within {} s", self.to.address, CONNECT_TIMEOUT.as_secs());
+        let silent =
+            || format!("no response from {} within {} s", self.to.address, CONNECT_TIMEOUT.as_secs());
         let (packets, mut acks) = connecting.map_err(|_| silent())??;
         tracing::debug!(member = self.to.id, address = self.to.address, "outgoing Raft stream opened");
         self.put(&packets, first).await?;

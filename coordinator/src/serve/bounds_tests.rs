@@ -16,8 +16,8 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
 use super::*;
-use pgleap_core::state::State;
 use crate::testing::Pki;
+use pgleap_core::state::State;
 
 struct Serving {
     pki: Pki,
@@ -92,11 +92,7 @@ async fn requests_out_of_bounds_are_refused_and_change_nothing() {
 
     let huge = "x".repeat(1 << 20);
     let cancel = CancelRequest { name: "x".into(), request_id: huge.clone() };
-    refused(
-        client.cancel(cancel).await,
-        Code::InvalidArgument,
-        "request id has 1048576 bytes",
-    );
+    refused(client.cancel(cancel).await, Code::InvalidArgument, "request id has 1048576 bytes");
     let retry = RetryRequest { name: huge.clone(), request_id: String::new(), carry: false };
     refused(client.retry(retry).await, Code::InvalidArgument, "is 300");
     let accept = SwitchoverRequest { name: "x".into(), accept: vec!["y".into(); 1000], ..Default::default() };

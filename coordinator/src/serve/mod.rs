@@ -8,7 +8,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pgleap_proto::{Code, Diagnostic};
 use pgleap_common::service;
 use pgleap_common::tls::{Peer, Role, TlsError, TlsFiles, TlsIdentity};
 use pgleap_proto::bounds::{self, MAX_MESSAGE_BYTES};
@@ -16,6 +15,7 @@ use pgleap_proto::fleet::fleet_server::FleetServer;
 use pgleap_proto::fleet::web_server::WebServer;
 use pgleap_proto::raft::members_server::MembersServer;
 use pgleap_proto::raft::raft_server::RaftServer;
+use pgleap_proto::{Code, Diagnostic};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tonic::service::interceptor::InterceptedService;
@@ -114,15 +114,34 @@ impl ServeError {
     pub fn diagnostic(&self) -> Diagnostic {
         match self {
             Self::Tls(error) => error.diagnostic(),
-            Self::Role { dir, peer } => Diagnostic::new(Code::InvalidServeSettings, format!("the certificate in {} belongs to {peer}, not to a coordinator", dir.display())).with_hint("Issue one with \"pgleap pki issue --role coordinator\"."),
-            Self::Member => Diagnostic::new(Code::InvalidServeSettings, "a member number must be at least 1").with_hint("Omit --member for a single coordinator."),
-            Self::NoGroup { member, dir } => Diagnostic::new(Code::MemberWithoutLog, format!("member {member} has no data in {}", dir.display())).with_detail("Only member 1 of a new group is started with --begin, and only once.").with_hint(format!("To join a group, run \"pgleap members add --member {member} --address HOST:PORT\" \
+            Self::Role { dir, peer } => Diagnostic::new(
+                Code::InvalidServeSettings,
+                format!("the certificate in {} belongs to {peer}, not to a coordinator", dir.display()),
+            )
+            .with_hint("Issue one with \"pgleap pki issue --role coordinator\"."),
+            Self::Member => Diagnostic::new(Code::InvalidServeSettings, "a member number must be at least 1")
+                .with_hint("Omit --member for a single coordinator."),
+            Self::NoGroup { member, dir } => Diagnostic::new(
+                Code::MemberWithoutLog,
+                format!("member {member} has no data in {}", dir.display()),
+            )
+            .with_detail("Only member 1 of a new group is started with --begin, and only once.")
+            .with_hint(format!(
+                "To join a group, run \"pgleap members add --member {member} --address HOST:PORT\" \
                      there, then start this member with --join HOST:PORT of an existing member. If its disk \
-                     was lost, run \"pgleap members remove --member {member}\" first.")),
-            Self::Join { member, why } => Diagnostic::new(Code::NotAMember, format!("member {member} could not join the group: {why}")),
+                     was lost, run \"pgleap members remove --member {member}\" first."
+            )),
+            Self::Join { member, why } => {
+                Diagnostic::new(Code::NotAMember, format!("member {member} could not join the group: {why}"))
+            }
             Self::Raft(error) => error.diagnostic(),
-            Self::Listen { listen, source } => Diagnostic::new(Code::InvalidServeSettings, format!("could not listen on {listen}: {source}")).with_hint("Stop the process that uses this address, or choose another."),
-            Self::Serve { listen, cause } => Diagnostic::unspecified(format!("the server on {listen} failed: {cause}")),
+            Self::Listen { listen, source } => {
+                Diagnostic::new(Code::InvalidServeSettings, format!("could not listen on {listen}: {source}"))
+                    .with_hint("Stop the process that uses this address, or choose another.")
+            }
+            Self::Serve { listen, cause } => {
+                Diagnostic::unspecified(format!("the server on {listen} failed: {cause}"))
+            }
         }
     }
 }
@@ -177,7 +196,9 @@ impl Coordinator {
         let advertise = advertise.unwrap_or_else(|| address.to_string());
         let web = match web {
             None => None,
-            Some(config) => Some(web::Listener::new(bind(config.listen).await?, config, &tls_dir, &advertise)?),
+            Some(config) => {
+                Some(web::Listener::new(bind(config.listen).await?, config, &tls_dir, &advertise)?)
+            }
         };
         let nothing = || ServeError::NoGroup { member, dir: data_dir.clone() };
         let begins = begin && member == 1 && join.is_empty();
@@ -319,7 +340,9 @@ impl Coordinator {
         service::stopping();
         // Stop accepting requests and starting tasks first, then close the log.
         stop.cancel();
-        if matches!(end, Exit::Shutdown) && tokio::time::timeout(SHUTDOWN_TIMEOUT, &mut serving).await.is_err() {
+        if matches!(end, Exit::Shutdown)
+            && tokio::time::timeout(SHUTDOWN_TIMEOUT, &mut serving).await.is_err()
+        {
             tracing::warn!("aborting requests that are still in progress");
         }
         serving.abort();

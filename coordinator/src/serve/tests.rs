@@ -17,8 +17,8 @@ use tonic::transport::Channel;
 use super::*;
 use crate::leading::Leading;
 use crate::raft::LEADER_KEY;
-use pgleap_core::state::{Command, Reply};
 use crate::testing::{Pki, poll};
+use pgleap_core::state::{Command, Reply};
 
 struct Serving {
     raft: Raft,
@@ -263,7 +263,9 @@ async fn follower_redirects_to_the_leader() {
     let mut members = MembersClient::new(group.channel(leader_at, Role::Viewer).await);
     let refused = members.remove(RemoveRequest { member: 3, request_id: "r".into() }).await.unwrap_err();
     assert_eq!(refused.code(), Code::PermissionDenied);
-    group.until_audited(&["members add", "members join", "members add", "members join", "members remove"]).await;
+    group
+        .until_audited(&["members add", "members join", "members add", "members join", "members remove"])
+        .await;
 
     let moved =
         group.members().await.transfer(TransferRequest { to: follower, ..TransferRequest::default() }).await;
@@ -287,7 +289,10 @@ async fn a_lost_disk_and_a_removed_member_are_refused() {
     assert!(matches!(refused, ServeError::NoGroup { member: 3, .. }), "{refused}");
     let empty = group.open(group.config(lost, "empty", Some(address), &via)).await.unwrap();
     let refused = empty.run(std::future::pending()).await.unwrap_err();
-    assert!(matches!(&refused, ServeError::Join { why, .. } if why.contains("pgleap members remove")), "{refused}");
+    assert!(
+        matches!(&refused, ServeError::Join { why, .. } if why.contains("pgleap members remove")),
+        "{refused}"
+    );
 
     let request = RemoveRequest { member: lost, request_id: "r-1".into() };
     group.members().await.remove(request.clone()).await.unwrap();

@@ -7,8 +7,8 @@ use std::time::Duration;
 use rand::Rng;
 use tokio::time::sleep;
 
-use super::sim::Shared;
 use super::profile::Weights;
+use super::sim::Shared;
 
 /// Injects faults until the healing phase begins.
 pub(super) async fn inject_faults(sim: Shared) {

@@ -17,8 +17,8 @@ use super::invariants::no_panics;
 use super::link::Network as Links;
 use super::members;
 use super::network;
-use super::sim::Shared;
 use super::profile::Profile;
+use super::sim::Shared;
 use crate::clock::Clock;
 use crate::driver::{Agents, Driver, Live};
 use crate::raft::simulated::{EVERY, Post, Simulated};
@@ -120,8 +120,8 @@ impl Coordinator {
         let agents = Agents::over(Links::new(sim.clone(), &self.name, number), raft.clone());
         let driver = Driver::new(raft.clone(), agents.into(), Live::default().into(), &self.name);
         let mut running = self.running.lock().unwrap();
-        let pump =
-            tokio::spawn(catch_panic(sim.clone(), self.id, pump(sim.clone(), self.id, member))).abort_handle();
+        let pump = tokio::spawn(catch_panic(sim.clone(), self.id, pump(sim.clone(), self.id, member)))
+            .abort_handle();
         let driver = driver.run(CancellationToken::new());
         let driver = tokio::spawn(catch_panic(sim.clone(), self.id, driver)).abort_handle();
         let mut tasks = vec![pump, driver];

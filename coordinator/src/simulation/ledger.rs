@@ -224,7 +224,8 @@ impl Ledger {
         };
         // Coordinators choose object prefixes at random, so replace them.
         let prefixes = self.state.operations.values().map(|operation| &operation.plan.tag);
-        let command = prefixes.filter(|tag| !tag.is_empty()).fold(command, |text, tag| text.replace(tag, "TAG"));
+        let command =
+            prefixes.filter(|tag| !tag.is_empty()).fold(command, |text, tag| text.replace(tag, "TAG"));
         let mut command: String = command.chars().take(220).collect();
         if !accepted {
             command.push_str(" (refused)");

@@ -57,7 +57,8 @@ impl Connect for Network {
         if sim.hosts[host].incarnation().is_none() {
             return Err("connection refused".to_owned());
         }
-        let wire = Wire { sim: sim.clone(), from: from.clone(), to: host.to_owned(), incarnation: self.incarnation };
+        let wire =
+            Wire { sim: sim.clone(), from: from.clone(), to: host.to_owned(), incarnation: self.incarnation };
         Ok((Link::new(wire), Box::new(|| false)))
     }
 }

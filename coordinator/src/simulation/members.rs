@@ -10,7 +10,7 @@ use tokio::time::{sleep, timeout};
 use super::coordinator::{RPC_TIMEOUT, address, back_off};
 use super::network::transmit;
 use super::sim::Shared;
-use crate::raft::{ProposeError, Raft, View, Wish};
+use crate::raft::{MembershipChange, ProposeError, Raft, View};
 
 /// With this number of voters one may lose its disk, because the others are a majority without it.
 const MIN_VOTERS_TO_REPLACE: usize = 3;
@@ -37,7 +37,7 @@ pub(super) async fn work(sim: &Shared) {
 async fn add(sim: &Shared, id: u64) {
     let machine = &sim.coordinators[id as usize - 1];
     machine.replace(sim);
-    let added = Wish::Add { member: id, address: address(id) };
+    let added = MembershipChange::Add { member: id, address: address(id) };
     sim.count("members added", format_args!("adding c{id}"));
     change(sim, added).await;
     machine.start(sim);
@@ -61,7 +61,7 @@ async fn replace(sim: &Shared) {
         sleep(sim.between(0, 5_000)).await;
     }
     sim.count("members removed", format_args!("removing c{id}"));
-    change(sim, Wish::Remove { member: id }).await;
+    change(sim, MembershipChange::Remove { member: id }).await;
     add(sim, id).await;
 }
 
@@ -80,7 +80,7 @@ async fn until(sim: &Shared, wanted: impl Fn(&View) -> bool) -> View {
 
 /// Retries a membership change until it is committed. Transfers leadership first if the change would remove
 /// the leader.
-async fn change(sim: &Shared, wish: Wish) {
+async fn change(sim: &Shared, wish: MembershipChange) {
     let id = format!("members-request-{}", sim.draw(rand::RngCore::next_u64));
     loop {
         if let Some(raft) = any_reachable(sim).await {
@@ -89,10 +89,10 @@ async fn change(sim: &Shared, wish: Wish) {
                 Ok(Err(ProposeError::Membership(why))) => {
                     sim.note(format_args!("{wish:?} is refused: {why}"));
                     let others = (1..=sim.profile.members)
-                        .filter(|to| !matches!(&wish, Wish::Remove { member } if member == to));
+                        .filter(|to| !matches!(&wish, MembershipChange::Remove { member } if member == to));
                     let others: Vec<u64> = others.collect();
                     let to = sim.draw(|rng| others[rng.random_range(0..others.len())]);
-                    if matches!(wish, Wish::Remove { .. }) {
+                    if matches!(wish, MembershipChange::Remove { .. }) {
                         let _ = timeout(RPC_TIMEOUT, raft.transfer(to)).await;
                     }
                 }
@@ -122,7 +122,7 @@ pub(super) async fn join(sim: Shared, id: u64, raft: Raft) {
         }
         let Some(leader) = at.raft().filter(|_| at.id != id) else { continue };
         let identity = raft.identity().to_owned();
-        let wish = Wish::Join { member: id, identity, address: address(id) };
+        let wish = MembershipChange::Join { member: id, identity, address: address(id) };
         let joined = timeout(RPC_TIMEOUT, leader.change(name, "", wish)).await;
         if matches!(joined, Ok(Ok(()))) && transmit(&sim, &at.name, name).await {
             let _ = raft.introduce(leader.latest().group.as_ref().clone());

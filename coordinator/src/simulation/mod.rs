@@ -47,9 +47,9 @@ mod link;
 mod members;
 mod network;
 mod operators;
+mod profile;
 mod run;
 mod sim;
-mod profile;
 mod trace;
 mod world;
 

@@ -101,7 +101,9 @@ pub(super) async fn transmit(sim: &Shared, from: &str, to: &str) -> bool {
 /// Sends a message from one coordinator to another.
 pub(super) fn post(sim: &Shared, letter: Letter) {
     let (from, to) = (letter.from(), letter.to());
-    let Some(incarnation) = sim.coordinators[to as usize - 1].incarnation() else { return report_lost(letter) };
+    let Some(incarnation) = sim.coordinators[to as usize - 1].incarnation() else {
+        return report_lost(letter);
+    };
     let now = Instant::now();
     let mut streams = sim.network.streams.lock().unwrap();
     let stream = streams.entry((from, to)).or_insert_with(|| {

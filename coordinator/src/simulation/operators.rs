@@ -12,9 +12,11 @@ use super::invariants::heals;
 use super::network::transmit;
 use super::sim::Shared;
 use super::world::cluster_of;
-use pgleap_core::plan::Phase;
 use crate::raft::{ProposeError, View};
-use pgleap_core::state::{Command, NewOperation, NewRollout, Operation, Rejection, Reply, Side, Status, Wave};
+use pgleap_core::plan::Phase;
+use pgleap_core::state::{
+    Command, NewOperation, NewRollout, Operation, Rejection, Reply, Side, Status, Wave,
+};
 
 /// The id of the rollout, in runs that have one.
 const ROLLOUT: &str = "rollout-000001";

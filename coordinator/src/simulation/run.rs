@@ -95,7 +95,8 @@ async fn simulate(sim: &Shared) {
         sleep(Duration::from_secs(61)).await;
         chaos::repair(sim);
     };
-    let (operators, (), members) = tokio::join!(operators, ends, timeout(MEMBERSHIP_TIMEOUT, members::work(sim)));
+    let (operators, (), members) =
+        tokio::join!(operators, ends, timeout(MEMBERSHIP_TIMEOUT, members::work(sim)));
     if members.is_err() {
         return sim.check("everything heals", Err("the membership changes did not complete".to_owned()));
     }

@@ -176,8 +176,7 @@ impl Cluster {
     /// Each subscriber receives some of its missing rows.
     pub(super) fn replicate(&mut self) {
         let (rows, old, new) = (self.rows, self.old.applying, self.new.applying);
-        for (side, _) in [(Side::Old, old), (Side::New, new)].into_iter().filter(|(_, applying)| *applying)
-        {
+        for (side, _) in [(Side::Old, old), (Side::New, new)].into_iter().filter(|(_, applying)| *applying) {
             let side = self.side(side);
             side.row_count = rows.min(side.row_count + 1 + (rows - side.row_count) / 2);
         }

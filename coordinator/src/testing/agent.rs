@@ -242,7 +242,8 @@ impl Backend for FakeAgent {
         let outcome = if let Some(run) = joined {
             run.join(&request)
         } else {
-            let behaviour = self.0.script.lock().unwrap().get_mut(&request.step).and_then(VecDeque::pop_front);
+            let behaviour =
+                self.0.script.lock().unwrap().get_mut(&request.step).and_then(VecDeque::pop_front);
             if matches!(behaviour, Some(Behaviour::Unknown)) {
                 let error = Diagnostic::unspecified("unknown step; update pgleap-agent");
                 return Err(error.into_status(tonic::Code::InvalidArgument));
@@ -262,11 +263,19 @@ impl Backend for FakeAgent {
         vec![log_event("one", 0), log_event("two", 0), progress_event(5, 10, "files", 0)]
     }
 
-    async fn switchover(&self, token: traffic::FencingToken, call: &mut SwitchoverCall) -> Result<(), Status> {
+    async fn switchover(
+        &self,
+        token: traffic::FencingToken,
+        call: &mut SwitchoverCall,
+    ) -> Result<(), Status> {
         self.0.traffic.handle(&self.0.host, token, call).await
     }
 
-    fn observe(&self, request: Request<ObserveRequest>, healthy: ObserveReply) -> Result<ObserveReply, Status> {
+    fn observe(
+        &self,
+        request: Request<ObserveRequest>,
+        healthy: ObserveReply,
+    ) -> Result<ObserveReply, Status> {
         self.check_incarnation(&request)?;
         Ok(self.0.traffic.observe(healthy))
     }

@@ -169,4 +169,3 @@ pub fn held_up(fixture: &Fixture, host: usize, step: &str) -> watch::Sender<bool
     fixture.agents[host - 1].script(step, [Behaviour::Hold(wait)]);
     go
 }
-

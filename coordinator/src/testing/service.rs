@@ -59,7 +59,11 @@ pub trait Backend: Clone + Send + Sync + 'static {
     async fn switchover(&self, token: FencingToken, call: &mut SwitchoverCall) -> Result<(), Status>;
 
     /// Completes `healthy`, the state of a running primary.
-    fn observe(&self, request: Request<ObserveRequest>, healthy: ObserveReply) -> Result<ObserveReply, Status>;
+    fn observe(
+        &self,
+        request: Request<ObserveRequest>,
+        healthy: ObserveReply,
+    ) -> Result<ObserveReply, Status>;
 
     fn lag(&self) -> Result<LagReply, Status> {
         Err(unsupported("lag"))
@@ -206,7 +210,10 @@ impl<B: Backend> Agent for Services<B> {
         Ok(replies(vec![self.0.definitions(request.into_inner())?]))
     }
 
-    async fn compare(&self, request: Request<CompareRequest>) -> Result<Response<Replies<StepEvent>>, Status> {
+    async fn compare(
+        &self,
+        request: Request<CompareRequest>,
+    ) -> Result<Response<Replies<StepEvent>>, Status> {
         self.0.compare(request.into_inner()).map(replies)
     }
 

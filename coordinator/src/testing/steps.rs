@@ -99,8 +99,11 @@ pub fn done(action: Option<&Action>, already: bool) -> Finished {
             output::Kind::Recovered(RecoveredOutput { lsn, timeline, evidence: String::new() })
         }
         Some(action::Kind::StopLeader(_) | action::Kind::StopReplica(_)) => {
-            let control =
-                Some(ControlData { system_identifier: SYSTEM_IDENTIFIER, timeline: 2, ..ControlData::default() });
+            let control = Some(ControlData {
+                system_identifier: SYSTEM_IDENTIFIER,
+                timeline: 2,
+                ..ControlData::default()
+            });
             output::Kind::Stopped(StoppedOutput { control, same_checkpoint: true, difference: String::new() })
         }
         Some(action::Kind::VerifyRelink(_)) => {
@@ -117,7 +120,9 @@ pub(super) fn done_with(kind: output::Kind, already: bool) -> Finished {
 }
 
 pub fn failed(message: &str, evidence: Vec<String>) -> Finished {
-    Finished { outcome: Some(finished::Outcome::Failed(Failed::new(Diagnostic::unspecified(message), evidence))) }
+    Finished {
+        outcome: Some(finished::Outcome::Failed(Failed::new(Diagnostic::unspecified(message), evidence))),
+    }
 }
 
 pub fn blocked(message: &str) -> Finished {

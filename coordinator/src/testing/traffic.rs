@@ -133,7 +133,13 @@ impl TrafficScript {
             *newest = token;
         }
         let at = CLOCK.fetch_add(1, Ordering::SeqCst);
-        self.calls.lock().unwrap().push(Moved { at, host: host.into(), call: method, what: subject(call), token });
+        self.calls.lock().unwrap().push(Moved {
+            at,
+            host: host.into(),
+            call: method,
+            what: subject(call),
+            token,
+        });
         let answer = if method == "route_reads" && *self.no_read_servers.lock().unwrap() {
             Some(Answer::Notes("no server is up"))
         } else {

@@ -56,7 +56,9 @@ impl Action {
             Action::named(verb).filter(|_| name == status.cluster || name == status.operation)
         });
         match commands.collect::<Vec<_>>() {
-            none if none.is_empty() && status.is(OperationState::Running) => vec![Action::Hold, Action::Cancel],
+            none if none.is_empty() && status.is(OperationState::Running) => {
+                vec![Action::Hold, Action::Cancel]
+            }
             some => some,
         }
     }
@@ -136,11 +138,17 @@ impl Action {
             Action::Proceed => {
                 api.proceed(visitor.request(ProceedRequest { name, request_id })).await.map(|_| None)
             }
-            Action::Retry => {
-                api.retry(visitor.request(RetryRequest { name, request_id, carry: false })).await.map(|_| None)
-            }
+            Action::Retry => api
+                .retry(visitor.request(RetryRequest { name, request_id, carry: false }))
+                .await
+                .map(|_| None),
             Action::Switchover | Action::Reverse if dry_run => api
-                .try_switchover(visitor.request(TrySwitchoverRequest { name, to, accept, list_blockers: false }))
+                .try_switchover(visitor.request(TrySwitchoverRequest {
+                    name,
+                    to,
+                    accept,
+                    list_blockers: false,
+                }))
                 .await
                 .map(|reply| Some(reply.into_inner())),
             Action::Switchover | Action::Reverse => api

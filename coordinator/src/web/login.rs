@@ -62,9 +62,10 @@ pub(super) fn session(
     let LinkRequest { view_only, hours } = *request.get_ref();
     let operator = peer.role == Role::Operator && !view_only;
     if hours == 0 || hours > if operator { OPERATOR_HOURS } else { VIEWER_HOURS } {
-        let error = Diagnostic::unspecified(format!("invalid session duration of {hours} hours")).with_hint(format!(
-            "A session lasts from 1 to {OPERATOR_HOURS} hours, or up to {VIEWER_HOURS} with --view-only."
-        ));
+        let error =
+            Diagnostic::unspecified(format!("invalid session duration of {hours} hours")).with_hint(format!(
+                "A session lasts from 1 to {OPERATOR_HOURS} hours, or up to {VIEWER_HOURS} with --view-only."
+            ));
         return Err(error.into_status(tonic::Code::InvalidArgument));
     }
     let certified = request.peer_certs().and_then(|chain| {

@@ -15,9 +15,9 @@ use super::actions::{Action, Order, situation};
 use super::login::{self, Visitor, digest, new_secret};
 use super::pages;
 use crate::api::{Api, Extent};
-use pgleap_core::fleet::{self, ClusterSpec, FleetSpec};
 use crate::raft::Raft;
-use crate::raft::audit::{Auditor, CHANGE, LOOK};
+use crate::raft::audit::{Auditor, CHANGE, READ};
+use pgleap_core::fleet::{self, ClusterSpec, FleetSpec};
 use pgleap_core::state::audit::Note;
 use pgleap_core::state::sessions::Change;
 use pgleap_core::state::{Command, Rejection, State};
@@ -37,7 +37,7 @@ impl Web for Site {
     async fn link(&self, request: Request<LinkRequest>) -> Result<Response<LinkReply>, Status> {
         let peer = self
             .audit
-            .require(&request, LOOK, "log in to the web page", Note::new("web", "", "link", ""))
+            .require(&request, READ, "log in to the web page", Note::new("web", "", "link", ""))
             .await?;
         let (url, link) = (self.url()?, new_secret());
         let session = login::session(&peer, &request, self.raft.now())?;
@@ -77,7 +77,9 @@ impl Site {
     fn url(&self) -> Result<&str, Status> {
         self.url.as_deref().ok_or_else(|| {
             Diagnostic::unspecified("the leader of the coordinators does not serve the web page")
-                .with_hint("Set PGLEAP_WEB=ADDRESS:7443 in coordinator.conf of each coordinator, and restart it.")
+                .with_hint(
+                    "Set PGLEAP_WEB=ADDRESS:7443 in coordinator.conf of each coordinator, and restart it.",
+                )
                 .into_status(Code::FailedPrecondition)
         })
     }
@@ -95,8 +97,9 @@ impl Site {
             return self.log_in(&state, form.one("link"), post).await;
         }
         let session = state.sessions.of_cookie(&digest(&cookie), self.raft.now());
-        let session = session
-            .ok_or_else(|| refuse(Code::Unauthenticated, "You are not logged in. Run `pgleap web` to get a link."))?;
+        let session = session.ok_or_else(|| {
+            refuse(Code::Unauthenticated, "You are not logged in. Run `pgleap web` to get a link.")
+        })?;
         let visitor = Visitor::of(session, &cookie);
         if post && !visitor.has_sent(form.one("token")) {
             return Err(refuse(
@@ -146,7 +149,8 @@ impl Site {
     /// Only the button consumes a link, because chat programs fetch links for previews.
     async fn log_in(&self, state: &State, link: &str, pressed: bool) -> Result<PageReply, Status> {
         let session = state.sessions.of_link(&digest(link), self.raft.now());
-        let session = session.ok_or_else(|| Rejection::LinkVoid.diagnostic().into_status(Code::Unauthenticated))?;
+        let session =
+            session.ok_or_else(|| Rejection::LinkVoid.diagnostic().into_status(Code::Unauthenticated))?;
         let person = login::person(session);
         if !pressed {
             return Ok(pages::login(&person, link));

@@ -54,7 +54,8 @@ const OTHER_CHECKS: &[(&str, &str, &str)] = &[
 /// What the check with this name verifies, and what to do when it fails. `None` if there is no such check.
 pub fn describe(name: &str) -> Option<(&'static str, &'static str)> {
     let listed = TABLE.iter().map(|check| (check.name, check.verifies, check.hint));
-    let (_, verifies, hint) = listed.chain(OTHER_CHECKS.iter().copied()).find(|(known, ..)| *known == name)?;
+    let (_, verifies, hint) =
+        listed.chain(OTHER_CHECKS.iter().copied()).find(|(known, ..)| *known == name)?;
     Some((verifies, hint))
 }
 

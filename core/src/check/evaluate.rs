@@ -96,7 +96,8 @@ impl Problem {
 
     /// Lists all affected objects of one database, with the statements that fix them.
     pub fn listing(self, database: &DatabaseFacts, names: &[String]) -> Problem {
-        let fixes: HashMap<&str, &CureFacts> = database.cures.iter().map(|fix| (fix.entry.as_str(), fix)).collect();
+        let fixes: HashMap<&str, &CureFacts> =
+            database.cures.iter().map(|fix| (fix.entry.as_str(), fix)).collect();
         let item = |name: &String| {
             let fix = fixes.get(name.as_str()).copied().cloned().unwrap_or_default();
             FindingItem { name: name.clone(), statement: fix.statement, rewrites: fix.rewrites }

@@ -122,7 +122,8 @@ impl Logins {
             return None;
         }
         if self.target.ssl == Some(false) {
-            let why = format!("the pooler connects with sslmode {mode}, but the target primary has ssl = off");
+            let why =
+                format!("the pooler connects with sslmode {mode}, but the target primary has ssl = off");
             return Some(Refusal {
                 why,
                 cure: "Install a certificate on that primary, and set ssl = on.".to_owned(),

@@ -17,10 +17,10 @@ mod waivers;
 pub use checks::{TABLE, files_needed};
 pub use describe::describe;
 pub use direct_clients::{Group, direct_clients};
-pub use facts::{Facts, NewView, OldView, View, queries, replicated};
 #[cfg(test)]
 pub(crate) use evaluate::NOT_CHECKED;
 pub use evaluate::{Check, Problem, Verdict, run, run_some};
+pub use facts::{Facts, NewView, OldView, View, queries, replicated};
 pub use logins::Logins;
 pub use ready::{Unready, ready};
 pub use rehearsal::rehearsal;

@@ -106,7 +106,9 @@ impl Owners {
                 let tag = tag(name)?;
                 active().find(|maker| maker.tag == tag).map(Owner::Operation)
             }
-            Thing::Server { host, port } => self.owner_of_instance(|place| place.host == *host && place.port == *port),
+            Thing::Server { host, port } => {
+                self.owner_of_instance(|place| place.host == *host && place.port == *port)
+            }
             Thing::Directory { host, path } => {
                 self.owner_of_instance(|place| place.host == *host && overlap(&place.data_dir, path))
             }

@@ -25,7 +25,11 @@ pub fn ready(findings: &[Finding], accept_warnings: bool) -> Result<(), Unready>
         return Err(Unready { what: count(errors.len(), "error", "errors"), errors: true, lines: errors });
     }
     if !warnings.is_empty() && !accept_warnings {
-        return Err(Unready { what: count(warnings.len(), "warning", "warnings"), errors: false, lines: warnings });
+        return Err(Unready {
+            what: count(warnings.len(), "warning", "warnings"),
+            errors: false,
+            lines: warnings,
+        });
     }
     Ok(())
 }

@@ -10,8 +10,8 @@ use pgleap_proto::fleet::finding::Severity;
 use pgleap_proto::node::{ControlData, Node};
 use pgleap_proto::traffic::Pooler;
 
-use super::facts::{Facts, queries};
 use super::evaluate::run;
+use super::facts::{Facts, queries};
 use super::owners::Owners;
 use crate::fleet::ClusterSpec;
 use crate::fleet::samples::{LEDGER, TRAFFIC};

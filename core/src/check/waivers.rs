@@ -45,9 +45,7 @@ fn covers(waiver: &WaiverSpec, finding: &Finding) -> bool {
 fn without_effect(waiver: &WaiverSpec) -> Finding {
     let known = TABLE.iter().any(|check| check.name == waiver.check);
     let (message, hint) = match known {
-        true => {
-            ("the waiver matches no warning", "Remove the [[cluster.waiver]], or correct its subject.")
-        }
+        true => ("the waiver matches no warning", "Remove the [[cluster.waiver]], or correct its subject."),
         false => ("there is no check with this name", "Use the name that \"pgleap check\" prints."),
     };
     let subject = if waiver.subject.is_empty() { String::new() } else { format!(" of {}", waiver.subject) };

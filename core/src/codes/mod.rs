@@ -120,18 +120,6 @@ pub fn specific(occasion: Occasion<'_>, diagnostic: &Diagnostic) -> Option<Code>
     })
 }
 
-// TRANSITION
-/// Old.
-pub fn code(occasion: Occasion<'_>, message: &str) -> String {
-    shown(occasion, &Diagnostic::or_text(None, message))
-}
-
-/// Old.
-pub fn known_code(occasion: Occasion<'_>, message: &str) -> String {
-    specific(occasion, &Diagnostic::or_text(None, message)).map(String::from).unwrap_or_default()
-}
-// END
-
 /// A message followed by its code.
 pub fn with_code(message: &str, code: &str) -> String {
     if code.is_empty() { message.to_owned() } else { format!("{message}  [{code}]") }

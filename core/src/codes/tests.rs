@@ -105,7 +105,10 @@ fn occasion_selects_among_equal_released_texts() {
         code(Occasion::Ending, &format!("{away}; if it never comes back: pgleap abandon a-1 db1")),
         "PGL-5001"
     );
-    assert_eq!(specific(Occasion::Operation, &Diagnostic::or_text(None, "burn-in: every step is done")), None);
+    assert_eq!(
+        specific(Occasion::Operation, &Diagnostic::or_text(None, "burn-in: every step is done")),
+        None
+    );
     assert_eq!(
         code(Occasion::Command("fleet"), "f.toml:3:1: the operation of host a is there twice; drop one"),
         "PGL-1103"
@@ -120,8 +123,7 @@ fn occasion_selects_among_equal_released_texts() {
 
 #[test]
 fn each_check_has_a_code() {
-    for name in CHECKS.iter().map(|check| check.name).chain([NOT_CHECKED, REHEARSAL])
-    {
+    for name in CHECKS.iter().map(|check| check.name).chain([NOT_CHECKED, REHEARSAL]) {
         assert_ne!(code(Occasion::Check(name), "unheard of"), "", "{name}");
     }
 }
@@ -158,7 +160,7 @@ fn each_step_code_names_the_checks_that_predict_it() {
         );
     }
     let asking: BTreeSet<&str> = entries().flat_map(|(_, entry)| &entry.asked).map(String::as_str).collect();
-    assert!(rows().flat_map(|row| row.phase.checked_again()).all(|name| asking.contains(name)));
+    assert!(rows().flat_map(|row| row.phase.repeated_checks()).all(|name| asking.contains(name)));
     let known = CHECKS.iter().map(|check| check.name).chain([REHEARSAL]);
     assert_eq!(
         asking,

@@ -1,8 +1,8 @@
 //! The errors of a fleet file: all of them at once, each with its position, key and hint.
 
+use pgleap_proto::{Code, Diagnostic};
 use std::fmt;
 use std::ops::Range;
-use pgleap_proto::{Code, Diagnostic};
 
 /// Why a fleet file cannot be used: all its errors, in the order of the file.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -124,7 +124,9 @@ mod tests {
     fn a_share_or_an_amount() {
         assert_eq!(FreeSpace::parse("20%"), Some(FreeSpace::Percent(20)));
         assert_eq!(FreeSpace::parse("50 GB"), Some(FreeSpace::Bytes(50 << 30)));
-        for (text, shown) in [("512MB", "512MB"), ("2 gib", "2GB"), ("1536kB", "1536kB"), ("7B", "7B"), ("5 % ", "5%")] {
+        for (text, shown) in
+            [("512MB", "512MB"), ("2 gib", "2GB"), ("1536kB", "1536kB"), ("7B", "7B"), ("5 % ", "5%")]
+        {
             assert_eq!(FreeSpace::parse(text).map(|free| free.to_string()).as_deref(), Some(shown));
         }
         for text in ["", "20", "101%", "-1%", "1.5GB", "5 gigabytes", "99999999999999999999TB", "%"] {

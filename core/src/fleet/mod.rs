@@ -28,11 +28,11 @@ pub use in_force::in_force;
 pub use many::{WaveSpec, Who, WindowSpec, divide};
 pub use notify::{NotifySpec, receiver_url};
 pub use policy::{Limits, Opening, Policy, Window, Zone};
+pub(crate) use rules::{MAX_LABEL_LENGTH, MAX_NODE_NAME_LENGTH};
 pub use spec::{
     ClusterSpec, DdlSpec, FleetSpec, HostSpec, LoginSpec, NewNodeSpec, NewSpec, OldNodeSpec, OldSpec,
     OptionsSpec, PatroniSpec, TablespaceSpec, ValidateSpec,
 };
-pub(crate) use rules::{MAX_LABEL_LENGTH, MAX_NODE_NAME_LENGTH};
 pub use suggest::nearest;
 pub use traffic::{BalancerSpec, PoolerKind, PoolerSpec, TrafficSpec};
 pub use waiver::WaiverSpec;

@@ -80,7 +80,8 @@ pub(super) fn receivers(sections: Vec<Section<'_, '_>>) -> Vec<NotifySpec> {
                 "Use a separate [[notify]] for each receiver.",
             );
         }
-        let events: Vec<String> = section.list("events", "[\"stopped\"]").iter().map(|event| event.to_ascii_lowercase()).collect();
+        let events: Vec<String> =
+            section.list("events", "[\"stopped\"]").iter().map(|event| event.to_ascii_lowercase()).collect();
         if let Some(unknown) = events.iter().find(|event| !EVENTS.contains(&event.as_str())) {
             section.fault(
                 "events",

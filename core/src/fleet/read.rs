@@ -76,8 +76,10 @@ fn old(mut section: Section<'_, '_>, hosts: &[HostSpec]) -> OldSpec {
     let version = small(section.number("version", OLDEST_MAJOR, NEWEST_MAJOR, "15"));
     let bin_dir = section.required_path("bin_dir", "\"/usr/lib/postgresql/15/bin\"");
     let superuser = section.optional_text("superuser", "\"postgres\"").unwrap_or_else(|| "postgres".into());
-    let replication = section
-        .section("replication", Some("Add replication = { user = \"ROLE\", passfile = \"...\" } with an existing replication role."));
+    let replication = section.section(
+        "replication",
+        Some("Add replication = { user = \"ROLE\", passfile = \"...\" } with an existing replication role."),
+    );
     let replication = login(replication).unwrap_or_default();
     let rehearsal = login(section.section("rehearsal", None)).unwrap_or_else(|| replication.clone());
     let environment = section.texts("environment");
@@ -227,7 +229,8 @@ fn tablespace(mut section: Section<'_, '_>) -> TablespaceSpec {
 
 fn options(mut section: Section<'_, '_>) -> OptionsSpec {
     let defaults = OptionsSpec::default();
-    let slot_timeout_ms = section.optional_duration_ms("slot_timeout", "10m").unwrap_or(defaults.slot_timeout_ms);
+    let slot_timeout_ms =
+        section.optional_duration_ms("slot_timeout", "10m").unwrap_or(defaults.slot_timeout_ms);
     let long = section.optional_duration_ms("long_transaction", "5m").unwrap_or(defaults.long_transaction_ms);
     let sample = section.optional_number("verify_sample_percent", 1, 100);
     let margin = section.optional_number("disk_margin_percent", 0, 1000);

@@ -10,7 +10,8 @@ const DEFAULT_OPERATIONS: u32 = 20;
 const MAX_OPERATIONS: u64 = 100_000;
 
 pub(super) fn limits(mut section: Section<'_, '_>) -> Limits {
-    let operations = section.optional_number("operations", 1, MAX_OPERATIONS).map_or(DEFAULT_OPERATIONS, small);
+    let operations =
+        section.optional_number("operations", 1, MAX_OPERATIONS).map_or(DEFAULT_OPERATIONS, small);
     let per_rack = section.optional_number("per_rack", 1, MAX_OPERATIONS).map(small);
     section.finish();
     Limits { operations: Some(operations), per_rack }
@@ -22,7 +23,11 @@ pub(super) fn window(mut section: Section<'_, '_>) -> WindowSpec {
     for text in section.list("days", "[\"sat\", \"sun\"]") {
         match day(&text) {
             Some(day) => days.push(day.to_owned()),
-            None => section.fault("days", format!("invalid day \"{text}\""), format!("Valid days are {}.", DAYS.join(", "))),
+            None => section.fault(
+                "days",
+                format!("invalid day \"{text}\""),
+                format!("Valid days are {}.", DAYS.join(", ")),
+            ),
         }
     }
     let from = time(&mut section, "from", "\"22:00\"");

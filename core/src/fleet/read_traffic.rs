@@ -120,7 +120,9 @@ pub(super) fn traffic(mut section: Section<'_, '_>) -> TrafficSpec {
         refuse_session_pools: !matches!(session_pools, Some("wait" | "reconnect")),
         close_session_pools: session_pools == Some("reconnect"),
         max_lag_bytes: section.optional_size("max_lag_bytes", 1).unwrap_or(defaults.max_lag_bytes),
-        read_max_lag_bytes: section.optional_size("read_max_lag_bytes", 0).unwrap_or(defaults.read_max_lag_bytes),
+        read_max_lag_bytes: section
+            .optional_size("read_max_lag_bytes", 0)
+            .unwrap_or(defaults.read_max_lag_bytes),
         read_max_age_ms: section
             .optional_duration_or_none_ms("read_max_age", "5s")
             .unwrap_or(defaults.read_max_age_ms),

@@ -152,12 +152,18 @@ fn lookalike_in_line(text: &str, offset: usize) -> Option<(usize, (String, &'sta
             }
             (None, '#') => return None,
             (None, '\u{a0}' | '\u{202f}') => ("non-breaking space", "Replace it with an ordinary space."),
-            (None, _) if c.is_whitespace() && !c.is_ascii() => ("Unicode space", "Replace it with an ordinary space."),
+            (None, _) if c.is_whitespace() && !c.is_ascii() => {
+                ("Unicode space", "Replace it with an ordinary space.")
+            }
             // A byte order mark at the start of the file is valid.
-            (None, '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}') if start + at > 0 || c != '\u{feff}' => {
+            (None, '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}')
+                if start + at > 0 || c != '\u{feff}' =>
+            {
                 ("invisible character", "Remove it.")
             }
-            (None, '\u{2018}'..='\u{201f}' | '«' | '»') => ("typographic quotation mark", "Replace it with \"."),
+            (None, '\u{2018}'..='\u{201f}' | '«' | '»') => {
+                ("typographic quotation mark", "Replace it with \".")
+            }
             (None, _) => continue,
         };
         return Some((start + at, (format!("{name} (U+{:04X})", u32::from(c)), hint)));

@@ -179,7 +179,9 @@ impl<'r, 't> Section<'r, 't> {
             None => self.fault(
                 key,
                 format!("expected a duration{}, found {}", above_zero(least_ms), described(value)),
-                format!("Use a whole number with a unit (ms, s, m, min, h or d), such as {key} = \"{example}\"."),
+                format!(
+                    "Use a whole number with a unit (ms, s, m, min, h or d), such as {key} = \"{example}\"."
+                ),
             ),
         }
         None
@@ -189,9 +191,9 @@ impl<'r, 't> Section<'r, 't> {
     pub(super) fn optional_size(&mut self, key: &'static str, least: u64) -> Option<u64> {
         let value = self.find(key)?.get_ref();
         let parsed = match value {
-            DeValue::Integer(integer) => {
-                i128::from_str_radix(integer.as_str(), integer.radix()).ok().and_then(|n| u64::try_from(n).ok())
-            }
+            DeValue::Integer(integer) => i128::from_str_radix(integer.as_str(), integer.radix())
+                .ok()
+                .and_then(|n| u64::try_from(n).ok()),
             other => other.as_str().and_then(|text| parse_size(text).ok()),
         };
         let parsed = parsed.filter(|size| *size >= least);
@@ -384,7 +386,8 @@ impl<'r, 't> Section<'r, 't> {
 
 fn too_long(text: &str) -> Option<String> {
     let length = text.len();
-    (length > MAX_VALUE_BYTES).then(|| format!("the value has {length} bytes, but the maximum is {MAX_VALUE_BYTES}"))
+    (length > MAX_VALUE_BYTES)
+        .then(|| format!("the value has {length} bytes, but the maximum is {MAX_VALUE_BYTES}"))
 }
 
 fn article(noun: &str) -> &'static str {

@@ -104,7 +104,8 @@ pub fn discover(sources: &Sources) -> Result<ImportedCluster, Diagnostic> {
     if majors.iter().any(|major| *major != imported.major) {
         imported.notes.push("the members run different major versions of PostgreSQL".to_owned());
     }
-    imported.patroni_versions = sources.statuses.values().map(|status| status.patroni.version.clone()).collect();
+    imported.patroni_versions =
+        sources.statuses.values().map(|status| status.patroni.version.clone()).collect();
     imported.patroni_versions.retain(|version| !version.is_empty());
     imported.patroni_versions.sort();
     imported.patroni_versions.dedup();
@@ -121,7 +122,9 @@ fn scope(sources: &Sources) -> Result<String, Diagnostic> {
     match (of_file, of_rest) {
         (Some(file), Some(rest)) if file != rest => Err(Diagnostic::new(
             Code::ImportFailed,
-            format!("the configuration file belongs to cluster \"{file}\", but its REST API belongs to \"{rest}\""),
+            format!(
+                "the configuration file belongs to cluster \"{file}\", but its REST API belongs to \"{rest}\""
+            ),
         )
         .with_hint("Specify the right file or address.")),
         (file, rest) => file.or(rest).filter(|scope| !scope.is_empty()).ok_or_else(|| {
@@ -212,7 +215,9 @@ fn members(sources: &Sources, imported: &mut ImportedCluster) -> Result<(), Diag
             .iter()
             .filter(|tag| tag.starts_with("nofailover") || tag.starts_with("failover_priority=0"))
         {
-            imported.notes.push(format!("member {} is tagged {tag}, so Patroni never promotes it", member.name));
+            imported
+                .notes
+                .push(format!("member {} is tagged {tag}, so Patroni never promotes it", member.name));
         }
     }
     Ok(())

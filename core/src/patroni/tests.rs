@@ -144,7 +144,10 @@ fn lists_the_leader_first_and_adds_notes() {
     let imported = discover(&responses()).unwrap();
     let names: Vec<&str> = imported.members.iter().map(|member| member.name.as_str()).collect();
     assert_eq!(names, ["o1", "o2"]);
-    assert_eq!((imported.major, imported.hba.as_str(), imported.synchronous_mode.as_str()), (15, "file", "quorum"));
+    assert_eq!(
+        (imported.major, imported.hba.as_str(), imported.synchronous_mode.as_str()),
+        (15, "file", "quorum")
+    );
     assert_eq!(imported.members[0].config_file, "/etc/postgresql/15/main/postgresql.conf");
     assert!(!imported.members[0].assumed && imported.members[1].assumed);
     let notes = imported.notes.join("\n");
@@ -205,7 +208,12 @@ fn imported_names_are_valid_and_unique() {
     let mut imported = discover(&responses()).unwrap();
     imported.scope = "Ledger.EU".into();
     let long = "x".repeat(80);
-    for names in [["DB1.example.com", "db1-example_com"], ["15/main", "15/main"], ["☃", ""], [long.as_str(), long.as_str()]] {
+    for names in [
+        ["DB1.example.com", "db1-example_com"],
+        ["15/main", "15/main"],
+        ["☃", ""],
+        [long.as_str(), long.as_str()],
+    ] {
         for (member, name) in imported.members.iter_mut().zip(names) {
             member.name = name.to_owned();
         }

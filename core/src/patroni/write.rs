@@ -45,7 +45,8 @@ fn write(out: &mut String, imported: &ImportedCluster, source: &str) -> std::fmt
             Some((_, host)) => host.clone(),
             None => {
                 let name = if imported.without_patroni { &member.address } else { &member.name };
-                let host = unique(&valid_name(name, '.', MAX_LABEL_LENGTH), MAX_LABEL_LENGTH, &mut host_names);
+                let host =
+                    unique(&valid_name(name, '.', MAX_LABEL_LENGTH), MAX_LABEL_LENGTH, &mut host_names);
                 hosts.push((&member.address, host.clone()));
                 host
             }
@@ -54,8 +55,13 @@ fn write(out: &mut String, imported: &ImportedCluster, source: &str) -> std::fmt
         nodes.push((member, unique(&name, MAX_NODE_NAME_LENGTH, &mut node_names), host));
     }
     for (address, name) in hosts {
-        writeln!(out, "\n[[host]]\nname = {}   # assumed; must match the agent's certificate", quoted(&name))?;
-        let agent = pgleap_common::patroni::Address { tls: false, host: address.to_owned(), port: AGENT_PORT };
+        writeln!(
+            out,
+            "\n[[host]]\nname = {}   # assumed; must match the agent's certificate",
+            quoted(&name)
+        )?;
+        let agent =
+            pgleap_common::patroni::Address { tls: false, host: address.to_owned(), port: AGENT_PORT };
         writeln!(out, "agent = {}   # assumed; the address of the agent", quoted(&agent.host_port()))?;
     }
     let name = valid_name(&imported.scope, '_', MAX_LABEL_LENGTH);
@@ -64,15 +70,22 @@ fn write(out: &mut String, imported: &ImportedCluster, source: &str) -> std::fmt
         0 => writeln!(out, "# version = 15   # unknown, because no member is running")?,
         major => writeln!(out, "version = {major}")?,
     }
-    let example = format!("/usr/lib/postgresql/{}/bin", if imported.major == 0 { 15 } else { imported.major });
+    let example =
+        format!("/usr/lib/postgresql/{}/bin", if imported.major == 0 { 15 } else { imported.major });
     key(out, "bin_dir", &imported.bin_dir, &example, "")?;
     key(out, "superuser", &imported.superuser, "postgres", "")?;
     let passfile = "passfile = \"/var/lib/postgresql/.pgpass\"";
     if imported.replicator.is_empty() {
-        writeln!(out, "# replication = {{ user = \"ROLE\", {passfile} }}   # unknown; use a role with LOGIN and REPLICATION")?;
+        writeln!(
+            out,
+            "# replication = {{ user = \"ROLE\", {passfile} }}   # unknown; use a role with LOGIN and REPLICATION"
+        )?;
     } else {
         let user = quoted(&imported.replicator);
-        writeln!(out, "replication = {{ user = {user}, {passfile} }}   # the passfile must exist on the new hosts")?;
+        writeln!(
+            out,
+            "replication = {{ user = {user}, {passfile} }}   # the passfile must exist on the new hosts"
+        )?;
     }
     if !imported.without_patroni {
         writeln!(out, "\n[cluster.old.patroni]\nscope = {}", quoted(&imported.scope))?;
@@ -92,7 +105,8 @@ fn write(out: &mut String, imported: &ImportedCluster, source: &str) -> std::fmt
 
 /// A name that the fleet file accepts: lower-case letters and digits, with `-` and `separator` between them.
 fn valid_name(text: &str, separator: char, max_length: usize) -> String {
-    let valid = |c: char| if c.is_ascii_alphanumeric() || c == separator { c.to_ascii_lowercase() } else { '-' };
+    let valid =
+        |c: char| if c.is_ascii_alphanumeric() || c == separator { c.to_ascii_lowercase() } else { '-' };
     let name: String = text.chars().map(valid).take(max_length).collect();
     match name.trim_matches(['-', separator]) {
         "" => "unnamed".to_owned(),
@@ -123,8 +137,7 @@ fn node(out: &mut String, member: &ImportedMember, name: &str, host: &str) -> st
         0 => writeln!(out, "# port = 5432   # unknown")?,
         port => writeln!(out, "port = {port}")?,
     }
-    let assumed =
-        if member.assumed { "   # assumed from another node; verify it" } else { "" };
+    let assumed = if member.assumed { "   # assumed from another node; verify it" } else { "" };
     key(out, "socket_dir", &member.socket_dir, "/var/run/postgresql", assumed)?;
     key(out, "data_dir", &member.data_dir, "/var/lib/postgresql/15/main", assumed)?;
     if !member.config_file.is_empty() {

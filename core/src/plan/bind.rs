@@ -30,9 +30,14 @@ impl BindError {
     /// The error with its code and hint.
     pub fn diagnostic(&self) -> Diagnostic {
         let BindError { step, source_step, reason } = self;
-        Diagnostic::new(Code::StepOutputMissing, format!("step {step} needs the output of step {source_step}: {reason}"))
-            .with_hint("Install the same version of pgleap on all hosts, cancel the operation, and start it again.")
-            .with_hint("If the error recurs, report it as a bug.")
+        Diagnostic::new(
+            Code::StepOutputMissing,
+            format!("step {step} needs the output of step {source_step}: {reason}"),
+        )
+        .with_hint(
+            "Install the same version of pgleap on all hosts, cancel the operation, and start it again.",
+        )
+        .with_hint("If the error recurs, report it as a bug.")
     }
 }
 
@@ -114,8 +119,10 @@ impl Sources<'_> {
             match reported(wanted) {
                 Some(slot) if slot.lsn > 0 && slot.database == wanted.database => slots.push(slot.clone()),
                 _ => {
-                    let reason =
-                        format!("the output has no LSN for slot \"{}\" in database \"{}\"", wanted.slot, wanted.database);
+                    let reason = format!(
+                        "the output has no LSN for slot \"{}\" in database \"{}\"",
+                        wanted.slot, wanted.database
+                    );
                     return Err(self.error(&source, &reason));
                 }
             }

@@ -27,8 +27,11 @@ impl PlanError {
     /// The error with its code and hint.
     pub fn diagnostic(&self) -> Diagnostic {
         let PlanError { cluster, reason } = self;
-        Diagnostic::new(Code::NoPlan, format!("could not plan the upgrade of cluster \"{cluster}\": {reason}"))
-            .with_hint(format!("Run \"pgleap check {cluster}\" for details."))
+        Diagnostic::new(
+            Code::NoPlan,
+            format!("could not plan the upgrade of cluster \"{cluster}\": {reason}"),
+        )
+        .with_hint(format!("Run \"pgleap check {cluster}\" for details."))
     }
 }
 
@@ -82,10 +85,7 @@ fn draft<'a>(view: &View<'a>, operation: &'a str, tag: &'a str) -> Result<Draft<
     if let Some(unknown) =
         server.databases.iter().find(|db| db.allow_connections && !db.connect_error.is_empty())
     {
-        return Err(format!(
-            "could not inspect database \"{}\" ({})",
-            unknown.name, unknown.connect_error
-        ));
+        return Err(format!("could not inspect database \"{}\" ({})", unknown.name, unknown.connect_error));
     }
     let connectable: Vec<_> = server.databases.iter().filter(|db| db.allow_connections).collect();
     let slots = |prefix: String| -> Vec<DatabaseSlot> {

@@ -24,7 +24,7 @@ pub use bind::{BindError, bind, for_finish};
 pub use build::{PlanError, build};
 pub use present::present;
 pub use redirect::redirect;
-pub use survival::{Seen, Survival, survival};
+pub use survival::{NodeReport, Survival, survival};
 pub use traffic::by_host;
 pub use traffic::{OnHost, Side, TrafficTopology, catalogs};
 pub use types::{Finish, Phase, Plan, PlannedStep};

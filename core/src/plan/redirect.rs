@@ -169,8 +169,7 @@ fn renamed(text: &str, from: &str, to: &str) -> String {
         let open = |c: Option<char>| c.is_none_or(|c| !within(c));
         // "node-1's" ends at the apostrophe. A full stop counts as part of the name, because no text has one
         // right after a name.
-        let word =
-            open(before.chars().next_back().or(out.chars().next_back())) && open(after.chars().next());
+        let word = open(before.chars().next_back().or(out.chars().next_back())) && open(after.chars().next());
         out.push_str(before);
         out.push_str(if word { to } else { from });
         rest = after;

@@ -2,17 +2,17 @@
 //! the current primary has every slot that the new cluster replicates from, and lacks nothing that the new
 //! cluster has applied. An unknown fact never counts as favorable.
 
-use pgleap_proto::{Code, Diagnostic, Lsn};
 use pgleap_proto::node::Node;
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::traffic::{ObserveReply, SlotState};
+use pgleap_proto::{Code, Diagnostic, Lsn};
 
 use super::traffic::{OnHost, Side, TrafficTopology};
 use super::types::{Phase, Plan};
 
 /// The state of a node, as its agent reported it a moment ago.
 #[derive(Debug, Clone)]
-pub struct Seen<'a> {
+pub struct NodeReport<'a> {
     /// The cluster that the node belongs to.
     pub side: Side,
     /// The node.
@@ -51,7 +51,7 @@ impl Plan {
 
 /// Evaluates the agents' reports. `timeline` is the last known timeline of the plan's old primary; 0 if it is
 /// unknown.
-pub fn survival(plan: &Plan, timeline: u32, observed: &[Seen<'_>]) -> Survival {
+pub fn survival(plan: &Plan, timeline: u32, observed: &[NodeReport<'_>]) -> Survival {
     let Some(topology) = plan.traffic_topology().filter(|_| plan.may_survive()) else {
         let error = Diagnostic::unspecified("the logical replication slots did not survive the failover")
             .with_detail("The standbys have no copies of the slots that the new cluster replicates from.");
@@ -71,9 +71,14 @@ fn slot_unusable<T>(message: String) -> Result<T, Survival> {
     Err(Survival::Lost(Diagnostic::new(Code::FailoverSlotMissing, message)))
 }
 
-fn evaluate(topology: &TrafficTopology, timeline: u32, observed: &[Seen<'_>]) -> Result<Survival, Survival> {
-    let is_primary = |observed: &&Seen<'_>| observed.reply.running && !observed.reply.in_recovery;
-    let primaries: Vec<&Seen<'_>> = observed.iter().filter(|observed| observed.side == Side::Old).filter(is_primary).collect();
+fn evaluate(
+    topology: &TrafficTopology,
+    timeline: u32,
+    observed: &[NodeReport<'_>],
+) -> Result<Survival, Survival> {
+    let is_primary = |observed: &&NodeReport<'_>| observed.reply.running && !observed.reply.in_recovery;
+    let primaries: Vec<&NodeReport<'_>> =
+        observed.iter().filter(|observed| observed.side == Side::Old).filter(is_primary).collect();
     let primary = match primaries[..] {
         [primary] => primary,
         [] => return unverified("the old cluster has no reachable primary"),
@@ -86,7 +91,10 @@ fn evaluate(topology: &TrafficTopology, timeline: u32, observed: &[Seen<'_>]) ->
     // them, so its WAL is still the same.
     let own = name == *former && slots.iter().all(|slot| !slot.synced);
     if let Some(slot) = slots.iter().find(|slot| !own && !slot.failover) {
-        return slot_unusable(format!("slot \"{}\" on {name} was created without the failover option", slot.slot));
+        return slot_unusable(format!(
+            "slot \"{}\" on {name} was created without the failover option",
+            slot.slot
+        ));
     }
     let shared_wal = if own { SharedWal::All } else { shared_wal(former, primary, timeline)? };
     let mut evidence = vec![format!("{name} has every slot")];
@@ -95,22 +103,32 @@ fn evaluate(topology: &TrafficTopology, timeline: u32, observed: &[Seen<'_>]) ->
 }
 
 /// Returns the primary's forward slots, if it has all of them and they are usable.
-fn slots<'s>(topology: &TrafficTopology, primary: &Seen<'s>) -> Result<Vec<&'s SlotState>, Survival> {
+fn slots<'s>(topology: &TrafficTopology, primary: &NodeReport<'s>) -> Result<Vec<&'s SlotState>, Survival> {
     let name = &primary.at.what.name;
     let mut slots = Vec::new();
     for database in &topology.cluster.databases {
         let wanted = &database.forward_slot;
         let Some(slot) = primary.reply.slots.iter().find(|slot| slot.slot == *wanted) else {
-            let error = Diagnostic::new(Code::FailoverSlotMissing, format!("{name} has no copy of slot \"{wanted}\""))
-                .with_detail(format!("Database \"{}\" of the new cluster replicates from this slot.", database.database))
-                .with_hint("Check that sync_replication_slots is on.");
+            let error = Diagnostic::new(
+                Code::FailoverSlotMissing,
+                format!("{name} has no copy of slot \"{wanted}\""),
+            )
+            .with_detail(format!(
+                "Database \"{}\" of the new cluster replicates from this slot.",
+                database.database
+            ))
+            .with_hint("Check that sync_replication_slots is on.");
             return Err(Survival::Lost(error));
         };
         if slot.temporary {
-            return slot_unusable(format!("slot \"{wanted}\" was not fully synchronized when {name} was promoted"));
+            return slot_unusable(format!(
+                "slot \"{wanted}\" was not fully synchronized when {name} was promoted"
+            ));
         }
         if slot.lost {
-            return slot_unusable(format!("slot \"{wanted}\" on {name} is invalidated or has lost required WAL"));
+            return slot_unusable(format!(
+                "slot \"{wanted}\" on {name} is invalidated or has lost required WAL"
+            ));
         }
         slots.push(slot);
     }
@@ -127,11 +145,14 @@ enum SharedWal {
 
 /// How much of the former primary's WAL `primary` has. Once the former primary is a standby, it can send the
 /// subscriptions nothing more, because they connect only to a primary.
-fn shared_wal(former: &str, primary: &Seen<'_>, timeline: u32) -> Result<SharedWal, Survival> {
+fn shared_wal(former: &str, primary: &NodeReport<'_>, timeline: u32) -> Result<SharedWal, Survival> {
     let name = &primary.at.what.name;
     if timeline == 0 {
-        let error = Diagnostic::new(Code::PlanWithoutFailover, format!("cannot determine how much WAL {name} has received"))
-            .with_detail(format!("The plan does not record the timeline of {former}."));
+        let error = Diagnostic::new(
+            Code::PlanWithoutFailover,
+            format!("cannot determine how much WAL {name} has received"),
+        )
+        .with_detail(format!("The plan does not record the timeline of {former}."));
         return Err(Survival::Lost(error));
     }
     // There may have been two failovers since. A primary that was never on that timeline has no record of it.
@@ -139,7 +160,8 @@ fn shared_wal(former: &str, primary: &Seen<'_>, timeline: u32) -> Result<SharedW
     match fork {
         Some(fork) => Ok(SharedWal::Fork(Lsn(fork.lsn))),
         None => {
-            let message = format!("cannot determine where {name} forked from timeline {timeline} of {former}");
+            let message =
+                format!("cannot determine where {name} forked from timeline {timeline} of {former}");
             let detail = format!("The history of its timeline {} has no such entry.", primary.reply.timeline);
             Err(Survival::Unclear(Diagnostic::new(Code::FailoverUnverified, message).with_detail(detail)))
         }
@@ -151,10 +173,13 @@ fn applied(
     topology: &TrafficTopology,
     shared_wal: &SharedWal,
     primary: &str,
-    observed: &[Seen<'_>],
+    observed: &[NodeReport<'_>],
 ) -> Result<Vec<String>, Survival> {
-    let new = observed.iter().find(|observed| observed.side == Side::New && observed.at.what.name == topology.new.what.name);
-    let Some(new) = new.map(|observed| observed.reply).filter(|reply| reply.running && !reply.in_recovery) else {
+    let new = observed
+        .iter()
+        .find(|observed| observed.side == Side::New && observed.at.what.name == topology.new.what.name);
+    let Some(new) = new.map(|observed| observed.reply).filter(|reply| reply.running && !reply.in_recovery)
+    else {
         return unverified("could not query the primary of the new cluster for its applied LSNs");
     };
     let mut lines = Vec::new();
@@ -162,7 +187,9 @@ fn applied(
         let name = &database.database;
         let Some(origin) = new.origins.iter().find(|origin| origin.database == *name).map(|at| Lsn(at.lsn))
         else {
-            return unverified(format!("the applied LSN of database \"{name}\" on the new cluster is unknown"));
+            return unverified(format!(
+                "the applied LSN of database \"{name}\" on the new cluster is unknown"
+            ));
         };
         let receiving = new.receiving.contains(name);
         lines.push(match shared_wal {

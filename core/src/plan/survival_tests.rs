@@ -3,7 +3,7 @@
 use pgleap_proto::traffic::{Fork, SlotAt};
 
 use super::*;
-use crate::plan::tests::a_move_of_17;
+use crate::plan::tests::move_plan_on_17;
 
 const FORK: u64 = 0x5000;
 
@@ -16,7 +16,7 @@ struct World {
 
 impl World {
     fn new() -> World {
-        let plan = a_move_of_17();
+        let plan = move_plan_on_17();
         let topology = plan.traffic_topology().unwrap();
         let replies =
             topology.nodes.iter().map(|(side, at)| reply(*side, &at.what.name, &topology)).collect();
@@ -36,7 +36,8 @@ impl World {
 
     fn evaluate(&self, timeline: u32) -> Survival {
         let nodes = self.topology.nodes.iter().zip(&self.replies);
-        let observed: Vec<Seen<'_>> = nodes.map(|((side, at), reply)| Seen { side: *side, at, reply }).collect();
+        let observed: Vec<NodeReport<'_>> =
+            nodes.map(|((side, at), reply)| NodeReport { side: *side, at, reply }).collect();
         survival(&self.plan, timeline, &observed)
     }
 
@@ -151,7 +152,8 @@ fn unclear_while_facts_are_unknown() {
     world.assert_unclear(Code::FailoverUnverified, "could not query");
     let mut world = World::new();
     world.of("new-0").origins.pop();
-    world.assert_unclear(Code::FailoverUnverified, &world.topology.cluster.databases.last().unwrap().database);
+    world
+        .assert_unclear(Code::FailoverUnverified, &world.topology.cluster.databases.last().unwrap().database);
     let mut world = World::new();
     let database = world.topology.cluster.databases[0].database.clone();
     world.of("new-0").receiving.push(database);

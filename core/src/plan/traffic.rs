@@ -64,7 +64,7 @@ pub fn catalogs(action: &mut Action) -> Option<&mut Node> {
 
 impl Plan {
     /// Whether DDL is replicated from the publisher to the subscriber.
-    pub fn carries_ddl(&self) -> bool {
+    pub fn replicates_ddl(&self) -> bool {
         self.steps.iter().any(|step| {
             matches!(&step.action.kind, Some(Kind::CreateMarker(create)) if create.ddl() == DdlPolicy::Carry)
         })
@@ -72,7 +72,7 @@ impl Plan {
 
     /// Whether agents record the schema at the conversion. The first release did not; its plans have no
     /// DDL policy.
-    pub fn records_definitions(&self) -> bool {
+    pub fn records_schema(&self) -> bool {
         self.steps.iter().any(|step| {
             matches!(&step.action.kind, Some(Kind::CreateMarker(create)) if create.ddl() != DdlPolicy::Unspecified)
         })

@@ -138,7 +138,7 @@ pub enum Phase {
 impl Phase {
     /// The checks that run again before the phase starts, because hours may have passed. Their results must not
     /// depend on what the operation has created. `seed` directly follows the full check.
-    pub fn checked_again(self) -> &'static [&'static str] {
+    pub fn repeated_checks(self) -> &'static [&'static str] {
         match self {
             // The last moment at which a fix on the old cluster reaches the seed through physical replication.
             Phase::Convert => &[

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 
 use jiff::Timestamp;
-use pgleap_proto::{Code, Diagnostic};
 use pgleap_common::units::count;
+use pgleap_proto::{Code, Diagnostic};
 
 use super::State;
 use super::operation::{Operation, Status};
@@ -249,7 +249,7 @@ fn wave_wait(rollout: &str, why: &WaveWait) -> Diagnostic {
                  continue regardless."
             ))
         }
-        WaveWait::UnderWay(number) => {
+        WaveWait::InProgress(number) => {
             wait(format!("{} not yet ready for switchover", count(*number, "operation is", "operations are")))
         }
         WaveWait::Soaks(until) => wait(format!("its soak time ends at {until:.0}")),

@@ -188,7 +188,11 @@ impl State {
                     (None, [only]) => Note::new("start", &only.cluster, &only.id, "queued"),
                     (rollout, _) => {
                         let id = rollout.as_ref().map(|rollout| rollout.id.as_str()).unwrap_or_default();
-                        let several = format!("{}: {}", pgleap_common::units::count(clusters.len(), "cluster", "clusters"), clusters.join(" "));
+                        let several = format!(
+                            "{}: {}",
+                            pgleap_common::units::count(clusters.len(), "cluster", "clusters"),
+                            clusters.join(" ")
+                        );
                         Note::new("start", "", id, several)
                     }
                 })

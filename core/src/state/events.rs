@@ -26,19 +26,19 @@ pub struct Event {
     pub step: String,
     /// "started", "done", "failed", ...
     pub kind: String,
-        /// The whole text.
-        pub message: String,
-        /// The error that the text reports. None: there is none, or an earlier release recorded the event.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        pub diagnostic: Option<Box<Diagnostic>>,
-    }
+    /// The whole text.
+    pub message: String,
+    /// The error that the text reports. None: there is none, or an earlier release recorded the event.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub diagnostic: Option<Box<Diagnostic>>,
+}
 
-    impl Event {
-        /// The error that the event reports, if it was recorded with one.
-        pub fn diagnostic(&self) -> Option<Diagnostic> {
-            self.diagnostic.as_deref().cloned()
-        }
+impl Event {
+    /// The error that the event reports, if it was recorded with one.
+    pub fn diagnostic(&self) -> Option<Diagnostic> {
+        self.diagnostic.as_deref().cloned()
     }
+}
 
 /// The newest events, oldest first. Every change copies the operation, because readers may still hold the old
 /// one. Sharing the events with `Arc` keeps that copy cheap.

@@ -135,7 +135,7 @@ fn each_mismatch_is_reported_with_evidence_and_the_next_command() {
         let stop = world.stop().unwrap().clone();
         assert!(stop.reason.is(code) && stop.reason.text().contains("\"h\""), "{}", stop.reason);
         let hint = stop.reason.diagnostic().hint;
-assert!(hint.contains("pgleap retry c-1") && hint.contains("pgleap cancel c-1"), "{hint}");
+        assert!(hint.contains("pgleap retry c-1") && hint.contains("pgleap cancel c-1"), "{hint}");
         assert_eq!(stop.evidence[0], "expected: journal j, start 1, record 3");
         assert!(stop.evidence[1].starts_with("found: journal"), "{:?}", stop.evidence);
         assert_eq!(world.operation().events.iter().last().unwrap().kind, kind);
@@ -252,7 +252,11 @@ fn mismatch_stops_in_every_state_and_retry_resumes() {
             }
             _ => assert!(stop.reason.is(Code::JournalRolledBack), "{}", stop.reason),
         }
-        assert_eq!(stop.reason.text().contains("pgleap cancel"), matches!(name, "running" | "waiting"), "{name}");
+        assert_eq!(
+            stop.reason.text().contains("pgleap cancel"),
+            matches!(name, "running" | "waiting"),
+            "{name}"
+        );
         assert!(runnable(world.operation()).is_empty(), "{name}");
         world.retry();
         world.rest();

@@ -25,7 +25,7 @@ use proptest::prelude::*;
 use super::samples::{done, end_step, envelope, failed, movable, plan, plan_of_masks, start_step, step};
 use super::*;
 use crate::plan::Finish;
-use checks::{check_attempts, check_audit, check_exclusive, check_write_owner, check_start};
+use checks::{check_attempts, check_audit, check_exclusive, check_start, check_write_owner};
 use play::{Gate, can_be_cancelled, end_switchover, position, run_to_rest, started};
 use tries::{Kind, Try, any_kind, any_try, command, traffic};
 

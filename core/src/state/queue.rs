@@ -246,10 +246,11 @@ impl State {
         let held = rollout.hold.is_some();
         let soaks = matches!(front.wait, Some(super::rollout::WaveWait::Soaks(_)));
         if !held && failed.is_empty() && !soaks {
-            let why = Diagnostic::new(Code::NothingOnHold, "it is not on hold").with_detail(match front.wait {
-                Some(_) => "It is waiting only for operations that are not yet ready for switchover.",
-                None => "Its last wave has started.",
-            });
+            let why =
+                Diagnostic::new(Code::NothingOnHold, "it is not on hold").with_detail(match front.wait {
+                    Some(_) => "It is waiting only for operations that are not yet ready for switchover.",
+                    None => "Its last wave has started.",
+                });
             return Err(rollout_rejected(name, why));
         }
         if let Some(rollout) = self.rollouts.get_mut(name).map(Arc::make_mut) {

@@ -44,7 +44,10 @@ pub(super) fn redirected(
     (timeline, reason, evidence): (u32, &str, &[String]),
 ) -> Result<Reply, Rejection> {
     if operation.traffic.writer != Side::Old {
-        return Err(wrong_state(operation, "the new cluster accepts writes, so nothing replicates from the old one"));
+        return Err(wrong_state(
+            operation,
+            "the new cluster accepts writes, so nothing replicates from the old one",
+        ));
     }
     let same =
         |(a, b): (&PlannedStep, &PlannedStep)| (&a.id, a.phase, &a.after) == (&b.id, b.phase, &b.after);
@@ -54,7 +57,9 @@ pub(super) fn redirected(
         && known.steps.len() == plan.steps.len()
         && known.steps.iter().zip(&plan.steps).all(same);
     if !is_same {
-        return Err(Rejection::BadPlan("it differs from the operation's plan in more than the old primary".into()));
+        return Err(Rejection::BadPlan(
+            "it differs from the operation's plan in more than the old primary".into(),
+        ));
     }
     let state = |step: &PlannedStep| operation.steps.get(&step.id).map(|record| &record.state);
     if let Some(step) = known.steps.iter().find(|step| matches!(state(step), Some(StepState::Started(_)))) {

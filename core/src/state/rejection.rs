@@ -138,10 +138,10 @@ impl Rejection {
             Rejection::Illegal { operation, status, why } => {
                 why.clone().context(format!("operation \"{operation}\" is {status}"))
             }
-            Rejection::StaleAttempt { step, attempt } => {
-                Diagnostic::unspecified(format!("attempt {attempt} of step \"{step}\" is not the current one"))
-                    .with_detail("Its result is ignored.")
-            }
+            Rejection::StaleAttempt { step, attempt } => Diagnostic::unspecified(format!(
+                "attempt {attempt} of step \"{step}\" is not the current one"
+            ))
+            .with_detail("Its result is ignored."),
             Rejection::RequestReused(id) => {
                 Diagnostic::unspecified(format!("request id \"{id}\" was already used for another request"))
                     .with_hint("Use a new request id.")

@@ -58,7 +58,7 @@ pub enum WaveWait {
     /// These operations did not become ready for switchover and do not continue automatically.
     Failed(Vec<String>),
     /// This many operations are not yet ready for switchover.
-    UnderWay(usize),
+    InProgress(usize),
     /// All operations are ready for switchover, and the soak time ends at this time.
     Soaks(Timestamp),
 }
@@ -67,7 +67,7 @@ pub enum WaveWait {
 enum Standing {
     Passed(Option<Timestamp>),
     Failed,
-    UnderWay,
+    InProgress,
 }
 
 impl Rollout {
@@ -96,14 +96,14 @@ impl Rollout {
             match self.standing(id, operations.get(id).map(AsRef::as_ref)) {
                 Standing::Passed(since) => latest = latest.max(since),
                 Standing::Failed => failed.push(id.clone()),
-                Standing::UnderWay => in_progress += 1,
+                Standing::InProgress => in_progress += 1,
             }
         }
         if !failed.is_empty() {
             return Some(WaveWait::Failed(failed));
         }
         if in_progress > 0 {
-            return Some(WaveWait::UnderWay(in_progress));
+            return Some(WaveWait::InProgress(in_progress));
         }
         let soaked = latest?.checked_add(Duration::from_millis(wave.soak_ms)).ok()?;
         (n >= self.soaked && soaked > at).then_some(WaveWait::Soaks(soaked))
@@ -117,7 +117,7 @@ impl Rollout {
         match (&operation.status, operation.place.gate_since) {
             (Status::Stopped(_) | Status::Cancelling | Status::Cancelled, _) => Standing::Failed,
             (Status::Finished, since) => Standing::Passed(since),
-            (Status::Queued, _) | (_, None) => Standing::UnderWay,
+            (Status::Queued, _) | (_, None) => Standing::InProgress,
             (_, since) => Standing::Passed(since),
         }
     }

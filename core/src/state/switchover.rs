@@ -63,7 +63,10 @@ pub(super) fn begin(
     {
         let why = Diagnostic::new(
             Code::PrimaryHostAbandoned,
-            format!("cannot switch over because host \"{}\" of node \"{}\" was abandoned", at.host, at.what.name),
+            format!(
+                "cannot switch over because host \"{}\" of node \"{}\" was abandoned",
+                at.host, at.what.name
+            ),
         )
         .with_detail("After \"pgleap abandon\", traffic cannot move between the two clusters.")
         .with_hint(match operation.traffic.writer {
@@ -259,9 +262,11 @@ pub(super) fn abort(operation: &mut Operation, entry: EntryContext<'_>) -> Resul
             return Err(rejected(operation, why));
         }
         Stage::Decided => {
-            let why =
-                Diagnostic::new(Code::WrongOperationState, "the switchover is decided and is being completed")
-                    .with_hint("Run \"pgleap reverse\" to roll back.");
+            let why = Diagnostic::new(
+                Code::WrongOperationState,
+                "the switchover is decided and is being completed",
+            )
+            .with_hint("Run \"pgleap reverse\" to roll back.");
             return Err(rejected(operation, why));
         }
     }
@@ -299,7 +304,10 @@ pub(super) fn finish(
     decommission: bool,
 ) -> Result<Reply, Rejection> {
     if operation.plan.traffic_topology().is_none() {
-        return Err(wrong_state(operation, "its plan was created by an older pgleap that did not support finish"));
+        return Err(wrong_state(
+            operation,
+            "its plan was created by an older pgleap that did not support finish",
+        ));
     }
     if operation.traffic.switchover.as_ref().is_some_and(|switchover| switchover.served) {
         end(operation, entry, Some((None, &[])));
@@ -308,7 +316,8 @@ pub(super) fn finish(
     let writer = operation.traffic.writer;
     enter(operation, entry, Status::Finishing);
     let other = writer.other();
-    let message = format!("the {writer} cluster remains; switching to the {other} cluster is no longer possible");
+    let message =
+        format!("the {writer} cluster remains; switching to the {other} cluster is no longer possible");
     note(operation, entry, "", "finishing", &message);
     Ok(Reply::Operation { id: operation.id.clone() })
 }
@@ -393,7 +402,11 @@ pub(super) fn current(
 
 /// Rejects a command for `operation`.
 pub(super) fn rejected(operation: &Operation, why: Diagnostic) -> Rejection {
-    Rejection::Illegal { operation: operation.id.clone(), status: operation.status_name(), why: Box::new(why) }
+    Rejection::Illegal {
+        operation: operation.id.clone(),
+        status: operation.status_name(),
+        why: Box::new(why),
+    }
 }
 
 /// Rejects a command that the operation's state does not allow.

@@ -34,7 +34,10 @@ pub(super) fn take_back(
         None => "the plan does not support switchover",
     };
     if !why.is_empty() {
-        return Err(wrong_state(operation, &format!("cannot revert the switchover to the {to} cluster: {why}")));
+        return Err(wrong_state(
+            operation,
+            &format!("cannot revert the switchover to the {to} cluster: {why}"),
+        ));
     }
     let host = topology.map(|topology| topology.leader(to).host.clone()).unwrap_or_default();
     let reason = Diagnostic::new(

@@ -290,34 +290,34 @@ pub(super) fn note(
     kind: &str,
     message: &str,
 ) {
-        operation.events.push(event(entry, step, kind, message.to_owned()));
-    }
+    operation.events.push(event(entry, step, kind, message.to_owned()));
+}
 
-    /// Records an event that reports an error. The evidence follows on further lines.
-    pub(super) fn note_error(
-        operation: &mut Operation,
-        entry: EntryContext<'_>,
-        step: &str,
-        kind: &str,
-        reason: &Reason,
-        evidence: &[String],
-    ) {
-        let (text, diagnostic) = reason.clone().into_parts();
-        let message = [&[text], evidence].concat().join("\n");
-        operation.events.push(Event { diagnostic, ..event(entry, step, kind, message) });
-    }
+/// Records an event that reports an error. The evidence follows on further lines.
+pub(super) fn note_error(
+    operation: &mut Operation,
+    entry: EntryContext<'_>,
+    step: &str,
+    kind: &str,
+    reason: &Reason,
+    evidence: &[String],
+) {
+    let (text, diagnostic) = reason.clone().into_parts();
+    let message = [&[text], evidence].concat().join("\n");
+    operation.events.push(Event { diagnostic, ..event(entry, step, kind, message) });
+}
 
-    fn event(entry: EntryContext<'_>, step: &str, kind: &str, message: String) -> Event {
-        Event {
-            index: entry.position.index,
-            at: entry.at,
-            by: entry.by.to_owned(),
-            step: step.to_owned(),
-            kind: kind.to_owned(),
-            message,
-            diagnostic: None,
-        }
+fn event(entry: EntryContext<'_>, step: &str, kind: &str, message: String) -> Event {
+    Event {
+        index: entry.position.index,
+        at: entry.at,
+        by: entry.by.to_owned(),
+        step: step.to_owned(),
+        kind: kind.to_owned(),
+        message,
+        diagnostic: None,
     }
+}
 
 fn record<'o>(operation: &'o mut Operation, step: &str) -> Result<&'o mut StepRecord, Rejection> {
     let unknown = || Rejection::UnknownStep { operation: operation.id.clone(), step: step.to_owned() };

@@ -77,7 +77,7 @@ async fn large() -> Result<()> {
         primary.execute(name, &each(create, "true")).await?;
         primary.execute(name, &each(insert, "i % 10 > 0")).await?;
     }
-    scenario.fleet.follow_cures(&[]).await?;
+    scenario.fleet.apply_fix_sql(&[]).await?;
     scenario.start().await?;
     scenario.fleet.wait_done(LIMIT).await?;
     say("Switching over and back under load. 10% of the tables get a row before each switchover.")?;
@@ -263,7 +263,11 @@ fn light(first_worker: i32) -> ledger::Options {
 }
 
 /// `between` has databases, and a statement that runs in each before every switchover.
-async fn switch_with_pgleap(scenario: &mut Scenario, times: u32, between: &[(String, String)]) -> Result<Switchovers> {
+async fn switch_with_pgleap(
+    scenario: &mut Scenario,
+    times: u32,
+    between: &[(String, String)],
+) -> Result<Switchovers> {
     scenario.load(light(100)).await?;
     let (mut windows, mut parts) = (Vec::new(), Vec::<(String, Vec<f64>)>::new());
     for writer in [Side::Old, Side::New].into_iter().cycle().take(times as usize) {
@@ -337,8 +341,15 @@ fn by_hand_switchover(scenario: &Scenario) -> Result<ByHand<'_>> {
 }
 
 fn stalls(rows: &[(&str, &Switchovers)]) -> Table {
-    let header =
-        ["downtime per switchover, ms", "samples", "p50", "p99", "max", "transactions/s", "transactions failed"];
+    let header = [
+        "downtime per switchover, ms",
+        "samples",
+        "p50",
+        "p99",
+        "max",
+        "transactions/s",
+        "transactions failed",
+    ];
     let mut table = table(&header);
     for (name, moved) in rows {
         let stalls = &moved.stalls;

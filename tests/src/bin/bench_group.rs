@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use pgleap_tests::swarm::bench::{Options, measure};
-use pgleap_tests::swarm::figures::{Spread, BenchReport};
+use pgleap_tests::swarm::figures::{BenchReport, Spread};
 use pgleap_tests::swarm::{Arena, disk, files, report};
 
 #[tokio::main]
@@ -64,7 +64,10 @@ fn options() -> Result<Options> {
     if let Ok(sizes) = std::env::var("PGLEAP_GROUP_AGENTS") {
         let sizes = sizes.split(',').map(|size| size.trim().parse()).collect::<Result<Vec<usize>, _>>();
         options.sizes = sizes.context("PGLEAP_GROUP_AGENTS")?;
-        ensure!(options.sizes.iter().all(|size| *size >= 10), "PGLEAP_GROUP_AGENTS: at least 10 agents are required");
+        ensure!(
+            options.sizes.iter().all(|size| *size >= 10),
+            "PGLEAP_GROUP_AGENTS: at least 10 agents are required"
+        );
     }
     if let Some(ms) = number("PGLEAP_GROUP_STEP_MS")? {
         options.work = Duration::from_millis(ms);

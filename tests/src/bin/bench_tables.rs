@@ -47,7 +47,7 @@ async fn bench() -> Result<()> {
         let name = format!("apps{number}");
         all.push(Applications::create(fleet.old.primary(), &name, tables / databases).await?);
     }
-    fleet.follow_cures(&[]).await?;
+    fleet.apply_fix_sql(&[]).await?;
 
     for (what, command) in [("check", "check"), ("plan", "plan")] {
         let began = Instant::now();

@@ -119,7 +119,10 @@ async fn demo() -> Result<bool> {
     show(&scenario, &["status", &name]).await?;
     let status = scenario.fleet.status(&name).await?.context("no operation in `pgleap status`")?;
     if status.steps_done != status.steps_total {
-        bail!("the operation has not completed all steps: {}", pgleap_tests::harness::pgleap::describe(&status));
+        bail!(
+            "the operation has not completed all steps: {}",
+            pgleap_tests::harness::pgleap::describe(&status)
+        );
     }
 
     scenario.fleet.revive_member(killed).await?;
@@ -309,7 +312,10 @@ fn print(report: &Report) -> Result<()> {
     row("rows written", report.rows_written.to_string());
     row("longest time without a commit", format!("{:.0} ms", report.longest_gap_ms));
     let stalls: Vec<String> = report.stalls_ms.iter().map(|ms| format!("{ms:.0}")).collect();
-    row("longest time without a commit: switchover, rollback, switchover", format!("{} ms", stalls.join(", ")));
+    row(
+        "longest time without a commit: switchover, rollback, switchover",
+        format!("{} ms", stalls.join(", ")),
+    );
     row("client connections lost or refused", report.reconnections.to_string());
     row("reads served, failed", format!("{}, {}", report.reads_answered, report.reads_failed));
     row("maximum read staleness", format!("{:.0} ms", report.oldest_read_ms));

@@ -11,7 +11,7 @@ use anyhow::Result;
 use clap::Parser;
 use pgleap_tests::harness::connect;
 use pgleap_tests::harness::supervise::Supervisor;
-use pgleap_tests::playground::{self, PlaygroundLock, Args};
+use pgleap_tests::playground::{self, Args, PlaygroundLock};
 use pgleap_tests::scenario::Scenario;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_postgres::SimpleQueryMessage;

@@ -144,7 +144,7 @@ impl Backup {
 
     /// Gives the new cluster an archive of its own: writes it into the configuration of the new Patroni
     /// members. Returns the archive's directory.
-    pub fn give_the_new_cluster_its_own(fleet: &Fleet) -> Result<PathBuf> {
+    pub fn configure_new_archive(fleet: &Fleet) -> Result<PathBuf> {
         let archive = fleet.base.make_dir("archive18")?;
         let patroni = fleet.new_patroni.as_ref().context("Patroni does not manage the new cluster")?;
         let mode = "        archive_mode: 'on'\n";

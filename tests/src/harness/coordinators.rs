@@ -94,7 +94,7 @@ impl Fleet {
 
     /// Runs `pgleap web` with a holder's certificate, and returns the link with the address of this member.
     pub async fn web_link(&self, holder: &str, member: u64) -> Result<String> {
-        let ran = self.run_verb(self.holder(holder, &["web"]), &["web"], MEMBER_TIMEOUT).await?;
+        let ran = self.run_command(self.holder(holder, &["web"]), &["web"], MEMBER_TIMEOUT).await?;
         let (_, path) = ran.stdout.trim().rsplit_once('/').with_context(|| ran.text())?;
         Ok(format!("https://{}/{path}", self.web_address(member)))
     }

@@ -45,7 +45,7 @@ impl Etcd {
 
     /// Returns the keys with this prefix that have no lease. Keys with a lease, such as those of members and
     /// leaders, expire when they are not renewed.
-    pub async fn lasting_keys(&self, prefix: &str) -> Result<Vec<String>> {
+    pub async fn persistent_keys(&self, prefix: &str) -> Result<Vec<String>> {
         let rest = Rest::new(self.address().parse()?, &Access::default())?;
         // The range ends before the prefix whose last byte is one higher. No prefix used here ends with
         // byte 255.

@@ -89,11 +89,11 @@ impl Fleet {
 
     /// Runs a command to completion, whatever its exit code.
     pub async fn pgleap(&self, arguments: &[&str]) -> Result<Ran> {
-        self.run_verb(self.operator(arguments), arguments, Duration::from_secs(600)).await
+        self.run_command(self.operator(arguments), arguments, Duration::from_secs(600)).await
     }
 
     /// Runs a prepared `pgleap` command.
-    pub async fn run_verb(
+    pub async fn run_command(
         &self,
         command: std::process::Command,
         arguments: &[&str],
@@ -136,7 +136,7 @@ impl Fleet {
     /// Runs `status --json` for a cluster or an operation, and returns the latest operation, if any.
     pub async fn status(&self, name: &str) -> Result<Option<OperationStatus>> {
         let arguments = ["status", name, "--json"];
-        let ran = self.run_verb(self.operator(&arguments), &arguments, STATUS_TIMEOUT).await?;
+        let ran = self.run_command(self.operator(&arguments), &arguments, STATUS_TIMEOUT).await?;
         if ran.code == 1 {
             return Ok(None);
         }
@@ -205,7 +205,9 @@ impl Fleet {
 
     /// Waits until the operation has stopped.
     pub async fn wait_stopped(&self, what: &str, limit: Duration) -> Result<OperationStatus> {
-        let stopped = self.wait_every(SLOW_POLL_INTERVAL, what, limit, |status| status.is(OperationState::Stopped)).await?;
+        let stopped = self
+            .wait_every(SLOW_POLL_INTERVAL, what, limit, |status| status.is(OperationState::Stopped))
+            .await?;
         ensure!(!stopped.code.is_empty(), "a stop without a code: {}", stopped.reason);
         Ok(stopped)
     }
@@ -242,7 +244,7 @@ impl Fleet {
 
     /// Runs the statements that `check --fix-sql` prints for tables without a key. `more` are arguments of
     /// psql.
-    pub async fn follow_cures(&self, more: &[&str]) -> Result<()> {
+    pub async fn apply_fix_sql(&self, more: &[&str]) -> Result<()> {
         let fixes = self.pgleap(&["check", &self.name, "--quick", "--fix-sql"]).await?;
         let file = self.base.join("fixes.sql");
         self.base.user.write(&file, &fixes.stdout, 0o600)?;

@@ -20,7 +20,7 @@ use anyhow::{Context, Result, bail, ensure};
 use crate::harness::Binaries;
 use crate::harness::network::free_net;
 pub use machine::Machine;
-pub use operator::{Operator, PART};
+pub use operator::{Operator, STAGE_TIMEOUT};
 pub use playbook::{AgentVars, Inventory, Recap};
 
 /// Timeout until sshd responds in a booting container.

@@ -11,7 +11,7 @@ use super::{Hosts, Inventory};
 use crate::harness::eventually;
 
 /// Timeout for one part of an upgrade. It suffices for a small cluster on a busy machine.
-pub const PART: Duration = Duration::from_secs(300);
+pub const STAGE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The operator of one cluster, which is named `ledger`.
 #[derive(Debug)]
@@ -62,7 +62,7 @@ impl<'h> Operator<'h> {
             let over = operation["phase"] == phase || operation["idle"] == true;
             Ok(over.then_some(()))
         };
-        eventually(&format!("phase {phase}"), PART, reached).await
+        eventually(&format!("phase {phase}"), STAGE_TIMEOUT, reached).await
     }
 
     /// Waits until the leading coordinator has not heard from a member for more than two seconds.
@@ -74,7 +74,7 @@ impl<'h> Operator<'h> {
             let seconds = it["seconds_since_contact"].as_f64().unwrap_or_default();
             Ok((list["leader"] != 0 && list["leader"] != member && seconds > 2.0).then_some(()))
         };
-        eventually(&format!("silence of member {member}"), PART, silent).await
+        eventually(&format!("silence of member {member}"), STAGE_TIMEOUT, silent).await
     }
 
     /// Waits until the operation is ready for switchover. If the power cut has stopped it, retries it once, and
@@ -84,14 +84,15 @@ impl<'h> Operator<'h> {
             let operation = self.operation()?;
             Ok((operation["idle"] == true).then_some(operation))
         };
-        let mut operation = eventually("the operation's end", PART, idle).await?;
+        let mut operation = eventually("the operation's end", STAGE_TIMEOUT, idle).await?;
         let mut why = None;
         if operation["state"] == "stopped" {
-            let field = |name: &str| operation[name].as_str().filter(|text| !text.is_empty()).map(str::to_owned);
+            let field =
+                |name: &str| operation[name].as_str().filter(|text| !text.is_empty()).map(str::to_owned);
             why = Some(field("reason").with_context(|| format!("no reason: {operation:#}"))?);
             field("next").with_context(|| format!("no next command: {operation:#}"))?;
             self.pgleap(&["retry", "ledger"])?;
-            operation = eventually("the operation's end after a retry", PART, idle).await?;
+            operation = eventually("the operation's end after a retry", STAGE_TIMEOUT, idle).await?;
         }
         ensure!(operation["state"] == "waiting", "{operation:#}");
         Ok(why)
@@ -103,13 +104,13 @@ impl<'h> Operator<'h> {
         let old = self.hosts.machine(old).ssh(&format!("systemctl stop writer; {count}"))?;
         for name in new {
             let same = async || Ok((self.hosts.machine(name).ssh(count)? == old).then_some(()));
-            eventually(&format!("{old} rows on {name}"), PART, same).await?;
+            eventually(&format!("{old} rows on {name}"), STAGE_TIMEOUT, same).await?;
         }
         Ok(())
     }
 
     /// Checks that the operation's name finds its lines in the journals of agents and coordinators.
-    pub fn followed_by_name(&self, leader: &str) -> Result<()> {
+    pub fn check_journal_fields(&self, leader: &str) -> Result<()> {
         let operation = self.operation()?["operation"].as_str().context("a name")?.to_owned();
         let of = |host: &str, more: &str| {
             self.hosts

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, SanType};
 use serde_json::Value;
 
-use super::{Hosts, Machine, PART};
+use super::{Hosts, Machine, STAGE_TIMEOUT};
 use crate::harness::{Binaries, eventually};
 
 /// User and password of the REST API. The replication role has the same password.
@@ -19,7 +19,7 @@ const PASSWORD: &str = "secret";
 /// Directory with Patroni's files on each host.
 const FILES: &str = "/etc/patroni";
 /// File on each host to which Patroni's callbacks write. Each line contains action, role and scope.
-pub const TOLD: &str = "/var/lib/postgresql/callbacks";
+pub const CALLBACK_LOG: &str = "/var/lib/postgresql/callbacks";
 /// Parent of the data directories on each host.
 const DATA: &str = "/var/lib/postgresql";
 
@@ -125,17 +125,27 @@ pub async fn start_etcd(hosts: &Hosts, names: [&str; 3]) -> Result<()> {
             ensure!(state == "active", "{state}");
             Ok(Some(()))
         };
-        eventually(&format!("etcd on {name}"), PART, up).await?;
+        eventually(&format!("etcd on {name}"), STAGE_TIMEOUT, up).await?;
     }
     Ok(())
 }
 
 /// Writes the configuration and the unit of a member. Starts nothing.
-pub fn configure(hosts: &Hosts, tls: &RestTls, dcs_hosts: [&str; 3], scope: &Scope, host: &str) -> Result<()> {
+pub fn configure(
+    hosts: &Hosts,
+    tls: &RestTls,
+    dcs_hosts: [&str; 3],
+    scope: &Scope,
+    host: &str,
+) -> Result<()> {
     let machine = hosts.machine(host);
     tls.bring(machine)?;
     machine.put(&format!("{FILES}/password"), 0o600, PASSWORD)?;
-    machine.put(&format!("{FILES}/callback"), 0o755, &format!("#!/bin/sh\necho \"$@\" >>{TOLD}\n"))?;
+    machine.put(
+        &format!("{FILES}/callback"),
+        0o755,
+        &format!("#!/bin/sh\necho \"$@\" >>{CALLBACK_LOG}\n"),
+    )?;
     machine.put(&format!("{FILES}/patroni.yml"), 0o600, &member(hosts, dcs_hosts, scope, machine)?)?;
     machine.put(&format!("{DATA}/.pgpass"), 0o600, &format!("*:*:*:replicator:{PASSWORD}\n"))?;
     let bin = hosts.binaries.setting("PGLEAP_PATRONI_BIN").context("no Patroni: run `make setup`")?;
@@ -156,7 +166,7 @@ pub async fn start(hosts: &Hosts, scope: &Scope, host: &str) -> Result<()> {
     machine.ssh("systemctl enable -q --now patroni")?;
     let healthy = async || Ok(state(machine, scope)?.1.then_some(()));
     let log = || machine.ssh("journalctl -u patroni -n 40 --no-pager -o cat").unwrap_or_default();
-    eventually(&format!("Patroni on {host}"), PART, healthy).await.with_context(log)
+    eventually(&format!("Patroni on {host}"), STAGE_TIMEOUT, healthy).await.with_context(log)
 }
 
 /// Returns the role that the host's member reports, and whether it is healthy.

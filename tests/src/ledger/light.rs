@@ -15,12 +15,7 @@ const ENTRY: &str =
     "WITH entry AS (INSERT INTO load.ledger (worker, counter, kind) VALUES ($1, $2, 'committed'))";
 
 /// Runs a transaction that is planned as a single statement.
-pub(super) async fn perform(
-    client: &Client,
-    worker: i32,
-    planned: &Planned,
-    timeout: Duration,
-) -> Performed {
+pub(super) async fn perform(client: &Client, worker: i32, planned: &Planned, timeout: Duration) -> Performed {
     let mut done = Performed {
         effects: Vec::new(),
         outcome: Outcome::Acknowledged,

@@ -184,7 +184,8 @@ async fn run(client: &Client, worker: i32, version: i64, op: &Op, done: &mut Per
         }
     };
     if rows != expected {
-        done.contradictions.push(format!("worker {worker}: {op:.80?} affected {rows} rows instead of {expected}"));
+        done.contradictions
+            .push(format!("worker {worker}: {op:.80?} affected {rows} rows instead of {expected}"));
     }
     done.effects.push(effect);
     Ok(())

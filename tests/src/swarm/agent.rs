@@ -42,7 +42,12 @@ struct Journal {
 }
 
 impl SwarmAgent {
-    pub(super) fn new(host: &str, cluster: Arc<SwarmCluster>, recorder: Arc<Recorder>, work: Duration) -> Self {
+    pub(super) fn new(
+        host: &str,
+        cluster: Arc<SwarmCluster>,
+        recorder: Arc<Recorder>,
+        work: Duration,
+    ) -> Self {
         SwarmAgent { host: host.into(), cluster, recorder, work, journal: Arc::default() }
     }
 

@@ -8,9 +8,9 @@ use futures::future::select_all;
 use pgleap_proto::fleet::StatusRequest;
 use serde::Serialize;
 
-use super::recorder::Recorder;
 use super::group::Group;
 use super::layout::PROBE;
+use super::recorder::Recorder;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 const RPC_TIMEOUT: Duration = Duration::from_millis(500);

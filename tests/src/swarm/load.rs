@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use pgleap_proto::fleet::{ApplyFleetRequest, OperationStatus, PlanReply, PlanRequest, StartRequest};
 use pgleap_proto::states::OperationState;
 
-use super::layout::{SwarmCluster, Layout, PROBE};
+use super::layout::{Layout, PROBE, SwarmCluster};
 use super::operator::{Operator, request_id};
 use super::serve::Swarm;
 use crate::harness::eventually;

@@ -9,7 +9,6 @@
 mod agent;
 pub mod arena;
 pub mod bench;
-pub mod recorder;
 pub mod disk;
 mod facts;
 pub mod failover;
@@ -20,14 +19,15 @@ pub mod layout;
 pub mod load;
 pub mod operator;
 pub mod probe;
+pub mod recorder;
 pub mod report;
 pub mod serve;
 pub mod verify;
 
 pub use arena::Arena;
-pub use recorder::Recorder;
 pub use group::Group;
 pub use layout::Layout;
 pub use load::Load;
 pub use operator::Operator;
+pub use recorder::Recorder;
 pub use serve::Swarm;

@@ -47,8 +47,12 @@ impl Probe {
         let task = tokio::spawn(async move {
             let (commit, status, all) = tokio::join!(
                 repeat(COMMIT_INTERVAL, stopped.clone(), |turn| set_reads(&operator, turn)),
-                repeat(STATUS_INTERVAL, stopped.clone(), |_| async { operator.status(PROBE).await.map(drop) }),
-                repeat(STATUS_ALL_INTERVAL, stopped.clone(), |_| async { operator.status("").await.map(drop) }),
+                repeat(STATUS_INTERVAL, stopped.clone(), |_| async {
+                    operator.status(PROBE).await.map(drop)
+                }),
+                repeat(STATUS_ALL_INTERVAL, stopped.clone(), |_| async {
+                    operator.status("").await.map(drop)
+                }),
             );
             Ok(Latencies { commit: commit?, status: status?, all: all? })
         });

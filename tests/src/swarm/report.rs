@@ -3,7 +3,7 @@
 use comfy_table::presets::UTF8_BORDERS_ONLY;
 use comfy_table::{CellAlignment, Table};
 
-use super::figures::{Cost, Figures, Spread, BenchReport};
+use super::figures::{BenchReport, Cost, Figures, Spread};
 
 /// Returns all tables, one after another.
 pub fn tables(report: &BenchReport) -> String {

@@ -11,8 +11,8 @@ use tokio::task::JoinSet;
 
 use super::agent::SwarmAgent;
 use super::arena::Arena;
-use super::recorder::Recorder;
 use super::layout::Layout;
+use super::recorder::Recorder;
 use crate::harness::ports::Port;
 
 /// Running agents. They stop when this value is dropped.

@@ -85,14 +85,16 @@ impl History<'_> {
     /// Returns, for each step with dependencies, when the last of them ended (`None` if one never did), and
     /// when the step started.
     fn waits(&self) -> impl Iterator<Item = (&str, &str, Option<Instant>, Instant)> {
-        self.planned().filter(|(_, step, _)| !step.after.is_empty()).filter_map(|(operation, step, record)| {
-            let ended = step.after.iter().map(|id| {
-                let key = (operation.to_owned(), wire_name(id));
-                self.hosts.get(&key).and_then(|record| record.ended)
-            });
-            let last = ended.collect::<Option<Vec<_>>>().and_then(|ended| ended.into_iter().max());
-            Some((operation, step.id.as_str(), last, record?.begun?))
-        })
+        self.planned().filter(|(_, step, _)| !step.after.is_empty()).filter_map(
+            |(operation, step, record)| {
+                let ended = step.after.iter().map(|id| {
+                    let key = (operation.to_owned(), wire_name(id));
+                    self.hosts.get(&key).and_then(|record| record.ended)
+                });
+                let last = ended.collect::<Option<Vec<_>>>().and_then(|ended| ended.into_iter().max());
+                Some((operation, step.id.as_str(), last, record?.begun?))
+            },
+        )
     }
 
     /// Returns, for each step with dependencies, the milliseconds from the end of the last one to its start.
@@ -133,9 +135,8 @@ impl History<'_> {
             let (started, done) = counts.entry((&event.operation, &event.step)).or_default();
             match event.kind.as_str() {
                 "started" => *started += 1,
-                "done" if *started == 0 => {
-                    violations.push(format!("{}: {} is done and was not started", event.operation, event.step))
-                }
+                "done" if *started == 0 => violations
+                    .push(format!("{}: {} is done and was not started", event.operation, event.step)),
                 "done" => *done += 1,
                 _ => {}
             }
@@ -217,7 +218,8 @@ mod tests {
         assert_eq!(violations(|case| host(case, "a").runs = 2), ["c-1: a was done 2 times"]);
         let never = violations(|case| drop(case.hosts.remove(&("c-1".to_owned(), "b:n".to_owned()))));
         assert_eq!(never, ["c-1: b/n was done 0 times"]);
-        let other = violations(|case| drop(case.hosts.insert(("c-1".into(), "x".into()), StepRecord::default())));
+        let other =
+            violations(|case| drop(case.hosts.insert(("c-1".into(), "x".into()), StepRecord::default())));
         assert_eq!(other, ["c-1: x is in no plan"]);
         let early = violations(|case| host(case, "b:n").begun = host(case, "a").begun);
         assert_eq!(early, ["c-1: b/n started before its dependencies had ended"]);
@@ -231,7 +233,10 @@ mod tests {
             violations(|case| host(case, "a").tokens = vec![(2, 1), (2, 4)]),
             ["c-1: a was started twice in term 2"]
         );
-        assert_eq!(violations(|case| host(case, "a").tokens = vec![(2, 3)]), ["c-1: b:n and a share attempt 3"]);
+        assert_eq!(
+            violations(|case| host(case, "a").tokens = vec![(2, 3)]),
+            ["c-1: b:n and a share attempt 3"]
+        );
         let old = violations(|case| host(case, "b:n").tokens = vec![(3, 3), (2, 2)]);
         assert_eq!(old, ["c-1: b:n accepted a stale token: [(3, 3), (2, 2)]"]);
     }

@@ -396,11 +396,11 @@ async fn check_lists_every_table_and_cures_them_by_one_file() -> Result<()> {
         output.text()
     );
 
-    fleet.follow_cures(&[]).await?;
+    fleet.apply_fix_sql(&[]).await?;
     // Half of them have a column that cannot be compared. Adding a key rewrites them, which needs consent.
     let left = lacking(&fleet).await?;
     ensure!(left.iter().all(|(_, tables)| *tables == 110), "{left:?}");
-    fleet.follow_cures(&["-v", "rewrite=on"]).await?;
+    fleet.apply_fix_sql(&["-v", "rewrite=on"]).await?;
     let left = lacking(&fleet).await?;
     ensure!(left == [(String::new(), 0)], "{left:?}");
     fleet.passed();

@@ -83,7 +83,7 @@ async fn clients_that_others_wrote_notice_only_a_wait() -> Result<()> {
     };
     let report = scenario.fleet.pgleap(&["check", &scenario.fleet.name]).await?.text();
     ensure!(report.contains("scram_iterations"), "{report}");
-    scenario.to_the_gate().await?;
+    scenario.prepare_for_switchover().await?;
 
     let ports: Vec<u16> = scenario.fleet.pooler_processes().map(|pooler| pooler.port).collect();
     let (plain, newest) = (("127.0.0.1", ports[0]), ("127.0.0.1", ports[ports.len() - 1]));

@@ -8,7 +8,7 @@
 //! every step. `PGLEAP_CRASH_STEP` limits the crashes to the steps whose id contains its value.
 
 use anyhow::Result;
-use pgleap_tests::crashes::{self, Course, Crash, Storm, Victim};
+use pgleap_tests::crashes::{self, Crash, CrashInjector, CrashScope, Victim};
 use pgleap_tests::harness::TrafficOptions;
 use pgleap_tests::scenario::{LIMIT, Options, Scenario};
 use pgleap_tests::switching::Side;
@@ -34,24 +34,24 @@ async fn upgrade_survives_crash_at_every_step() -> Result<()> {
 async fn upgrade(mut choose: impl FnMut(&str) -> Crash) -> Result<()> {
     let mut scenario = Scenario::begin(options()).await?;
     // So that no step finds its work done.
-    collations::sorted_by_an_old_version(&scenario).await?;
+    collations::create_outdated_collation(&scenario).await?;
     scenario.load(ledger::Options { rate: 60.0, ..ledger::Options::default() }).await?;
-    let mut storm = Storm::arm(&scenario.fleet, Course::Upgrade, &mut choose).await?;
+    let mut storm = CrashInjector::arm(&scenario.fleet, CrashScope::Upgrade, &mut choose).await?;
     scenario.start().await?;
     let done = |status: &pgleap_proto::fleet::OperationStatus| {
         status.steps_total > 0 && status.steps_done == status.steps_total
     };
-    storm.rage(&mut scenario.fleet, done).await?;
-    scenario.prove_what_was_written().await?;
-    collations::sorted_by_the_new_version(&scenario).await?;
+    storm.run_with_crashes(&mut scenario.fleet, done).await?;
+    scenario.prove_allowing_failures().await?;
+    collations::check_collation_refreshed(&scenario).await?;
     let upgraded = storm.report(&scenario.fleet).await?;
 
-    let mut storm = Storm::arm(&scenario.fleet, Course::Finish, choose).await?;
+    let mut storm = CrashInjector::arm(&scenario.fleet, CrashScope::Finish, choose).await?;
     scenario
         .fleet
         .pgleap_ok(&["finish", &scenario.fleet.name, "--yes", "--no-wait", "--stay-on", "15"])
         .await?;
-    storm.rage(&mut scenario.fleet, |status| status.state == "finished").await?;
+    storm.run_with_crashes(&mut scenario.fleet, |status| status.state == "finished").await?;
     let finished = storm.report(&scenario.fleet).await?;
     scenario.nothing_is_left(Side::Old).await?;
     scenario.fleet.passed();
@@ -75,9 +75,9 @@ async fn cancel_survives_crash_at_every_step() -> Result<()> {
             return crash;
         }
     };
-    let mut storm = Storm::arm(&scenario.fleet, Course::Cancel, agents).await?;
+    let mut storm = CrashInjector::arm(&scenario.fleet, CrashScope::Cancel, agents).await?;
     scenario.fleet.pgleap_ok(&["cancel", &scenario.fleet.name, "--yes"]).await?;
-    storm.rage(&mut scenario.fleet, |status| status.state == "cancelled").await?;
+    storm.run_with_crashes(&mut scenario.fleet, |status| status.state == "cancelled").await?;
     println!("{}", storm.report(&scenario.fleet).await?);
     scenario.as_found(&before).await?;
     scenario.fleet.passed();

@@ -14,10 +14,10 @@ use pgleap_tests::harness::failpoints::COORDINATOR;
 use pgleap_tests::harness::{Server, eventually};
 use pgleap_tests::ledger::{self, Record};
 use pgleap_tests::scenario::{LIMIT, Scenario};
-use pgleap_tests::switching::{self, Side, takes_writes};
+use pgleap_tests::switching::{self, Side, accepts_writes};
 
 /// Longest time until a failover stops the operation.
-const NOTICED: Duration = Duration::from_secs(60);
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
 async fn at_the_gate() -> Result<Scenario> {
     let mut scenario = Scenario::ready(&[]).await?;
@@ -40,8 +40,10 @@ async fn fail_over(scenario: &Scenario, side: Side) -> Result<Server> {
 /// Waits until the operation stops because of the failover. Checks that the status names the promoted server
 /// and proposes the command `next`.
 async fn stops_after_failover(scenario: &Scenario, promoted: &Server, next: &str) -> Result<OperationStatus> {
-    let status =
-        scenario.fleet.wait_stopped("the operation to stop because of the failover", NOTICED).await?;
+    let status = scenario
+        .fleet
+        .wait_stopped("the operation to stop because of the failover", DETECTION_TIMEOUT)
+        .await?;
     ensure!(status.reason.contains(&promoted.name), "{} is not named: {}", promoted.name, status.reason);
     ensure!(status.next.contains(next), "next is {:?}: {}", status.next, status.reason);
     Ok(status)
@@ -60,7 +62,7 @@ async fn stop_load_and_replay(scenario: &mut Scenario, side: Side) -> Result<Vec
 
 async fn lets_clients_in(scenario: &Scenario, server: &Server) -> Result<()> {
     for database in &scenario.databases {
-        ensure!(takes_writes(&server.direct(database)).await, "{} lets no client write", server.name);
+        ensure!(accepts_writes(&server.direct(database)).await, "{} lets no client write", server.name);
     }
     Ok(())
 }
@@ -123,11 +125,11 @@ async fn old_cluster_failover_during_switchover_stops_operation() -> Result<()> 
     .await?;
     let promoted = fail_over(&scenario, Side::Old).await?;
     scenario.fleet.release(COORDINATOR, FENCED)?;
-    let ran = verb.end(switching::SWITCH_LIMIT).await?;
+    let ran = verb.end(switching::SWITCHOVER_TIMEOUT).await?;
     ensure!(ran.code != 0, "it went through without its source: {}", ran.text());
     stops_after_failover(&scenario, &promoted, "pgleap cancel").await?;
     lets_clients_in(&scenario, &promoted).await?;
-    scenario.keeps_clients_out(scenario.fleet.new_leader(), NOTICED).await?;
+    scenario.wait_until_fenced(scenario.fleet.new_leader(), DETECTION_TIMEOUT).await?;
     scenario.stop_load().await?;
     scenario.fleet.passed();
     Ok(())
@@ -137,7 +139,7 @@ async fn old_cluster_failover_during_switchover_stops_operation() -> Result<()> 
 async fn new_cluster_failover_before_switchover_stops_operation() -> Result<()> {
     let mut scenario = Scenario::begin(switching::options(&[])).await?;
     let before = scenario.old_cluster().await?;
-    scenario.to_the_gate().await?;
+    scenario.prepare_for_switchover().await?;
     scenario.load(ledger::Options::light(100.0)).await?;
     scenario.write_more(100).await?;
     let promoted = fail_over(&scenario, Side::New).await?;
@@ -147,7 +149,7 @@ async fn new_cluster_failover_before_switchover_stops_operation() -> Result<()> 
         "{:?}",
         status.evidence
     );
-    scenario.keeps_clients_out(&promoted, NOTICED).await?;
+    scenario.wait_until_fenced(&promoted, DETECTION_TIMEOUT).await?;
     scenario.write_more(100).await?;
     scenario.cancel().await?;
     scenario.write_more(100).await?;
@@ -169,7 +171,7 @@ async fn old_cluster_failover_after_switchover_stops_operation() -> Result<()> {
     scenario.write_more(100).await?;
     let promoted = fail_over(&scenario, Side::Old).await?;
     stops_after_failover(&scenario, &promoted, "pgleap finish").await?;
-    scenario.keeps_clients_out(&promoted, NOTICED).await?;
+    scenario.wait_until_fenced(&promoted, DETECTION_TIMEOUT).await?;
     scenario.write_more(100).await?;
 
     // Its host never comes back.
@@ -193,7 +195,7 @@ async fn old_cluster_failover_after_switchover_stops_operation() -> Result<()> {
     new[1].catch_up(new[0]).await?;
     scenario.prove_on(&new, &records).await?;
     // The side that went away stays closed.
-    scenario.keeps_clients_out(&promoted, NOTICED).await?;
+    scenario.wait_until_fenced(&promoted, DETECTION_TIMEOUT).await?;
     scenario.fleet.passed();
     Ok(())
 }
@@ -217,7 +219,7 @@ async fn new_cluster_failover_after_switchover_stops_operation() -> Result<()> {
     scenario.fleet.pgleap_ok(&["abandon", &name, &former, "--yes"]).await?;
     scenario.fleet.wait_for("the end", LIMIT, |s| s.state == "finished").await?;
     scenario.is_clean(&promoted).await?;
-    scenario.is_clean_and_closed(scenario.fleet.old.primary()).await?;
+    scenario.is_clean_and_fenced(scenario.fleet.old.primary()).await?;
     lets_clients_in(&scenario, &promoted).await?;
     scenario.prove_on(&[&promoted], &records).await?;
     scenario.fleet.passed();

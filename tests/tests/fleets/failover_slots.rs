@@ -13,7 +13,7 @@ use nix::unistd::Pid;
 use pgleap_tests::harness::patroni::{Hba, PatroniOptions};
 use pgleap_tests::harness::{Server, eventually};
 use pgleap_tests::ledger;
-use pgleap_tests::patroni_fleets::{self, NOTICED};
+use pgleap_tests::patroni_fleets::{self, DETECTION_TIMEOUT};
 use pgleap_tests::scenario::{LIMIT, Options, Scenario};
 use pgleap_tests::switching::Side;
 
@@ -76,7 +76,7 @@ async fn taken_over(scenario: &mut Scenario) -> Result<Server> {
 /// The operation has gone on with this leader, so often by now, and stands at the gate.
 async fn goes_on(scenario: &Scenario, leader: &Server, times: usize) -> Result<()> {
     let primary = format!("node \"{}\"", leader.name);
-    eventually("the operation to go on", NOTICED, || async {
+    eventually("the operation to go on", DETECTION_TIMEOUT, || async {
         let events = scenario.fleet.events().await?;
         let told = events.iter().filter(|event| event.kind == "redirected");
         let status = scenario.fleet.status(&scenario.fleet.name).await?.context("no operation")?;
@@ -85,7 +85,8 @@ async fn goes_on(scenario: &Scenario, leader: &Server, times: usize) -> Result<(
         Ok((count == times && last.is_some_and(|event| event.message.starts_with(&primary))).then_some(()))
     })
     .await?;
-    let status = scenario.fleet.wait_for("the gate", NOTICED, |status| status.state == "waiting").await?;
+    let status =
+        scenario.fleet.wait_for("the gate", DETECTION_TIMEOUT, |status| status.state == "waiting").await?;
     ensure!(status.state == "waiting", "{}: {}", status.state, status.reason);
     Ok(())
 }
@@ -95,12 +96,12 @@ async fn operation_at_gate_survives_failovers_of_old_cluster() -> Result<()> {
     let mut scenario = Scenario::begin(options(3, true)).await?;
     let light = ledger::Options::light(40.0);
     scenario.load(light.clone()).await?;
-    scenario.to_the_gate().await?;
+    scenario.prepare_for_switchover().await?;
     standbys_have_copies(&scenario).await?;
     scenario.write_more(50).await?;
 
     // Under load, as a person does it. Who led is a standby at once, with the slots that it made.
-    scenario.patroni(Side::Old)?.order_switchover(0, 1).await?;
+    scenario.patroni(Side::Old)?.request_switchover(0, 1).await?;
     let leader = taken_over(&mut scenario).await?;
     goes_on(&scenario, &leader, 1).await?;
     scenario.patroni_mut(Side::Old)?.wait_healthy().await?;
@@ -125,7 +126,7 @@ async fn operation_at_gate_survives_failovers_of_old_cluster() -> Result<()> {
     scenario.poolers_admit_clients().await?;
     scenario.load(ledger::Options { first_worker: 50, ..light }).await?;
     scenario.write_more(50).await?;
-    scenario.there_back_and_there().await?;
+    scenario.switch_three_times().await?;
     records.extend(scenario.stop_load().await?);
     records.last().context("no load")?.none_failed()?;
     scenario.prove_both_sides(Side::New, &records).await?;
@@ -148,7 +149,7 @@ async fn retry_continues_after_failover_during_upgrade() -> Result<()> {
     scenario.fleet.held(&failpoint.process, &failpoint.name, LIMIT).await?;
     standbys_have_copies(&scenario).await?;
     scenario.write_more(50).await?;
-    scenario.patroni(Side::Old)?.order_switchover(0, 1).await?;
+    scenario.patroni(Side::Old)?.request_switchover(0, 1).await?;
     let leader = taken_over(&mut scenario).await?;
     scenario.patroni_mut(Side::Old)?.wait_healthy().await?;
     scenario.fleet.release(&failpoint.process, &failpoint.name)?;
@@ -189,7 +190,7 @@ async fn nothing_is_left(node: &Server) -> Result<()> {
 async fn promoted_replica_that_lags_behind_new_cluster_stops_operation() -> Result<()> {
     let mut scenario = Scenario::begin(options(2, false)).await?;
     let name = scenario.fleet.name.clone();
-    scenario.to_the_gate().await?;
+    scenario.prepare_for_switchover().await?;
     standbys_have_copies(&scenario).await?;
 
     // What is written from here on reaches the new cluster, and not the standby.
@@ -215,7 +216,7 @@ async fn promoted_replica_that_lags_behind_new_cluster_stops_operation() -> Resu
     let leader = taken_over(&mut scenario).await?;
     ensure!(leader.value(&database, &question).await?.is_none(), "the standby had the row");
 
-    let status = scenario.fleet.wait_stopped("the failover to be told", NOTICED).await?;
+    let status = scenario.fleet.wait_stopped("the failover to be told", DETECTION_TIMEOUT).await?;
     ensure!(status.code == "PGL-3201", "{}: {}", status.code, status.reason);
     let retried = scenario.fleet.pgleap(&["retry", &name]).await?;
     ensure!(retried.code != 0 && retried.stderr.contains("PGL-3201"), "{}", retried.text());

@@ -13,7 +13,7 @@ use pgleap_tests::harness::eventually;
 use pgleap_tests::harness::pgleap::Ran;
 use pgleap_tests::ledger;
 use pgleap_tests::scenario::Scenario;
-use pgleap_tests::switching::{self, ACCEPT, SHORT_DEADLINES, SWITCH_LIMIT, Side, repair};
+use pgleap_tests::switching::{self, ACCEPT, SHORT_DEADLINES, SWITCHOVER_TIMEOUT, Side, repair};
 
 /// From the event to the status.
 const KNOWN: Duration = Duration::from_secs(10);
@@ -45,7 +45,8 @@ async fn switchover_is_refused_while_replication_fails_or_lags() -> Result<()> {
     refused.push(missing_row(&scenario).await.context("a row that only one side has")?);
     let accept = format!("{ACCEPT},conflicts");
     let name = scenario.fleet.name.clone();
-    let moved = scenario.fleet.begin(&["switchover", &name, "--accept", &accept]).end(SWITCH_LIMIT).await?;
+    let moved =
+        scenario.fleet.begin(&["switchover", &name, "--accept", &accept]).end(SWITCHOVER_TIMEOUT).await?;
     ensure!(moved.code == 0, "{}", moved.text());
     scenario.poolers_point_to(Side::New).await?;
     refused.push(way_back(&scenario).await.context("a value that the old major does not have")?);

@@ -8,7 +8,7 @@
 use anyhow::{Context, Result, ensure};
 use pgleap_tests::harness::fleet_file::{FleetFile, NodeEntry, guard};
 use pgleap_tests::harness::{eventually, skip};
-use pgleap_tests::hosts::{AgentVars, Hosts, Inventory, Operator, PART, impossible};
+use pgleap_tests::hosts::{AgentVars, Hosts, Inventory, Operator, STAGE_TIMEOUT, impossible};
 
 /// Directory of data on every host.
 const DATA: &str = "/var/lib/postgresql";
@@ -55,7 +55,7 @@ async fn upgrade_of_real_hosts_survives_power_failure_and_pgleap_upgrade() -> Re
         println!("the power cut stopped it: {reason}");
     }
     fleet.equal("h1", ["h2", "h3"]).await?;
-    fleet.followed_by_name("h2")?;
+    fleet.check_journal_fields("h2")?;
     println!("the cluster is upgraded, and its nodes hold the same rows");
     outlives_the_agent(&hosts, &inventory).await
 }
@@ -90,8 +90,10 @@ async fn outlives_the_agent(hosts: &Hosts, inventory: &Inventory) -> Result<()> 
     ensure!(unit.starts_with("pgleap-postgres@"), "PostgreSQL lives in {unit}");
     machine
         .ssh("systemctl restart pgleap-agent && systemctl kill --kill-who=main --signal KILL pgleap-agent")?;
-    eventually("the agent is back", PART, async || Ok(machine.ssh("systemctl is-active pgleap-agent").ok()))
-        .await?;
+    eventually("the agent is back", STAGE_TIMEOUT, async || {
+        Ok(machine.ssh("systemctl is-active pgleap-agent").ok())
+    })
+    .await?;
     let alive = || machine.ssh(&format!("kill -0 {before} && runuser -u postgres -- psql -XAtc 'SELECT 1'"));
     alive().context("after restart and kill of the agent")?;
     ensure!(pid()? == before, "it is another server now");

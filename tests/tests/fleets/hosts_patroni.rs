@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use pgleap_tests::harness::fleet_file::{FleetFile, NodeEntry, guard};
 use pgleap_tests::harness::{eventually, skip};
 use pgleap_tests::hosts::patroni::{self, RestTls, Scope};
-use pgleap_tests::hosts::{AgentVars, Hosts, Inventory, Operator, PART, impossible};
+use pgleap_tests::hosts::{AgentVars, Hosts, Inventory, Operator, STAGE_TIMEOUT, impossible};
 
 /// Directory of data on every host.
 const DATA: &str = "/var/lib/postgresql";
@@ -63,7 +63,7 @@ async fn upgrade_of_real_hosts_with_patroni_survives_power_failure() -> Result<(
         println!("the power cut stopped it: {reason}");
     }
     operator.equal("h1", ["h3", "h4"]).await?;
-    operator.followed_by_name("h3")?;
+    operator.check_journal_fields("h3")?;
     for (host, role) in [("h3", "primary"), ("h4", "replica")] {
         let machine = hosts.machine(host);
         let pid = machine.ssh(&format!("head -1 {DATA}/18/main/postmaster.pid"))?;
@@ -189,7 +189,7 @@ async fn everywhere(hosts: &Hosts, text: &str) -> Result<()> {
             let count = machine.ssh(&psql(&format!("SELECT count(*) FROM entry WHERE what = '{text}'")))?;
             Ok((count == "1").then_some(()))
         };
-        eventually(&format!("\"{text}\" on {}", machine.name), PART, arrived).await?;
+        eventually(&format!("\"{text}\" on {}", machine.name), STAGE_TIMEOUT, arrived).await?;
     }
     Ok(())
 }
@@ -204,7 +204,7 @@ async fn decommissioned(hosts: &Hosts, operator: &Operator<'_>) -> Result<()> {
     }
     operator.pgleap(&["retry", "ledger"])?;
     let finished = async || Ok((operator.operation()?["state"] == "finished").then_some(()));
-    eventually("the operation to be finished", PART, finished).await
+    eventually("the operation to be finished", STAGE_TIMEOUT, finished).await
 }
 
 /// Patroni switches the new cluster over; what is written then arrives at the former leader, and no row is missing.
@@ -217,15 +217,15 @@ async fn within_the_new_cluster(hosts: &Hosts, new: &Scope) -> Result<()> {
     ))?;
     let leads =
         async || Ok((patroni::state(hosts.machine("h4"), new)? == ("primary".into(), true)).then_some(()));
-    eventually("h4 to lead", PART, leads).await?;
+    eventually("h4 to lead", STAGE_TIMEOUT, leads).await?;
     hosts.machine("h4").ssh(&psql("INSERT INTO entry (what) VALUES ('after')"))?;
     let arrived = async || {
         let now: u64 = hosts.machine("h3").ssh(&count)?.parse()?;
         ensure!(now == before + 1, "{now} rows, {before} before");
         Ok(Some(()))
     };
-    eventually("the row on h3", PART, arrived).await?;
-    let told = hosts.machine("h4").ssh(&format!("cat {}", patroni::TOLD))?;
+    eventually("the row on h3", STAGE_TIMEOUT, arrived).await?;
+    let told = hosts.machine("h4").ssh(&format!("cat {}", patroni::CALLBACK_LOG))?;
     ensure!(told.lines().any(|line| line == "on_role_change primary ledger18"), "callbacks told: {told}");
     Ok(())
 }

@@ -55,7 +55,7 @@ async fn upgrade_completes_on_idle_primary() -> Result<()> {
     let mut scenario = Scenario::begin(options).await?;
     let (standby, found, old) = stand_by(&scenario).await?;
     taken_back_before_its_promotion(&scenario).await.context("cancel before the promotion")?;
-    scenario.old_as_found(&old).await?;
+    scenario.old_cluster_unchanged(&old).await?;
     found.require_same(&Snapshot::glance(&standby).await?).context("the adopted standby")?;
     standby.catch_up(scenario.fleet.old.primary()).await?;
 

@@ -26,7 +26,7 @@ async fn twenty_poolers_pause_together_and_end_a_pause_alone() -> Result<()> {
     let mut scenario = Scenario::begin(options).await?;
     ensure!(scenario.fleet.pooler_processes().count() == 20, "not twenty poolers");
     scenario.load(ledger::Options { workers: 20, ..ledger::Options::light(100.0) }).await?;
-    scenario.to_the_gate().await?;
+    scenario.prepare_for_switchover().await?;
     for _ in 0..4 {
         scenario.write_more(200).await?;
         let moved = scenario.switch().await?;

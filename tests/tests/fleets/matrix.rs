@@ -54,18 +54,18 @@ async fn the_whole_way((old, new): (&str, &str)) -> Result<()> {
     let large = if scenario.fleet.base.binaries.postgres("19").is_ok() { ("15", "19") } else { ("15", "17") };
     let tables = if (old, new) == large { 1000 } else { 50 };
     let applications = Applications::create(scenario.fleet.old.primary(), "apps", tables).await?;
-    scenario.fleet.follow_cures(&[]).await?;
-    let sorted = collations::sorted_by_an_old_version(&scenario).await?;
+    scenario.fleet.apply_fix_sql(&[]).await?;
+    let sorted = collations::create_outdated_collation(&scenario).await?;
     if old == new {
         // Seed and new node are one directory there: it goes when it is taken back.
         let before = scenario.old_cluster().await?;
-        scenario.to_the_gate().await?;
+        scenario.prepare_for_switchover().await?;
         scenario.cancel().await?;
         scenario.as_found(&before).await.context("after cancel at the gate")?;
     }
-    scenario.to_the_gate().await?;
+    scenario.prepare_for_switchover().await?;
     if sorted {
-        collations::sorted_by_the_new_version(&scenario).await?;
+        collations::check_collation_refreshed(&scenario).await?;
     }
     for writer in [Side::New, Side::Old] {
         scenario.switch().await?;
@@ -134,7 +134,7 @@ async fn switch_beside_a_direct_transaction(scenario: &Scenario) -> Result<()> {
     eventually("the transaction to be a long one", LIMIT, || old.value("postgres", long)).await?;
     let committed = async {
         let named =
-            scenario.fleet.wait_for("the transaction to be named", switching::SWITCH_LIMIT, |status| {
+            scenario.fleet.wait_for("the transaction to be named", switching::SWITCHOVER_TIMEOUT, |status| {
                 let switchover = status.traffic.iter().flat_map(|traffic| &traffic.switchover);
                 switchover
                     .flat_map(|now| now.waiting.iter().chain(&now.evidence))

@@ -34,7 +34,7 @@ async fn fleet_of(coordinators: usize) -> Result<Fleet> {
 }
 
 async fn as_holder(fleet: &Fleet, holder: &str, arguments: &[&str]) -> Result<Ran> {
-    fleet.run_verb(fleet.holder(holder, arguments), arguments, Duration::from_secs(60)).await
+    fleet.run_command(fleet.holder(holder, arguments), arguments, Duration::from_secs(60)).await
 }
 
 async fn channel(fleet: &Fleet, host: &str, holder: &str) -> Result<Channel> {

@@ -27,7 +27,7 @@ async fn finished_cluster_can_be_moved_by_a_second_operation() -> Result<()> {
         Some(TrafficOptions { pooler_hosts: vec!["p1".into()], processes: 1, ..TrafficOptions::default() });
     let mut scenario = Scenario::begin(options).await?;
     has_no_operation_yet(&scenario).await?;
-    scenario.to_the_gate().await?;
+    scenario.prepare_for_switchover().await?;
     tells_what_is_known(&scenario).await?;
     shell_is_told_names(&scenario).await?;
     is_reminded_of_clients_that_nobody_leads(&scenario).await?;
@@ -67,7 +67,7 @@ async fn cluster_is_upgraded_three_times_in_a_row() -> Result<()> {
     for (index, next) in [Some("19"), Some("19"), None].into_iter().enumerate() {
         let first_worker = 1 + 20 * i32::try_from(index)?;
         scenario.load(ledger::Options { first_worker, ..ledger::Options::light(40.0) }).await?;
-        scenario.to_the_gate().await?;
+        scenario.prepare_for_switchover().await?;
         scenario.switch().await?;
         scenario.write_more(50).await?;
         records.extend(scenario.stop_load().await?);
@@ -114,7 +114,7 @@ async fn shell_is_told_names(scenario: &Scenario) -> Result<()> {
         let words: Vec<&str> = ["--", "pgleap"].into_iter().chain(line.split(' ')).collect();
         let mut command = scenario.fleet.operator(&words);
         command.env("PGLEAP_COMPLETE", "fish");
-        let ran = scenario.fleet.run_verb(command, &words, LIMIT).await?;
+        let ran = scenario.fleet.run_command(command, &words, LIMIT).await?;
         ensure!(ran.stdout.trim() == expected, "{line}: {}", ran.text());
     }
     Ok(())

@@ -15,7 +15,7 @@ use pgleap_tests::harness::os_user::OsUser;
 use pgleap_tests::harness::postgres::connect;
 use pgleap_tests::harness::{Server, eventually};
 use pgleap_tests::scenario::Scenario;
-use pgleap_tests::switching::{self, ACCEPT_WATCHED, SWITCH_LIMIT, Side};
+use pgleap_tests::switching::{self, ACCEPT_WATCHED, SWITCHOVER_TIMEOUT, Side};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 
 use crate::programs::{come_along, make_table, pgbench, reconnecting, way};
@@ -109,7 +109,7 @@ async fn accepted_all_the_same(scenario: &Scenario) -> Result<()> {
     let ran = scenario
         .fleet
         .begin(&["switchover", &scenario.fleet.name, "--accept", &accept])
-        .end(SWITCH_LIMIT)
+        .end(SWITCHOVER_TIMEOUT)
         .await?;
     ensure!(ran.code == 0, "{}", ran.text());
     let query =
@@ -163,7 +163,7 @@ async fn clients_on_other_ways_come_along() -> Result<()> {
         found.len() == 2 && found[0].message.contains(certificate) && found[1].message.contains(rule),
         "{found:?}"
     );
-    scenario.to_the_gate().await?;
+    scenario.prepare_for_switchover().await?;
     eventually("status to remind of the logins", Duration::from_secs(60), || async {
         let status = scenario.fleet.status(&scenario.fleet.name).await?.context("no status")?;
         let reminder = status.reminders.into_iter().find(|reminder| reminder.accept == "pooler-logins");

@@ -175,7 +175,7 @@ async fn a_configuration_outside_the_data_directory_comes_along() -> Result<()> 
         );
     }
 
-    scenario.to_the_gate().await?;
+    scenario.prepare_for_switchover().await?;
     scenario.switch().await?;
     scenario.finish().await?;
     for node in &scenario.fleet.new {

@@ -11,7 +11,7 @@ use anyhow::{Context, Result, bail, ensure};
 use pgleap_tests::harness::network::Network;
 use pgleap_tests::harness::os_user::OsUser;
 use pgleap_tests::harness::pgleap::describe;
-use pgleap_tests::partitions::{self, Partition, Weather};
+use pgleap_tests::partitions::{self, Partition, RandomCuts};
 use pgleap_tests::scenario::{LIMIT, Options, Scenario};
 use pgleap_tests::{faults, switching};
 
@@ -69,7 +69,7 @@ async fn upgrade_survives_random_network_cuts() -> Result<()> {
     scenario.start().await?;
     let fleet = &scenario.fleet;
     let mut weather =
-        Weather::new(seed, fleet.host_names().into_iter().chain(fleet.member_hosts()).collect());
+        RandomCuts::new(seed, fleet.host_names().into_iter().chain(fleet.member_hosts()).collect());
     let stops = weather.during(&fleet.base.network, carry_through(&scenario)).await?;
     ensure!(weather.cuts > 0, "the weather was fine");
     println!("{} cuts; stopped: {stops:#?}", weather.cuts);
@@ -91,7 +91,7 @@ async fn survive(partitions: Vec<Partition>) -> Result<()> {
     }
     ensure!(!partitions.is_empty(), "no cut is selected");
     let mut scenario = Scenario::begin(options(switching::options(&switching::SHORT_DEADLINES))).await?;
-    scenario.to_the_gate().await?;
+    scenario.prepare_for_switchover().await?;
     for (number, partition) in (0..).zip(partitions) {
         println!("{number}: {partition:?}");
         let survived = partitions::survive(&mut scenario, partition, number).await;

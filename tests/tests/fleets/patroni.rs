@@ -89,7 +89,7 @@ async fn patroni_manages_old_cluster_during_whole_operation() -> Result<()> {
     ensure!(patroni_fleets::superuser_from_elsewhere(scenario.leader(Side::Old)).await, "no rule lets it in");
 
     scenario.load(ledger::Options::light(40.0)).await?;
-    scenario.to_the_gate().await?;
+    scenario.prepare_for_switchover().await?;
     let made = scenario.pgleap_slots(Side::Old).await?;
     ensure!(made.split(' ').count() == scenario.databases.len() + 1, "slots: {made}");
     let during = dynamic(&scenario).await?;
@@ -137,7 +137,7 @@ async fn patroni_manages_old_cluster_during_whole_operation() -> Result<()> {
     scenario.fleet.kill_agent("o1");
     scenario.reload_patroni(Side::Old).await?;
     scenario.fleet.start_agent("o1").await?;
-    scenario.keeps_clients_out(scenario.leader(Side::Old), Duration::from_secs(30)).await?;
+    scenario.wait_until_fenced(scenario.leader(Side::Old), Duration::from_secs(30)).await?;
     o1_leads(&scenario).await?;
     scenario.fleet.passed();
     Ok(())
@@ -149,7 +149,7 @@ async fn cancel_restores_patroni_configuration_of_old_cluster() -> Result<()> {
     options.fleet.old.patroni.as_mut().context("Patroni")?.hba = Hba::Dynamic;
     let mut scenario = Scenario::begin(options).await?;
     let before = dynamic(&scenario).await?;
-    scenario.to_the_gate().await?;
+    scenario.prepare_for_switchover().await?;
     ensure!(touched(&dynamic(&scenario).await?) != touched(&before), "nothing was put in");
     scenario.switch().await?;
     scenario.switch().await?;

@@ -55,7 +55,7 @@ async fn restores_the_seed(tool: Tool) -> Result<()> {
     let found = ran.text();
     let is_reported = found.contains("archiving: node n1 on n1: ") && found.contains("archive_mode = on");
     ensure!(ran.code == 3 && is_reported, "{}: {found}", ran.code);
-    let own = Backup::give_the_new_cluster_its_own(&scenario.fleet)?;
+    let own = Backup::configure_new_archive(&scenario.fleet)?;
 
     // When the new replica begins to follow the promoted leader, the archive has what comes behind the slots already.
     scenario.fleet.hold("n2", FOLLOWS)?;
@@ -78,7 +78,7 @@ async fn restores_the_seed(tool: Tool) -> Result<()> {
     scenario.patroni_mut(Side::New)?.wait_healthy().await?;
     archives_into_its_own(&scenario, &own).await?;
 
-    scenario.there_back_and_there().await?;
+    scenario.switch_three_times().await?;
     let records = scenario.stop_load().await?;
     records.iter().try_for_each(Record::none_failed)?;
     scenario.prove_both_sides(Side::New, &records).await?;

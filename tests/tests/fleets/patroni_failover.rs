@@ -8,7 +8,7 @@
 use anyhow::{Context, Result, ensure};
 use pgleap_tests::harness::eventually;
 use pgleap_tests::harness::patroni::{Hba, PatroniOptions};
-use pgleap_tests::patroni_fleets::{self, NOTICED};
+use pgleap_tests::patroni_fleets::{self, DETECTION_TIMEOUT};
 use pgleap_tests::scenario::{LIMIT, Options, Scenario};
 use pgleap_tests::switching::Side;
 
@@ -41,7 +41,7 @@ async fn during(scenario: &mut Scenario, phase: &str) -> Result<String> {
     scenario.fleet.held(&failpoint.process, &failpoint.name, LIMIT).await?;
     switch_over(scenario, 0, 1).await?;
     scenario.fleet.release(&failpoint.process, &failpoint.name)?;
-    let stopped = scenario.fleet.wait_stopped("the failover to be told", NOTICED).await?;
+    let stopped = scenario.fleet.wait_stopped("the failover to be told", DETECTION_TIMEOUT).await?;
     ensure!(!stopped.reason.is_empty() && !stopped.next.is_empty(), "{stopped:?}");
 
     scenario.cancel().await?;
@@ -49,7 +49,7 @@ async fn during(scenario: &mut Scenario, phase: &str) -> Result<String> {
     scenario.nothing_of_the_new_cluster()?;
     // A member tells what it saw in its last cycle.
     let told = scenario.patroni(Side::Old)?;
-    eventually("Patroni's configuration to be as before", NOTICED, async || {
+    eventually("Patroni's configuration to be as before", DETECTION_TIMEOUT, async || {
         let after = told.dynamic().await?;
         ensure!(after == before, "{before} became {after}");
         Ok(Some(()))
@@ -67,18 +67,18 @@ async fn patroni_switchover_of_old_cluster_stops_operation_in_every_phase() -> R
         println!("{phase}: {why}");
     }
 
-    scenario.to_the_gate().await?;
+    scenario.prepare_for_switchover().await?;
     scenario.switch().await?;
     switch_over(&mut scenario, 0, 1).await?;
-    let stopped = scenario.fleet.wait_stopped("the failover to be told", NOTICED).await?;
+    let stopped = scenario.fleet.wait_stopped("the failover to be told", DETECTION_TIMEOUT).await?;
     println!("after the switchover: {}", stopped.reason);
     ensure!(stopped.next.contains("pgleap finish"), "{stopped:?}");
-    scenario.keeps_clients_out(&scenario.fleet.old.nodes[1], NOTICED).await?;
+    scenario.wait_until_fenced(&scenario.fleet.old.nodes[1], DETECTION_TIMEOUT).await?;
     ensure!(scenario.open_sides().await == [Side::New], "{:?} take writes", scenario.open_sides().await);
     scenario.finish().await?;
     scenario.nothing_is_left(Side::New).await?;
     for node in &scenario.fleet.old.nodes {
-        scenario.is_clean_and_closed(node).await?;
+        scenario.is_clean_and_fenced(node).await?;
     }
     scenario.fleet.passed();
     Ok(())

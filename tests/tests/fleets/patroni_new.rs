@@ -53,7 +53,7 @@ async fn new_cluster_under_patroni_keeps_fence_and_slots_until_finish() -> Resul
     let mut scenario = Scenario::begin(options()).await?;
     let name = scenario.fleet.name.clone();
     scenario.load(ledger::Options::light(40.0)).await?;
-    scenario.to_the_gate().await?;
+    scenario.prepare_for_switchover().await?;
     relinked(&scenario.fleet.status(&name).await?.context("no operation")?)?;
     healthy(&mut scenario).await?;
     is_patronis(&scenario).await?;
@@ -64,7 +64,7 @@ async fn new_cluster_under_patroni_keeps_fence_and_slots_until_finish() -> Resul
     ensure!(scenario.open_sides().await == [Side::Old], "open: {:?}", scenario.open_sides().await);
     ensure!(scenario.pgleap_slots(Side::New).await? == made, "Patroni dropped slots of {made}");
 
-    scenario.there_back_and_there().await?;
+    scenario.switch_three_times().await?;
     let records = scenario.stop_load().await?;
     records.iter().try_for_each(Record::none_failed)?;
     scenario.prove_both_sides(Side::New, &records).await?;
@@ -79,7 +79,7 @@ async fn new_cluster_under_patroni_keeps_fence_and_slots_until_finish() -> Resul
     scenario.patroni_mut(Side::New)?.switch_over(0, 1).await?;
     let new: Vec<_> = scenario.fleet.new.iter().collect();
     scenario.prove_on(&new, &records).await?;
-    ensure!(switching::takes_writes(&new[1].direct(&scenario.databases[0])).await, "clients cannot write");
+    ensure!(switching::accepts_writes(&new[1].direct(&scenario.databases[0])).await, "clients cannot write");
     scenario.fleet.passed();
     Ok(())
 }
@@ -93,15 +93,16 @@ async fn clients_behind_endpoint_follow_failover_of_new_side() -> Result<()> {
         traffic.behind_haproxy.clone_from(&traffic.pooler_hosts);
     }
     let mut scenario = Scenario::begin(options).await?;
-    scenario.to_the_gate().await?;
+    scenario.prepare_for_switchover().await?;
     healthy(&mut scenario).await?;
     scenario.switch().await?;
     scenario.patroni_mut(Side::New)?.switch_over(0, 1).await?;
-    let stopped = scenario.fleet.wait_stopped("the failover to be told", patroni_fleets::NOTICED).await?;
+    let stopped =
+        scenario.fleet.wait_stopped("the failover to be told", patroni_fleets::DETECTION_TIMEOUT).await?;
     ensure!(stopped.code == "PGL-3005" && stopped.scope == "ledger18", "{stopped:?}");
     for way in scenario.fleet.pooled(&scenario.databases[0]) {
         eventually("clients to be served", LIMIT, || async {
-            Ok(switching::takes_writes(&way).await.then_some(()))
+            Ok(switching::accepts_writes(&way).await.then_some(()))
         })
         .await?;
     }
@@ -116,7 +117,7 @@ async fn clients_behind_endpoint_follow_failover_of_new_side() -> Result<()> {
 
 /// Nothing is left of what was handed over, and the old cluster is as before.
 async fn is_taken_back(scenario: &Scenario, before: &Value) -> Result<()> {
-    scenario.patroni(Side::New)?.none_answers().await?;
+    scenario.patroni(Side::New)?.require_all_stopped().await?;
     for node in &scenario.fleet.new {
         ensure!(!node.is_running() && !node.data_dir.exists(), "{} is there", node.name);
     }
@@ -132,7 +133,7 @@ async fn is_taken_back(scenario: &Scenario, before: &Value) -> Result<()> {
 async fn cancel_at_gate_removes_new_cluster_and_its_patroni() -> Result<()> {
     let mut scenario = Scenario::begin(options()).await?;
     let before = scenario.patroni(Side::Old)?.dynamic().await?;
-    scenario.to_the_gate().await?;
+    scenario.prepare_for_switchover().await?;
     healthy(&mut scenario).await?;
     scenario.cancel().await?;
     is_taken_back(&scenario, &before).await?;

@@ -57,7 +57,7 @@ fn new(scenario: &Scenario) -> Result<&Patroni> {
 
 /// No daemon answers, and no configuration that pgleap wrote is there.
 async fn no_daemon_and_no_configuration(scenario: &Scenario) -> Result<()> {
-    new(scenario)?.none_answers().await?;
+    new(scenario)?.require_all_stopped().await?;
     for host in &seed(scenario)?.hosts {
         ensure!(!host.config.exists(), "{} is there", host.config.display());
     }
@@ -89,7 +89,7 @@ async fn upgrade_completes_with_seed_made_by_patroni_replica_method() -> Result<
     // What is written from here on is not in the snapshot.
     scenario.load(ledger::Options::light(40.0)).await?;
     scenario.write_more(50).await?;
-    scenario.to_the_gate().await?;
+    scenario.prepare_for_switchover().await?;
     relinked(&scenario.fleet.status(&name).await?.context("no operation")?)?;
 
     // The methods of a standby cluster are those of its replicas, too.
@@ -103,7 +103,7 @@ async fn upgrade_completes_with_seed_made_by_patroni_replica_method() -> Result<
     scenario.patroni_mut(Side::New)?.wait_healthy().await?;
     scenario.is_handed_over().await?;
 
-    scenario.there_back_and_there().await?;
+    scenario.switch_three_times().await?;
     let records = scenario.stop_load().await?;
     records.iter().try_for_each(Record::none_failed)?;
     scenario.prove_both_sides(Side::New, &records).await?;
@@ -175,7 +175,7 @@ async fn cancel_returns_existing_patroni_standby_cluster_unchanged() -> Result<(
     scenario.fleet.hold("o1", BEFORE_PROMOTION)?;
     scenario.start().await?;
     scenario.fleet.held("o1", BEFORE_PROMOTION, LIMIT).await?;
-    new(&scenario)?.none_answers().await?;
+    new(&scenario)?.require_all_stopped().await?;
     cancel_while_held(&scenario, "o1", BEFORE_PROMOTION).await?;
     // As it was: the same roles, nothing paused, the servers Patroni's, and following.
     for index in 0..2 {
@@ -184,7 +184,7 @@ async fn cancel_returns_existing_patroni_standby_cluster_unchanged() -> Result<(
         ensure!(by == "ledger-seed by command line", "{by}");
     }
     ensure!(new(&scenario)?.dynamic().await? == found, "{found} became something else");
-    scenario.old_as_found(&before).await?;
+    scenario.old_cluster_unchanged(&before).await?;
     scenario.fleet.old.primary().execute("postgres", "CREATE TABLE later (id int PRIMARY KEY)").await?;
     let replica = scenario.fleet.seed(&scenario.fleet.new[1]);
     eventually("the replica to follow", Duration::from_secs(60), || async {
@@ -203,7 +203,7 @@ async fn cancel_returns_existing_patroni_standby_cluster_unchanged() -> Result<(
         ensure!(seed.data_dir.exists(), "{} was not pgleap's to remove", seed.data_dir.display());
         ensure!(!node.is_running() && !node.data_dir.exists(), "{} is there", node.name);
     }
-    new(&scenario)?.none_answers().await?;
+    new(&scenario)?.require_all_stopped().await?;
     scenario.fleet.passed();
     Ok(())
 }
@@ -225,7 +225,7 @@ async fn remove_keys(scenario: &Scenario) -> Result<()> {
 
 /// The scopes below which the store has keys of seeds; fails when it has others than the few that stay.
 async fn seeds_in_the_store(scenario: &Scenario) -> Result<BTreeSet<String>> {
-    let keys = new(scenario)?.etcd.lasting_keys(NAMESPACE).await?;
+    let keys = new(scenario)?.etcd.persistent_keys(NAMESPACE).await?;
     let apart = keys.iter().filter_map(|key| key.strip_prefix(NAMESPACE)?.split_once('/'));
     let apart: Vec<(&str, &str)> = apart.collect();
     ensure!(apart.len() == keys.len(), "{keys:?}");
@@ -241,7 +241,7 @@ async fn operation_seeded_by_patroni_can_start_again_after_cancel_at_gate() -> R
     let mut scenario = Scenario::begin(short(seed_options())).await?;
     let before = scenario.old_cluster().await?;
     for tries in 1..=2 {
-        scenario.to_the_gate().await?;
+        scenario.prepare_for_switchover().await?;
         scenario.patroni_mut(Side::New)?.wait_healthy().await?;
         ensure!(seeds_in_the_store(&scenario).await?.len() == tries, "a try had the scope of another");
         scenario.cancel().await?;
@@ -250,7 +250,7 @@ async fn operation_seeded_by_patroni_can_start_again_after_cancel_at_gate() -> R
         ensure!(seeds_in_the_store(&scenario).await?.len() == tries, "a scope came or went");
         // Those of the new cluster's Patroni stay, too, and would be in the way.
         remove_keys(&scenario).await?;
-        let left = new(&scenario)?.etcd.lasting_keys(&format!("{}ledger18/", patroni::NAMESPACE)).await?;
+        let left = new(&scenario)?.etcd.persistent_keys(&format!("{}ledger18/", patroni::NAMESPACE)).await?;
         ensure!(left.is_empty(), "{left:?}");
     }
     scenario.fleet.passed();

@@ -84,7 +84,7 @@ async fn a_rehearsal_tells_what_an_upgrade_takes_and_leaves_nothing() -> Result<
 
     let records = scenario.stop_load().await?;
     ensure!(records.iter().all(|record| record.failed() == 0), "transactions failed: {records:?}");
-    scenario.old_as_found(&old).await?;
+    scenario.old_cluster_unchanged(&old).await?;
     let status = scenario.fleet.status(&name).await?;
     ensure!(status.is_none_or(|status| status.state == "cancelled"), "the operation is not over");
     scenario.fleet.passed();

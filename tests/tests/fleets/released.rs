@@ -14,7 +14,7 @@ use pgleap_proto::fleet::{OperationStatus, StatusReply};
 use pgleap_tests::harness::{Binaries, eventually, skip};
 use pgleap_tests::ledger::{self, Record};
 use pgleap_tests::scenario::Scenario;
-use pgleap_tests::switching::{self, ACCEPT, SWITCH_LIMIT, Side};
+use pgleap_tests::switching::{self, ACCEPT, SWITCHOVER_TIMEOUT, Side};
 
 /// What a client may get in a switchover by the agents of 66cae84, which leave PgBouncer's settings as they are: one
 /// login that the closed leader refuses, and PgBouncer turns clients away for a while.
@@ -63,7 +63,7 @@ async fn goes_on(release: &str) -> Result<()> {
     std::fs::copy(scenario.fleet.base.join("bin/pgleap"), &cli)?;
     let load = ledger::Options { rate: 60.0, ..ledger::Options::default() };
     scenario.load(load.clone()).await?;
-    scenario.to_the_gate().await?;
+    scenario.prepare_for_switchover().await?;
     ensure!(typed(&scenario, &cli, "switchover").await? == Side::New, "the writes did not move");
     // Whoever joins gets a snapshot, and all keep one: what is read later is the stored state, not only the log that led to it.
     scenario.fleet.grow_group(3).await?;
@@ -102,7 +102,7 @@ async fn goes_on(release: &str) -> Result<()> {
     let finish = command(&scenario, &cli, &["finish", &scenario.fleet.name, "--yes"]).await?;
     ensure!(finish.code == 0, "finish ended with {}: {}", finish.code, finish.text());
     // Replicas go on using the slots that the release made for them, under its names.
-    scenario.leader_is_free(Side::New).await?;
+    scenario.primary_is_clean(Side::New).await?;
     scenario.fleet.passed();
     Ok(())
 }
@@ -114,7 +114,7 @@ async fn ddl_functions_are_migrated(scenario: &Scenario) -> Result<()> {
     publisher.execute(database, "CREATE SCHEMA migrated").await?;
     let created = AtomicUsize::new(0);
     let previous = "SELECT count(*)::text FROM pg_class WHERE relname = 'shared' AND relnamespace::regnamespace::text ~ '^pgleap'";
-    let migrated = eventually("the migration of the DDL functions", SWITCH_LIMIT, || async {
+    let migrated = eventually("the migration of the DDL functions", SWITCHOVER_TIMEOUT, || async {
         let table = format!("migrated.t{}", created.fetch_add(1, Ordering::Relaxed));
         publisher.execute(database, &format!("CREATE TABLE {table} AS SELECT random()")).await?;
         for database in &scenario.databases {
@@ -131,7 +131,7 @@ async fn ddl_functions_are_migrated(scenario: &Scenario) -> Result<()> {
     let tables = "SELECT count(*) || ' ' || (SELECT count(rolpassword) FROM pg_authid WHERE rolname = 'migrated') FROM pg_tables \
                   WHERE schemaname = 'migrated'";
     let expected = format!("{} 1", created.load(Ordering::Relaxed) + 1);
-    let arrived = eventually("every table and the role", SWITCH_LIMIT, || async {
+    let arrived = eventually("every table and the role", SWITCHOVER_TIMEOUT, || async {
         Ok((subscriber.value(database, tables).await? == Some(expected.clone())).then_some(()))
     });
     scenario.explain(arrived.await).await
@@ -179,5 +179,5 @@ async fn command(
     let operator = scenario.fleet.operator(arguments);
     let mut command = scenario.fleet.base.command(cli);
     command.args(arguments).envs(operator.get_envs().filter_map(|(name, value)| Some((name, value?))));
-    scenario.fleet.run_verb(command, arguments, SWITCH_LIMIT).await
+    scenario.fleet.run_command(command, arguments, SWITCHOVER_TIMEOUT).await
 }

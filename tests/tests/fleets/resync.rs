@@ -78,7 +78,8 @@ async fn busy_tables_are_resynchronized_in_both_directions() -> Result<()> {
         publisher.execute(database, &insert).await?;
         let offered = eventually("status to offer a resynchronization", LIMIT, || async {
             let problems = fleet.status(&fleet.name).await?.context("no status")?.problems;
-            let offers = |hint: &String| hint.contains("pgleap resync ") && hint.contains("--tables shop.empty");
+            let offers =
+                |hint: &String| hint.contains("pgleap resync ") && hint.contains("--tables shop.empty");
             Ok(problems.into_iter().map(|problem| problem.cure).find(offers))
         });
         scenario.explain(offered.await).await?;

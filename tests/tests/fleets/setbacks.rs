@@ -14,7 +14,7 @@ use pgleap_tests::harness::{Fleet, FleetOptions};
 use pgleap_tests::scenario::LIMIT;
 
 /// Much less than a step waits for a standby that stands still.
-const NOTICED: Duration = Duration::from_secs(45);
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(45);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn operation_goes_on_after_full_disk_dead_server_and_late_fault() -> Result<()> {
@@ -47,7 +47,7 @@ async fn operation_goes_on_after_full_disk_dead_server_and_late_fault() -> Resul
     let rows = "CREATE TABLE public.late (id int PRIMARY KEY, handler regproc, filler text); \
                 INSERT INTO public.late SELECT generate_series(1, 40000), NULL, repeat('x', 1000)";
     old.execute("postgres", rows).await?;
-    let stopped = fleet.wait_stopped("the full disk to be told", NOTICED).await?;
+    let stopped = fleet.wait_stopped("the full disk to be told", DETECTION_TIMEOUT).await?;
     let words = ["node n1 on host n1", "full disk", "No space left on device"];
     ensure!(words.iter().all(|word| stopped.reason.contains(word)), "{}", stopped.reason);
     ensure!(stopped.code == "PGL-2120", "{stopped:?}");
@@ -76,7 +76,7 @@ async fn operation_goes_on_after_full_disk_dead_server_and_late_fault() -> Resul
     fleet.wait_step("upgrade.refresh_collations", LIMIT).await?;
     fleet.held("n1", &analyzing, LIMIT).await?;
     new.kill().await?;
-    let stopped = fleet.wait_stopped("the dead server to be told", NOTICED).await?;
+    let stopped = fleet.wait_stopped("the dead server to be told", DETECTION_TIMEOUT).await?;
     ensure!(stopped.reason.contains("node n1 on host n1 has exited"), "{}", stopped.reason);
     ensure!(stopped.code == "PGL-2120", "{stopped:?}");
     ensure!(fleet.events().await?.iter().any(|event| event.code == stopped.code), "no event has the code");

@@ -11,7 +11,7 @@ use pgleap_tests::harness::fleet_file::{FleetFile, NodeEntry};
 use pgleap_tests::harness::ports::Port;
 use pgleap_tests::harness::{Server, eventually};
 use pgleap_tests::scenario::{LIMIT, Scenario};
-use pgleap_tests::switching::{self, ACCEPT_WATCHED, SWITCH_LIMIT, Side, verb};
+use pgleap_tests::switching::{self, ACCEPT_WATCHED, SWITCHOVER_TIMEOUT, Side, verb};
 
 use crate::programs::{Switchovers, go_on, make_table, pgbench};
 
@@ -75,8 +75,11 @@ impl Stock {
 }
 
 async fn moved(scenario: &Scenario, cluster: &str, from: Side) -> Result<()> {
-    let ran =
-        scenario.fleet.begin(&[verb(from), cluster, "--accept", ACCEPT_WATCHED]).end(SWITCH_LIMIT).await?;
+    let ran = scenario
+        .fleet
+        .begin(&[verb(from), cluster, "--accept", ACCEPT_WATCHED])
+        .end(SWITCHOVER_TIMEOUT)
+        .await?;
     ensure!(ran.code == 0, "{}", ran.text());
     Ok(())
 }
@@ -92,7 +95,7 @@ async fn two_clusters_behind_the_same_poolers_move_in_turn() -> Result<()> {
     stock.declare(&scenario).await?;
     let fleet = &scenario.fleet;
     fleet.pgleap_ok(&["start", STOCK, "--accept-warnings"]).await?;
-    scenario.to_the_gate().await?;
+    scenario.prepare_for_switchover().await?;
     eventually("the second cluster to be at its gate", LIMIT, || async {
         Ok(fleet.status(STOCK).await?.filter(|status| status.state == "waiting"))
     })
@@ -126,14 +129,14 @@ async fn two_clusters_behind_the_same_poolers_move_in_turn() -> Result<()> {
     let first = faults::begin(&scenario, Side::Old);
     faults::held(&scenario, place, &first).await?;
     let meanwhile = async {
-        eventually("the second switchover to wait", SWITCH_LIMIT, || async {
+        eventually("the second switchover to wait", SWITCHOVER_TIMEOUT, || async {
             let status = fleet.pgleap_ok(&["status", STOCK]).await?;
             Ok(status.contains(&format!("switchover of operation {}-", fleet.name)).then_some(()))
         })
         .await?;
         go_on(stock.leader(Side::Old), &Vec::from_iter(&of_stock)).await?;
         fleet.release(COORDINATOR, place)?;
-        let ran = first.end(SWITCH_LIMIT).await?;
+        let ran = first.end(SWITCHOVER_TIMEOUT).await?;
         ensure!(ran.code == 0, "{}", ran.text());
         Ok(())
     };

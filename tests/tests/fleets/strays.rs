@@ -17,7 +17,7 @@ use tokio::task::JoinHandle;
 use tokio_postgres::error::SqlState;
 
 /// Longest time until rows that were written on the side that follows are told.
-const NOTICED: Duration = Duration::from_secs(30);
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 const TABLES: &str = "
     CREATE TABLE public.job (name text, n int, PRIMARY KEY (name, n));
@@ -47,7 +47,7 @@ impl Job {
     /// Ends it once it was refused a few times; the numbers of the rows that were acknowledged.
     async fn end(self) -> Result<(String, Vec<i32>)> {
         let what = format!("{} to be refused", self.name);
-        let refused = eventually(&what, NOTICED, || async {
+        let refused = eventually(&what, DETECTION_TIMEOUT, || async {
             ensure!(!self.task.is_finished(), "it has ended");
             Ok((self.refused.load(Ordering::Relaxed) >= 3).then_some(()))
         });
@@ -106,7 +106,7 @@ async fn switch_under_jobs(scenario: &Scenario, from: Side) -> Result<()> {
     let slow = Job::start(server, &format!("{from:?} slow "), Duration::from_secs(1));
     let fast = Job::start(server, &format!("{from:?} fast "), Duration::ZERO);
     let written = format!("SELECT 1 FROM public.job WHERE name = '{}' AND n > 50", fast.name);
-    eventually("the fast job to write", NOTICED, || server.value("shop", &written)).await?;
+    eventually("the fast job to write", DETECTION_TIMEOUT, || server.value("shop", &written)).await?;
     let switched = scenario.switch().await;
     scenario.explain(switched).await?;
     for job in [slow, fast] {
@@ -135,7 +135,7 @@ async fn side_that_is_not_write_owner_accepts_only_replicated_writes() -> Result
     old.execute("shop", TABLES).await?;
     old.execute("postgres", "ALTER DATABASE postgres SET default_transaction_read_only = 'false'").await?;
     let before = scenario.old_cluster().await?;
-    scenario.to_the_gate().await?;
+    scenario.prepare_for_switchover().await?;
     switch_under_jobs(&scenario, Side::Old).await?;
     // The old leader follows, and compares.
     scenario.fleet.pgleap_ok(&["validate", &name]).await?;
@@ -145,11 +145,11 @@ async fn side_that_is_not_write_owner_accepts_only_replicated_writes() -> Result
     scenario.leader(Side::Old).execute("shop", "INSERT INTO public.job VALUES ('last', 7)").await?;
     let new = scenario.leader(Side::New).clone();
     let seen = "SELECT 1 FROM public.last WHERE seen = 'last7'";
-    eventually("the trigger's row", NOTICED, || new.value("shop", seen)).await?;
+    eventually("the trigger's row", DETECTION_TIMEOUT, || new.value("shop", seen)).await?;
 
     let write = "SET transaction_read_only = off; INSERT INTO public.job SELECT 'stray', n FROM generate_series(1, 3) n";
     new.execute("shop", write).await?;
-    let stopped = scenario.fleet.wait_stopped("the rows to be told", NOTICED).await?;
+    let stopped = scenario.fleet.wait_stopped("the rows to be told", DETECTION_TIMEOUT).await?;
     let (table, node) = ("3 rows of table public.job in database \"shop\"", &new.name);
     let named = stopped.reason.starts_with(table) && stopped.reason.contains(&format!("node \"{node}\""));
     ensure!(stopped.code == "PGL-3004" && named, "{}: {}", stopped.code, stopped.reason);
@@ -163,7 +163,7 @@ async fn side_that_is_not_write_owner_accepts_only_replicated_writes() -> Result
         let (_, command) = line.and_then(|line| line.split_once(": psql ")).context("no command")?;
         let command = format!("{} {command}", new.bin_dir.join("psql").display());
         // The agent looks into the slot now and then, and nobody else can meanwhile.
-        let text = eventually(&command, NOTICED, || async {
+        let text = eventually(&command, DETECTION_TIMEOUT, || async {
             let output = scenario.fleet.base.command("sh").arg("-c").arg(&command).output()?;
             ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
             Ok(Some(String::from_utf8_lossy(&output.stdout).into_owned()))
@@ -177,7 +177,7 @@ async fn side_that_is_not_write_owner_accepts_only_replicated_writes() -> Result
     let write =
         "SET transaction_read_only = off; INSERT INTO public.page SELECT n FROM generate_series(1, 3) n";
     new.execute("shop", write).await?;
-    scenario.fleet.wait_stopped("the rows to be told", NOTICED).await?;
+    scenario.fleet.wait_stopped("the rows to be told", DETECTION_TIMEOUT).await?;
     scenario.fleet.pgleap_ok(&["retry", &name, "--carry"]).await?;
     scenario.fleet.wait_done(LIMIT).await?;
     let pages = "SELECT string_agg(p::text, ' ' ORDER BY id) FROM public.page p";

@@ -106,7 +106,7 @@ async fn switchovers_under_load_fail_no_transaction() -> Result<()> {
     }
     let mut scenario = Scenario::begin(options).await?;
     scenario.load(ledger::Options::light(50.0)).await?;
-    scenario.to_the_gate().await?;
+    scenario.prepare_for_switchover().await?;
     let first = scenario.stop_load().await?;
     ensure!(first.iter().all(|record| record.failed() == 0), "failed before any switchover: {first:?}");
 

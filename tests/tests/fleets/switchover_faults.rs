@@ -14,14 +14,14 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use pgleap_tests::faults::{self, Fault, SERVED, at_rest};
+use pgleap_tests::faults::{self, Fault, SERVICE_TIMEOUT, at_rest};
 use pgleap_tests::harness::eventually;
 use pgleap_tests::harness::failpoints::COORDINATOR;
 use pgleap_tests::harness::postgres::connect;
 use pgleap_tests::ledger::{self, Ledger, Record, Target};
 use pgleap_tests::scenario::Scenario;
 use pgleap_tests::secrets::Watch;
-use pgleap_tests::switching::{self, SHORT_DEADLINES, SWITCH_LIMIT, Side};
+use pgleap_tests::switching::{self, SHORT_DEADLINES, SWITCHOVER_TIMEOUT, Side};
 
 /// Faults of a sample.
 const SAMPLE: usize = 5;
@@ -41,7 +41,7 @@ async fn crash_during_switchover_never_causes_split_brain() -> Result<()> {
     println!("PGLEAP_FAULT_SEED={seed}");
     let mut scenario = Scenario::begin(switching::options(&SHORT_DEADLINES)).await?;
     let secrets = Watch::begin(&scenario.fleet).await?;
-    scenario.to_the_gate().await?;
+    scenario.prepare_for_switchover().await?;
     survive(&mut scenario, chosen(seed)).await?;
     secrets.end(&scenario.fleet).await?;
     the_target_is_lost_for_good(&mut scenario).await.context("the target is lost for good")?;
@@ -151,7 +151,7 @@ async fn the_target_is_lost_for_good(scenario: &mut Scenario) -> Result<()> {
     let name = scenario.fleet.name.clone();
     scenario.fleet.pgleap_ok(&["switch-reads", &name, "--percent", "50"]).await?;
     let both = || async { Ok((reads_of(scenario).await? == (true, true)).then_some(())) };
-    eventually("reads on both sides", SERVED, both).await?;
+    eventually("reads on both sides", SERVICE_TIMEOUT, both).await?;
     scenario.load(faults::load(900)).await?;
     scenario.write_more(30).await?;
     let place = "switchover.decided";
@@ -164,16 +164,16 @@ async fn the_target_is_lost_for_good(scenario: &mut Scenario) -> Result<()> {
     scenario.fleet.release(COORDINATOR, place)?;
     let operation = scenario.fleet.status(&name).await?.context("no operation")?.operation;
     let abandon = format!("pgleap abandon {operation} {}", lost.name);
-    eventually("the status to suggest abandon", SERVED, || async {
+    eventually("the status to suggest abandon", SERVICE_TIMEOUT, || async {
         Ok(scenario.fleet.pgleap(&["status", &name]).await?.text().contains(&abandon).then_some(()))
     })
     .await?;
     ensure!(scenario.open_sides().await.is_empty(), "somebody takes writes");
     scenario.fleet.pgleap_ok(&["abandon", &name, &lost.name, "--yes"]).await?;
-    let ran = verb.end(SWITCH_LIMIT).await?;
+    let ran = verb.end(SWITCHOVER_TIMEOUT).await?;
     ensure!(ran.code == 6 && ran.text().contains("PGL-4403"), "{}: {}", ran.code, ran.text());
-    scenario.write_more_within(30, SERVED).await?;
-    ensure!(scenario.writer(SERVED).await? == Side::Old, "writes are elsewhere");
+    scenario.write_more_within(30, SERVICE_TIMEOUT).await?;
+    ensure!(scenario.writer(SERVICE_TIMEOUT).await? == Side::Old, "writes are elsewhere");
     scenario.poolers_point_to(Side::Old).await?;
     let again = scenario.try_switch(Side::Old).await?;
     ensure!(again.code == 1 && again.text().contains("PGL-4008"), "{}: {}", again.code, again.text());
@@ -210,7 +210,7 @@ async fn a_long_transaction(scenario: &Scenario, from: Side) -> Result<()> {
     let old = format!(
         "SELECT 1 FROM pg_stat_activity WHERE pid = {pid} AND clock_timestamp() - xact_start > '1 s'"
     );
-    eventually("a transaction older than the pause may take", SERVED, || async {
+    eventually("a transaction older than the pause may take", SERVICE_TIMEOUT, || async {
         Ok(scenario.leader(from).value("postgres", &old).await?.map(drop))
     })
     .await?;
@@ -221,7 +221,7 @@ async fn a_long_transaction(scenario: &Scenario, from: Side) -> Result<()> {
     ensure!(ran.text().contains(&pid.to_string()), "pid {pid} is not named: {}", ran.text());
     ensure!(ran.text().contains("PGL-4102"), "clients were paused: {}", ran.text());
     scenario.poolers_point_to(from).await?;
-    scenario.write_more_within(50, SERVED).await?;
+    scenario.write_more_within(50, SERVICE_TIMEOUT).await?;
     ensure!(at_rest(scenario).await? == from, "writes were moved");
     // It did not suffer either.
     client.batch_execute("COMMIT").await.context("the long transaction was ended")
@@ -244,7 +244,7 @@ async fn lag_without_end(scenario: &Scenario, from: Side) -> Result<()> {
     let no_server = format!("no server of the {} cluster", format!("{:?}", from.other()).to_lowercase());
     let is_named = ran.text().contains("shop") || ran.text().contains(&no_server);
     ensure!(is_named, "neither the database nor the reads are named: {}", ran.text());
-    scenario.write_more_within(50, SERVED).await?;
+    scenario.write_more_within(50, SERVICE_TIMEOUT).await?;
     ensure!(at_rest(scenario).await? == from, "writes were moved");
     Ok(())
 }
@@ -279,9 +279,9 @@ async fn a_frozen_coordinator(scenario: &Scenario) -> Result<()> {
     scenario.fleet.hold(COORDINATOR, place)?;
     let verb = faults::begin(scenario, from);
     faults::held(scenario, place, &verb).await?;
-    scenario.write_more_within(50, SERVED).await?;
+    scenario.write_more_within(50, SERVICE_TIMEOUT).await?;
     scenario.fleet.release(COORDINATOR, place)?;
-    let ran = verb.end(SWITCH_LIMIT).await?;
+    let ran = verb.end(SWITCHOVER_TIMEOUT).await?;
     ensure!(ran.code == 0, "{}: {}", ran.code, ran.text());
     let status = scenario.fleet.status(&scenario.fleet.name).await?;
     let last = status.and_then(|status| status.traffic?.last).context("no switchover in the status")?;
@@ -316,7 +316,7 @@ async fn a_frozen_pooler(scenario: &Scenario) -> Result<()> {
     let timed_out = ["no response within", "did not respond", "backlog is full"];
     let is_reported = timed_out.iter().any(|part| ran.text().contains(part));
     ensure!(ran.code == 6 && is_reported, "{}: {}", ran.code, ran.text());
-    scenario.write_more_within(50, SERVED).await?;
+    scenario.write_more_within(50, SERVICE_TIMEOUT).await?;
     frozen.signal(Signal::SIGCONT)?;
     ensure!(at_rest(scenario).await? == from, "writes were moved");
 
@@ -327,9 +327,9 @@ async fn a_frozen_pooler(scenario: &Scenario) -> Result<()> {
     faults::held(scenario, place, &verb).await?;
     frozen.signal(Signal::SIGSTOP)?;
     scenario.fleet.release(COORDINATOR, place)?;
-    let ran = verb.end(SWITCH_LIMIT).await?;
+    let ran = verb.end(SWITCHOVER_TIMEOUT).await?;
     ensure!(ran.code == 0, "{}: {}", ran.code, ran.text());
-    scenario.write_more_within(50, SERVED).await?;
+    scenario.write_more_within(50, SERVICE_TIMEOUT).await?;
     frozen.signal(Signal::SIGCONT)?;
     ensure!(at_rest(scenario).await? == from.other(), "writes were not moved");
     Ok(())
@@ -343,7 +343,7 @@ async fn somebody_takes_the_fence_away(scenario: &Scenario) -> Result<()> {
     let open = std::fs::read_to_string(scenario.leader(follower.other()).data_dir.join("pg_hba.conf"))?;
     scenario.fleet.base.user.write(&leader.data_dir.join("pg_hba.conf"), &open, 0o600)?;
     leader.execute("postgres", "SELECT pg_reload_conf()").await?;
-    let stopped = scenario.fleet.wait_stopped("the operation to stop", SERVED).await?;
+    let stopped = scenario.fleet.wait_stopped("the operation to stop", SERVICE_TIMEOUT).await?;
     ensure!(stopped.code == "PGL-3001", "{}: {}", stopped.code, stopped.reason);
     ensure!(scenario.open_sides().await == [follower.other()], "{follower:?} lets clients in");
     scenario.fleet.pgleap_ok(&["retry", name]).await?;

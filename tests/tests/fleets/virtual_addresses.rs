@@ -15,7 +15,7 @@ use pgleap_tests::harness::os_user::OsUser;
 use pgleap_tests::harness::patroni::PatroniOptions;
 use pgleap_tests::harness::virtual_address::VirtualAddress;
 use pgleap_tests::harness::{connect, eventually};
-use pgleap_tests::patroni_fleets::{self, NOTICED};
+use pgleap_tests::patroni_fleets::{self, DETECTION_TIMEOUT};
 use pgleap_tests::scenario::{Options, Scenario};
 use pgleap_tests::switching::Side;
 
@@ -42,7 +42,7 @@ async fn poolers_reach(scenario: &Scenario, side: Side, index: usize) -> Result<
     let started = "SELECT pg_postmaster_start_time()::text WHERE NOT pg_is_in_recovery()";
     let wanted = node.value("postgres", started).await?.context("it does not lead")?;
     for host in &scenario.fleet.poolers {
-        eventually(&format!("{} to reach {}", host.name, node.name), NOTICED, || async {
+        eventually(&format!("{} to reach {}", host.name, node.name), DETECTION_TIMEOUT, || async {
             let client = connect(&host.config("shop")).await?;
             client.batch_execute("INSERT INTO shop.written (who) VALUES ('anybody')").await?;
             let row = client.query_typed(started, &[]).await?.pop();
@@ -88,11 +88,13 @@ echo "$to {WRITES}" >{:?} && kill -HUP {}
     let (findings, ran) = scenario.fleet.check(&["--quick"]).await?;
     let of_poolers =
         findings.iter().filter(|one| one.check.starts_with("pooler") && one.severity() != Severity::Ok);
-    let is_unreachable = |one: &Finding| one.severity() == Severity::Note && one.message.contains("unreachable");
+    let is_unreachable =
+        |one: &Finding| one.severity() == Severity::Note && one.message.contains("unreachable");
     ensure!(of_poolers.map(is_unreachable).eq([true, true]), "{}", ran.text());
-    scenario.to_the_gate().await?;
+    scenario.prepare_for_switchover().await?;
     for ran in [scenario.dry_run(Side::Old).await?, scenario.try_switch(Side::Old).await?] {
-        let is_reported = ran.text().contains("PGL-4208") && ran.text().contains("could not reach PostgreSQL");
+        let is_reported =
+            ran.text().contains("PGL-4208") && ran.text().contains("could not reach PostgreSQL");
         ensure!(ran.code == 6 && is_reported, "{}", ran.text());
     }
     let _daemons = VirtualAddress::start(&scenario.fleet.base, scenario.patroni(Side::New)?, 1)?;
@@ -124,7 +126,7 @@ echo "$to {WRITES}" >{:?} && kill -HUP {}
 
     scenario.patroni_mut(Side::New)?.switch_over(0, 1).await?;
     poolers_reach(&scenario, Side::New, 1).await?;
-    scenario.fleet.wait_stopped("the failover to be told", NOTICED).await?;
+    scenario.fleet.wait_stopped("the failover to be told", DETECTION_TIMEOUT).await?;
     scenario.finish().await?;
     poolers_reach(&scenario, Side::New, 1).await?;
     scenario.fleet.passed();

@@ -15,7 +15,7 @@ use pgleap_tests::harness::receiver::Receiver;
 use pgleap_tests::harness::{Fleet, TrafficOptions, eventually};
 use pgleap_tests::ledger::{self, Record};
 use pgleap_tests::scenario::Scenario;
-use pgleap_tests::switching::{self, SWITCH_LIMIT, Side};
+use pgleap_tests::switching::{self, SWITCHOVER_TIMEOUT, Side};
 use serde_json::json;
 
 const FORWARD: &str = "Switch over to PostgreSQL 18";
@@ -125,19 +125,16 @@ async fn switch_over_and_roll_back(scenario: &Scenario, browser: &Browser, page:
     submit_and_accept(browser, BACK, "large-objects").await?;
     browser.press("Dry run").await?;
     let shown = browser.shows("Expected: about").await?;
-    ensure!(
-        shown.matches("lock out").count() >= 2,
-        "expected and measured, with their parts: {shown}"
-    );
+    ensure!(shown.matches("lock out").count() >= 2, "expected and measured, with their parts: {shown}");
     ensure!(scenario.open_sides().await == [Side::New], "a dry run has moved the writes");
     picture(fleet, browser, "dry-run", (1280, 760), "dark").await?;
     fleet.hold(COORDINATOR, "switchover.decided")?;
     browser.press(BACK).await?;
-    eventually("the page to count waiting clients", SWITCH_LIMIT, || async {
+    eventually("the page to count waiting clients", SWITCHOVER_TIMEOUT, || async {
         Ok((!browser.shows("Clients waiting now: ").await?.contains("waiting now: 0")).then_some(()))
     })
     .await?;
-    fleet.held(COORDINATOR, "switchover.decided", SWITCH_LIMIT).await?;
+    fleet.held(COORDINATOR, "switchover.decided", SWITCHOVER_TIMEOUT).await?;
     fleet.release(COORDINATOR, "switchover.decided")?;
     let shown = browser.shows("pgleap switchover ledger").await?;
     ensure!(shown.matches("lock out").count() == 2, "both pauses with their parts: {shown}");
@@ -209,7 +206,7 @@ async fn declare_receivers(fleet: &Fleet) -> Result<Receiver> {
 }
 
 async fn notified(receiver: &Receiver, events: &[&str]) -> Result<()> {
-    let all = eventually("notifications", SWITCH_LIMIT, || async {
+    let all = eventually("notifications", SWITCHOVER_TIMEOUT, || async {
         let taken: Vec<_> = receiver.taken().into_iter().map(|one| one.json["event"].clone()).collect();
         ensure!(taken == events, "{taken:?} instead of {events:?}");
         Ok(Some(()))

@@ -144,7 +144,9 @@ impl Jobs {
         let record = self.record(name)?;
         let child = self.start_or_join(name, &record, program).await?;
         let step = self.directory.file_name().unwrap_or_default().to_string_lossy();
-        failpoint::reach_of(failpoint::JOB_STARTED, &step).await.with_context(|| "could not monitor a job")?;
+        failpoint::reach_of(failpoint::JOB_STARTED, &step)
+            .await
+            .with_context(|| "could not monitor a job")?;
         // Details, hints and the output of other workers follow the line with the cause.
         let mut first_error = None;
         let mut observe = |line: &str| {
@@ -230,7 +232,10 @@ impl Jobs {
                 let message = format!("processes of an earlier run of {path} are still running");
                 return Err(StepError::new(Code::ProcessesNotTerminated, message)
                     .with_detail(format!("They hold the lock \"{}\".", lock.display()))
-                    .with_hint(format!("Find them with \"fuser {}\", terminate them, then retry.", lock.display())));
+                    .with_hint(format!(
+                        "Find them with \"fuser {}\", terminate them, then retry.",
+                        lock.display()
+                    )));
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -238,7 +243,8 @@ impl Jobs {
 
     fn join(&self, name: &str, record: &Record, program: &Program) {
         let requested = (program.path.clone(), program.args.clone(), program.env.clone());
-        self.report.log("pgleap", format!("joined {}, which is already running as job {name}", program.name()));
+        self.report
+            .log("pgleap", format!("joined {}, which is already running as job {name}", program.name()));
         if record.program().is_ok_and(|running| (running.path, running.args, running.env) != requested) {
             self.report
                 .log("pgleap", format!("job {name} was started with other arguments than those requested"));
@@ -310,7 +316,9 @@ impl Jobs {
                     if stop::is_orphaned(record).await? {
                         // Without a supervisor the job's status will not be recorded, and the remaining
                         // processes would continue unnoticed.
-                        let message = format!("the supervisor of job {name} was killed; terminating its remaining processes");
+                        let message = format!(
+                            "the supervisor of job {name} was killed; terminating its remaining processes"
+                        );
                         self.report.log("pgleap", message);
                         stop::stop(record).await?;
                     }
@@ -339,7 +347,10 @@ impl From<Exit> for JobStatus {
 fn lost(name: &str, record: &Record, program: &Program, status: &JobStatus) -> StepError {
     let path = program.path.display();
     let error = if *status == JobStatus::None {
-        StepError::new(Code::StepInterrupted, format!("{path} (job {name}) could not be started by its supervisor"))
+        StepError::new(
+            Code::StepInterrupted,
+            format!("{path} (job {name}) could not be started by its supervisor"),
+        )
     } else {
         StepError::new(Code::StepInterrupted, format!("{path} (job {name}) exited without a status"))
             .with_detail("Its supervisor was killed, or the host was restarted.")

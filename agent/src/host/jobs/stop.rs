@@ -50,7 +50,8 @@ pub(super) async fn stop(record: &Record) -> Result<()> {
             }
         } else {
             let pids = all.iter().map(Pid::to_string).collect::<Vec<_>>().join(", ");
-            let message = format!("could not terminate the processes of job \"{}\"", record.directory().display());
+            let message =
+                format!("could not terminate the processes of job \"{}\"", record.directory().display());
             return Err(StepError::new(Code::ProcessesNotTerminated, message)
                 .with_detail(format!(
                     "These processes survived SIGKILL: {pids}. They are probably waiting for an unresponsive disk."
@@ -89,11 +90,13 @@ fn supervisor(record: &Record) -> Option<Pid> {
 }
 
 fn signal_group(group: Pid, signal: Signal) -> Result<()> {
-    ignore_missing_process(killpg(group, signal)).with_context(|| format!("could not send {signal} to process group {group}"))
+    ignore_missing_process(killpg(group, signal))
+        .with_context(|| format!("could not send {signal} to process group {group}"))
 }
 
 fn signal_one(pid: Pid, signal: Signal) -> Result<()> {
-    ignore_missing_process(kill(pid, signal)).with_context(|| format!("could not send {signal} to process {pid}"))
+    ignore_missing_process(kill(pid, signal))
+        .with_context(|| format!("could not send {signal} to process {pid}"))
 }
 
 fn ignore_missing_process(result: nix::Result<()>) -> nix::Result<()> {

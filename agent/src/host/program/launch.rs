@@ -37,7 +37,10 @@ const MAX_REQUEST_BYTES: u64 = 1024 * 1024;
 /// The service's reply. The service may be of another version than the agent.
 #[derive(Debug, Serialize, Deserialize)]
 enum Reply {
-    Started { stdout: String, stderr: String },
+    Started {
+        stdout: String,
+        stderr: String,
+    },
     Failed {
         /// The text of `diagnostic`.
         message: String,
@@ -49,7 +52,11 @@ enum Reply {
 
 impl Reply {
     fn failed(error: StepError) -> Reply {
-        Reply::Failed { message: error.to_string(), evidence: error.evidence, diagnostic: Some(error.diagnostic) }
+        Reply::Failed {
+            message: error.to_string(),
+            evidence: error.evidence,
+            diagnostic: Some(error.diagnostic),
+        }
     }
 }
 
@@ -77,9 +84,12 @@ async fn request_launch(socket: OsString, program: Program) -> Result<Printed> {
     };
     let reply = exchange.await.map_err(|error| {
         let (path, socket) = (program.path.display(), Path::new(&socket).display());
-        StepError::new(Code::SystemdStartFailed, format!("could not start \"{path}\" through \"{socket}\": {error}"))
-            .with_detail("The server is started through this socket so that it does not stop with the agent.")
-            .with_hint("Check \"systemctl status pgleap-postgres.socket 'pgleap-postgres@*'\".")
+        StepError::new(
+            Code::SystemdStartFailed,
+            format!("could not start \"{path}\" through \"{socket}\": {error}"),
+        )
+        .with_detail("The server is started through this socket so that it does not stop with the agent.")
+        .with_hint("Check \"systemctl status pgleap-postgres.socket 'pgleap-postgres@*'\".")
     })?;
     match reply {
         Reply::Started { stdout, stderr } => Ok(Printed { stdout, stderr }),
@@ -139,7 +149,8 @@ async fn try_serve() -> io::Result<()> {
 async fn start(program: &Program) -> Reply {
     let is_start = program.name() == "pg_ctl" && program.args.first().is_some_and(|verb| verb == "start");
     if !is_start {
-        let message = format!("cannot launch \"{}\": only \"pg_ctl start\" is allowed", program.path.display());
+        let message =
+            format!("cannot launch \"{}\": only \"pg_ctl start\" is allowed", program.path.display());
         return Reply::failed(StepError::unspecified(message));
     }
     let mut program = program.clone();

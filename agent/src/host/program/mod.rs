@@ -199,7 +199,8 @@ impl Program {
         let (process, stdout, stderr) = (child.id(), child.stdout.take(), child.stderr.take());
         let limit = self.limit.unwrap_or(DEFAULT_TIMEOUT);
         let ended = async {
-            let (stdout, stderr) = tokio::try_join!(read(stdout, MAX_OUTPUT_BYTES), read(stderr, MAX_OUTPUT_BYTES))?;
+            let (stdout, stderr) =
+                tokio::try_join!(read(stdout, MAX_OUTPUT_BYTES), read(stderr, MAX_OUTPUT_BYTES))?;
             if stdout.len().max(stderr.len()) as u64 > MAX_OUTPUT_BYTES {
                 return Ok(None);
             }
@@ -209,7 +210,10 @@ impl Program {
         // later, and the agent does not wait for it.
         match tokio::time::timeout(limit, ended).await {
             Ok(ended) => ended.with_context(context)?.ok_or_else(|| {
-                StepError::unspecified(format!("{path} was terminated because it printed more than {} MB", MAX_OUTPUT_BYTES >> 20))
+                StepError::unspecified(format!(
+                    "{path} was terminated because it printed more than {} MB",
+                    MAX_OUTPUT_BYTES >> 20
+                ))
             }),
             Err(_) => {
                 let paths = self.args.iter().map(String::as_str).chain(self.path.to_str());

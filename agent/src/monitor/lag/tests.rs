@@ -5,7 +5,11 @@ use super::*;
 const NOW: i64 = 1_000_000_000;
 
 fn held(database: &str, age_ms: i64, origin: Option<u64>) -> DatabaseProgress {
-    DatabaseProgress { database: database.into(), mark_us: Some(NOW - age_ms * 1000), origin: origin.map(Lsn) }
+    DatabaseProgress {
+        database: database.into(),
+        mark_us: Some(NOW - age_ms * 1000),
+        origin: origin.map(Lsn),
+    }
 }
 
 fn own(side: Side, in_recovery: bool, lsn: u64, databases: Vec<DatabaseProgress>) -> NodeProgress {

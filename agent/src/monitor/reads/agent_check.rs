@@ -58,12 +58,14 @@ async fn respond(mut stream: TcpStream, monitors: &NodeMonitors) -> std::io::Res
         [only] => Some(only),
         several => {
             // HAProxy may send no name. The response then is `down`, because no node has an empty name.
-            let name =
-                tokio::time::timeout(EXCHANGE_TIMEOUT / 2, line(&mut stream)).await.unwrap_or(Ok(String::new()))?;
+            let name = tokio::time::timeout(EXCHANGE_TIMEOUT / 2, line(&mut stream))
+                .await
+                .unwrap_or(Ok(String::new()))?;
             several.iter().find(|monitored| monitored.name() == name.trim())
         }
     };
-    let response = monitored.map_or("down\n", |monitored| word(&check_node(monitored, HealthCheck::Replica, monitored.bounds())));
+    let response = monitored
+        .map_or("down\n", |monitored| word(&check_node(monitored, HealthCheck::Replica, monitored.bounds())));
     stream.write_all(response.as_bytes()).await?;
     stream.shutdown().await
 }

@@ -288,8 +288,8 @@ fn other_definition(balancer: &Balancer) -> StepError {
     StepError::new(
         Code::BalancerInUse,
         format!("balancer {} was staged with a different socket, backend or server list", balancer.name),
-        )
-        .with_hint("Cancel or finish the operation that staged it.")
+    )
+    .with_hint("Cancel or finish the operation that staged it.")
 }
 
 /// Refuses a definition by which no reads could be shared.

@@ -104,7 +104,8 @@ impl Runtime<'_> {
         // Type 4 selects servers only. By its name, HAProxy would find a frontend of the same name first.
         let id = states.iter().find_map(|row| row.get("be_id")).map_or(backend, String::as_str);
         let figures = self.run(&format!("show stat {id} 4 -1")).await?;
-        let figures = table(figures.lines(), ',').ok_or_else(|| self.unexpected_response("show stat", backend, &figures))?;
+        let figures = table(figures.lines(), ',')
+            .ok_or_else(|| self.unexpected_response("show stat", backend, &figures))?;
         let status = |row: &Row| status(row, &figures);
         states.iter().map(status).collect::<Option<Vec<_>>>().ok_or_else(|| {
             StepError::new(Code::BalancerTooOld, format!("HAProxy on \"{}\" lacks required columns", self.0))
@@ -138,7 +139,10 @@ impl Runtime<'_> {
         }
         Err(StepError::new(
             Code::BalancerUnusable,
-            format!("HAProxy on \"{}\" refused to set the weight of {backend}/{server} to {weight}: {response}", self.0),
+            format!(
+                "HAProxy on \"{}\" refused to set the weight of {backend}/{server} to {weight}: {response}",
+                self.0
+            ),
         ))
     }
 

@@ -49,14 +49,17 @@ fn respond<B>(monitors: &NodeMonitors, request: &Request<B>) -> Response<Full<By
     }
     let nodes = monitors.nodes();
     let (status, body) = match find(&nodes, request.uri().path()) {
-        Ok((monitored, check)) => match monitored.bounds().with_query(request.uri().query().unwrap_or_default()) {
-            Ok(bounds) => {
-                let verdict = check_node(monitored, check, bounds);
-                let passed = if verdict.passed { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-                (passed, verdict.body)
+        Ok((monitored, check)) => {
+            match monitored.bounds().with_query(request.uri().query().unwrap_or_default()) {
+                Ok(bounds) => {
+                    let verdict = check_node(monitored, check, bounds);
+                    let passed =
+                        if verdict.passed { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+                    (passed, verdict.body)
+                }
+                Err(reason) => (StatusCode::BAD_REQUEST, json!({"reason": reason})),
             }
-            Err(reason) => (StatusCode::BAD_REQUEST, json!({"reason": reason})),
-        },
+        }
         Err((status, reason)) => (status, json!({"reason": reason})),
     };
     json_response(status, &body)
@@ -83,8 +86,12 @@ fn find<'k>(
     path: &str,
 ) -> Result<(&'k MonitoredNode, HealthCheck), (StatusCode, String)> {
     let path = path.trim_start_matches('/');
-    let unknown =
-        || (StatusCode::NOT_FOUND, "unknown path: use /primary, /replica, /read-only, /health or /lag".to_owned());
+    let unknown = || {
+        (
+            StatusCode::NOT_FOUND,
+            "unknown path: use /primary, /replica, /read-only, /health or /lag".to_owned(),
+        )
+    };
     let (node, check) = match path.split_once('/') {
         Some((node, check)) => (Some(node), check),
         // A path with only a node asks the same as "/".

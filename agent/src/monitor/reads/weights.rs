@@ -204,11 +204,7 @@ mod tests {
         assert!(percent == 30 && why.ends_with(" yet"), "{why}");
         assert_eq!(guard.evaluate(&servers(&[false], &[true]), 30, true).0, 100);
         assert_eq!(guard.evaluate(&servers(&[true], &[false]), 30, true).0, 0);
-        assert_eq!(
-            guard.evaluate(&servers(&[true], &[false]), 100, true).0,
-            0,
-            "even if its share is 0"
-        );
+        assert_eq!(guard.evaluate(&servers(&[true], &[false]), 100, true).0, 0, "even if its share is 0");
         let (_, why) = guard.evaluate(&servers(&[false], &[false]), 30, true);
         assert!(why.contains("either") && !why.contains(" yet"), "they were up before: {why}");
     }

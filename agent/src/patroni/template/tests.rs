@@ -98,12 +98,7 @@ fn each_problem_is_reported_with_its_hint() {
             "Remove postgresql.data_dir",
         ),
         ("  listen: 10.0.0.3\n", "  bin_dir: /usr/bin\n", "postgresql.bin_dir is /usr/bin", "Remove"),
-        (
-            "  listen: 10.0.0.3\n",
-            "  listen: '*:5432'\n",
-            "the port of postgresql.listen",
-            "Omit the port",
-        ),
+        ("  listen: 10.0.0.3\n", "  listen: '*:5432'\n", "the port of postgresql.listen", "Omit the port"),
         (
             "  listen: 10.0.0.3\n",
             "  connect_address: 'a:1'\n",
@@ -126,12 +121,7 @@ fn each_problem_is_reported_with_its_hint() {
             "bootstrap.dcs.postgresql.pg_hba",
             "Remove",
         ),
-        (
-            "    standby_cluster:\n",
-            "    standby_cluster:\n      host: x\n",
-            "standby_cluster.host",
-            "Remove",
-        ),
+        ("    standby_cluster:\n", "    standby_cluster:\n      host: x\n", "standby_cluster.host", "Remove"),
         (
             "    standby_cluster:\n",
             "    standby_cluster:\n      primary_slot_name: x\n",

@@ -157,6 +157,9 @@ mod tests {
         let refused = |rules| expanded(rules, root.path(), 16).unwrap_err().to_string();
         assert!(refused("include loop").contains("depth of 10"));
         let missing = refused("\ninclude absent");
-        assert!(missing.starts_with("line 2: ") && missing.contains(at("absent").to_str().unwrap()), "{missing}");
+        assert!(
+            missing.starts_with("line 2: ") && missing.contains(at("absent").to_str().unwrap()),
+            "{missing}"
+        );
     }
 }

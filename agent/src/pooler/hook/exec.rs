@@ -46,7 +46,8 @@ pub(super) async fn send(command: &[String], message: Vec<u8>, limit: Duration) 
             }
         }
         let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
-        let (stdout, stderr) = tokio::try_join!(read(stdout, MAX_OUTPUT_BYTES), read(stderr, MAX_OUTPUT_BYTES))?;
+        let (stdout, stderr) =
+            tokio::try_join!(read(stdout, MAX_OUTPUT_BYTES), read(stderr, MAX_OUTPUT_BYTES))?;
         if stdout.len().max(stderr.len()) as u64 > MAX_OUTPUT_BYTES {
             return Err(std::io::Error::other(format!("its output exceeds {MAX_OUTPUT_BYTES} bytes")));
         }

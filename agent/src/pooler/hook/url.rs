@@ -33,7 +33,8 @@ async fn post(address: &str, message: Vec<u8>) -> Result<Outcome> {
         uri.authority().ok_or_else(|| StepError::unspecified(format!("URL {address} has no host")))?.clone();
     // An IPv6 address has brackets in a URL only.
     let host = authority.host().trim_start_matches('[').trim_end_matches(']').to_owned();
-    let stream = TcpStream::connect((host, authority.port_u16().unwrap_or(80))).await.with_context(context)?;
+    let stream =
+        TcpStream::connect((host, authority.port_u16().unwrap_or(80))).await.with_context(context)?;
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
     let request = Request::post(path)
         .header(HOST, authority.as_str().rsplit('@').next().unwrap_or_default())

@@ -9,8 +9,8 @@ use tokio::time::timeout;
 use super::console::{is_not_admin, open, quoted};
 use super::files::Files;
 use super::ini::pairs;
-use super::status::{self, Database};
 use super::repoint::reached;
+use super::status::{self, Database};
 use super::{Armed, Ends, PgBouncerDriver};
 use crate::error::{Code, Result, StepError};
 use crate::pooler::driver::SessionPools;
@@ -72,7 +72,8 @@ impl PgBouncerDriver {
             Vec::new()
         };
 
-        let mut notes: Vec<String> = session_note.into_iter().chain(status::short_timeout_note(&settings)).collect();
+        let mut notes: Vec<String> =
+            session_note.into_iter().chain(status::short_timeout_note(&settings)).collect();
         notes.extend(status::loses_clients(version, ends.from.major, ends.to.major));
         notes.extend(self.unchanged_notes(&files, &from, &to));
         notes.extend(own_minimum(&files, &aliases));
@@ -218,7 +219,10 @@ impl PgBouncerDriver {
         let response = self.control().await?.run(&format!("RESUME {}", quoted(NONEXISTENT_ENTRY))).await;
         match response {
             Err(error) if is_not_admin(&error) => Err(self
-                .refuse(&format!("user \"{}\" has read-only access to the admin console", self.definition.user))
+                .refuse(&format!(
+                    "user \"{}\" has read-only access to the admin console",
+                    self.definition.user
+                ))
                 .with_hint(format!("Add the user to admin_users in \"{}\".", self.definition.config))),
             _ => Ok(()),
         }

@@ -39,20 +39,20 @@ pub async fn open(pgbouncer: &PgBouncer) -> Result<Console> {
         user = pgbouncer.user
     );
     Console::connect(process, &config, &hint).await
-    }
+}
 
-    // PgBouncer reports every console error with the same SQLSTATE and in English, so only the text
-    // identifies it.
+// PgBouncer reports every console error with the same SQLSTATE and in English, so only the text
+// identifies it.
 
-    /// Whether the console refused a command because the user is not in `admin_users`.
-    pub fn is_not_admin(error: &StepError) -> bool {
+/// Whether the console refused a command because the user is not in `admin_users`.
+pub fn is_not_admin(error: &StepError) -> bool {
     error.message.contains("admin access needed")
-    }
+}
 
-    /// Whether RESUME failed because there is nothing to resume.
-    pub fn is_not_paused(error: &StepError) -> bool {
+/// Whether RESUME failed because there is nothing to resume.
+pub fn is_not_paused(error: &StepError) -> bool {
     error.message.contains("is not paused") || error.message.contains("no such database")
-    }
+}
 
 /// Quotes a database's name for a command.
 pub fn quoted(name: &str) -> String {

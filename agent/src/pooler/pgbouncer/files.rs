@@ -180,7 +180,8 @@ impl Files {
             // A link never replaces the copy of another pooler that shares the file.
             match fs::hard_link(&staged, &orig) {
                 Err(error) if error.kind() != std::io::ErrorKind::AlreadyExists => {
-                    return Err(error).with_context(|| format!("could not create file \"{}\"", orig.display()));
+                    return Err(error)
+                        .with_context(|| format!("could not create file \"{}\"", orig.display()));
                 }
                 _ => fs::remove_file(&staged)
                     .with_context(|| format!("could not remove file \"{}\"", staged.display()))?,
@@ -202,7 +203,8 @@ impl Files {
         self.unstage(beside);
         for file in &self.files {
             let orig = beside.orig(&file.path);
-            durable::remove(&orig).with_context(|| format!("could not remove file \"{}\"", orig.display()))?;
+            durable::remove(&orig)
+                .with_context(|| format!("could not remove file \"{}\"", orig.display()))?;
         }
         Ok(())
     }

@@ -16,9 +16,9 @@ mod console;
 mod files;
 mod ini;
 mod logins;
-mod status;
 mod repoint;
 mod settings;
+mod status;
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -33,8 +33,8 @@ use pgleap_proto::traffic::PgBouncer;
 
 use self::console::{is_down, is_not_paused, open, quoted};
 use self::files::Files;
-use self::status::Database;
 use self::repoint::Rule;
+use self::status::Database;
 use super::config_file::BackupNames;
 use super::console::Console;
 use super::driver::{Absent, Armed, Driver, Ends, Pause, Resumed, SessionPools};
@@ -142,7 +142,8 @@ impl PgBouncerDriver {
             join_all(commands.iter().map(|command| console.run(command))),
             settings::set(console, saved.minimum_pool()),
         );
-        let refused = responses.into_iter().filter_map(std::result::Result::err).find(|error| !is_not_paused(error));
+        let refused =
+            responses.into_iter().filter_map(std::result::Result::err).find(|error| !is_not_paused(error));
         let shown = status::databases(console).await?;
         let paused: Vec<&str> = shown
             .iter()

@@ -194,9 +194,10 @@ impl PgBouncerDriver {
                 .filter(|(name, ours)| running.get(*name).is_some_and(|running| same(running, ours)));
             let back = ours.filter_map(|(name, _)| Some((*name, saved.original.get(*name)?.clone())));
             for (name, value) in back {
-                console.run(&command(name, &value)).await.map_err(|error| {
-                    error.context(format!("could not restore {name} = {value}"))
-                })?;
+                console
+                    .run(&command(name, &value))
+                    .await
+                    .map_err(|error| error.context(format!("could not restore {name} = {value}")))?;
             }
         }
         SavedSettings::remove(&self.config.state_dir, &self.operation, &self.name)

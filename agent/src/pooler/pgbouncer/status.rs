@@ -196,7 +196,8 @@ pub fn shortest_timeout(settings: &BTreeMap<String, String>) -> Option<(Duration
 
 /// Returns a note if this timeout is shorter than the usual hold.
 pub fn short_timeout_note(settings: &BTreeMap<String, String>) -> Option<String> {
-    let (shortest_timeout, name) = shortest_timeout(settings).filter(|(shortest_timeout, _)| *shortest_timeout < DEFAULT_MAX_PAUSE)?;
+    let (shortest_timeout, name) =
+        shortest_timeout(settings).filter(|(shortest_timeout, _)| *shortest_timeout < DEFAULT_MAX_PAUSE)?;
     Some(format!(
         "{name} is {} s, less than clients may have to wait in a switchover: it is raised during the pause",
         shortest_timeout.as_secs_f64()
@@ -288,7 +289,9 @@ mod tests {
         )
         .unwrap_err();
         assert!(
-            error.is(Code::SessionPooling) && error.message.ends_with(" own") && error.hint.contains("session_pools"),
+            error.is(Code::SessionPooling)
+                && error.message.ends_with(" own")
+                && error.hint.contains("session_pools"),
             "{error}"
         );
         assert!(session_pools(&[&general], &session, &[], SessionPools::Refuse).is_err());

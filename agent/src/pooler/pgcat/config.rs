@@ -6,8 +6,8 @@ use std::time::Duration;
 use serde::Deserialize;
 use toml::{Spanned, Table, Value};
 
-use crate::pooler::endpoint::Endpoint;
 use crate::error::{Code, StepError};
+use crate::pooler::endpoint::Endpoint;
 use crate::pooler::named_servers::{NamedServer, parse_error};
 use crate::pooler::one_file::own_address;
 
@@ -120,16 +120,23 @@ impl Config {
             let modes = pool.users.values().map(|user| &user.pool_mode).chain([&pool.pool_mode]);
             if modes.flatten().any(|mode| mode == "session") {
                 return Some(
-                    StepError::new(Code::SessionPooling, format!("pool \"{name}\" has pool_mode = \"session\""))
-                        .with_detail("Its clients hold their server connections until they disconnect.")
-                        .with_hint("Use \"transaction\", or exclude the pooler."),
+                    StepError::new(
+                        Code::SessionPooling,
+                        format!("pool \"{name}\" has pool_mode = \"session\""),
+                    )
+                    .with_detail("Its clients hold their server connections until they disconnect.")
+                    .with_hint("Use \"transaction\", or exclude the pooler."),
                 );
             }
             if general.auth_query.is_some() || pool.auth_query.is_some() {
                 return Some(
                     StepError::new(Code::PoolerNotStaged, format!("pool \"{name}\" has an auth_query"))
-                        .with_detail("RELOAD would wait for that query until the new primary accepts connections.")
-                        .with_hint("Put the passwords of its users into the configuration, or exclude the pooler."),
+                        .with_detail(
+                            "RELOAD would wait for that query until the new primary accepts connections.",
+                        )
+                        .with_hint(
+                            "Put the passwords of its users into the configuration, or exclude the pooler.",
+                        ),
                 );
             }
         }
@@ -231,7 +238,10 @@ shards.0 = { servers = [["127.0.0.1", 7000, "primary"], ["10.0.0.2", 5432, "repl
         assert!(with("\"transaction\"", "\"session\"").unwrap().is(Code::SessionPooling));
         assert!(with("pool_size = 9", "pool_size = 9\npool_mode = \"session\"").is_some());
         assert!(
-            with("port = 6433", "port = 6433\nauth_query = \"SELECT 1\"").unwrap().message.contains("auth_query")
+            with("port = 6433", "port = 6433\nauth_query = \"SELECT 1\"")
+                .unwrap()
+                .message
+                .contains("auth_query")
         );
         let tls = "port = 6433\nserver_tls = true\nverify_server_certificate = true";
         assert!(with("port = 6433", tls).unwrap().message.contains("verify_server_certificate"));

@@ -178,7 +178,12 @@ impl PgCatDriver {
     }
 
     /// Has the running process read the file. Returns the pools that reach `to` then.
-    async fn reload_toward(&mut self, from: &Endpoint, to: &Endpoint, gate: Option<u16>) -> Result<Vec<String>> {
+    async fn reload_toward(
+        &mut self,
+        from: &Endpoint,
+        to: &Endpoint,
+        gate: Option<u16>,
+    ) -> Result<Vec<String>> {
         self.reload().await?;
         let pools = self.own.pools_at(&self.own.load()?.text, to)?;
         for behind in [Some(from.clone()), gate.map(gate_at)].into_iter().flatten() {
@@ -275,11 +280,9 @@ impl Driver for PgCatDriver {
         };
         let reason = match free {
             Ok(true) => return Ok(Pause::Acquired),
-            Ok(false) => format!(
-                "pooler {}: servers were still in use after {} ms",
-                self.own.name,
-                limit.as_millis()
-            ),
+            Ok(false) => {
+                format!("pooler {}: servers were still in use after {} ms", self.own.name, limit.as_millis())
+            }
             Err(error) => error.to_string(),
         };
         self.undo_pause(&mut file, &text).await?;

@@ -26,7 +26,7 @@ use super::config_file::ConfigFile;
 use super::console::{Console, column};
 use super::driver::{Armed, Driver, Ends, Pause, Resumed, SessionPools};
 use super::endpoint::Endpoint;
-use super::one_file::{POLL_INTERVAL, Format, IdlePoll, OneFile};
+use super::one_file::{Format, IdlePoll, OneFile, POLL_INTERVAL};
 use crate::config::AgentConfig;
 use crate::error::{Code, Result};
 

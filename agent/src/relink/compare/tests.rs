@@ -34,7 +34,8 @@ fn every_attribute_is_compared() {
     let linked = ManifestEntry { linked_to: "base/5/1".into(), ..primary("base/5/1") };
     assert_eq!(attributes(&linked, &local("base/5/1"), true), None);
     assert_eq!(attributes(&primary("f"), &local("f"), false), None);
-    let describe = |primary: &ManifestEntry, local: &LocalEntry, shares| attributes(primary, local, shares).unwrap();
+    let describe =
+        |primary: &ManifestEntry, local: &LocalEntry, shares| attributes(primary, local, shares).unwrap();
     assert!(describe(&linked, &local("base/5/1"), false).contains("but not here"));
     assert!(describe(&primary("f"), &local("f"), true).contains("a copy on the primary"));
     assert!(

@@ -85,8 +85,9 @@ impl JournalError {
             }
             JournalError::Storage { path, message } => {
                 let message = format!("could not access journal \"{}\": {message}", path.display());
-                Diagnostic::new(Code::JournalFailure, message)
-                    .with_hint("Check the disk space and permissions of state_dir, then restart pgleap-agent.")
+                Diagnostic::new(Code::JournalFailure, message).with_hint(
+                    "Check the disk space and permissions of state_dir, then restart pgleap-agent.",
+                )
             }
             JournalError::Refused(refused) => Diagnostic::unspecified(refused.to_string()),
         }

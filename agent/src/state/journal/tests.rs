@@ -82,7 +82,9 @@ fn failure_recorded_by_earlier_release_keeps_its_text() {
     let stored = r#"{"term":1,"attempt":1,"undo":false,"state":"failed",
         "outcome":{"outcome":{"Failed":{"message":"disk full","evidence":[]}}}}"#;
     let record: StepRecord = serde_json::from_str(stored).unwrap();
-    let Some(finished::Outcome::Failed(failed)) = record.outcome.unwrap().outcome else { panic!("not failed") };
+    let Some(finished::Outcome::Failed(failed)) = record.outcome.unwrap().outcome else {
+        panic!("not failed")
+    };
     assert!(failed.diagnostic().is_legacy());
     assert_eq!(failed.diagnostic().message, "disk full");
 }

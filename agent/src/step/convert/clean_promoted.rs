@@ -23,7 +23,8 @@ use crate::step::{Probe, Step};
 pub(in crate::step) const RECORD: &str = "pgleap.cleaned";
 
 /// A valid connection string that leads to no server. See [`CleanPromotedStep::drop_subscription`].
-const UNREACHABLE_CONNINFO: &str = "host=/pgleap-nowhere port=1 dbname=none user=none password=none connect_timeout=2";
+const UNREACHABLE_CONNINFO: &str =
+    "host=/pgleap-nowhere port=1 dbname=none user=none password=none connect_timeout=2";
 
 /// See [`CleanPromoted`].
 pub struct CleanPromotedStep(pub CleanPromoted);
@@ -85,7 +86,10 @@ impl CleanPromotedStep {
         let node = self.node()?;
         let session = sql::connect_any(node).await?;
         if sql::in_recovery(&session).await? {
-            return Err(StepError::new(Code::PrimaryInRecovery, format!("cannot remove inherited objects from node {} because it is in recovery", node.name))
+            return Err(StepError::new(
+                Code::PrimaryInRecovery,
+                format!("cannot remove inherited objects from node {} because it is in recovery", node.name),
+            )
             .with_detail("The node was promoted in an earlier step.")
             .with_hint("Cancel the operation and start a new one."));
         }
@@ -136,7 +140,9 @@ impl CleanPromotedStep {
         );
         let dropped = session.batch_execute(&statements).await;
         dropped
-            .with_context(|| format!("could not drop inherited subscription \"{name}\" in database \"{database}\""))
+            .with_context(|| {
+                format!("could not drop inherited subscription \"{name}\" in database \"{database}\"")
+            })
             .with_code(Code::InheritedObjectRemains)
     }
 
@@ -175,13 +181,17 @@ impl Step for CleanPromotedStep {
         for (gid, database) in &inherited.prepared {
             let session = self.connect(database).await?;
             let rolled_back = session.batch_execute(&format!("ROLLBACK PREPARED {}", literal(gid))).await;
-            rolled_back.with_context(|| {
-                format!("could not roll back prepared transaction '{gid}' in database \"{database}\"")
-            }).with_code(Code::InheritedObjectRemains)?;
+            rolled_back
+                .with_context(|| {
+                    format!("could not roll back prepared transaction '{gid}' in database \"{database}\"")
+                })
+                .with_code(Code::InheritedObjectRemains)?;
             cx.report.log(
                 "pgleap",
-                format!("rolled back the copy of prepared transaction '{gid}' in database \"{database}\"; \
-                     it remains prepared on the old primary and is replicated when it commits there"),
+                format!(
+                    "rolled back the copy of prepared transaction '{gid}' in database \"{database}\"; \
+                     it remains prepared on the old primary and is replicated when it commits there"
+                ),
             );
         }
         for (name, database) in &inherited.subscriptions {
@@ -198,7 +208,10 @@ impl Step for CleanPromotedStep {
             let session = self.connect(database).await?;
             let sql = statements::drop_publication(&self.0.publication);
             session.batch_execute(&sql).await.with_context(|| {
-                format!("could not drop inherited publication \"{}\" in database \"{database}\"", self.0.publication)
+                format!(
+                    "could not drop inherited publication \"{}\" in database \"{database}\"",
+                    self.0.publication
+                )
             })?;
         }
         for database in &inherited.triggers {
@@ -213,7 +226,10 @@ impl Step for CleanPromotedStep {
         if remaining.is_empty() {
             return Ok(self.output(self.recorded()?));
         }
-        Err(StepError::new(Code::InheritedObjectRemains, format!("node {} still has objects inherited from the old primary", self.node()?.name))
+        Err(StepError::new(
+            Code::InheritedObjectRemains,
+            format!("node {} still has objects inherited from the old primary", self.node()?.name),
+        )
         .with_detail(format!("These remain: {remaining:?}."))
         .with_hint("Retry the operation."))
     }

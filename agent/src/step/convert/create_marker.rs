@@ -101,7 +101,11 @@ impl CreateMarkerStep {
         let sql = "SELECT FROM pg_publication WHERE pubname::text = $1 AND puballtables";
         Ok(!self.0.inherited
             && installed(session, &self.0.tag).await? == Installed::Current
-            && session.execute(sql, &[&self.0.tag]).await.with_context(|| "could not read the publication")? > 0)
+            && session
+                .execute(sql, &[&self.0.tag])
+                .await
+                .with_context(|| "could not read the publication")?
+                > 0)
     }
 
     async fn missing(&self) -> Result<Vec<&String>> {
@@ -113,10 +117,19 @@ impl CreateMarkerStep {
                 SchemaState::Ours { marker: true, ddl } if ddl || self.policy().is_none() => {}
                 SchemaState::Missing | SchemaState::Ours { .. } => missing.push(database),
                 SchemaState::Foreign => {
-                    return Err(StepError::new(Code::DuplicateObject, format!("schema \"{}\" already exists in database \"{database}\" on node {}", self.0.tag, self.node()?.name))
+                    return Err(StepError::new(
+                        Code::DuplicateObject,
+                        format!(
+                            "schema \"{}\" already exists in database \"{database}\" on node {}",
+                            self.0.tag,
+                            self.node()?.name
+                        ),
+                    )
                     .with_detail("The schema was not created by pgleap.")
-                    .with_hint("Drop the schema, or cancel the operation and start a new one, which uses \
-                             a different name."));
+                    .with_hint(
+                        "Drop the schema, or cancel the operation and start a new one, which uses \
+                             a different name.",
+                    ));
                 }
             }
         }
@@ -126,13 +139,20 @@ impl CreateMarkerStep {
     fn check_none_missing(&self, missing: &[&String]) -> Result<()> {
         match missing.first() {
             None => Ok(()),
-            Some(database) if self.0.inherited => Err(StepError::new(Code::MarkerMissingInCopy, format!("table \"{}.marker\" is missing or incomplete in database \"{database}\" on node \
-                     {}", self.0.tag, self.node()?.name))
+            Some(database) if self.0.inherited => Err(StepError::new(
+                Code::MarkerMissingInCopy,
+                format!(
+                    "table \"{}.marker\" is missing or incomplete in database \"{database}\" on node \
+                     {}",
+                    self.0.tag,
+                    self.node()?.name
+                ),
+            )
             .with_detail("The table and its two rows should have been copied with the data.")
             .with_hint("Cancel the operation and start a new one.")),
             Some(_) => Err(StepError::new(Code::MarkerDropped, "the marker table is missing")
-            .with_detail(format!("Affected databases: {missing:?}."))
-            .with_hint("Retry the operation.")),
+                .with_detail(format!("Affected databases: {missing:?}."))
+                .with_hint("Retry the operation.")),
         }
     }
 }
@@ -183,14 +203,18 @@ impl Step for CreateMarkerStep {
             // The probe has refused a schema that does not belong to pgleap.
             if schema_state != SchemaState::Foreign {
                 let created = session.batch_execute(&format!("BEGIN; {statements}\n; COMMIT")).await;
-                created.with_context(|| format!("could not create table \"{}.marker\" in database \"{database}\"", self.0.tag))?;
+                created.with_context(|| {
+                    format!("could not create table \"{}.marker\" in database \"{database}\"", self.0.tag)
+                })?;
             }
             // This is safe only before the slots exist.
             if self.lacks_list(&session).await? {
                 // Older transactions have not added their new tables to the list.
                 identities::wait_for_older_changes(&session, database, OLDER_DDL_TIMEOUT, &cx.report).await?;
                 let listed = session.batch_execute(&ddl::list_all_tables(&self.0.tag)).await;
-                listed.with_context(|| format!("could not list the published tables of database \"{database}\""))?;
+                listed.with_context(|| {
+                    format!("could not list the published tables of database \"{database}\"")
+                })?;
             }
         }
         cx.report.progress(total, total, "databases", "");
@@ -223,7 +247,7 @@ impl Step for CreateMarkerStep {
                     if installed(&session, &self.0.tag).await? == Installed::Current {
                         session.batch_execute(&ddl::clean_up(&self.0.tag)).await.with_context(context)?;
                     }
-                    session.batch_execute(&ddl::give_timeouts_back(&self.0.tag)).await.with_context(context)?;
+                    session.batch_execute(&ddl::restore_timeouts(&self.0.tag)).await.with_context(context)?;
                 }
             }
             let sql = "SELECT c.relname::text FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
@@ -231,8 +255,14 @@ impl Step for CreateMarkerStep {
             let foreign =
                 session.query(sql, &[&self.0.tag, &ddl::TABLES.as_slice()]).await.with_context(context)?;
             if let Some(row) = foreign.first() {
-                return Err(StepError::new(Code::CleanupForeignDirectory, format!("cannot drop schema \"{}\" in database \"{database}\"", self.0.tag))
-                .with_detail(format!("It contains \"{}\", which pgleap did not create.", row.get::<_, &str>(0)))
+                return Err(StepError::new(
+                    Code::CleanupForeignDirectory,
+                    format!("cannot drop schema \"{}\" in database \"{database}\"", self.0.tag),
+                )
+                .with_detail(format!(
+                    "It contains \"{}\", which pgleap did not create.",
+                    row.get::<_, &str>(0)
+                ))
                 .with_hint("Move that object to another schema, then retry."));
             }
             let drop = format!("SET client_min_messages = error; DROP SCHEMA {} CASCADE", ident(&self.0.tag));

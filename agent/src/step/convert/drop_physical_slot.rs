@@ -36,9 +36,15 @@ impl Step for DropPhysicalSlotStep {
 
     async fn verify(&self, _cx: &Context) -> Result<Output> {
         if self.exists().await? {
-            return Err(StepError::new(Code::SlotNotDropped, format!("could not drop replication slot \"{}\"", self.0.slot))
+            return Err(StepError::new(
+                Code::SlotNotDropped,
+                format!("could not drop replication slot \"{}\"", self.0.slot),
+            )
             .with_detail("The slot retains WAL until it is dropped.")
-            .with_hint(format!("Drop it manually with SELECT pg_drop_replication_slot('{}').", self.0.slot)));
+            .with_hint(format!(
+                "Drop it manually with SELECT pg_drop_replication_slot('{}').",
+                self.0.slot
+            )));
         }
         Ok(Output::default())
     }

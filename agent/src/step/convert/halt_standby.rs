@@ -55,7 +55,10 @@ impl HaltStandbyStep {
             "The node has diverged and must be recreated. Cancel the operation and start a new \
                  one."
         };
-        Ok(StepError::new(Code::SeedPromotedEarly, format!("node {} (\"{}\") is not a standby", node.name, node.data_dir))
+        Ok(StepError::new(
+            Code::SeedPromotedEarly,
+            format!("node {} (\"{}\") is not a standby", node.name, node.data_dir),
+        )
         .with_detail(detail)
         .with_hint(hint))
     }
@@ -102,7 +105,8 @@ impl Step for HaltStandbyStep {
             }
             // Only a clean stop shows how far the standby has replayed. The slots do not exist yet, so it may
             // replay more.
-            cx.report.log("pgleap", "the standby was not shut down cleanly; starting it for a clean shutdown");
+            cx.report
+                .log("pgleap", "the standby was not shut down cleanly; starting it for a clean shutdown");
             manager.start(&standby::start_settings()).await?;
         }
         self.check_running(cx).await?;
@@ -122,13 +126,18 @@ impl Step for HaltStandbyStep {
     async fn verify(&self, cx: &Context) -> Result<Output> {
         let node = self.node()?;
         if ctl::manager(node).state().await? != ServerState::Stopped {
-            return Err(StepError::new(Code::StandbyRestarted, format!("node {} is running again after it was stopped", node.name))
+            return Err(StepError::new(
+                Code::StandbyRestarted,
+                format!("node {} is running again after it was stopped", node.name),
+            )
             .with_detail("Another service, such as systemd or Patroni, restarts it.")
             .with_hint("Disable that service, then retry."));
         }
         match self.control().await?.state.as_str() {
             SHUT_DOWN => Ok(Output::default()),
-            other => Err(self.not_a_standby(cx, &format!("Its cluster state after the shutdown is \"{other}\"."))?),
+            other => {
+                Err(self.not_a_standby(cx, &format!("Its cluster state after the shutdown is \"{other}\"."))?)
+            }
         }
     }
 

@@ -65,10 +65,15 @@ impl PublishStep {
         if level == "logical" || level == "replica" && self.node()?.major >= 19 {
             return Ok(());
         }
-        Err(StepError::new(Code::CannotPublish, format!("logical replication requires wal_level = logical on node {}", self.node()?.name))
+        Err(StepError::new(
+            Code::CannotPublish,
+            format!("logical replication requires wal_level = logical on node {}", self.node()?.name),
+        )
         .with_detail(format!("The current value is \"{level}\"."))
-        .with_hint("Run ALTER SYSTEM SET wal_level = logical (with Patroni, use \"patronictl \
-                 edit-config\"), restart the server, then retry."))
+        .with_hint(
+            "Run ALTER SYSTEM SET wal_level = logical (with Patroni, use \"patronictl \
+                 edit-config\"), restart the server, then retry.",
+        ))
     }
 
     async fn publication_state(&self, session: &Session, database: &str) -> Result<PublicationState> {
@@ -77,7 +82,8 @@ impl PublishStep {
         let sql = "SELECT (puballtables OR $2) AND pubinsert AND pubupdate AND pubdelete AND pubtruncate AND NOT pubviaroot \
                    AND pg_get_userbyid(pubowner) = current_user FROM pg_publication WHERE pubname::text = $1";
         let row = session.query_opt(sql, &[&self.0.publication, &listed]).await;
-        let row = row.with_context(|| format!("could not look up publications in database \"{database}\""))?;
+        let row =
+            row.with_context(|| format!("could not look up publications in database \"{database}\""))?;
         Ok(match row.map(|row| row.get(0)) {
             None => PublicationState::Missing,
             Some(true) => PublicationState::Ours,
@@ -90,10 +96,19 @@ impl PublishStep {
         match self.publication_state(session, database).await? {
             PublicationState::Missing => Ok(false),
             PublicationState::Ours => Ok(true),
-            PublicationState::Foreign => Err(StepError::new(Code::DuplicateObject, format!("publication \"{}\" already exists in database \"{database}\" on node {}", self.0.publication, self.node()?.name))
+            PublicationState::Foreign => Err(StepError::new(
+                Code::DuplicateObject,
+                format!(
+                    "publication \"{}\" already exists in database \"{database}\" on node {}",
+                    self.0.publication,
+                    self.node()?.name
+                ),
+            )
             .with_detail("It has a different owner, or is not FOR ALL TABLES with all actions.")
-            .with_hint("Drop the publication, or cancel the operation and start a new one, which uses a \
-                     different name.")),
+            .with_hint(
+                "Drop the publication, or cancel the operation and start a new one, which uses a \
+                     different name.",
+            )),
         }
     }
 
@@ -126,7 +141,11 @@ impl Step for PublishStep {
 
     async fn act(&self, cx: &Context) -> Result<()> {
         let total = self.0.databases.len() as u64;
-        let limit = if self.0.timeout_ms == 0 { DEFAULT_WAIT_TIMEOUT } else { Duration::from_millis(self.0.timeout_ms) };
+        let limit = if self.0.timeout_ms == 0 {
+            DEFAULT_WAIT_TIMEOUT
+        } else {
+            Duration::from_millis(self.0.timeout_ms)
+        };
         for (done, database) in self.0.databases.iter().enumerate() {
             cx.report.progress(done as u64, total, "databases", database);
             let session = self.connect(database).await?;
@@ -135,7 +154,9 @@ impl Step for PublishStep {
             if published {
                 continue;
             }
-            let context = || format!("could not create publication \"{}\" in database \"{database}\"", self.0.publication);
+            let context = || {
+                format!("could not create publication \"{}\" in database \"{database}\"", self.0.publication)
+            };
             let create = statements::create_publication(&self.0.publication);
             let schema = statements::schema_of(&self.0.publication);
             if ddl::installed(&session, schema).await? != Installed::Current {
@@ -157,7 +178,10 @@ impl Step for PublishStep {
         if missing.is_empty() {
             return Ok(Output::default());
         }
-        Err(StepError::new(Code::CannotPublish, format!("publication \"{}\" or its event trigger is missing", self.0.publication))
+        Err(StepError::new(
+            Code::CannotPublish,
+            format!("publication \"{}\" or its event trigger is missing", self.0.publication),
+        )
         .with_detail(format!("Affected databases: {missing:?}."))
         .with_hint("Retry the operation."))
     }
@@ -175,7 +199,10 @@ impl Step for PublishStep {
             if self.publication_state(&session, &database).await? == PublicationState::Ours {
                 let drop = statements::drop_publication(&self.0.publication);
                 session.batch_execute(&drop).await.with_context(|| {
-                    format!("could not drop publication \"{}\" in database \"{database}\"", self.0.publication)
+                    format!(
+                        "could not drop publication \"{}\" in database \"{database}\"",
+                        self.0.publication
+                    )
                 })?;
                 cx.report.log("pgleap", format!("dropped the publication in database \"{database}\""));
             }

@@ -57,9 +57,9 @@ impl CatchUpStep {
         let slots = self.0.slots.iter().map(|slot| slot.slot.clone()).collect();
         let request = SlotPositionsRequest { node: Some(node.clone()), slots, nudge };
         let reply = peer.slot_positions(request).await;
-        reply
-            .map(tonic::Response::into_inner)
-            .map_err(|status| peer_client::refused(&node.host, "could not read the positions of the replication slots", &status))
+        reply.map(tonic::Response::into_inner).map_err(|status| {
+            peer_client::refused(&node.host, "could not read the positions of the replication slots", &status)
+        })
     }
 
     /// Copies the tables whose DDL could not be replayed. No monitor runs yet that would do so.
@@ -105,13 +105,25 @@ impl CatchUpStep {
                 Some(found) if found.enabled && found.worker.is_some() => {}
                 Some(found) if found.enabled => return Ok(Some(slot)),
                 Some(_) => {
-                    return Err(StepError::new(Code::SubscriptionDisabled, format!("subscription \"{}\" in database \"{}\" on node {} was disabled outside \
-                             of pgleap", self.0.subscription, slot.database, node.name))
+                    return Err(StepError::new(
+                        Code::SubscriptionDisabled,
+                        format!(
+                            "subscription \"{}\" in database \"{}\" on node {} was disabled outside \
+                             of pgleap",
+                            self.0.subscription, slot.database, node.name
+                        ),
+                    )
                     .with_hint(format!("Run ALTER SUBSCRIPTION {} ENABLE, then retry.", self.0.subscription))
                     .with_evidence(log.evidence(20)));
                 }
                 None => {
-                    return Err(StepError::new(Code::ReplicationPositionLost, format!("subscription \"{}\" does not exist in database \"{}\" on node {}", self.0.subscription, slot.database, node.name))
+                    return Err(StepError::new(
+                        Code::ReplicationPositionLost,
+                        format!(
+                            "subscription \"{}\" does not exist in database \"{}\" on node {}",
+                            self.0.subscription, slot.database, node.name
+                        ),
+                    )
                     .with_hint("Cancel the operation and start a new one."));
                 }
             }
@@ -136,8 +148,17 @@ impl CatchUpStep {
         let each = self.0.slots.iter().zip(before.iter().zip(&now));
         match each.into_iter().find(|(_, (before, now))| *now - *before >= MAX_WORKER_FAILURES) {
             None => Ok(()),
-            Some((slot, (before, now))) => Err(StepError::new(Code::SubscriptionFailing, format!("subscription \"{}\" in database \"{}\" on node {} failed {} times while catching \
-                     up", self.0.subscription, slot.database, self.node()?.name, now - before))
+            Some((slot, (before, now))) => Err(StepError::new(
+                Code::SubscriptionFailing,
+                format!(
+                    "subscription \"{}\" in database \"{}\" on node {} failed {} times while catching \
+                     up",
+                    self.0.subscription,
+                    slot.database,
+                    self.node()?.name,
+                    now - before
+                ),
+            )
             .with_hint("Fix the error in the server log, then retry.")
             .with_evidence(log.evidence(20))),
         }
@@ -170,8 +191,17 @@ impl CatchUpStep {
                     launcher.is_done();
                 }
                 Some(slot) if missing_worker.is_over() => {
-                    return Err(StepError::new(Code::SubscriptionFailing, format!("subscription \"{}\" in database \"{}\" on node {} has had no apply \
-                             worker for {} s", self.0.subscription, slot.database, self.node()?.name, NO_WORKER_TIMEOUT.as_secs()))
+                    return Err(StepError::new(
+                        Code::SubscriptionFailing,
+                        format!(
+                            "subscription \"{}\" in database \"{}\" on node {} has had no apply \
+                             worker for {} s",
+                            self.0.subscription,
+                            slot.database,
+                            self.node()?.name,
+                            NO_WORKER_TIMEOUT.as_secs()
+                        ),
+                    )
                     .with_hint("Fix the error in the server log, then retry.")
                     .with_evidence(log.evidence(20)));
                 }
@@ -193,11 +223,18 @@ fn slowest_slot(wanted: &[DatabaseSlot], found: &[SlotPosition]) -> Result<SlotP
             None => "The slot does not exist.".to_owned(),
             Some(position) if position.wal_status == "lost" => {
                 "The WAL that it needs was removed (wal_status is \"lost\"; see \
-                     max_slot_wal_keep_size).".to_owned()
+                     max_slot_wal_keep_size)."
+                    .to_owned()
             }
             Some(_) => continue,
         };
-        return Err(StepError::new(Code::ReplicationPositionLost, format!("cannot replicate database \"{}\" from replication slot \"{}\"", slot.database, slot.slot))
+        return Err(StepError::new(
+            Code::ReplicationPositionLost,
+            format!(
+                "cannot replicate database \"{}\" from replication slot \"{}\"",
+                slot.database, slot.slot
+            ),
+        )
         .with_detail(format!("{cause} Later changes cannot be replicated."))
         .with_hint("Cancel the operation and start a new one."));
     }
@@ -245,9 +282,12 @@ mod tests {
             ..Default::default()
         };
         let both = [wanted("a"), wanted("b")];
-        let slowest = slowest_slot(&both, &[position("a", 9, "reserved"), position("b", 5, "extended")]).unwrap();
+        let slowest =
+            slowest_slot(&both, &[position("a", 9, "reserved"), position("b", 5, "extended")]).unwrap();
         assert_eq!(slowest.slot, "b");
-        let is_lost = |found: &[SlotPosition]| slowest_slot(&both, found).unwrap_err().is(Code::ReplicationPositionLost);
+        let is_lost = |found: &[SlotPosition]| {
+            slowest_slot(&both, found).unwrap_err().is(Code::ReplicationPositionLost)
+        };
         assert!(is_lost(&[position("a", 9, "reserved")]));
         assert!(is_lost(&[position("a", 9, "reserved"), position("b", 5, "lost")]));
     }

@@ -34,17 +34,32 @@ impl EnableSubscriptionsStep {
         let session = sql::connect(node, &slot.database).await?;
         let found = subscriptions::find(&session, &self.0.subscription).await?;
         let found = found.filter(|found| found.slot == slot.slot).ok_or_else(|| {
-            StepError::new(Code::ReplicationPositionLost, format!("subscription \"{}\" with slot \"{}\" does not exist in database \"{}\" on node \
-                     {}", self.0.subscription, slot.slot, slot.database, node.name))
+            StepError::new(
+                Code::ReplicationPositionLost,
+                format!(
+                    "subscription \"{}\" with slot \"{}\" does not exist in database \"{}\" on node \
+                     {}",
+                    self.0.subscription, slot.slot, slot.database, node.name
+                ),
+            )
             .with_hint("Cancel the operation and start a new one.")
         })?;
         // If the origin were before the target, the worker would apply transactions again that the files
         // already contain.
         let target = Lsn(self.0.target_lsn);
         if found.origin < target || !target.is_valid() {
-            return Err(StepError::new(Code::ReplicationPositionLost, format!("cannot enable subscription \"{}\" in database \"{}\" on node {}", self.0.subscription, slot.database, node.name))
-            .with_detail(format!("Its replication origin is at {}, before {target}, so it would apply transactions \
-                     twice.", found.origin))
+            return Err(StepError::new(
+                Code::ReplicationPositionLost,
+                format!(
+                    "cannot enable subscription \"{}\" in database \"{}\" on node {}",
+                    self.0.subscription, slot.database, node.name
+                ),
+            )
+            .with_detail(format!(
+                "Its replication origin is at {}, before {target}, so it would apply transactions \
+                     twice.",
+                found.origin
+            ))
             .with_hint("Cancel the operation and start a new one."));
         }
         Ok((session, found))
@@ -69,12 +84,25 @@ impl EnableSubscriptionsStep {
     }
 
     /// Reports how many subscriptions are still `idle`. Fails if one was disabled by its own failure.
-    fn report_idle(&self, cx: &Context, idle: &[(&DatabaseSlot, Subscription)], log: &ServerLog) -> Result<()> {
+    fn report_idle(
+        &self,
+        cx: &Context,
+        idle: &[(&DatabaseSlot, Subscription)],
+        log: &ServerLog,
+    ) -> Result<()> {
         let total = self.0.slots.len();
         cx.report.progress((total - idle.len()) as u64, total as u64, "subscriptions", "workers starting");
         match idle.iter().find(|(_, found)| !found.enabled) {
             None => Ok(()),
-            Some((slot, _)) => Err(StepError::new(Code::SubscriptionDisabled, format!("subscription \"{}\" in database \"{}\" on node {} was disabled outside of pgleap", self.0.subscription, slot.database, self.node()?.name))
+            Some((slot, _)) => Err(StepError::new(
+                Code::SubscriptionDisabled,
+                format!(
+                    "subscription \"{}\" in database \"{}\" on node {} was disabled outside of pgleap",
+                    self.0.subscription,
+                    slot.database,
+                    self.node()?.name
+                ),
+            )
             .with_hint("Check the server log, then retry.")
             .with_evidence(log.evidence(20))),
         }
@@ -106,18 +134,27 @@ impl Step for EnableSubscriptionsStep {
                 launcher.remind(&session, &self.0.subscription).await?;
             }
             if !wait.again().await {
-                let message = format!("subscription \"{}\" in database \"{}\" on node {} is enabled but not \
-                         replicating", self.0.subscription, slot.database, self.node()?.name);
+                let message = format!(
+                    "subscription \"{}\" in database \"{}\" on node {} is enabled but not \
+                         replicating",
+                    self.0.subscription,
+                    slot.database,
+                    self.node()?.name
+                );
                 let error = StepError::new(Code::SubscriptionFailing, message);
                 let error = match found.worker {
-                    Some(pid) => error.with_detail(format!("Its apply worker (process {pid}) receives nothing from the old primary.")),
-                    None => error.with_detail("It has no apply worker.").with_hint("Check that the old primary is still the primary and accepts the connection, \
+                    Some(pid) => error.with_detail(format!(
+                        "Its apply worker (process {pid}) receives nothing from the old primary."
+                    )),
+                    None => error.with_detail("It has no apply worker.").with_hint(
+                        "Check that the old primary is still the primary and accepts the connection, \
                          and that max_logical_replication_workers and max_worker_processes are high \
-                         enough."),
+                         enough.",
+                    ),
                 };
                 return Err(error
                     .with_hint("Fix the error in the server log, then retry.")
-                .with_evidence(log.evidence(20)));
+                    .with_evidence(log.evidence(20)));
             }
         }
     }
@@ -126,7 +163,13 @@ impl Step for EnableSubscriptionsStep {
         for slot in &self.0.slots {
             let (_, found) = self.subscription(slot).await?;
             if !found.enabled {
-                return Err(StepError::new(Code::SubscriptionFailing, format!("subscription \"{}\" in database \"{}\" is disabled again", self.0.subscription, slot.database))
+                return Err(StepError::new(
+                    Code::SubscriptionFailing,
+                    format!(
+                        "subscription \"{}\" in database \"{}\" is disabled again",
+                        self.0.subscription, slot.database
+                    ),
+                )
                 .with_hint("Check the server log, then retry."));
             }
         }
@@ -154,7 +197,10 @@ impl Step for EnableSubscriptionsStep {
                 .is_some_and(|found| ours(&found) && found.worker.is_some())
             {
                 if !wait.again().await {
-                    cx.report.log("pgleap", format!("the apply worker in database \"{}\" has not exited yet", slot.database));
+                    cx.report.log(
+                        "pgleap",
+                        format!("the apply worker in database \"{}\" has not exited yet", slot.database),
+                    );
                     break;
                 }
             }

@@ -39,7 +39,7 @@ impl SubscribeStep {
             return Ok(target);
         }
         Err(StepError::new(Code::StepInterrupted, "the coordinator sent no LSN for the replication origins")
-        .with_detail("This is a bug in pgleap."))
+            .with_detail("This is a bug in pgleap."))
     }
 
     async fn check_primary(&self) -> Result<()> {
@@ -57,10 +57,20 @@ impl SubscribeStep {
         if found.slot == slot.slot && found.publications == self.0.publication {
             return Ok(Some(found));
         }
-        Err(StepError::new(Code::DuplicateObject, format!("subscription \"{}\" already exists in database \"{}\" on node {}", self.0.subscription, slot.database, self.node()?.name))
+        Err(StepError::new(
+            Code::DuplicateObject,
+            format!(
+                "subscription \"{}\" already exists in database \"{}\" on node {}",
+                self.0.subscription,
+                slot.database,
+                self.node()?.name
+            ),
+        )
         .with_detail(format!("It uses publications \"{}\" and slot \"{}\".", found.publications, found.slot))
-        .with_hint("Drop the subscription, or cancel the operation and start a new one, which uses a \
-                 different name."))
+        .with_hint(
+            "Drop the subscription, or cancel the operation and start a new one, which uses a \
+                 different name.",
+        ))
     }
 
     /// Whether the subscription's origin is exactly at the target. An enabled subscription was verified
@@ -89,10 +99,22 @@ impl SubscribeStep {
                     }
                 }
                 Some(found) if found.enabled => {
-                    return Err(StepError::new(Code::ReplicationPositionLost, format!("subscription \"{}\" in database \"{}\" on node {} is enabled at the \
-                             wrong position", self.0.subscription, slot.database, self.node()?.name))
-                    .with_detail(format!("Its replication origin is at {} instead of {}, so transactions are lost \
-                             or applied twice.", found.origin, self.target()?))
+                    return Err(StepError::new(
+                        Code::ReplicationPositionLost,
+                        format!(
+                            "subscription \"{}\" in database \"{}\" on node {} is enabled at the \
+                             wrong position",
+                            self.0.subscription,
+                            slot.database,
+                            self.node()?.name
+                        ),
+                    )
+                    .with_detail(format!(
+                        "Its replication origin is at {} instead of {}, so transactions are lost \
+                             or applied twice.",
+                        found.origin,
+                        self.target()?
+                    ))
                     .with_hint("Cancel the operation and start a new one."));
                 }
                 _ => missing.push(slot),
@@ -108,9 +130,15 @@ impl SubscribeStep {
         let alter =
             format!("ALTER SUBSCRIPTION {} CONNECTION {}", ident(name), literal(&self.conninfo(slot)?));
         session.batch_execute(&alter).await.with_context(|| {
-            format!("could not redirect subscription \"{name}\" in database \"{}\" to {}:{}", slot.database, to.host, to.port)
+            format!(
+                "could not redirect subscription \"{name}\" in database \"{}\" to {}:{}",
+                slot.database, to.host, to.port
+            )
         })?;
-        let line = format!("redirected the subscription in database \"{}\" to {}:{}", slot.database, to.host, to.port);
+        let line = format!(
+            "redirected the subscription in database \"{}\" to {}:{}",
+            slot.database, to.host, to.port
+        );
         cx.report.log("pgleap", line);
         Ok(())
     }
@@ -142,9 +170,16 @@ impl SubscribeStep {
         // Moves the origin last: an abort does not undo that, and after it only the commit can fail.
         let advance = statements::advance_origin(&self.0.subscription, &self.target()?.to_string());
         let statements = format!("BEGIN; {create} {own}; {advance}; COMMIT");
-        session.batch_execute(&statements).await.with_context(|| {
-            format!("could not create subscription \"{}\" in database \"{}\" on node {}", self.0.subscription, slot.database, node.name)
-        }).with_code(Code::SubscriptionNotCreated)
+        session
+            .batch_execute(&statements)
+            .await
+            .with_context(|| {
+                format!(
+                    "could not create subscription \"{}\" in database \"{}\" on node {}",
+                    self.0.subscription, slot.database, node.name
+                )
+            })
+            .with_code(Code::SubscriptionNotCreated)
     }
 }
 
@@ -174,7 +209,13 @@ impl Step for SubscribeStep {
         let forgotten =
             subscriptions::forget_nameless_origins(&sql::connect_any(self.node()?).await?).await?;
         if forgotten > 0 {
-            cx.report.log("pgleap", format!("removed the progress of {}", count(forgotten, "unnamed replication origin", "unnamed replication origins")));
+            cx.report.log(
+                "pgleap",
+                format!(
+                    "removed the progress of {}",
+                    count(forgotten, "unnamed replication origin", "unnamed replication origins")
+                ),
+            );
         }
         let missing = self.missing().await?;
         let total = missing.len() as u64;
@@ -190,9 +231,18 @@ impl Step for SubscribeStep {
         let node = self.node()?;
         let missing = self.missing().await?;
         if let Some(slot) = missing.first() {
-            return Err(StepError::new(Code::SubscriptionChanged, format!("could not verify the subscription in database \"{}\" on node {}", slot.database, node.name))
-            .with_detail(format!("It is missing, connects to a different publisher, or its replication origin is \
-                     not at {}.", self.target()?))
+            return Err(StepError::new(
+                Code::SubscriptionChanged,
+                format!(
+                    "could not verify the subscription in database \"{}\" on node {}",
+                    slot.database, node.name
+                ),
+            )
+            .with_detail(format!(
+                "It is missing, connects to a different publisher, or its replication origin is \
+                     not at {}.",
+                self.target()?
+            ))
             .with_hint("Retry the operation."));
         }
         // Where clients write, a transaction that is older than the subscription may add a table at any time.

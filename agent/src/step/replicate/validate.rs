@@ -10,8 +10,8 @@ use pgleap_proto::step::{Output, TableDifference, Validate, ValidatedOutput, out
 
 use crate::context::Context;
 use crate::error::{Code, Result, StepError};
-use crate::state::evidence;
 use crate::resync::Resync;
+use crate::state::evidence;
 use crate::step::{Probe, Step};
 use crate::validate::record::{self, Progress};
 use crate::validate::request::{Compare, examples};
@@ -37,7 +37,10 @@ impl ValidateStep {
     fn nodes(&self) -> Result<(&Node, &Node)> {
         let (new, old) = (self.params.node.as_ref(), self.params.publisher_node.as_ref());
         new.zip(old).ok_or_else(|| {
-            StepError::new(Code::IncompatibleRequest, "the validation request does not name both the old and the new primary")
+            StepError::new(
+                Code::IncompatibleRequest,
+                "the validation request does not name both the old and the new primary",
+            )
         })
     }
 }
@@ -63,9 +66,10 @@ impl Step for ValidateStep {
 
     async fn verify(&self, _: &Context) -> Result<Output> {
         let result = self.result.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let result =
-            result.ok_or_else(|| StepError::new(Code::StepInterrupted, "no comparison result is available")
-            .with_hint("Retry the operation."))?;
+        let result = result.ok_or_else(|| {
+            StepError::new(Code::StepInterrupted, "no comparison result is available")
+                .with_hint("Retry the operation.")
+        })?;
         Ok(Output { kind: Some(output::Kind::Validated(result)) })
     }
 
@@ -89,10 +93,22 @@ fn check_equal(output: &ValidatedOutput, operation: &str, old: &str, new: &str) 
         named.push(format!("{} more", output.differing.len() - MAX_NAMED_TABLES));
     }
     let verb = if output.differing.len() == 1 { "differs" } else { "differ" };
-    Err(StepError::new(Code::RowsDiffer, format!("{} of {} {verb} between the old primary {old} and the new primary {new}", output.differing.len(), count(output.tables, "compared table", "compared tables")))
-    .with_detail(format!("Affected tables: {}. The new cluster is not ready for switchover.", named.join(", ")))
-    .with_hint(format!("Run \"pgleap evidence {operation}\" to see the rows. Find out what wrote to the new \
-             cluster or what was not replicated, repair the data and retry, or cancel the operation."))
+    Err(StepError::new(
+        Code::RowsDiffer,
+        format!(
+            "{} of {} {verb} between the old primary {old} and the new primary {new}",
+            output.differing.len(),
+            count(output.tables, "compared table", "compared tables")
+        ),
+    )
+    .with_detail(format!(
+        "Affected tables: {}. The new cluster is not ready for switchover.",
+        named.join(", ")
+    ))
+    .with_hint(format!(
+        "Run \"pgleap evidence {operation}\" to see the rows. Find out what wrote to the new \
+             cluster or what was not replicated, repair the data and retry, or cancel the operation."
+    ))
     .with_evidence(examples(output))
     .with_evidence(output.notes.clone()))
 }

@@ -54,7 +54,10 @@ impl KeepTrafficStep {
         for slot in stale_slots::drop_stale(node, cluster, true).await? {
             cx.report.log(
                 "pgleap",
-                format!("dropped replication slot \"{slot}\", which a failover had left on node {}", node.name),
+                format!(
+                    "dropped replication slot \"{slot}\", which a failover had left on node {}",
+                    node.name
+                ),
             );
         }
         Ok(())
@@ -106,7 +109,14 @@ impl Step for KeepTrafficStep {
         if self.is_recorded(cx)? {
             return Ok(Output::default());
         }
-        Err(StepError::new(Code::NodeRecordMissing, format!("the record of node {} is missing from \"{}\" after it was written", self.node()?.name, cx.config.state_dir.display()))
+        Err(StepError::new(
+            Code::NodeRecordMissing,
+            format!(
+                "the record of node {} is missing from \"{}\" after it was written",
+                self.node()?.name,
+                cx.config.state_dir.display()
+            ),
+        )
         .with_hint("Retry the operation."))
     }
 

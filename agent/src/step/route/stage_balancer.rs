@@ -39,7 +39,14 @@ impl Step for StageBalancerStep {
         if balancer::is_staged(&cx.config.state_dir, &cx.operation, balancer).await? {
             return Ok(Output::default());
         }
-        Err(StepError::new(Code::BalancerRecordMissing, format!("the record of load balancer {} was removed from \"{}\" after staging", balancer.name, cx.config.state_dir.display()))
+        Err(StepError::new(
+            Code::BalancerRecordMissing,
+            format!(
+                "the record of load balancer {} was removed from \"{}\" after staging",
+                balancer.name,
+                cx.config.state_dir.display()
+            ),
+        )
         .with_hint("Retry the operation."))
     }
 

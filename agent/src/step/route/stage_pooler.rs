@@ -33,10 +33,20 @@ impl Step for StagePoolerStep {
             return Ok(Probe::Done(Output::default()));
         }
         if self.driver(cx)?.aliases(&ends).await?.is_empty() {
-            return Ok(Probe::Blocked(StepError::new(Code::PoolerNotRedirected, format!("pooler {name} on host {} does not point to node {} ({}:{})", cx.config.host, ends.from.name, ends.from.address, ends.from.port))
-            .with_detail("That node has been the primary of the old cluster since a failover.")
-            .with_hint("Point the pooler to that node, which its clients also need, and run RELOAD. The \
-                     step then continues automatically.")));
+            return Ok(Probe::Blocked(
+                StepError::new(
+                    Code::PoolerNotRedirected,
+                    format!(
+                        "pooler {name} on host {} does not point to node {} ({}:{})",
+                        cx.config.host, ends.from.name, ends.from.address, ends.from.port
+                    ),
+                )
+                .with_detail("That node has been the primary of the old cluster since a failover.")
+                .with_hint(
+                    "Point the pooler to that node, which its clients also need, and run RELOAD. The \
+                     step then continues automatically.",
+                ),
+            ));
         }
         Ok(Probe::Ready)
     }
@@ -92,7 +102,13 @@ impl Step for StagePoolerStep {
         if resumed.absent == Some(Absent::Silent) {
             // The pooler is not checked again after the undo, and it would continue with the configuration
             // that it had read before.
-            return Err(StepError::new(Code::RoutingNotRestored, format!("pooler {name} on host {} is running, but its admin console does not respond", cx.config.host))
+            return Err(StepError::new(
+                Code::RoutingNotRestored,
+                format!(
+                    "pooler {name} on host {} is running, but its admin console does not respond",
+                    cx.config.host
+                ),
+            )
             .with_hint("Resume or restart the pooler, then retry."));
         }
         for note in resumed.notes {

@@ -49,13 +49,26 @@ impl Step for CheckUpgradeStep {
             Some(Stage::Upgrading(_) | Stage::Upgraded | Stage::Started) => {
                 return Ok(Probe::Done(Output::default()));
             }
-            _ => return Ok(Probe::Blocked(StepError::new(Code::NewDirectoryNotInitialized, format!("data directory \"{}\" is not initialized yet", node.data_dir)))),
+            _ => {
+                return Ok(Probe::Blocked(StepError::new(
+                    Code::NewDirectoryNotInitialized,
+                    format!("data directory \"{}\" is not initialized yet", node.data_dir),
+                )));
+            }
         }
         Ok(match ctl::manager(seed).state().await? {
             ServerState::Running { .. } => Probe::Ready,
-            ServerState::Stopped => Probe::Blocked(StepError::new(Code::StandbyNotRunning, format!("node {} (PostgreSQL {} in \"{}\") is not running", seed.name, seed.major, seed.data_dir))
-            .with_detail("A standby can only be checked while it is running.")
-            .with_hint("Start the node.")),
+            ServerState::Stopped => Probe::Blocked(
+                StepError::new(
+                    Code::StandbyNotRunning,
+                    format!(
+                        "node {} (PostgreSQL {} in \"{}\") is not running",
+                        seed.name, seed.major, seed.data_dir
+                    ),
+                )
+                .with_detail("A standby can only be checked while it is running.")
+                .with_hint("Start the node."),
+            ),
         })
     }
 
@@ -92,7 +105,10 @@ impl Step for CheckUpgradeStep {
         let (_, node) = self.nodes()?;
         // The check starts and stops the new server, which has to be stopped again now.
         if let ServerState::Running { pid } = ctl::manager(node).state().await? {
-            return Err(StepError::new(Code::UpgradeCheckFailed, format!("pg_upgrade --check left a server running in \"{}\" (process {pid})", node.data_dir))
+            return Err(StepError::new(
+                Code::UpgradeCheckFailed,
+                format!("pg_upgrade --check left a server running in \"{}\" (process {pid})", node.data_dir),
+            )
             .with_hint("Retry the operation, which stops the server."));
         }
         Ok(Output::default())

@@ -35,10 +35,15 @@ impl CreatePhysicalSlotStep {
         let node = self.node()?;
         let found = slots::find(&sql::connect_any(node).await?, &self.0.slot).await?;
         match found {
-            Some(slot) if slot.logical || slot.temporary => Err(StepError::new(Code::DuplicateObject, format!("replication slot \"{}\" already exists on node {}", self.0.slot, node.name))
+            Some(slot) if slot.logical || slot.temporary => Err(StepError::new(
+                Code::DuplicateObject,
+                format!("replication slot \"{}\" already exists on node {}", self.0.slot, node.name),
+            )
             .with_detail(format!("It is a {} slot.", if slot.logical { "logical" } else { "temporary" }))
-            .with_hint("If the slot is unused, drop it and retry. Otherwise cancel the operation, rename \
-                     the new node in the fleet file, and start a new operation.")),
+            .with_hint(
+                "If the slot is unused, drop it and retry. Otherwise cancel the operation, rename \
+                     the new node in the fleet file, and start a new operation.",
+            )),
             found => Ok(found),
         }
     }
@@ -72,7 +77,10 @@ impl CreatePhysicalSlotStep {
         if let Some(outside) = config_copy::outside(session).await? {
             cx.confine(&node.data_dir)?;
             config_copy::put(node, session, &outside, slot).await?;
-            let line = format!("copied the configuration of node {} into its data directory for the base backup", node.name);
+            let line = format!(
+                "copied the configuration of node {} into its data directory for the base backup",
+                node.name
+            );
             cx.report.log("pgleap", line);
         }
         Ok(())
@@ -87,8 +95,11 @@ async fn wait_for_full_pages(cx: &Context, node: &Node, session: &Session) -> Re
     let sql = "SELECT NOT pg_is_in_recovery() OR current_setting('full_page_writes') = 'off' \
                  OR (SELECT full_page_writes FROM pg_control_checkpoint()), \
                (SELECT setting::int FROM pg_settings WHERE name = 'checkpoint_timeout')";
-    let waits = format!("node {} can be cloned after the next checkpoint of its recently upgraded primary; run \
-         CHECKPOINT on the primary to shorten the wait", node.name);
+    let waits = format!(
+        "node {} can be cloned after the next checkpoint of its recently upgraded primary; run \
+         CHECKPOINT on the primary to shorten the wait",
+        node.name
+    );
     let mut wait: Option<Wait> = None;
     loop {
         let row = session.query_one(sql, &[]).await.with_context(context)?;
@@ -97,7 +108,9 @@ async fn wait_for_full_pages(cx: &Context, node: &Node, session: &Session) -> Re
         }
         let wait = wait.get_or_insert_with(|| {
             cx.report.progress(0, 0, "", waits.as_str());
-            Wait::of(Duration::from_secs(u64::from(row.get::<_, i32>(1).unsigned_abs()) + CHECKPOINT_GRACE_SECONDS))
+            Wait::of(Duration::from_secs(
+                u64::from(row.get::<_, i32>(1).unsigned_abs()) + CHECKPOINT_GRACE_SECONDS,
+            ))
         });
         // On a standby this only takes over the last checkpoint that it has replayed.
         session.batch_execute("CHECKPOINT").await.with_context(context)?;
@@ -135,7 +148,8 @@ impl Step for CreatePhysicalSlotStep {
             }
             // The slot retains no WAL: an earlier run was interrupted before it reserved any, or the server
             // has invalidated the slot since.
-            cx.report.log("pgleap", format!("recreating replication slot \"{name}\" because it retains no WAL"));
+            cx.report
+                .log("pgleap", format!("recreating replication slot \"{name}\" because it retains no WAL"));
             slots::drop(&session, name).await?;
         }
         // A slot that existed before the step is not recorded, because it may belong to another consumer.
@@ -143,8 +157,10 @@ impl Step for CreatePhysicalSlotStep {
         // Reserves WAL at once, so nothing is lost even if the standby first connects much later.
         let sql = "SELECT lsn::text FROM pg_create_physical_replication_slot($1, true)";
         let row = session.query_one(sql, &[name]).await;
-        let row = row.with_context(|| format!("could not create replication slot \"{name}\" on node {}", node.name))?;
-        cx.report.log("pgleap", format!("replication slot \"{name}\" retains WAL from {}", row.get::<_, &str>(0)));
+        let row = row
+            .with_context(|| format!("could not create replication slot \"{name}\" on node {}", node.name))?;
+        cx.report
+            .log("pgleap", format!("replication slot \"{name}\" retains WAL from {}", row.get::<_, &str>(0)));
         Ok(())
     }
 
@@ -152,11 +168,17 @@ impl Step for CreatePhysicalSlotStep {
         let (name, node) = (&self.0.slot, &self.node()?.name);
         match self.slot().await? {
             Some(slot) if !slot.is_lost() => Ok(Output::default()),
-            Some(slot) => Err(StepError::new(Code::PhysicalSlotLostWal, format!("replication slot \"{name}\" on node {node} has already lost its WAL"))
-                .with_detail(format!("Its wal_status is \"{}\".", slot.wal_status))
-                .with_hint("Increase max_slot_wal_keep_size on that node, then retry.")),
-            None => Err(StepError::new(Code::PhysicalSlotDropped, format!("replication slot \"{name}\" on node {node} was dropped after it was created"))
-                .with_hint("Stop whatever drops the slot, then retry.")),
+            Some(slot) => Err(StepError::new(
+                Code::PhysicalSlotLostWal,
+                format!("replication slot \"{name}\" on node {node} has already lost its WAL"),
+            )
+            .with_detail(format!("Its wal_status is \"{}\".", slot.wal_status))
+            .with_hint("Increase max_slot_wal_keep_size on that node, then retry.")),
+            None => Err(StepError::new(
+                Code::PhysicalSlotDropped,
+                format!("replication slot \"{name}\" on node {node} was dropped after it was created"),
+            )
+            .with_hint("Stop whatever drops the slot, then retry.")),
         }
     }
 

@@ -40,7 +40,8 @@ impl Step for InitNewStep {
         check_install_user(seed, node, &facts)?;
         let mut marker = new_dir::claim(cx, node, initdb::options(&facts.origin, node.major))?;
         let staging = new_dir::initdb(cx, node, &marker).await;
-        let staging = staging.map_err(|error| crate::step::with_program_code(error, Code::SettingRejected))?;
+        let staging =
+            staging.map_err(|error| crate::step::with_program_code(error, Code::SettingRejected))?;
         configure::write(cx, seed, node, &facts, &staging).await?;
         new_dir::finish(node, &mut marker)
     }
@@ -53,16 +54,33 @@ impl Step for InitNewStep {
         let old = control::read(seed, Path::new(&seed.data_dir)).await?;
         let checksums = |version: u32| if version == 0 { "disabled" } else { "enabled" };
         if marker.stage != Some(Stage::Initialised) || new.state != "shut down" {
-            return Err(StepError::new(Code::NotFreshCluster, format!("\"{}\" is not a freshly initialized cluster", node.data_dir))
-            .with_detail(format!("Its cluster state is \"{}\", and its stage is {:?}.", new.state, marker.stage)));
+            return Err(StepError::new(
+                Code::NotFreshCluster,
+                format!("\"{}\" is not a freshly initialized cluster", node.data_dir),
+            )
+            .with_detail(format!(
+                "Its cluster state is \"{}\", and its stage is {:?}.",
+                new.state, marker.stage
+            )));
         }
         if (old.data_checksum_version == 0) != (new.data_checksum_version == 0)
             || old.wal_segment_size != new.wal_segment_size
         {
-            return Err(StepError::new(Code::NotFreshCluster, "the new cluster differs from the old cluster in data checksums or WAL segment \
-                     size")
-            .with_detail(format!("\"{}\" has checksums {} and WAL segments of {} bytes. \"{}\" has checksums {} \
-                     and WAL segments of {} bytes.", node.data_dir, checksums(new.data_checksum_version), new.wal_segment_size, seed.data_dir, checksums(old.data_checksum_version), old.wal_segment_size)));
+            return Err(StepError::new(
+                Code::NotFreshCluster,
+                "the new cluster differs from the old cluster in data checksums or WAL segment \
+                     size",
+            )
+            .with_detail(format!(
+                "\"{}\" has checksums {} and WAL segments of {} bytes. \"{}\" has checksums {} \
+                     and WAL segments of {} bytes.",
+                node.data_dir,
+                checksums(new.data_checksum_version),
+                new.wal_segment_size,
+                seed.data_dir,
+                checksums(old.data_checksum_version),
+                old.wal_segment_size
+            )));
         }
         Ok(Output::default())
     }
@@ -80,8 +98,13 @@ fn check_install_user(seed: &Node, node: &Node, facts: &SeedFacts) -> Result<()>
     if [seed, node].iter().all(|node| node.superuser == *user) {
         return Ok(());
     }
-    Err(StepError::new(Code::LinkModeImpossible, format!("pg_upgrade must run as role \"{user}\", the bootstrap superuser of the old cluster"))
+    Err(StepError::new(
+        Code::LinkModeImpossible,
+        format!("pg_upgrade must run as role \"{user}\", the bootstrap superuser of the old cluster"),
+    )
     .with_detail(format!("The fleet file sets superuser = \"{}\" for node {}.", node.superuser, node.name))
-    .with_hint(format!("Cancel the operation, set superuser to \"{user}\", and apply the fleet file. Allow the \
-             agent to connect as that role over the Unix-domain socket, then start a new operation.")))
+    .with_hint(format!(
+        "Cancel the operation, set superuser to \"{user}\", and apply the fleet file. Allow the \
+             agent to connect as that role over the Unix-domain socket, then start a new operation."
+    )))
 }

@@ -148,7 +148,10 @@ async fn send(rest: &Rest, patch: &Value) -> Result<()> {
 }
 
 fn concurrent_change(what: &str) -> StepError {
-    StepError::new(Code::PatroniConfigurationChanged, format!("{what} in Patroni's dynamic configuration is being changed concurrently"))
+    StepError::new(
+        Code::PatroniConfigurationChanged,
+        format!("{what} in Patroni's dynamic configuration is being changed concurrently"),
+    )
     .with_hint("Find out what changes it, then retry.")
 }
 
@@ -175,8 +178,10 @@ impl Step for ProtectFromPatroniStep {
         for name in cycles(&cx.config, &self.patroni()?.scope, &rest, limit).await? {
             cx.report.log(
                 "pgleap",
-                format!("Patroni on member {name} is unreachable; it applies the configuration when it is \
-                     running again"),
+                format!(
+                    "Patroni on member {name} is unreachable; it applies the configuration when it is \
+                     running again"
+                ),
             );
         }
         Ok(())
@@ -210,8 +215,12 @@ impl Step for ProtectFromPatroniStep {
             if let Some((patch, _)) = dynamic::restore_rules(&config(&rest).await?, &cx.operation)? {
                 cx.report.log(
                     "pgleap",
-                    format!("cluster {} remains fenced, so postgresql.pg_hba is not restored in its \
-                         Patroni configuration; the original value was {}", self.patroni()?.scope, patch["postgresql"]["pg_hba"]),
+                    format!(
+                        "cluster {} remains fenced, so postgresql.pg_hba is not restored in its \
+                         Patroni configuration; the original value was {}",
+                        self.patroni()?.scope,
+                        patch["postgresql"]["pg_hba"]
+                    ),
                 );
             }
         } else {

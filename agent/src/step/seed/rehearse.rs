@@ -93,7 +93,8 @@ pub async fn rehearse(cx: &Context, params: &Rehearse, rehearsed: &str) -> Resul
     let mut old = inspect_old_server(node, upstream, &params.databases).await?;
     old.libraries.get_or_insert_with(|| params.libraries.clone());
     if !rehearsed.is_empty() && fingerprint(cx, node, upstream, &old).await == rehearsed {
-        cx.report.log("pgleap", "skipping the restore because the schema is unchanged since the last rehearsal");
+        cx.report
+            .log("pgleap", "skipping the restore because the schema is unchanged since the last rehearsal");
         return Ok(rehearsed.to_owned());
     }
     let scratch = Scratch::of(cx, node, &old.install_user)?;
@@ -106,7 +107,10 @@ pub async fn rehearse(cx: &Context, params: &Rehearse, rehearsed: &str) -> Resul
         }
         removed?;
         attempt += 1;
-        cx.report.log("pgleap", "the schema refers to a role that is missing from the dump of the roles; retrying");
+        cx.report.log(
+            "pgleap",
+            "the schema refers to a role that is missing from the dump of the roles; retrying",
+        );
     }
 }
 
@@ -158,16 +162,27 @@ async fn inspect_old_server(node: &Node, upstream: &Conninfo, wanted: &[String])
     let psql = program(node, "psql").args(["-X", "-A", "-t", "-q", "-d", &target, "-c", query]);
     let printed = psql.env("PGCLIENTENCODING", "UTF8").run().await.map_err(|error| {
         error
-            .context(format!("could not query the old server at {}:{} as role \"{}\" from host {}", upstream.host, upstream.port, upstream.user, node.host))
+            .context(format!(
+                "could not query the old server at {}:{} as role \"{}\" from host {}",
+                upstream.host, upstream.port, upstream.user, node.host
+            ))
             .with_code(Code::SchemaRestoreFailed)
     })?;
-    let old: OldServer =
-        serde_json::from_str(printed.stdout.trim()).with_context(|| "could not parse the reply of the old server")?;
+    let old: OldServer = serde_json::from_str(printed.stdout.trim())
+        .with_context(|| "could not parse the reply of the old server")?;
     if let Some(missing) = wanted.iter().find(|name| !old.databases.contains(name)) {
-        return Err(StepError::new(Code::DatabaseUnavailable, format!("database \"{missing}\" on the old server at {}:{} does not exist or does not allow \
-                 connections", upstream.host, upstream.port))
-        .with_hint("Allow connections and retry, or cancel the operation and start a new one without \
-                 this database."));
+        return Err(StepError::new(
+            Code::DatabaseUnavailable,
+            format!(
+                "database \"{missing}\" on the old server at {}:{} does not exist or does not allow \
+                 connections",
+                upstream.host, upstream.port
+            ),
+        )
+        .with_hint(
+            "Allow connections and retry, or cancel the operation and start a new one without \
+                 this database.",
+        ));
     }
     Ok(old)
 }
@@ -270,12 +285,22 @@ fn check_sample_rows(node: &Node, failing: &[String]) -> Result<()> {
     let Some(first) = failing.first() else { return Ok(()) };
     let more = match failing.len() {
         1 => String::new(),
-        more => format!(" Such functions are also used by {}.", count(more - 1, "other table", "other tables")),
+        more => {
+            format!(" Such functions are also used by {}.", count(more - 1, "other table", "other tables"))
+        }
     };
-    Err(StepError::new(Code::SampleRowsRejected, format!("PostgreSQL {} cannot write rows of the old cluster with an empty search_path: {first}", node.major))
+    Err(StepError::new(
+        Code::SampleRowsRejected,
+        format!(
+            "PostgreSQL {} cannot write rows of the old cluster with an empty search_path: {first}",
+            node.major
+        ),
+    )
     .with_detail(format!("Logical replication and ANALYZE run functions with an empty search_path.{more}"))
-    .with_hint("Run ALTER FUNCTION … SET search_path = SCHEMA, pg_temp on the old cluster, or \
-             schema-qualify the name.")
+    .with_hint(
+        "Run ALTER FUNCTION … SET search_path = SCHEMA, pg_temp on the old cluster, or \
+             schema-qualify the name.",
+    )
     .with_evidence(failing.iter().cloned()))
 }
 
@@ -312,7 +337,9 @@ async fn dump(
         program(node, "pg_dumpall").args(["--globals-only", "--quote-all-identifiers", "--binary-upgrade"]);
     let globals = globals.args(["--no-tablespaces", "--no-role-passwords", "-d", &target, "-f", &file]);
     run_dump(cx, "globals", &globals, upstream).await?;
-    pgleap_common::failpoint::reach("rehearse.roles-dumped").await.with_context(|| "could not dump the schema")?;
+    pgleap_common::failpoint::reach("rehearse.roles-dumped")
+        .await
+        .with_context(|| "could not dump the schema")?;
     let psql = scratch.client("psql").args(["-X", "-q", "-b", "-d", "template1", "-o", "/dev/null"]);
     let mut dumps = vec![Dump {
         job: "globals".to_owned(),
@@ -361,7 +388,13 @@ fn parallel_jobs() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from).min(MAX_PARALLEL_JOBS)
 }
 
-fn check_restore(node: &Node, upstream: &Conninfo, old: &OldServer, failures: &Failures, place: &str) -> Result<()> {
+fn check_restore(
+    node: &Node,
+    upstream: &Conninfo,
+    old: &OldServer,
+    failures: &Failures,
+    place: &str,
+) -> Result<()> {
     let Some(first) = failures.first.first() else { return Ok(()) };
     let hint = if first.error.contains("unrecognized") {
         "The schema uses an option of a later minor release. Update the new binaries to a minor \
@@ -372,9 +405,23 @@ fn check_restore(node: &Node, upstream: &Conninfo, old: &OldServer, failures: &F
     } else {
         ""
     };
-    Err(StepError::new(Code::SchemaRestoreFailed, format!("could not restore the schema of the old cluster with PostgreSQL {}: {}, in {place}", node.major, first.error))
-    .with_detail(format!("{} failed, so pg_upgrade would also fail. The old server is PostgreSQL {} at {}:{}. The \
-             new binaries are in \"{}\" on host {}.", count(failures.count, "statement", "statements"), old.version, upstream.host, upstream.port, node.bin_dir, node.host))
+    Err(StepError::new(
+        Code::SchemaRestoreFailed,
+        format!(
+            "could not restore the schema of the old cluster with PostgreSQL {}: {}, in {place}",
+            node.major, first.error
+        ),
+    )
+    .with_detail(format!(
+        "{} failed, so pg_upgrade would also fail. The old server is PostgreSQL {} at {}:{}. The \
+             new binaries are in \"{}\" on host {}.",
+        count(failures.count, "statement", "statements"),
+        old.version,
+        upstream.host,
+        upstream.port,
+        node.bin_dir,
+        node.host
+    ))
     .with_hint(hint)
     .with_evidence(failures.evidence()))
 }
@@ -391,7 +438,8 @@ async fn run_dump(cx: &Context, name: &str, dump: &Program, upstream: &Conninfo)
         let query_failed = error.evidence.iter().any(|line| line.contains("query failed"));
         if query_failed && attempt < DUMP_ATTEMPTS {
             attempt += 1;
-            cx.report.log("pgleap", "a query of the dump failed, possibly in a conflict with recovery; retrying");
+            cx.report
+                .log("pgleap", "a query of the dump failed, possibly in a conflict with recovery; retrying");
             continue;
         }
         let error = error
@@ -400,8 +448,11 @@ async fn run_dump(cx: &Context, name: &str, dump: &Program, upstream: &Conninfo)
         if !query_failed {
             return Err(error);
         }
-        return Err(error.with_hint(format!("If permission was denied, make role \"{}\" a superuser or, on PostgreSQL 14 and \
-                 later, a member of pg_read_all_data.", upstream.user)));
+        return Err(error.with_hint(format!(
+            "If permission was denied, make role \"{}\" a superuser or, on PostgreSQL 14 and \
+                 later, a member of pg_read_all_data.",
+            upstream.user
+        )));
     }
 }
 

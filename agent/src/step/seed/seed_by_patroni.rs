@@ -86,7 +86,14 @@ impl Step for SeedByPatroniStep {
                 let streaming = self.streams()?.is_there(&seed).await.unwrap_or(false);
                 return Ok(if streaming { Probe::Done(Output::default()) } else { Probe::Ready });
             }
-            return Err(StepError::new(Code::PatroniSeedStopped, format!("cannot adopt node {} with standby cluster {} because its Patroni is not running", node.name, self.patroni()?.scope))
+            return Err(StepError::new(
+                Code::PatroniSeedStopped,
+                format!(
+                    "cannot adopt node {} with standby cluster {} because its Patroni is not running",
+                    node.name,
+                    self.patroni()?.scope
+                ),
+            )
             .with_hint("Start Patroni, then retry."));
         }
         match record::find(cx, data_dir)? {
@@ -100,7 +107,14 @@ impl Step for SeedByPatroniStep {
             CloneState::Absent => {}
         }
         if running {
-            return Err(StepError::new(Code::PatroniStartedMeanwhile, format!("Patroni for cluster {} is already running on host {}", self.patroni()?.scope, node.host))
+            return Err(StepError::new(
+                Code::PatroniStartedMeanwhile,
+                format!(
+                    "Patroni for cluster {} is already running on host {}",
+                    self.patroni()?.scope,
+                    node.host
+                ),
+            )
             .with_detail("It was not running when the operation was planned.")
             .with_hint("Stop Patroni, cancel the operation, and start a new one."));
         }
@@ -134,7 +148,10 @@ impl Step for SeedByPatroniStep {
         if self.streams()?.is_there(&self.seed(cx)?).await? {
             return Ok(Output::default());
         }
-        Err(StepError::new(Code::PatroniSeedFailed, format!("node {} stopped streaming right after Patroni created it", self.node()?.name))
+        Err(StepError::new(
+            Code::PatroniSeedFailed,
+            format!("node {} stopped streaming right after Patroni created it", self.node()?.name),
+        )
         .with_hint("Check the server log, then retry."))
     }
 
@@ -157,8 +174,12 @@ impl Step for SeedByPatroniStep {
         let scope = &self.patroni()?.scope;
         cx.report.log(
             "pgleap",
-            format!("removed \"{}\"; unused keys of cluster {scope} remain in the DCS and can be removed \
-                 with \"{}\"", node.data_dir, seed.removal()),
+            format!(
+                "removed \"{}\"; unused keys of cluster {scope} remain in the DCS and can be removed \
+                 with \"{}\"",
+                node.data_dir,
+                seed.removal()
+            ),
         );
         if seed.failed().exists() {
             let left = seed.failed();

@@ -40,8 +40,14 @@ impl StartStandbyStep {
         if sql::in_recovery(&session).await? {
             return Ok(session);
         }
-        Err(StepError::new(Code::NoLongerStandby, format!("node {} is no longer a standby", self.node()?.name))
-        .with_detail(format!("It accepts writes, so it cannot replicate from {}.", upstream::place(self.upstream()?)))
+        Err(StepError::new(
+            Code::NoLongerStandby,
+            format!("node {} is no longer a standby", self.node()?.name),
+        )
+        .with_detail(format!(
+            "It accepts writes, so it cannot replicate from {}.",
+            upstream::place(self.upstream()?)
+        ))
         .with_hint("The node must be recreated. Cancel the operation and start a new one."))
     }
 
@@ -69,7 +75,13 @@ impl Step for StartStandbyStep {
         let data_dir = cx.confine(&node.data_dir)?;
         if ctl::manager(node).state().await? == ServerState::Stopped {
             if !data_dir.join("standby.signal").exists() {
-                return Err(StepError::new(Code::NoLongerStandby, format!("node {} (\"{}\") is stopped and has no standby.signal", node.name, node.data_dir))
+                return Err(StepError::new(
+                    Code::NoLongerStandby,
+                    format!(
+                        "node {} (\"{}\") is stopped and has no standby.signal",
+                        node.name, node.data_dir
+                    ),
+                )
                 .with_detail("It would start as a second primary.")
                 .with_hint("The node must be recreated. Cancel the operation and start a new one."));
             }
@@ -114,7 +126,10 @@ impl Step for StartStandbyStep {
         let receiver = standby::receiver(&self.session().await?).await?;
         // Does not require zero lag: under load a standby is always slightly behind.
         if !(Goal { lsn: Lsn::INVALID, timeline: self.0.timeline }).reached(&receiver) {
-            return Err(StepError::new(Code::StandbyNotStreaming, format!("standby {} stopped streaming right after it had caught up", self.node()?.name))
+            return Err(StepError::new(
+                Code::StandbyNotStreaming,
+                format!("standby {} stopped streaming right after it had caught up", self.node()?.name),
+            )
             .with_detail(format!("Its state is {receiver:?}."))
             .with_hint("Fix the error in the server log, then retry."));
         }

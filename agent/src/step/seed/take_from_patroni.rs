@@ -98,14 +98,20 @@ impl Step for TakeFromPatroniStep {
     async fn verify(&self, cx: &Context) -> Result<Output> {
         let node = self.node()?;
         if self.seed(cx)?.is_running().await? {
-            return Err(StepError::new(Code::PatroniDoesNotRelease, format!("Patroni on node {} is running again after it was stopped", node.name))
+            return Err(StepError::new(
+                Code::PatroniDoesNotRelease,
+                format!("Patroni on node {} is running again after it was stopped", node.name),
+            )
             .with_detail("Another service restarts it.")
             .with_hint("Disable that service, then retry."));
         }
         if ctl::manager(node).state().await? != ServerState::Stopped {
             let session = sql::connect_running(node).await?;
             if !sql::in_recovery(&session).await? {
-                return Err(StepError::new(Code::NoLongerStandby, format!("node {} accepts writes after its Patroni was stopped", node.name))
+                return Err(StepError::new(
+                    Code::NoLongerStandby,
+                    format!("node {} accepts writes after its Patroni was stopped", node.name),
+                )
                 .with_hint("The node must be recreated. Cancel the operation and start a new one."));
             }
         }
@@ -123,8 +129,12 @@ impl Step for TakeFromPatroniStep {
             if let Some(why) = self.lost(cx).await? {
                 cx.report.log(
                     "pgleap",
-                    format!("cannot return node {} to Patroni (cluster {}, which is paused): {why}; the \
-                         node must be recreated", node.name, self.patroni()?.scope),
+                    format!(
+                        "cannot return node {} to Patroni (cluster {}, which is paused): {why}; the \
+                         node must be recreated",
+                        node.name,
+                        self.patroni()?.scope
+                    ),
                 );
                 return Ok(());
             }

@@ -109,7 +109,8 @@ async fn tables(node: &Node) -> Result<u64> {
     let mut total = 0;
     for row in rows {
         let database: String = row.try_get(0).with_context(context)?;
-        let row = sql::connect(node, &database).await?.query_one(relations, &[]).await.with_context(context)?;
+        let row =
+            sql::connect(node, &database).await?.query_one(relations, &[]).await.with_context(context)?;
         total += u64::try_from(row.try_get::<_, i64>(0).with_context(context)?).unwrap_or(0);
     }
     Ok(total)

@@ -53,7 +53,10 @@ impl Step for FenceNodeStep {
     async fn verify(&self, cx: &Context) -> Result<Output> {
         let node = self.node()?;
         if self.fence(cx).await?.lacks_persistent_guard()? {
-            return Err(StepError::new(Code::FenceIneffective, format!("the guard record for the fence of node {} is missing on disk", node.name))
+            return Err(StepError::new(
+                Code::FenceIneffective,
+                format!("the guard record for the fence of node {} is missing on disk", node.name),
+            )
             .with_hint("Retry the operation."));
         }
         let state = fence::state(node).await?;
@@ -61,8 +64,8 @@ impl Step for FenceNodeStep {
             return Ok(Output::default());
         }
         Err(StepError::new(Code::FenceOverwritten, format!("node {} is {}", node.name, state.describe()))
-        .with_detail("Another process overwrites the client authentication file or has restored it.")
-        .with_hint("Stop that process, then retry."))
+            .with_detail("Another process overwrites the client authentication file or has restored it.")
+            .with_hint("Stop that process, then retry."))
     }
 
     async fn undo(&self, cx: &Context) -> Result<()> {
@@ -76,7 +79,10 @@ impl Step for FenceNodeStep {
             fence::Content::Fenced { operation, .. } if operation != self.0.operation => {
                 cx.report.log(
                     "pgleap",
-                    format!("node {} is fenced by operation {operation}; leaving the fence in place", node.name),
+                    format!(
+                        "node {} is fenced by operation {operation}; leaving the fence in place",
+                        node.name
+                    ),
                 );
             }
             _ => {

@@ -58,11 +58,18 @@ impl Step for HandOverStep {
         // never receive.
         let daemon = Daemon::of_request(cx, &self.0.node)?;
         daemon.stop(cx).await?;
-        Err(StepError::new(Code::FenceLostInTakeover, format!("node {} was not fenced after Patroni took it over", node.name))
+        Err(StepError::new(
+            Code::FenceLostInTakeover,
+            format!("node {} was not fenced after Patroni took it over", node.name),
+        )
         .with_detail(format!("The node was {}. Patroni has been stopped again.", state.describe()))
-        .with_hint(format!("Find in the agent's log what writes the client authentication file, and stop it. \
+        .with_hint(format!(
+            "Find in the agent's log what writes the client authentication file, and stop it. \
                  Remove the keys of cluster {} from the DCS with \"{}\", cancel the operation, and \
-                 start a new one.", daemon.scope(), daemon.removal())))
+                 start a new one.",
+            daemon.scope(),
+            daemon.removal()
+        )))
     }
 
     async fn undo(&self, cx: &Context) -> Result<()> {
@@ -70,9 +77,10 @@ impl Step for HandOverStep {
         daemon.stop(cx).await?;
         // The REST API has no call for this.
         let (scope, command) = (daemon.scope(), daemon.removal());
-        let line =
-            format!("the keys of cluster {scope} remain in the DCS; before reusing the name, run \
-                 \"{command}\"");
+        let line = format!(
+            "the keys of cluster {scope} remain in the DCS; before reusing the name, run \
+                 \"{command}\""
+        );
         cx.report.log("pgleap", line);
         Ok(())
     }

@@ -61,7 +61,10 @@ impl Step for HandOverReplicaStep {
     async fn verify(&self, cx: &Context) -> Result<Output> {
         let node = required(&self.0.node, "node")?;
         if !Daemon::of_request(cx, &self.0.node)?.has_taken_over(self).await? {
-            return Err(StepError::new(Code::StandbyStoppedAfterTakeover, format!("standby {} stopped streaming right after Patroni took it over", node.name))
+            return Err(StepError::new(
+                Code::StandbyStoppedAfterTakeover,
+                format!("standby {} stopped streaming right after Patroni took it over", node.name),
+            )
             .with_hint("Check the server log, then retry."));
         }
         Ok(Output::default())

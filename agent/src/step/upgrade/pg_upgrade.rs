@@ -42,18 +42,33 @@ impl Step for UpgradeStep {
             Some(Stage::Upgrading(_) | Stage::Initdb) => return Ok(Probe::Ready),
             Some(Stage::Initialised) => {}
             Some(Stage::Relinking | Stage::Relinked) | None => {
-                return Err(StepError::new(Code::NewDirectoryReplaced, format!("cannot upgrade into \"{}\" of node {}", node.data_dir, node.name))
-                .with_detail("The directory is a standby's copy, not a new cluster that was initialized \
-                         for pg_upgrade.")
+                return Err(StepError::new(
+                    Code::NewDirectoryReplaced,
+                    format!("cannot upgrade into \"{}\" of node {}", node.data_dir, node.name),
+                )
+                .with_detail(
+                    "The directory is a standby's copy, not a new cluster that was initialized \
+                         for pg_upgrade.",
+                )
                 .with_hint("Cancel the operation and start a new one."));
             }
         }
         for server in [seed, node] {
             if let ServerState::Running { pid } = ctl::manager(server).state().await? {
-                return Ok(Probe::Blocked(StepError::new(Code::UpgradeDirectoryInUse, format!("a server is running in \"{}\" on host {} (process {pid})", server.data_dir, server.host))
-                .with_detail("pg_upgrade requires both servers to be stopped.")
-                .with_hint("Stop the server and whatever starts it. The step then continues \
-                         automatically.")));
+                return Ok(Probe::Blocked(
+                    StepError::new(
+                        Code::UpgradeDirectoryInUse,
+                        format!(
+                            "a server is running in \"{}\" on host {} (process {pid})",
+                            server.data_dir, server.host
+                        ),
+                    )
+                    .with_detail("pg_upgrade requires both servers to be stopped.")
+                    .with_hint(
+                        "Stop the server and whatever starts it. The step then continues \
+                         automatically.",
+                    ),
+                ));
             }
         }
         check_old(seed, &control::read(seed, Path::new(&seed.data_dir)).await?)?;
@@ -110,12 +125,19 @@ impl Step for UpgradeStep {
             problems.push(format!("Its cluster state is \"{}\".", new.state));
         }
         if !old_control::is_set_aside(Path::new(&seed.data_dir)) {
-            problems.push(format!("\"{}\" still has its control file, so no files were linked.", seed.data_dir));
+            problems
+                .push(format!("\"{}\" still has its control file, so no files were linked.", seed.data_dir));
         }
         if problems.is_empty() {
             return Ok(Output::default());
         }
-        Err(StepError::new(Code::NewDirectoryReplaced, format!("\"{}\" of node {} is not an upgraded cluster, although pg_upgrade succeeded", node.data_dir, node.name))
+        Err(StepError::new(
+            Code::NewDirectoryReplaced,
+            format!(
+                "\"{}\" of node {} is not an upgraded cluster, although pg_upgrade succeeded",
+                node.data_dir, node.name
+            ),
+        )
         .with_detail(problems.join(" "))
         .with_hint("Cancel the operation and start a new one."))
     }
@@ -137,8 +159,11 @@ impl Step for UpgradeStep {
             Some(Stage::Started) => {
                 cx.report.log(
                     "pgleap",
-                    format!("the new server has been started, so the old server in \"{}\" must not run \
-                         again; its control file is not restored", seed.data_dir),
+                    format!(
+                        "the new server has been started, so the old server in \"{}\" must not run \
+                         again; its control file is not restored",
+                        seed.data_dir
+                    ),
                 );
                 ctl::manager(node).stop(StopMode::Fast).await?;
                 tablespaces::remove_of_major(cx, Path::new(&seed.data_dir), node.major)?;
@@ -187,7 +212,10 @@ impl UpgradeStep {
         pg_upgrade::stop_leftover_servers(cx, seed, node).await?;
         cx.jobs.stop_all().await?;
         if old_control::put_back(Path::new(&seed.data_dir))? {
-            cx.report.log("pgleap", format!("renamed global/pg_control.old back to pg_control in \"{}\"", seed.data_dir));
+            cx.report.log(
+                "pgleap",
+                format!("renamed global/pg_control.old back to pg_control in \"{}\"", seed.data_dir),
+            );
         }
         tablespaces::remove_of_major(cx, Path::new(&seed.data_dir), node.major)
     }
@@ -199,7 +227,10 @@ impl UpgradeStep {
         if control.state.contains("recovery") && control.state != "in crash recovery" {
             return Ok(());
         }
-        cx.report.log("pgleap", format!("\"{}\" was not shut down cleanly; running crash recovery", seed.data_dir));
+        cx.report.log(
+            "pgleap",
+            format!("\"{}\" was not shut down cleanly; running crash recovery", seed.data_dir),
+        );
         pg_upgrade::wait_until_reaped(Path::new(&seed.data_dir)).await;
         let socket_dir = socket_dir::make(cx, SOCKET_PURPOSE)?.to_string_lossy().into_owned();
         let alone = Node { socket_dir, ..seed.clone() };
@@ -227,7 +258,10 @@ impl UpgradeStep {
             }
         }
         let known = ["update_extensions.sql", "delete_old_cluster.sh"];
-        for entry in std::fs::read_dir(&work_dir).with_context(|| format!("could not access \"{}\"", work_dir.display()))?.flatten() {
+        for entry in std::fs::read_dir(&work_dir)
+            .with_context(|| format!("could not access \"{}\"", work_dir.display()))?
+            .flatten()
+        {
             let name = entry.file_name();
             if !known.iter().any(|k| *k == name) {
                 cx.report.log("pgleap", format!("pg_upgrade also created \"{}\"", name.display()));
@@ -241,10 +275,16 @@ fn check_old(seed: &Node, control: &ControlData) -> Result<()> {
     if control.state == SHUT_DOWN {
         return Ok(());
     }
-    let message = format!("pg_upgrade requires a cleanly shut down primary in \"{}\" of node {} on host {}", seed.data_dir, seed.name, seed.host);
-    let error = StepError::new(Code::UncleanShutdown, message).with_detail(format!("The cluster state is \"{}\".", control.state));
+    let message = format!(
+        "pg_upgrade requires a cleanly shut down primary in \"{}\" of node {} on host {}",
+        seed.data_dir, seed.name, seed.host
+    );
+    let error = StepError::new(Code::UncleanShutdown, message)
+        .with_detail(format!("The cluster state is \"{}\".", control.state));
     Err(if control.state.contains("recovery") {
-        error.with_detail("The node was never promoted.").with_hint("Cancel the operation and start a new one.")
+        error
+            .with_detail("The node was never promoted.")
+            .with_hint("Cancel the operation and start a new one.")
     } else {
         error.with_hint("Start the server, shut it down cleanly, then retry.")
     })

@@ -37,8 +37,10 @@ pub struct RelinkStep(pub Relink);
 impl Step for RelinkStep {
     async fn probe(&self, cx: &Context) -> Result<Probe> {
         if !self.0.same_checkpoint {
-            cx.report
-                .log("pgleap", "skipping the relink because the standby did not stop at the primary's checkpoint");
+            cx.report.log(
+                "pgleap",
+                "skipping the relink because the standby did not stop at the primary's checkpoint",
+            );
             return Ok(Probe::Done(Output::default()));
         }
         let nodes = self.nodes()?;
@@ -49,10 +51,19 @@ impl Step for RelinkStep {
         nodes.check_stopped()?;
         let ours = nodes.owned(cx, data)?.is_some();
         if !ours && !directories::is_free(data)? {
-            return Err(StepError::new(Code::RelinkDirectoryChanged, format!("directory \"{}\" is not empty and was not created by this operation", data.display()))
-            .with_hint(format!("Empty the directory and retry. Alternatively, cancel the operation, set another \
+            return Err(StepError::new(
+                Code::RelinkDirectoryChanged,
+                format!(
+                    "directory \"{}\" is not empty and was not created by this operation",
+                    data.display()
+                ),
+            )
+            .with_hint(format!(
+                "Empty the directory and retry. Alternatively, cancel the operation, set another \
                      data_dir for node {} in the fleet file, apply the file, and start a new \
-                     operation.", nodes.node.name)));
+                     operation.",
+                nodes.node.name
+            )));
         }
         // Once a transfer has started, the seed changes towards the primary's files, so it is checked only
         // before.
@@ -101,7 +112,13 @@ impl Step for RelinkStep {
         {
             return Ok(Output::default());
         }
-        Err(StepError::new(Code::RelinkDirectoryChanged, format!("\"{}\" is not a complete copy of the primary's data directory after rsync", data.display()))
+        Err(StepError::new(
+            Code::RelinkDirectoryChanged,
+            format!(
+                "\"{}\" is not a complete copy of the primary's data directory after rsync",
+                data.display()
+            ),
+        )
         .with_hint("Retry the operation."))
     }
 
@@ -111,7 +128,13 @@ impl Step for RelinkStep {
         let data = cx.confine(&nodes.node.data_dir)?;
         let Some(made) = nodes.owned(cx, data)? else { return Ok(()) };
         if let Some(pid) = running_in(data) {
-            return Err(StepError::new(Code::CleanupServerRunning, format!("cannot remove \"{}\" while a server is running there (process {pid})", data.display()))
+            return Err(StepError::new(
+                Code::CleanupServerRunning,
+                format!(
+                    "cannot remove \"{}\" while a server is running there (process {pid})",
+                    data.display()
+                ),
+            )
             .with_hint("Stop the server, then retry."));
         }
         for directory in &made.made {
@@ -128,7 +151,10 @@ impl RelinkStep {
     fn nodes(&self) -> Result<Nodes<'_>> {
         match (&self.0.seed, &self.0.node, &self.0.leader) {
             (Some(seed), Some(node), Some(leader)) => Ok(Nodes { seed, node, leader }),
-            _ => Err(StepError::new(Code::IncompatibleRequest, "the relink request must name a seed, a node and a primary")),
+            _ => Err(StepError::new(
+                Code::IncompatibleRequest,
+                "the relink request must name a seed, a node and a primary",
+            )),
         }
     }
 
@@ -188,7 +214,13 @@ impl Nodes<'_> {
     fn check_stopped(&self) -> Result<()> {
         for node in [self.seed, self.node] {
             if let Some(pid) = running_in(Path::new(&node.data_dir)) {
-                return Err(StepError::new(Code::RelinkDirectoryInUse, format!("cannot relink \"{}\" while a server is running there (process {pid})", node.data_dir))
+                return Err(StepError::new(
+                    Code::RelinkDirectoryInUse,
+                    format!(
+                        "cannot relink \"{}\" while a server is running there (process {pid})",
+                        node.data_dir
+                    ),
+                )
                 .with_hint("Stop the server, then retry."));
             }
         }
@@ -202,7 +234,10 @@ impl Nodes<'_> {
         if state == "shut down in recovery" {
             return Ok(());
         }
-        Err(StepError::new(Code::RelinkFilesMismatch, format!("the files in \"{}\" do not match those of the primary", self.seed.data_dir))
+        Err(StepError::new(
+            Code::RelinkFilesMismatch,
+            format!("the files in \"{}\" do not match those of the primary", self.seed.data_dir),
+        )
         .with_detail(format!("The cluster state is \"{state}\" instead of \"shut down in recovery\"."))
         .with_hint("Cancel the operation and start a new one."))
     }
@@ -218,14 +253,21 @@ impl Nodes<'_> {
             } else if directories::is_free(&directory)? {
                 made.push(directory);
             } else {
-                return Err(StepError::new(Code::RelinkDirectoryChanged, format!("directory \"{}\" is not empty and was not created by this operation", directory.display()))
+                return Err(StepError::new(
+                    Code::RelinkDirectoryChanged,
+                    format!(
+                        "directory \"{}\" is not empty and was not created by this operation",
+                        directory.display()
+                    ),
+                )
                 .with_hint("Remove the directory, then retry."));
             }
         }
         crate::host::durable::private_directory(data)
             .with_context(|| format!("could not create \"{}\"", data.display()))?;
         let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
-        std::fs::set_permissions(data, private).with_context(|| format!("could not access \"{}\"", data.display()))?;
+        std::fs::set_permissions(data, private)
+            .with_context(|| format!("could not access \"{}\"", data.display()))?;
         let marker = Marker {
             operation: cx.operation.clone(),
             step: cx.step.clone(),
@@ -237,8 +279,12 @@ impl Nodes<'_> {
         directories::empty(data)?;
         if place.wal {
             let wal = data.join("pg_wal");
-            crate::host::durable::private_directory(&wal).with_context(|| format!("could not access \"{}\"", wal.display()))?;
-            cx.report.log("pgleap", "pg_wal is a symbolic link on the primary; creating it as a directory on this standby");
+            crate::host::durable::private_directory(&wal)
+                .with_context(|| format!("could not access \"{}\"", wal.display()))?;
+            cx.report.log(
+                "pgleap",
+                "pg_wal is a symbolic link on the primary; creating it as a directory on this standby",
+            );
         }
         Ok(())
     }
@@ -250,7 +296,8 @@ impl Nodes<'_> {
         for space in &place.spaces {
             let link = data.join("pg_tblspc").join(space.oid.to_string());
             directories::remove_link(&link)?;
-            std::os::unix::fs::symlink(&space.location, &link).with_context(|| format!("could not access \"{}\"", link.display()))?;
+            std::os::unix::fs::symlink(&space.location, &link)
+                .with_context(|| format!("could not access \"{}\"", link.display()))?;
         }
         let port = self.node.port.to_string();
         auto_conf::edit(
@@ -282,7 +329,10 @@ impl Nodes<'_> {
         }
         let marker = self.owned(cx, data)?;
         let mut marker = marker.ok_or_else(|| {
-            StepError::new(Code::RelinkFilesMismatch, format!("the ownership file is missing from \"{}\"", data.display()))
+            StepError::new(
+                Code::RelinkFilesMismatch,
+                format!("the ownership file is missing from \"{}\"", data.display()),
+            )
         })?;
         marker.advance(data, Stage::Relinked)
     }
@@ -294,6 +344,6 @@ fn find_rsync() -> Result<PathBuf> {
         std::env::split_paths(&path).map(|directory| directory.join("rsync")).find(|file| file.is_file());
     found.ok_or_else(|| {
         StepError::new(Code::ProgramMissing, "rsync is not installed on the standby's host")
-        .with_hint("Install rsync, then retry.")
+            .with_hint("Install rsync, then retry.")
     })
 }

@@ -34,7 +34,13 @@ impl Step for StartLeaderStep {
         } else {
             let marker = Marker::own(data_dir, &cx.operation)?;
             if !matches!(marker.stage, Some(Stage::Upgraded | Stage::Started)) {
-                return Err(StepError::new(Code::NotUpgraded, format!("cannot start node {} on host {} because \"{}\" has not been upgraded", node.name, node.host, node.data_dir))
+                return Err(StepError::new(
+                    Code::NotUpgraded,
+                    format!(
+                        "cannot start node {} on host {} because \"{}\" has not been upgraded",
+                        node.name, node.host, node.data_dir
+                    ),
+                )
                 .with_detail(format!("Its stage is {:?}.", marker.stage))
                 .with_hint("Cancel the operation and start a new one."));
             }
@@ -54,10 +60,19 @@ impl Step for StartLeaderStep {
             moved::write(cx, node, moved).await?;
         }
         if let Some(scheduler) = schedulers::configured_in(node).await? {
-            return Err(StepError::new(Code::SchedulerConfigured, format!("cannot start node {} because {} is configured to run jobs", node.name, scheduler.library()))
+            return Err(StepError::new(
+                Code::SchedulerConfigured,
+                format!(
+                    "cannot start node {} because {} is configured to run jobs",
+                    node.name,
+                    scheduler.library()
+                ),
+            )
             .with_detail("The jobs would write to the subscriber.")
-            .with_hint("Disable the jobs in its configuration files (cron.launch_active_jobs = off, \
-                     pg_partman_bgw.dbname = ''), then retry."));
+            .with_hint(
+                "Disable the jobs in its configuration files (cron.launch_active_jobs = off, \
+                     pg_partman_bgw.dbname = ''), then retry.",
+            ));
         }
         if self.0.moved.is_none() {
             Marker::own(data_dir, &cx.operation)?.advance(data_dir, Stage::Started)?;
@@ -89,20 +104,36 @@ impl Step for StartLeaderStep {
         let same = std::fs::canonicalize(&directory).ok() == std::fs::canonicalize(&node.data_dir).ok();
         if standby || u32::try_from(major).ok() != Some(node.major) || !same {
             let role = if standby { "standby" } else { "primary" };
-            return Err(StepError::new(Code::PortInUse, format!("the server on port {} in \"{}\" on host {} is not the upgraded primary {}", node.port, node.socket_dir, node.host, node.name))
+            return Err(StepError::new(
+                Code::PortInUse,
+                format!(
+                    "the server on port {} in \"{}\" on host {} is not the upgraded primary {}",
+                    node.port, node.socket_dir, node.host, node.name
+                ),
+            )
             .with_detail(format!("It is a PostgreSQL {major} {role} with data directory \"{directory}\"."))
             .with_hint("If no cluster or operation needs that server, stop it, then retry."));
         }
-        let (archives, workers): (String, String) =
-            (row.try_get("archive_mode").with_context(context)?, row.try_get("workers").with_context(context)?);
+        let (archives, workers): (String, String) = (
+            row.try_get("archive_mode").with_context(context)?,
+            row.try_get("workers").with_context(context)?,
+        );
         if self.0.moved.is_some() && (archives != "off" || workers == "0") {
-            return Err(StepError::new(Code::NotPromoted, format!("node {} is running without the settings that a subscriber needs", node.name))
-            .with_detail(format!("It was started outside of pgleap, with archive_mode = {archives} and \
-                     max_logical_replication_workers = {workers}."))
+            return Err(StepError::new(
+                Code::NotPromoted,
+                format!("node {} is running without the settings that a subscriber needs", node.name),
+            )
+            .with_detail(format!(
+                "It was started outside of pgleap, with archive_mode = {archives} and \
+                     max_logical_replication_workers = {workers}."
+            ))
             .with_hint("Stop the node, then retry."));
         }
         if let Some(scheduler) = schedulers::running(&session).await? {
-            return Err(StepError::new(Code::SchedulerRunning, format!("node {} cannot be a subscriber of the old cluster: {scheduler}", node.name))
+            return Err(StepError::new(
+                Code::SchedulerRunning,
+                format!("node {} cannot be a subscriber of the old cluster: {scheduler}", node.name),
+            )
             .with_detail("Changes that its jobs have made do not exist on the old cluster.")
             .with_hint("Stop the node, cancel the operation, and start a new one."));
         }
@@ -130,7 +161,13 @@ impl StartLeaderStep {
         if data_dir.join("global/pg_control").exists() && !data_dir.join("standby.signal").exists() {
             return Ok(());
         }
-        Err(StepError::new(Code::NotPromoted, format!("cannot start node {} on host {} as the primary because \"{}\" has not been promoted", node.name, node.host, node.data_dir))
+        Err(StepError::new(
+            Code::NotPromoted,
+            format!(
+                "cannot start node {} on host {} as the primary because \"{}\" has not been promoted",
+                node.name, node.host, node.data_dir
+            ),
+        )
         .with_hint("Cancel the operation and start a new one."))
     }
 }

@@ -57,7 +57,13 @@ impl StartReplicaStep {
             return Ok(session);
         }
         let role = if standby { "standby" } else { "primary" };
-        Err(StepError::new(Code::PortInUse, format!("the server on port {} in \"{}\" on host {} is not standby {}", node.port, node.socket_dir, node.host, node.name))
+        Err(StepError::new(
+            Code::PortInUse,
+            format!(
+                "the server on port {} in \"{}\" on host {} is not standby {}",
+                node.port, node.socket_dir, node.host, node.name
+            ),
+        )
         .with_detail(format!("It is a PostgreSQL {major} {role}."))
         .with_hint("If no cluster or operation needs that server, stop it, then retry."))
     }
@@ -84,8 +90,19 @@ impl Step for StartReplicaStep {
             settings::check_data_directory(node).await?;
             let own = control::read(node, data_dir).await?.system_identifier;
             if own != primary.system_identifier {
-                return Err(StepError::new(Code::NoLongerStandby, format!("standby {} on host {} belongs to a different cluster than its primary {}", node.name, node.host, upstream::place(self.upstream()?)))
-                .with_detail(format!("Its system identifier is {own} instead of {}.", primary.system_identifier))
+                return Err(StepError::new(
+                    Code::NoLongerStandby,
+                    format!(
+                        "standby {} on host {} belongs to a different cluster than its primary {}",
+                        node.name,
+                        node.host,
+                        upstream::place(self.upstream()?)
+                    ),
+                )
+                .with_detail(format!(
+                    "Its system identifier is {own} instead of {}.",
+                    primary.system_identifier
+                ))
                 .with_hint("The node must be recreated. Cancel the operation and start a new one."));
             }
             return Ok(Probe::Ready);
@@ -132,7 +149,10 @@ impl Step for StartReplicaStep {
         if (Goal { lsn: Lsn::INVALID, timeline }).reached(&receiver) {
             return Ok(output(&receiver));
         }
-        Err(StepError::new(Code::StandbyNotStreaming, format!("standby {} stopped streaming right after it had caught up", self.node()?.name))
+        Err(StepError::new(
+            Code::StandbyNotStreaming,
+            format!("standby {} stopped streaming right after it had caught up", self.node()?.name),
+        )
         .with_detail(format!("Its state is {receiver:?}."))
         .with_hint("Retry the operation."))
     }
@@ -162,16 +182,18 @@ fn may_start(node: &Node, operation: &str, verified: bool, file: Option<&Ownersh
     let place = format!("standby {} on host {} in \"{}\"", node.name, node.host, node.data_dir);
     let Some(file) = file.filter(|file| file.operation == operation) else {
         return Err(StepError::new(Code::DirectoryNotVerified, format!("cannot start {place}"))
-        .with_detail("The directory was not created by this operation.")
-        .with_hint("Cancel the operation and start a new one."));
+            .with_detail("The directory was not created by this operation.")
+            .with_hint("Cancel the operation and start a new one."));
     };
     if verified || file.filled.is_some() && !file.undoing {
         return Ok(());
     }
     Err(StepError::new(Code::DirectoryNotVerified, format!("cannot start {place}"))
-    .with_detail("The directory was relinked but not verified against the primary, and it was not cloned \
-             again.")
-    .with_hint("Cancel the operation and start a new one."))
+        .with_detail(
+            "The directory was relinked but not verified against the primary, and it was not cloned \
+             again.",
+        )
+        .with_hint("Cancel the operation and start a new one."))
 }
 
 #[cfg(test)]
@@ -186,7 +208,8 @@ mod tests {
     #[test]
     fn only_verified_or_cloned_directory_is_started() {
         let node = Node::default();
-        let start = |verified, file: Option<OwnershipFile>| may_start(&node, "o", verified, file.as_ref()).is_ok();
+        let start =
+            |verified, file: Option<OwnershipFile>| may_start(&node, "o", verified, file.as_ref()).is_ok();
         let staged = |stage| {
             let marker = Marker {
                 operation: "o".into(),

@@ -49,7 +49,10 @@ fn not_promoted(cx: &Context, node: &Node, detail: &str) -> StepError {
     } else {
         "Cancel the operation and start a new one."
     };
-    StepError::new(Code::NewPrimaryIsStandby, format!("node {} on host {} is a standby, not a primary", node.name, node.host))
+    StepError::new(
+        Code::NewPrimaryIsStandby,
+        format!("node {} on host {} is a standby, not a primary", node.name, node.host),
+    )
     .with_detail(detail)
     .with_hint(hint)
 }
@@ -92,9 +95,11 @@ impl Step for StopLeaderStep {
         let control = control_of(node).await?;
         match control.state.as_str() {
             SHUT_DOWN => Ok(Probe::Done(output(control))),
-            "shut down in recovery" | "in archive recovery" => {
-                Err(not_promoted(cx, node, &format!("The cluster state in \"{}\" is \"{}\".", node.data_dir, control.state)))
-            }
+            "shut down in recovery" | "in archive recovery" => Err(not_promoted(
+                cx,
+                node,
+                &format!("The cluster state in \"{}\" is \"{}\".", node.data_dir, control.state),
+            )),
             // The server has crashed. The step starts it and stops it again cleanly, with its standbys
             // connected.
             _ => Ok(Probe::Ready),
@@ -121,7 +126,14 @@ impl Step for StopLeaderStep {
                             || sent_lsn || ' replayed ' || coalesce(replay_lsn::text, '?')
                         FROM pg_catalog.pg_stat_replication ORDER BY 1";
         let rows = session.query(standbys, &[]).await.with_context(context)?;
-        cx.report.log("pgleap", format!("node {} has {}", node.name, count(rows.len(), "connected standby", "connected standbys")));
+        cx.report.log(
+            "pgleap",
+            format!(
+                "node {} has {}",
+                node.name,
+                count(rows.len(), "connected standby", "connected standbys")
+            ),
+        );
         for row in rows {
             cx.report.log("pgleap", row.try_get::<_, String>(0).with_context(context)?);
         }
@@ -137,8 +149,15 @@ impl Step for StopLeaderStep {
         let node = required(&self.0.node, "node")?;
         let control = control_of(node).await?;
         if control.state != SHUT_DOWN {
-            return Err(StepError::new(Code::UncleanShutdown, format!("node {} on host {} did not shut down cleanly", node.name, node.host))
-            .with_detail(format!("Its cluster state is \"{}\", and its latest checkpoint is at {}.", control.state, Lsn(control.checkpoint_lsn)))
+            return Err(StepError::new(
+                Code::UncleanShutdown,
+                format!("node {} on host {} did not shut down cleanly", node.name, node.host),
+            )
+            .with_detail(format!(
+                "Its cluster state is \"{}\", and its latest checkpoint is at {}.",
+                control.state,
+                Lsn(control.checkpoint_lsn)
+            ))
             .with_hint("Retry the operation, which starts the node and stops it again."));
         }
         Ok(output(control))

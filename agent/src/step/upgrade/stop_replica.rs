@@ -80,8 +80,11 @@ impl Step for StopReplicaStep {
             if !wait.again().await {
                 cx.report.log(
                     "pgleap",
-                    format!("replay on node {} stalled at {now}, before the primary's checkpoint at \
-                         {target}", node.name),
+                    format!(
+                        "replay on node {} stalled at {now}, before the primary's checkpoint at \
+                         {target}",
+                        node.name
+                    ),
                 );
                 break;
             }

@@ -98,11 +98,15 @@ impl Step for UpdateExtensionsStep {
         for (number, extension) in outdated.iter().enumerate() {
             cx.report.progress(number as u64, total, "extensions", extension.describe());
             match extension.decide() {
-                Decision::Leave => cx
-                    .report
-                    .log("pgleap", format!("{} is not updated; update it after \"pgleap finish\"", extension.describe())),
-                Decision::Refuse => failed.push(format!("{}: the new binaries provide neither this version nor an update path, and \
-                     recreating the extension would lose rows or privileges", extension.describe())),
+                Decision::Leave => cx.report.log(
+                    "pgleap",
+                    format!("{} is not updated; update it after \"pgleap finish\"", extension.describe()),
+                ),
+                Decision::Refuse => failed.push(format!(
+                    "{}: the new binaries provide neither this version nor an update path, and \
+                     recreating the extension would lose rows or privileges",
+                    extension.describe()
+                )),
                 decision => {
                     let session = sql::connect(node, &extension.database).await?;
                     let statement = match decision {
@@ -110,9 +114,10 @@ impl Step for UpdateExtensionsStep {
                         _ => format!("ALTER EXTENSION {} UPDATE", sql::ident(&extension.name)),
                     };
                     match session.batch_execute(&statement).await.with_context(|| extension.describe()) {
-                        Ok(()) => {
-                            cx.report.log("pgleap", format!("executed {statement} in database \"{}\"", extension.database))
-                        }
+                        Ok(()) => cx.report.log(
+                            "pgleap",
+                            format!("executed {statement} in database \"{}\"", extension.database),
+                        ),
                         Err(error) => failed.push(error.to_string()),
                     }
                 }
@@ -120,10 +125,21 @@ impl Step for UpdateExtensionsStep {
         }
         match failed.first() {
             None => Ok(()),
-            Some(first) => Err(StepError::new(Code::ExtensionUpdateFailed, format!("could not update {} on node {} on host {}", count(failed.len(), "extension", "extensions"), node.name, node.host))
+            Some(first) => Err(StepError::new(
+                Code::ExtensionUpdateFailed,
+                format!(
+                    "could not update {} on node {} on host {}",
+                    count(failed.len(), "extension", "extensions"),
+                    node.name,
+                    node.host
+                ),
+            )
             .with_detail(format!("First failure: {}.", first.trim_end_matches('.')))
-            .with_hint(format!("Install a package of the extension for PostgreSQL {} that is at least as recent \
-                     as the old cluster's, or update or drop the extension manually, then retry.", node.major))
+            .with_hint(format!(
+                "Install a package of the extension for PostgreSQL {} that is at least as recent \
+                     as the old cluster's, or update or drop the extension manually, then retry.",
+                node.major
+            ))
             .with_evidence(failed)),
         }
     }
@@ -132,7 +148,10 @@ impl Step for UpdateExtensionsStep {
         let left = self.outdated().await?;
         match left.iter().find(|extension| extension.decide() != Decision::Leave) {
             None => Ok(Output::default()),
-            Some(extension) => Err(StepError::new(Code::ExtensionUpdateFailed, format!("{} is still not updated", extension.describe()))
+            Some(extension) => Err(StepError::new(
+                Code::ExtensionUpdateFailed,
+                format!("{} is still not updated", extension.describe()),
+            )
             .with_hint("Retry the operation.")),
         }
     }
@@ -150,7 +169,8 @@ impl UpdateExtensionsStep {
         let node = required(&self.0.node, "node")?;
         let mut found = Vec::new();
         for database in databases(node).await? {
-            let context = || format!("could not read the extensions of database \"{database}\" of node {}", node.name);
+            let context =
+                || format!("could not read the extensions of database \"{database}\" of node {}", node.name);
             let session = sql::connect(node, &database).await?;
             for row in session.query(OUTDATED, &[]).await.with_context(context)? {
                 let default: Option<String> = row.try_get("default").with_context(context)?;

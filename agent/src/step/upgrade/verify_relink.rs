@@ -47,11 +47,20 @@ impl Step for VerifyRelinkStep {
 
     async fn verify(&self, cx: &Context) -> Result<Output> {
         let (Some(node), Some(leader)) = (&self.0.node, &self.0.leader) else {
-            return Err(StepError::new(Code::IncompatibleRequest, "the verify_relink request must name a node and a primary"));
+            return Err(StepError::new(
+                Code::IncompatibleRequest,
+                "the verify_relink request must name a node and a primary",
+            ));
         };
         let data = cx.confine(&node.data_dir)?;
         if let Some(pid) = running_in(data) {
-            return Err(StepError::new(Code::RelinkDirectoryInUse, format!("cannot compare \"{}\" while a server is running there (process {pid})", data.display()))
+            return Err(StepError::new(
+                Code::RelinkDirectoryInUse,
+                format!(
+                    "cannot compare \"{}\" while a server is running there (process {pid})",
+                    data.display()
+                ),
+            )
             .with_hint("Stop the server, then retry."));
         }
         let agent = PrimaryAgent { host: &leader.host, agent: &self.0.leader_agent };
@@ -66,13 +75,18 @@ impl Step for VerifyRelinkStep {
                     return Ok(step_output(found));
                 }
                 Err(CompareError::Local(error)) => {
-                    return Err(StepError::new(Code::RelinkTransferFailed, format!("could not compare files: {error}")));
+                    return Err(StepError::new(
+                        Code::RelinkTransferFailed,
+                        format!("could not compare files: {error}"),
+                    ));
                 }
                 Err(CompareError::Primary(status)) => status,
             };
             match status.code() {
                 // A server was started on the primary meanwhile, so the comparison proves nothing any more.
-                GrpcCode::FailedPrecondition => return Ok(step_output(unequal(vec![status.message().to_owned()]))),
+                GrpcCode::FailedPrecondition => {
+                    return Ok(step_output(unequal(vec![status.message().to_owned()])));
+                }
                 _ if is_connection_lost(&status) && attempt < COMPARE_ATTEMPTS => {
                     cx.report.log("pgleap", format!("restarting the comparison: {}", status.message()));
                 }
@@ -140,7 +154,15 @@ impl VerifyRelinkStep {
 
 fn log_result(cx: &Context, found: &VerifiedOutput) {
     let result = if found.equal { "identical to the primary" } else { "NOT identical to the primary" };
-    cx.report.log("pgleap", format!("compared {} and {}, {} of them by content: {result}", count(found.linked_files, "linked file", "linked files"), count(found.copied_files, "copied file", "copied files"), found.hashed_files));
+    cx.report.log(
+        "pgleap",
+        format!(
+            "compared {} and {}, {} of them by content: {result}",
+            count(found.linked_files, "linked file", "linked files"),
+            count(found.copied_files, "copied file", "copied files"),
+            found.hashed_files
+        ),
+    );
     for difference in &found.differences {
         cx.report.log("pgleap", difference.as_str());
     }

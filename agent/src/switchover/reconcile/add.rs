@@ -56,7 +56,10 @@ async fn add(view: &View, database: &Database, rows: &OfferedRowsReply, commit: 
     };
     let marker = format!("{}.marker", ident(&view.cluster.tag));
     let row = carried_row(view.other_row());
-    session.batch_execute("BEGIN; SET LOCAL session_replication_role = replica").await.with_context(context)?;
+    session
+        .batch_execute("BEGIN; SET LOCAL session_replication_role = replica")
+        .await
+        .with_context(context)?;
     let sql = format!("INSERT INTO {marker} VALUES ($1, clock_timestamp(), 0) ON CONFLICT DO NOTHING");
     session.execute(&sql, &[&row]).await.with_context(context)?;
     let sql = format!("SELECT mark FROM {marker} WHERE side = $1 FOR UPDATE");
@@ -151,7 +154,10 @@ async fn refuse_dangling(
                 ),
             )
             .with_detail(format!("The referenced rows do not exist in table {other}. Nothing was copied."))
-            .with_hint(format!("Reconcile the rows manually ({}).", crate::switchover::local_writes::RUNBOOK_SECTION)));
+            .with_hint(format!(
+                "Reconcile the rows manually ({}).",
+                crate::switchover::local_writes::RUNBOOK_SECTION
+            )));
         }
     }
     Ok(())

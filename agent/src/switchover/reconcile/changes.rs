@@ -113,9 +113,9 @@ impl Changes {
         // The server describes a table again after its definition has changed. Rows from before the change
         // keep the old columns.
         let known = self.at.get(&oid).and_then(|at| self.tables.get(*at));
-        if known
-            .is_none_or(|known| known.offered.columns != table.offered.columns || known.identity != table.identity)
-        {
+        if known.is_none_or(|known| {
+            known.offered.columns != table.offered.columns || known.identity != table.identity
+        }) {
             self.at.insert(oid, self.tables.len());
             self.tables.push(table);
         }

@@ -4,7 +4,7 @@
 use pgleap_proto::agent::{OfferedRow, OfferedRowsReply, OfferedTable};
 use pgleap_proto::traffic::CarryReply;
 
-use super::{LocalTable, replicated_back, name_of, no_offer, offered, open, texts};
+use super::{LocalTable, name_of, no_offer, offered, open, replicated_back, texts};
 use crate::error::{Result, WithContext};
 use crate::pg::as_owner;
 use crate::pg::sql::{Session, ident, literal};
@@ -46,7 +46,8 @@ async fn clear(view: &View, database: &Database, rows: &OfferedRowsReply) -> Res
         for table in &rows.tables {
             let local = LocalTable::find(session, table).await?;
             let sql = delete(table, &local);
-            let rows = table.rows.iter().map(|row| identifying_values(table, row)).collect::<Result<Vec<_>>>()?;
+            let rows =
+                table.rows.iter().map(|row| identifying_values(table, row)).collect::<Result<Vec<_>>>()?;
             let name = format!("clear_{}", local.oid);
             as_owner::run(session, (&local.owner, &name), &sql, rows.into_iter()).await?;
         }

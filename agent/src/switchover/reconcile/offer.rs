@@ -13,12 +13,12 @@ use pgleap_proto::traffic::{CarryReply, SlotAt, StrayRows};
 use tokio_postgres::types::ToSql;
 
 use super::changes::Changes;
-use super::{OFFERS, Offer, replicated_back, clear, name_of, open};
+use super::{OFFERS, Offer, clear, name_of, open, replicated_back};
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::sql::{self, Session};
 use crate::switchover::sessions::{Database, Sessions, make_durable};
 use crate::switchover::view::View;
-use crate::switchover::{slots, local_writes};
+use crate::switchover::{local_writes, slots};
 use crate::wait::Wait;
 
 /// The most rows of one database that pgleap copies at once. More rows need a migration of their own.
@@ -111,7 +111,8 @@ const CHANGES: &str = "WITH found AS MATERIALIZED (SELECT n, xid, data, get_byte
 
 async fn read(view: &View, database: &Database, upto: Lsn) -> Result<OfferedRowsReply> {
     let (name, session) = (&database.facts.database, &database.session);
-    let context = || format!("could not read the local writes in database \"{name}\" of node {}", view.node().name);
+    let context =
+        || format!("could not read the local writes in database \"{name}\" of node {}", view.node().name);
     let copied = session.query_one(COPY, &[&view.own_slot(&database.facts)]).await;
     let slot: String = copied.with_context(context)?.get("slot");
     let from = sql::lsn(&session.query_one(POSITION, &[&slot]).await.with_context(context)?, "lsn")?;

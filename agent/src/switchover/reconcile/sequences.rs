@@ -26,7 +26,12 @@ const SEQUENCES: &str = "WITH relations AS (SELECT $1::oid AS oid UNION SELECT r
 
 /// Calls `nextval` up to the values of the rows. With `setval`, a concurrent session could get a value twice;
 /// with `nextval` it cannot.
-pub(super) async fn advance(session: &Session, table: &OfferedTable, relation: u32, apply: bool) -> Result<()> {
+pub(super) async fn advance(
+    session: &Session,
+    table: &OfferedTable,
+    relation: u32,
+    apply: bool,
+) -> Result<()> {
     let context = || format!("could not advance the sequences of table {}", name_of(table));
     for row in session.query(SEQUENCES, &[&relation]).await.with_context(context)? {
         let (column, sequence, name): (&str, u32, &str) = (row.get(0), row.get(1), row.get(2));

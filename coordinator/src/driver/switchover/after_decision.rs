@@ -4,8 +4,8 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use pgleap_proto::traffic::{FollowReply, FollowRequest, LeadReply, LeadRequest};
 use pgleap_proto::Code;
+use pgleap_proto::traffic::{FollowReply, FollowRequest, LeadReply, LeadRequest};
 use tokio::time::Instant;
 
 use super::{Attempt, Measured, Superseded, reach};
@@ -31,11 +31,15 @@ impl Attempt<'_> {
             cluster: Some(self.topology.cluster.clone()),
             side: to.message(),
         };
-        let opened =
-            self.call_until_done(self.topology.leader(to), &name, (Code::TargetStillFenced, "accept writes"), |mut client| {
+        let opened = self.call_until_done(
+            self.topology.leader(to),
+            &name,
+            (Code::TargetStillFenced, "accept writes"),
+            |mut client| {
                 let request = request.clone();
                 async move { client.lead(request).await }
-            });
+            },
+        );
         let opened = match opened.await? {
             Some(opened) => opened,
             // The target had accepted connections before its host was abandoned. There is nothing left to open; the
@@ -69,7 +73,8 @@ impl Attempt<'_> {
         };
         let mut clients = pin!(clients);
         let mut follow = pin!(self.start_reverse_replication());
-        let ((pause_us, took), followed) = match tokio::time::timeout(RESUME_GRACE_PERIOD, &mut clients).await {
+        let ((pause_us, took), followed) = match tokio::time::timeout(RESUME_GRACE_PERIOD, &mut clients).await
+        {
             Ok(resumed) => {
                 let resumed = resumed?;
                 tokio::time::sleep(POOLER_HEAD_START).await;

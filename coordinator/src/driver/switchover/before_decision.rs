@@ -204,8 +204,10 @@ impl Attempt<'_> {
             .map(|(name, reply)| format!("pooler {name}: {}", reply.reason))
             .collect();
         let pids = blocked.iter().flat_map(|(_, reply)| reply.blocking_pids.iter().copied()).collect();
-        let blockers =
-            self.blockers(participants, pids, false, Instant::now() + BLOCKERS_TIMEOUT).await.unwrap_or_default();
+        let blockers = self
+            .blockers(participants, pids, false, Instant::now() + BLOCKERS_TIMEOUT)
+            .await
+            .unwrap_or_default();
         evidence.extend(blockers.iter().map(describe_blocker));
         let message = format!(
             "could not pause {} within {} ms: {}",
@@ -233,7 +235,8 @@ impl Attempt<'_> {
             terminate_after_ms: self.operation.plan.traffic.terminate_blockers_ms,
         };
         let mut client = participants.source.client.clone();
-        let calls = participants.source.answer(until, "list blocking transactions", client.blockers(request)).await;
+        let calls =
+            participants.source.answer(until, "list blocking transactions", client.blockers(request)).await;
         Ok(calls?.blockers)
     }
 }
@@ -270,7 +273,10 @@ fn check_is_primary(node: &str, seen: &ObserveReply) -> Result<(), Failure> {
         (true, true) => "is a standby now",
         (false, _) => "is no longer running",
     };
-    Err(Failure::transient(Diagnostic::new(Code::AttemptPrimaryUnavailable, format!("target node \"{node}\" {what}"))))
+    Err(Failure::transient(Diagnostic::new(
+        Code::AttemptPrimaryUnavailable,
+        format!("target node \"{node}\" {what}"),
+    )))
 }
 
 /// Milliseconds that an agent gets: a little less than the coordinator waits, so that the agent's own reason

@@ -14,9 +14,9 @@ use super::super::backoff::Backoff;
 use super::super::errors::{no_response, status_diagnostic, typed, with_evidence};
 use super::super::live::TrafficWait;
 use super::{Attempt, Failure, Superseded};
+use crate::raft::LOST_DISK;
 use pgleap_core::codes::{Occasion, specific};
 use pgleap_core::plan::OnHost;
-use crate::raft::LOST_DISK;
 
 /// The first and the longest delay before a failed call is repeated.
 const RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
@@ -50,16 +50,16 @@ impl AgentConnection {
         match tokio::time::timeout_at(until, call).await {
             Ok(Ok(reply)) => Ok(reply.into_inner()),
             Ok(Err(status)) => {
-                    let (error, evidence) = with_evidence(&status);
-                    let code = specific(Occasion::Try, &error);
-                    let reason = typed(error, code).context(format!("{name} (host {host}) could not {what}"));
-                    let again = status.code() == tonic::Code::DeadlineExceeded;
-                    Err(Failure { reason: Box::new(reason), evidence, again })
-                }
-                Err(_) => {
-                    let message = format!("{name} (host {host}) could not {what} in time");
-                    Err(Failure::transient(Diagnostic::new(Code::PauseLimitExceeded, message)))
-                }
+                let (error, evidence) = with_evidence(&status);
+                let code = specific(Occasion::Try, &error);
+                let reason = typed(error, code).context(format!("{name} (host {host}) could not {what}"));
+                let again = status.code() == tonic::Code::DeadlineExceeded;
+                Err(Failure { reason: Box::new(reason), evidence, again })
+            }
+            Err(_) => {
+                let message = format!("{name} (host {host}) could not {what} in time");
+                Err(Failure::transient(Diagnostic::new(Code::PauseLimitExceeded, message)))
+            }
         }
     }
 }
@@ -151,45 +151,50 @@ impl Attempt<'_> {
         self.task.context.known().is_some_and(|known| known.abandoned.contains(host))
     }
 
-        pub(super) fn waits<T>(&self, at: &OnHost<T>, name: &str, (code, what): Goal<'_>, cause: Diagnostic) {
-            let code = wait_code(code, &cause);
-            self.task.context.live.traffic(&self.token.operation, |now| {
-                let since = now.waiting.get(name).map_or_else(Timestamp::now, |waiting| waiting.since);
-                let (host, operation) = (&at.host, &self.token.operation);
-                let why = cause
-                    .with_code(code)
-                    .context(format!("waiting since {since:.0} for {name} (host {host}) to {what}"))
-                    .with_hint(format!("If the host is permanently lost, run \"pgleap abandon {operation} {host}\"."));
-                now.waiting.insert(name.to_owned(), TrafficWait { since, why });
-            });
-        }
+    pub(super) fn waits<T>(&self, at: &OnHost<T>, name: &str, (code, what): Goal<'_>, cause: Diagnostic) {
+        let code = wait_code(code, &cause);
+        self.task.context.live.traffic(&self.token.operation, |now| {
+            let since = now.waiting.get(name).map_or_else(Timestamp::now, |waiting| waiting.since);
+            let (host, operation) = (&at.host, &self.token.operation);
+            let why = cause
+                .with_code(code)
+                .context(format!("waiting since {since:.0} for {name} (host {host}) to {what}"))
+                .with_hint(format!(
+                    "If the host is permanently lost, run \"pgleap abandon {operation} {host}\"."
+                ));
+            now.waiting.insert(name.to_owned(), TrafficWait { since, why });
+        });
+    }
 
-        /// The error when the agent knows a newer token: another coordinator is the leader, or this log was restored
-        /// from an old copy.
-        fn stale_token(&self, status: &Status) -> Diagnostic {
-            status_diagnostic(status)
-                .with_code(Code::AbortStaleFencingToken)
-                .context(format!("its agent has a newer fencing token for operation \"{}\"", self.token.operation))
-                .with_detail(
-                    "Another coordinator has become the leader or, if this persists, the data directory of this \
+    /// The error when the agent knows a newer token: another coordinator is the leader, or this log was restored
+    /// from an old copy.
+    fn stale_token(&self, status: &Status) -> Diagnostic {
+        status_diagnostic(status)
+            .with_code(Code::AbortStaleFencingToken)
+            .context(format!(
+                "its agent has a newer fencing token for operation \"{}\"",
+                self.token.operation
+            ))
+            .with_detail(
+                "Another coordinator has become the leader or, if this persists, the data directory of this \
                      coordinator was restored from an older copy.",
-                )
-                .with_hint(LOST_DISK)
-        }
+            )
+            .with_hint(LOST_DISK)
     }
+}
 
-    /// The code of a wait for a goal, unless its cause has a more specific one.
-    fn wait_code(goal: Code, cause: &Diagnostic) -> Code {
-        match (goal, specific(Occasion::Try, cause)) {
-            (Code::AbortSourceFenced | Code::AbortTargetNotResumed | Code::AbortPoolerPaused, _)
-                if cause.is(Code::AbortStaleFencingToken) =>
-            {
-                Code::AbortStaleFencingToken
-            }
-            (Code::TargetStillFenced, Some(Code::AttemptPrimaryUnavailable | Code::TargetIsStandby)) => {
-                Code::TargetIsStandby
-            }
-            (Code::ReverseReplicationNotStarted, Some(Code::SourceNoLongerFenced)) => Code::SourceNoLongerFenced,
-            _ => goal,
+/// The code of a wait for a goal, unless its cause has a more specific one.
+fn wait_code(goal: Code, cause: &Diagnostic) -> Code {
+    match (goal, specific(Occasion::Try, cause)) {
+        (Code::AbortSourceFenced | Code::AbortTargetNotResumed | Code::AbortPoolerPaused, _)
+            if cause.is(Code::AbortStaleFencingToken) =>
+        {
+            Code::AbortStaleFencingToken
         }
+        (Code::TargetStillFenced, Some(Code::AttemptPrimaryUnavailable | Code::TargetIsStandby)) => {
+            Code::TargetIsStandby
+        }
+        (Code::ReverseReplicationNotStarted, Some(Code::SourceNoLongerFenced)) => Code::SourceNoLongerFenced,
+        _ => goal,
     }
+}

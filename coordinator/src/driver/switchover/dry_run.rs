@@ -13,9 +13,9 @@ use super::super::live::Live;
 use super::super::task::{self, TaskContext};
 use super::before_decision::describe_blocker;
 use super::prepare::Participants;
-use super::{Attempt, PROPOSE_RETRY_DELAY, Failure, SwitchoverTask, timing};
-use pgleap_core::plan::Side;
+use super::{Attempt, Failure, PROPOSE_RETRY_DELAY, SwitchoverTask, timing};
 use crate::raft::{ProposeError, Raft};
+use pgleap_core::plan::Side;
 use pgleap_core::state::traffic::{FencingToken, Switchover};
 use pgleap_core::state::{Command, Operation, Reply};
 
@@ -105,7 +105,8 @@ async fn once(
     });
     if tokio::time::timeout(limit, attempt.return_to_source()).await.is_err() {
         found.notes.push(
-            "not every host responded when the dry run was undone; the next attempt cleans up there".to_owned(),
+            "not every host responded when the dry run was undone; the next attempt cleans up there"
+                .to_owned(),
         );
     }
     task.context.live.traffic(&task.context.operation, |now| now.waiting.clear());
@@ -126,7 +127,8 @@ impl Attempt<'_> {
             Vec::new()
         });
         // The check for transactions has two rounds of calls.
-        let expected = work.map(|work| expected_parts(work, started.elapsed() / 2, commit)).unwrap_or_default();
+        let expected =
+            work.map(|work| expected_parts(work, started.elapsed() / 2, commit)).unwrap_or_default();
         Ok(DryRun {
             notes,
             expected,

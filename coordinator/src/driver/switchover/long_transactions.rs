@@ -41,7 +41,9 @@ impl Attempt<'_> {
         loop {
             match self.old_transactions(participants, acquire).await {
                 Ok(seen) => old = seen,
-                Err(failure) => tracing::info!(reason = %failure.reason, "could not check for blocking transactions"),
+                Err(failure) => {
+                    tracing::info!(reason = %failure.reason, "could not check for blocking transactions")
+                }
             }
             if old.is_empty() {
                 self.task.context.live.traffic(&self.token.operation, |now| {

@@ -187,7 +187,8 @@ impl Attempt<'_> {
     async fn fail(&self, failure: Failure) -> Result<(), Superseded> {
         let Failure { reason, evidence, again } = self.explain(failure).await;
         let (operation, attempt) = self.names();
-        let failed = Command::SwitchoverFailed { operation, attempt, reason: (*reason).into(), evidence, again };
+        let failed =
+            Command::SwitchoverFailed { operation, attempt, reason: (*reason).into(), evidence, again };
         self.task.propose(failed).await?;
         self.roll_back().await
     }
@@ -243,7 +244,9 @@ fn delay_before_retry(tries: u32, salt: impl Hash) -> Duration {
 
 /// Where a test can make the attempt fail.
 async fn checkpoint(name: &'static str) -> Result<(), Failure> {
-    failpoint::reach(name).await.map_err(|error| Failure::permanent(Diagnostic::unspecified(error.to_string())))
+    failpoint::reach(name)
+        .await
+        .map_err(|error| Failure::permanent(Diagnostic::unspecified(error.to_string())))
 }
 
 /// Where a test can end the task, at places where the attempt can no longer fail.

@@ -100,7 +100,8 @@ impl Attempt<'_> {
         };
         let mut client = participants.target.client.clone();
         let until = Instant::now() + LAG_TIMEOUT + PREPARE_TIMEOUT;
-        match participants.target.answer(until, "prepare to accept writes", client.arm_target(request)).await {
+        match participants.target.answer(until, "prepare to accept writes", client.arm_target(request)).await
+        {
             Ok(reply) => {
                 notes.extend(participants.target.notes(reply.notes));
                 participants.positions_only = reply.takes_positions;
@@ -116,7 +117,8 @@ impl Attempt<'_> {
         let all = offered.iter().map(|offered| async {
             let taken = self.handshake().offer(&self.token.operation, offered).await;
             taken.map_err(|why| {
-                let message = format!("could not grant other agents read access on host \"{}\": {why}", offered.host);
+                let message =
+                    format!("could not grant other agents read access on host \"{}\": {why}", offered.host);
                 Failure::transient(Diagnostic::unspecified(message))
             })
         });
@@ -133,7 +135,10 @@ impl Attempt<'_> {
         let (operation, attempt) = self.names();
         let noted = self.task.propose(Command::SwitchoverNoted { operation, attempt, notes }).await;
         let over = |Superseded| {
-            Failure::permanent(Diagnostic::new(Code::AttemptLeaderChanged, "another coordinator has become the leader"))
+            Failure::permanent(Diagnostic::new(
+                Code::AttemptLeaderChanged,
+                "another coordinator has become the leader",
+            ))
         };
         noted.map(drop).map_err(over)
     }
@@ -154,7 +159,8 @@ impl Attempt<'_> {
             let mut client = party.client.clone();
             async move {
                 let until = Instant::now() + PREPARE_TIMEOUT;
-                let reply = party.answer(until, "prepare for the switchover", client.arm_pooler(request)).await;
+                let reply =
+                    party.answer(until, "prepare for the switchover", client.arm_pooler(request)).await;
                 let reply = reply.map_err(|failure| failure.or_code(Code::PoolerNotPrepared));
                 reply.map(|reply| party.notes(reply.notes))
             }

@@ -67,7 +67,8 @@ impl Attempt<'_> {
             };
             let name = format!("pooler {}", at.what.name);
             let what = format!("resume with the {side} primary");
-            let code = if side == self.switchover.to { Code::PoolerNotResumed } else { Code::AbortPoolerPaused };
+            let code =
+                if side == self.switchover.to { Code::PoolerNotResumed } else { Code::AbortPoolerPaused };
             let resumed = self.call_until_done(at, &name, (code, &what), |mut client| {
                 let request = request.clone();
                 async move { client.resume(request).await }

@@ -14,10 +14,10 @@ use tokio::sync::watch;
 
 use super::super::tests::{Coordinator, Fixture, OP};
 use super::{Turn, delay_before_retry};
+use crate::testing::{Answer, Moved, poll};
 use pgleap_core::plan::PlannedStep;
 use pgleap_core::state::traffic::LastSwitchover;
 use pgleap_core::state::{Command, Operation, READS, Side, Stage, Status};
-use crate::testing::{Answer, Moved, poll};
 
 fn movable(fixture: &Fixture) -> Vec<PlannedStep> {
     let database = SideDatabase { database: "app".into(), ..SideDatabase::default() };
@@ -225,7 +225,10 @@ async fn failure_before_the_decision_aborts_the_attempt() {
         let coordinator = ready(&fixture).await;
         switch(&coordinator, Side::New).await;
         let last = ended(&coordinator).await;
-        assert!(!last.decided && last.reason.text().contains("it broke") && last.tries == 1, "{call}: {last:#?}");
+        assert!(
+            !last.decided && last.reason.text().contains("it broke") && last.tries == 1,
+            "{call}: {last:#?}"
+        );
         assert_eq!(last.reason.is(Code::PoolerNotPrepared), matches!(call, "arm_pooler" | "pause"), "{call}");
         assert_eq!(last.evidence, ["FATAL: proof"], "{call}");
         assert_eq!(last.pause_us == Some(0), call.starts_with("arm"), "{call}: {last:#?}");
@@ -239,7 +242,10 @@ async fn failure_before_the_decision_aborts_the_attempt() {
         let resumed = named(&calls, "resume");
         assert!(resumed.len() == 2 && resumed.iter().all(|moved| moved.what.ends_with("to old")), "{call}");
         let opened = named(&calls, "abort").into_iter().find(|moved| moved.what == "old for old").unwrap();
-        assert!(resumed.iter().all(|moved| moved.at > opened.at), "{call}: opened before clients are resumed");
+        assert!(
+            resumed.iter().all(|moved| moved.at > opened.at),
+            "{call}: opened before clients are resumed"
+        );
     }
 }
 
@@ -495,7 +501,11 @@ async fn restored_agent_stops_the_operation_after_the_switchover_has_ended() {
         coordinator.until("stopped", |op| matches!(op.status, Status::Stopped(_))).await;
         let operation = coordinator.operation();
         let Status::Stopped(stop) = &operation.status else { panic!() };
-        assert!(stop.reason.is(Code::JournalRolledBack) && stop.reason.text().contains("\"h2\""), "{}", stop.reason);
+        assert!(
+            stop.reason.is(Code::JournalRolledBack) && stop.reason.text().contains("\"h2\""),
+            "{}",
+            stop.reason
+        );
         assert_eq!(operation.traffic.writer, if decided { Side::New } else { Side::Old });
         let last = operation.traffic.last.as_ref().unwrap();
         assert_eq!((last.decided, last.tries), (decided, 1));

@@ -73,13 +73,15 @@ impl Journal {
 
     /// The agent's present identity.
     pub(super) fn identity(&self) -> AgentIdentity {
-        let incarnation = self.starts.last().map(|(incarnation, _)| incarnation.to_string()).unwrap_or_default();
+        let incarnation =
+            self.starts.last().map(|(incarnation, _)| incarnation.to_string()).unwrap_or_default();
         AgentIdentity { journal: self.id.clone(), incarnation, generation: self.generation }
     }
 
     /// Whether `known` is in the history of this journal.
     pub(super) fn remembers(&self, known: &AgentIdentity) -> bool {
-        let at = self.starts.iter().rposition(|(incarnation, _)| incarnation.to_string() == known.incarnation);
+        let at =
+            self.starts.iter().rposition(|(incarnation, _)| incarnation.to_string() == known.incarnation);
         let line = at.map(|at| {
             let ended = self.starts.get(at + 1).map_or(self.generation, |(_, next)| next - 1);
             self.starts[at].1..=ended

@@ -12,8 +12,8 @@
 
 mod journal;
 mod poolers;
-mod service;
 mod primaries;
+mod service;
 mod steps;
 
 use std::collections::BTreeMap;

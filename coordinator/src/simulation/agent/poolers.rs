@@ -34,7 +34,9 @@ impl Call {
         let key =
             (self.operation.clone(), request.pooler.as_ref().map(|p| p.name.clone()).unwrap_or_default());
         let mut slot = self.agent.slot(&key).await;
-        if slot.pending_pause.is_some() && self.agent.journal(|journal| journal.pending_pause.contains_key(&key)) {
+        if slot.pending_pause.is_some()
+            && self.agent.journal(|journal| journal.pending_pause.contains_key(&key))
+        {
             return Err(Diagnostic::unspecified("the pooler is still paused by an earlier attempt"));
         }
         slot.ready = None;
@@ -60,7 +62,11 @@ impl Call {
         };
         self.agent.journal(|journal| journal.pending_pause.insert(key.clone(), pending_pause.clone()));
         slot.pending_pause = Some(pending_pause.id);
-        drop(self.agent.spawn(self.agent.clone().enforce_deadline(key.clone(), pending_pause, Instant::now() + hold)));
+        drop(self.agent.spawn(self.agent.clone().enforce_deadline(
+            key.clone(),
+            pending_pause,
+            Instant::now() + hold,
+        )));
         self.work_on_pooler().await?;
         if sim.fault(sim.profile.failing_calls) {
             sleep(Duration::from_millis(request.acquire_ms)).await;
@@ -87,7 +93,11 @@ impl Call {
     async fn work_on_pooler(&self) -> Result<(), Diagnostic> {
         let sim = self.agent.sim();
         sleep(sim.between(0, 10)).await;
-        if sim.fault(sim.profile.failing_calls) { Err(Diagnostic::unspecified("simulated pooler failure")) } else { Ok(()) }
+        if sim.fault(sim.profile.failing_calls) {
+            Err(Diagnostic::unspecified("simulated pooler failure"))
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -122,8 +132,10 @@ impl AgentModel {
                 return;
             }
             drop(slot);
-            let (source, target) =
-                tokio::join!(self.is_open(&pending_pause.armed.source), self.is_open(&pending_pause.armed.target));
+            let (source, target) = tokio::join!(
+                self.is_open(&pending_pause.armed.source),
+                self.is_open(&pending_pause.armed.target)
+            );
             let open = match (source == Some(true), target == Some(true)) {
                 (true, false) => &pending_pause.armed.source,
                 (false, true) => &pending_pause.armed.target,
@@ -164,8 +176,13 @@ impl AgentModel {
     /// Takes over pauses that an earlier incarnation of the agent began. The host's clock may have jumped, but a
     /// pause never lasts longer than planned.
     pub(super) fn take_over_pauses(&self) {
-        let pending_pause: Vec<(Key, PendingPause)> = self
-            .journal(|journal| journal.pending_pause.iter().map(|(key, pending_pause)| (key.clone(), pending_pause.clone())).collect());
+        let pending_pause: Vec<(Key, PendingPause)> = self.journal(|journal| {
+            journal
+                .pending_pause
+                .iter()
+                .map(|(key, pending_pause)| (key.clone(), pending_pause.clone()))
+                .collect()
+        });
         let now = self.sim().wall(&self.host).as_millisecond();
         for (key, pending_pause) in pending_pause {
             let left = u64::try_from(pending_pause.deadline - now).unwrap_or(0).min(pending_pause.hold_ms);

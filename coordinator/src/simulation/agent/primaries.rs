@@ -4,11 +4,11 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use pgleap_proto::{Code, Diagnostic};
 use pgleap_proto::traffic::{
     AbortRequest, ArmSourceRequest, ArmTargetRequest, FenceReply, FenceRequest, FollowRequest, LeadRequest,
     SealRequest, SettleReply, SettleRequest, SlotAt,
 };
+use pgleap_proto::{Code, Diagnostic};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -75,11 +75,7 @@ impl Call {
     async fn lock<T>(&self, role: Role<T>) -> Result<OwnedMutexGuard<Option<T>>, Diagnostic> {
         let held = role.lock_owned().await;
         let newest = *self.armed().newest.lock().unwrap();
-        if newest > self.token {
-            Err(expired("the call has been superseded"))
-        } else {
-            Ok(held)
-        }
+        if newest > self.token { Err(expired("the call has been superseded")) } else { Ok(held) }
     }
 
     async fn source(&self) -> Result<OwnedMutexGuard<Option<Source>>, Diagnostic> {
@@ -103,7 +99,11 @@ impl Call {
     async fn work(&self) -> Result<(), Diagnostic> {
         let sim = self.sim();
         sleep(sim.between(0, 20)).await;
-        if sim.fault(sim.profile.failing_calls) { Err(Diagnostic::unspecified("simulated server failure")) } else { Ok(()) }
+        if sim.fault(sim.profile.failing_calls) {
+            Err(Diagnostic::unspecified("simulated server failure"))
+        } else {
+            Ok(())
+        }
     }
 
     pub(super) async fn arm_source(self, request: &ArmSourceRequest) -> Result<(), Diagnostic> {
@@ -112,7 +112,10 @@ impl Call {
         let side = side_of(request.side);
         self.work().await?;
         if !self.side(side).open {
-            return Err(Diagnostic::new(Code::SourceAlreadyFenced, format!("the {side} primary is already fenced")));
+            return Err(Diagnostic::new(
+                Code::SourceAlreadyFenced,
+                format!("the {side} primary is already fenced"),
+            ));
         }
         *held = Some(Source { token: self.token, side, fenced: None });
         Ok(())
@@ -189,7 +192,10 @@ impl Call {
         };
         self.work().await?;
         if rows != request.lsn || self.side(source.side).open {
-            return Err(Diagnostic::new(Code::WritesBehindFence, "the publisher has changed since it was fenced"));
+            return Err(Diagnostic::new(
+                Code::WritesBehindFence,
+                "the publisher has changed since it was fenced",
+            ));
         }
         if Instant::now() >= deadline {
             return Err(expired("the fence has expired"));
@@ -220,7 +226,10 @@ impl Call {
         self.work().await?;
         let state = self.side(side);
         if state.open {
-            return Err(Diagnostic::new(Code::SourceNoLongerFenced, format!("the {side} primary is not fenced")));
+            return Err(Diagnostic::new(
+                Code::SourceNoLongerFenced,
+                format!("the {side} primary is not fenced"),
+            ));
         }
         if !state.subscribed {
             return Err(Diagnostic::unspecified(format!("the {side} primary has no subscription")));

@@ -49,12 +49,19 @@ impl Backend for AgentModel {
     /// The call runs to completion even if the caller disconnects.
     async fn switchover(&self, token: FencingToken, call: &mut SwitchoverCall) -> Result<(), Status> {
         let result = self.spawn(self.accept(token)?.dispatch(call.clone())).await;
-        let stopping = || Diagnostic::unspecified("the agent is stopping").into_status(tonic::Code::Unavailable);
-        *call = result.ok_or_else(stopping)?.map_err(|error| error.into_status(tonic::Code::FailedPrecondition))?;
+        let stopping =
+            || Diagnostic::unspecified("the agent is stopping").into_status(tonic::Code::Unavailable);
+        *call = result
+            .ok_or_else(stopping)?
+            .map_err(|error| error.into_status(tonic::Code::FailedPrecondition))?;
         Ok(())
     }
 
-    fn observe(&self, request: Request<ObserveRequest>, healthy: ObserveReply) -> Result<ObserveReply, Status> {
+    fn observe(
+        &self,
+        request: Request<ObserveRequest>,
+        healthy: ObserveReply,
+    ) -> Result<ObserveReply, Status> {
         let ObserveRequest { operation, node, .. } = request.into_inner();
         let node = node.map(|node| node.name).unwrap_or_default();
         let sim = self.sim();

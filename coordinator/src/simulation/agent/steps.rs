@@ -14,9 +14,9 @@ use super::AgentModel;
 use crate::simulation::invariants::tokens_from_log;
 use crate::simulation::sim::Shared;
 use crate::simulation::world::Effect;
-use pgleap_core::state::Verb;
 use crate::testing::service::stale_token;
 use crate::testing::steps::{blocked, done, failed, token_of};
+use pgleap_core::state::Verb;
 
 /// A step that is running.
 pub(super) struct Run {
@@ -126,7 +126,13 @@ impl AgentModel {
         let id = attempt;
         let earlier = runs.insert(
             key.clone(),
-            Run { id, undo, outcome: outcome.clone(), interrupt: interrupt.clone(), stopped: stopped.clone() },
+            Run {
+                id,
+                undo,
+                outcome: outcome.clone(),
+                interrupt: interrupt.clone(),
+                stopped: stopped.clone(),
+            },
         );
         drop(runs);
         let agent = self.clone();
@@ -160,11 +166,7 @@ impl AgentModel {
     async fn perform(&self, operation: &str, step: &str, undo: bool, action: Option<Action>) -> Finished {
         let sim = self.sim();
         tokio::time::sleep(sim.between(0, 3)).await;
-        if undo {
-            self.undo_step(operation, step).await
-        } else {
-            self.do_step(operation, step, action).await
-        }
+        if undo { self.undo_step(operation, step).await } else { self.do_step(operation, step, action).await }
     }
 
     async fn do_step(&self, operation: &str, step: &str, action: Option<Action>) -> Finished {

@@ -2,8 +2,8 @@
 //! writes and holds every row, and poolers point to it. After `finish` the same holds for the write owner,
 //! and everything that only two sides need is gone. Abandoned hosts are not checked.
 
-use pgleap_core::plan::Finish;
 use crate::simulation::world::{Cluster, Effect};
+use pgleap_core::plan::Finish;
 use pgleap_core::state::{Operation, Side, Status};
 
 /// Checked when the log ends an operation.
@@ -19,7 +19,10 @@ pub(in crate::simulation) fn check(operation: &Operation, cluster: &Cluster) -> 
         return Err(format!("{id} has ended, but the {writer} side is {state:?}, the other {other:?}"));
     }
     if state.row_count != cluster.rows {
-        return Err(format!("{id} has ended, but the {writer} side has {} of {} rows", state.row_count, cluster.rows));
+        return Err(format!(
+            "{id} has ended, but the {writer} side has {} of {} rows",
+            state.row_count, cluster.rows
+        ));
     }
     let misrouted = |pooler: &crate::simulation::world::PoolerState| pooler.paused || pooler.to != writer;
     if let Some((name, pooler)) = cluster.poolers.iter().find(|(_, pooler)| misrouted(pooler)) {

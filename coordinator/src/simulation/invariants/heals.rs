@@ -24,11 +24,7 @@ pub(in crate::simulation) fn cluster(name: &str, cluster: &Cluster, writer: Side
 }
 
 /// Checked at the end of a run, for each member.
-pub(in crate::simulation) fn member(
-    id: u64,
-    state: Option<&State>,
-    expected: &State,
-) -> Result<(), String> {
+pub(in crate::simulation) fn member(id: u64, state: Option<&State>, expected: &State) -> Result<(), String> {
     match state {
         None => Err(format!("c{id} is down at the end")),
         Some(state) if state.applied < expected.applied => {

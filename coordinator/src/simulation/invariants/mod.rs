@@ -3,7 +3,6 @@
 
 pub(super) mod cancel_restores;
 pub(super) mod commands_kept;
-pub(super) mod tokens_from_log;
 pub(super) mod heals;
 pub(super) mod members_agree;
 pub(super) mod no_panics;
@@ -12,4 +11,5 @@ pub(super) mod one_runner;
 pub(super) mod one_writer;
 pub(super) mod pooler_follows_writer;
 pub(super) mod snapshot_is_replay;
+pub(super) mod tokens_from_log;
 pub(super) mod waves_in_order;

@@ -20,8 +20,9 @@ pub(in crate::simulation) fn check(
         return Err(format!("{operation} has no plan"));
     };
     let planned = plan.step(step).ok_or_else(|| format!("{operation} has no step {step}"))?;
-    let concurrent =
-        |verb: Verb| cluster.running.iter().filter(move |((of, _), other)| of == operation && **other == verb);
+    let concurrent = |verb: Verb| {
+        cluster.running.iter().filter(move |((of, _), other)| of == operation && **other == verb)
+    };
     match verb {
         Verb::Do => {
             let open = planned.after.iter().find(|id| cluster.effect(operation, id) != Effect::Complete);

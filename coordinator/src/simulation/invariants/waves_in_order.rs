@@ -15,7 +15,9 @@ pub(in crate::simulation) fn check(
     plan: &Plan,
     excused: &BTreeSet<String>,
 ) -> Result<(), String> {
-    let Some(operation) = before.operations.get(id) else { return Err(format!("{id} is admitted but unknown")) };
+    let Some(operation) = before.operations.get(id) else {
+        return Err(format!("{id} is admitted but unknown"));
+    };
     if operation.place.hold.as_ref().is_some_and(|hold| hold.at.is_none()) {
         return Err(format!("{id} is admitted and held"));
     }

@@ -6,10 +6,10 @@ use pgleap_proto::states::{OperationState, WaveState};
 
 use super::{Refresh, badge, needs_attention, page, path, prose};
 use crate::api::seconds_left;
-use pgleap_core::codes::with_code;
-use pgleap_core::format;
 use crate::web::actions::{has_moved, majors};
 use crate::web::login::Visitor;
+use pgleap_core::codes::with_code;
+use pgleap_core::format;
 
 /// With more clusters, each one gets a small tile.
 const MAX_LARGE_TILES: usize = 12;

@@ -9,11 +9,11 @@ use pgleap_proto::states::{OperationState, StepState};
 use super::pauses::pauses;
 use super::{Refresh, badge, lines, needs_attention, page, path, prose, time};
 use crate::api::seconds_left;
+use crate::web::actions::{Action, has_moved};
+use crate::web::login::Visitor;
 use pgleap_core::codes::with_code;
 use pgleap_core::format;
 use pgleap_core::state::events::Events;
-use crate::web::actions::{Action, has_moved};
-use crate::web::login::Visitor;
 
 /// How many of the newest events the page shows.
 const EVENTS: usize = 12;
@@ -52,7 +52,11 @@ pub(in crate::web) fn operation(
 fn next(visitor: &Visitor, status: &OperationStatus) -> Markup {
     let switchover = status.traffic.as_ref().and_then(|traffic| traffic.switchover.as_ref());
     let is_blocker = |message: &str| {
-        status.blockers.iter().filter_map(|blocker| blocker.diagnostic.as_ref()).any(|one| one.message == message)
+        status
+            .blockers
+            .iter()
+            .filter_map(|blocker| blocker.diagnostic.as_ref())
+            .any(|one| one.message == message)
     };
     // Reminders with a value of `--accept` are among the blockers.
     let tasks = status.reminders.iter().filter(|reminder| reminder.accept.is_empty());

@@ -9,9 +9,9 @@ use tonic::Status;
 
 use super::pauses::pauses;
 use super::{Refresh, lines, page, path};
-use pgleap_core::codes::{Occasion, shown, with_code};
 use crate::web::actions::{Action, acceptable, situation};
 use crate::web::login::Visitor;
+use pgleap_core::codes::{Occasion, shown, with_code};
 
 pub(in crate::web) fn question(
     visitor: &Visitor,
@@ -22,7 +22,8 @@ pub(in crate::web) fn question(
 ) -> PageReply {
     let (label, consequence) = action.label_and_consequence(status);
     let dry_run = outcome.as_ref().ok().and_then(Option::as_ref);
-    let refusal = outcome.as_ref().map_or_else(Status::message, |_| dry_run.map_or("", |dry_run| &dry_run.reason));
+    let refusal =
+        outcome.as_ref().map_or_else(Status::message, |_| dry_run.map_or("", |dry_run| &dry_run.reason));
     let offered: BTreeSet<&str> = acceptable(refusal).chain(accepted.iter().map(String::as_str)).collect();
     let code = match outcome {
         Ok(_) => dry_run.map(|dry_run| dry_run.code.clone()).unwrap_or_default(),

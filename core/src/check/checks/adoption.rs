@@ -37,12 +37,16 @@ fn run(view: &View<'_>) -> Verdict {
                 "the directory belongs to another cluster (system identifier {}, but the old primary has {})",
                 control.system_identifier, leader.system_identifier
             );
-            let problem = Problem::error(subject, message, "Specify another directory, or move this one away.");
+            let problem =
+                Problem::error(subject, message, "Specify another directory, or move this one away.");
             problems.push(problem.removing(itself(), IN_USE_HINT));
         } else if !matches!(control.state.as_str(), "in archive recovery" | "shut down in recovery") {
             let problem = Problem::error(
                 subject,
-                format!("the directory does not contain a standby: its control file has state \"{}\"", control.state),
+                format!(
+                    "the directory does not contain a standby: its control file has state \"{}\"",
+                    control.state
+                ),
                 "Make it a standby of the old cluster, or move it away and let pgleap clone the node.",
             );
             problems.push(problem.removing(itself(), IN_USE_HINT));

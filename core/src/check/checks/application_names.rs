@@ -22,7 +22,10 @@ fn run(view: &View<'_>) -> Verdict {
             problems.extend(clash.map(|new| {
                 Problem::warning(
                     format!("node {} on {}", old.spec.name, old.spec.host),
-                    format!("a standby at {} already uses application_name {}", standby.client_addr, new.spec.name),
+                    format!(
+                        "a standby at {} already uses application_name {}",
+                        standby.client_addr, new.spec.name
+                    ),
                     "Rename the new node, or change the application_name of that standby.",
                 )
             }));

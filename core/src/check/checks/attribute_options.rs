@@ -27,7 +27,11 @@ fn run(view: &View<'_>) -> Verdict {
         |subject, columns| {
             let message = format!("columns have options from a later minor release: {}", few(columns));
             if unknown {
-                return Problem::warning(subject, message, "Check whether the schema restore of \"pgleap check\" succeeds.");
+                return Problem::warning(
+                    subject,
+                    message,
+                    "Check whether the schema restore of \"pgleap check\" succeeds.",
+                );
             }
             Problem::error(
                 subject,
@@ -47,11 +51,7 @@ mod tests {
     fn an_option_of_a_newer_set_is_refused() {
         let mut case = healthy();
         case.database("app").foreign_attribute_options = vec!["public.t.c (pg_attver=1)".into()];
-        case.expect(
-            "attribute-options",
-            Error,
-            "public.t.c",
-        );
+        case.expect("attribute-options", Error, "public.t.c");
         for node in 0..2 {
             case.node(node).binaries.as_mut().unwrap().version_num = 190_000;
         }

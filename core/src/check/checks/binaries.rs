@@ -1,6 +1,6 @@
 //! The programs that the steps start are installed.
 
-use super::{Check, Problem, Verdict, View, installations, few};
+use super::{Check, Problem, Verdict, View, few, installations};
 
 pub(super) const CHECK: Check = Check {
     name: "binaries",

@@ -48,11 +48,7 @@ mod tests {
     fn one_node_differs() {
         let mut case = healthy();
         case.old(1).control.as_mut().unwrap().data_checksum_version = 0;
-        case.expect(
-            "checksums",
-            Error,
-            "node ledger-old-2: data checksums are off",
-        );
+        case.expect("checksums", Error, "node ledger-old-2: data checksums are off");
     }
 
     #[test]

@@ -83,7 +83,11 @@ mod tests {
     fn another_glibc() {
         let mut case = healthy();
         case.host("db4").glibc_version = "2.41".into();
-        case.expect("collations", Warning, "host db4: the host has glibc 2.41, but the old primary's host has 2.36");
+        case.expect(
+            "collations",
+            Warning,
+            "host db4: the host has glibc 2.41, but the old primary's host has 2.36",
+        );
         for db in &mut case.server(0).databases {
             db.collate = "C".into();
         }

@@ -14,13 +14,7 @@ fn run(view: &View<'_>) -> Verdict {
     in_databases(
         view,
         |db| &db.event_triggers,
-        |subject, triggers| {
-            Problem::note(
-                subject,
-                format!("event triggers: {}", few(triggers)),
-                CHECK.hint,
-            )
-        },
+        |subject, triggers| Problem::note(subject, format!("event triggers: {}", few(triggers)), CHECK.hint),
     )
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use pgleap_common::extensions::{Decision, Outdated, Scripts};
 use pgleap_proto::agent::{BinariesFacts, DatabaseFacts, ExtensionContent};
 
-use super::{Check, Problem, Verdict, View, installations, few};
+use super::{Check, Problem, Verdict, View, few, installations};
 
 pub(super) const CHECK: Check = Check {
     name: "extensions",
@@ -46,10 +46,7 @@ fn run(view: &View<'_>) -> Verdict {
             if !missing.is_empty() {
                 problems.push(Problem::error(
                     format!("{} on host {}", binaries.bin_dir, node.spec.host),
-                    format!(
-                        "extensions of the old cluster are not available: {}",
-                        few(&missing)
-                    ),
+                    format!("extensions of the old cluster are not available: {}", few(&missing)),
                     format!(
                         "Install their packages for PostgreSQL {}, or drop unused extensions.",
                         binaries.version_num / 10_000

@@ -1,7 +1,7 @@
 //! Large objects.
 
-use pgleap_common::units::count;
 use super::{Check, Problem, Verdict, View, counted_in_databases};
+use pgleap_common::units::count;
 
 pub(super) const CHECK: Check = Check {
     name: "large-objects",
@@ -19,7 +19,10 @@ fn run(view: &View<'_>) -> Verdict {
         |subject, number| {
             Problem::warning(
                 subject,
-                format!("the database has {}; changes to large objects are not replicated", count(number, "large object", "large objects")),
+                format!(
+                    "the database has {}; changes to large objects are not replicated",
+                    count(number, "large object", "large objects")
+                ),
                 CHECK.hint,
             )
         },

@@ -19,7 +19,9 @@ fn run(view: &View<'_>) -> Verdict {
         if db.locale_provider == "b" && new < 17 {
             problems.push(Problem::error(
                 subject,
-                format!("the database uses the builtin locale provider, which PostgreSQL {new} does not have"),
+                format!(
+                    "the database uses the builtin locale provider, which PostgreSQL {new} does not have"
+                ),
                 "Upgrade to PostgreSQL 17 or later.",
             ));
         } else if db.encoding == "MULE_INTERNAL" && new >= 19 {

@@ -3,8 +3,8 @@
 use pgleap_common::units::bytes;
 use pgleap_proto::agent::{Complaint, DatabaseFacts, DirectoryFacts, NodeFacts, ServerFacts};
 
-use super::facts::{NewView, View, replicated};
 use super::evaluate::{Check, Problem, Verdict, few};
+use super::facts::{NewView, View, replicated};
 
 mod adoption;
 mod agents;

@@ -1,9 +1,9 @@
 //! Patroni runs the old cluster exactly where the fleet file says so, and reports the same about its members
 //! as their servers do.
 
-use pgleap_proto::Code;
 use super::{Check, Problem, Verdict, View, without_patroni};
 use crate::check::OldView;
+use pgleap_proto::Code;
 
 pub(super) const CHECK: Check = Check {
     name: "patroni",
@@ -65,7 +65,10 @@ fn declared(node: &OldView<'_>, scope: &str) -> Option<Vec<Problem>> {
     if major.is_none_or(|major| major < OLDEST_PATRONI_MAJOR) {
         return error(
             Code::PatroniTooOld,
-            format!("Patroni {} is not supported; pgleap requires {OLDEST_PATRONI_MAJOR}.0 or later", patroni.version),
+            format!(
+                "Patroni {} is not supported; pgleap requires {OLDEST_PATRONI_MAJOR}.0 or later",
+                patroni.version
+            ),
             "Upgrade Patroni, one member at a time.",
         );
     }
@@ -78,7 +81,10 @@ fn declared(node: &OldView<'_>, scope: &str) -> Option<Vec<Problem>> {
         let is = if is_leader { "accepts writes" } else { "is in recovery" };
         return error(
             Code::WrongPatroni,
-            format!("the REST API belongs to another member: it reports role {}, but the server {is}", patroni.role),
+            format!(
+                "the REST API belongs to another member: it reports role {}, but the server {is}",
+                patroni.role
+            ),
             "Correct \"rest\" in the fleet file.",
         );
     }
@@ -88,8 +94,8 @@ fn declared(node: &OldView<'_>, scope: &str) -> Option<Vec<Problem>> {
 #[cfg(test)]
 mod tests {
     use crate::check::testing::healthy;
-    use pgleap_proto::agent::PatroniSession;
     use pgleap_proto::Code;
+    use pgleap_proto::agent::PatroniSession;
     use pgleap_proto::fleet::finding::Severity::Error;
 
     #[test]

@@ -62,7 +62,10 @@ fn run(view: &View<'_>) -> Verdict {
         if let Some(other) = names.insert(&facts.member, &node.spec.name).filter(|_| !facts.member.is_empty())
         {
             problems.push(wrong(
-                format!("{} uses the member name \"{}\", which node {other} also uses", facts.config, facts.member),
+                format!(
+                    "{} uses the member name \"{}\", which node {other} also uses",
+                    facts.config, facts.member
+                ),
                 "Give each member its own name.".to_owned(),
             ));
         }
@@ -125,10 +128,10 @@ mod tests {
         let mut case = healthy().handed_to_patroni();
         case.patroni_to_come(1).complaints =
             vec![Complaint { what: "scope is x".into(), cure: "Write y.".into(), diagnostic: None }];
-            case.expect("patroni-new", Error, "node ledger-new-2 on db4: scope is x. Write y.");
-            case.patroni_to_come(1).complaints[0].diagnostic =
-                Some(pgleap_proto::Diagnostic::new(Code::PatroniCommandMissing, "no command"));
-            case.expect_code("patroni-new", Code::PatroniCommandMissing);
+        case.expect("patroni-new", Error, "node ledger-new-2 on db4: scope is x. Write y.");
+        case.patroni_to_come(1).complaints[0].diagnostic =
+            Some(pgleap_proto::Diagnostic::new(Code::PatroniCommandMissing, "no command"));
+        case.expect_code("patroni-new", Code::PatroniCommandMissing);
         let mut case = healthy().handed_to_patroni();
         case.patroni_to_come(0).running = "cluster ledger18".into();
         case.expect("patroni-new", Error, "(cluster ledger18)");

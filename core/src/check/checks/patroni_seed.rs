@@ -52,7 +52,10 @@ fn to_create(view: &View<'_>, node: &NewView<'_>, facts: &PatroniSeed, scope: &s
     let there = [Thing::Server { host: host.clone(), port: node.spec.port }, Thing::Directory { host, path }];
     // The hint may stop the server or move its directory away, so declare both.
     let guarded = |problem: Problem| {
-        problem.removing(there.clone(), "Use another port, directory or scope in the fleet file or the template.")
+        problem.removing(
+            there.clone(),
+            "Use another port, directory or scope in the fleet file or the template.",
+        )
     };
     let wrong = |message: String, hint: String| guarded(Problem::error(subject(node), message, hint));
     let mut problems: Vec<Problem> =
@@ -131,11 +134,7 @@ fn adopted(
             "Correct seed_scope, or make it a standby cluster of the old cluster again.",
         ));
     } else if leads != (index == 0) {
-        let is = if leads {
-            "is the standby leader, but not"
-        } else {
-            "is not the standby leader, but is"
-        };
+        let is = if leads { "is the standby leader, but not" } else { "is not the standby leader, but is" };
         problems.push(mismatch(
             format!("the node {is} the first new node in the fleet file"),
             "Make the first new node the standby leader (patronictl switchover), or change the order in the fleet file.",
@@ -198,7 +197,8 @@ mod tests {
     #[test]
     fn problems_of_a_seed_to_create() {
         let mut case = seeded();
-        case.patroni_seed(1).complaints = vec![Complaint { what: "x is y".into(), cure: "Write z.".into(), diagnostic: None }];
+        case.patroni_seed(1).complaints =
+            vec![Complaint { what: "x is y".into(), cure: "Write z.".into(), diagnostic: None }];
         case.expect("patroni-seed", Error, "node ledger-new-2 on db4: x is y. Write z.");
         let mut case = seeded();
         case.patroni_seed(1).namespace.clear();
@@ -211,9 +211,7 @@ mod tests {
         let findings = case.findings("patroni-seed");
         assert_eq!(findings.len(), 2, "{findings:#?}");
         assert!(
-            findings
-                .iter()
-                .all(|one| one.severity() == Warning && one.message.contains("sets no namespace"))
+            findings.iter().all(|one| one.severity() == Warning && one.message.contains("sets no namespace"))
         );
         let mut case = seeded();
         case.patroni_seed(0).scope = "other".into();
@@ -235,7 +233,8 @@ mod tests {
         let case = || seeded().adopted_from_patroni();
         let mut one = case();
         // The template is not needed.
-        one.patroni_seed(0).complaints = vec![Complaint { what: "x is y".into(), cure: "Write z.".into(), diagnostic: None }];
+        one.patroni_seed(0).complaints =
+            vec![Complaint { what: "x is y".into(), cure: "Write z.".into(), diagnostic: None }];
         one.expect_none("patroni-seed");
         one.patroni_seed(0).commands = false;
         one.expect("patroni-seed", Error, "x is y. Write z.");

@@ -30,10 +30,7 @@ fn run(view: &View<'_>) -> Verdict {
             };
             problems.push(Problem::error(
                 format!("node {} on {}", node.spec.name, node.spec.host),
-                format!(
-                    "Patroni connects as \"{}\"{way}, and the fence would reject it",
-                    session.user
-                ),
+                format!("Patroni connects as \"{}\"{way}, and the fence would reject it", session.user),
                 "Upgrade pgleap-agent on that host and restart it. Patroni's role must be a superuser.",
             ));
         }

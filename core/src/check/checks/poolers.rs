@@ -25,7 +25,8 @@ fn run(view: &View<'_>) -> Verdict {
                 problems.push(problem(subject.clone(), &facts.refused));
             }
             problems.extend(unreached(subject.clone(), pooler));
-            let hint = "Inform the application owners, or use a PgBouncer older than 1.26 during the operation.";
+            let hint =
+                "Inform the application owners, or use a PgBouncer older than 1.26 during the operation.";
             problems
                 .extend(facts.notes.iter().map(|note| Problem::note(subject.clone(), note.clone(), hint)));
         }
@@ -55,7 +56,11 @@ fn unreached(subject: String, pooler: &PoolerFacts) -> Option<Problem> {
         let hint = "No action is required if this address becomes available with the new primary. Otherwise, correct new_endpoint or allow the connection. When the operation is ready for switchover, \"pgleap switchover --dry-run\" tests it again.";
         Problem::note(subject, why, hint)
     } else {
-        Problem::warning(subject, why, "Allow connections from this host. Until then, a switchover is refused.")
+        Problem::warning(
+            subject,
+            why,
+            "Allow connections from this host. Until then, a switchover is refused.",
+        )
     })
 }
 

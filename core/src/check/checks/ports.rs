@@ -31,7 +31,8 @@ fn run(view: &View<'_>) -> Verdict {
             .and_then(|server| server.settings.get("data_directory"))
             .filter(|directory| **directory != node.spec.seed_dir);
         if let Some(directory) = other_directory {
-            let message = format!("port {} is used by another server, with data directory {directory}", node.spec.port);
+            let message =
+                format!("port {} is used by another server, with data directory {directory}", node.spec.port);
             let directory = Thing::Directory { host: node.spec.host.clone(), path: directory.clone() };
             let problem = Problem::error(
                 subject,

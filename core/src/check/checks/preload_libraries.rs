@@ -1,6 +1,6 @@
 //! Preloaded libraries exist for both majors on every new host.
 
-use super::{Check, Problem, Verdict, View, installations, few, setting};
+use super::{Check, Problem, Verdict, View, few, installations, setting};
 
 pub(super) const CHECK: Check = Check {
     name: "preload-libraries",

@@ -19,7 +19,8 @@ fn run(view: &View<'_>) -> Verdict {
             "transaction \"{}\" of {} has been prepared for {} s",
             prepared.gid, prepared.owner, prepared.age_seconds
         );
-        let hint = format!("Run COMMIT PREPARED or ROLLBACK PREPARED '{}'.", prepared.gid.replace('\'', "''"));
+        let hint =
+            format!("Run COMMIT PREPARED or ROLLBACK PREPARED '{}'.", prepared.gid.replace('\'', "''"));
         // A transaction that is older than the timeout will most likely outlast it again.
         if prepared.age_seconds > limit {
             Problem::error(subject, message, hint)

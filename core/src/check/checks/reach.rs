@@ -47,7 +47,11 @@ fn run(view: &View<'_>) -> Verdict {
 /// The replication roles of the fleet file that do not exist. libpq's errors do not show this: the server checks
 /// pg_hba.conf first, and reports an unknown role as a wrong password.
 fn missing_roles<'a>(view: &View<'a>) -> BTreeSet<&'a String> {
-    view.leader().and_then(|leader| leader.facts).into_iter().flat_map(|facts| &facts.missing_logins).collect()
+    view.leader()
+        .and_then(|leader| leader.facts)
+        .into_iter()
+        .flat_map(|facts| &facts.missing_logins)
+        .collect()
 }
 
 fn missing_role(view: &View<'_>, role: &str) -> Problem {
@@ -71,7 +75,9 @@ fn to_old_node(subject: String, reach: &ReachFacts) -> Option<Problem> {
         return Some(Problem::error(
             subject,
             format!("could not open a replication connection as {user}: {}", reach.replication_error),
-            format!("Make sure that role \"{user}\" exists with LOGIN and REPLICATION, and that pg_hba.conf on the old nodes accepts it for database \"replication\". Also check passfile, sslmode and the firewall."),
+            format!(
+                "Make sure that role \"{user}\" exists with LOGIN and REPLICATION, and that pg_hba.conf on the old nodes accepts it for database \"replication\". Also check passfile, sslmode and the firewall."
+            ),
         ));
     }
     (!reach.sql_error.is_empty()).then(|| {

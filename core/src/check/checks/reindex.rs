@@ -41,7 +41,9 @@ fn run(view: &View<'_>) -> Verdict {
         Problem::note(
             format!("database \"{name}\""),
             "the locale provider is not libc, so full-text search and pg_trgm indexes may miss rows in the new version",
-            format!("Before the switchover, run REINDEX on the new primary for the indexes that this query returns: {AFFECTED_INDEXES_SQL};"),
+            format!(
+                "Before the switchover, run REINDEX on the new primary for the indexes that this query returns: {AFFECTED_INDEXES_SQL};"
+            ),
         )
     };
     Some(others.map(|db| note(&db.name)).collect())

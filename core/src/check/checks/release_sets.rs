@@ -25,11 +25,8 @@ fn run(view: &View<'_>) -> Verdict {
         }
         let subject = format!("{} on host {}", binaries.bin_dir, node.spec.host);
         let since = date(of_old.set).map_or(String::new(), |date| format!(" of {date}"));
-        let message = format!(
-            "PostgreSQL {} was released before the old server's {}{since}",
-            shown(new),
-            shown(old)
-        );
+        let message =
+            format!("PostgreSQL {} was released before the old server's {}{since}", shown(new), shown(old));
         let hint = format!(
             "Install the minor release of PostgreSQL {} that was published with {}, or a later one.",
             new / 10_000,
@@ -39,7 +36,8 @@ fn run(view: &View<'_>) -> Verdict {
             if of_old.known && of_new.known && knows_column_options(of_old) && !knows_column_options(of_new) {
                 Problem::error(subject, message, hint)
             } else {
-                let rehearsed = " The schema restore of \"pgleap check\" shows whether this schema is affected.";
+                let rehearsed =
+                    " The schema restore of \"pgleap check\" shows whether this schema is affected.";
                 let rehearsed = if view.cluster.is_move() { "" } else { rehearsed };
                 Problem::warning(subject, message, format!("{hint}{rehearsed}"))
             },

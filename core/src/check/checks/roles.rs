@@ -21,7 +21,10 @@ fn run(view: &View<'_>) -> Verdict {
         let reason = node.facts.map(|facts| facts.connect_error.as_str()).unwrap_or_default();
         problems.push(Problem::error(
             subject(node),
-            format!("could not connect to the server in {} on port {} ({reason})", node.spec.socket_dir, node.spec.port),
+            format!(
+                "could not connect to the server in {} on port {} ({reason})",
+                node.spec.socket_dir, node.spec.port
+            ),
             "Start the server, or correct socket_dir and port in the fleet file.",
         ));
     }
@@ -40,10 +43,7 @@ fn run(view: &View<'_>) -> Verdict {
             let names: Vec<&str> = several.iter().map(|node| node.spec.name.as_str()).collect();
             problems.push(Problem::error(
                 format!("cluster {}", view.cluster.name),
-                format!(
-                    "{} are not in recovery, but only one node can be the primary",
-                    names.join(" and ")
-                ),
+                format!("{} are not in recovery, but only one node can be the primary", names.join(" and ")),
                 "Make the others standbys again, or give each cluster its own entry in the fleet file.",
             ));
         }
@@ -54,7 +54,9 @@ fn run(view: &View<'_>) -> Verdict {
         if let Some(actual) = actual.filter(|actual| *actual != declared) {
             problems.push(Problem::error(
                 subject(node),
-                format!("the server on this port has data directory {actual}, but the fleet file says {declared}"),
+                format!(
+                    "the server on this port has data directory {actual}, but the fleet file says {declared}"
+                ),
                 "Correct data_dir, port or socket_dir in the fleet file.",
             ));
         }
@@ -87,7 +89,10 @@ fn standby(node: &OldView<'_>, leader: &OldView<'_>, view: &View<'_>) -> Option<
     if server.timeline != of.timeline {
         return Some(Problem::error(
             subject(node),
-            format!("the node is on timeline {}, but the primary is on timeline {}", server.timeline, of.timeline),
+            format!(
+                "the node is on timeline {}, but the primary is on timeline {}",
+                server.timeline, of.timeline
+            ),
             "Let it follow the primary first, or clone it again.",
         ));
     }

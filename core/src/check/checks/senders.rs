@@ -1,8 +1,8 @@
 //! Enough WAL senders are free for subscriptions, base backups and standbys.
 
-use pgleap_common::units::count;
 use super::{Check, Problem, Verdict, View, databases, number};
 use crate::check::OldView;
+use pgleap_common::units::count;
 
 pub(super) const CHECK: Check = Check {
     name: "senders",
@@ -30,7 +30,10 @@ fn run(view: &View<'_>) -> Verdict {
     if replicas * SENDERS_PER_BASE_BACKUP > most {
         problems.push(Problem::error(
             format!("cluster {}", view.cluster.name),
-            format!("max_wal_senders = {most} is too low to clone {} from the new primary", count(replicas, "standby", "standbys")),
+            format!(
+                "max_wal_senders = {most} is too low to clone {} from the new primary",
+                count(replicas, "standby", "standbys")
+            ),
             "Increase max_wal_senders on the old nodes. This requires a restart.",
         ));
     }
@@ -44,7 +47,10 @@ fn free(node: &OldView<'_>, needed: i64) -> Option<Problem> {
     (free < needed).then(|| {
         Problem::error(
             format!("node {} on {}", node.spec.name, node.spec.host),
-            format!("{} required, but only {free} of max_wal_senders = {most} available", count(needed, "WAL sender", "WAL senders")),
+            format!(
+                "{} required, but only {free} of max_wal_senders = {most} available",
+                count(needed, "WAL sender", "WAL senders")
+            ),
             CHECK.hint,
         )
     })

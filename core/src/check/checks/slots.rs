@@ -1,9 +1,9 @@
 //! Enough replication slots are free: logical ones on the old primary, and physical ones on every node from
 //! which new nodes stream.
 
-use pgleap_common::units::count;
 use super::{Check, Problem, Verdict, View, databases, number};
 use crate::check::OldView;
+use pgleap_common::units::count;
 
 pub(super) const CHECK: Check = Check {
     name: "slots",
@@ -28,7 +28,10 @@ fn run(view: &View<'_>) -> Verdict {
     if replicas > most {
         problems.push(Problem::error(
             format!("cluster {}", view.cluster.name),
-            format!("max_replication_slots = {most} is too low for {}", count(replicas, "new standby", "new standbys")),
+            format!(
+                "max_replication_slots = {most} is too low for {}",
+                count(replicas, "new standby", "new standbys")
+            ),
             "Increase max_replication_slots on the old nodes. This requires a restart.",
         ));
     }

@@ -23,8 +23,15 @@ fn run(view: &View<'_>) -> Verdict {
         let major = standby / 10_000;
         problems.push(Problem::warning(
             format!("{} on host {}", binaries.bin_dir, node.spec.host),
-            format!("a standby of PostgreSQL {} can {what} when the primary is {}", shown(standby), shown(writer)),
-            format!("On that host, install the minor release of PostgreSQL {major} from {fixed} or later, or {}.", shown(writer)),
+            format!(
+                "a standby of PostgreSQL {} can {what} when the primary is {}",
+                shown(standby),
+                shown(writer)
+            ),
+            format!(
+                "On that host, install the minor release of PostgreSQL {major} from {fixed} or later, or {}.",
+                shown(writer)
+            ),
         ));
     }
     has_facts.then_some(problems)

@@ -47,7 +47,10 @@ fn run(view: &View<'_>) -> Verdict {
             } else {
                 Problem::note(
                     subject.clone(),
-                    format!("the tablespace will use the same path on {}, which was not checked", node.spec.host),
+                    format!(
+                        "the tablespace will use the same path on {}, which was not checked",
+                        node.spec.host
+                    ),
                     format!("{hint} The directory is then checked, even if the path is the same."),
                 )
             });

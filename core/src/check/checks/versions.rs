@@ -21,7 +21,10 @@ fn run(view: &View<'_>) -> Verdict {
         if server.version_num / 10_000 != old {
             problems.push(Problem::error(
                 format!("node {} on {}", node.spec.name, node.spec.host),
-                format!("the node runs PostgreSQL {}, but cluster.old.version is {old}", shown(server.version_num)),
+                format!(
+                    "the node runs PostgreSQL {}, but cluster.old.version is {old}",
+                    shown(server.version_num)
+                ),
                 "Correct the version in the fleet file.",
             ));
         }

@@ -58,7 +58,11 @@ mod tests {
         );
         let mut case = healthy();
         case.set(0, "max_worker_processes", "2");
-        case.expect("way-back", Error, "max_worker_processes = 2 is too low for reverse replication: 3 required");
+        case.expect(
+            "way-back",
+            Error,
+            "max_worker_processes = 2 is too low for reverse replication: 3 required",
+        );
         let mut case = healthy();
         case.server(0).replication_origins = 19;
         case.expect(

@@ -21,11 +21,14 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
             let by_host = hosts.get(&(host.as_str(), port)).filter(|_| !host.is_empty());
             let by_address = addresses.get(&(address.as_str(), port)).filter(|_| !address.is_empty());
             if let Some(other) = by_host {
-                let message =
-                    format!("port {port} on host {host} is already used by the node on {}", reader.line(other));
+                let message = format!(
+                    "port {port} on host {host} is already used by the node on {}",
+                    reader.line(other)
+                );
                 reader.fault(&path, message, hint);
             } else if let Some(other) = by_address {
-                let message = format!("{address}:{port} is already used by the node on {}", reader.line(other));
+                let message =
+                    format!("{address}:{port} is already used by the node on {}", reader.line(other));
                 reader.fault(&path, message, hint);
             } else {
                 hosts.insert((host, port), node.clone());

@@ -51,8 +51,7 @@ fn check(reader: &Reader<'_>, key: &str, environment: &BTreeMap<String, String>)
     for (name, value) in environment {
         if loads_code(name) {
             let message = format!("{name} controls which code runs as the owner of the data");
-            let hint =
-                "Remove it. LD_LIBRARY_PATH can be set for the agent's service, whose child processes inherit it.";
+            let hint = "Remove it. LD_LIBRARY_PATH can be set for the agent's service, whose child processes inherit it.";
             reader.fault(&format!("{key}.{name}"), message, hint);
         } else if is_secret(name, value) {
             let message = format!("{name} contains a secret, but every viewer can read the fleet file");

@@ -17,8 +17,10 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
                 continue;
             }
             let Some((seed, data)) = below_parent(&node.seed_dir, &node.data_dir) else {
-                let message =
-                    format!("{} and the seed_dir {} have no common parent other than /", node.data_dir, node.seed_dir);
+                let message = format!(
+                    "{} and the seed_dir {} have no common parent other than /",
+                    node.data_dir, node.seed_dir
+                );
                 reader.fault(&key, message, "Put both under one directory on the same file system.");
                 continue;
             };
@@ -43,7 +45,11 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
             for (t, tablespace) in node.tablespaces.iter().enumerate() {
                 if froms.contains(&tablespace.from.as_str()) {
                     let message = format!("{} is mapped twice", tablespace.from);
-                    reader.fault(&format!("{path}.tablespaces[{t}].from"), message, "Remove one of the mappings.");
+                    reader.fault(
+                        &format!("{path}.tablespaces[{t}].from"),
+                        message,
+                        "Remove one of the mappings.",
+                    );
                 }
                 froms.push(&tablespace.from);
             }

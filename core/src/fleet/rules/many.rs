@@ -55,7 +55,11 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
         }
         if last && wave.who != Who::Rest && !reader.is_faulty(&format!("{path}.clusters")) {
             let hint = "End with a [[wave]] that has rest = true.";
-            reader.fault(&path, "the last wave does not have rest = true, so some clusters might be in no wave", hint);
+            reader.fault(
+                &path,
+                "the last wave does not have rest = true, so some clusters might be in no wave",
+                hint,
+            );
         }
     }
 }

@@ -13,9 +13,9 @@ mod patroni;
 mod traffic;
 mod versions;
 
-pub(crate) use names::{MAX_LABEL_LENGTH, MAX_NODE_NAME_LENGTH};
 use super::reader::Reader;
 use super::spec::FleetSpec;
+pub(crate) use names::{MAX_LABEL_LENGTH, MAX_NODE_NAME_LENGTH};
 
 /// All rules, with those whose faults matter most first.
 const RULES: [fn(&FleetSpec, &Reader<'_>); 11] = [

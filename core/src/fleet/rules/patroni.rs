@@ -33,8 +33,7 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
             && !reader.is_faulty(&path)
         {
             let message = format!("\"{}\" is already the scope of the old cluster", after.scope);
-            let hint =
-                "Use another scope for the new cluster. In the same DCS, Patroni would treat both as one cluster.";
+            let hint = "Use another scope for the new cluster. In the same DCS, Patroni would treat both as one cluster.";
             reader.fault(&path, message, hint);
         }
         seed(cluster, c, reader);
@@ -51,7 +50,11 @@ fn seed(cluster: &ClusterSpec, c: usize, reader: &Reader<'_>) {
     if [Some(&patroni.scope), old].contains(&Some(&patroni.seed_scope)) && !reader.is_faulty(&path) {
         let message =
             format!("\"{}\" is already the scope of the old or the new cluster", patroni.seed_scope);
-        reader.fault(&path, message, "Use another scope for the seed, which is temporarily a separate cluster.");
+        reader.fault(
+            &path,
+            message,
+            "Use another scope for the seed, which is temporarily a separate cluster.",
+        );
     }
     if cluster.is_move() && !reader.is_faulty(&path) {
         let message = "not allowed in a move (old and new version are the same), because the seed and the new node share a directory that two Patroni instances would configure in turn";
@@ -64,8 +67,7 @@ fn seed(cluster: &ClusterSpec, c: usize, reader: &Reader<'_>) {
     for (n, node) in cluster.new.nodes.iter().enumerate() {
         let path = format!("{}.seed_config_file", new_path(c, n));
         if !cluster.is_move() && !node.seed_config_file.is_empty() && !reader.is_faulty(&path) {
-            let message =
-                "not allowed with seed_scope, because Patroni keeps the seed's configuration in its data directory";
+            let message = "not allowed with seed_scope, because Patroni keeps the seed's configuration in its data directory";
             reader.fault(&path, message, "Remove the key.");
         }
         let path = format!("{}.tablespaces", new_path(c, n));
@@ -96,11 +98,7 @@ fn member(
         }
         (Some(_), "") => {
             let hint = "Add rest = \"http://10.0.0.1:8008\" with this member's restapi.connect_address.";
-            reader.fault(
-                &path,
-                format!("the key is required, because Patroni {runs} this cluster"),
-                hint,
-            );
+            reader.fault(&path, format!("the key is required, because Patroni {runs} this cluster"), hint);
         }
         (Some(_), text) => match text.parse::<Address>() {
             Err(AddressError(_)) => {
@@ -109,8 +107,7 @@ fn member(
             }
             Ok(address) => {
                 if let Some(other) = places.insert(address.host_port(), path.clone()) {
-                    let message =
-                        format!("{address} is already used by the node on {}", reader.line(&other));
+                    let message = format!("{address} is already used by the node on {}", reader.line(&other));
                     reader.fault(&path, message, "Give each member its own address.");
                 }
             }

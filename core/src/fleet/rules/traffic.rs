@@ -32,7 +32,9 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
             let least = traffic.acquire_ms.saturating_add(MIN_HOLD_AFTER_ACQUIRE_MS);
             let hint = match least <= HOLD_MAX_MS {
                 true => format!("Use at least \"{least}ms\", or lower acquire."),
-                false => format!("Lower acquire. It must be at least {MIN_HOLD_AFTER_ACQUIRE_MS} ms shorter than hold."),
+                false => format!(
+                    "Lower acquire. It must be at least {MIN_HOLD_AFTER_ACQUIRE_MS} ms shorter than hold."
+                ),
             };
             reader.fault(&key, message, hint);
         }
@@ -61,12 +63,20 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
             {
                 let key = format!("{path}.{key}");
                 if servers.is_empty() && !balancer.backend.is_empty() {
-                    reader.fault(&key, "no server is listed", "List the backend's servers that belong to this cluster.");
+                    reader.fault(
+                        &key,
+                        "no server is listed",
+                        "List the backend's servers that belong to this cluster.",
+                    );
                 }
             }
             if let Some(both) = balancer.old_servers.iter().find(|name| balancer.new_servers.contains(name)) {
                 let message = format!("\"{both}\" is also in old_servers");
-                reader.fault(&format!("{path}.new_servers"), message, "List each server for only one cluster.");
+                reader.fault(
+                    &format!("{path}.new_servers"),
+                    message,
+                    "List each server for only one cluster.",
+                );
             }
         }
     }
@@ -97,7 +107,8 @@ fn endpoints(reader: &Reader<'_>, path: &str, [old_endpoint, new_endpoint]: [&st
         }
     }
     if !old_endpoint.is_empty() && old_endpoint == new_endpoint {
-        let message = "the value equals old_endpoint, so a switchover could not tell the clusters apart".to_owned();
+        let message =
+            "the value equals old_endpoint, so a switchover could not tell the clusters apart".to_owned();
         fault("new_endpoint", message, "Give each cluster its own address or port.");
     }
 }
@@ -113,7 +124,8 @@ fn once<'s>(
         return;
     }
     if let Some(other) = seen.get(&(host, process.clone())) {
-        let message = format!("the same process on host {host} is already declared on {}", reader.line(other));
+        let message =
+            format!("the same process on host {host} is already declared on {}", reader.line(other));
         reader.fault(&key, message, "Declare each process only once.");
     } else {
         seen.insert((host, process), key);

@@ -14,8 +14,12 @@ fn only_fault<T: std::fmt::Debug>(result: Result<T, FleetError>) -> Fault {
 
 #[test]
 fn durations() {
-    let soak = |text: &str| with(&format!("[[wave]]\nrest = true\nsoak = \"{text}\"")).map(|spec| spec.waves[0].soak_ms);
-    for (text, ms) in [("10m", 600_000), ("10min", 600_000), ("250 ms", 250), ("0s", 0), ("30d", 2_592_000_000)] {
+    let soak = |text: &str| {
+        with(&format!("[[wave]]\nrest = true\nsoak = \"{text}\"")).map(|spec| spec.waves[0].soak_ms)
+    };
+    for (text, ms) in
+        [("10m", 600_000), ("10min", 600_000), ("250 ms", 250), ("0s", 0), ("30d", 2_592_000_000)]
+    {
         assert_eq!(soak(text), Ok(ms), "{text}");
     }
     for text in ["", "10", "m", "-1s", "1.5h", "10 weeks", "99999999999999999999s", "9000h"] {
@@ -26,7 +30,8 @@ fn durations() {
 #[test]
 fn sizes() {
     let lag = |value: &str| {
-        with(&format!("[cluster.traffic]\nmax_lag_bytes = {value}")).map(|spec| spec.clusters[0].traffic.max_lag_bytes)
+        with(&format!("[cluster.traffic]\nmax_lag_bytes = {value}"))
+            .map(|spec| spec.clusters[0].traffic.max_lag_bytes)
     };
     for value in ["1048576", "1_048_576", "0x100000", "\"1MB\"", "\"1024 kB\"", "\"1MiB\""] {
         assert_eq!(lag(value), Ok(1 << 20), "{value}");
@@ -38,7 +43,8 @@ fn sizes() {
 
 #[test]
 fn suggested_values_are_valid() {
-    let traffic = ["acquire", "hold", "terminate_blockers", "read_max_age", "max_lag_bytes", "read_max_lag_bytes"];
+    let traffic =
+        ["acquire", "hold", "terminate_blockers", "read_max_age", "max_lag_bytes", "read_max_lag_bytes"];
     let guard = ["warn_free", "hold_free", "release_free"];
     for (table, keys) in [("[cluster.traffic]", traffic.as_slice()), ("[cluster.guard]", &guard)] {
         for key in keys {
@@ -60,7 +66,8 @@ fn only_an_optional_key_can_be_omitted() {
 #[test]
 fn dates_need_no_quotes() {
     for until in ["2030-06-30", "\"2030-06-30\""] {
-        let spec = with(&format!("[[cluster.waiver]]\ncheck = \"c\"\nreason = \"r\"\nuntil = {until}")).unwrap();
+        let spec =
+            with(&format!("[[cluster.waiver]]\ncheck = \"c\"\nreason = \"r\"\nuntil = {until}")).unwrap();
         assert_eq!(spec.clusters[0].waivers[0].until, jiff::civil::date(2030, 6, 30));
     }
 }

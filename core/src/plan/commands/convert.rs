@@ -61,8 +61,7 @@ pub(in crate::plan) fn clean_promoted(draft: &Draft<'_>, node: &NewNodeSpec) -> 
             psql(&seed, &prepared.database, &[format!("ROLLBACK PREPARED {}", literal(&prepared.gid))])
         })
         .collect();
-    commands
-        .push("# restore the replica identities that the event trigger has replaced; then:".to_owned());
+    commands.push("# restore the replica identities that the event trigger has replaced; then:".to_owned());
     commands.extend(draft.slots.iter().map(|slot| psql(&seed, &slot.database, &drop)));
     commands.push(psql(
         &seed,

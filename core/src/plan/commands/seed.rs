@@ -52,7 +52,8 @@ pub(in crate::plan) fn by_patroni(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<
             remote.port,
             draft.physical_slot(draft.new_leader)
         ));
-        commands.push(format!("# start Patroni with the [patroni.seed] command in agent.toml on host {host}"));
+        commands
+            .push(format!("# start Patroni with the [patroni.seed] command in agent.toml on host {host}"));
     }
     commands.push(format!(
         "curl -s {}   # until {name} is listed with {role} and \"state\": \"streaming\"",
@@ -129,10 +130,7 @@ pub(in crate::plan) fn init_new(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<St
         _ if new.major >= 18 => command.push_str(" --no-data-checksums"),
         _ => {}
     }
-    vec![
-        command,
-        format!("# copy the settings that PostgreSQL {} supports to {}", new.major, new.data_dir),
-    ]
+    vec![command, format!("# copy the settings that PostgreSQL {} supports to {}", new.major, new.data_dir)]
 }
 
 pub(in crate::plan) fn check_upgrade(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<String> {

@@ -89,7 +89,9 @@ pub(in crate::plan) fn start_leader(draft: &Draft<'_>, node: &NewNodeSpec) -> Ve
 pub(in crate::plan) fn hand_over(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<String> {
     let mut commands = to_patroni(draft, node, "\"role\": \"leader\"");
     let restart = sh(&format!("{}/restart", node.rest));
-    commands.push(format!("curl -s -X POST -d '{{}}' {restart}   # so that Patroni has started the server itself"));
+    commands.push(format!(
+        "curl -s -X POST -d '{{}}' {restart}   # so that Patroni has started the server itself"
+    ));
     commands
 }
 
@@ -140,10 +142,7 @@ pub(in crate::plan) fn clone(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<Strin
     for map in draft.cloned_tablespaces(node) {
         command.push_str(&format!(" -T {}", sh(&format!("{}={}", map.from, map.to))));
     }
-    vec![
-        "# only if the files differ; the differing directory is moved aside first".into(),
-        command,
-    ]
+    vec!["# only if the files differ; the differing directory is moved aside first".into(), command]
 }
 
 pub(in crate::plan) fn start_replica(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<String> {

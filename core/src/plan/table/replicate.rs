@@ -45,7 +45,9 @@ pub(super) static ROWS: &[Row] = &[
         at: At::NewLeader,
         title: "Wait until {node} has caught up with {old}",
         undo: None,
-        waits_for: Some("every slot to be confirmed past a marker, and every table to be subscribed and ready"),
+        waits_for: Some(
+            "every slot to be confirmed past a marker, and every table to be subscribed and ready",
+        ),
         after: &[OfLeader(Replicate, "enable_subscriptions")],
         finish: Finish::Keep,
         in_moves: true,

@@ -30,7 +30,9 @@ pub(super) static ROWS: &[Row] = &[
         at: At::Upstream,
         title: "Create a replication slot for {node} on {upstream}",
         undo: Some("drops the slot"),
-        waits_for: Some("disk space for WAL on {upstream}, and its primary's next checkpoint after an upgrade"),
+        waits_for: Some(
+            "disk space for WAL on {upstream}, and its primary's next checkpoint after an upgrade",
+        ),
         after: &[OfLeader(Check, "rehearse"), All(Seed, "protect_from_patroni")],
         finish: Finish::Keep,
         in_moves: true,

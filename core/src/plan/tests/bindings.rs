@@ -96,7 +96,10 @@ fn missing_or_invalid_output_is_an_error() {
     let outputs = |output: Output| BTreeMap::from([("convert.create_slots".to_owned(), output)]);
     let error = bind(&plan, recover, &BTreeMap::new()).unwrap_err();
     assert!(error.diagnostic().is(pgleap_proto::Code::StepOutputMissing));
-    assert_eq!((error.step.as_str(), error.source_step.as_str()), ("convert.recover_to", "convert.create_slots"));
+    assert_eq!(
+        (error.step.as_str(), error.source_step.as_str()),
+        ("convert.recover_to", "convert.create_slots")
+    );
     assert!(bind(&plan, recover, &outputs(Output::default())).is_err());
 
     let mut slots = output(plan.step("convert.create_slots").unwrap());

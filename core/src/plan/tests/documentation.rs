@@ -19,7 +19,7 @@ fn the_documentation_is_the_table() {
     for row in rows() {
         if phase != Some(row.phase) {
             phase = Some(row.phase);
-            let again = match row.phase.checked_again() {
+            let again = match row.phase.repeated_checks() {
                 [] => String::new(),
                 names => format!("These checks run again before the phase starts: {}.\n\n", names.join(", ")),
             };

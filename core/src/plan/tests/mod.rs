@@ -72,7 +72,7 @@ pub(super) fn plan(case: &Case) -> Plan {
 
 /// The plan of a move within major 17, with three old nodes and two new ones. Its operation can survive a
 /// failover of the old cluster.
-pub(crate) fn a_move_of_17() -> Plan {
+pub(crate) fn move_plan_on_17() -> Plan {
     let mut case = case_of(true, 3, 2, 3);
     (case.cluster.old.version, case.cluster.new.version) = (17, 17);
     plan(&case)

@@ -167,7 +167,10 @@ fn collations_are_compared_with_the_old_primary() {
 fn incomplete_facts_are_an_error() {
     let error = |case: &Case| {
         let error = build(&case.cluster, &case.facts, OPERATION, TAG).unwrap_err().diagnostic();
-        assert!(error.is(pgleap_proto::Code::NoPlan) && error.hint.contains("pgleap check ledger"), "{error}");
+        assert!(
+            error.is(pgleap_proto::Code::NoPlan) && error.hint.contains("pgleap check ledger"),
+            "{error}"
+        );
         error.message
     };
     let mut lost = case(2, 2, 0);

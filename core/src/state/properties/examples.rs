@@ -106,7 +106,10 @@ fn finish_works_although_reverse_replication_never_starts() {
     let attempt = gate.begin(5, Side::New);
     gate.refused(5, Kind::Served, attempt);
     gate.traffic(5, Kind::Decide, attempt).unwrap();
-    assert!(gate.refused(5, Kind::Finish, 0).message.contains("switchover is in progress"), "clients may wait");
+    assert!(
+        gate.refused(5, Kind::Finish, 0).message.contains("switchover is in progress"),
+        "clients may wait"
+    );
     gate.traffic(5, Kind::Served, attempt).unwrap();
     gate.traffic(5, Kind::Served, attempt).unwrap();
     gate.traffic(5, Kind::Finish, 0).unwrap();
@@ -234,7 +237,10 @@ fn abandoned_host_does_not_block_cancel_and_its_leftovers_are_listed() {
     assert!(early.diagnostic().is(Code::HostStillNeeded), "{early}");
     gate.apply(5, Command::Cancel { operation: "c-1".into() }).unwrap();
     let unknown = gate.apply(5, abandon("elsewhere")).unwrap_err();
-    assert!(unknown.diagnostic().is(Code::NothingToAbandon) && unknown.to_string().contains("elsewhere"), "{unknown}");
+    assert!(
+        unknown.diagnostic().is(Code::NothingToAbandon) && unknown.to_string().contains("elsewhere"),
+        "{unknown}"
+    );
     gate.apply(5, abandon("g")).unwrap();
     assert_eq!(
         gate.operation().events.iter().next_back().unwrap().message,
@@ -248,14 +254,14 @@ fn abandoned_host_does_not_block_cancel_and_its_leftovers_are_listed() {
 #[test]
 fn decision_for_a_lost_host_is_reverted_unless_it_opened() {
     let mut gate = Gate::new();
-    assert!(
-        gate.refused(5, Kind::GiveUp, 0).is(Code::HostStillNeeded),
-        "ready for switchover"
-    );
+    assert!(gate.refused(5, Kind::GiveUp, 0).is(Code::HostStillNeeded), "ready for switchover");
     let attempt = gate.begin(5, Side::New);
     assert!(gate.refused(5, Kind::GiveUp, 0).is(Code::AbandonDuringAttempt));
     gate.traffic(5, Kind::Decide, attempt).unwrap();
-    assert!(gate.refused(5, Kind::TakeBack, attempt).message.contains("not been abandoned"), "without consent");
+    assert!(
+        gate.refused(5, Kind::TakeBack, attempt).message.contains("not been abandoned"),
+        "without consent"
+    );
     gate.traffic(5, Kind::GiveUp, 0).unwrap();
     assert_eq!(gate.operation().traffic.writer, Side::New, "consent alone moves nothing");
     assert!(gate.refused(6, Kind::TakeBack, attempt).message.contains("another coordinator"));
@@ -267,10 +273,16 @@ fn decision_for_a_lost_host_is_reverted_unless_it_opened() {
     let operation = gate.operation();
     assert_eq!((operation.traffic.writer, operation.status.clone()), (Side::Old, Status::AtGate));
     let last = operation.traffic.last.clone().unwrap();
-    assert!(!last.decided && last.reason.is(Code::DecisionReverted) && last.reason.text().contains("\"g\"") && last.evidence == ["not there"], "{last:#?}");
+    assert!(
+        !last.decided
+            && last.reason.is(Code::DecisionReverted)
+            && last.reason.text().contains("\"g\"")
+            && last.evidence == ["not there"],
+        "{last:#?}"
+    );
     assert!(operation.events.iter().any(|event| event.kind == "decision-taken-back"));
     let refused = gate.refused(6, Kind::Begin(Side::New), 0);
-assert!(refused.is(Code::PrimaryHostAbandoned) && refused.hint.contains("pgleap cancel"), "{refused}");
+    assert!(refused.is(Code::PrimaryHostAbandoned) && refused.hint.contains("pgleap cancel"), "{refused}");
     gate.cancel().unwrap();
 
     let mut gate = Gate::new();
@@ -300,7 +312,7 @@ fn agent_notes_are_recorded_once() {
 
 /// An operation that is ready for switchover, with the plan of a move within major 17.
 fn ready_move() -> (Gate, Arc<Plan>) {
-    let plan = Arc::new(crate::plan::tests::a_move_of_17());
+    let plan = Arc::new(crate::plan::tests::move_plan_on_17());
     let mut gate = Gate(started(plan.steps.clone()));
     run_to_rest(&mut gate.0, "c-1");
     assert_eq!(gate.operation().status, Status::AtGate);

@@ -40,7 +40,7 @@ fn a_stopped_canary_stops_the_rest_until_it_is_retried_to_success() {
     let mut world = waves(0);
     assert_eq!(world.next(), ["c0-1"]);
     world.admit("c0-1".into()).unwrap();
-    assert_eq!(world.front(), Some(WaveWait::UnderWay(1)));
+    assert_eq!(world.front(), Some(WaveWait::InProgress(1)));
     world.step("c0-1", false);
     assert_eq!(world.front(), Some(WaveWait::Failed(vec!["c0-1".into()])));
     assert_eq!(world.next(), Vec::<String>::new());
@@ -87,7 +87,7 @@ fn new_operation_replaces_a_cancelled_one_in_its_wave() {
     world.apply(Command::Cancel { operation: "c0-1".into() }).unwrap();
     assert_eq!(world.front(), Some(WaveWait::Failed(vec!["c0-1".into()])));
     world.attempt(&Try::One { cluster: 0 });
-    assert_eq!(world.front(), Some(WaveWait::UnderWay(1)));
+    assert_eq!(world.front(), Some(WaveWait::InProgress(1)));
     let [again] = &world.next()[..] else { panic!("{:?}", world.next()) };
     world.run_until_ready(&again.clone());
     assert_eq!(world.next(), ["c1-2"]);

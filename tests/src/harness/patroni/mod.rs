@@ -223,7 +223,7 @@ impl Patroni {
     }
 
     /// Asks the leader to hand over to another member, as an operator does. Does not wait for the switchover.
-    pub async fn order_switchover(&self, from: usize, to: usize) -> Result<()> {
+    pub async fn request_switchover(&self, from: usize, to: usize) -> Result<()> {
         let name = |index: usize| &self.members[index].server.name;
         let order = json!({"leader": name(from), "candidate": name(to)});
         self.members[from].send("POST", "/switchover", &order).await.map(drop)
@@ -231,7 +231,7 @@ impl Patroni {
 
     /// Makes another member the leader, and waits until all members are healthy.
     pub async fn switch_over(&mut self, from: usize, to: usize) -> Result<()> {
-        self.order_switchover(from, to).await?;
+        self.request_switchover(from, to).await?;
         self.wait_for_leader(to).await?;
         self.wait_healthy().await
     }
@@ -258,7 +258,7 @@ impl Patroni {
     }
 
     /// Checks that no member's daemon responds.
-    pub async fn none_answers(&self) -> Result<()> {
+    pub async fn require_all_stopped(&self) -> Result<()> {
         for member in &self.members {
             ensure!(member.ask("/patroni").await.is_err(), "Patroni of {} runs", member.server.name);
         }

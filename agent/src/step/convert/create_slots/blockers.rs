@@ -100,7 +100,10 @@ pub(super) fn waits_for(wanted: &DatabaseSlot, blockers: &[Blocker]) -> Option<S
         1 => String::new(),
         all => format!(", and {} more", all - 1),
     };
-    let message = format!("replication slot \"{}\" is waiting for older transactions to finish: {who}{more}", wanted.slot);
+    let message = format!(
+        "replication slot \"{}\" is waiting for older transactions to finish: {who}{more}",
+        wanted.slot
+    );
     Some(StepError::new(Code::SlotWaitsForTransactions, message))
 }
 
@@ -108,7 +111,10 @@ pub(super) fn waits_for(wanted: &DatabaseSlot, blockers: &[Blocker]) -> Option<S
 pub(super) fn log_blockers(cx: &Context, wanted: &DatabaseSlot, waited: Duration, blockers: &[Blocker]) {
     let slot = &wanted.slot;
     let seconds = waited.as_secs();
-    cx.report.log("pgleap", format!("replication slot \"{slot}\" has been waiting {seconds} s for older transactions to finish"));
+    cx.report.log(
+        "pgleap",
+        format!("replication slot \"{slot}\" has been waiting {seconds} s for older transactions to finish"),
+    );
     for blocker in blockers {
         cx.report.log("pgleap", blocker.describe());
     }
@@ -118,11 +124,23 @@ pub(super) fn log_blockers(cx: &Context, wanted: &DatabaseSlot, waited: Duration
 pub(super) fn timed_out(wanted: &DatabaseSlot, timeout_ms: u64, blockers: &[Blocker]) -> StepError {
     let names: Vec<String> = blockers.iter().map(Blocker::name).collect();
     let names = if names.is_empty() { "older transactions".to_owned() } else { names.join(", ") };
-    StepError::new(Code::SlotCreationTimeout, format!("could not create replication slot \"{}\" in database \"{}\" within {} s", wanted.slot, wanted.database, timeout_ms / 1000))
-    .with_detail("The slot cannot reach a consistent point while older transactions are open. No slot was \
-             left behind.")
-    .with_hint(format!("Finish {names} (COMMIT PREPARED, ROLLBACK PREPARED or pg_terminate_backend) or wait for \
-             them, then retry."))
+    StepError::new(
+        Code::SlotCreationTimeout,
+        format!(
+            "could not create replication slot \"{}\" in database \"{}\" within {} s",
+            wanted.slot,
+            wanted.database,
+            timeout_ms / 1000
+        ),
+    )
+    .with_detail(
+        "The slot cannot reach a consistent point while older transactions are open. No slot was \
+             left behind.",
+    )
+    .with_hint(format!(
+        "Finish {names} (COMMIT PREPARED, ROLLBACK PREPARED or pg_terminate_backend) or wait for \
+             them, then retry."
+    ))
     .with_evidence(blockers.iter().map(Blocker::describe))
 }
 

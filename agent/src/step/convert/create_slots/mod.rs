@@ -70,16 +70,22 @@ impl CreateSlotsStep {
         if let Some(pid) = slot.active_pid {
             let sql = "SELECT application_name = 'pgleap' AND query LIKE '%pg_create_logical_replication_slot%' \
                        AND state = 'active' FROM pg_stat_activity WHERE pid = $1";
-            let row = session.query_opt(sql, &[&pid]).await.with_context(|| "could not read pg_stat_activity")?;
+            let row =
+                session.query_opt(sql, &[&pid]).await.with_context(|| "could not read pg_stat_activity")?;
             if row.is_some_and(|row| row.get(0)) {
                 return Ok(SlotState::Unfinished(pid));
             }
         }
         reusable_lsn(&slot, wanted, self.0.failover).map(SlotState::Complete).map_err(|why| {
-            StepError::new(Code::DuplicateObject, format!("replication slot \"{}\" already exists and cannot be used", wanted.slot))
+            StepError::new(
+                Code::DuplicateObject,
+                format!("replication slot \"{}\" already exists and cannot be used", wanted.slot),
+            )
             .with_detail(format!("{why}"))
-            .with_hint("Drop the slot and retry, or cancel the operation and start a new one, which uses \
-                     different names.")
+            .with_hint(
+                "Drop the slot and retry, or cancel the operation and start a new one, which uses \
+                     different names.",
+            )
         })
     }
 
@@ -93,7 +99,10 @@ impl CreateSlotsStep {
             }
         }
         let highest = Lsn(complete.iter().map(|slot| slot.lsn).max().unwrap_or(0));
-        let row = session.query_one(POSITION_QUERY, &[]).await.with_context(|| "could not read the WAL position")?;
+        let row = session
+            .query_one(POSITION_QUERY, &[])
+            .await
+            .with_context(|| "could not read the WAL position")?;
         let timeline = row.get::<_, i32>("timeline").cast_unsigned();
         let flushed = sql::lsn(&row, "lsn")?;
         Ok((flushed > highest).then_some(SlotsOutput { slots: complete, timeline }))
@@ -125,14 +134,25 @@ impl CreateSlotsStep {
         wanted: &DatabaseSlot,
         pid: i32,
     ) -> Result<()> {
-        cx.report
-            .log("pgleap", format!("terminating process {pid}, which an earlier run started to create slot \"{}\"", wanted.slot));
+        cx.report.log(
+            "pgleap",
+            format!(
+                "terminating process {pid}, which an earlier run started to create slot \"{}\"",
+                wanted.slot
+            ),
+        );
         let terminated = primary.execute("SELECT pg_terminate_backend($1)", &[&pid]).await;
         terminated.with_context(|| format!("could not terminate process {pid}"))?;
         let wait = Wait::of(Duration::from_secs(30));
         while slots::find(primary, &wanted.slot).await?.is_some_and(|slot| slot.active_pid == Some(pid)) {
             if !wait.again().await {
-                return Err(StepError::new(Code::SlotInUse, format!("replication slot \"{}\" is active for process {pid}, which did not exit", wanted.slot))
+                return Err(StepError::new(
+                    Code::SlotInUse,
+                    format!(
+                        "replication slot \"{}\" is active for process {pid}, which did not exit",
+                        wanted.slot
+                    ),
+                )
                 .with_hint("Terminate the process, then retry."));
             }
         }
@@ -187,7 +207,13 @@ impl CreateSlotsStep {
             }
         };
         let lsn = sql::lsn(&row, "lsn")?;
-        cx.report.log("pgleap", format!("created replication slot \"{}\" in database \"{}\" at {lsn}", wanted.slot, wanted.database));
+        cx.report.log(
+            "pgleap",
+            format!(
+                "created replication slot \"{}\" in database \"{}\" at {lsn}",
+                wanted.slot, wanted.database
+            ),
+        );
         Ok(())
     }
 }
@@ -207,7 +233,10 @@ fn reusable_lsn(slot: &Slot, wanted: &DatabaseSlot, failover: bool) -> std::resu
         return Err(format!("It is active for process {pid}."));
     }
     if slot.is_lost() || !slot.confirmed.is_valid() {
-        return Err(format!("The WAL that it needs has been or is about to be removed (wal_status is \"{}\").", slot.wal_status));
+        return Err(format!(
+            "The WAL that it needs has been or is about to be removed (wal_status is \"{}\").",
+            slot.wal_status
+        ));
     }
     Ok(slot.confirmed)
 }
@@ -238,7 +267,10 @@ impl Step for CreateSlotsStep {
             for wanted in &self.0.slots {
                 if matches!(self.slot_state(&primary, wanted).await, Ok(SlotState::Complete(_))) {
                     slots::drop(&primary, &wanted.slot).await?;
-                    cx.report.log("pgleap", format!("dropped replication slot \"{}\" after the failure", wanted.slot));
+                    cx.report.log(
+                        "pgleap",
+                        format!("dropped replication slot \"{}\" after the failure", wanted.slot),
+                    );
                 }
             }
             return Err(error);
@@ -257,7 +289,10 @@ impl Step for CreateSlotsStep {
                 return Ok(Output { kind: Some(output::Kind::Slots(slots)) });
             }
             if !wait.again().await {
-                return Err(StepError::new(Code::SlotDroppedDuringStep, format!("could not verify the replication slots on node {}", self.node()?.name))
+                return Err(StepError::new(
+                    Code::SlotDroppedDuringStep,
+                    format!("could not verify the replication slots on node {}", self.node()?.name),
+                )
                 .with_detail("A slot is missing, or no WAL was flushed after the slots were created.")
                 .with_hint("Retry the operation."));
             }

@@ -62,12 +62,15 @@ impl RecoverToStep {
             return Ok(target);
         }
         Err(StepError::new(Code::StepInterrupted, "the coordinator requested recovery without a target LSN")
-        .with_detail("This is a bug in pgleap."))
+            .with_detail("This is a bug in pgleap."))
     }
 
     fn diverged(&self, why: &str) -> Result<StepError> {
         let node = self.node()?;
-        Ok(StepError::new(Code::SeedDiverged, format!("node {} (\"{}\") cannot become the new primary: {why}", node.name, node.data_dir))
+        Ok(StepError::new(
+            Code::SeedDiverged,
+            format!("node {} (\"{}\") cannot become the new primary: {why}", node.name, node.data_dir),
+        )
         .with_hint("The node must be recreated. Cancel the operation and start a new one."))
     }
 
@@ -86,7 +89,8 @@ impl RecoverToStep {
             let file: String =
                 session.query_one(sql, &[]).await.with_context(|| "could not read the timeline")?.get(0);
             let timeline = u32::from_str_radix(file.get(..8).unwrap_or_default(), 16);
-            let timeline = timeline.with_context(|| format!("could not parse the timeline in WAL file name \"{file}\""))?;
+            let timeline = timeline
+                .with_context(|| format!("could not parse the timeline in WAL file name \"{file}\""))?;
             self.check_history(timeline)?;
             return Ok(Progress::Promoted { running: true, timeline });
         }
@@ -162,7 +166,10 @@ impl RecoverToStep {
         let mut stall = Wait::of(STALL_TIMEOUT);
         loop {
             if manager.state().await? == ServerState::Stopped {
-                return Err(StepError::new(Code::RecoveryStalled, format!("the new primary {} exited during recovery to {target}", node.name))
+                return Err(StepError::new(
+                    Code::RecoveryStalled,
+                    format!("the new primary {} exited during recovery to {target}", node.name),
+                )
                 .with_hint("Fix the error in the server log, then retry.")
                 .with_evidence(log.evidence(20)));
             }
@@ -182,7 +189,12 @@ impl RecoverToStep {
                     stall.restart();
                 }
                 let from = *from.get_or_insert(last);
-                cx.report.progress(last.since(from), target.since(from), "bytes", "recovering to the target LSN");
+                cx.report.progress(
+                    last.since(from),
+                    target.since(from),
+                    "bytes",
+                    "recovering to the target LSN",
+                );
             }
             if !stall.again().await {
                 let (detail, hint) = if last >= target {
@@ -193,13 +205,19 @@ impl RecoverToStep {
                          pg_logical_emit_message(true, 'pgleap', ''), then retry.",
                     )
                 } else {
-                    ("No WAL arrives from its upstream server.", "Fix the error in the server log, then retry.")
+                    (
+                        "No WAL arrives from its upstream server.",
+                        "Fix the error in the server log, then retry.",
+                    )
                 };
-                let message = format!("recovery of the new primary {} stalled at {last}, with target {target}", node.name);
+                let message = format!(
+                    "recovery of the new primary {} stalled at {last}, with target {target}",
+                    node.name
+                );
                 return Err(StepError::new(Code::RecoveryStalled, message)
                     .with_detail(detail)
                     .with_hint(hint)
-                .with_evidence(log.evidence(20)));
+                    .with_evidence(log.evidence(20)));
             }
         }
     }
@@ -222,10 +240,22 @@ impl Step for RecoverToStep {
                 let upstream = upstream::identify(node, self.upstream()?).await?;
                 let own = control::read(node, self.data_dir()?).await?.system_identifier;
                 if upstream.system_identifier != own {
-                    return Err(StepError::new(Code::SeedDiverged, format!("node {} is not a standby of {}", node.name, upstream::place(self.upstream()?)))
-                    .with_detail(format!("Its system identifier is {own}, and that of the upstream server is {}.", upstream.system_identifier))
-                    .with_hint("Cancel the operation, correct and apply the fleet file, and start a new \
-                             operation."));
+                    return Err(StepError::new(
+                        Code::SeedDiverged,
+                        format!(
+                            "node {} is not a standby of {}",
+                            node.name,
+                            upstream::place(self.upstream()?)
+                        ),
+                    )
+                    .with_detail(format!(
+                        "Its system identifier is {own}, and that of the upstream server is {}.",
+                        upstream.system_identifier
+                    ))
+                    .with_hint(
+                        "Cancel the operation, correct and apply the fleet file, and start a new \
+                             operation.",
+                    ));
                 }
                 Ok(Probe::Ready)
             }
@@ -247,11 +277,15 @@ impl Step for RecoverToStep {
             }
         }
         if matches!(progress, Progress::Promoted { running: true, .. }) && !self.is_guarded().await? {
-            cx.report.log("pgleap", "the new primary was started outside of pgleap; restarting it without its workers");
+            cx.report.log(
+                "pgleap",
+                "the new primary was started outside of pgleap; restarting it without its workers",
+            );
             ctl::manager(node).stop(StopMode::Fast).await?;
             progress = self.progress().await?;
         }
-        if matches!(progress, Progress::Before { running: false } | Progress::Promoted { running: false, .. }) {
+        if matches!(progress, Progress::Before { running: false } | Progress::Promoted { running: false, .. })
+        {
             self.start(cx).await?;
         }
         self.wait_until_promoted(cx, &log).await
@@ -259,12 +293,18 @@ impl Step for RecoverToStep {
 
     async fn verify(&self, cx: &Context) -> Result<Output> {
         let Progress::Promoted { running: true, timeline } = self.progress().await? else {
-            return Err(StepError::new(Code::RecoveryStalled, format!("node {} has not been promoted yet or has stopped", self.node()?.name))
+            return Err(StepError::new(
+                Code::RecoveryStalled,
+                format!("node {} has not been promoted yet or has stopped", self.node()?.name),
+            )
             .with_hint("Check the server log, then retry."));
         };
         let fork = self.check_history(timeline)?;
         let target = self.target()?;
-        let evidence = format!("timeline {timeline} forked from timeline {} at {}: {} (target {target})", fork.parent, fork.switch, fork.reason);
+        let evidence = format!(
+            "timeline {timeline} forked from timeline {} at {}: {} (target {target})",
+            fork.parent, fork.switch, fork.reason
+        );
         cx.report.log("pgleap", evidence.clone());
         let recovered = RecoveredOutput { lsn: target.0, timeline, evidence };
         Ok(Output { kind: Some(output::Kind::Recovered(recovered)) })
@@ -284,8 +324,11 @@ impl Step for RecoverToStep {
         if data_dir.exists() && !left_standby && !marker::made_by_operation(cx, data_dir)? {
             cx.report.log(
                 "pgleap",
-                format!("adopted node {} was promoted and is left stopped in \"{}\"; it must be recreated \
-                     before it can be a standby of the old cluster again", node.name, node.data_dir),
+                format!(
+                    "adopted node {} was promoted and is left stopped in \"{}\"; it must be recreated \
+                     before it can be a standby of the old cluster again",
+                    node.name, node.data_dir
+                ),
             );
         }
         Ok(())

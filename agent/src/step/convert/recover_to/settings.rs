@@ -20,7 +20,9 @@ const SCHEDULERS: [&str; 2] = ["pg_cron", "pg_partman_bgw"];
 /// node's own file cannot be narrowed.
 pub(super) async fn write_fence(cx: &Context, node: &Node) -> Result<Option<String>> {
     let original = configured(node, "hba_file").await?;
-    let text = tokio::fs::read_to_string(&original).await.with_context(|| format!("could not read file \"{original}\""))?;
+    let text = tokio::fs::read_to_string(&original)
+        .await
+        .with_context(|| format!("could not read file \"{original}\""))?;
     let kept = hba::Kept { superuser: node.superuser.clone(), major: node.major, ..hba::Kept::default() };
     let text = hba::expanded(&text, hba::beside(original.as_ref()), node.major)?.text;
     let answers = memberships::of_stopped(&cx.config.state_dir, &cx.operation, node, &text)?;
@@ -31,15 +33,19 @@ pub(super) async fn write_fence(cx: &Context, node: &Node) -> Result<Option<Stri
         Err(refused) => {
             cx.report.log(
                 "pgleap",
-                format!("cannot fence node {} with \"{original}\": {refused}. Make sure that no client \
-                     connects to the node during the conversion", node.name),
+                format!(
+                    "cannot fence node {} with \"{original}\": {refused}. Make sure that no client \
+                     connects to the node during the conversion",
+                    node.name
+                ),
             );
             return Ok(None);
         }
     };
     let path = fence_path(cx, node);
     if let Some(parent) = path.parent() {
-        crate::host::durable::private_directory(parent).with_context(|| format!("could not access \"{}\"", parent.display()))?;
+        crate::host::durable::private_directory(parent)
+            .with_context(|| format!("could not access \"{}\"", parent.display()))?;
     }
     crate::host::durable::write(&path, fenced.as_bytes())
         .with_context(|| format!("could not write \"{}\"", path.display()))?;

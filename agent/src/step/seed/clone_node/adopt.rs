@@ -18,10 +18,18 @@ pub(super) async fn check(
 ) -> Result<()> {
     let data_dir = Path::new(&node.data_dir);
     let refuse = |what: String| {
-        StepError::new(Code::CloneDirectoryNotEmpty, format!("cannot adopt \"{}\" on host {} as node {}: {what}", node.data_dir, cx.config.host, node.name))
+        StepError::new(
+            Code::CloneDirectoryNotEmpty,
+            format!(
+                "cannot adopt \"{}\" on host {} as node {}: {what}",
+                node.data_dir, cx.config.host, node.name
+            ),
+        )
         .with_detail("The directory is not empty, so the node cannot be cloned into it.")
-        .with_hint("Empty the directory and retry. Alternatively, cancel the operation, set another \
-                 directory in the fleet file, apply the file, and start a new operation.")
+        .with_hint(
+            "Empty the directory and retry. Alternatively, cancel the operation, set another \
+                 directory in the fleet file, apply the file, and start a new operation.",
+        )
     };
     if !data_dir.join("PG_VERSION").exists() {
         return Err(refuse("it is not a PostgreSQL data directory".to_owned()));
@@ -36,7 +44,10 @@ pub(super) async fn check(
         wanted => wanted,
     };
     if control.system_identifier != wanted {
-        return Err(refuse(format!("its system identifier is {}, but that of the old cluster is {wanted}", control.system_identifier)));
+        return Err(refuse(format!(
+            "its system identifier is {}, but that of the old cluster is {wanted}",
+            control.system_identifier
+        )));
     }
     if ctl::manager(node).state().await? == ServerState::Stopped {
         let is_standby = data_dir.join("standby.signal").exists();
@@ -45,7 +56,10 @@ pub(super) async fn check(
             return Ok(());
         }
         let signal = if is_standby { "has" } else { "has no" };
-        return Err(refuse(format!("it is stopped in state \"{}\" and {signal} standby.signal", control.state)));
+        return Err(refuse(format!(
+            "it is stopped in state \"{}\" and {signal} standby.signal",
+            control.state
+        )));
     }
     let session = sql::connect_any(node).await?;
     if !sql::in_recovery(&session).await? {

@@ -12,7 +12,7 @@ use pgleap_proto::node::{Conninfo, Node};
 use pgleap_proto::step::{CloneNode, ClonedOutput, Output, output};
 
 use self::preflight::Origin;
-use self::record::{Aside, Filled, CloneState, Record};
+use self::record::{Aside, CloneState, Filled, Record};
 use crate::context::Context;
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::host::jobs::JobStatus;
@@ -65,7 +65,13 @@ impl CloneNodeStep {
         };
         if self.0.replace {
             if ctl::manager(node).state().await? != ServerState::Stopped {
-                return Err(StepError::new(Code::CloneDirectoryInUse, format!("cannot replace \"{}\" with a clone because node {} is running in it", node.data_dir, node.name))
+                return Err(StepError::new(
+                    Code::CloneDirectoryInUse,
+                    format!(
+                        "cannot replace \"{}\" with a clone because node {} is running in it",
+                        node.data_dir, node.name
+                    ),
+                )
                 .with_hint("Stop the node, then retry."));
             }
             let spaces = origin.tablespaces.iter().map(|space| &space.to);
@@ -136,7 +142,10 @@ impl CloneNodeStep {
             0 => "more space than is available".to_owned(),
             total => format!("about {} plus the WAL written during the copy", preflight::megabytes(total)),
         };
-        StepError::new(Code::CloneDiskFull, format!("the disk became full while cloning node {} into \"{}\"", node.name, node.data_dir))
+        StepError::new(
+            Code::CloneDiskFull,
+            format!("the disk became full while cloning node {} into \"{}\"", node.name, node.data_dir),
+        )
         .with_detail(format!("The clone needs {needed}. Free space is {}.", preflight::megabytes(free)))
         .with_hint("Free disk space, then retry.")
         .with_evidence(error.evidence)
@@ -147,21 +156,36 @@ impl CloneNodeStep {
         let (node, data_dir) = (self.node()?, self.data_dir()?);
         let control = control::read(node, data_dir).await?;
         if control.system_identifier != origin.identity.system_identifier {
-            return Err(StepError::new(Code::CloneMismatch, format!("the upstream server was replaced while it was cloned into \"{}\"", node.data_dir))
-            .with_detail(format!("The clone has system identifier {}, but {} has {}.", control.system_identifier, upstream::place(self.upstream()?), origin.identity.system_identifier))
+            return Err(StepError::new(
+                Code::CloneMismatch,
+                format!("the upstream server was replaced while it was cloned into \"{}\"", node.data_dir),
+            )
+            .with_detail(format!(
+                "The clone has system identifier {}, but {} has {}.",
+                control.system_identifier,
+                upstream::place(self.upstream()?),
+                origin.identity.system_identifier
+            ))
             .with_hint("Cancel the operation and start a new one."));
         }
         let wanted = config_file::is_wanted(cx, node)?;
         if (node.config_file.is_empty() || wanted) && config_copy::install(node, &self.0.slot)? {
-            cx.report
-                .log("pgleap", "copied the configuration, which the upstream server keeps outside its data \
-                     directory");
+            cx.report.log(
+                "pgleap",
+                "copied the configuration, which the upstream server keeps outside its data \
+                     directory",
+            );
         }
         config_copy::remove(node, None)?;
         if (node.config_file.is_empty() || wanted) && !data_dir.join("postgresql.conf").exists() {
-            return Err(StepError::new(Code::CloneConfigurationMissing, format!("the clone of node {} has no postgresql.conf", node.name))
-            .with_detail("The upstream server keeps the file outside its data directory, and its agent did \
-                     not add a copy, as agents of this release do.")
+            return Err(StepError::new(
+                Code::CloneConfigurationMissing,
+                format!("the clone of node {} has no postgresql.conf", node.name),
+            )
+            .with_detail(
+                "The upstream server keeps the file outside its data directory, and its agent did \
+                     not add a copy, as agents of this release do.",
+            )
             .with_hint("Cancel the operation, update that agent, and start a new operation."));
         }
         if wanted {
@@ -251,7 +275,10 @@ impl Step for CloneNodeStep {
     async fn verify(&self, cx: &Context) -> Result<Output> {
         match self.probe(cx).await? {
             Probe::Done(output) => Ok(output),
-            other => Err(StepError::new(Code::CloneDirectoryInUse, format!("the clone of node {} is incomplete", self.node()?.name))
+            other => Err(StepError::new(
+                Code::CloneDirectoryInUse,
+                format!("the clone of node {} is incomplete", self.node()?.name),
+            )
             .with_detail(format!("Its state is {other:?}."))),
         }
     }

@@ -40,14 +40,29 @@ pub(in crate::step) async fn inspect_upstream(
     let place = upstream::place(upstream);
     if system_identifier != 0 && identity.system_identifier != system_identifier {
         return Err(StepError::new(Code::CloneMismatch, format!("{place} belongs to a different cluster"))
-        .with_detail(format!("Its system identifier is {}, but that of the old cluster is {system_identifier}.", identity.system_identifier))
-        .with_hint("Cancel the operation, correct and apply the fleet file, and start a new operation."));
+            .with_detail(format!(
+                "Its system identifier is {}, but that of the old cluster is {system_identifier}.",
+                identity.system_identifier
+            ))
+            .with_hint(
+                "Cancel the operation, correct and apply the fleet file, and start a new operation.",
+            ));
     }
     if identity.version_num / 10_000 != node.major {
-        return Err(StepError::new(Code::CloneMismatch, format!("the binaries of node {} do not match the major version of {place}", node.name))
-        .with_detail(format!("The server is PostgreSQL {}, but the binaries in \"{}\" are PostgreSQL {}.", identity.version_num / 10_000, node.bin_dir, node.major))
-        .with_hint("Cancel the operation, correct bin_dir in the fleet file, apply the file, and start a \
-                 new operation."));
+        return Err(StepError::new(
+            Code::CloneMismatch,
+            format!("the binaries of node {} do not match the major version of {place}", node.name),
+        )
+        .with_detail(format!(
+            "The server is PostgreSQL {}, but the binaries in \"{}\" are PostgreSQL {}.",
+            identity.version_num / 10_000,
+            node.bin_dir,
+            node.major
+        ))
+        .with_hint(
+            "Cancel the operation, correct bin_dir in the fleet file, apply the file, and start a \
+                 new operation.",
+        ));
     }
     // The role may be allowed to replicate but not to connect to a database. The sizes are unknown then.
     let sql = "SELECT coalesce(json_agg(json_build_array(oid::bigint, pg_tablespace_location(oid))), '[]') \
@@ -105,10 +120,20 @@ pub(in crate::step) fn directories(cx: &Context, node: &Node, origin: &Origin) -
             None => false,
             Some(true) => true,
             Some(false) => {
-                return Err(StepError::new(Code::CloneDirectoryNotEmpty, format!("cannot clone node {} because directory \"{}\" on host {} is not empty", node.name, path.display(), cx.config.host))
-                .with_hint("Empty the directory and retry. Alternatively, cancel the operation, set \
+                return Err(StepError::new(
+                    Code::CloneDirectoryNotEmpty,
+                    format!(
+                        "cannot clone node {} because directory \"{}\" on host {} is not empty",
+                        node.name,
+                        path.display(),
+                        cx.config.host
+                    ),
+                )
+                .with_hint(
+                    "Empty the directory and retry. Alternatively, cancel the operation, set \
                          another directory in the fleet file, apply the file, and start a new \
-                         operation."));
+                         operation.",
+                ));
             }
         };
         filled.push(Filled { path: path.to_owned(), existed });
@@ -122,16 +147,23 @@ pub(in crate::step) fn check_disk_space(node: &Node, origin: &Origin) -> Result<
     let spaces = origin.tablespaces.iter().map(|space| (space.to.as_str(), space.bytes));
     for (path, bytes) in std::iter::once((node.data_dir.as_str(), origin.bytes)).chain(spaces) {
         let existing = nearest_existing(Path::new(path));
-        let device = std::fs::metadata(&existing).with_context(|| format!("could not access \"{}\"", existing.display()))?.dev();
+        let device = std::fs::metadata(&existing)
+            .with_context(|| format!("could not access \"{}\"", existing.display()))?
+            .dev();
         needs.entry(device).or_insert_with(|| (existing, 0)).1 += bytes;
     }
     for (path, needed) in needs.into_values() {
         let free = free_bytes(&path)?;
         if free < needed {
-            return Err(StepError::new(Code::CloneDiskFull, format!("not enough disk space in \"{}\" to clone node {}", path.display(), node.name))
+            return Err(StepError::new(
+                Code::CloneDiskFull,
+                format!("not enough disk space in \"{}\" to clone node {}", path.display(), node.name),
+            )
             .with_detail(format!("The clone needs {}. Free space is {}.", megabytes(needed), megabytes(free)))
-            .with_hint("Free disk space and retry. Alternatively, cancel the operation, set another \
-                     directory in the fleet file, apply the file, and start a new operation."));
+            .with_hint(
+                "Free disk space and retry. Alternatively, cancel the operation, set another \
+                     directory in the fleet file, apply the file, and start a new operation.",
+            ));
         }
     }
     Ok(())
@@ -140,7 +172,8 @@ pub(in crate::step) fn check_disk_space(node: &Node, origin: &Origin) -> Result<
 /// Free bytes for an ordinary user.
 pub(in crate::step) fn free_bytes(path: &Path) -> Result<u64> {
     let existing = nearest_existing(path);
-    let stat = nix::sys::statvfs::statvfs(&existing).with_context(|| format!("could not access \"{}\"", existing.display()))?;
+    let stat = nix::sys::statvfs::statvfs(&existing)
+        .with_context(|| format!("could not access \"{}\"", existing.display()))?;
     Ok(stat.blocks_available().saturating_mul(stat.fragment_size()))
 }
 

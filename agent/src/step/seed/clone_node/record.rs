@@ -63,10 +63,20 @@ pub(in crate::step) fn find(cx: &Context, data_dir: &Path) -> Result<CloneState>
         if record.marker == marker {
             return Ok(CloneState::Started(record));
         }
-        return Err(StepError::new(Code::OtherOperationsDirectory, format!("another operation is cloning into \"{}\"", data_dir.display()))
-        .with_detail(format!("File \"{}\" names operation {}, step {}.", beside(data_dir).display(), record.marker.operation, record.marker.step))
-        .with_hint("Cancel that operation first. Remove the file only if \"pgleap status\" shows that \
-                 the operation has ended or does not exist."));
+        return Err(StepError::new(
+            Code::OtherOperationsDirectory,
+            format!("another operation is cloning into \"{}\"", data_dir.display()),
+        )
+        .with_detail(format!(
+            "File \"{}\" names operation {}, step {}.",
+            beside(data_dir).display(),
+            record.marker.operation,
+            record.marker.step
+        ))
+        .with_hint(
+            "Cancel that operation first. Remove the file only if \"pgleap status\" shows that \
+                 the operation has ended or does not exist.",
+        ));
     }
     // An ownership file that came with the files of the upstream or the primary belongs to another step and
     // has another form.
@@ -82,10 +92,14 @@ impl Record {
     pub(in crate::step) fn begin(&self, data_dir: &Path) -> Result<()> {
         let path = beside(data_dir);
         if let Some(parent) = path.parent() {
-            crate::host::durable::private_directory(parent).with_context(|| format!("could not access \"{}\"", parent.display()))?;
+            crate::host::durable::private_directory(parent)
+                .with_context(|| format!("could not access \"{}\"", parent.display()))?;
         }
         marker::write_file(&path, self).map_err(|error| {
-            error.with_code(Code::DirectoryNotPermitted).with_hint(format!("The agent must be able to create files in the parent directory of \"{}\".", data_dir.display()))
+            error.with_code(Code::DirectoryNotPermitted).with_hint(format!(
+                "The agent must be able to create files in the parent directory of \"{}\".",
+                data_dir.display()
+            ))
         })
     }
 
@@ -98,7 +112,8 @@ impl Record {
     /// Removes the record beside the directory.
     pub(in crate::step) fn forget(&self, data_dir: &Path) -> Result<()> {
         let path = beside(data_dir);
-        crate::host::durable::remove(&path).with_context(|| format!("could not remove \"{}\"", path.display()))
+        crate::host::durable::remove(&path)
+            .with_context(|| format!("could not remove \"{}\"", path.display()))
     }
 
     /// Empties every directory that the clone fills. With `remove`, removes those that did not exist before.
@@ -255,7 +270,10 @@ mod tests {
         record.clear(true).await.unwrap();
         record.move_back().unwrap();
         record.clear(true).await.unwrap();
-        assert!(from.join("theirs").exists(), "an undo that was interrupted after it had moved the directories back");
+        assert!(
+            from.join("theirs").exists(),
+            "an undo that was interrupted after it had moved the directories back"
+        );
     }
 
     #[test]

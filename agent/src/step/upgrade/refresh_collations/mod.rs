@@ -63,7 +63,10 @@ impl Affected {
                 DEFAULT => "the default collation".to_owned(),
                 _ => format!("collation {}.{}", collation.schema, collation.name),
             };
-            format!("{what} of database \"{}\": version changed from {passed} to {}", self.database, collation.actual)
+            format!(
+                "{what} of database \"{}\": version changed from {passed} to {}",
+                self.database, collation.actual
+            )
         })
     }
 }
@@ -97,8 +100,11 @@ impl Step for RefreshCollationsStep {
             let found = indexes::of(&session, &one.oids()).await?;
             stale.extend(found.into_iter().map(|index| (one.database.clone(), index)));
             for table in indexes::partitioned(&session, &one.oids()).await? {
-                let warning = format!("table {table} in database \"{}\" is range-partitioned, and the sort order has \
-                     changed; verify that every row is in the correct partition", one.database);
+                let warning = format!(
+                    "table {table} in database \"{}\" is range-partitioned, and the sort order has \
+                     changed; verify that every row is in the correct partition",
+                    one.database
+                );
                 cx.report.log("pgleap", warning.clone());
                 done.left.push(warning);
             }
@@ -120,7 +126,11 @@ impl Step for RefreshCollationsStep {
         done.changed.dedup();
         cx.report.log(
             "pgleap",
-            format!("rebuilt {} because of {}", count(stale.len(), "index", "indexes"), count(done.changed.len(), "changed collation", "changed collations")),
+            format!(
+                "rebuilt {} because of {}",
+                count(stale.len(), "index", "indexes"),
+                count(done.changed.len(), "changed collation", "changed collations")
+            ),
         );
         marker::write_file(&self.record()?, &Record { marker: Marker::of(cx), done })
     }
@@ -128,7 +138,13 @@ impl Step for RefreshCollationsStep {
     async fn verify(&self, cx: &Context) -> Result<Output> {
         match self.probe(cx).await? {
             Probe::Done(output) => Ok(output),
-            other => Err(StepError::new(Code::ReindexFailed, format!("the collation versions recorded on node {} still differ from those of its host", self.node()?.name))
+            other => Err(StepError::new(
+                Code::ReindexFailed,
+                format!(
+                    "the collation versions recorded on node {} still differ from those of its host",
+                    self.node()?.name
+                ),
+            )
             .with_detail(format!("The state of the step is {other:?}."))
             .with_hint("Retry the operation.")),
         }
@@ -211,11 +227,14 @@ impl RefreshCollationsStep {
         let node = self.node()?;
         let session = connect_durable(node, database).await?;
         let rebuilt = session.batch_execute(&format!("REINDEX INDEX {index}")).await;
-        let context = || format!("could not rebuild index {index} in database \"{database}\" on node {}", node.name);
+        let context =
+            || format!("could not rebuild index {index} in database \"{database}\" on node {}", node.name);
         rebuilt.with_context(context).map_err(|error| {
-            error.with_code(Code::ReindexFailed).with_hint("If disk space or memory ran out, free some and retry. Duplicate rows also exist on \
+            error.with_code(Code::ReindexFailed).with_hint(
+                "If disk space or memory ran out, free some and retry. Duplicate rows also exist on \
                  the old cluster: cancel the operation, remove them there without using the index \
-                 (SET enable_indexscan = off), and start a new operation.")
+                 (SET enable_indexscan = off), and start a new operation.",
+            )
         })
     }
 
@@ -228,8 +247,9 @@ impl RefreshCollationsStep {
             .collect();
         let session = connect_durable(self.node()?, &affected.database).await?;
         let recorded = session.batch_execute(&statements.join("; ")).await;
-        recorded
-            .with_context(|| format!("could not record collation versions in database \"{}\"", affected.database))
+        recorded.with_context(|| {
+            format!("could not record collation versions in database \"{}\"", affected.database)
+        })
     }
 
     /// Databases whose own recorded version is not that of this host. Includes databases that accept no
@@ -243,7 +263,8 @@ impl RefreshCollationsStep {
         let sql = "SELECT datname::text FROM pg_database \
                    WHERE datcollversion <> pg_database_collation_actual_version(oid) ORDER BY 1";
         let rows = sql::connect_any(node).await?.query(sql, &[]).await;
-        let rows = rows.with_context(|| format!("could not read the collation versions of node {}", node.name))?;
+        let rows =
+            rows.with_context(|| format!("could not read the collation versions of node {}", node.name))?;
         Ok(rows.iter().map(|row| row.get(0)).collect())
     }
 }

@@ -9,14 +9,14 @@ async fn abandon(coordinator: &Coordinator, host: &str) {
 
 fn waits_for(coordinator: &Coordinator, what: &str) -> bool {
     let waiting = coordinator.live.traffic_now(OP).waiting;
-        waiting.values().any(|waiting| waiting.why.to_string().contains(what))
-    }
+    waiting.values().any(|waiting| waiting.why.to_string().contains(what))
+}
 
-    fn waits_with(coordinator: &Coordinator, code: Code, name: &str) -> bool {
-        coordinator.live.traffic_now(OP).waiting.get(name).is_some_and(|waiting| waiting.why.is(code))
-    }
+fn waits_with(coordinator: &Coordinator, code: Code, name: &str) -> bool {
+    coordinator.live.traffic_now(OP).waiting.get(name).is_some_and(|waiting| waiting.why.is(code))
+}
 
-    /// A switchover that is decided while the new primary's host is unreachable.
+/// A switchover that is decided while the new primary's host is unreachable.
 async fn decided(fixture: &Fixture, away: usize) -> Coordinator {
     fixture.second.answer("lead", vec![Answer::Away; away]);
     let coordinator = ready(fixture).await;
@@ -112,7 +112,7 @@ async fn lost_pooler_host_blocks_neither_completion_nor_abort() {
         let coordinator = ready(&fixture).await;
         switch(&coordinator, Side::New).await;
         poll("the status names the way out", || {
-        let code = if decided { Code::PoolerNotResumed } else { Code::AbortPoolerPaused };
+            let code = if decided { Code::PoolerNotResumed } else { Code::AbortPoolerPaused };
             waits_with(&coordinator, code, "pooler p2")
                 && waits_for(&coordinator, &format!("pgleap abandon {OP} h2"))
         })
@@ -135,7 +135,10 @@ async fn no_client_is_paused_while_a_long_transaction_is_open() {
     let failed = |op: &Operation| op.traffic.switchover.as_ref().is_some_and(|now| !now.reason.is_empty());
     coordinator.until("the first attempt is aborted", failed).await;
     let recorded = coordinator.operation().traffic.switchover.clone().unwrap();
-    assert!(recorded.reason.is(Code::LongTransactions) && recorded.evidence[0].starts_with("pid 77"), "{recorded:#?}");
+    assert!(
+        recorded.reason.is(Code::LongTransactions) && recorded.evidence[0].starts_with("pid 77"),
+        "{recorded:#?}"
+    );
     assert!(named(&calls(&fixture), "pause").is_empty());
     let last = ended(&coordinator).await;
     assert!(last.decided && last.tries > 1, "{last:#?}");
