@@ -138,5 +138,13 @@ pub(super) async fn leadership(
 
 /// Forwards an error. The caller decides whether a retry may help.
 fn failed(error: StepError) -> Status {
-    error.into_status(tonic::Code::FailedPrecondition)
+    // Agents of released versions look for the SQLSTATE in the text to decide whether to retry.
+    let suffix =
+        if error.sqlstate.is_empty() { String::new() } else { format!(" (SQLSTATE {})", error.sqlstate) };
+    let status = error.into_status(tonic::Code::FailedPrecondition);
+    Status::with_details(
+        status.code(),
+        format!("{}{suffix}", status.message()),
+        status.details().to_vec().into(),
+    )
 }
