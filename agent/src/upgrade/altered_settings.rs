@@ -37,7 +37,7 @@ enum Decision {
     Nothing,
     Run(String),
     /// The change is not applied, and needs the operator's decision before a switchover.
-    NeedsDecision(String),
+    Manual(String),
     /// The change is not applied, and is only reported.
     Notice(String),
 }
@@ -59,7 +59,7 @@ pub enum Outcome {
 pub async fn apply(session: &Session, change: &Change, major: u32) -> Result<Outcome> {
     Ok(match decide(change, &own(session, &translated(&change.name, major)).await?, major) {
         Decision::Nothing => Outcome::Unchanged,
-        Decision::NeedsDecision(why) => Outcome::NotApplied(format!("not carried: {why}")),
+        Decision::Manual(why) => Outcome::NotApplied(format!("not replicated: {why}")),
         Decision::Notice(why) => Outcome::Notice(why),
         Decision::Run(statement) => match session.batch_execute(&statement).await.with_context(|| "failed") {
             Ok(()) => {
@@ -124,7 +124,7 @@ fn decide(change: &Change, own: &LocalSetting, major: u32) -> Decision {
         if own.altered.is_none() && same {
             return Decision::Nothing;
         }
-        return Decision::NeedsDecision("it takes effect only after a restart, so it was not set".to_owned());
+        return Decision::Manual("it takes effect only after a restart, so it was not set".to_owned());
     }
     if own.altered.is_some() && own.altered != change.was {
         // This cluster was given another value on purpose.
@@ -218,7 +218,7 @@ mod tests {
         assert!(is_notice("db_user_namespace", LocalSetting::default()));
         assert!(matches!(
             decision("shared_buffers", (None, Some("9GB")), known("postmaster")),
-            Decision::NeedsDecision(_)
+            Decision::Manual(_)
         ));
         let in_file = LocalSetting {
             elsewhere: Some(("postgresql.conf, line 9".into(), "9GB".into())),
@@ -227,7 +227,7 @@ mod tests {
         assert_eq!(decision("shared_buffers", (None, Some("9GB")), in_file.clone()), Decision::Nothing);
         assert!(matches!(
             decision("shared_buffers", (Some("9GB"), None), in_file),
-            Decision::NeedsDecision(_)
+            Decision::Manual(_)
         ));
         assert!(
             !is_notice("cron.launch_active_jobs", known("sighup")),

@@ -81,7 +81,7 @@ impl CreateSlotsStep {
                 Code::DuplicateObject,
                 format!("replication slot \"{}\" already exists and cannot be used", wanted.slot),
             )
-            .with_detail(format!("{why}"))
+            .with_detail(why)
             .with_hint(
                 "Drop the slot and retry, or cancel the operation and start a new one, which uses \
                      different names.",
