@@ -86,7 +86,8 @@ pub async fn correct(node: &Node, from: &Path) -> Result<Vec<String>> {
     for name in NAMES {
         let value = match settings::configured(node, name).await {
             Ok(value) => value,
-            // Some major versions lack some of these settings. `postgres -C` reports no SQLSTATE.
+            // Some major versions lack some of these settings. `postgres -C` reports no SQLSTATE, but
+            // `configured` keeps its messages in English.
             Err(error) if error.evidence.iter().any(|line| line.contains("unrecognized")) => continue,
             Err(error) => return Err(error),
         };

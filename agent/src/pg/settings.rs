@@ -11,6 +11,10 @@ use crate::error::{Code, Result, StepError};
 /// command line of a running server.
 pub async fn configured(node: &Node, name: &str) -> Result<String> {
     let mut postgres = program(node, "postgres").args(["-C", name, "-D", &node.data_dir]);
+    // An lc_messages in the files overrides LC_ALL, and would translate the errors that callers inspect.
+    if name != "lc_messages" {
+        postgres = postgres.args(["-c", "lc_messages=C"]);
+    }
     if !node.config_file.is_empty() {
         postgres = postgres.args(["-c".to_owned(), format!("config_file={}", node.config_file)]);
     }
