@@ -68,7 +68,7 @@ impl EnableSubscriptionsStep {
     async fn set(&self, session: &Session, enabled: bool) -> Result<()> {
         let alter = statements::set_subscription(&self.0.subscription, enabled);
         let set = session.batch_execute(&format!("SET statement_timeout = '60s'; {alter}")).await;
-        set.with_context(|| format!("could not execute {alter}"))
+        set.with_context(|| format!("could not run {alter}"))
     }
 
     /// Subscriptions that do not receive changes yet, with their state.

@@ -120,7 +120,7 @@ impl Step for RefreshCollationsStep {
                 .await?
                 .batch_execute(&statement)
                 .await
-                .with_context(|| format!("could not execute {statement}"))?;
+                .with_context(|| format!("could not run {statement}"))?;
         }
         done.changed.sort();
         done.changed.dedup();
