@@ -71,7 +71,7 @@ impl<'n> Seed<'n> {
             .with_context(|| "could not generate Patroni's configuration")?;
         // JSON is valid YAML.
         let part = format!(
-            "# Written by pgleap, over what {} says. It is removed again.\n{part}\n",
+            "# Temporary file written by pgleap. It overrides settings of {}.\n{part}\n",
             template.display()
         );
         crate::host::durable::private_directory(directory)

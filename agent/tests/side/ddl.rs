@@ -204,7 +204,7 @@ fn unpublishable_table_accepts_writes_and_is_replicated_once_it_has_a_key() {
         pair.old.until("app", &format!("SELECT EXISTS ({outcome})"));
         assert_eq!(
             pair.old.sql("app", &outcome).trim(),
-            "INSERT|not carried: PostgreSQL cannot publish a table with generated columns and without a primary key of others"
+            "INSERT|not replicated: PostgreSQL cannot publish a table that has generated columns and no primary key on ordinary columns"
         );
 
         // Every other table is still replicated, and so are new ones, however they are created.
@@ -292,7 +292,7 @@ fn ddl_that_cannot_be_replayed_waits_for_the_operator_and_loses_nothing() {
         pair.switch(Side::Old).await;
         // PostgreSQL 15 has no virtual columns, and rows depend on the table.
         pair.new.sql("app", "CREATE TABLE area (a int PRIMARY KEY, b int GENERATED ALWAYS AS (a * a) VIRTUAL); INSERT INTO area VALUES (3)");
-        let id = wait_for_pending_ddl(&pair.old, "this CREATE TABLE of the other side cannot run here").await;
+        let id = wait_for_pending_ddl(&pair.old, "could not replay CREATE TABLE on the subscriber").await;
         run_locally(&pair, Side::Old, "CREATE TABLE area (a int PRIMARY KEY, b int)");
         run_locally(&pair, Side::Old, &format!("INSERT INTO {TAG}.by_hand VALUES ('{id}')"));
         pair.old.until("app", "SELECT count(*) = 1 FROM area WHERE a = 3");
@@ -347,15 +347,14 @@ fn operator_decides_whether_ddl_is_replicated() {
             refused.args(["-X", "-d", "app", "-c", "CREATE TABLE no (id int PRIMARY KEY)"]).output().unwrap();
         assert!(
             String::from_utf8_lossy(&refused.stderr)
-                .contains("CREATE TABLE is refused while this cluster is being upgraded")
+                .contains("CREATE TABLE is not allowed while this cluster is being upgraded")
         );
         assert_eq!(writer.sql("app", "SELECT to_regclass('no') IS NULL").trim(), "t");
         writer.sql("app", "CREATE TEMP TABLE passing (id int); DROP TABLE passing");
 
         decide("warn");
         writer.sql("app", "CREATE TABLE by_person (id int PRIMARY KEY); INSERT INTO by_person VALUES (1)");
-        let id =
-            wait_for_pending_ddl(follower, "was not carried over: the operator wants it done by hand").await;
+        let id = wait_for_pending_ddl(follower, "was not replicated: DDL replication is disabled").await;
         run_locally(&pair, Side::Old, "CREATE TABLE by_person (id int PRIMARY KEY)");
         run_locally(&pair, Side::Old, &format!("INSERT INTO {TAG}.by_hand VALUES ('{id}')"));
         follower.until("app", "SELECT count(*) = 1 FROM by_person");

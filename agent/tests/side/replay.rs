@@ -76,11 +76,8 @@ fn replay_with_another_result_is_rolled_back() {
             "app",
             "SET search_path = first, public; ALTER TABLE m ADD v int; INSERT INTO m VALUES (1, 2)",
         );
-        wait_for_pending_ddl(
-            &pair.old,
-            "this ALTER TABLE of the other side cannot run here: its result differs",
-        )
-        .await;
+        wait_for_pending_ddl(&pair.old, "could not replay ALTER TABLE on the subscriber: its result differs")
+            .await;
         let columns = "SELECT count(*) FROM pg_attribute WHERE attrelid = 'first.m'::regclass AND attnum > 0";
         assert_eq!(pair.old.sql("app", columns).trim(), "1");
         run_locally(&pair, Side::Old, "SET pgleap.local = internal; DROP TABLE first.m");

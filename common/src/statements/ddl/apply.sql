@@ -103,7 +103,7 @@ DECLARE
   -- Going on without one of these would lose or change rows.
   shapes_rows boolean := NEW.tag ~ '^(CREATE TABLE|CREATE TABLE AS|SELECT INTO|CREATE SCHEMA|ALTER TABLE|ALTER SCHEMA|DROP TABLE|DROP SCHEMA|(CREATE|ALTER|DROP) (TYPE|DOMAIN)|IMPORT FOREIGN SCHEMA)$'
     OR coalesce(NEW.facts ? 'tables', false);
-  by_hand text := format('do by hand what it does, and then: INSERT INTO {schema}.by_hand VALUES (''%s''). Replication then continues.', NEW.id)
+  by_hand text := format('apply the change manually, then run: INSERT INTO {schema}.by_hand VALUES (''%s''). Replication then resumes.', NEW.id)
     || coalesce(' Or resynchronize table ' || (NEW.facts #>> '{outlines,0,name,0}') || '.' || (NEW.facts #>> '{outlines,0,name,1}') || ': pgleap resync.', '');
 BEGIN
   -- For the rows that may follow.
@@ -126,11 +126,11 @@ BEGIN
     NULL;
   ELSIF NEW.problem IS NOT NULL THEN
     IF shapes_rows THEN
-      RAISE EXCEPTION USING MESSAGE = format('pgleap: this %s of the other side was not carried over: %s', NEW.tag, NEW.problem),
-        DETAIL = coalesce(NEW.statement, NEW.facts ->> 'object', 'The statement is unknown.'), HINT = 'After SET default_transaction_read_only = off, ' || by_hand;
+      RAISE EXCEPTION USING MESSAGE = format('pgleap: %s was not replicated: %s', NEW.tag, NEW.problem),
+        DETAIL = coalesce(NEW.statement, NEW.facts ->> 'object', 'The statement is unknown.'), HINT = 'On the subscriber, run SET default_transaction_read_only = off, ' || by_hand;
     END IF;
     PERFORM {schema}.subscribe(ARRAY[{schema}.relation(t)], '{}') FROM jsonb_array_elements(NEW.facts -> 'unpublished') AS t;
-    NEW.outcome := 'not carried: ' || NEW.problem;
+    NEW.outcome := 'not replicated: ' || NEW.problem;
   ELSIF NEW.tag = 'CREATE INDEX' AND NEW.facts ? 'later' THEN
     NEW.outcome := 'later';
   ELSE
@@ -147,7 +147,7 @@ BEGIN
       ELSE
         PERFORM {schema}.replay_any(NEW);
       END IF;
-      NEW.outcome := coalesce('not carried: ' || (NEW.facts ->> 'differs'), CASE WHEN NEW.facts ? 'later' THEN 'later' ELSE 'done' END);
+      NEW.outcome := coalesce('not replicated: ' || (NEW.facts ->> 'differs'), CASE WHEN NEW.facts ? 'later' THEN 'later' ELSE 'done' END);
       -- What could not be replicated for an object no longer matters once it is dropped.
       UPDATE {schema}.ddl SET outcome = 'done' WHERE NEW.facts ? 'named' AND outcome <> 'done'
         AND NEW.facts -> 'named' ? coalesce(settings ->> 'table', facts ->> 'object');
@@ -155,12 +155,12 @@ BEGIN
       IF {schema}.is_transient(SQLSTATE) THEN
         RAISE;
       ELSIF SQLSTATE IN ('42P01', '42704') AND EXISTS (SELECT FROM {schema}.ddl WHERE outcome <> 'done' AND outcome = 'later') THEN
-        RAISE EXCEPTION USING ERRCODE = SQLSTATE, MESSAGE = format('pgleap: this %s waits for an index that is being built: %s', NEW.tag, SQLERRM);
+        RAISE EXCEPTION USING ERRCODE = SQLSTATE, MESSAGE = format('pgleap: %s is waiting for an index build: %s', NEW.tag, SQLERRM);
       ELSIF {schema}.resync_instead(NEW.facts) THEN
         RAISE WARNING 'pgleap: % of % could not be replayed, so the table is resynchronized: %', NEW.tag, NEW.facts ->> 'object', SQLERRM;
       ELSIF shapes_rows THEN
-        RAISE EXCEPTION USING ERRCODE = SQLSTATE, MESSAGE = format('pgleap: this %s of the other side cannot run here: %s', NEW.tag, SQLERRM),
-          DETAIL = NEW.statement, HINT = 'After SET default_transaction_read_only = off, remove what is in its way, or ' || by_hand;
+        RAISE EXCEPTION USING ERRCODE = SQLSTATE, MESSAGE = format('pgleap: could not replay %s on the subscriber: %s', NEW.tag, SQLERRM),
+          DETAIL = NEW.statement, HINT = 'On the subscriber, run SET default_transaction_read_only = off. Then fix the cause, or ' || by_hand;
       ELSE
         NEW.outcome := 'failed: ' || SQLERRM;
       END IF;

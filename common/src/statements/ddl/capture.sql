@@ -24,8 +24,8 @@ LANGUAGE plpgsql SET session_replication_role = origin AS $$
 BEGIN
   INSERT INTO {schema}.ddl (role, tag, statement, settings, facts, problem) VALUES (role, tag, statement, settings, jsonb_strip_nulls(facts), problem);
   IF problem IS NOT NULL THEN
-    RAISE WARNING USING MESSAGE = format('pgleap: this %s does not reach the other side of the upgrade: %s', tag, problem),
-      HINT = 'It has to be run there as well. The operator of the upgrade sees it in "pgleap status".';
+    RAISE WARNING USING MESSAGE = format('pgleap: %s is not replicated to the other cluster of the upgrade: %s', tag, problem),
+      HINT = 'Run it on that cluster as well. It is listed in "pgleap status".';
   END IF;
 END $$;
 
@@ -90,13 +90,13 @@ BEGIN
       UNION SELECT jsonb_object_keys(dropped -> 'keys')) AS changed WHERE NOT {schema}.is_local(key);
     RETURN;
   ELSIF {schema}.policy() = 'refuse' THEN
-    RAISE EXCEPTION USING ERRCODE = 'PGLEA', MESSAGE = format('pgleap: %s is refused while this cluster is being upgraded', tag),
-      HINT = 'The operator of the upgrade decided so (ddl = "refuse"). Wait until it is finished, or ask there.';
+    RAISE EXCEPTION USING ERRCODE = 'PGLEA', MESSAGE = format('pgleap: %s is not allowed while this cluster is being upgraded', tag),
+      HINT = 'The upgrade is configured with ddl = "refuse". Wait until it has finished, or contact its operator.';
   END IF;
   plan := {schema}.plan_replay(tag, sources, relations, dropped, rewrites, span);
   problem := CASE
-    WHEN tag LIKE '% SUBSCRIPTION' THEN 'both sides would receive the same rows'
-    WHEN {schema}.policy() = 'warn' THEN 'the operator wants it done by hand (ddl = "warn")'
+    WHEN tag LIKE '% SUBSCRIPTION' THEN 'both clusters would receive the same rows'
+    WHEN {schema}.policy() = 'warn' THEN 'DDL replication is disabled (ddl = "warn")'
     WHEN plan.statements = '{}' THEN 'its text could not be identified' END;
   IF EXISTS (SELECT FROM unnest(plan.copy) AS t WHERE pg_table_size(t) > {later}) THEN
     IF {schema}.resyncs_automatically() THEN

@@ -81,7 +81,7 @@ $$;
 
 -- Stops publishing a table that cannot be published, and tells the subscriber once.
 CREATE FUNCTION {schema}.unpublish(of_table oid) RETURNS void LANGUAGE plpgsql AS $$
-DECLARE problem text := 'PostgreSQL cannot publish a table with generated columns and without a primary key of others';
+DECLARE problem text := 'PostgreSQL cannot publish a table that has generated columns and no primary key on ordinary columns';
 BEGIN
   IF {schema}.publication() IS NULL THEN RAISE 'it has generated columns, and no primary key without them'; END IF;
   PERFORM {schema}.unlist(of_table);
