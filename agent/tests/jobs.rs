@@ -252,7 +252,7 @@ async fn job_counts_as_running_while_any_process_of_it_lives() {
     let jobs = jobs(path);
     // The grandchild leaves process group and session, ignores SIGTERM, and survives its parent.
     let text = format!(
-        "setsid sh -c 'trap \"\" TERM; echo $$ > {0}/stray; while :; do sleep 0.05; done' & \
+        "setsid sh -c 'trap \"\" TERM; echo $$ > {0}/orphan; while :; do sleep 0.05; done' & \
          echo $$ > {0}/pid; while :; do sleep 0.05; done",
         path.display()
     );
@@ -261,20 +261,20 @@ async fn job_counts_as_running_while_any_process_of_it_lives() {
         async move { jobs.run("tool", &script(&text)).await }
     });
     until("all of it runs", || {
-        ["stray", "pid", "jobs/tool/lock"].iter().all(|f| pid_in(path.join(f)).is_some())
+        ["orphan", "pid", "jobs/tool/lock"].iter().all(|f| pid_in(path.join(f)).is_some())
     })
     .await;
     // As if the agent had died, too: no process monitors the job.
     run.abort();
     assert!(run.await.unwrap_err().is_cancelled());
-    let stray = pid_in(path.join("stray")).unwrap();
+    let orphan = pid_in(path.join("orphan")).unwrap();
     kill(pid_in(path.join("jobs/tool/lock")).unwrap(), Signal::SIGKILL).unwrap();
     until("the program is dead", || !alive(pid_in(path.join("pid")).unwrap())).await;
-    assert!(alive(stray));
+    assert!(alive(orphan));
     assert_eq!(jobs.status("tool").unwrap(), JobStatus::Running, "a process of it still acts on the files");
 
     jobs.stop("tool").await.unwrap();
-    assert!(!alive(stray));
+    assert!(!alive(orphan));
     assert_eq!(jobs.status("tool").unwrap(), JobStatus::Lost);
 }
 
@@ -286,7 +286,7 @@ async fn caller_ends_processes_left_by_killed_supervisor() {
     let jobs = Jobs::new(path.join("jobs"), report.clone()).with_supervisor(AGENT);
     // As pg_upgrade's servers: a group and session of their own, and no death with their parent.
     let text = format!(
-        "setsid sh -c 'echo $$ > {0}/stray; while :; do sleep 0.05; done' & \
+        "setsid sh -c 'echo $$ > {0}/orphan; while :; do sleep 0.05; done' & \
          echo $$ > {0}/pid; while :; do sleep 0.05; done",
         path.display()
     );
@@ -295,13 +295,13 @@ async fn caller_ends_processes_left_by_killed_supervisor() {
         async move { jobs.run("tool", &script(&text)).await }
     });
     until("all of it runs", || {
-        ["stray", "pid", "jobs/tool/lock"].iter().all(|f| pid_in(path.join(f)).is_some())
+        ["orphan", "pid", "jobs/tool/lock"].iter().all(|f| pid_in(path.join(f)).is_some())
     })
     .await;
     kill(pid_in(path.join("jobs/tool/lock")).unwrap(), Signal::SIGKILL).unwrap();
     let error = run.await.unwrap().unwrap_err();
     assert!(error.is(Code::StepInterrupted) && error.message.contains("without a status"), "{error}");
-    assert!(!alive(pid_in(path.join("stray")).unwrap()) && !alive(pid_in(path.join("pid")).unwrap()));
+    assert!(!alive(pid_in(path.join("orphan")).unwrap()) && !alive(pid_in(path.join("pid")).unwrap()));
     let lines = report.last_lines(9);
     assert!(lines.iter().any(|line| line.contains("remaining processes")), "{lines:?}");
     assert_eq!(jobs.status("tool").unwrap(), JobStatus::Lost);

@@ -107,7 +107,7 @@ ANALYZE;
 /// So many rows that chunks end where segments of `large` do.
 const CHUNK_ROWS: u64 = 693;
 
-/// A side that does not say how its keys are ordered: as if two orders could not be told apart by name and version.
+/// A node that does not report its key order, as if two collations had the same name and version.
 struct Unordered;
 
 #[async_trait]
@@ -318,7 +318,7 @@ async fn damaged_indexes_are_found() {
     assert!(check(&["sounds"]).await.unwrap_err().message.contains("\"sounds\""));
 }
 
-/// Whoever may create a table could have them run as superuser.
+/// Any role that may create a table could have them run as superuser.
 #[tokio::test(flavor = "multi_thread")]
 async fn validation_calls_no_user_defined_function_as_superuser() {
     let (old, new) = two_clusters();
@@ -471,7 +471,7 @@ async fn validation_under_writes_has_no_false_alarm_and_misses_nothing() {
     load.kill().unwrap();
     load.wait().unwrap();
 
-    // An idle primary, whose slot confirms nothing by itself.
+    // An idle primary, whose slot does not advance without writes.
     let idle = replication.compare().await;
     assert_eq!(idle.differing.len(), 3, "{idle:#?}");
 }

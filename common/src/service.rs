@@ -105,25 +105,25 @@ mod tests {
     use super::*;
     use std::cell::Cell;
 
-    const LIMIT: Duration = Duration::from_secs(30);
+    const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(30);
 
     /// Counts the notifications within a time.
     async fn notifications<F: Future<Output = bool>>(is_healthy: impl Fn() -> F, within: Duration) -> u32 {
         let sent = Cell::new(0);
-        let notifying = notify_while_alive(LIMIT, is_healthy, || sent.set(sent.get() + 1));
+        let notifying = notify_while_alive(WATCHDOG_TIMEOUT, is_healthy, || sent.set(sent.get() + 1));
         let _ = tokio::time::timeout(within, notifying).await;
         sent.get()
     }
 
     #[tokio::test(start_paused = true)]
     async fn healthy_process_notifies_well_within_the_limit() {
-        assert!(notifications(async || true, LIMIT).await >= 4);
+        assert!(notifications(async || true, WATCHDOG_TIMEOUT).await >= 4);
     }
 
     #[tokio::test(start_paused = true)]
     async fn hung_or_unhealthy_process_does_not_notify() {
-        assert_eq!(notifications(async || false, LIMIT * 3).await, 0);
-        assert_eq!(notifications(std::future::pending::<bool>, LIMIT * 3).await, 0);
+        assert_eq!(notifications(async || false, WATCHDOG_TIMEOUT * 3).await, 0);
+        assert_eq!(notifications(std::future::pending::<bool>, WATCHDOG_TIMEOUT * 3).await, 0);
     }
 
     #[test]

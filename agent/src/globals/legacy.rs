@@ -82,8 +82,7 @@ impl AlterSystem {
                 continue;
             }
             if altered_settings::apply(home, &change, self.major).await? == Outcome::Altered {
-                // Before the reload: whoever sees the new value and changes it changes a value that is
-                // recorded.
+                // Record the value before the reload, which lets other sessions see and change it.
                 share(home, &self.schema, self.side).await?;
                 altered_settings::reload(home).await?;
             }

@@ -88,7 +88,7 @@ async fn pooler_facts(config: &Arc<AgentConfig>, pooler: &Pooler, request: &Insp
     for from in request.pooler_sources.iter().filter(|_| request.pooler_target.is_some()) {
         let target = request.pooler_target.clone().unwrap_or_default();
         let ends = Ends::toward(Side::New, pooler, from, &target);
-        let checked = async { pooler::of(config, NO_OPERATION, pooler)?.look(&ends, sessions).await };
+        let checked = async { pooler::of(config, NO_OPERATION, pooler)?.preflight(&ends, sessions).await };
         let (refused, notes) = match tokio::time::timeout_at(until, checked).await {
             Ok(Ok(notes)) => (String::new(), notes),
             Ok(Err(error)) => (error.to_string(), Vec::new()),
@@ -127,7 +127,7 @@ async fn pooler_logins(
 }
 
 async fn balancer_facts(balancer: &Balancer) -> BalancerFacts {
-    let (unlisted, refused) = match balancer::look(balancer).await {
+    let (unlisted, refused) = match balancer::preflight(balancer).await {
         Ok(unlisted) => (unlisted, String::new()),
         Err(error) => (Vec::new(), error.to_string()),
     };

@@ -142,7 +142,7 @@ impl Monitor {
             reply.ddl = monitored.left_ddl();
         }
         reply.comparisons = record::latest(&self.config.state_dir, &request.operation);
-        reply.wal = self.wal.seen(&request.operation, &node.name);
+        reply.wal = self.wal.last_observed(&request.operation, &node.name);
         if request.cluster.is_some() {
             reply.forks = forks(node, reply.timeline);
         }

@@ -343,7 +343,7 @@ async fn maintain_primary(monitored: Arc<MonitoredNode>) {
     let cluster = monitored.record.cluster.clone().unwrap_or_default();
     let databases: Vec<String> = cluster.databases.iter().map(|database| database.database.clone()).collect();
     let mut heart = HeartbeatWriter::default();
-    let (mut advanced, mut launcher) = (None::<Instant>, Launcher::asked());
+    let (mut advanced, mut launcher) = (None::<Instant>, Launcher::woken());
     let name = if monitored.side == Side::Old { &cluster.reverse_tag } else { &cluster.tag };
     let (mut last_logged, mut writing) = (String::new(), false);
     loop {

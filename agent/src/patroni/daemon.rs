@@ -49,11 +49,11 @@ pub struct Daemon<'n> {
 #[async_trait]
 pub trait Role: Sync {
     /// Whether the node has this role.
-    async fn is_played(&self, view: &Seen) -> Result<bool>;
+    async fn is_assumed(&self, view: &MemberView) -> Result<bool>;
 }
 
 /// A member, as its cluster sees it.
-pub struct Seen {
+pub struct MemberView {
     /// The state of the node's own member.
     pub member: Member,
     /// Whether the dynamic configuration can be read.
@@ -119,7 +119,7 @@ impl<'n> Daemon<'n> {
     }
 
     /// The member's state in its cluster; `None` if the cluster does not know the member yet.
-    pub(super) async fn look(&self) -> Result<Option<Seen>> {
+    pub(super) async fn observe(&self) -> Result<Option<MemberView>> {
         let status: Status =
             self.rest.get("/patroni").await.with_context(|| "could not get Patroni's status")?;
         let cluster: Cluster =
@@ -127,7 +127,7 @@ impl<'n> Daemon<'n> {
         let own = cluster.members.into_iter().find(|member| member.name == status.patroni.name);
         // A new leader holds the lock a moment before its configuration is in the DCS.
         let config = matches!(self.rest.get::<Value>("/config").await, Ok(Value::Object(_)));
-        Ok(own.map(|member| Seen { member, config }))
+        Ok(own.map(|member| MemberView { member, config }))
     }
 
     /// Whether Patroni has started the running server: Patroni passes the cluster's name on the command line
@@ -143,8 +143,8 @@ impl<'n> Daemon<'n> {
 
     /// Whether Patroni has taken the node over and has restarted its server.
     pub async fn has_taken_over(&self, role: &dyn Role) -> Result<bool> {
-        let Some(view) = self.look().await? else { return Ok(false) };
-        Ok(role.is_played(&view).await? && self.has_started_the_server().await?)
+        let Some(view) = self.observe().await? else { return Ok(false) };
+        Ok(role.is_assumed(&view).await? && self.has_started_the_server().await?)
     }
 
     /// Whether Patroni runs the node already. If Patroni does not run, checks its configuration file, before
@@ -168,8 +168,8 @@ impl<'n> Daemon<'n> {
         let (mut wait, mut last) = (Wait::of(PROGRESS_TIMEOUT), String::new());
         let (mut known, mut restart_delay) = (BTreeSet::new(), None::<Wait>);
         loop {
-            let state = match self.look().await {
-                Ok(Some(view)) if role.is_played(&view).await.unwrap_or(false) => {
+            let state = match self.observe().await {
+                Ok(Some(view)) if role.is_assumed(&view).await.unwrap_or(false) => {
                     if self.has_started_the_server().await.unwrap_or(false) {
                         return Ok(());
                     }
@@ -189,7 +189,7 @@ impl<'n> Daemon<'n> {
                     }
                     "waiting for it to restart the server".to_owned()
                 }
-                Ok(Some(Seen { member, config })) => {
+                Ok(Some(MemberView { member, config })) => {
                     let config = if config { "" } else { ", with no configuration in the DCS" };
                     format!("{} is {}{config}", member.role, member.state)
                 }

@@ -26,7 +26,7 @@ use crate::config::{AgentConfig, PatroniConfig};
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::wait::Wait;
 
-pub use daemon::{Daemon, Role, Seen, to_come};
+pub use daemon::{Daemon, MemberView, Role, to_come};
 pub use hba::{Source, disowned, is_written_by_patroni, lies, source};
 pub use seed::{Seed, seed_facts, seed_rules};
 pub use streams::Streams;

@@ -11,7 +11,7 @@ use pgleap_proto::agent::{Complaint, PatroniMember, PatroniSeed};
 use pgleap_proto::node::{Conninfo, Node, SeedPatroni};
 use serde_json::{Value, json};
 
-use super::daemon::{Daemon, Seen};
+use super::daemon::{Daemon, MemberView};
 use super::template::{Part, Template};
 use super::{complaint, complaint_from, cycles, entry, refusal};
 use crate::config::{AgentConfig, SeedConfig};
@@ -111,8 +111,8 @@ impl<'n> Seed<'n> {
     }
 
     /// The member's state in its cluster; `None` if the cluster does not know the member yet.
-    pub async fn look(&self) -> Result<Option<Seen>> {
-        self.daemon.look().await
+    pub async fn observe(&self) -> Result<Option<MemberView>> {
+        self.daemon.observe().await
     }
 
     /// Starts Patroni.

@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use pgleap_proto::Lsn;
 use pgleap_proto::node::{Conninfo, Node};
 
-use super::daemon::{Role, Seen};
+use super::daemon::{MemberView, Role};
 use super::seed::Seed;
 use crate::context::Context;
 use crate::error::{Code, Result, StepError, WithContext};
@@ -41,7 +41,7 @@ pub struct Streams<'s> {
 
 #[async_trait]
 impl Role for Streams<'_> {
-    async fn is_played(&self, Seen { member, config }: &Seen) -> Result<bool> {
+    async fn is_assumed(&self, MemberView { member, config }: &MemberView) -> Result<bool> {
         let leads = matches!(member.role.as_str(), "standby_leader" | "leader");
         // "streaming" since Patroni 3.1, "running" before.
         let runs = matches!(member.state.as_str(), "streaming" | "running");
@@ -65,8 +65,8 @@ impl Role for Streams<'_> {
 impl Streams<'_> {
     /// Whether the member is what it has to be.
     pub async fn is_there(&self, seed: &Seed<'_>) -> Result<bool> {
-        match seed.look().await? {
-            Some(view) => self.is_played(&view).await,
+        match seed.observe().await? {
+            Some(view) => self.is_assumed(&view).await,
             None => Ok(false),
         }
     }
@@ -77,15 +77,15 @@ impl Streams<'_> {
         let (mut last, mut moved, mut attempts) = (String::new(), Progress::default(), 0);
         let mut known = BTreeSet::new();
         loop {
-            let polled = seed.look().await;
+            let polled = seed.observe().await;
             if polled.is_ok() {
                 unreachable.restart();
             } else if unreachable.is_over() {
                 return Err(self.stuck(seed, "Patroni is unreachable and has probably exited"));
             }
             let (state, creating) = match polled {
-                Ok(Some(view)) if self.is_played(&view).await.unwrap_or(false) => return Ok(()),
-                Ok(Some(Seen { member, config })) => {
+                Ok(Some(view)) if self.is_assumed(&view).await.unwrap_or(false) => return Ok(()),
+                Ok(Some(MemberView { member, config })) => {
                     let config = if config { "" } else { ", with no configuration in the DCS" };
                     (format!("{} is {}{config}", member.role, member.state), member.state == STATE_CREATING)
                 }
@@ -101,7 +101,7 @@ impl Streams<'_> {
                 return Err(self.stuck(seed, "its replica creation method keeps failing"));
             }
             // Uses the bitwise operator, because every part has to be evaluated.
-            if creating | known.insert(state) | moved.look(self.node).await {
+            if creating | known.insert(state) | moved.observe(self.node).await {
                 stalled.restart();
             }
             if !stalled.again().await {
@@ -134,7 +134,7 @@ struct Progress {
 
 impl Progress {
     /// Whether there was progress since the last call.
-    async fn look(&mut self, node: &Node) -> bool {
+    async fn observe(&mut self, node: &Node) -> bool {
         let data_dir = Path::new(&node.data_dir);
         let files = ["global/pg_control", "pg_wal"]
             .map(|name| std::fs::metadata(data_dir.join(name)).and_then(|metadata| metadata.modified()).ok());

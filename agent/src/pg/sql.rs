@@ -37,7 +37,7 @@ pub const PRINTED_ALIKE: &str = "SET DateStyle = 'ISO, YMD'; SET IntervalStyle =
 
 /// A connection. When it is dropped, it closes properly, so that the server does not log a lost client.
 pub struct Session {
-    // Rust drops the fields in this order. Without its client the driver ends by itself, and only then does
+    // Rust drops the fields in this order. Without its client the driver terminates, and only then does
     // its time limit begin.
     client: Client,
     _closed: DropGuard,

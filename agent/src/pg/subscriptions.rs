@@ -115,13 +115,13 @@ pub struct Launcher {
 
 impl Launcher {
     /// The launcher has just been woken.
-    pub fn asked() -> Launcher {
+    pub fn woken() -> Launcher {
         Launcher { delay: WAKEUP_DELAY, wait: Wait::of(WAKEUP_DELAY) }
     }
 
     /// Every subscription had its worker in this check.
     pub fn is_done(&mut self) {
-        *self = Launcher::asked();
+        *self = Launcher::woken();
     }
 
     /// Whether the agent has waited long enough since the last request.

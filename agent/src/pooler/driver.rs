@@ -163,7 +163,7 @@ pub trait Driver: Send + std::fmt::Debug {
 
     /// Checks whether the pooler could be moved, and leaves nothing behind. Returns warnings about what its
     /// clients would notice in a switchover or a rollback.
-    async fn look(&mut self, _ends: &Ends, _sessions: SessionPools) -> Result<Vec<String>> {
+    async fn preflight(&mut self, _ends: &Ends, _sessions: SessionPools) -> Result<Vec<String>> {
         Ok(Vec::new())
     }
 

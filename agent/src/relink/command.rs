@@ -6,7 +6,7 @@ use super::layout::dotted;
 use super::walk::PER_NODE_FILES;
 use crate::host::program::Program;
 
-/// The name that rsync's messages give the other side. `pgleap-agent rsh` knows its address.
+/// The name that rsync's messages give the remote host. `pgleap-agent rsh` knows its address.
 pub const HOST: &str = "leader";
 
 /// The arguments for `pgleap-agent rsh`, rsync's remote shell.

@@ -37,9 +37,9 @@ impl Record for Guarded {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct KeptBalancer {
-    /// The balancer's socket, and its servers by side.
+    /// The balancer's socket, and its servers by cluster.
     pub balancer: Balancer,
-    /// Share of reads for the new side.
+    /// Share of reads for the new cluster.
     pub percent: u32,
     /// Original weight of each server, which undo restores.
     pub found: BTreeMap<String, u32>,

@@ -152,7 +152,7 @@ pub(super) fn lift_later(
 }
 
 /// Opens the databases of a node that was stopped when the agent lifted its fence, as soon as the node runs.
-/// Stops if the node is fenced again. Gives up after [`START_TIMEOUT`]; then the coordinators open the node.
+/// Stops if the node is fenced again. Times out after [`START_TIMEOUT`]; then the coordinators open the node.
 pub(super) fn open_when_started(node: Node, operation: String) {
     tokio::spawn(async move {
         let started = Instant::now();

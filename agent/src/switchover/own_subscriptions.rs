@@ -243,7 +243,7 @@ const MIN_WORKER_UPTIME: Duration = Duration::from_millis(500);
 /// Waits until every subscription has a worker that has received something from the publisher, or that keeps
 /// running. If the publisher is idle, a worker may receive nothing for half a minute.
 pub(super) async fn wait_running(view: &View, sessions: &Sessions, limit: Wait) -> Result<()> {
-    let (mut first_observed, mut launcher) = (HashMap::<i32, Instant>::new(), Launcher::asked());
+    let (mut first_observed, mut launcher) = (HashMap::<i32, Instant>::new(), Launcher::woken());
     loop {
         let all = find_all(view, sessions).await?;
         let missing = |found: &Subscription| found.enabled && found.worker.is_none();

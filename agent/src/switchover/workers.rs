@@ -87,7 +87,7 @@ pub(super) async fn warm_up(session: &Session) -> Result<()> {
 }
 
 /// Keeps the workers from reading their subscriptions, and so from exiting, until [`allow_exit`]. The reload
-/// that opens the node wakes them all, just when clients log in. This only saves time, so it gives up at the
+/// that opens the node wakes them all, just when clients log in. This only saves time, so it stops at the
 /// first obstacle. The server terminates a session that holds the lock for too long.
 pub(super) async fn defer_exit(session: &Session) {
     let lock = "BEGIN; SET LOCAL idle_in_transaction_session_timeout = '500ms'; LOCK pg_subscription NOWAIT";

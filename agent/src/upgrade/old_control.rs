@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn puts_back_once_and_never_over_a_live_one() {
+    fn restores_once_and_never_overwrites_a_live_file() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("global")).unwrap();
         std::fs::write(dir.path().join(ASIDE), "old").unwrap();

@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_sample_itself_may_cause_is_no_failure() {
+    fn errors_caused_by_the_sample_are_not_failures() {
         assert!(is_lookup("42883") && is_lookup("3F000"));
         assert!(["23514", "P0001", "22008", "42501", "23505"].iter().all(|code| !is_lookup(code)));
     }

@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn leaves_out_what_is_gone_with_a_reason() {
+    fn omits_removed_settings_with_a_reason() {
         let t = run(&[("vacuum_defer_cleanup_age", "0"), ("extension_destdir", "/x")], 18);
         assert!(t.left_out[0].2.contains("PostgreSQL 16"), "{t:?}");
         assert!(t.left_out[1].2.contains("unknown to the PostgreSQL 18"), "{t:?}");

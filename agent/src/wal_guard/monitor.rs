@@ -42,7 +42,7 @@ impl WalGuards {
     }
 
     /// What the operation's slots retain on a node, as last observed.
-    pub fn seen(&self, operation: &str, node: &str) -> Option<KeptWal> {
+    pub fn last_observed(&self, operation: &str, node: &str) -> Option<KeptWal> {
         let observed = self.observed.lock().unwrap_or_else(PoisonError::into_inner);
         observed.get(&(operation.to_owned(), node.to_owned())).cloned()
     }

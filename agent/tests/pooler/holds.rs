@@ -1,11 +1,11 @@
-//! A pause is all or nothing, and it ends, whoever dies.
+//! A pause is all or nothing, and it ends whichever process crashes.
 
 use std::time::{Duration, Instant};
 
 use pgleap_proto::traffic::Side;
 
 use crate::in_world;
-use crate::leaders::Says;
+use crate::leaders::ReportedState;
 use crate::load::{Load, connect};
 use crate::support::eventually;
 use crate::support::free_port;
@@ -78,21 +78,35 @@ fn expired_pause_resumes_only_toward_the_write_owner() {
         let load = Load::start(bouncer.port, &["app", "shop"], 2);
         load.more(50).await;
         for (first, then, node) in [
-            ((Says::Fenced, Says::Fenced), (Says::Fenced, Says::Open), world.new.clone()),
-            ((Says::Open, Says::Open), (Says::Open, Says::Standby), world.old.clone()),
-            ((Says::Stopped, Says::Standby), (Says::Stopped, Says::Open), world.new.clone()),
+            (
+                (ReportedState::Fenced, ReportedState::Fenced),
+                (ReportedState::Fenced, ReportedState::Open),
+                world.new.clone(),
+            ),
+            (
+                (ReportedState::Open, ReportedState::Open),
+                (ReportedState::Open, ReportedState::Standby),
+                world.old.clone(),
+            ),
+            (
+                (ReportedState::Stopped, ReportedState::Standby),
+                (ReportedState::Stopped, ReportedState::Open),
+                world.new.clone(),
+            ),
         ] {
             let to = if bouncer.serves(&["app"], &world.old).await { Side::New } else { Side::Old };
-            world.leaders.say("old", first.0);
-            world.leaders.say("new", first.1);
+            world.leaders.set_state("old", first.0);
+            world.leaders.set_state("new", first.1);
             world.arm(&pooler, to).await.unwrap();
             assert!(world.pause(&pooler, 10_000, 1).await.unwrap().paused);
-            let asked = world.leaders.asked("old");
-            eventually("both are asked again and again", async || world.leaders.asked("old") > asked + 3)
-                .await;
+            let asked = world.leaders.request_count("old");
+            eventually("both primaries are polled repeatedly", async || {
+                world.leaders.request_count("old") > asked + 3
+            })
+            .await;
             assert_eq!(paused(&bouncer).await, ["app", "shop"]);
-            world.leaders.say("old", then.0);
-            world.leaders.say("new", then.1);
+            world.leaders.set_state("old", then.0);
+            world.leaders.set_state("new", then.1);
             eventually("resumed alone", async || bouncer.serves(&["app", "shop"], &node).await).await;
             load.more(20).await;
             eventually("the record is gone", async || records(world) == 0).await;
@@ -114,8 +128,8 @@ fn restarted_agent_ends_pause_of_its_predecessor() {
         let pooler = bouncer.pooler("b1");
         let load = Load::start(bouncer.port, &["app", "shop"], 2);
         load.more(50).await;
-        world.leaders.say("old", Says::Open);
-        world.leaders.say("new", Says::Fenced);
+        world.leaders.set_state("old", ReportedState::Open);
+        world.leaders.set_state("new", ReportedState::Fenced);
         world.arm(&pooler, Side::New).await.unwrap();
         // Killed after the effect, before the answer.
         world.failpoint("pooler.paused", "abort");
@@ -156,8 +170,8 @@ fn pgbouncer_killed_during_pause_returns_on_the_right_side() {
         assert!(bouncer.serves(&["app", "shop"], &world.new).await);
 
         // Now it does not come back until everything is over.
-        world.leaders.say("old", Says::Open);
-        world.leaders.say("new", Says::Fenced);
+        world.leaders.set_state("old", ReportedState::Open);
+        world.leaders.set_state("new", ReportedState::Fenced);
         world.arm(&pooler, Side::Old).await.unwrap();
         assert!(world.pause(&pooler, 10_000, 600_000).await.unwrap().paused);
         bouncer.kill();
@@ -168,7 +182,7 @@ fn pgbouncer_killed_during_pause_returns_on_the_right_side() {
         assert_eq!(records(world), 1);
         bouncer.start().await;
         assert!(bouncer.serves(&["app", "shop"], &world.old).await);
-        eventually("it was looked at again", async || records(world) == 0).await;
+        eventually("the pause record is removed", async || records(world) == 0).await;
         world.arm(&pooler, Side::New).await.unwrap();
     });
 }
@@ -183,8 +197,8 @@ fn frozen_pgbouncer_blocks_no_one_and_is_resumed_later() {
         let pooler = bouncer.pooler("b1");
         let load = Load::start(bouncer.port, &["app", "shop"], 2);
         load.more(50).await;
-        world.leaders.say("old", Says::Fenced);
-        world.leaders.say("new", Says::Open);
+        world.leaders.set_state("old", ReportedState::Fenced);
+        world.leaders.set_state("new", ReportedState::Open);
 
         // Paused, and then frozen.
         world.arm(&pooler, Side::New).await.unwrap();
@@ -203,7 +217,7 @@ fn frozen_pgbouncer_blocks_no_one_and_is_resumed_later() {
         load.more(50).await;
 
         // Frozen before the pause, which is then undone.
-        world.leaders.say("old", Says::Fenced);
+        world.leaders.set_state("old", ReportedState::Fenced);
         world.arm(&pooler, Side::Old).await.unwrap();
         bouncer.freeze();
         // Frozen for so long that its listen backlog is full.

@@ -17,7 +17,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 /// The state that a primary reports. A node that is not listed is unreachable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Says {
+pub enum ReportedState {
     Open,
     Fenced,
     Standby,
@@ -26,7 +26,7 @@ pub enum Says {
 
 #[derive(Debug, Clone, Default)]
 pub struct Leaders {
-    says: Arc<Mutex<HashMap<String, Says>>>,
+    says: Arc<Mutex<HashMap<String, ReportedState>>>,
     asked: Arc<Mutex<HashMap<String, u32>>>,
 }
 
@@ -44,12 +44,12 @@ impl Leaders {
         address
     }
 
-    pub fn say(&self, node: &str, says: Says) {
+    pub fn set_state(&self, node: &str, says: ReportedState) {
         self.says.lock().unwrap().insert(node.to_owned(), says);
     }
 
     /// How often a node was polled.
-    pub fn asked(&self, node: &str) -> u32 {
+    pub fn request_count(&self, node: &str) -> u32 {
         self.asked.lock().unwrap().get(node).copied().unwrap_or(0)
     }
 }
@@ -115,9 +115,9 @@ impl Peer for Leaders {
         let says = self.says.lock().unwrap().get(&node).copied();
         let says = says.ok_or_else(|| Status::unavailable("state unknown"))?;
         Ok(Response::new(LeadershipReply {
-            running: says != Says::Stopped,
-            in_recovery: says == Says::Standby,
-            fenced: says == Says::Fenced,
+            running: says != ReportedState::Stopped,
+            in_recovery: says == ReportedState::Standby,
+            fenced: says == ReportedState::Fenced,
             ..LeadershipReply::default()
         }))
     }

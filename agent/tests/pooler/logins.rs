@@ -7,7 +7,7 @@ use pgleap_proto::traffic::Side;
 use tokio::task::JoinHandle;
 
 use crate::in_world;
-use crate::leaders::Says;
+use crate::leaders::ReportedState;
 use crate::load::{Load, connect, connect_as};
 use crate::support::eventually;
 use crate::support::free_port;
@@ -98,11 +98,11 @@ fn restarted_agent_restores_pgbouncer_settings_after_pause() {
         let pooler = bouncer.pooler("b1");
         let load = Load::start(bouncer.port, &["app", "shop"], 2);
         load.more(50).await;
-        // By hand, and in no file.
+        // Changed manually, not in a file.
         bouncer.ask("SET server_login_retry = 7").await;
         bouncer.ask("SET min_pool_size = 2").await;
-        world.leaders.say("old", Says::Open);
-        world.leaders.say("new", Says::Fenced);
+        world.leaders.set_state("old", ReportedState::Open);
+        world.leaders.set_state("new", ReportedState::Fenced);
         world.arm(&pooler, Side::New).await.unwrap();
         assert!(world.pause(&pooler, 10_000, 1_000).await.unwrap().paused);
         assert_eq!(settings(&bouncer).await[0], "0");

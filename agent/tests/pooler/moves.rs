@@ -9,7 +9,7 @@ use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{Side, pooler};
 
 use crate::in_world;
-use crate::leaders::Says;
+use crate::leaders::ReportedState;
 use crate::load::{Load, connect};
 use crate::support::eventually;
 use crate::support::free_port;
@@ -163,8 +163,8 @@ fn pgbouncer_before_haproxy_moves_from_proxy_to_proxy() {
         }
         assert_eq!(bouncer.text(), before);
         // No decision arrives in time: the agent checks which primary is open, and uses its proxy.
-        world.leaders.say(&world.old.name, Says::Open);
-        world.leaders.say(&world.new.name, Says::Fenced);
+        world.leaders.set_state(&world.old.name, ReportedState::Open);
+        world.leaders.set_state(&world.new.name, ReportedState::Fenced);
         world.arm(&pooler, Side::New).await.unwrap();
         assert!(world.pause(&pooler, 10_000, 1_000).await.unwrap().paused);
         load.more(50).await;
@@ -217,7 +217,7 @@ impl Drop for Haproxy {
 fn pgbouncer_processes_sharing_a_port_all_move() {
     in_world("moves::pgbouncer_processes_sharing_a_port_all_move", async |world| {
         let port = free_port();
-        // The entries lie in one file that both include, as one would write it.
+        // The entries are in one file that both include, as one would write it.
         let shared = world.servers.path("shared.ini");
         std::fs::write(&shared, format!("app = {}\n", World::reach(&world.old))).unwrap();
         let include = format!("%include {}", shared.display());

@@ -11,7 +11,7 @@ use pgleap_proto::traffic::{PgCat, PgDog, Pooler, Side, pooler};
 
 use crate::double::{Double, Kind};
 use crate::in_world;
-use crate::leaders::Says;
+use crate::leaders::ReportedState;
 use crate::load::{Load, connect};
 use crate::support::eventually;
 use crate::support::free_port;
@@ -183,8 +183,8 @@ async fn moves_without_an_error(world: &mut World, kind: Kind) {
     assert_eq!(process.text(), before);
 
     // The agent dies in the middle, and the next one ends the hold in time.
-    world.leaders.say(&world.old.name, Says::Open);
-    world.leaders.say(&world.new.name, Says::Fenced);
+    world.leaders.set_state(&world.old.name, ReportedState::Open);
+    world.leaders.set_state(&world.new.name, ReportedState::Fenced);
     world.arm(&pooler, Side::New).await.unwrap();
     assert!(world.pause(&pooler, 10_000, 3_000).await.unwrap().paused);
     world.kill_agent();

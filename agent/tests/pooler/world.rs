@@ -57,7 +57,7 @@ pub struct World {
     pub operation: String,
     /// What is requested for clients in session mode; otherwise they are refused.
     pub close_session_pools: bool,
-    /// The PgBouncer of those that are made from now on.
+    /// The PgBouncer binary for poolers that are created from now on.
     program: PathBuf,
 }
 
@@ -110,7 +110,7 @@ impl World {
         std::fs::create_dir_all(self.servers.path("fp")).unwrap();
         let log =
             std::fs::File::options().create(true).append(true).open(self.servers.path("agent.log")).unwrap();
-        // With the widest umask: what is private is made so.
+        // With the widest umask, private files must get their mode explicitly.
         let child = Command::new("/bin/sh")
             .args(["-c", "umask 000; exec \"$0\" \"$@\"", AGENT, "run", "--config"])
             .arg(&self.agent_toml)

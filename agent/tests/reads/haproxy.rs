@@ -18,7 +18,7 @@ use crate::support::holds_within;
 
 const PROGRAM: &str = "/usr/sbin/haproxy";
 
-/// A server that says its name to whoever connects and closes.
+/// A server that sends its name to each client and closes the connection.
 pub struct Named {
     pub port: u16,
     ended: Arc<AtomicBool>,

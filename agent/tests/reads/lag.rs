@@ -50,7 +50,7 @@ async fn beat(old: Arc<Cluster>, new: Arc<Cluster>, fakes: Arc<[FakeLeader; 2]>,
         }
         for (fake, cluster) in fakes.iter().zip([&old, &new]) {
             let lsn: Lsn = cluster.sql("app", "SELECT pg_current_wal_lsn()").trim().parse().unwrap();
-            fake.say(|reply| reply.lsn = lsn.0);
+            fake.update_reply(|reply| reply.lsn = lsn.0);
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
@@ -92,7 +92,7 @@ async fn replica_lag_includes_logical_and_physical_replication() {
         fakes.push(FakeLeader::start(host, &identity).await);
     }
     let fakes: Arc<[FakeLeader; 2]> = Arc::new(fakes.try_into().ok().unwrap());
-    fakes[0].say(|reply| reply.fenced = false);
+    fakes[0].update_reply(|reply| reply.fenced = false);
     let side_database = |database: &str| SideDatabase { database: database.into(), ..Default::default() };
     let cluster = wire::Cluster {
         operation: OPERATION.into(),
@@ -200,17 +200,17 @@ async fn replica_lag_includes_logical_and_physical_replication() {
     eventually("it replays", is("/replica?age=3s", 200)).await;
 
     // Ages are measured by the clock of the writer's host.
-    fakes[0].say(|reply| reply.now_us = 3_600_000_000);
+    fakes[0].update_reply(|reply| reply.now_us = 3_600_000_000);
     eventually("the marker seems an hour old by the writer's clock", is("/replica?age=1min", 503)).await;
-    fakes[0].say(|reply| reply.now_us = 0);
+    fakes[0].update_reply(|reply| reply.now_us = 0);
     eventually("it is not", is("/replica?age=3s", 200)).await;
 
     // Who accepts writes is unknown; then the new cluster does.
-    fakes[1].say(|reply| reply.fenced = false);
+    fakes[1].update_reply(|reply| reply.fenced = false);
     eventually("two writers are none", is("/replica?age=1h&lag=1TB", 503)).await;
     assert!(agent.http("GET", "/replica").1.contains("both primaries"));
     leads_new.store(true, Ordering::SeqCst);
-    fakes[0].say(|reply| reply.fenced = true);
+    fakes[0].update_reply(|reply| reply.fenced = true);
     subscription(&new, "DISABLE");
     eventually("behind its own leader only", is("/replica?lag=1MB&age=3s", 200)).await;
     assert_eq!(agent.figures("n2")["writer"], "new");

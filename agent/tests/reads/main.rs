@@ -1,4 +1,4 @@
-//! Reads between the sides: shares on a real HAProxy, and hybrid lag on real PostgreSQL of two majors.
+//! Reads across both clusters: shares on a real HAProxy, and hybrid lag on real PostgreSQL of two majors.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "helpers of tests may fail them")]
 #![allow(clippy::print_stdout, reason = "tests say what they do")]
 

@@ -39,7 +39,7 @@ impl FakeLeader {
         FakeLeader { leader: Leader { node: Some(node), agent: address.to_string() }, reply, served }
     }
 
-    pub fn say(&self, change: impl FnOnce(&mut LeadershipReply)) {
+    pub fn update_reply(&self, change: impl FnOnce(&mut LeadershipReply)) {
         change(&mut self.reply.lock().unwrap());
     }
 }

@@ -61,7 +61,7 @@ async fn haproxy_reads_move_by_percent_and_return_when_new_side_fails() {
     assert_eq!((haproxy.weight("o1"), haproxy.weight("n1"), haproxy.weight("other")), (1, 0, 0));
     assert_eq!(haproxy.connect(30, "n1"), 0);
 
-    // A side is used only after it was seen up several times.
+    // A cluster is used only after it was seen up several times.
     in_effect(&agent, &balancer, 10).await;
     let before = agent.route(&balancer, 10).await.unwrap();
     assert_eq!((before.effective_percent, before.reason.as_str()), (10, ""));
@@ -90,7 +90,7 @@ async fn haproxy_reads_move_by_percent_and_return_when_new_side_fails() {
     assert_eq!(haproxy.weight("other"), 3);
     haproxy.ask("set server reads/other weight 0").unwrap();
 
-    // The new side is lost: all reads go back; it is there again: its share too.
+    // While the new cluster is down, all reads go to the old one. Afterwards it regains its share.
     let port = n1.port;
     drop(n1);
     let lost = async || {

@@ -105,7 +105,7 @@ fn application_changes_are_distinguished_from_maintenance() {
         for server in [&pair.old, &pair.new] {
             server.sql("app", &format!("{HERE} {ON_BOTH}"));
         }
-        assert_eq!(found(&pair).await, [""; 0], "everything came along");
+        assert_eq!(found(&pair).await, [""; 0], "everything was replicated");
 
         pair.old.sql("app", &format!("{HERE} {OF_APPLICATION}"));
         pair.new.sql("app", &format!("{HERE} {OF_OPERATOR}"));

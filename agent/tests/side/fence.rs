@@ -14,7 +14,7 @@ use crate::postgres::Cluster;
 use crate::support::eventually;
 use crate::{majors, scenario};
 
-pub const LIMIT: Duration = Duration::from_secs(20);
+pub const FENCE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A start-up message of the protocol, which the server answers by asking for a password.
 fn begin_login(server: &Cluster, user: &str) -> TcpStream {
@@ -80,7 +80,7 @@ async fn keeps_out_and_lets_in(major: u32) {
     let session = sql::connect(&server.node, "app").await.unwrap();
     assert!(!fence::is_fenced(&server.node).await.unwrap());
     for round in 0..2 {
-        let applied = fence.apply(&session, LIMIT).await.unwrap();
+        let applied = fence.apply(&session, FENCE_TIMEOUT).await.unwrap();
         assert_eq!(applied.terminated >= 4, round == 0, "{applied:?}");
     }
     let state = fence::state(&server.node).await.unwrap();
@@ -150,7 +150,7 @@ fn fence_detects_edited_pg_hba_and_resolves_role_groups() {
             let session = sql::connect(&server.node, "app").await.unwrap();
             let fence =
                 fence::prepare(&place.config, &server.node, OPERATION, &["follower".into()]).await.unwrap();
-            fence.apply(&session, LIMIT).await.unwrap();
+            fence.apply(&session, FENCE_TIMEOUT).await.unwrap();
             let text = std::fs::read_to_string(&path).unwrap();
             let lines: Vec<&str> = text.lines().skip(1).collect();
             let mut expected = vec!["local all \"postgres\" trust"];
@@ -178,7 +178,7 @@ fn fence_detects_edited_pg_hba_and_resolves_role_groups() {
             std::fs::write(&path, "local all postgres trust\nhost all all 300.0.0.1/99 trust\n").unwrap();
             let broken =
                 fence::prepare(&place.config, &server.node, OPERATION, &["follower".into()]).await.unwrap();
-            let error = broken.apply(&session, LIMIT).await.unwrap_err();
+            let error = broken.apply(&session, FENCE_TIMEOUT).await.unwrap_err();
             assert!(error.is(Code::FenceIneffective) && error.message.contains("rejected"), "{error}");
         }
     });

@@ -31,7 +31,7 @@ CREATE TABLE visit (id int, at date, PRIMARY KEY (id, at)) PARTITION BY RANGE (a
 CREATE TABLE visit_2026 PARTITION OF visit FOR VALUES FROM ('2026-01-01') TO ('2027-01-01'); INSERT INTO visit VALUES (1, '2026-05-05');
 CREATE TABLE visit_2027 PARTITION OF visit FOR VALUES FROM ('2027-01-01') TO ('2028-01-01'); ALTER TABLE visit DETACH PARTITION visit_2027;
 CREATE INDEX ON visit (at);
--- Types, domains, views, rules, triggers, policies, rights, comments, extensions.
+-- Types, domains, views, rules, triggers, policies, privileges, comments, extensions.
 CREATE TYPE mood AS ENUM ('sad'); ALTER TYPE mood ADD VALUE 'well'; CREATE TABLE feeling (id int PRIMARY KEY, mood mood); INSERT INTO feeling VALUES (1, 'well');
 CREATE DOMAIN positive AS int CHECK (value > 0); CREATE VIEW names AS SELECT name FROM customer; CREATE OR REPLACE VIEW names AS SELECT name, id FROM customer;
 CREATE MATERIALIZED VIEW many AS SELECT count(*) AS n FROM customer; REFRESH MATERIALIZED VIEW many;

@@ -7,7 +7,7 @@ use pgleap_agent::fence;
 use pgleap_agent::pg::sql;
 use pgleap_proto::traffic::Side;
 
-use crate::fence::LIMIT;
+use crate::fence::FENCE_TIMEOUT;
 use crate::pair::{OPERATION, Pair, Scratch, server_with};
 use crate::postgres::{Cluster, binaries};
 use crate::scenario;
@@ -75,7 +75,7 @@ fn primary_with_active_pg_cron_jobs_does_not_count_as_fenced() {
 
         let fence = fence::prepare(&place.config, &server.node, OPERATION, &[]).await.unwrap();
         let session = sql::connect(&server.node, "app").await.unwrap();
-        fence.apply(&session, LIMIT).await.unwrap();
+        fence.apply(&session, FENCE_TIMEOUT).await.unwrap();
         let state = fence::state(&server.node).await.unwrap();
         assert!(!state.is_fenced(), "{state:?}");
         assert!(

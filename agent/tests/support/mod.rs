@@ -40,7 +40,7 @@ pub async fn holds_within(
     tokio::time::timeout(limit, polling).await.is_ok()
 }
 
-/// Waits for something that the test sees by itself, such as a file; 30 seconds at most.
+/// Waits for something that the test can observe directly, such as a file; 30 seconds at most.
 pub async fn until(what: &str, mut condition: impl FnMut() -> bool) {
     let happened = holds_within(Duration::from_secs(30), POLL_INTERVAL, async || condition()).await;
     assert!(happened, "never happened: {what}");

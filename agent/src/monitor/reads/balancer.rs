@@ -135,7 +135,7 @@ fn state(listed: Listed) -> ServerState {
 
 /// Checks whether the agent could manage a balancer, and changes nothing. Returns the servers that get reads
 /// and are not listed.
-pub async fn look(balancer: &Balancer) -> Result<Vec<String>> {
+pub async fn preflight(balancer: &Balancer) -> Result<Vec<String>> {
     validate(balancer)?;
     Runtime(&balancer.socket).require_admin().await?;
     Ok(servers(balancer).await?.1)

@@ -43,7 +43,7 @@ mod tests {
     }
 
     #[test]
-    fn a_query_changes_what_it_names() {
+    fn query_overrides_only_the_named_bounds() {
         let own = Bounds { bytes: Some(1), ms: None };
         assert_eq!(own.with_query("").unwrap(), own);
         assert_eq!(own.with_query("age=5s").unwrap(), Bounds { bytes: Some(1), ms: Some(5_000) });

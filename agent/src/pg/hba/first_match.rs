@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_match_counts_only_if_it_changes_the_answer() {
+    fn possible_match_counts_only_if_it_changes_the_result() {
         for perhaps in
             ["host all all .example.com", "host all all samenet", "host /^s all all", "host all /^a all"]
         {

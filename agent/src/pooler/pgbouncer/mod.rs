@@ -274,7 +274,7 @@ impl Driver for PgBouncerDriver {
         status::held(self.control().await?).await
     }
 
-    async fn look(&mut self, ends: &Ends, sessions: SessionPools) -> Result<Vec<String>> {
+    async fn preflight(&mut self, ends: &Ends, sessions: SessionPools) -> Result<Vec<String>> {
         let (files, _) = self.inspect(ends, sessions).await?;
         let (from, to) = (self.place(&ends.from), self.place(&ends.to));
         // Only writing shows whether the agent may create files there with this owner and mode.

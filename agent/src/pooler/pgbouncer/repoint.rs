@@ -162,7 +162,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn there_and_back_is_the_identity_and_nothing_else_changes(text in lines()) {
+        fn round_trip_is_the_identity_and_nothing_else_changes(text in lines()) {
             let (old, new, third) = (place("10.0.0.1", 5432), place("10.0.0.2", 5433), place("10.0.0.7", 5433));
             // No entry reaches the third primary at first, so moving back gives the same text.
             match moved(&text, &old, &third, &[]) {

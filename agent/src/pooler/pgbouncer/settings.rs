@@ -209,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_would_harm_is_changed() {
+    fn only_harmful_settings_are_changed() {
         let original = |pairs: &[(&str, &str)]| -> BTreeMap<String, String> {
             pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
         };

@@ -228,7 +228,7 @@ impl Driver for PgCatDriver {
         Ok(pools.iter().filter_map(|row| column(row, "cl_waiting")?.parse::<u32>().ok()).sum())
     }
 
-    async fn look(&mut self, ends: &Ends, _sessions: SessionPools) -> Result<Vec<String>> {
+    async fn preflight(&mut self, ends: &Ends, _sessions: SessionPools) -> Result<Vec<String>> {
         let (file, _) = self.inspect(ends).await?;
         self.own.can_move(&file).map(|()| Vec::new())
     }

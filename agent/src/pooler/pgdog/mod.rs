@@ -186,7 +186,7 @@ impl Driver for PgDogDriver {
         Ok(clients.iter().map(|row| u32::from(column(row, "state") == Some("waiting"))).sum())
     }
 
-    async fn look(&mut self, ends: &Ends, _sessions: SessionPools) -> Result<Vec<String>> {
+    async fn preflight(&mut self, ends: &Ends, _sessions: SessionPools) -> Result<Vec<String>> {
         let (file, _) = self.inspect(ends).await?;
         self.own.can_move(&file).map(|()| Vec::new())
     }

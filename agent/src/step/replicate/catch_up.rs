@@ -173,7 +173,7 @@ impl CatchUpStep {
         cx.report.log("pgleap", format!("waiting until every slot is confirmed past {mark}"));
         let from = slowest_slot(&self.0.slots, &first.slots)?;
         let failures = self.failures().await?;
-        let (mut missing_worker, mut launcher) = (Wait::of(NO_WORKER_TIMEOUT), Launcher::asked());
+        let (mut missing_worker, mut launcher) = (Wait::of(NO_WORKER_TIMEOUT), Launcher::woken());
         loop {
             let now = self.positions(&mut peer, false).await?;
             let slowest = slowest_slot(&self.0.slots, &now.slots)?;

@@ -124,7 +124,7 @@ impl Step for EnableSubscriptionsStep {
                 self.set(&session, true).await?;
             }
         }
-        let (wait, mut launcher) = (Wait::of(WORKER_START_TIMEOUT), Launcher::asked());
+        let (wait, mut launcher) = (Wait::of(WORKER_START_TIMEOUT), Launcher::woken());
         loop {
             let idle = self.idle().await?;
             self.report_idle(cx, &idle, &log)?;

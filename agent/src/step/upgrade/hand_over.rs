@@ -14,7 +14,7 @@ use crate::context::Context;
 use crate::error::required;
 use crate::error::{Code, Result, StepError};
 use crate::fence;
-use crate::patroni::{Daemon, Role, Seen};
+use crate::patroni::{Daemon, MemberView, Role};
 use crate::step::{Probe, Step};
 use crate::wait::Wait;
 
@@ -26,7 +26,7 @@ pub struct HandOverStep(pub HandOver);
 
 #[async_trait]
 impl Role for HandOverStep {
-    async fn is_played(&self, Seen { member, config }: &Seen) -> Result<bool> {
+    async fn is_assumed(&self, MemberView { member, config }: &MemberView) -> Result<bool> {
         Ok(member.role == "leader" && member.state == "running" && *config)
     }
 }

@@ -12,7 +12,7 @@ use pgleap_proto::step::{HandOverReplica, Output};
 use crate::context::Context;
 use crate::error::required;
 use crate::error::{Code, Result, StepError, WithContext};
-use crate::patroni::{Daemon, Role, Seen};
+use crate::patroni::{Daemon, MemberView, Role};
 use crate::pg::ctl::{self, StopMode};
 use crate::pg::sql;
 use crate::step::{Probe, Step};
@@ -23,9 +23,9 @@ pub struct HandOverReplicaStep(pub HandOverReplica);
 #[async_trait]
 impl Role for HandOverReplicaStep {
     /// Whether the standby streams by a slot other than pgleap's.
-    async fn is_played(&self, seen: &Seen) -> Result<bool> {
+    async fn is_assumed(&self, view: &MemberView) -> Result<bool> {
         // "streaming" since Patroni 3.1, "running" before.
-        if seen.member.role == "leader" || !matches!(seen.member.state.as_str(), "streaming" | "running") {
+        if view.member.role == "leader" || !matches!(view.member.state.as_str(), "streaming" | "running") {
             return Ok(false);
         }
         let node = required(&self.0.node, "node")?;

@@ -6,7 +6,7 @@ use pgleap_common::units::count;
 use pgleap_proto::agent::{OfferedRowsReply, OfferedRowsRequest, OfferedTable};
 use pgleap_proto::traffic::{CarryReply, SlotAt};
 
-use super::{LocalTable, carried_row, name_of, open, sequences, texts};
+use super::{LocalTable, name_of, open, reconciled_row, sequences, texts};
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::peer_client;
 use crate::pg::as_owner;
@@ -55,7 +55,7 @@ async fn add(view: &View, database: &Database, rows: &OfferedRowsReply, commit: 
         format!("could not insert rows in database \"{database}\" of node {node}")
     };
     let marker = format!("{}.marker", ident(&view.cluster.tag));
-    let row = carried_row(view.other_row());
+    let row = reconciled_row(view.other_row());
     session
         .batch_execute("BEGIN; SET LOCAL session_replication_role = replica")
         .await

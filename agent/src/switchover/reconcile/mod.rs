@@ -95,13 +95,13 @@ async fn open(view: &View) -> Result<Sessions> {
 }
 
 /// Name of the row in the marker table that records up to where the rows of a cluster were copied.
-fn carried_row(of: &str) -> String {
+fn reconciled_row(of: &str) -> String {
     format!("{of}, carried over")
 }
 
 /// Returns the position up to which this cluster's rows of a database were copied and replicated back.
 pub(super) async fn replicated_back(view: &View, database: &Database) -> Result<Lsn> {
-    super::slots::marker_position(view, database, &carried_row(view.row())).await
+    super::slots::marker_position(view, database, &reconciled_row(view.row())).await
 }
 
 /// A table of an offer, as this server defines it.
