@@ -1,8 +1,8 @@
 //! `pgleap evidence`: the row data that messages about an operation omit.
 
 use clap::Args;
-use pgleap_proto::Diagnostic;
 use pgleap_proto::fleet::EvidenceRequest;
+use pgleap_proto::{Code, Diagnostic};
 
 use super::output::Out;
 use super::{Connection, Outcome};
@@ -38,6 +38,6 @@ impl Evidence {
         if missing.is_empty() {
             return Ok(());
         }
-        Err(Diagnostic::unspecified(missing.join("; ")).into())
+        Err(Diagnostic::new(Code::AgentUnreachable, missing.join("; ")).into())
     }
 }
