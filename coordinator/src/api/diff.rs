@@ -13,8 +13,9 @@ use prost::Message as _;
 use tonic::{Request, Status};
 
 use super::Api;
-use super::error::{agent_too_old, find, no_response, plan_too_old, precondition, refused};
+use super::error::{agent_too_old, find, plan_too_old, precondition, refused};
 use crate::driver::status_diagnostic;
+use crate::explain::no_response;
 use crate::raft::audit::Authorized;
 use pgleap_core::definitions::{Difference, Earlier, Objects, States, accept};
 use pgleap_core::plan::{OnHost, TrafficTopology};

@@ -2,7 +2,6 @@
 
 use std::fmt::Display;
 use std::sync::Arc;
-use std::time::Duration;
 
 use pgleap_proto::{Code, Diagnostic};
 use tonic::Status;
@@ -37,10 +36,6 @@ pub(super) fn stopping() -> Status {
     Diagnostic::new(Code::CoordinatorBusy, "the coordinator is shutting down")
         .with_hint("Use another coordinator.")
         .into_status(tonic::Code::Unavailable)
-}
-
-pub(crate) fn no_response(timeout: Duration) -> String {
-    format!("no response within {} s", timeout.as_secs())
 }
 
 /// The error for an agent that does not implement a call.

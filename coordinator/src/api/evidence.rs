@@ -12,8 +12,8 @@ use pgleap_proto::step::action::Kind;
 use tonic::{Request, Status};
 
 use super::Api;
-use super::error::{find, no_response, refused};
-use crate::explain::explain_status;
+use super::error::{find, refused};
+use crate::explain::{explain_status, no_response};
 use crate::raft::audit::Authorized;
 use pgleap_core::plan::Plan;
 

@@ -10,8 +10,8 @@ use pgleap_proto::fleet::{AgentStatus, ApplyFleetReply, ApplyFleetRequest, ShowF
 use tonic::Status;
 
 use super::Api;
-use super::error::{given, invalid, no_response, refused, reused};
-use crate::explain::explain_status;
+use super::error::{given, invalid, refused, reused};
+use crate::explain::{explain_status, no_response};
 use pgleap_core::fleet::{FleetSpec, diff, parse, parse_new};
 use pgleap_core::state::{Command, Reply};
 

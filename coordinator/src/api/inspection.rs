@@ -13,9 +13,8 @@ use pgleap_proto::{Code, Diagnostic};
 use tokio::sync::watch;
 
 use super::consents::{DIRECT_CLIENTS, POOLER_LOGINS, lost_safeguards, refused_logins, safeguards};
-use super::error::no_response;
 use super::{Api, unreplicated};
-use crate::explain::explain_status;
+use crate::explain::{explain_status, no_response};
 
 /// Longest wait for the facts of one node.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(60);

@@ -45,7 +45,6 @@ pub(crate) mod tests;
 mod traffic_tests;
 
 pub use blockers::acceptable;
-pub(crate) use error::no_response;
 pub use forecast::seconds_left;
 pub use members::MembersApi;
 pub(crate) use status::Extent;

@@ -10,8 +10,9 @@ use tonic::{Code, Status};
 
 use super::Api;
 use super::diff::comparable;
-use super::error::{agent_too_old, find, invalid, no_response, precondition, refused};
+use super::error::{agent_too_old, find, invalid, precondition, refused};
 use crate::driver::status_diagnostic;
+use crate::explain::no_response;
 use crate::raft::audit::Authorized;
 use pgleap_core::plan::{OnHost, Side};
 use pgleap_core::statements::compare;

@@ -11,9 +11,8 @@ use pgleap_proto::traffic::{ObserveReply, ObserveRequest};
 use tonic::{Request, Status};
 
 use super::agents::{AgentCalls, Agents};
-use super::errors::no_response;
 use super::task::propose;
-use crate::explain::explain_status;
+use crate::explain::{explain_status, no_response};
 use crate::raft::{ProposeError, Raft};
 use pgleap_core::plan::OnHost;
 use pgleap_core::state::{Command, Rejection, State};

@@ -9,7 +9,8 @@ use tonic::Response;
 
 use super::agent_handshake::{Handshake, RecordWhen};
 use super::agents::Agents;
-use super::errors::{no_response, status_diagnostic, typed};
+use super::errors::{status_diagnostic, typed};
+use crate::explain::no_response;
 use crate::raft::Raft;
 use pgleap_core::plan::{OnHost, Side, TrafficTopology};
 

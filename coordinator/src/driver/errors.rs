@@ -1,7 +1,5 @@
 //! Turns the errors of calls to agents into diagnostics.
 
-use std::time::Duration;
-
 use pgleap_proto::{Code, Diagnostic};
 use tonic::Status;
 
@@ -35,11 +33,6 @@ pub(super) fn typed(error: Diagnostic, code: Option<Code>) -> Diagnostic {
 pub fn unreachable_code(cause: &str) -> Code {
     // The transport reports the errors of the TLS library only as text.
     if cause.contains("certificate") { Code::AgentCertificateInvalid } else { Code::AgentUnreachable }
-}
-
-/// The cause of a call that timed out.
-pub(super) fn no_response(timeout: Duration) -> String {
-    format!("no response within {} s", timeout.as_secs())
 }
 
 #[cfg(test)]

@@ -7,8 +7,7 @@ use futures::future::join_all;
 use pgleap_proto::agent::{InspectReply, InspectRequest};
 
 use super::agents::Agents;
-use super::errors::no_response;
-use crate::explain::explain_status;
+use crate::explain::{explain_status, no_response};
 use pgleap_core::check::{Facts, files_needed, queries};
 use pgleap_core::fleet::ClusterSpec;
 

@@ -12,8 +12,7 @@ use pgleap_proto::step::action::Kind;
 use tonic::Code;
 
 use super::agent_handshake::{Handshake, RecordWhen};
-use super::errors::no_response;
-use crate::explain::explain_status;
+use crate::explain::{explain_status, no_response};
 use pgleap_core::plan::{OnHost, PlannedStep, Side, TrafficTopology};
 
 const RPC_TIMEOUT: Duration = Duration::from_secs(5);

@@ -11,9 +11,8 @@ use futures::future::join_all;
 use pgleap_proto::traffic::{Balancer, FencingToken, RouteReadsRequest};
 use tokio::sync::Notify;
 
-use super::errors::no_response;
 use super::task::TaskContext;
-use crate::explain::explain_status;
+use crate::explain::{explain_status, no_response};
 use crate::raft::Raft;
 use pgleap_core::plan::{OnHost, TrafficTopology};
 use pgleap_core::state::{Command, Reply, Status, Traffic};

@@ -19,13 +19,12 @@ use pgleap_proto::{Code, Diagnostic, Lsn};
 use tonic::Response;
 
 use super::agent_handshake::RecordWhen;
-use super::errors::no_response;
 use super::failover_check::{FailoverVerdict, observe_all_nodes};
 use super::offers;
 use super::reads::token;
 use super::strays;
 use super::task::TaskContext;
-use crate::explain::explain_status;
+use crate::explain::{explain_status, no_response};
 use pgleap_core::plan::{OnHost, Side, TrafficTopology};
 use pgleap_core::state::{Command, Operation, Status};
 

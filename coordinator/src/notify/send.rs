@@ -47,7 +47,7 @@ pub(super) async fn send(
             receiver.url_file.as_ref().map(read).transpose()?.or(receiver.url.clone()).unwrap_or_default();
         post(&url, receiver.secret_file.as_ref().map(read).transpose()?, body).await
     };
-    tokio::time::timeout(SEND_TIMEOUT, sent).await.map_err(|_| crate::api::no_response(SEND_TIMEOUT))?
+    tokio::time::timeout(SEND_TIMEOUT, sent).await.map_err(|_| crate::explain::no_response(SEND_TIMEOUT))?
 }
 
 async fn run(directory: &Path, program: &str, body: &str) -> std::io::Result<()> {

@@ -16,9 +16,8 @@ use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{AbortReply, AbortRequest, ObserveRequest};
 use pgleap_proto::{Code, Diagnostic};
 
-use super::super::errors::no_response;
 use super::{Attempt, Superseded};
-use crate::explain::explain_status;
+use crate::explain::{explain_status, no_response};
 use pgleap_core::plan::OnHost;
 use pgleap_core::state::Command;
 
