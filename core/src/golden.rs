@@ -14,7 +14,7 @@ pub fn check(file: &str, text: &str) {
     let differs = kept.lines().zip(text.lines()).position(|(a, b)| a != b);
     assert!(
         kept == text,
-        "{file} is stale from line {}: look at the difference, and if it is meant, \
+        "{file} is stale from line {}: review the difference, and if it is intended, \
          run the test again with PGLEAP_UPDATE_GOLDEN=1\n--- now:\n{text}",
         differs.unwrap_or_else(|| kept.lines().count().min(text.lines().count())) + 1,
     );

@@ -5,9 +5,9 @@ use super::{Key, Parts};
 use crate::plan::Side;
 
 /// Whether the subscriber cannot apply rows at all, because it lacks the table or column of this part.
-pub(super) fn cannot_apply(kind: &str, (subject, _): Key, follower: &Parts) -> bool {
+pub(super) fn cannot_apply(kind: &str, (subject, _): Key, subscriber: &Parts) -> bool {
     kind == "table"
-        && (follower.is_empty() || is_column(subject) && follower.get((subject, "type")).is_none())
+        && (subscriber.is_empty() || is_column(subject) && subscriber.get((subject, "type")).is_none())
 }
 
 fn is_column(subject: &str) -> bool {
@@ -31,14 +31,14 @@ pub(super) fn misfit(kind: &str, key: Key, here: &Parts, there: &Parts, side: Si
         "table" | "domain" if subject.starts_with("constraint ") => {
             let kept = kept.filter(|kept| !kept.starts_with("FOREIGN KEY"))?;
             let is_there = here.0.values().any(|part| part.aspect == aspect && part.text == kept);
-            (!is_there).then(|| format!("the {side} cluster refuses what violates {subject}"))
+            (!is_there).then(|| format!("the {side} cluster rejects rows that violate {subject}"))
         }
         "table" if subject.starts_with("index ") && aspect == "definition" => {
             let unique = kept.is_some_and(|kept| kept.starts_with("UNIQUE ")) && new != kept;
-            unique.then(|| format!("the {side} cluster refuses what violates unique {subject}"))
+            unique.then(|| format!("the {side} cluster rejects rows that violate unique {subject}"))
         }
         "domain" if subject.is_empty() && aspect == "not null" && new.is_none() => {
-            kept.map(|_| format!("the {side} cluster refuses NULL"))
+            kept.map(|_| format!("the {side} cluster rejects NULL"))
         }
         "type" if subject.starts_with("label ") && !there.is_empty() => {
             (new.is_some() && kept.is_none()).then(|| format!("the {side} cluster has no {subject}"))
@@ -46,7 +46,7 @@ pub(super) fn misfit(kind: &str, key: Key, here: &Parts, there: &Parts, side: Si
         "sequence" if aspect == "max" => {
             let number = |text: Option<&str>| text?.rsplit(' ').next()?.parse::<i64>().ok();
             let (new, kept) = (number(new)?, number(kept)?);
-            (new > kept).then(|| format!("the {side} cluster counts only up to {kept}"))
+            (new > kept).then(|| format!("the maximum value on the {side} cluster is {kept}"))
         }
         _ => None,
     }
@@ -70,10 +70,10 @@ fn column((subject, aspect): Key, here: &Parts, there: &Parts, side: Side) -> Op
         ("type", None, Some(_)) => {
             let filled = ["default", "identity", "generated"].iter().any(|aspect| has(there, aspect));
             let wanted = has(there, "not null") && !filled;
-            wanted.then(|| format!("the {side} cluster wants a value in {subject}"))
+            wanted.then(|| format!("the {side} cluster requires a value in {subject}"))
         }
         ("not null", Some(_), Some(_)) if has(there, "not null") => {
-            Some(format!("the {side} cluster refuses NULL in {subject}"))
+            Some(format!("the {side} cluster rejects NULL in {subject}"))
         }
         _ => None,
     }

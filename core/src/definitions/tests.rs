@@ -39,7 +39,7 @@ fn found(writer: Side, kind: &str, [before, old, new]: [&str; 3]) -> Vec<(Class,
     let earlier = Earlier { old: one(kind, before), new: one(kind, before), takeover: None };
     let states = States { old: one(kind, old), new: one(kind, new), earlier: Some(earlier), old_major: 15 };
     let differences = states.compare(writer);
-    assert_eq!(states.differing().len(), usize::from(!differences.is_empty()), "digests tell the same");
+    assert_eq!(states.differing().len(), usize::from(!differences.is_empty()), "the digests agree");
     let line = |difference: &Difference| {
         let reasons = difference.changes.iter().map(|change| format!("{} {}", change.what, change.reason));
         (difference.class, reasons.collect::<Vec<_>>().join("; ").trim().to_owned())
@@ -64,7 +64,7 @@ fn changes_before_a_switchover_are_told_apart() {
     let cases: Vec<Case> = vec![
         ("nothing changed", "table", [ID, ID, ID], vec![]),
         ("the application added a column", "table", [ID, &filled, ID], vec![(Missing, "column note")]),
-        ("it came along", "table", [ID, &noted, &noted], vec![]),
+        ("it was replicated", "table", [ID, &noted, &noted], vec![]),
         ("the application made a table", "table", ["", ID, ""], vec![(Missing, "; column id")]),
         ("the application dropped a table", "table", [ID, "", ID], vec![(Missing, "; column id")]),
         ("the operator added an index", "table", [ID, ID, &indexed], vec![(Maintenance, "index i")]),
@@ -81,7 +81,7 @@ fn changes_before_a_switchover_are_told_apart() {
             "the operator dropped a NOT NULL",
             "table",
             [ID, ID, &nullable],
-            vec![(ClosesWayBack, "column id the old cluster refuses NULL in column id")],
+            vec![(ClosesWayBack, "column id the old cluster rejects NULL in column id")],
         ),
         (
             "both changed something",
@@ -118,7 +118,7 @@ fn changes_before_a_switchover_are_told_apart() {
             "a dropped check does not",
             "table",
             [&checked, &checked, ID],
-            vec![(ClosesWayBack, "constraint a the old cluster refuses what violates constraint a")],
+            vec![(ClosesWayBack, "constraint a the old cluster rejects rows that violate constraint a")],
         ),
         (
             "both majors print a new view differently",

@@ -183,7 +183,7 @@ fn health(status: &OperationStatus) -> Markup {
                     (format::kept_wal(wal))
                     @if let Some(kept) = &wal.kept {
                         @let room = kept.bytes.saturating_add(kept.free_bytes);
-                        meter aria-label="WAL against free disk" value=(kept.bytes) max=(room) high=(room / 2) optimum="0" {}
+                        meter aria-label="Retained WAL compared with free disk space" value=(kept.bytes) max=(room) high=(room / 2) optimum="0" {}
                     }
                 }
             }

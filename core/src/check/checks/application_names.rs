@@ -5,7 +5,7 @@ use super::{Check, Problem, Verdict, View};
 pub(super) const CHECK: Check = Check {
     name: "application-names",
     verifies: "No existing standby uses the name of a new node as its application_name.",
-    why: "A new standby uses its node name as application_name. Two standbys with the same name cannot be told apart in pg_stat_replication.",
+    why: "A new standby uses its node name as application_name. Two standbys with the same name cannot be distinguished in pg_stat_replication.",
     hint: "Rename the new node, or change the application_name of the existing standby.",
     run,
 };
