@@ -86,8 +86,8 @@ fn lookup(query: &str) -> Entries {
         return entries_where(|table, _| table.serves_every_step());
     }
     let message = query.replace('`', "");
-    let best = codes::entries().filter_map(|(_, entry)| entry.knows(&message)).max();
-    entries_where(|_, entry| best.is_some() && entry.knows(&message) == best)
+    let best = codes::entries().filter_map(|(_, entry)| entry.match_length(&message)).max();
+    entries_where(|_, entry| best.is_some() && entry.match_length(&message) == best)
 }
 
 /// The entries whose explanation has, for each word of the query, a word that starts with it.
@@ -130,8 +130,8 @@ fn to_json(table: &Table, entry: &Entry, query: &str) -> Value {
         "texts": entry.texts().collect::<Vec<_>>(),
         "checks": checks.collect::<Vec<_>>(),
         "clients": entry.clients,
-        "look": table.look,
-        "do": entry.cure,
+        "look": table.inspect,
+        "do": entry.hint,
         "more": table.link(),
     })
 }
@@ -150,13 +150,13 @@ fn render(out: &Out, table: &Table, entry: &Entry, query: &str) -> String {
             let check = if verifies.is_empty() { name } else { format!("{name}: {}", plain(verifies)) };
             rows.extend([
                 ("check", check),
-                ("hint", plain(if hint.is_empty() { &entry.cure } else { hint })),
+                ("hint", plain(if hint.is_empty() { &entry.hint } else { hint })),
             ]);
         }
     } else {
-        rows.extend([("check", entry.checks.concat()), ("hint", plain(&entry.cure))]);
+        rows.extend([("check", entry.checks.concat()), ("hint", plain(&entry.hint))]);
     }
-    rows.extend([("inspect", table.look.clone()), ("see", table.link())]);
+    rows.extend([("inspect", table.inspect.clone()), ("see", table.link())]);
     let mut text = format!("{}  {}", out.paint(Tone::Strong, &entry.code), table.section);
     text.extend(
         rows.iter()

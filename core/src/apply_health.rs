@@ -75,7 +75,7 @@ pub struct Problem {
     /// Lines of the server's log, and numbers.
     pub evidence: Vec<String>,
     /// The hint.
-    pub cure: String,
+    pub hint: String,
 }
 
 /// The subscriber.
@@ -130,7 +130,7 @@ impl Problem {
 
     /// The problem as an error, without its evidence.
     pub fn diagnostic(&self) -> Diagnostic {
-        Diagnostic::new(self.code, &self.message).with_hint(&self.cure)
+        Diagnostic::new(self.code, &self.message).with_hint(&self.hint)
     }
 
     /// The problem as a reason to refuse a switchover.
@@ -152,7 +152,7 @@ impl Problem {
             table: self.table,
             message: self.message,
             evidence: self.evidence,
-            cure: self.cure,
+            cure: self.hint,
         }
     }
 }
@@ -224,7 +224,7 @@ fn left_ddl(follower: Follower<'_>, left: &LeftDdl) -> Problem {
         table: String::new(),
         message: format!("database \"{database}\": {message}"),
         evidence: Vec::new(),
-        cure: hint,
+        hint,
     }
 }
 
@@ -242,7 +242,7 @@ fn of_database(follower: Follower<'_>, state: &ApplyState, max_age: Duration) ->
             table: state.table.clone(),
             message: format!("{prefix}database \"{database}\": {message}"),
             evidence,
-            cure: hint,
+            hint,
         }
     };
     let mut found = Vec::new();

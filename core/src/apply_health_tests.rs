@@ -46,10 +46,10 @@ fn failing_worker_is_reported_with_the_server_error() {
     assert!(problem.message.contains("n1") && problem.message.ends_with(missing), "{problem:?}");
     assert_eq!(problem.evidence, ["CONTEXT: processing", "failing for 5 s, 2 times"]);
     assert!(
-        problem.cure.contains("pgleap resync shop --database shop --tables public.coupon"),
+        problem.hint.contains("pgleap resync shop --database shop --tables public.coupon"),
         "{problem:?}"
     );
-    assert!(problem.cure.contains("add the column"), "{problem:?}");
+    assert!(problem.hint.contains("add the column"), "{problem:?}");
     assert!(!problem.is_accepted(&[CONFLICTS.into(), LAG.into()]), "it could not succeed");
 
     let unlogged = evaluate(Side::New, ApplyState { log: "/log/a".into(), ..failing(&[]) });
@@ -81,16 +81,16 @@ fn only_reverse_replication_may_skip_a_transaction() {
     for error in [english, german] {
         let found = evaluate(Side::Old, failing(&error));
         assert_eq!(found[0].code, Code::ReverseApplyFailed);
-        assert!(found[0].cure.ends_with("\"pgleap_a\" SKIP (lsn = '0/1AB2');"), "{found:?}");
+        assert!(found[0].hint.ends_with("\"pgleap_a\" SKIP (lsn = '0/1AB2');"), "{found:?}");
         // The new cluster would lack the transaction permanently.
-        assert!(!evaluate(Side::New, failing(&error))[0].cure.contains("SKIP"));
+        assert!(!evaluate(Side::New, failing(&error))[0].hint.contains("SKIP"));
     }
 }
 
 #[test]
 fn sqlstate_selects_the_hint_in_any_language() {
     let hint = |sqlstate: &str, error: &str| {
-        evaluate(Side::New, ApplyState { sqlstate: sqlstate.into(), ..failing(&[error]) }).remove(0).cure
+        evaluate(Side::New, ApplyState { sqlstate: sqlstate.into(), ..failing(&[error]) }).remove(0).hint
     };
     assert!(hint("42501", "FEHLER: keine Berechtigung für Tabelle coupon").contains("privileges"));
     // The fragment is part of a rejected value here.
@@ -131,7 +131,7 @@ fn failures_caused_by_ddl_get_a_fix_for_their_cause() {
         ("could not identify an equality operator for type json", "primary key"),
     ] {
         let found = evaluate(Side::New, failing(&[&format!("ERROR: {error}"), context]));
-        assert!(found[0].cure.contains(fix), "{found:?}");
+        assert!(found[0].hint.contains(fix), "{found:?}");
     }
 }
 
@@ -142,7 +142,7 @@ fn resync_command_is_quoted_for_a_shell() {
     let replay =
         failing(&["ERROR: pgleap: this ALTER TABLE …", "HINT: … Or resynchronize table a.b: pgleap resync."]);
     for (state, table) in [(duplicate, "'public.my table'"), (replay, "a.b")] {
-        let hint = evaluate(Side::New, state).remove(0).cure;
+        let hint = evaluate(Side::New, state).remove(0).hint;
         assert!(hint.contains(&format!("\"pgleap resync shop --database shop --tables {table}\"")), "{hint}");
     }
 }

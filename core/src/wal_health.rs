@@ -57,11 +57,11 @@ pub fn next(cluster: &str, writer: Side) -> String {
 
 /// The problems that need the operator. Empty also if the agent could not measure the disk.
 pub fn problems(cluster: &str, writer: Side, guard: &GuardSpec, kept: &KeptWal) -> Vec<FollowerProblem> {
-    let problem = |kind: &str, code: Code, message: String, cure: String| FollowerProblem {
+    let problem = |kind: &str, code: Code, message: String, hint: String| FollowerProblem {
         kind: kind.to_owned(),
         code: code.to_string(),
         message,
-        cure,
+        cure: hint,
         needs_attention: true,
         ..FollowerProblem::default()
     };

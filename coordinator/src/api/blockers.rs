@@ -239,9 +239,9 @@ pub(super) mod tests {
     }
 
     fn problem(kind: Kind, code: Code) -> Problem {
-        let (database, table, message, cure) =
+        let (database, table, message, hint) =
             (String::new(), String::new(), "message".into(), String::new());
-        Problem { kind, code, certain: true, database, table, message, evidence: Vec::new(), cure }
+        Problem { kind, code, certain: true, database, table, message, evidence: Vec::new(), hint }
     }
 
     #[test]

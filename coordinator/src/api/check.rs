@@ -21,7 +21,7 @@ use pgleap_core::check::owners::Owners;
 use pgleap_core::check::{Facts, rehearsal, run};
 use pgleap_core::codes::{Occasion, shown};
 use pgleap_core::fleet::ClusterSpec;
-use pgleap_core::state::{Operation, Status as Stands};
+use pgleap_core::state::{Operation, Status as Lifecycle};
 
 /// The rehearsal's name among the checks.
 pub(super) const REHEARSAL: &str = "rehearsal";
@@ -35,7 +35,7 @@ impl Api {
         // An operation that is queued, or stopped before it was admitted, has touched nothing: check the
         // cluster as if there were none.
         let untouched =
-            |operation: &Operation| operation.status == Stands::Queued || operation.place.queue.is_some();
+            |operation: &Operation| operation.status == Lifecycle::Queued || operation.place.queue.is_some();
         let operation = state.active().find(|operation| operation.plan.cluster == cluster.name);
         let operation = operation.filter(|operation| !untouched(operation)).cloned();
         let owners = state.owners(&fleet);

@@ -96,7 +96,7 @@ fn direct_clients_blocker(
 /// The logins of poolers that would fail after the switchover.
 pub(super) fn refused_logins(logins: &Logins) -> Option<Blocker> {
     let items = logins.refusals().into_iter().map(|(refusal, poolers)| {
-        format!("{}: {}. {}", Vec::from_iter(poolers).join(", "), refusal.why, refusal.cure)
+        format!("{}: {}. {}", Vec::from_iter(poolers).join(", "), refusal.why, refusal.hint)
     });
     let items = Some(items.collect::<Vec<_>>()).filter(|items| !items.is_empty())?;
     let error = Diagnostic::new(Code::PoolerLoginsFail, "poolers cannot log in to the other cluster")

@@ -11,8 +11,8 @@ use tonic::Status;
 use super::Api;
 use super::error::{UNCHANGED, find, internal, precondition, refused};
 use super::propose::Target;
-use crate::driver::{FailoverVerdict, carry_over, observe_all_nodes};
-use pgleap_core::state::{Command, Status as Stands};
+use crate::driver::{FailoverVerdict, copy_local_writes, observe_all_nodes};
+use pgleap_core::state::{Command, Status as Lifecycle};
 
 impl Api {
     pub(super) async fn cancel_operation(
@@ -36,14 +36,15 @@ impl Api {
     ) -> Result<RetryReply, Status> {
         let RetryRequest { name, request_id, carry } = request;
         let redirect = self.adopt_failover(peer, &name, &request_id).await?;
-        let carried = if carry { self.carry_over(peer, &name, &request_id).await? } else { Vec::new() };
+        let carried =
+            if carry { self.copy_local_writes(peer, &name, &request_id).await? } else { Vec::new() };
         let command = |operation| redirect.unwrap_or(Command::Retry { operation });
         let operation = self.propose_for(peer, Target::Operation(&name), &request_id, command).await?;
         Ok(RetryReply { operation, carried })
     }
 
     /// Copies rows that were inserted on the subscriber to the publisher.
-    async fn carry_over(
+    async fn copy_local_writes(
         &self,
         peer: &Peer,
         name: &str,
@@ -54,7 +55,7 @@ impl Api {
             return Ok(Vec::new());
         }
         let operation = find(&state, name)?;
-        let stopped = matches!(operation.status, Stands::Stopped(_));
+        let stopped = matches!(operation.status, Lifecycle::Stopped(_));
         let Some(topology) = operation.plan.traffic_topology().filter(|_| stopped) else {
             let message = format!("no rows to copy: operation {} is {}", operation.id, operation.state());
             return Err(precondition(Diagnostic::new(Code::RowsNotCopied, message)));
@@ -63,7 +64,9 @@ impl Api {
         let (api, by) = (self.clone(), peer.to_string());
         // Complete even if the caller disconnects: midway, the rows are in no table.
         let task =
-            tokio::spawn(async move { carry_over(&api.raft, &api.agents, &by, (&topology, writer)).await });
+            tokio::spawn(
+                async move { copy_local_writes(&api.raft, &api.agents, &by, (&topology, writer)).await },
+            );
         let carried = task.await.map_err(internal)?.map_err(|error| {
             let error = error.context(format!("could not copy rows to the {writer} cluster"));
             precondition(error.with_code(Code::RowsNotCopied))

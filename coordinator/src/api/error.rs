@@ -100,7 +100,7 @@ pub(super) fn spec(state: &State) -> Result<Arc<FleetSpec>, Status> {
         let error = Diagnostic::new(Code::ClusterNotInFleet, "no fleet file has been applied");
         precondition(error.with_hint("Write one, and run \"pgleap fleet apply FILE\"."))
     })?;
-    fleet::in_force(&fleet.toml).map_err(|error| {
+    fleet::parse_cached(&fleet.toml).map_err(|error| {
         precondition(
             Diagnostic::new(
                 Code::ClusterNotInFleet,

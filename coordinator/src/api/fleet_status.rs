@@ -11,7 +11,7 @@ use pgleap_proto::{Code, Diagnostic};
 
 use crate::driver::LiveStatus;
 use pgleap_core::state::rollout::WaveWait;
-use pgleap_core::state::{Admission, Operation, Rollout, State, Status as Stands, Wait, runnable};
+use pgleap_core::state::{Admission, Operation, Rollout, State, Status as Lifecycle, Wait, runnable};
 
 /// How many clusters are named for each reason to wait.
 const MAX_NAMED: usize = 5;
@@ -36,11 +36,11 @@ pub(super) fn place(
         status.held = format!("held{at} by {} since {:.0}", hold.by, hold.since);
     }
     status.idle = match operation.status {
-        Stands::Running => operation.held().is_some() && runnable(operation).is_empty(),
-        Stands::AtGate | Stands::Stopped(_) => true,
+        Lifecycle::Running => operation.held().is_some() && runnable(operation).is_empty(),
+        Lifecycle::Ready | Lifecycle::Stopped(_) => true,
         _ => !operation.is_active(),
     };
-    if operation.status == Stands::Queued {
+    if operation.status == Lifecycle::Queued {
         let wait = admission.wait(state, operation);
         status.idle = matches!(wait, Some(Wait::Held { .. } | Wait::Wave { why: WaveWait::Failed(_), .. }));
         status.next = match (&operation.place.hold, &wait) {
@@ -59,13 +59,13 @@ pub(super) fn place(
 }
 
 fn is_ending(operation: &Operation) -> bool {
-    matches!(operation.status, Stands::Cancelling | Stands::Finishing) || !operation.is_active()
+    matches!(operation.status, Lifecycle::Cancelling | Lifecycle::Finishing) || !operation.is_active()
 }
 
 fn describe_hold(status: &mut OperationStatus, operation: &Operation) {
     let cluster = &operation.plan.cluster;
     match operation.status {
-        Stands::Running => {
+        Lifecycle::Running => {
             let in_progress =
                 status.steps.iter().filter(|step| !step.is(StepState::Pending) && !step.is(StepState::Done));
             let rest = match in_progress.count() {
@@ -79,7 +79,7 @@ fn describe_hold(status: &mut OperationStatus, operation: &Operation) {
             status.diagnostic = Some(Diagnostic::new(Code::OnHold, &status.reason));
             status.next = format!("pgleap proceed {cluster}   (or undo everything: pgleap cancel {cluster})");
         }
-        Stands::AtGate => {
+        Lifecycle::Ready => {
             status.reason = format!("{}; {}", status.reason, status.held);
             let code = status.diagnostic.as_ref().and_then(Diagnostic::code).unwrap_or(Code::OnHold);
             status.diagnostic = Some(Diagnostic::new(code, &status.reason));
@@ -140,7 +140,7 @@ fn present(state: &State, rollout: &Rollout, now: Timestamp) -> RolloutStatus {
     let operations = rollout.waves.iter().flat_map(|wave| &wave.operations);
     let unfinished = operations
         .filter_map(|id| state.operations.get(id))
-        .filter(|operation| operation.status == Stands::Queued || operation.counts())
+        .filter(|operation| operation.status == Lifecycle::Queued || operation.counts())
         .count();
     let wave = front.open + 1;
     let (name, reason, next) = match (&rollout.hold, &front.wait) {
@@ -152,7 +152,7 @@ fn present(state: &State, rollout: &Rollout, now: Timestamp) -> RolloutStatus {
             let first = failed.first().map_or("", String::as_str);
             let names = failed.iter().take(MAX_NAMED).cloned().collect::<Vec<_>>().join(", ");
             let retry = match state.operations.get(first).map(|operation| &operation.status) {
-                Some(Stands::Cancelled) => {
+                Some(Lifecycle::Cancelled) => {
                     let cluster = state.operations.get(first).map_or("", |operation| &operation.plan.cluster);
                     format!("pgleap start {cluster}")
                 }

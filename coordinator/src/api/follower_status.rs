@@ -6,11 +6,11 @@ use pgleap_proto::fleet::OperationStatus;
 use crate::driver::TrafficNow;
 use pgleap_core::apply_health::{CONFLICTS, DDL, Follower, Kind, Problem, problems, time_to_apply};
 use pgleap_core::plan::{Side, TrafficTopology};
-use pgleap_core::state::{Operation, Status as Stands};
+use pgleap_core::state::{Operation, Status as Lifecycle};
 
 /// Adds the certain problems. One that needs the operator replaces the reason for which the operation waits.
 pub(super) fn add(status: &mut OperationStatus, operation: &Operation, now: &TrafficNow) {
-    let Some(topology) = operation.plan.traffic_topology().filter(|_| operation.status == Stands::AtGate)
+    let Some(topology) = operation.plan.traffic_topology().filter(|_| operation.status == Lifecycle::Ready)
     else {
         return;
     };
@@ -19,7 +19,7 @@ pub(super) fn add(status: &mut OperationStatus, operation: &Operation, now: &Tra
         status.needs_attention = true;
         status.reason.clone_from(&first.message);
         status.diagnostic = Some(Diagnostic::new(first.code, &first.message));
-        status.evidence = first.evidence.iter().cloned().chain([format!("hint: {}", first.cure)]).collect();
+        status.evidence = first.evidence.iter().cloned().chain([format!("hint: {}", first.hint)]).collect();
         status.next = next(operation, &found);
     }
     status.problems = found.into_iter().map(Problem::present).collect();

@@ -9,7 +9,7 @@ use super::Api;
 use super::error::invalid;
 use super::propose::Target;
 use pgleap_core::plan::Phase;
-use pgleap_core::state::{Command, Operation, Status as Stands};
+use pgleap_core::state::{Command, Operation, Status as Lifecycle};
 
 impl Api {
     pub(super) async fn hold_operation(
@@ -61,10 +61,10 @@ fn phase(text: &str) -> Result<Phase, Status> {
 fn notes(operation: &Operation) -> Vec<String> {
     let mut notes = Vec::new();
     let hold = operation.place.hold.as_ref();
-    if operation.status == Stands::Running && hold.is_some_and(|hold| hold.at.is_none()) {
+    if operation.status == Lifecycle::Running && hold.is_some_and(|hold| hold.at.is_none()) {
         notes.push("steps in progress will complete".to_owned());
     }
-    if operation.status == Stands::Switching {
+    if operation.status == Lifecycle::Switching {
         notes.push(
             "the current attempt will complete, so that no client is left waiting, and no other follows"
                 .to_owned(),

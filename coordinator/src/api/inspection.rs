@@ -108,7 +108,7 @@ impl Api {
             if is_open(POOLER_LOGINS) {
                 let logins = self.agents.logins(topology, to, &source).await;
                 consents.extend(refused_logins(&logins));
-                gap = logins.gap().map(|gap| format!("{}. {}", gap.why, gap.cure));
+                gap = logins.gap().map(|gap| format!("{}. {}", gap.why, gap.hint));
             }
             consents.extend(target.iter().flat_map(|target| safeguards(&source, target)));
             let reminders = target.as_ref().map(|target| {

@@ -9,7 +9,7 @@ use tonic::Request;
 
 use super::Api;
 use pgleap_core::plan::PlannedStep;
-use pgleap_core::state::{Operation, Status as Stands, StepState};
+use pgleap_core::state::{Operation, Status as Lifecycle, StepState};
 
 /// Longest wait for the agent's reply.
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
@@ -38,7 +38,7 @@ impl Api {
 
 /// The step that created the slots, from its end until the operation is cancelled.
 fn slots_of(operation: &Operation) -> Option<(&PlannedStep, &CreateSlots)> {
-    if matches!(operation.status, Stands::Cancelling | Stands::Cancelled) {
+    if matches!(operation.status, Lifecycle::Cancelling | Lifecycle::Cancelled) {
         return None;
     }
     operation.plan.steps.iter().find_map(|step| match &step.action.kind {

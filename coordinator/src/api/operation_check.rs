@@ -93,8 +93,8 @@ fn operation_finding(operation: &Operation) -> Finding {
     let (plan, writer) = (&operation.plan, operation.traffic.writer);
     let (severity, state) = match &operation.status {
         Status::Stopped(stop) => (Severity::Error, format!("has stopped: {}", stop.reason)),
-        Status::AtGate if writer == Side::Old => (Severity::Note, "is ready for switchover".to_owned()),
-        Status::AtGate => (Severity::Note, "is ready for finish or rollback".to_owned()),
+        Status::Ready if writer == Side::Old => (Severity::Note, "is ready for switchover".to_owned()),
+        Status::Ready => (Severity::Note, "is ready for finish or rollback".to_owned()),
         _ => {
             let phase = operation.phase().map(|phase| format!(" (phase {phase})")).unwrap_or_default();
             (Severity::Note, format!("is {}{phase}", operation.status_name()))
@@ -196,7 +196,7 @@ impl Health<'_> {
                 Kind::CreateSlots(create) => {
                     let side = if step.phase == Phase::Route { Side::New } else { Side::Old };
                     let names = create.slots.iter().map(|slot| slot.slot.as_str()).collect();
-                    (&create.node, names, side == writer && self.operation.status == Status::AtGate)
+                    (&create.node, names, side == writer && self.operation.status == Status::Ready)
                 }
                 // Other physical slots belong to the seed and disappear with it.
                 Kind::CreatePhysicalSlot(create) if step.phase == Phase::Upgrade => {
@@ -204,7 +204,7 @@ impl Health<'_> {
                         .into_iter()
                         .filter(|name| !dropped.contains(name))
                         .collect();
-                    (&create.node, names, self.operation.status == Status::AtGate)
+                    (&create.node, names, self.operation.status == Status::Ready)
                 }
                 _ => continue,
             };
@@ -283,7 +283,7 @@ impl Health<'_> {
     /// an observation is not reported.
     fn fence(&self) -> Vec<Issue> {
         let Some(topology) =
-            self.operation.plan.traffic_topology().filter(|_| self.operation.status == Status::AtGate)
+            self.operation.plan.traffic_topology().filter(|_| self.operation.status == Status::Ready)
         else {
             return Vec::new();
         };
@@ -356,7 +356,7 @@ mod tests {
         let mut state = State::default();
         state.apply(Position { index: 1, term: 1 }, &envelope(1, begin)).unwrap();
         let mut operation = (*state.operations["ledger-1"]).clone();
-        operation.status = Status::AtGate;
+        operation.status = Status::Ready;
         operation.steps.values_mut().for_each(|record| record.state = StepState::Done);
         (operation, case)
     }

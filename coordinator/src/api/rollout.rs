@@ -15,7 +15,7 @@ use crate::names::new_id;
 use pgleap_core::check::{self, ready};
 use pgleap_core::fleet::{ClusterSpec, FleetSpec, divide};
 use pgleap_core::state::{
-    Command, NewOperation, NewRollout, Rejection, Reply, State, Status as Stands, Wave,
+    Command, NewOperation, NewRollout, Rejection, Reply, State, Status as Lifecycle, Wave,
 };
 
 /// How many clusters are inspected at the same time. Each has a few hosts, and the work is theirs, not the
@@ -88,7 +88,8 @@ fn choose<'f>(
     }
     let fresh = |cluster: &&ClusterSpec| {
         let latest = state.find(&cluster.name);
-        latest.is_none_or(|latest| latest.plan.cluster != cluster.name || latest.status == Stands::Cancelled)
+        latest
+            .is_none_or(|latest| latest.plan.cluster != cluster.name || latest.status == Lifecycle::Cancelled)
     };
     let chosen: Vec<&ClusterSpec> = fleet.clusters.iter().filter(fresh).collect();
     if chosen.is_empty() {

@@ -22,7 +22,7 @@ use crate::raft::View;
 use pgleap_core::codes::{Occasion, shown, specific};
 use pgleap_core::plan::PlannedStep;
 use pgleap_core::state::operation::StepRecord;
-use pgleap_core::state::{Admission, Operation, Side, Stage, State, Status as Stands, StepState, Verb};
+use pgleap_core::state::{Admission, Operation, Side, Stage, State, Status as Lifecycle, StepState, Verb};
 
 /// Longest wait for the status. It has to be shorter than Prometheus's scrape timeout.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -104,7 +104,7 @@ impl Api {
             if extent == Extent::Brief {
                 (status.steps, status.phases) = (Vec::new(), Vec::new());
             } else {
-                if extent == Extent::Whole || operation.status == Stands::Running {
+                if extent == Extent::Whole || operation.status == Lifecycle::Running {
                     status.last_time = forecast::last_time(&view.state, operation);
                 }
                 status.traffic = traffic_status::present(operation, &traffic, now);
@@ -132,7 +132,7 @@ impl Api {
 
     /// Empty unless the operation is ready for switchover.
     async fn readiness(&self, operation: &Operation) -> Readiness {
-        let topology = operation.plan.traffic_topology().filter(|_| operation.status == Stands::AtGate);
+        let topology = operation.plan.traffic_topology().filter(|_| operation.status == Lifecycle::Ready);
         let Some(topology) = topology else { return Readiness::default() };
         let inspection = self.cached_inspection(operation, &topology).await;
         let source = Source::Cached(inspection.as_ref());
@@ -220,8 +220,9 @@ fn present_step(
     now: Timestamp,
 ) -> StepStatus {
     let record = operation.steps.get(&step.id).cloned().unwrap_or_default();
-    let in_progress = matches!(operation.status, Stands::Running | Stands::Cancelling | Stands::Finishing)
-        || matches!(record.state, StepState::Started(_));
+    let in_progress =
+        matches!(operation.status, Lifecycle::Running | Lifecycle::Cancelling | Lifecycle::Finishing)
+            || matches!(record.state, StepState::Started(_));
     let live = if in_progress { live(&operation.id, &step.id) } else { LiveStatus::default() };
     let started = matches!(record.state, StepState::Started(_));
     let (state, diagnostic) = step_state(&record, live.waiting);
@@ -272,8 +273,10 @@ fn seconds(record: &StepRecord, now: Timestamp) -> f64 {
 /// The error that has stopped the operation or blocks one of its steps.
 fn diagnostic(operation: &Operation, steps: &[StepStatus]) -> Option<Diagnostic> {
     match &operation.status {
-        Stands::Stopped(stop) => Some(stop.step.iter().fold(stop.reason.diagnostic(), Diagnostic::context)),
-        Stands::Running | Stands::Cancelling | Stands::Finishing => {
+        Lifecycle::Stopped(stop) => {
+            Some(stop.step.iter().fold(stop.reason.diagnostic(), Diagnostic::context))
+        }
+        Lifecycle::Running | Lifecycle::Cancelling | Lifecycle::Finishing => {
             let blocked = steps.iter().find(|step| step.is(ShownState::Blocked))?;
             Some(blocked.diagnostic().context(&blocked.id))
         }
@@ -285,15 +288,15 @@ fn diagnostic(operation: &Operation, steps: &[StepStatus]) -> Option<Diagnostic>
 fn reason(operation: &Operation, diagnostic: Option<&Diagnostic>) -> (String, Vec<String>) {
     let text = diagnostic.map(Diagnostic::to_string).unwrap_or_default();
     match &operation.status {
-        Stands::Stopped(stop) => (text, stop.evidence.clone()),
-        Stands::AtGate => {
+        Lifecycle::Stopped(stop) => (text, stop.evidence.clone()),
+        Lifecycle::Ready => {
             let text = match operation.traffic.writer {
                 Side::Old => "ready for switchover: the new cluster replicates from the old one",
                 Side::New => "the new cluster accepts writes, and the old one replicates from it",
             };
             (text.to_owned(), Vec::new())
         }
-        Stands::Switching => traffic_status::reason(operation),
+        Lifecycle::Switching => traffic_status::reason(operation),
         _ => (text, Vec::new()),
     }
 }
@@ -303,7 +306,7 @@ fn code_of(operation: &Operation, status: &OperationStatus, traffic: &TrafficNow
     let blocked = status.steps.iter().find(|step| step.is(ShownState::Blocked));
     let in_context = |occasion| specific(occasion, status.diagnostic.as_ref()?);
     let code = match (&operation.status, &operation.traffic.switchover) {
-        (Stands::Stopped(stop), _) => {
+        (Lifecycle::Stopped(stop), _) => {
             let occasion = match &stop.step {
                 _ if stop.cancelling || stop.finishing => Occasion::Ending,
                 Some(step) => Occasion::Step(step),
@@ -311,15 +314,15 @@ fn code_of(operation: &Operation, status: &OperationStatus, traffic: &TrafficNow
             };
             return shown(occasion, &stop.reason.diagnostic());
         }
-        (Stands::Switching, Some(switchover)) => {
+        (Lifecycle::Switching, Some(switchover)) => {
             return match (switchover.stage, traffic.waiting.values().next()) {
                 (Stage::Undoing, Some(wait)) => shown(Occasion::Undoing, &wait.why),
                 (Stage::Decided, Some(wait)) => shown(Occasion::Decided, &wait.why),
                 (Stage::Decided, None) => String::new(),
-                _ => shown(Occasion::Try, &switchover.reason.diagnostic()),
+                _ => shown(Occasion::Attempt, &switchover.reason.diagnostic()),
             };
         }
-        (Stands::Cancelling | Stands::Finishing, _) => in_context(Occasion::Ending),
+        (Lifecycle::Cancelling | Lifecycle::Finishing, _) => in_context(Occasion::Ending),
         // A hold or the maintenance window may have replaced the reason of a blocked step.
         _ => blocked
             .and_then(|step| in_context(Occasion::Step(&step.id)))
@@ -332,39 +335,43 @@ fn code_of(operation: &Operation, status: &OperationStatus, traffic: &TrafficNow
 pub(super) fn next(operation: &Operation) -> String {
     let (id, cluster, writer) = (&operation.id, &operation.plan.cluster, operation.traffic.writer);
     match &operation.status {
-        Stands::Queued | Stands::Running | Stands::Cancelling | Stands::Switching | Stands::Finishing => {
+        Lifecycle::Queued
+        | Lifecycle::Running
+        | Lifecycle::Cancelling
+        | Lifecycle::Switching
+        | Lifecycle::Finishing => {
             format!("pgleap watch {id}")
         }
-        Stands::Stopped(stop) if stop.failover && writer == Side::New => {
+        Lifecycle::Stopped(stop) if stop.failover && writer == Side::New => {
             format!(
                 "pgleap finish {cluster}   (or, once the former primary is primary again: pgleap retry {id})"
             )
         }
-        Stands::Stopped(stop) if stop.cancelling || stop.finishing || writer == Side::New => {
+        Lifecycle::Stopped(stop) if stop.cancelling || stop.finishing || writer == Side::New => {
             format!("pgleap retry {id}")
         }
-        Stands::Stopped(stop) if stop.failover => {
+        Lifecycle::Stopped(stop) if stop.failover => {
             format!("pgleap cancel {id}   (or, once the former primary is primary again: pgleap retry {id})")
         }
-        Stands::Stopped(_) => format!("pgleap retry {id}   (or undo everything: pgleap cancel {id})"),
-        Stands::AtGate if operation.plan.traffic_topology().is_none() => {
+        Lifecycle::Stopped(_) => format!("pgleap retry {id}   (or undo everything: pgleap cancel {id})"),
+        Lifecycle::Ready if operation.plan.traffic_topology().is_none() => {
             format!("pgleap cancel {id}   (undoes everything; its plan does not support a switchover)")
         }
-        Stands::AtGate if writer == Side::Old => {
+        Lifecycle::Ready if writer == Side::Old => {
             format!("pgleap switchover {cluster}   (or undo everything: pgleap cancel {id})")
         }
-        Stands::AtGate => {
+        Lifecycle::Ready => {
             format!("pgleap finish {cluster}   (or roll back to the old cluster: pgleap reverse {cluster})")
         }
-        Stands::Finished => String::new(),
-        Stands::Cancelled => format!("pgleap start {cluster}"),
+        Lifecycle::Finished => String::new(),
+        Lifecycle::Cancelled => format!("pgleap start {cluster}"),
     }
 }
 
 fn phases(operation: &Operation, now: Timestamp) -> Vec<PhaseTime> {
     // The time of a finished or cancelled operation stops at its end.
     let until = match operation.status {
-        Stands::Cancelled | Stands::Finished => operation.status_since,
+        Lifecycle::Cancelled | Lifecycle::Finished => operation.status_since,
         _ => now,
     };
     let times = operation.phase_times().into_iter().map(|(phase, begun, ended)| PhaseTime {

@@ -17,7 +17,7 @@ use super::propose::Target;
 use crate::driver::{DryRun, dry_run};
 use pgleap_core::codes::{Occasion, shown};
 use pgleap_core::plan::{Side, TrafficTopology};
-use pgleap_core::state::{Command, Operation, Status as Stands};
+use pgleap_core::state::{Command, Operation, Status as Lifecycle};
 
 /// Longest time for aborting a dry run.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -55,7 +55,7 @@ impl Api {
         let found = find(&state, &name)?;
         // If the log would refuse the request anyway, skip the checks and let the log give its reason.
         if found.traffic.writer != to
-            && found.status == Stands::AtGate
+            && found.status == Lifecycle::Ready
             && let Some(topology) = found.plan.traffic_topology()
             && ![&topology.old, &topology.new].iter().any(|at| found.abandoned.contains(&at.host))
         {
@@ -98,7 +98,7 @@ impl Api {
             hold_ms: found.plan.traffic.hold_ms,
             ..TrySwitchoverReply::default()
         };
-        if found.status == Stands::AtGate {
+        if found.status == Lifecycle::Ready {
             let blockers = self.blockers(&found, &topology, Source::Agents(&request.accept)).await;
             if let Some(error) = refusal(&found.plan.cluster, to, &blockers, &request.accept) {
                 if !request.list_blockers {
@@ -117,7 +117,7 @@ impl Api {
         reply.reason = reason.as_ref().map(Diagnostic::to_string).unwrap_or_default();
         (reply.diagnostic, reply.evidence, reply.in_the_way, reply.notes) =
             (reason, evidence, in_the_way, notes);
-        reply.code = shown(Occasion::Try, &reply.diagnostic());
+        reply.code = shown(Occasion::Attempt, &reply.diagnostic());
         reply.expected_ms = expected.iter().map(|part| part.us as f64 / 1000.0).reduce(|sum, ms| sum + ms);
         reply.expected_parts = expected;
         Ok(reply)
@@ -180,9 +180,9 @@ fn course(topology: &TrafficTopology, operation: &Operation, to: Side) -> Vec<St
 fn stays_on(operation: &Operation, stay_on: u32) -> Result<(), Diagnostic> {
     let (plan, writer) = (&operation.plan, operation.traffic.writer);
     let may_finish = match &operation.status {
-        Stands::AtGate => true,
-        Stands::Stopped(stop) => stop.failover,
-        Stands::Switching => {
+        Lifecycle::Ready => true,
+        Lifecycle::Stopped(stop) => stop.failover,
+        Lifecycle::Switching => {
             operation.traffic.switchover.as_ref().is_some_and(|switchover| switchover.served)
         }
         _ => false,
@@ -239,7 +239,7 @@ mod tests {
         let mut operation = (*state.operations["c-1"]).clone();
         // Not ready for switchover yet: the log refuses that.
         assert_eq!(stays_on(&operation, 0), Ok(()));
-        operation.status = Stands::AtGate;
+        operation.status = Lifecycle::Ready;
         for stay_on in [0, 18] {
             let error = stays_on(&operation, stay_on).unwrap_err();
             assert!(error.is(Code::NoSwitchoverYet) && error.hint.contains("--stay-on 15"), "{error:?}");

@@ -5,10 +5,10 @@ use pgleap_proto::fleet::{BalancerStatus, LastSwitchover, NodeStatus, Switchover
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{Comparison, ObserveReply, RouteReadsReply};
 
-use crate::driver::{TrafficNow, strays};
+use crate::driver::{TrafficNow, local_writes};
 use pgleap_core::codes::{Occasion, shown};
 use pgleap_core::plan::{Phase, Side, TrafficTopology};
-use pgleap_core::state::{Operation, Status as Stands, StepState, Traffic};
+use pgleap_core::state::{Operation, Status as Lifecycle, StepState, Traffic};
 
 /// How long agents and HAProxy's checks may lack results after the operation became ready for switchover, or
 /// after a switchover.
@@ -27,7 +27,7 @@ pub(super) fn present(operation: &Operation, now: &TrafficNow, at: Timestamp) ->
     let Traffic { writer, reads, count, .. } = operation.traffic;
     // The coordinator monitors the nodes only while the operation is ready for switchover.
     let settled =
-        operation.status == Stands::AtGate && at.duration_since(operation.status_since) > GRACE_PERIOD;
+        operation.status == Lifecycle::Ready && at.duration_since(operation.status_since) > GRACE_PERIOD;
     Some(TrafficStatus {
         writer: writer.to_string(),
         switchovers: count,
@@ -99,7 +99,7 @@ fn last(known: &pgleap_core::state::traffic::LastSwitchover) -> LastSwitchover {
         diagnostic: (!known.reason.is_empty()).then(|| known.reason.diagnostic()),
         evidence: known.evidence.clone(),
         pause_ms: known.pause_us.map_or(-1.0, |us| us as f64 / 1000.0),
-        code: shown(Occasion::Try, &known.reason.diagnostic()),
+        code: shown(Occasion::Attempt, &known.reason.diagnostic()),
         timings: known.timings.clone(),
         longest_wait_ms: known.longest_us.map(|us| us as f64 / 1000.0),
         connect_to: String::new(),
@@ -157,7 +157,7 @@ fn nodes(topology: &TrafficTopology, now: &TrafficNow, settled: bool) -> Vec<Nod
             Some(Ok(observation)) => {
                 let ObserveReply { running, in_recovery, fenced, lag_bytes, lag_ms, reason, strays, .. } =
                     observation.clone();
-                let strays = strays::summary(&strays);
+                let strays = local_writes::summary(&strays);
                 let role = match (running, in_recovery) {
                     (false, _) => "stopped",
                     (true, true) => "standby",

@@ -19,7 +19,7 @@ use super::{Api, Events};
 use crate::driver::status_diagnostic;
 use crate::raft::audit::Authorized;
 use pgleap_core::plan::{OnHost, Side, TrafficTopology};
-use pgleap_core::state::{Operation, Status as Stands, StepState};
+use pgleap_core::state::{Operation, Status as Lifecycle, StepState};
 
 /// One call to an agent.
 struct Call {
@@ -193,12 +193,12 @@ fn comparable(operation: &Operation, from: fn(&Kind) -> bool) -> Result<TrafficT
     let error =
         |reason: String| Diagnostic::new(Code::CannotCompare, format!("cannot compare rows: {reason}"));
     match &operation.status {
-        Stands::Switching => {
+        Lifecycle::Switching => {
             return Err(error(format!("a switchover of cluster \"{cluster}\" is in progress"))
                 .with_hint(format!("Run \"pgleap watch {cluster}\", and try again when it has ended.")));
         }
-        Stands::Running | Stands::AtGate => {}
-        Stands::Stopped(stop) if !stop.cancelling && !stop.finishing => {}
+        Lifecycle::Running | Lifecycle::Ready => {}
+        Lifecycle::Stopped(stop) if !stop.cancelling && !stop.finishing => {}
         _ => {
             return Err(error(format!("the operation of cluster \"{cluster}\" is {status}"))
                 .with_detail("Neither cluster replicates from the other."));

@@ -4,20 +4,20 @@ use pgleap_proto::Diagnostic;
 use pgleap_proto::fleet::{OperationStatus, WalStatus};
 
 use crate::driver::TrafficNow;
-use pgleap_core::state::{Operation, Status as Stands};
+use pgleap_core::state::{Operation, Status as Lifecycle};
 use pgleap_core::wal_health::{next, problems, urgency};
 
 /// Adds the figures of the node that is nearest to a full disk, and its problems. If the operation is ready for
 /// switchover, the first problem becomes the reason for which it waits, unless there is one already.
 pub(super) fn add(status: &mut OperationStatus, operation: &Operation, now: &TrafficNow) {
-    let Some(guard) = operation.plan.guard.as_ref().filter(|_| operation.is_on_its_way()) else { return };
+    let Some(guard) = operation.plan.guard.as_ref().filter(|_| operation.is_upgrading()) else { return };
     let (cluster, writer) = (&operation.plan.cluster, operation.traffic.writer);
     // The agent keeps advancing the slots of a fenced node.
     let nodes = now.wal.values().filter(|kept| !kept.closed || kept.released.is_some());
     let Some(kept) = nodes.max_by_key(|kept| urgency(kept)) else { return };
     let found = problems(cluster, writer, guard, kept);
     if let Some(first) = found.first() {
-        if operation.status == Stands::AtGate && !status.needs_attention {
+        if operation.status == Lifecycle::Ready && !status.needs_attention {
             status.reason.clone_from(&first.message);
             let (code, message) = (first.code.clone(), first.message.clone());
             status.diagnostic = Some(Diagnostic { code, message, ..Diagnostic::default() });
@@ -25,7 +25,7 @@ pub(super) fn add(status: &mut OperationStatus, operation: &Operation, now: &Tra
         }
         status.needs_attention = true;
     }
-    if kept.released.is_some() && matches!(operation.status, Stands::Stopped(_)) {
+    if kept.released.is_some() && matches!(operation.status, Lifecycle::Stopped(_)) {
         status.next = next(cluster, writer);
     }
     status.problems.extend(found);

@@ -66,7 +66,7 @@ impl AdmissionTask {
         };
         // The active file cannot lose the cluster while the operation is queued, but a newer pgleap may
         // reject or read the file differently.
-        let spec = state.fleet.as_ref().map(|file| fleet::in_force(&file.toml));
+        let spec = state.fleet.as_ref().map(|file| fleet::parse_cached(&file.toml));
         let fleet = match &spec {
             Some(Ok(spec)) => Some(spec),
             Some(Err(error)) => {

@@ -47,7 +47,7 @@ pub(super) fn desired_tasks(
     match operation.status {
         Status::Queued if turn => desired_tasks.jobs.push(TaskKind::Admit),
         Status::Switching => desired_tasks.jobs.push(TaskKind::Switchover),
-        Status::AtGate => {
+        Status::Ready => {
             let topology = operation.plan.traffic_topology();
             desired_tasks.jobs.extend(topology.as_ref().map(|_| TaskKind::Watch));
             desired_tasks
@@ -57,7 +57,7 @@ pub(super) fn desired_tasks(
         _ => {}
     }
     // WAL also piles up while the operation is stopped.
-    if operation.is_on_its_way() && !guarded_nodes(operation).is_empty() {
+    if operation.is_upgrading() && !guarded_nodes(operation).is_empty() {
         desired_tasks.jobs.push(TaskKind::Wal);
     }
     desired_tasks

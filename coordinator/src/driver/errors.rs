@@ -54,7 +54,7 @@ mod tests {
     fn error_of_a_released_agent_gets_its_code_by_text() {
         let (error, evidence) =
             with_evidence(&Status::internal("node o1 has 2 prepared transactions (a)\nline"));
-        let code = specific(Occasion::Try, &error);
+        let code = specific(Occasion::Attempt, &error);
         assert!(typed(error.clone(), code).is(Code::PreparedTransactions));
         assert!(typed(error, None).is_unspecified());
         assert_eq!(evidence, ["line"]);

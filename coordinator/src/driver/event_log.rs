@@ -98,11 +98,11 @@ mod tests {
         let fixture = Fixture::new().await;
         let coordinator = fixture.coordinator();
         coordinator.begin(vec![fixture.on(1, "s.a", &[]), fixture.on(2, "s.b", &["s.a"])]).await;
-        coordinator.at_gate().await;
+        coordinator.until_ready().await;
         poll("the event to be logged", || lines.text().contains("waiting: ")).await;
         coordinator.die().await;
         let next = fixture.coordinator();
-        next.at_gate().await;
+        next.until_ready().await;
 
         let text = lines.text();
         let logged = |what: &str| text.lines().filter(|line| line.contains(what)).collect::<Vec<_>>();

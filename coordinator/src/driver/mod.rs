@@ -6,7 +6,7 @@
 //!
 //! A new leader (after a restart, or another member) finds started steps in the log. It starts each of them
 //! again with a higher attempt. Their agents then join the new call to the step that is still running, or
-//! look at what is there.
+//! inspect the current state.
 //!
 //! With hundreds of operations something changes thousands of times a minute. An operation that did not
 //! change is still the same `Arc`, and the driver skips it.
@@ -16,21 +16,21 @@ mod agent_handshake;
 mod agents;
 mod apply_check;
 mod backoff;
-mod carry;
-mod check_again;
+mod copy_rows;
 mod desired_tasks;
 mod errors;
 mod event_log;
 mod facts;
 mod failover_check;
 mod live;
+pub(crate) mod local_writes;
 mod logins;
 mod offers;
 mod outage;
 mod reads;
+mod recheck;
 mod replay;
 mod step;
-pub(crate) mod strays;
 mod switchover;
 mod task;
 mod undo_target;
@@ -57,7 +57,7 @@ use tracing::Instrument as _;
 
 pub use agents::{Agents, Connect, IsClosed, Link, Unreachable};
 pub(crate) use apply_check::{observe, observe_with, wait_until_applied};
-pub(crate) use carry::carry_over;
+pub(crate) use copy_rows::copy_local_writes;
 pub use errors::{status_diagnostic, unreachable_code};
 pub use failover_check::{FailoverVerdict, observe_all_nodes};
 pub use live::{Live, LiveLine, LiveStatus, TrafficNow};
@@ -103,7 +103,7 @@ pub struct Driver {
 /// One operation as the driver saw it last.
 #[derive(Default)]
 struct Known {
-    /// None: look at the operation again, whether it changed or not.
+    /// None: evaluate the operation again, whether it changed or not.
     seen: Option<Arc<Operation>>,
     running: BTreeMap<TaskKind, AbortHandle>,
     last_start: BTreeMap<TaskKind, Instant>,

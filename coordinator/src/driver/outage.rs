@@ -95,5 +95,5 @@ fn starter(operation: &Operation, phase: Phase) -> Option<(&PlannedStep, &Node)>
     })?;
     let started = operation.steps.get(&step.id)?.state == StepState::Done;
     let unmoved = operation.traffic.count == 0 && operation.traffic.switchover.is_none();
-    (started && unmoved && operation.is_on_its_way()).then_some((step, node.as_ref()?))
+    (started && unmoved && operation.is_upgrading()).then_some((step, node.as_ref()?))
 }

@@ -203,7 +203,7 @@ async fn measure_many_operations() {
     let mut view = raft.watch();
     let done = |view: &View| {
         view.state.operations.len() == operations
-            && view.state.operations.values().all(|operation| operation.status == Status::AtGate)
+            && view.state.operations.values().all(|operation| operation.status == Status::Ready)
     };
     view.wait_for(done).await.unwrap();
     let took = since.elapsed().as_secs_f64();

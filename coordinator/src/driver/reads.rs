@@ -58,7 +58,7 @@ impl ReadsTask {
     /// Returns a token of this term and the desired share. None: another coordinator leads, or the operation
     /// is in another status.
     async fn desired_reads(&self) -> Option<(FencingToken, u32)> {
-        let known = self.context.known().filter(|known| known.status == Status::AtGate)?;
+        let known = self.context.known().filter(|known| known.status == Status::Ready)?;
         if !self.context.leads() {
             return None;
         }

@@ -60,7 +60,7 @@ impl StepTask {
             // Reach the agent before the start goes into the log, so that no step starts on an unreachable host.
             let greeted = self.reach().await;
             // Boxed: hundreds of tasks wait, and few of them check.
-            let unready = Box::pin(self.check_again()).await;
+            let unready = Box::pin(self.recheck()).await;
             let Some(token) = self.start().await else { return };
             let ended = match unready {
                 Some(unready) => Some((ended_by(unready), None)),

@@ -97,8 +97,8 @@ impl Coordinator {
         until(&self.raft, what, |state| state.operations.get(OP).is_some_and(|op| condition(op))).await;
     }
 
-    pub(super) async fn at_gate(&self) {
-        self.until("ready for switchover", |op| op.status == Status::AtGate).await;
+    pub(super) async fn until_ready(&self) {
+        self.until("ready for switchover", |op| op.status == Status::Ready).await;
     }
 
     /// Ends the coordinator like a killed process: it notifies nobody, and its agents continue.
@@ -131,7 +131,7 @@ async fn plan_runs_in_the_order_of_its_dependencies() {
     let fixture = Fixture::new().await;
     let coordinator = fixture.coordinator();
     coordinator.begin(fixture.diamond()).await;
-    coordinator.at_gate().await;
+    coordinator.until_ready().await;
     assert_eq!(fixture.first.acts(AgentVerb::Do), ["s.a", "s.b:n1", "s.c"]);
     assert_eq!(fixture.second.acts(AgentVerb::Do), ["s.b:n2"]);
     let fences: Vec<(u64, u64)> = fixture.first.calls().iter().map(|call| call.token).collect();
@@ -158,7 +158,7 @@ async fn read_access_is_granted_once_before_it_is_needed() {
     };
     let again = PlannedStep { id: "s.b".into(), after: vec!["s.a".into()], ..step.clone() };
     coordinator.begin(vec![slots, step, again]).await;
-    coordinator.at_gate().await;
+    coordinator.until_ready().await;
     let offer = NodeOffer { reader: "h1".into(), node, databases: vec!["app".into()] };
     let expected = OfferRequest { operation: OP.into(), offers: vec![offer] };
     assert_eq!(fixture.second.offers(), [expected], "once, for both steps");
@@ -177,7 +177,7 @@ async fn restarted_coordinator_joins_the_running_step() {
     let coordinator = fixture.coordinator();
     poll("the run is joined", || fixture.first.calls().len() == 2).await;
     go.send(true).unwrap();
-    coordinator.at_gate().await;
+    coordinator.until_ready().await;
     let calls = fixture.first.calls();
     assert!(!calls[0].joined && calls[1].joined && calls[1].token > calls[0].token, "{calls:?}");
     assert_eq!(fixture.first.acts(AgentVerb::Do), ["s.a", "s.b:n1", "s.c"]);
@@ -207,7 +207,7 @@ async fn failure_stops_the_operation_and_retry_resumes_it() {
     assert_eq!(stop.step.as_deref(), Some("s.b/n1"));
     assert_eq!(operation.steps["s.c"].state, StepState::Pending);
     coordinator.propose(Command::Retry { operation: OP.into() }).await;
-    coordinator.at_gate().await;
+    coordinator.until_ready().await;
     assert_eq!(fixture.first.acts(AgentVerb::Do), ["s.a", "s.b:n1", "s.b:n1", "s.c"]);
 }
 
@@ -241,7 +241,7 @@ async fn failed_undo_stops_the_operation_and_retry_resumes_undoing() {
     let fixture = Fixture::new().await;
     let coordinator = fixture.coordinator();
     coordinator.begin(fixture.diamond()).await;
-    coordinator.at_gate().await;
+    coordinator.until_ready().await;
     fixture.first.script("s.b:n1", [Behaviour::Fail("slot is held by pid 7; end it")]);
     coordinator.propose(Command::Cancel { operation: OP.into() }).await;
     coordinator.until("stopped", |op| stopped(op).is_some_and(|stop| stop.cancelling)).await;
@@ -266,7 +266,7 @@ async fn unreachable_agent_is_waited_for_with_the_reason() {
     assert_eq!(coordinator.operation().steps["s.b/n2"].state, StepState::Pending);
     let listener = TcpListener::bind(&fixture.addresses[1]).await.unwrap();
     fixture.second.serve(&fixture.pki.identity(Role::Agent, "h2"), listener);
-    coordinator.at_gate().await;
+    coordinator.until_ready().await;
 }
 
 #[tokio::test]
@@ -293,7 +293,7 @@ async fn blocked_step_is_retried_and_reports_why() {
             run.blocked.as_ref().is_some_and(|reason| reason.text() == "pid 7 holds a transaction")
         })
         .await;
-    coordinator.at_gate().await;
+    coordinator.until_ready().await;
 }
 
 #[tokio::test]
@@ -331,7 +331,7 @@ async fn a_broken_stream_is_joined_again_under_the_same_fence() {
     coordinator.begin(vec![fixture.on(1, "s.a", &[])]).await;
     poll("joined again", || fixture.first.calls().len() == 2).await;
     go.send(true).unwrap();
-    coordinator.at_gate().await;
+    coordinator.until_ready().await;
     let calls = fixture.first.calls();
     assert!(calls[1].joined && calls[0].token == calls[1].token, "{calls:?}");
 }
@@ -353,7 +353,7 @@ async fn a_lost_journal_stops_the_operation() {
     assert!(reason.is(Code::JournalReplaced) && reason.text().contains("\"h1\""), "{reason}");
     assert_eq!(operation.steps["s.c"].state, StepState::Pending);
     coordinator.propose(Command::Retry { operation: OP.into() }).await;
-    coordinator.at_gate().await;
+    coordinator.until_ready().await;
 }
 
 #[tokio::test]
@@ -384,7 +384,7 @@ async fn restarted_agent_continues_and_a_restored_one_stops_the_operation() {
             assert_eq!(fixture.first.acts(AgentVerb::Do), ["s.a", "s.b:n1"]);
             coordinator.propose(Command::Retry { operation: OP.into() }).await;
         }
-        coordinator.at_gate().await;
+        coordinator.until_ready().await;
         assert_eq!(coordinator.raft.latest().state.agents["h1"].incarnation, "second");
         assert!(fixture.first.greetings() >= 3);
     }

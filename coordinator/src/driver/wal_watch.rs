@@ -59,7 +59,7 @@ impl WalTask {
     async fn poll(&self, operation: &Operation, at: &OnHost<Node>) -> Option<KeptWal> {
         // Once every step is done, another task polls every node once a second.
         let known = self.context.live.traffic_now(&operation.id).nodes.remove(&at.what.name);
-        if let Some(known) = known.filter(|_| operation.status == Status::AtGate) {
+        if let Some(known) = known.filter(|_| operation.status == Status::Ready) {
             return known.ok()?.wal;
         }
         let request = ObserveRequest {
@@ -79,7 +79,7 @@ impl WalTask {
         let operation = known.id.clone();
         let command = match &known.status {
             // Then `finish` has to be possible, as after a failover.
-            Status::AtGate => {
+            Status::Ready => {
                 Command::Disturbed { operation, reason, evidence, failover: writer == Side::New }
             }
             // The agent continues with the step. Its result comes too late to matter.

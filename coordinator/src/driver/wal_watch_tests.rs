@@ -58,7 +58,7 @@ async fn released_slots_stop_an_operation_that_is_ready() {
     let fixture = Fixture::new().await;
     let coordinator = fixture.coordinator();
     begin(&coordinator, steps(&fixture), Some(GuardSpec::default())).await;
-    coordinator.at_gate().await;
+    coordinator.until_ready().await;
     fixture.first.keeps(released());
     coordinator.until("stopped", stopped_for_slots).await;
     // A retry finds the same.
@@ -71,6 +71,6 @@ async fn plan_without_a_guard_is_not_monitored() {
     let fixture = Fixture::new().await;
     let coordinator = fixture.coordinator();
     begin(&coordinator, steps(&fixture), None).await;
-    coordinator.at_gate().await;
+    coordinator.until_ready().await;
     assert!(super::guarded_nodes(&coordinator.operation()).is_empty());
 }

@@ -20,9 +20,9 @@ use tonic::Response;
 
 use super::agent_handshake::RecordWhen;
 use super::failover_check::{FailoverVerdict, observe_all_nodes};
+use super::local_writes;
 use super::offers;
 use super::reads::token;
-use super::strays;
 use super::task::TaskContext;
 use crate::explain::{explain_status, no_response};
 use pgleap_core::plan::{OnHost, Side, TrafficTopology};
@@ -124,7 +124,7 @@ impl WatchTask {
         let (mut suspicion, mut evidence, mut seen): (Option<Disturbance>, _, _) = (None, Vec::new(), 0);
         let mut half_open = BTreeSet::new();
         loop {
-            let known = self.context.known().filter(|known| known.status == Status::AtGate);
+            let known = self.context.known().filter(|known| known.status == Status::Ready);
             let Some(known) = known.filter(|_| self.context.leads()) else { return };
             let writer = known.traffic.writer;
             let observations =
@@ -134,12 +134,14 @@ impl WatchTask {
             let timeline = if known.plan.may_survive() { known.old_timeline() } else { 0 };
             let wrongs = observations.iter().filter_map(|Observation { side, at, reply }| {
                 let leader = self.topology.leader(*side).what.name == at.what.name;
-                let strays = || {
+                let local_writes = || {
                     let cluster = service::cluster_of(&self.context.operation);
-                    strays::written(cluster, (*side, writer), &at.what, reply).filter(|_| leader)
+                    local_writes::written(cluster, (*side, writer), &at.what, reply).filter(|_| leader)
                 };
                 disturbance((*side, writer), &at.what.name, (leader, timeline), reply, &mut first)
-                    .or_else(|| strays().map(|(reason, evidence)| Disturbance::LocalWrites(reason, evidence)))
+                    .or_else(|| {
+                        local_writes().map(|(reason, evidence)| Disturbance::LocalWrites(reason, evidence))
+                    })
                     .map(|wrong| (*side, wrong))
             });
             let (wrong, redirect) = self.choose_disturbance(&known, wrongs.collect()).await;
@@ -238,7 +240,7 @@ impl WatchTask {
     ) -> BTreeSet<String> {
         let closed = observations
             .iter()
-            .filter(|observation| strays::is_half_open(observation.side, writer, &observation.reply));
+            .filter(|observation| local_writes::is_half_open(observation.side, writer, &observation.reply));
         let closed: Vec<&Observation<'_>> = closed.collect();
         for observation in closed.iter().filter(|observation| before.contains(&observation.at.what.name)) {
             for line in self.repair_fence_at(observation.at, observation.side, writer).await {
@@ -268,7 +270,7 @@ impl WatchTask {
             .await;
             let request = AbortRequest {
                 token: Some(token.ok_or("this coordinator is no longer the leader")?),
-                cluster: Some(strays::led_by(&self.topology.cluster, side, at)),
+                cluster: Some(local_writes::led_by(&self.topology.cluster, side, at)),
                 side: side.message(),
                 writer: writer.message(),
                 unopened: false,

@@ -58,7 +58,7 @@ impl Notifier {
         mut memories: BTreeMap<String, ReceiverState>,
     ) -> Option<BTreeMap<String, ReceiverState>> {
         self.raft.latest().leading?;
-        let spec = fleet::in_force(&self.raft.latest().state.fleet.as_ref()?.toml).ok()?;
+        let spec = fleet::parse_cached(&self.raft.latest().state.fleet.as_ref()?.toml).ok()?;
         spec.receivers.first()?;
         let status = self.api.status_of("", Extent::Brief).await.ok()?;
         let conditions = &due::conditions(&spec.name, &self.raft.latest().state, &status, self.raft.now());

@@ -75,7 +75,7 @@ const REQUIRED_EVENTS: &[&str] = &[
     "agents killed",
     "agents restored",
     "admitted",
-    "at the gate",
+    "ready for switchover",
     "cancelled",
     "clock jumps",
     "commands accepted",

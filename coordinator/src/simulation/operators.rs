@@ -124,8 +124,8 @@ impl Operator {
                 Status::Queued => operation.place.rollout.clone().map(|name| Command::Proceed { name }),
                 _ if self.waits_for_lost(&operation) => self.abandon(&operation),
                 Status::Stopped(_) => Some(Command::Retry { operation: id }),
-                Status::AtGate if stays => return true,
-                Status::AtGate => match operation.traffic.writer {
+                Status::Ready if stays => return true,
+                Status::Ready => match operation.traffic.writer {
                     Side::Old if self.sim.chance(0.5) => Some(Command::Cancel { operation: id }),
                     _ => Some(Command::Finish { operation: id, decommission: self.sim.chance(0.5) }),
                 },
@@ -180,18 +180,18 @@ impl Operator {
                     Some(Command::Cancel { operation: id })
                 }
                 Status::Queued if roll < 2 => Some(Command::Cancel { operation: id }),
-                Status::Queued | Status::Running | Status::AtGate if roll >= 97 => hold(None),
+                Status::Queued | Status::Running | Status::Ready if roll >= 97 => hold(None),
                 Status::Running if roll >= 94 => hold(Some(phases[rng.random_range(0..phases.len())])),
                 Status::Running if roll < 4 => Some(Command::Cancel { operation: id }),
                 Status::Running if roll < 6 => Some(begin),
                 Status::Stopped(_) if roll < 60 => Some(Command::Retry { operation: id }),
                 Status::Stopped(_) if roll < 70 => Some(Command::Cancel { operation: id }),
-                Status::AtGate if roll < 60 => Some(begin),
-                Status::AtGate if roll < 75 => {
+                Status::Ready if roll < 60 => Some(begin),
+                Status::Ready if roll < 75 => {
                     Some(Command::SetReads { operation: id, percent: rng.random_range(0..=100) })
                 }
-                Status::AtGate if roll < 80 => Some(Command::Cancel { operation: id }),
-                Status::AtGate if roll < 83 => {
+                Status::Ready if roll < 80 => Some(Command::Cancel { operation: id }),
+                Status::Ready if roll < 83 => {
                     Some(Command::Finish { operation: id, decommission: rng.random_bool(0.5) })
                 }
                 Status::Switching if roll < 10 => Some(Command::Cancel { operation: id }),

@@ -146,7 +146,7 @@ fn check_final_state(sim: &Shared) {
         sim.check("everything heals", heals::cluster(name, cluster, writer));
     }
     let gates = ledger.state.active().count() as u64;
-    (0..gates).for_each(|_| sim.trace.count("at the gate"));
+    (0..gates).for_each(|_| sim.trace.count("ready for switchover"));
 }
 
 /// Simulated clients. They write all the time: through poolers, and directly to any side that accepts them.

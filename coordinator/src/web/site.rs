@@ -222,7 +222,7 @@ fn refuse(code: Code, text: &str) -> Status {
 
 /// The active fleet file; an empty one if there is none.
 fn spec(state: &State) -> Arc<FleetSpec> {
-    state.fleet.as_ref().and_then(|file| fleet::in_force(&file.toml).ok()).unwrap_or_default()
+    state.fleet.as_ref().and_then(|file| fleet::parse_cached(&file.toml).ok()).unwrap_or_default()
 }
 
 fn not_started(cluster: &ClusterSpec) -> OperationStatus {

@@ -32,7 +32,7 @@ pub struct Refusal {
     /// The cause.
     pub why: String,
     /// The fix.
-    pub cure: String,
+    pub hint: String,
 }
 
 impl Logins {
@@ -86,7 +86,7 @@ impl Logins {
                 "some pooler logins were not checked, because there is no information about {}",
                 unknown.join(", ")
             ),
-            cure: "Make sure that the pooler is reachable and that the agents run this release. See the agent logs for details."
+            hint: "Make sure that the pooler is reachable and that the agents run this release. See the agent logs for details."
                 .to_owned(),
         })
     }
@@ -126,7 +126,7 @@ impl Logins {
                 format!("the pooler connects with sslmode {mode}, but the target primary has ssl = off");
             return Some(Refusal {
                 why,
-                cure: "Install a certificate on that primary, and set ssl = on.".to_owned(),
+                hint: "Install a certificate on that primary, and set ssl = on.".to_owned(),
             });
         }
         let (certificate, host) = (self.target.certificate.as_ref()?, &login.after.as_ref()?.host);
@@ -139,7 +139,7 @@ impl Logins {
             );
             return Some(Refusal {
                 why,
-                cure: "Add that CA to the pooler's CA file, and run RELOAD.".to_owned(),
+                hint: "Add that CA to the pooler's CA file, and run RELOAD.".to_owned(),
             });
         }
         (mode == "verify-full" && !certificate.names.iter().any(|name| is_name_of(name, host))).then(|| {
@@ -148,7 +148,7 @@ impl Logins {
                     "the pooler connects to {host} with sslmode {mode}, but the target primary's certificate is for {}",
                     certificate.names.join(", ")
                 ),
-                cure: format!("Install a certificate for {host} on that primary."),
+                hint: format!("Install a certificate for {host} on that primary."),
             }
         })
     }
@@ -169,7 +169,7 @@ impl Logins {
             why: format!(
                 "user \"{user}\" would connect {from} to database \"{database}\", but the target primary {what}"
             ),
-            cure: format!(
+            hint: format!(
                 "Add a line like `{line} md5` to {}, before other matching lines.{instead}",
                 self.target.rules
             ),
@@ -278,7 +278,7 @@ pub(super) mod tests {
     }
 
     fn report(logins: &Logins) -> String {
-        logins.refusals().into_keys().map(|refusal| format!("{}; {}", refusal.why, refusal.cure)).collect()
+        logins.refusals().into_keys().map(|refusal| format!("{}; {}", refusal.why, refusal.hint)).collect()
     }
 
     #[test]

@@ -13,12 +13,12 @@ use std::sync::LazyLock;
 use pgleap_proto::{Code, Diagnostic};
 use serde::Deserialize;
 
-/// Where a message comes up. The same words want another answer in a step than in a switchover.
+/// The context of an error. The same error needs a different fix in a step than in a switchover.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Occasion<'a> {
     /// A finding of this check.
     Check(&'a str),
-    /// This verb was refused.
+    /// This command was refused.
     Command(&'a str),
     /// This step waits or has failed.
     Step(&'a str),
@@ -26,9 +26,9 @@ pub enum Occasion<'a> {
     Ending,
     /// The whole operation waits, needs attention or has stopped.
     Operation,
-    /// A try of a switchover has failed.
-    Try,
-    /// Taking a try back waits for a host.
+    /// A switchover attempt has failed.
+    Attempt,
+    /// Aborting an attempt waits for a host.
     Undoing,
     /// A decided switchover waits for a host.
     Decided,
@@ -42,11 +42,12 @@ pub struct Table {
     pub section: String,
     /// Its occasions.
     on: Vec<String>,
-    /// Occasions for which it counts if their own tables do not know the message.
+    /// Occasions to which it applies if their own tables have no entry for the error.
     #[serde(default)]
     also: Vec<String>,
-    /// What to look at.
-    pub look: String,
+    /// What to inspect.
+    #[serde(rename = "look")]
+    pub inspect: String,
     entry: Vec<Entry>,
 }
 
@@ -62,21 +63,24 @@ pub struct Entry {
     pub why: String,
     /// The checks whose findings it explains.
     pub checks: Vec<String>,
-    /// It counts only for these steps. `*`: for no command.
+    /// It applies only to these steps. `*`: to no command.
     pub steps: Vec<String>,
-    /// It counts only for these verbs.
+    /// It applies only to these commands.
     verbs: Vec<String>,
-    /// `…` stands for any text, and `|` marks where a message is put together. Empty: every message that no other entry knows.
+    /// Its messages in earlier releases. `…` matches any text, and `|` is ignored. Empty: it is the general code
+    /// of its occasions.
     texts: Vec<String>,
-    /// For a step: the checks that ask beforehand.
-    asked: Vec<String>,
-    /// Or why none can: a reason of `docs/design/steps.md`.
-    unasked: String,
+    /// For a step: the checks that predict the error.
+    #[serde(rename = "asked")]
+    predicted_by: Vec<String>,
+    /// Or why no check can: one of the reasons in `docs/design/steps.md`.
+    #[serde(rename = "unasked")]
+    why_unpredictable: String,
     /// What clients notice.
     pub clients: String,
     /// What to do.
     #[serde(rename = "do")]
-    pub cure: String,
+    pub hint: String,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -112,7 +116,7 @@ pub fn specific(occasion: Occasion<'_>, diagnostic: &Diagnostic) -> Option<Code>
     if diagnostic.is_legacy() {
         // Further lines are evidence, or other messages.
         let message = diagnostic.message.lines().next()?.replace('`', "");
-        return best(occasion, |entry| entry.knows(&message));
+        return best(occasion, |entry| entry.match_length(&message));
     }
     let code = diagnostic.code()?;
     best(occasion, |entry| {
@@ -130,7 +134,7 @@ pub fn with_code(message: &str, code: &str) -> String {
 fn best(occasion: Occasion<'_>, score: impl Fn(&Entry) -> Option<usize>) -> Option<Code> {
     let ranked = entries().filter_map(|(table, entry)| {
         let own = has(&table.on, occasion.name());
-        if !(own || has(&table.also, occasion.name())) || !entry.counts_for(occasion) {
+        if !(own || has(&table.also, occasion.name())) || !entry.applies_to(occasion) {
             return None;
         }
         Some(((own, !entry.steps.is_empty(), score(entry)?, !entry.verbs.is_empty()), entry))
@@ -138,7 +142,7 @@ fn best(occasion: Occasion<'_>, score: impl Fn(&Entry) -> Option<usize>) -> Opti
     ranked.max_by_key(|(rank, _)| *rank)?.1.code.parse().ok()
 }
 
-/// What follows these words. A blank at one of their ends stands for any end of a word.
+/// The rest of `message` after `words`. A leading or trailing space matches any word boundary.
 fn after<'m>(message: &'m str, words: &str) -> Option<&'m str> {
     message.match_indices(words.trim()).find_map(|(at, found)| {
         let (before, rest) = (message.get(..at)?, message.get(at + found.len()..)?);
@@ -160,7 +164,7 @@ impl Occasion<'_> {
             Occasion::Step(_) => "step",
             Occasion::Ending => "ending",
             Occasion::Operation => "operation",
-            Occasion::Try => "try",
+            Occasion::Attempt => "try",
             Occasion::Undoing => "undoing",
             Occasion::Decided => "decided",
         }
@@ -173,16 +177,16 @@ impl Table {
         has(&self.on, "step") && has(&self.also, "ending")
     }
 
-    /// Where it stands, below the directory of the documentation.
+    /// Its location, relative to the documentation directory.
     pub fn link(&self) -> String {
         format!("runbook.md#{}", anchor(&self.section))
     }
 }
 
-/// The anchor that renderers of Markdown make from a heading.
+/// The anchor that Markdown renderers generate for a heading.
 fn anchor(heading: &str) -> String {
-    let kept = heading.to_lowercase().replace(' ', "-");
-    kept.chars().filter(|c| c.is_alphanumeric() || matches!(c, '-' | '_')).collect()
+    let slug = heading.to_lowercase().replace(' ', "-");
+    slug.chars().filter(|c| c.is_alphanumeric() || matches!(c, '-' | '_')).collect()
 }
 
 impl Entry {
@@ -196,25 +200,25 @@ impl Entry {
         self.texts.iter().map(|text| text.replace('|', ""))
     }
 
-    /// How many bytes of a message its best text accounts for. None: no text fits.
-    pub fn knows(&self, message: &str) -> Option<usize> {
+    /// The length of the longest match of its texts in a message. None: no text matches.
+    pub fn match_length(&self, message: &str) -> Option<usize> {
         let fits = |text: String| {
-            let (mut rest, mut known) = (message, 0);
+            let (mut rest, mut length) = (message, 0);
             for words in text.split('…') {
                 rest = after(rest, words)?;
-                known += words.trim().len();
+                length += words.trim().len();
             }
-            Some(known)
+            Some(length)
         };
         self.texts().filter_map(fits).max()
     }
 
-    fn counts_for(&self, occasion: Occasion<'_>) -> bool {
+    fn applies_to(&self, occasion: Occasion<'_>) -> bool {
         match occasion {
             Occasion::Check(check) => has(&self.checks, check),
             _ if self.texts.is_empty() && !self.checks.is_empty() => false,
-            Occasion::Command(verb) => {
-                self.steps.is_empty() && (self.verbs.is_empty() || has(&self.verbs, verb))
+            Occasion::Command(command) => {
+                self.steps.is_empty() && (self.verbs.is_empty() || has(&self.verbs, command))
             }
             _ if !self.verbs.is_empty() => false,
             Occasion::Step(id) => {

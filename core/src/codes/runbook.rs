@@ -18,21 +18,25 @@ fn quoted(text: &str) -> BTreeSet<&str> {
     prose.flat_map(|part| part.lines().flat_map(|line| line.split('`').skip(1).step_by(2))).collect()
 }
 
-fn ticked(texts: impl Iterator<Item = String>) -> String {
+fn in_backticks(texts: impl Iterator<Item = String>) -> String {
     texts.map(|text| format!("`{text}`")).collect::<Vec<_>>().join(", ")
 }
 
 fn cells(entry: &Entry) -> [(&'static str, String); 7] {
     [
         ("code", entry.code.clone()),
-        ("checks", ticked(entry.checks.iter().cloned())),
-        ("step", ticked(entry.steps.iter().filter(|step| *step != "*").cloned())),
+        ("checks", in_backticks(entry.checks.iter().cloned())),
+        ("step", in_backticks(entry.steps.iter().filter(|step| *step != "*").cloned())),
         ("cause", entry.why.clone()),
         ("clients", entry.clients.clone()),
-        ("what to do", entry.cure.clone()),
+        ("what to do", entry.hint.clone()),
         (
             "checked beforehand by",
-            if entry.unasked.is_empty() { entry.asked.join(", ") } else { format!("({})", entry.unasked) },
+            if entry.why_unpredictable.is_empty() {
+                entry.predicted_by.join(", ")
+            } else {
+                format!("({})", entry.why_unpredictable)
+            },
         ),
     ]
 }
@@ -77,18 +81,14 @@ fn runbook_covers_exactly_the_existing_steps() {
     let quoted = quoted(&text);
     let names: BTreeSet<String> = table::rows().map(|row| format!("{}.{}", row.phase, row.name)).collect();
     let missing: Vec<_> = names.iter().filter(|name| !quoted.contains(name.as_str())).cloned().collect();
-    assert!(
-        missing.is_empty(),
-        "{FILE}: say under \"A step failed\" what to do at `{}`",
-        missing.join("`, `")
-    );
+    assert!(missing.is_empty(), "{FILE}: add a row under \"A step failed\" for `{}`", missing.join("`, `"));
 
     let phases: BTreeSet<String> = table::rows().map(|row| row.phase.to_string()).collect();
     let of_a_phase = |name: &&&str| name.split_once('.').is_some_and(|(phase, _)| phases.contains(phase));
-    // Of a text that is quoted, the name at its head.
+    // A quoted text starts with the name of its step.
     let known = |text: &str| text.split(['/', ':']).next().is_some_and(|name| names.contains(name));
     let gone: Vec<_> = quoted.iter().filter(of_a_phase).filter(|text| !known(text)).collect();
-    assert!(gone.is_empty(), "{FILE} speaks of steps that are not in the step table: {gone:?}");
+    assert!(gone.is_empty(), "{FILE} mentions steps that are not in the step table: {gone:?}");
 }
 
 #[test]

@@ -29,7 +29,7 @@ fn codes_are_unique_and_consecutive() {
     for table in toml::from_str::<Catalogue>(SOURCE).unwrap().table {
         for (number, entry) in (1..).zip(&table.entry) {
             assert_eq!(entry.code, format!("PGL-{}{number:02}", &table.entry[0].code[4..6]));
-            assert!(!entry.why.is_empty() && !entry.cure.is_empty(), "{entry:?}");
+            assert!(!entry.why.is_empty() && !entry.hint.is_empty(), "{entry:?}");
         }
     }
     assert!(entries().map(|(_, entry)| &entry.code).is_sorted_by(|one, next| one < next));
@@ -67,7 +67,7 @@ fn typed_code_does_not_depend_on_wording() {
     let words_of_another_code = "agent of host db1 does not answer since 03:00";
     let disabled = Diagnostic::new(Code::SubscriptionDisabled, words_of_another_code);
     assert_eq!(shown(step, &disabled), "PGL-2606");
-    assert_eq!(shown(Occasion::Try, &disabled), "PGL-4211", "replaced on this occasion");
+    assert_eq!(shown(Occasion::Attempt, &disabled), "PGL-4211", "replaced on this occasion");
     assert_eq!(shown(Occasion::Ending, &disabled), "PGL-5017", "does not apply on this occasion");
     assert_eq!(shown(step, &Diagnostic::unspecified(words_of_another_code)), "PGL-2129");
     assert_eq!(shown(step, &Diagnostic { code: "PGL-9901".into(), ..disabled }), "PGL-9901");
@@ -84,8 +84,8 @@ fn released_texts_match_their_own_codes() {
             Occasion::Step(first(&entry.steps)),
         ];
         let all =
-            [Occasion::Ending, Occasion::Operation, Occasion::Try, Occasion::Undoing, Occasion::Decided];
-        for text in entry.texts().chain(entry.texts.is_empty().then(|| "unheard of".to_owned())) {
+            [Occasion::Ending, Occasion::Operation, Occasion::Attempt, Occasion::Undoing, Occasion::Decided];
+        for text in entry.texts().chain(entry.texts.is_empty().then(|| "unknown message".to_owned())) {
             let own = named.iter().chain(&all).filter(|occasion| has(&table.on, occasion.name()));
             let found: Vec<String> = own.map(|occasion| code(*occasion, &text)).collect();
             if !found.contains(&entry.code) {
@@ -98,11 +98,11 @@ fn released_texts_match_their_own_codes() {
 
 #[test]
 fn occasion_selects_among_equal_released_texts() {
-    let away = "agent of host db1 at 10.0.0.1:7432 does not answer since 03:00: connection refused";
-    assert_eq!(code(Occasion::Step("seed.clone_node/n1"), away), "PGL-2001");
-    assert_eq!(code(Occasion::Try, away), "PGL-4205");
+    let unreachable = "agent of host db1 at 10.0.0.1:7432 does not answer since 03:00: connection refused";
+    assert_eq!(code(Occasion::Step("seed.clone_node/n1"), unreachable), "PGL-2001");
+    assert_eq!(code(Occasion::Attempt, unreachable), "PGL-4205");
     assert_eq!(
-        code(Occasion::Ending, &format!("{away}; if it never comes back: pgleap abandon a-1 db1")),
+        code(Occasion::Ending, &format!("{unreachable}; if it never comes back: pgleap abandon a-1 db1")),
         "PGL-5001"
     );
     assert_eq!(
@@ -118,13 +118,13 @@ fn occasion_selects_among_equal_released_texts() {
         "PGL-8016",
         "only whole words count"
     );
-    assert_eq!(code(Occasion::Try, ""), "");
+    assert_eq!(code(Occasion::Attempt, ""), "");
 }
 
 #[test]
 fn each_check_has_a_code() {
     for name in CHECKS.iter().map(|check| check.name).chain([NOT_CHECKED, REHEARSAL]) {
-        assert_ne!(code(Occasion::Check(name), "unheard of"), "", "{name}");
+        assert_ne!(code(Occasion::Check(name), "unknown message"), "", "{name}");
     }
 }
 
@@ -153,18 +153,20 @@ const INFORMATIONAL_CHECKS: [&str; 17] = [
 fn each_step_code_names_the_checks_that_predict_it() {
     let design = include_str!("../../../docs/design/steps.md");
     for (_, entry) in entries().filter(|(table, _)| has(&table.on, "step") && !has(&table.on, "operation")) {
-        assert!(entry.asked.is_empty() != entry.unasked.is_empty(), "{entry:?}");
+        assert!(entry.predicted_by.is_empty() != entry.why_unpredictable.is_empty(), "{entry:?}");
         assert!(
-            entry.unasked.is_empty() || design.contains(&format!("\n| {} |", entry.unasked)),
+            entry.why_unpredictable.is_empty()
+                || design.contains(&format!("\n| {} |", entry.why_unpredictable)),
             "{entry:?}"
         );
     }
-    let asking: BTreeSet<&str> = entries().flat_map(|(_, entry)| &entry.asked).map(String::as_str).collect();
-    assert!(rows().flat_map(|row| row.phase.repeated_checks()).all(|name| asking.contains(name)));
+    let predicting: BTreeSet<&str> =
+        entries().flat_map(|(_, entry)| &entry.predicted_by).map(String::as_str).collect();
+    assert!(rows().flat_map(|row| row.phase.repeated_checks()).all(|name| predicting.contains(name)));
     let known = CHECKS.iter().map(|check| check.name).chain([REHEARSAL]);
     assert_eq!(
-        asking,
+        predicting,
         known.filter(|name| !INFORMATIONAL_CHECKS.contains(name)).collect(),
-        "a check without a step, or a name that is none"
+        "a check without a step, or an unknown name"
     );
 }

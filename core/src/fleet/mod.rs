@@ -2,18 +2,18 @@
 //!
 //! It contacts no host. [`crate::check`] compares the declared nodes with the real ones.
 
+mod cache;
 mod diff;
 mod error;
 mod guard;
-mod in_force;
-mod many;
 mod nodes;
 mod notify;
 mod policy;
 mod read;
-mod read_many;
+mod read_rollout;
 mod read_traffic;
 mod reader;
+mod rollout;
 mod rules;
 mod section;
 mod spec;
@@ -21,13 +21,13 @@ mod suggest;
 mod traffic;
 mod waiver;
 
+pub use cache::parse_cached;
 pub use diff::diff;
 pub use error::{Fault, FleetError};
 pub use guard::{FreeSpace, GuardSpec};
-pub use in_force::in_force;
-pub use many::{WaveSpec, Who, WindowSpec, divide};
 pub use notify::{NotifySpec, receiver_url};
 pub use policy::{Limits, Opening, Policy, Window, Zone};
+pub use rollout::{WaveSpec, Who, WindowSpec, divide};
 pub(crate) use rules::{MAX_LABEL_LENGTH, MAX_NODE_NAME_LENGTH};
 pub use spec::{
     ClusterSpec, DdlSpec, FleetSpec, HostSpec, LoginSpec, NewNodeSpec, NewSpec, OldNodeSpec, OldSpec,

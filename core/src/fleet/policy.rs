@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 use serde::{Deserialize, Serialize};
 
-use super::many::{DAYS, WindowSpec};
+use super::rollout::{DAYS, WindowSpec};
 use super::spec::FleetSpec;
 
 /// For how many seconds ahead the log lists the changes of a zone's offset. If a fleet file stays active

@@ -2,7 +2,7 @@
 //! other.
 
 use super::guard::guard;
-use super::read_many::{limits, wave, window};
+use super::read_rollout::{limits, wave, window};
 use super::read_traffic::{balancer, pooler, traffic};
 use super::reader::Reader;
 use super::section::Section;

@@ -9,8 +9,8 @@ use pgleap_proto::step::DdlPolicy;
 use serde::{Deserialize, Serialize};
 
 use super::guard::GuardSpec;
-use super::many::{WaveSpec, WindowSpec};
 use super::policy::Limits;
+use super::rollout::{WaveSpec, WindowSpec};
 use super::traffic::{BalancerSpec, PoolerSpec, TrafficSpec};
 use super::waiver::WaiverSpec;
 

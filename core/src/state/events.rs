@@ -66,7 +66,7 @@ impl Events {
         let occasion = match event.kind.as_str() {
             "blocked" => return specific(step(), &diagnostic()).map(String::from).unwrap_or_default(),
             "failed" => step(),
-            "try-failed" | "switchover-undone" => Occasion::Try,
+            "try-failed" | "switchover-undone" => Occasion::Attempt,
             "disturbed" | "not-ready" | "journal-lost" | "agent-forked" | "decision-taken-back" => {
                 Occasion::Operation
             }

@@ -140,7 +140,7 @@ pub(super) fn stop_for_mismatch(
             switchover::identity_mismatch(operation, entry, &reason, &mismatch.evidence);
             return;
         }
-        Status::Running | Status::AtGate | Status::Cancelling | Status::Finishing => {
+        Status::Running | Status::Ready | Status::Cancelling | Status::Finishing => {
             enter(operation, entry, Status::Stopped(stop));
         }
         // A queued operation has not begun anything on any host.
@@ -162,7 +162,7 @@ pub(super) fn stop_for_mismatch(
 
 /// Stops the operation after its switchover has ended, if the stop was put off until then.
 pub(super) fn settle(operation: &mut Operation, entry: EntryContext<'_>) {
-    if operation.status == Status::AtGate
+    if operation.status == Status::Ready
         && let Some(stop) = operation.doubted.take()
     {
         enter(operation, entry, Status::Stopped(stop));

@@ -146,7 +146,7 @@ fn each_mismatch_is_reported_with_evidence_and_the_next_command() {
         assert_eq!(world.0.agents["h"], seen);
         world.retry();
         world.rest();
-        assert_eq!(world.operation().status, Status::AtGate);
+        assert_eq!(world.operation().status, Status::Ready);
     }
 }
 
@@ -213,12 +213,12 @@ fn images_and_copies_in_every_order() {
 #[test]
 fn mismatch_stops_in_every_state_and_retry_resumes() {
     type Prepare = fn(&mut World);
-    let at_gate: Prepare = |world| world.rest();
+    let ready: Prepare = |world| world.rest();
     let cases: [(&str, Prepare); 5] = [
         ("running", |world| {
             world.start("o", Verb::Do);
         }),
-        ("waiting", at_gate),
+        ("waiting", ready),
         ("cancelling", |world| {
             world.rest();
             world.apply(Command::Cancel { operation: OP.into() }).unwrap();
@@ -331,7 +331,7 @@ fn switchover_ends_as_decided_before_the_operation_stops() {
         assert_eq!(world.operation().traffic.writer, writer);
         assert_eq!(world.operation().doubted, None);
         world.retry();
-        assert_eq!(world.operation().status, Status::AtGate);
+        assert_eq!(world.operation().status, Status::Ready);
     }
 }
 

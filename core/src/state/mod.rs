@@ -18,12 +18,12 @@ mod reason;
 mod redirected;
 pub mod rejection;
 pub mod requests;
+mod revert_decision;
 pub mod rollout;
 pub mod scheduling;
 pub mod sessions;
 mod snapshot;
 mod switchover;
-mod take_back;
 pub mod traffic;
 mod transition;
 

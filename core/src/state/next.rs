@@ -40,7 +40,7 @@ pub fn runnable(operation: &Operation) -> Vec<StepToRun> {
             }
         }
         // Once it is ready for switchover, only steps run that the operation did not wait for.
-        Status::AtGate => {
+        Status::Ready => {
             let in_progress = |step: &PlannedStep| {
                 let state = operation.steps.get(&step.id).map(|record| &record.state);
                 matches!(state, Some(StepState::Started(run)) if run.verb == Verb::Do)

@@ -59,12 +59,13 @@ pub struct Operation {
 pub enum Status {
     /// It waits for its turn and has touched nothing.
     Queued,
-    /// Agents are carrying out steps.
+    /// Agents are running steps.
     Running,
     /// It stopped, and an operator is needed.
     Stopped(Stop),
     /// Every step is done: it is ready for switchover, or for rollback.
-    AtGate,
+    #[serde(rename = "at-gate")]
+    Ready,
     /// A switchover is in progress, or a failed attempt is being aborted.
     Switching,
     /// What is needed only while both clusters exist is being removed.
@@ -176,11 +177,11 @@ impl Operation {
         self.is_active() && self.status != Status::Queued
     }
 
-    /// Whether it is still on the way forward: not over, not being cancelled and not being finished. It may
+    /// Whether the upgrade is still intended: not ended, not being cancelled and not being finished. It may
     /// be running or stopped.
-    pub fn is_on_its_way(&self) -> bool {
+    pub fn is_upgrading(&self) -> bool {
         match &self.status {
-            Status::Queued | Status::Running | Status::AtGate | Status::Switching => true,
+            Status::Queued | Status::Running | Status::Ready | Status::Switching => true,
             Status::Stopped(stop) => !stop.cancelling && !stop.finishing,
             Status::Finishing | Status::Finished | Status::Cancelling | Status::Cancelled => false,
         }
@@ -192,7 +193,7 @@ impl Operation {
             Status::Queued => OperationState::Queued,
             Status::Running => OperationState::Running,
             Status::Stopped(_) => OperationState::Stopped,
-            Status::AtGate => OperationState::Waiting,
+            Status::Ready => OperationState::Waiting,
             Status::Switching => OperationState::Switching,
             Status::Finishing => OperationState::Finishing,
             Status::Finished => OperationState::Finished,
@@ -267,7 +268,7 @@ impl Operation {
     /// stopped on its way forward, the new cluster must be promoted, and the slots must be able to survive a
     /// failover.
     pub fn may_be_redirected(&self) -> bool {
-        let stopped = matches!(self.status, Status::Stopped(_)) && self.is_on_its_way();
+        let stopped = matches!(self.status, Status::Stopped(_)) && self.is_upgrading();
         let promoted = self.plan.steps.iter().all(|step| {
             !matches!(step.action.kind, Some(Kind::RecoverTo(_)))
                 || self.steps.get(&step.id).is_some_and(|record| record.state == StepState::Done)

@@ -43,7 +43,7 @@ fn maker(operation: &Operation) -> Maker {
         operation: operation.id.clone(),
         cluster: operation.plan.cluster.clone(),
         status: match operation.status {
-            Status::AtGate => "ready for switchover".to_owned(),
+            Status::Ready => "ready for switchover".to_owned(),
             _ => operation.status_name().to_owned(),
         },
         over: !operation.is_active(),

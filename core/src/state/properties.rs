@@ -147,7 +147,7 @@ proptest! {
         let ids: Vec<String> = state.active().map(|operation| operation.id.clone()).collect();
         for operation in ids {
             end_switchover(&mut state, &operation);
-            if state.operations[&operation].status != Status::AtGate {
+            if state.operations[&operation].status != Status::Ready {
                 continue;
             }
             let plan = state.operations[&operation].plan.clone();
@@ -181,7 +181,7 @@ proptest! {
             run_to_rest(&mut state, &operation);
             end_switchover(&mut state, &operation);
             let status = &state.operations[&operation].status;
-            prop_assert!(matches!(status, Status::AtGate | Status::Cancelled | Status::Finished), "{:?}", status);
+            prop_assert!(matches!(status, Status::Ready | Status::Cancelled | Status::Finished), "{:?}", status);
         }
     }
 }

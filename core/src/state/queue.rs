@@ -296,7 +296,7 @@ impl State {
             }
             Command::BeginSwitchover { operation, to: Side::New, .. } | Command::Finish { operation, .. } => {
                 let ready = |known: &&Arc<Operation>| match &known.status {
-                    Status::AtGate => true,
+                    Status::Ready => true,
                     Status::Stopped(stop) => stop.failover,
                     _ => false,
                 };
@@ -406,7 +406,7 @@ fn can_be_held(operation: &Operation, at: Option<Phase>) -> Result<(), Rejection
         Status::Finishing | Status::Stopped(Stop { finishing: true, .. }) => {
             return Err(wrong_state(operation, FINISHING));
         }
-        Status::AtGate | Status::Switching if at.is_some() => {
+        Status::Ready | Status::Switching if at.is_some() => {
             cannot_hold("every phase has already started").with_hint("Hold it without --at.")
         }
         _ => match at {

@@ -101,7 +101,7 @@ proptest! {
                     world.apply(Command::Retry { operation: operation.clone() }).unwrap();
                 }
                 world.run(&operation);
-                if world.state.operations[&operation].status == Status::AtGate {
+                if world.state.operations[&operation].status == Status::Ready {
                     let _ = world.apply(Command::Finish { operation: operation.clone(), decommission: false });
                 }
                 world.run(&operation);

@@ -187,6 +187,7 @@ mod tests {
         typed["started"]["diagnostic"] = serde_json::to_value(reworded()).unwrap();
         assert_eq!(blocked(typed), Some(reworded()));
 
+        assert_eq!(read::<Status>(json!("at-gate")), Status::Ready);
         read::<StepState>(json!({ "failed": { "verb": "undo", "message": "x" } }));
         read::<Command>(json!({ "kind": "not-ready", "operation": "c-1", "reason": "x", "evidence": [] }));
         read::<Status>(json!({ "stopped": {

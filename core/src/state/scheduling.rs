@@ -92,7 +92,7 @@ impl Operation {
             (Status::Queued, Some(_)) => None,
             (Status::Running, Some(at)) if self.phase().is_some_and(|phase| phase < at) => None,
             (
-                Status::Queued | Status::Running | Status::AtGate | Status::Stopped(_) | Status::Switching,
+                Status::Queued | Status::Running | Status::Ready | Status::Stopped(_) | Status::Switching,
                 _,
             ) => Some(hold),
             _ => None,

@@ -124,7 +124,7 @@ pub(super) fn started(operation: &mut Operation, entry: EntryContext<'_>) -> Res
     Ok(Reply::Started { attempt: token.attempt, term: token.term })
 }
 
-/// Makes the decision: changes the write owner. Only this function does that, and `take_back.rs`, which
+/// Makes the decision: changes the write owner. Only this function does that, and `revert_decision.rs`, which
 /// reverts a decision with an operator's consent.
 pub(super) fn decide(
     operation: &mut Operation,
@@ -340,7 +340,7 @@ fn end(operation: &mut Operation, entry: EntryContext<'_>, measured: Option<(Opt
     if !decided {
         operation.traffic.reads = reads_before;
     }
-    enter(operation, entry, Status::AtGate);
+    enter(operation, entry, Status::Ready);
     if decided {
         let pause = match (pause_us, longest_us) {
             (None, _) => String::new(),

@@ -16,8 +16,8 @@ use super::operation::{Operation, Run, Status, StepRecord, StepState, Stop};
 use super::reason::Reason;
 use super::redirected;
 use super::rejection::Rejection;
+use super::revert_decision;
 use super::switchover::{self, rejected, wrong_state};
-use super::take_back;
 use super::traffic::Side;
 
 /// The position of the log entry, when it was proposed, and by whom.
@@ -39,7 +39,7 @@ pub(super) fn apply(
     let reply = match (&operation.status, command) {
         // Once it is ready for switchover, only steps can start that the operation did not wait for.
         (
-            Status::Running | Status::AtGate | Status::Cancelling | Status::Finishing,
+            Status::Running | Status::Ready | Status::Cancelling | Status::Finishing,
             C::StepStarted { step, verb, .. },
         ) => start(operation, entry, step, *verb)?,
         (_, C::StepFinished { step, attempt, outcome, .. }) if operation.accepts_step_results() => {
@@ -50,8 +50,8 @@ pub(super) fn apply(
             block(operation, entry, step, *attempt, reason)?;
             Reply::Accepted
         }
-        (Status::Queued | Status::Running | Status::AtGate | Status::Stopped(_), C::Cancel { .. })
-            if operation.is_on_its_way() && operation.traffic.writer == Side::Old =>
+        (Status::Queued | Status::Running | Status::Ready | Status::Stopped(_), C::Cancel { .. })
+            if operation.is_upgrading() && operation.traffic.writer == Side::Old =>
         {
             enter(operation, entry, Status::Cancelling);
             note(operation, entry, "", "cancelling", "undoing all steps");
@@ -72,21 +72,21 @@ pub(super) fn apply(
             Reply::Operation { id }
         }
         (Status::Cancelling | Status::Finishing | Status::Stopped(_), C::Abandon { host, .. })
-            if !operation.is_on_its_way() =>
+            if !operation.is_upgrading() =>
         {
             abandon::abandon(operation, entry, host)?
         }
-        (Status::AtGate | Status::Switching, C::Abandon { host, .. })
+        (Status::Ready | Status::Switching, C::Abandon { host, .. })
             if operation.plan.traffic_topology().is_some() =>
         {
             abandon::abandon_in_service(operation, entry, host)?
         }
-        (Status::AtGate, C::SetReads { percent, .. }) => switchover::set_reads(operation, entry, *percent)?,
-        (Status::AtGate, C::TakeToken { .. }) => switchover::take_token(operation, entry),
-        (Status::AtGate, C::BeginSwitchover { to, accepted, .. }) => {
+        (Status::Ready, C::SetReads { percent, .. }) => switchover::set_reads(operation, entry, *percent)?,
+        (Status::Ready, C::TakeToken { .. }) => switchover::take_token(operation, entry),
+        (Status::Ready, C::BeginSwitchover { to, accepted, .. }) => {
             switchover::begin(operation, entry, *to, accepted)?
         }
-        (Status::AtGate, C::Finish { decommission, .. }) => {
+        (Status::Ready, C::Finish { decommission, .. }) => {
             switchover::finish(operation, entry, *decommission)?
         }
         // After a failover `finish` still works: what is left to undo is on the remaining cluster, and those
@@ -100,15 +100,15 @@ pub(super) fn apply(
         {
             switchover::finish(operation, entry, *decommission)?
         }
-        (Status::AtGate, C::Disturbed { reason, evidence, failover, .. }) => {
+        (Status::Ready, C::Disturbed { reason, evidence, failover, .. }) => {
             note_error(operation, entry, "", "disturbed", reason, &[]);
             let (reason, evidence, failover) = (reason.clone(), evidence.clone(), *failover);
             let stop = Stop { step: None, reason, evidence, cancelling: false, finishing: false, failover };
             enter(operation, entry, Status::Stopped(stop));
             Reply::Accepted
         }
-        (Status::AtGate | Status::Stopped(_), C::Redirected { plan, timeline, reason, evidence, .. })
-            if operation.is_on_its_way() && operation.place.queue.is_none() =>
+        (Status::Ready | Status::Stopped(_), C::Redirected { plan, timeline, reason, evidence, .. })
+            if operation.is_upgrading() && operation.place.queue.is_none() =>
         {
             redirected::redirected(operation, entry, plan, (*timeline, reason, evidence))?
         }
@@ -128,7 +128,7 @@ pub(super) fn apply(
         }
         (Status::Switching, C::SwitchoverLed { attempt, .. }) => switchover::led(operation, *attempt)?,
         (Status::Switching, C::TakeBack { attempt, evidence, .. }) => {
-            take_back::take_back(operation, entry, *attempt, evidence)?
+            revert_decision::revert_decision(operation, entry, *attempt, evidence)?
         }
         (Status::Switching, C::SwitchoverServed { attempt, .. }) => {
             switchover::served(operation, entry, *attempt)?
@@ -260,7 +260,7 @@ fn block(
 fn settle(operation: &mut Operation, entry: EntryContext<'_>) {
     if operation.status == Status::Running && operation.all_done() {
         operation.place.gate_since = Some(entry.at);
-        enter(operation, entry, Status::AtGate);
+        enter(operation, entry, Status::Ready);
         note(operation, entry, "", "waiting", "every step is done; ready for switchover");
     }
     identity::settle(operation, entry);

@@ -52,7 +52,7 @@ impl AgentConnection {
             Ok(Ok(reply)) => Ok(reply.into_inner()),
             Ok(Err(status)) => {
                 let (error, evidence) = with_evidence(&status);
-                let code = specific(Occasion::Try, &error);
+                let code = specific(Occasion::Attempt, &error);
                 let reason = typed(error, code).context(format!("{name} (host {host}) could not {what}"));
                 let again = status.code() == tonic::Code::DeadlineExceeded;
                 Err(Failure { reason: Box::new(reason), evidence, again })
@@ -186,7 +186,7 @@ impl Attempt<'_> {
 
 /// The code of a wait for a goal, unless its cause has a more specific one.
 fn wait_code(goal: Code, cause: &Diagnostic) -> Code {
-    match (goal, specific(Occasion::Try, cause)) {
+    match (goal, specific(Occasion::Attempt, cause)) {
         (Code::AbortSourceFenced | Code::AbortTargetNotResumed | Code::AbortPoolerPaused, _)
             if cause.is(Code::AbortStaleFencingToken) =>
         {

@@ -60,7 +60,7 @@ fn movable(fixture: &Fixture) -> Vec<PlannedStep> {
 async fn ready(fixture: &Fixture) -> Coordinator {
     let coordinator = fixture.coordinator();
     coordinator.begin(movable(fixture)).await;
-    coordinator.at_gate().await;
+    coordinator.until_ready().await;
     coordinator
 }
 
@@ -70,7 +70,7 @@ async fn switch(coordinator: &Coordinator, to: Side) {
 }
 
 async fn ended(coordinator: &Coordinator) -> LastSwitchover {
-    coordinator.until("the end of the switchover", |op| op.status == Status::AtGate).await;
+    coordinator.until("the end of the switchover", |op| op.status == Status::Ready).await;
     coordinator.operation().traffic.last.clone().unwrap()
 }
 
@@ -513,7 +513,7 @@ async fn restored_agent_stops_the_operation_after_the_switchover_has_ended() {
         assert_eq!(named(&calls(&fixture), "resume").len(), 2);
         assert_eq!(named(&calls(&fixture), "lead").is_empty(), !decided);
         coordinator.propose(Command::Retry { operation: OP.into() }).await;
-        coordinator.at_gate().await;
+        coordinator.until_ready().await;
     }
 }
 
@@ -525,7 +525,7 @@ async fn restart_is_noticed_when_ready_and_a_second_copy_stops_the_operation() {
     poll("the handshake", || known() == fixture.second.identity()).await;
     fixture.second.restart("copy");
     poll("the restart is known", || known().incarnation == "copy").await;
-    assert_eq!(coordinator.operation().status, Status::AtGate);
+    assert_eq!(coordinator.operation().status, Status::Ready);
     // The one that was copied answers again.
     fixture.second.restore(1, "original");
     coordinator.until("stopped", |op| matches!(op.status, Status::Stopped(_))).await;

@@ -6,7 +6,7 @@ use pgleap_core::state::{Operation, Side, State, Status};
 
 /// Whether an operation only waits for a decision of its operator.
 pub(in crate::simulation) fn at_rest(operation: &Operation) -> bool {
-    matches!(operation.status, Status::AtGate | Status::Cancelled | Status::Finished)
+    matches!(operation.status, Status::Ready | Status::Cancelled | Status::Finished)
 }
 
 /// Checked at the end of a run, for each cluster and its write owner.

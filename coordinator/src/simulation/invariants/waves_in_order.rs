@@ -45,5 +45,5 @@ pub(in crate::simulation) fn check(
 }
 
 fn has_passed(operation: &Operation) -> bool {
-    matches!(operation.status, Status::AtGate | Status::Switching | Status::Finishing | Status::Finished)
+    matches!(operation.status, Status::Ready | Status::Switching | Status::Finishing | Status::Finished)
 }

@@ -14,9 +14,9 @@ fn run(view: &View<'_>) -> Verdict {
     view.leader()?;
     let problems = view.facts.logins.refusals().into_iter().map(|(refusal, poolers)| {
         let poolers: Vec<String> = poolers.into_iter().map(str::to_owned).collect();
-        Problem::warning(format!("pooler {}", few(&poolers)), refusal.why, refusal.cure)
+        Problem::warning(format!("pooler {}", few(&poolers)), refusal.why, refusal.hint)
     });
-    let gap = view.facts.logins.gap().map(|gap| Problem::note("poolers", gap.why, gap.cure));
+    let gap = view.facts.logins.gap().map(|gap| Problem::note("poolers", gap.why, gap.hint));
     Some(problems.chain(gap).collect())
 }
 

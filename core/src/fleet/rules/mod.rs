@@ -6,10 +6,10 @@ mod environment;
 mod guard;
 mod hosts;
 mod layout;
-mod many;
 mod names;
 mod paths;
 mod patroni;
+mod rollout;
 mod traffic;
 mod versions;
 
@@ -29,7 +29,7 @@ const RULES: [fn(&FleetSpec, &Reader<'_>); 11] = [
     patroni::apply,
     traffic::apply,
     guard::apply,
-    many::apply,
+    rollout::apply,
 ];
 
 /// Reports every violated rule to the reader. `new`: the file is not active yet. An active file may be older

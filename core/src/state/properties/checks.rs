@@ -46,7 +46,7 @@ pub(super) fn check_start(before: &State, command: &Command, position: Position,
                     operation.to_finish().next().is_none(),
                     "{step} ended before reverse replication was dropped"
                 );
-            } else if operation.status == Status::AtGate {
+            } else if operation.status == Status::Ready {
                 let under_way = matches!(operation.steps[step].state, StepState::Started(_));
                 assert!(
                     under_way || operation.may_be_late(operation.plan.step(step).unwrap()),

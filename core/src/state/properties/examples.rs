@@ -79,7 +79,7 @@ fn a_decision_of_another_term_is_refused() {
     let traffic = &gate.operation().traffic;
     assert_eq!(
         (traffic.writer, traffic.reads, gate.operation().status.clone()),
-        (Side::Old, 0, Status::AtGate)
+        (Side::Old, 0, Status::Ready)
     );
     assert!(!traffic.last.as_ref().unwrap().decided);
 }
@@ -129,7 +129,7 @@ fn last_failed_attempt_restores_the_share_of_reads() {
         assert_eq!(gate.operation().traffic.reads, 100);
         gate.traffic(5, Kind::Failed(true), attempt).unwrap();
         gate.traffic(5, Kind::Undone, attempt).unwrap();
-        if gate.operation().status == Status::AtGate {
+        if gate.operation().status == Status::Ready {
             break;
         }
         attempt = gate.start(5);
@@ -147,7 +147,7 @@ fn cancel_between_attempts_aborts_only_the_switchover() {
     gate.traffic(5, Kind::Failed(true), attempt).unwrap();
     gate.traffic(5, Kind::Undone, attempt).unwrap();
     gate.cancel().unwrap();
-    assert_eq!(gate.operation().status, Status::AtGate);
+    assert_eq!(gate.operation().status, Status::Ready);
     let reason = &gate.operation().traffic.last.as_ref().unwrap().reason;
     assert!(reason.text().contains("by test") && reason.text().ends_with(": it broke"), "{reason}");
     // While the attempt is being aborted, only further attempts are dropped.
@@ -156,7 +156,7 @@ fn cancel_between_attempts_aborts_only_the_switchover() {
     gate.cancel().unwrap();
     assert_eq!(gate.operation().status, Status::Switching);
     gate.traffic(5, Kind::Undone, attempt).unwrap();
-    assert_eq!(gate.operation().status, Status::AtGate);
+    assert_eq!(gate.operation().status, Status::Ready);
     gate.cancel().unwrap();
     assert_eq!(gate.operation().status, Status::Cancelling);
 }
@@ -271,7 +271,7 @@ fn decision_for_a_lost_host_is_reverted_unless_it_opened() {
     gate.refused(6, Kind::Led, attempt);
     gate.traffic(6, Kind::Undone, attempt).unwrap();
     let operation = gate.operation();
-    assert_eq!((operation.traffic.writer, operation.status.clone()), (Side::Old, Status::AtGate));
+    assert_eq!((operation.traffic.writer, operation.status.clone()), (Side::Old, Status::Ready));
     let last = operation.traffic.last.clone().unwrap();
     assert!(
         !last.decided
@@ -315,7 +315,7 @@ fn ready_move() -> (Gate, Arc<Plan>) {
     let plan = Arc::new(crate::plan::tests::move_plan_on_17());
     let mut gate = Gate(started(plan.steps.clone()));
     run_to_rest(&mut gate.0, "c-1");
-    assert_eq!(gate.operation().status, Status::AtGate);
+    assert_eq!(gate.operation().status, Status::Ready);
     let plan = gate.operation().plan.clone();
     (gate, plan)
 }
@@ -368,7 +368,7 @@ fn steps_that_name_the_primary_are_redone_after_a_failover() {
             .any(|event| event.kind == "redirected" && event.message.contains("nothing is missing"))
     );
     run_to_rest(&mut gate.0, "c-1");
-    assert_eq!(gate.operation().status, Status::AtGate);
+    assert_eq!(gate.operation().status, Status::Ready);
     // Slots are undone where they are now, and so is everything that was pending for a while.
     gate.apply(5, redirected(&plan, "old-2")).unwrap();
     gate.cancel().unwrap();
@@ -429,7 +429,7 @@ fn host_of_a_former_primary_is_not_waited_for_and_is_updated_when_it_is_back() {
         let attempt = gate.start_step(&next.id, Verb::Do);
         gate.end_step(&next.id, attempt, done());
     }
-    assert_eq!(gate.operation().status, Status::AtGate);
+    assert_eq!(gate.operation().status, Status::Ready);
     assert_eq!(runnable(gate.operation()), [StepToRun { id: late.into(), verb: Verb::Do }]);
     let attempt = gate.begin(5, Side::New);
     gate.traffic(5, Kind::Decide, attempt).unwrap();
@@ -437,5 +437,5 @@ fn host_of_a_former_primary_is_not_waited_for_and_is_updated_when_it_is_back() {
     gate.traffic(5, Kind::Done, attempt).unwrap();
     let attempt = gate.start_step(late, Verb::Do);
     gate.end_step(late, attempt, done());
-    assert_eq!((&gate.operation().status, runnable(gate.operation())), (&Status::AtGate, Vec::new()));
+    assert_eq!((&gate.operation().status, runnable(gate.operation())), (&Status::Ready, Vec::new()));
 }

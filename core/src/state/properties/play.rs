@@ -83,7 +83,7 @@ impl Gate {
             steps.map(|(id, host, side)| movable(step(id, host, &format!("{host}:1"), &[]), side)).into();
         let mut state = started(steps);
         run_to_rest(&mut state, "c-1");
-        assert_eq!(state.operations["c-1"].status, Status::AtGate);
+        assert_eq!(state.operations["c-1"].status, Status::Ready);
         Gate(state)
     }
 

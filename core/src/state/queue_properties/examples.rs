@@ -27,7 +27,7 @@ impl World {
     fn run_until_ready(&mut self, id: &str) {
         self.admit(id.to_owned()).unwrap();
         self.run(id);
-        assert_eq!(self.state.operations[id].status, Status::AtGate);
+        assert_eq!(self.state.operations[id].status, Status::Ready);
     }
 
     fn front(&self) -> Option<WaveWait> {
@@ -163,7 +163,7 @@ fn held_switchover_ends_with_its_attempt() {
     world.apply(Command::SwitchoverUndone { operation: operation(), attempt, waited_us: None }).unwrap();
     let traffic = &world.state.operations["c0-1"].traffic;
     assert_eq!((traffic.writer, traffic.switchover.is_none()), (Side::Old, true));
-    assert_eq!(world.state.operations["c0-1"].status, Status::AtGate);
+    assert_eq!(world.state.operations["c0-1"].status, Status::Ready);
 }
 
 #[test]
@@ -189,7 +189,7 @@ fn a_conversion_is_not_left_between_slots_and_subscriptions() {
     assert_eq!(world.state.operations["c0-1"].phase(), Some(Phase::Route));
     world.now = HOUR;
     world.run("c0-1");
-    assert_eq!(world.state.operations["c0-1"].status, Status::AtGate);
+    assert_eq!(world.state.operations["c0-1"].status, Status::Ready);
 }
 
 #[test]

@@ -96,7 +96,7 @@ impl World {
                 let other = &before.operations[id];
                 let well = matches!(
                     other.status,
-                    Status::AtGate | Status::Switching | Status::Finishing | Status::Finished
+                    Status::Ready | Status::Switching | Status::Finishing | Status::Finished
                 );
                 assert!(well, "wave {n}: {id} is {:?}", other.status);
                 latest = latest.max(other.place.gate_since.unwrap().as_second());

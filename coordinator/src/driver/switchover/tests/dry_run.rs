@@ -20,7 +20,7 @@ fn changes_nothing(fixture: &Fixture, coordinator: &Coordinator) {
         assert_eq!(named(&calls, call).len(), 0, "{call}: {calls:#?}");
     }
     let operation = coordinator.operation();
-    assert_eq!((&operation.status, operation.traffic.writer), (&Status::AtGate, Side::Old));
+    assert_eq!((&operation.status, operation.traffic.writer), (&Status::Ready, Side::Old));
     assert_eq!((operation.traffic.count, &operation.traffic.last), (0, &None));
 }
 

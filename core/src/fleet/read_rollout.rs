@@ -1,8 +1,8 @@
 //! The keys for many operations: `[limits]`, `[[window]]` and `[[wave]]`.
 
-use super::many::{DAYS, WaveSpec, Who, WindowSpec};
 use super::policy::Limits;
 use super::read::small;
+use super::rollout::{DAYS, WaveSpec, Who, WindowSpec};
 use super::section::Section;
 
 /// The default limit: enough operations to be quick, and few enough that a person can follow what fails.

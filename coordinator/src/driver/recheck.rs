@@ -14,7 +14,7 @@ use pgleap_core::state::{StepState, Verb};
 
 impl StepTask {
     /// Why the step may not start. None: it may. Unreachable hosts are no reason: their steps wait for them.
-    pub(super) async fn check_again(&self) -> Option<Failed> {
+    pub(super) async fn recheck(&self) -> Option<Failed> {
         let phase = self.step.phase;
         if phase.repeated_checks().is_empty() || !self.begins_its_phase() {
             return None;
@@ -42,7 +42,7 @@ impl StepTask {
 
     fn declaration(&self) -> Option<ClusterSpec> {
         let state = self.context.raft.latest().state;
-        let spec = fleet::in_force(&state.fleet.as_ref()?.toml).ok()?;
+        let spec = fleet::parse_cached(&state.fleet.as_ref()?.toml).ok()?;
         spec.cluster(&self.context.known()?.plan.cluster).cloned()
     }
 }

@@ -12,9 +12,9 @@ use pgleap_core::plan::{OnHost, Side};
 const GUIDE: &str = "docs/runbook.md, \"Local writes on the subscriber\"";
 
 /// A short text for the status of a node. Empty if there are no such rows.
-pub fn summary(strays: &[StrayRows]) -> String {
-    let all: u64 = strays.iter().map(|stray| stray.rows).sum();
-    match strays.first() {
+pub fn summary(tables: &[StrayRows]) -> String {
+    let all: u64 = tables.iter().map(|writes| writes.rows).sum();
+    match tables.first() {
         None => String::new(),
         Some(first) => {
             format!(
@@ -27,8 +27,8 @@ pub fn summary(strays: &[StrayRows]) -> String {
     }
 }
 
-fn table(stray: &StrayRows) -> String {
-    format!("table {} in database \"{}\"", stray.table, stray.database)
+fn table(writes: &StrayRows) -> String {
+    format!("table {} in database \"{}\"", writes.table, writes.database)
 }
 
 /// Reports local writes on the subscriber, with the commands to run. None: there are none.
@@ -36,10 +36,10 @@ pub fn written(
     cluster: &str,
     (side, writer): (Side, Side),
     node: &Node,
-    seen: &ObserveReply,
+    observation: &ObserveReply,
 ) -> Option<(Diagnostic, Vec<String>)> {
-    let first = seen.strays.first().filter(|_| side != writer)?;
-    let more = match seen.strays.len() {
+    let first = observation.strays.first().filter(|_| side != writer)?;
+    let more = match observation.strays.len() {
         1 => String::new(),
         tables => format!(" (and in {})", count(tables - 1, "more table", "more tables")),
     };
@@ -57,13 +57,13 @@ pub fn written(
              to the {writer} cluster. Handle updated, deleted or unwanted rows manually: see the commands below, \
              and {GUIDE}."
         ));
-    let mut evidence: Vec<String> = seen
+    let mut evidence: Vec<String> = observation
         .strays
         .iter()
-        .map(|stray| format!("{}: {}", table(stray), count(stray.rows, "row", "rows")))
+        .map(|writes| format!("{}: {}", table(writes), count(writes.rows, "row", "rows")))
         .collect();
     let mut databases: Vec<(&str, &str)> =
-        seen.strays.iter().map(|stray| (stray.database.as_str(), stray.slot.as_str())).collect();
+        observation.strays.iter().map(|writes| (writes.database.as_str(), writes.slot.as_str())).collect();
     databases.dedup();
     for (database, slot) in databases {
         let psql = format!(
@@ -92,8 +92,12 @@ fn shell(word: &str) -> String {
 
 /// Whether a primary that should accept writes accepts connections while its databases are read-only. Such a
 /// primary was promoted before it had replayed that the databases were opened, or it was not running then.
-pub fn is_half_open(side: Side, writer: Side, seen: &ObserveReply) -> bool {
-    side == writer && seen.running && !seen.in_recovery && seen.open && seen.fenced
+pub fn is_half_open(side: Side, writer: Side, observation: &ObserveReply) -> bool {
+    side == writer
+        && observation.running
+        && !observation.in_recovery
+        && observation.open
+        && observation.fenced
 }
 
 /// `cluster` with this node as the primary of `side`.
@@ -112,22 +116,22 @@ mod tests {
     #[test]
     fn local_writes_are_reported_with_the_commands_to_run() {
         let node = Node { name: "o1".into(), host: "h1".into(), port: 5432, ..Node::default() };
-        let stray = |database: &str, table: &str, rows| StrayRows {
+        let writes = |database: &str, table: &str, rows| StrayRows {
             database: database.into(),
             table: table.into(),
             rows,
             slot: "slot".into(),
             confirmed_lsn: 7,
         };
-        let strays = vec![stray("it's", "public.visit", 16), stray("it's", "public.page", 2)];
-        let seen = ObserveReply { strays, ..ObserveReply::default() };
+        let strays = vec![writes("it's", "public.visit", 16), writes("it's", "public.page", 2)];
+        let observation = ObserveReply { strays, ..ObserveReply::default() };
         assert_eq!(
-            written("shop", (Side::Old, Side::Old), &node, &seen),
+            written("shop", (Side::Old, Side::Old), &node, &observation),
             None,
             "the cluster that accepts writes"
         );
         assert_eq!(written("shop", (Side::Old, Side::New), &node, &ObserveReply::default()), None);
-        let (reason, evidence) = written("shop", (Side::Old, Side::New), &node, &seen).unwrap();
+        let (reason, evidence) = written("shop", (Side::Old, Side::New), &node, &observation).unwrap();
         assert!(reason.is(Code::LocalWrites), "{reason}");
         for fact in ["16 rows", "public.visit", "\"it's\"", "1 more table)", "\"o1\"", "old cluster"] {
             assert!(reason.message.contains(fact), "{fact}: {reason}");
@@ -138,15 +142,22 @@ mod tests {
             evidence[3].contains("-d 'it'\\''s'") && evidence[3].contains("advance('slot'"),
             "{evidence:?}"
         );
-        let summary = summary(&seen.strays);
+        let summary = summary(&observation.strays);
         assert!(summary.starts_with("18 rows") && summary.contains("16 in table public.visit"), "{summary}");
     }
 
     #[test]
-    fn only_a_primary_that_should_take_writes_is_half_open() {
-        let seen = ObserveReply { running: true, open: true, fenced: true, ..ObserveReply::default() };
-        assert!(is_half_open(Side::Old, Side::Old, &seen) && !is_half_open(Side::Old, Side::New, &seen));
-        assert!(!is_half_open(Side::Old, Side::Old, &ObserveReply { in_recovery: true, ..seen.clone() }));
-        assert!(!is_half_open(Side::Old, Side::Old, &ObserveReply { fenced: false, ..seen }));
+    fn only_a_primary_that_should_accept_writes_is_half_open() {
+        let observation = ObserveReply { running: true, open: true, fenced: true, ..ObserveReply::default() };
+        assert!(
+            is_half_open(Side::Old, Side::Old, &observation)
+                && !is_half_open(Side::Old, Side::New, &observation)
+        );
+        assert!(!is_half_open(
+            Side::Old,
+            Side::Old,
+            &ObserveReply { in_recovery: true, ..observation.clone() }
+        ));
+        assert!(!is_half_open(Side::Old, Side::Old, &ObserveReply { fenced: false, ..observation }));
     }
 }

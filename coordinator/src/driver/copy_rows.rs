@@ -22,7 +22,7 @@ const MAX_ROUNDS: u32 = 5;
 
 /// Copies all such rows and returns what they were. After an error, the rows copied so far stay on the
 /// publisher, and the rest stays on the subscriber.
-pub(crate) async fn carry_over(
+pub(crate) async fn copy_local_writes(
     raft: &Raft,
     agents: &Agents,
     by: &str,

@@ -3,9 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use super::super::many::Who;
 use super::super::policy::zone;
 use super::super::reader::Reader;
+use super::super::rollout::Who;
 use super::super::spec::FleetSpec;
 use super::super::suggest::nearest;
 

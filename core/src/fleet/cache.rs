@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use super::{FleetError, FleetSpec, parse};
 
 /// The active fleet file, parsed from its text in the state.
-pub fn in_force(toml: &Arc<str>) -> Result<Arc<FleetSpec>, FleetError> {
+pub fn parse_cached(toml: &Arc<str>) -> Result<Arc<FleetSpec>, FleetError> {
     LAST.read(toml)
 }
 

@@ -13,7 +13,7 @@ use super::transition::{EntryContext, note_error};
 use crate::plan::TrafficTopology;
 
 /// Makes the source the write owner again. No write is lost: the target is gone and never accepted a client.
-pub(super) fn take_back(
+pub(super) fn revert_decision(
     operation: &mut Operation,
     entry: EntryContext<'_>,
     attempt: u64,
