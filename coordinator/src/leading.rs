@@ -37,7 +37,7 @@ pub struct Leading(Arc<Group>);
 struct Group {
     addresses: Vec<String>,
     identity: TlsIdentity,
-    /// The coordinator that answered last.
+    /// The coordinator that responded last.
     current: Mutex<Option<(String, Channel)>>,
 }
 
@@ -47,7 +47,7 @@ impl Leading {
         Leading(Arc::new(Group { addresses, identity, current: Mutex::default() }))
     }
 
-    /// Connects to the first coordinator that answers.
+    /// Connects to the first coordinator that responds.
     pub async fn open(addresses: Vec<String>, identity: TlsIdentity) -> Result<Leading, Diagnostic> {
         let group = Group { addresses, identity, current: Mutex::default() };
         let mut tried = Vec::new();

@@ -32,7 +32,7 @@ pub(super) struct VerifiedAgent {
     pub(super) meant: Meant,
 }
 
-/// Which differences from the log make an answer worth recording.
+/// Which differences from the log make a response worth recording.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RecordWhen {
     /// The agent started again, has another journal, or does not remember what the log knows of it.

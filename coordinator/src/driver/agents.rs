@@ -25,7 +25,7 @@ use crate::raft::Raft;
 
 /// Longest wait for a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// How often an idle connection is probed, and how long the answer may take. The coordinator notices a dead
+/// How often an idle connection is probed, and how long the response may take. The coordinator notices a dead
 /// host within the sum of both.
 const KEEPALIVE: KeepAlive = KeepAlive { interval: Duration::from_secs(5), timeout: Duration::from_secs(5) };
 

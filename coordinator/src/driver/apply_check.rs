@@ -71,7 +71,7 @@ pub(crate) async fn certain_failures(
     found
 }
 
-/// What the agent of a node reports about it. None: it did not answer within `limit`.
+/// What the agent of a node reports about it. None: it did not respond within `limit`.
 pub(crate) async fn observe(
     agents: &Agents,
     operation: &str,

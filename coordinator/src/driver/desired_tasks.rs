@@ -13,7 +13,7 @@ pub(super) enum TaskKind {
     Step(StepToRun),
     /// Run the switchover.
     Switchover,
-    /// Keep the share of reads that the state asks for.
+    /// Keep the share of reads that the state requires.
     Reads,
     /// Monitor whether both primaries are still the ones that the operation knows.
     Watch,

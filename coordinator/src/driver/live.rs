@@ -63,7 +63,7 @@ struct Waiting {
 pub struct TrafficNow {
     /// What a switchover waits for, by the name of the pooler or primary.
     pub waiting: BTreeMap<String, TrafficWait>,
-    /// The latest answer of each balancer's agent, or why there is none.
+    /// The latest response of each balancer's agent, or why there is none.
     pub balancers: BTreeMap<String, Result<RouteReadsReply, String>>,
     /// The latest state of each node, or why its agent did not report it.
     pub nodes: BTreeMap<String, Result<ObserveReply, String>>,
@@ -74,7 +74,7 @@ pub struct TrafficNow {
 /// Something a switchover waits for.
 #[derive(Debug, Clone, PartialEq)]
 pub struct TrafficWait {
-    /// When the wait began.
+    /// When the wait started.
     pub since: Timestamp,
     /// What is waited for, on which host, and why it takes so long.
     pub why: Diagnostic,
@@ -200,7 +200,7 @@ impl Live {
         change(traffic.entry(operation.to_owned()).or_default());
     }
 
-    /// Stores the answer of a balancer's agent.
+    /// Stores the response of a balancer's agent.
     pub(super) fn reads(&self, operation: &str, balancer: &str, reply: RouteReadsReply) {
         self.traffic(operation, |now| {
             now.balancers.insert(balancer.to_owned(), Ok(reply));

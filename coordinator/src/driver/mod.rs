@@ -1,4 +1,4 @@
-//! The driver runs on the leading coordinator only. It starts the tasks that the replicated state asks for
+//! The driver runs on the leading coordinator only. It starts the tasks that the replicated state requires
 //! and aborts those that it no longer asks for: admissions, steps, a switchover, and, once an operation is
 //! ready for it, the tasks that keep the share of reads and monitor both primaries. The driver decides nothing:
 //! [`pgleap_core::state::runnable`] and [`pgleap_core::state::State::admissible`] say what should run, and the results go
@@ -80,13 +80,13 @@ const RESTART_DELAY: Duration = Duration::from_secs(1);
 /// Longest time between two checks of operations that wait for a time of day: clocks can be set.
 const CLOCK_POLL_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Keeps the tasks running that the replicated state asks for.
+/// Keeps the tasks running that the replicated state requires.
 pub struct Driver {
     raft: Raft,
     agents: Arc<Agents>,
     live: Arc<Live>,
     by: String,
-    /// Wakes tasks when there is a new view, in the order in which they began to wait. The watch channel
+    /// Wakes tasks when there is a new view, in the order in which they started to wait. The watch channel
     /// would wake them in random order.
     news: Arc<Notify>,
     tasks: JoinSet<()>,
@@ -322,7 +322,7 @@ impl Driver {
         })
     }
 
-    /// Removes a task that ended. The next pass starts it again if the state still asks for it.
+    /// Removes a task that ended. The next pass starts it again if the state still requires it.
     fn ended(&mut self, id: Id) {
         let Some((operation, job)) = self.jobs.remove(&id) else { return };
         let Some(known) = self.known.get_mut(&operation) else { return };
@@ -351,7 +351,7 @@ impl Queue {
         self.rollouts.len() == rollouts.len() && rollouts.iter().all(same)
     }
 
-    /// Works out which operations may begin now. Returns those for which the answer changed.
+    /// Determines which operations may begin now. Returns those for which the result changed.
     fn refresh(&mut self, state: &State, now: Timestamp) -> Vec<String> {
         let next = state.admissible(now);
         let turn: BTreeSet<String> = next.operations.into_iter().collect();

@@ -150,7 +150,7 @@ async fn measure_the_driver_alone() {
             hand.apply(end_step(&operation, &step, attempt, done()));
             reconciling += cpu(|| hand.reconcile());
             views += 2;
-            // What it would be to look at every operation at every change.
+            // What it would be to evaluate every operation at every change.
             if n % 50 == 0 {
                 let wanted = |operation| desired_tasks(&hand.state, operation, false, Timestamp::UNIX_EPOCH);
                 all += cpu(|| drop(hand.state.active().map(|one| wanted(one)).collect::<Vec<_>>()));

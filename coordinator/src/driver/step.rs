@@ -281,7 +281,7 @@ impl StepTask {
         }
     }
 
-    /// Proposes until the log answers. None: the log refused the command, so this task is over.
+    /// Proposes until the log responds. None: the log refused the command, so this task is over.
     async fn propose(&self, command: Command) -> Option<Reply> {
         let proposed = self.context.propose(command, RETRY_DELAY).await;
         proposed

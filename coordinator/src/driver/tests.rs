@@ -67,7 +67,7 @@ impl Fixture {
         step(id, &format!("h{host}"), &self.addresses[host - 1], after)
     }
 
-    /// A plan with the steps `a`, then `b/n1` and `b/n2` side by side, then `c`.
+    /// A plan with the steps `a`, then `b/n1` and `b/n2` concurrently, then `c`.
     fn diamond(&self) -> Vec<PlannedStep> {
         let c = &["s.b/n1", "s.b/n2"];
         vec![
@@ -101,7 +101,7 @@ impl Coordinator {
         self.until("ready for switchover", |op| op.status == Status::Ready).await;
     }
 
-    /// Ends the coordinator like a killed process: it notifies nobody, and its agents continue.
+    /// Ends the coordinator like a killed process: it sends no notification, and its agents continue.
     pub(super) async fn die(mut self) {
         self.driver.abort();
         let _ = (&mut self.driver).await;

@@ -24,11 +24,11 @@ pub const CHANGE: &[Role] = &[Role::Operator];
 /// The roles that may read.
 pub const READ: &[Role] = &[Role::Operator, Role::Viewer];
 
-/// After the first refusal of one person and verb, further ones are only counted for this time.
+/// After the first refusal of one user and command, further ones are only counted for this time.
 const AGGREGATION_WINDOW: Duration = Duration::from_secs(50);
 /// How often the counted refusals are checked.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(5);
-/// How many pairs of person and verb are counted separately. Further ones are counted together.
+/// How many pairs of user and command are counted separately. Further ones are counted together.
 const MAX_COUNTERS: usize = 256;
 /// How long a refusal waits for its audit entry to be committed. After that it is returned anyway.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -53,10 +53,10 @@ pub struct Auditor {
     counted: Arc<Mutex<HashMap<Refused, Counted>>>,
 }
 
-/// The person and the verb.
+/// The user and the command.
 type Refused = (String, String);
 
-/// Refusals of one person and verb since the last audit entry.
+/// Refusals of one user and command since the last audit entry.
 #[derive(Debug)]
 struct Counted {
     since: Instant,
@@ -139,7 +139,7 @@ impl Auditor {
         Ok(())
     }
 
-    /// Records a refusal. The first one of a person and verb gets its entry now; those that follow soon are
+    /// Records a refusal. The first one of a user and command gets its entry now; those that follow soon are
     /// counted and recorded later.
     async fn refused(&self, by: &str, request_id: &str, note: Note) {
         let mut note = note.shortened();

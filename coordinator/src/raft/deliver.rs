@@ -185,7 +185,7 @@ impl Reader {
         if (message.from, message.to) != (self.hello.from, self.hello.to) {
             return Err(invalid_stream("a message from or for another member"));
         }
-        // The group may have changed since the stream began.
+        // The group may have changed since the stream started.
         self.service.admit(&self.hello)?;
         match wire::snapshot_bytes(&message).map_err(invalid_stream)? {
             0 => self.step(message, Vec::new()).or_else(|error| match error {
@@ -225,7 +225,7 @@ impl Reader {
     }
 
     async fn acknowledge(&self, kind: ack::Kind) {
-        // An error means that the sender has disconnected and needs no answer.
+        // An error means that the sender has disconnected and needs no response.
         let _ = self.acks.send(Ok(Ack { kind: Some(kind) })).await;
     }
 }

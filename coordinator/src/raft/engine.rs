@@ -86,7 +86,7 @@ impl<T: Transport> Engine<T> {
                 Input::Barrier(passed) => node.barrier(passed),
                 Input::Step(message) => node.step(*message),
                 Input::Change { change, origin, answer } => node.change(&change, &origin, answer),
-                // An error means that the caller has gone and does not need the answer.
+                // An error means that the caller has gone and does not need the response.
                 Input::Transfer(to, passed) => drop(passed.send(node.transfer(to))),
                 Input::Introduce(group) => node.introduce(group),
                 Input::AddUnlisted(unlisted) => node.add_unlisted(unlisted),

@@ -66,7 +66,7 @@ pub enum MembershipChange {
 pub(super) struct Origin {
     /// Role and name.
     pub(super) by: String,
-    /// Identifies the request, so that a repeated one is carried out once. Empty: there is none.
+    /// Identifies the request, so that a repeated one is executed once. Empty: there is none.
     pub(super) request_id: String,
     /// The time of the request. None: the change is automatic, and gets no audit entry.
     pub(super) at: Option<Timestamp>,

@@ -17,7 +17,7 @@ use pgleap_core::state::Reply;
 const MAX_PROMOTION_LAG: u64 = 64;
 
 impl<T: Transport> Node<T> {
-    /// Proposes a membership change. The answer is sent when the change is applied.
+    /// Proposes a membership change. The response is sent when the change is applied.
     pub(super) fn change(&mut self, request: &MembershipChange, origin: &Origin, answer: Answer) {
         if let Some(result) = self.try_change(request, origin, answer) {
             let (answer, result) = result;
@@ -110,7 +110,7 @@ impl<T: Transport> Node<T> {
         }
     }
 
-    /// Begins to move leadership to another member. `Ok`: the transfer has begun.
+    /// Begins to move leadership to another member. `Ok`: the transfer has started.
     pub(super) fn transfer(&mut self, to: u64) -> Result<(), ProposeError> {
         if self.leading().is_none() {
             return Err(self.not_leader());
@@ -143,7 +143,7 @@ impl<T: Transport> Node<T> {
             Some(learner) => MembershipChange::Promote { member: learner.id },
             None => return,
         };
-        // The answer is not needed: if the change is refused, the next tick retries it.
+        // The response is not needed: if the change is refused, the next tick retries it.
         let (answer, _) = tokio::sync::oneshot::channel();
         self.change(&request, &Origin::automatic("the leader"), answer);
     }

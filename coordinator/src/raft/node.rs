@@ -1,5 +1,5 @@
 //! One Raft member without thread, clock or socket. Its owner passes in ticks, messages and proposals. The
-//! member writes its log, applies committed entries and returns the answers. So tests can drive it step by
+//! member writes its log, applies committed entries and returns the responses. So tests can drive it step by
 //! step.
 
 use std::collections::{BTreeMap, HashMap};
@@ -21,9 +21,9 @@ use super::transport::Transport;
 use super::{Member, Reports, View};
 use pgleap_core::state::{Envelope, Position, Reply, State};
 
-/// The channel for the answer to a proposal.
+/// The channel for the response to a proposal.
 pub(super) type Answer = oneshot::Sender<Result<Reply, ProposeError>>;
-/// The channel for the answer to a read barrier.
+/// The channel for the response to a read barrier.
 pub(super) type BarrierSender = oneshot::Sender<Result<(), ProposeError>>;
 
 /// After this many bytes of entries the member takes a snapshot, whatever the number of entries.
@@ -69,7 +69,7 @@ pub(super) struct Node<T> {
     barriers: BTreeMap<Vec<u8>, BarrierSender>,
     /// Read barriers that wait until this index is applied.
     reads: Vec<(u64, BarrierSender)>,
-    /// Answers to send once the new view is published.
+    /// Responses to send once the new view is published.
     pub(super) answers: Vec<(Answer, Result<Reply, ProposeError>)>,
     passed: Vec<BarrierSender>,
     /// Applied entries, for simulations.
@@ -177,7 +177,7 @@ impl<T: Transport> Node<T> {
         }
     }
 
-    /// Proposes a command for the log. The answer comes when the command is applied.
+    /// Proposes a command for the log. The response comes when the command is applied.
     pub(super) fn propose(&mut self, envelope: &Envelope, answer: Answer) {
         let refusal = match envelope.encode() {
             _ if self.leading().is_none() => self.not_leader(),
@@ -349,7 +349,7 @@ impl<T: Transport> Node<T> {
         self.raw.mut_store().compact(metadata, image, hard_state, self.compact_after / 2)
     }
 
-    /// Sends the answers. Called after the view is published, so that a caller who gets the answer also sees
+    /// Sends the responses. Called after the view is published, so that a caller who gets the response also sees
     /// the effect.
     pub(super) fn flush(&mut self) {
         for (answer, result) in self.answers.drain(..) {

@@ -245,7 +245,7 @@ impl Ledger {
     }
 }
 
-/// The log index at which an operation began. Its time is no help, because clocks jump.
+/// The log index at which an operation started. Its time is no help, because clocks jump.
 fn first_index(operation: &pgleap_core::state::Operation) -> u64 {
     operation.events.iter().next().map_or(0, |event| event.index)
 }

@@ -1,6 +1,6 @@
 //! The operators of a group that changes. They add members one after the other. Later they replace members:
 //! they remove one, or destroy its disk first, and add it again with an empty disk. They change one member at
-//! a time, and complete a change that has begun even after faults have ended.
+//! a time, and complete a change that has started even after faults have ended.
 
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ pub(super) async fn work(sim: &Shared) {
 }
 
 /// Empties the disk, runs `members add`, starts the member and waits until it is a voter. The order matters:
-/// a running member requests to join by itself, and emptying its disk after that would lose a member.
+/// a running member requests to join automatically, and emptying its disk after that would lose a member.
 async fn add(sim: &Shared, id: u64) {
     let machine = &sim.coordinators[id as usize - 1];
     machine.replace(sim);

@@ -9,8 +9,8 @@
 //!
 //! | invariant | what must hold | checked |
 //! | --- | --- | --- |
-//! | `one_writer.rs` | at most one side accepts clients; replication never runs in both directions | at every change of a side |
-//! | `nothing_lost.rs` | the side that accepts a write has every row acknowledged before | at every write |
+//! | `one_writer.rs` | at most one cluster accepts clients; replication never runs in both directions | at every change of a cluster |
+//! | `nothing_lost.rs` | the cluster that accepts a write has every row acknowledged before | at every write |
 //! | `pooler_follows_writer.rs` | a pooler resumes with the write owner | at every resume |
 //! | `tokens_from_log.rs` | agents receive only fencing tokens that the log issued, each issued once | when an agent accepts one |
 //! | `one_runner.rs` | one run of a step at a time; steps run in the plan's order and are undone in reverse | when a step starts |

@@ -149,7 +149,7 @@ fn check_final_state(sim: &Shared) {
     (0..gates).for_each(|_| sim.trace.count("ready for switchover"));
 }
 
-/// Simulated clients. They write all the time: through poolers, and directly to any side that accepts them.
+/// Simulated clients. They write all the time: through poolers, and directly to any cluster that accepts them.
 async fn clients(sim: Shared) {
     loop {
         sleep(sim.between(20, 200)).await;

@@ -29,7 +29,7 @@ pub(super) enum Effect {
     Complete,
 }
 
-/// The old or the new side of a cluster.
+/// The old or the new cluster.
 #[derive(Debug, Clone, Default)]
 pub(super) struct SideState {
     /// Clients can connect.
@@ -122,7 +122,7 @@ impl Cluster {
         self.case.facts.replies.get(host).cloned()
     }
 
-    /// The host of a standby of the old or the new cluster. Operations do not wait for it at the gate.
+    /// The host of a standby of the old or the new cluster. Operations do not wait for it once they are ready.
     pub(super) fn standby(&self, new: bool) -> String {
         let cluster = &self.case.cluster;
         if new { cluster.new.nodes[1].host.clone() } else { cluster.old.nodes[1].host.clone() }
@@ -145,14 +145,14 @@ impl Cluster {
         }
     }
 
-    /// Opens or closes a side to clients.
+    /// Unfences or fences a cluster.
     pub(super) fn open(&mut self, sim: &Sim, side: Side, open: bool) {
         sim.note(format_args!("the {side} side: open {open}"));
         self.side(side).open = open;
         self.check_one_writer(sim);
     }
 
-    /// Enables or disables a side's subscriptions.
+    /// Enables or disables a cluster's subscriptions.
     pub(super) fn enable_subscriptions(&mut self, sim: &Sim, side: Side, applying: bool) {
         self.side(side).applying = applying;
         self.check_one_writer(sim);
@@ -162,7 +162,7 @@ impl Cluster {
         sim.check("one writer", one_writer::check(&self.old, &self.new));
     }
 
-    /// A client writes to this side unless it is fenced.
+    /// A client writes to this cluster unless it is fenced.
     pub(super) fn write(&mut self, sim: &Sim, side: Side) {
         if !self.side(side).open {
             return;

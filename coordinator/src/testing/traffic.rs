@@ -53,7 +53,7 @@ pub(super) struct TrafficScript {
 }
 
 impl FakeAgent {
-    /// Adds the answers to the next calls of this kind.
+    /// Adds the responses to the next calls of this kind.
     pub fn answer(&self, call: &'static str, answers: impl IntoIterator<Item = Answer>) {
         self.traffic().script.lock().unwrap().entry(call).or_default().extend(answers);
     }

@@ -9,7 +9,7 @@ use pgleap_proto::agent::{PoolerFacts, ServerFacts, SessionFacts};
 /// may not list them.
 const MIN_SESSION_AGE_MS: u64 = 5_000;
 
-/// Sessions that agree in everything a person would search by.
+/// Sessions that agree in everything a user would search by.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Group {
     /// The role.

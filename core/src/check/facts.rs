@@ -11,7 +11,7 @@ use super::logins::Logins;
 use super::owners::Owners;
 use crate::fleet::{ClusterSpec, NewNodeSpec, OldNodeSpec};
 
-/// Answers to the requests of [`queries`], gathered from all hosts of a cluster.
+/// Responses to the requests of [`queries`], gathered from all hosts of a cluster.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Facts {
     /// By host name.

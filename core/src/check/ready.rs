@@ -9,7 +9,7 @@ use pgleap_proto::fleet::finding::Severity;
 pub struct Unready {
     /// `2 errors`, or `1 warning`.
     pub what: String,
-    /// True: they are errors. False: they are warnings, which a person can accept.
+    /// True: they are errors. False: they are warnings, which a user can accept.
     pub errors: bool,
     /// Each finding with its hint.
     pub lines: Vec<String>,

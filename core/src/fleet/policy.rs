@@ -21,7 +21,7 @@ const DAY: i64 = 86_400;
 /// clock may skip one opening.
 const AHEAD_DAYS: i64 = 15;
 
-/// Limits for operations that run side by side. The default has none.
+/// Limits for operations that run concurrently. The default has none.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Policy {
@@ -117,7 +117,7 @@ impl Window {
         let minute = local.rem_euclid(DAY) / 60;
         let (from, to) = (i64::from(self.from), i64::from(self.to));
         let begins = |day: i64| {
-            // The epoch began on a Thursday.
+            // The epoch started on a Thursday.
             let day = usize::try_from((day + 3).rem_euclid(7)).unwrap_or_default();
             self.days.get(day).copied().unwrap_or_default()
         };

@@ -5,7 +5,7 @@ use super::read::small;
 use super::rollout::{DAYS, WaveSpec, Who, WindowSpec};
 use super::section::Section;
 
-/// The default limit: enough operations to be quick, and few enough that a person can follow what fails.
+/// The default limit: enough operations to be quick, and few enough that a user can follow what fails.
 const DEFAULT_OPERATIONS: u32 = 20;
 const MAX_OPERATIONS: u64 = 100_000;
 

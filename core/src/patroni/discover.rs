@@ -13,11 +13,11 @@ use serde_json::Value;
 pub struct Sources {
     /// The configuration file of one member.
     pub config: Option<Config>,
-    /// The answer to `GET /cluster`. None: no REST API answered.
+    /// The response to `GET /cluster`. None: no REST API responded.
     pub cluster: Option<Cluster>,
-    /// The answer to `GET /config`. None: no REST API answered.
+    /// The response to `GET /config`. None: no REST API responded.
     pub dynamic: Option<Value>,
-    /// The answer to `GET /patroni` of each member that answered.
+    /// The response to `GET /patroni` of each member that responded.
     pub statuses: BTreeMap<String, Status>,
     /// Why the other members are unreachable.
     pub unreachable: BTreeMap<String, String>,
@@ -52,7 +52,7 @@ pub struct ImportedCluster {
     pub synchronous_mode: String,
     /// Where the authentication rules for clients come from: `file`, `dynamic`, `local`. Empty: unknown.
     pub hba: String,
-    /// What a person should know, check or fill in.
+    /// What a user should know, check or fill in.
     pub notes: Vec<String>,
 }
 

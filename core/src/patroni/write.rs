@@ -1,4 +1,4 @@
-//! Writes the cluster's part of a fleet file: TOML for a person to review, with comments where something
+//! Writes the cluster's part of a fleet file: TOML for a user to review, with comments where something
 //! needs attention.
 
 use std::collections::BTreeSet;

@@ -73,7 +73,7 @@ pub struct PlannedStep {
     pub title: String,
     /// The action for the agent. Fields marked BOUND in `step.proto` are empty here.
     pub action: Action,
-    /// Commands and statements as a person would type them. They are only for reading, so the log does not
+    /// Commands and statements as a user would type them. They are only for reading, so the log does not
     /// contain them.
     pub commands: Vec<String>,
     /// How the step is undone, in words. None: there is nothing to undo.

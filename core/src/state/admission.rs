@@ -173,7 +173,7 @@ impl State {
         self.fleet.as_ref().map_or(&UNBOUNDED, |fleet| &fleet.policy)
     }
 
-    /// The queued operations that may all begin now. Each is checked as if those before it had begun. An
+    /// The queued operations that may all begin now. Each is checked as if those before it had started. An
     /// operation that has to wait delays none behind it.
     pub fn admissible(&self, at: Timestamp) -> Next {
         let waiting = self.operations.values().filter(|operation| operation.status == Status::Queued);

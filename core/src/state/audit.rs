@@ -20,7 +20,7 @@ use crate::plan::Side;
 pub const ACTIONS_KEPT: usize = 5000;
 /// Refusals kept.
 pub const REFUSALS_KEPT: usize = 1000;
-/// Refusals of the same person and verb within this time share one entry with a count.
+/// Refusals of the same user and command within this time share one entry with a count.
 pub const ONE_ENTRY: SignedDuration = SignedDuration::from_secs(60);
 /// Longest text of an entry; longer ones are cut.
 const TEXT_BYTES: usize = 400;
@@ -37,9 +37,9 @@ pub struct Entry {
     pub at: Timestamp,
     /// When it was last made, if the entry counts several refusals.
     pub last: Timestamp,
-    /// Role and name of the person who asked: `operator alice`.
+    /// Role and name of the user who asked: `operator alice`.
     pub by: String,
-    /// What the person asked for, and the result.
+    /// What the user requested, and the result.
     #[serde(flatten)]
     pub note: Note,
     /// The request's id. Empty: it had none.
@@ -50,7 +50,7 @@ pub struct Entry {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Note {
-    /// The verb as typed: `switchover`, `members add`.
+    /// The command as typed: `switchover`, `members add`.
     pub verb: String,
     /// The cluster concerned. Empty: none.
     pub cluster: String,

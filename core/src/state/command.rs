@@ -286,7 +286,7 @@ pub enum Command {
         /// The identity that the handshake asked about. The state rejects the command unless the log still has
         /// the same one.
         known: Option<AgentIdentity>,
-        /// The identity in the answer.
+        /// The identity in the response.
         seen: AgentIdentity,
         /// The agent says that `known` is a point of its own past or present.
         remembers: bool,

@@ -19,7 +19,7 @@ pub struct Envelope {
     pub at: Timestamp,
     /// Who proposed it: `operator alice`, or `coordinator NAME` for the driver.
     pub by: String,
-    /// Identifies a request, so that a repeated one is carried out once. None for the driver's own commands.
+    /// Identifies a request, so that a repeated one is executed once. None for the driver's own commands.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request_id: Option<String>,
     /// The command.

@@ -1,6 +1,6 @@
 //! Decides whether the agent that responds for a host is the one that the log knows, at most restarted. If it
 //! is another one, its operation stops. The driver makes the handshakes. The agent itself reports whether a
-//! point lies in its past.
+//! point is in its history.
 
 use pgleap_proto::agent::AgentIdentity;
 use pgleap_proto::{Code, Diagnostic};
@@ -26,7 +26,7 @@ pub enum Verdict {
     Forked,
 }
 
-/// Compares the agent that answered with the known one. `remembers`: the agent says that `known` is a point
+/// Compares the agent that responded with the known one. `remembers`: the agent says that `known` is a point
 /// of its own past or present.
 pub fn evaluate(known: Option<&AgentIdentity>, seen: &AgentIdentity, remembers: bool) -> Verdict {
     match known {
@@ -48,7 +48,7 @@ pub(super) struct IdentityMismatch {
 }
 
 impl IdentityMismatch {
-    /// Compares the agent that answered with the known one. None: it is the same agent, or the first one.
+    /// Compares the agent that responded with the known one. None: it is the same agent, or the first one.
     pub(super) fn of(
         host: &str,
         known: Option<&AgentIdentity>,
@@ -143,7 +143,7 @@ pub(super) fn stop_for_mismatch(
         Status::Running | Status::Ready | Status::Cancelling | Status::Finishing => {
             enter(operation, entry, Status::Stopped(stop));
         }
-        // A queued operation has not begun anything on any host.
+        // A queued operation has not started anything on any host.
         Status::Queued | Status::Cancelled | Status::Finished => return,
     }
     // Mark the steps that ran on that host as failed, so that only a later start calls the agent for them

@@ -125,7 +125,7 @@ fn each_mismatch_is_reported_with_evidence_and_the_next_command() {
     ] {
         let mut world = World::new();
         world.seen("h", agent("j", "1", 1), false).unwrap();
-        // Nothing has begun on g: no harm.
+        // Nothing has started on g: no harm.
         world.seen("g", agent("j", "1", 1), false).unwrap();
         world.seen("g", agent("j", "9", 1), false).unwrap();
         let first = world.start("a", Verb::Do);
@@ -179,7 +179,7 @@ fn images_and_copies_in_every_order() {
             match code / EVENTS.pow(turn) % EVENTS {
                 0 => write(&mut lives[answers], false),
                 1 => write(&mut lives[answers], true),
-                // An image is taken of the one that answers: a backup, or a clone of the host.
+                // An image is taken of the one that responds: a backup, or a clone of the host.
                 2 => lives[1 - answers] = lives[answers].clone(),
                 // The other one is started, and answers from now on: a restored image, or a second copy.
                 3 => {

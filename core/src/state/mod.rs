@@ -97,9 +97,9 @@ pub struct State {
     /// Each host's agent, as the log knows it.
     #[serde(default)]
     pub agents: BTreeMap<String, AgentIdentity>,
-    /// Answers to requests that carried an id.
+    /// Responses to requests that carried an id.
     pub requests: Requests,
-    /// The audit log: who asked for what.
+    /// The audit log: who requested what.
     #[serde(default)]
     pub audit: Audit,
     /// Who is logged in to the web page.

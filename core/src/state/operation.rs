@@ -134,7 +134,7 @@ pub enum StepState {
     /// It never started.
     #[default]
     Pending,
-    /// The coordinator called the agent and has no answer yet.
+    /// The coordinator called the agent and has no response yet.
     Started(Run),
     /// It is done and verified.
     Done,
@@ -304,7 +304,7 @@ impl Operation {
         open.or(wanted.next_back()).map(|step| step.phase)
     }
 
-    /// For each phase that has begun, in order: its first start and its end. The end is None while steps of
+    /// For each phase that has started, in order: its first start and its end. The end is None while steps of
     /// it are open.
     pub fn phase_times(&self) -> Vec<(Phase, Timestamp, Option<Timestamp>)> {
         let mut phases: BTreeMap<Phase, Vec<&StepRecord>> = BTreeMap::new();

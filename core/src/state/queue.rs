@@ -254,7 +254,7 @@ impl State {
             return Err(rollout_rejected(name, why));
         }
         if let Some(rollout) = self.rollouts.get_mut(name).map(Arc::make_mut) {
-            // Lift only the hold, and accept no failures with it: the person may not know what has failed
+            // Lift only the hold, and accept no failures with it: the user may not know what has failed
             // meanwhile.
             if rollout.hold.take().is_none() {
                 rollout.accepted.extend(failed);
@@ -264,7 +264,7 @@ impl State {
         Ok(Reply::Rollout { id: name.to_owned() })
     }
 
-    /// Cancels the operations of a rollout that are still queued. Those that have begun continue.
+    /// Cancels the operations of a rollout that are still queued. Those that have started continue.
     pub(super) fn cancel_queued(&mut self, entry: EntryContext<'_>, name: &str) -> Result<Reply, Rejection> {
         let of_it = |operation: &&Arc<Operation>| {
             operation.place.rollout.as_deref() == Some(name) && operation.status == Status::Queued

@@ -1,4 +1,4 @@
-//! Replies to answered requests, so that a repeated request is not carried out twice. Their number is
+//! Replies to answered requests, so that a repeated request is not executed twice. Their number is
 //! limited.
 
 use std::collections::{BTreeMap, VecDeque};

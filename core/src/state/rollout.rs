@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::operation::{Operation, Status};
 use super::scheduling::Hold;
 
-/// The operations that one `start` of many clusters began.
+/// The operations that one `start` of many clusters created.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Rollout {
     /// `rollout-xxxxxx`

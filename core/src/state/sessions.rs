@@ -10,13 +10,13 @@ use super::rejection::Rejection;
 
 /// How long a link can be used.
 pub const LINK_LIFE: SignedDuration = SignedDuration::from_mins(10);
-/// Links and sessions of one person. One more ends the oldest.
+/// Links and sessions of one user. One more ends the oldest.
 const MAX_PER_USER: usize = 50;
 
 /// As whom a browser acts, and until when.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Session {
-    /// The name in the certificate that asked for the link.
+    /// The name in the certificate that requested the link.
     pub name: String,
     /// False: a viewer.
     pub operator: bool,

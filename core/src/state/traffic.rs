@@ -39,7 +39,7 @@ pub struct Traffic {
 /// Orders the calls that move traffic, as fencing tokens order the calls for steps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub struct FencingToken {
-    /// Raft term of the leader that asked for it.
+    /// Raft term of the leader that requested it.
     pub term: u64,
     /// A growing number, unique within the operation. Attempts of steps use the same counter.
     pub attempt: u64,
@@ -59,9 +59,9 @@ pub struct Switchover {
     /// The token of the current attempt. A coordinator that takes over renews it.
     #[serde(rename = "ticket")]
     pub token: FencingToken,
-    /// Who asked for the switchover.
+    /// Who requested the switchover.
     pub by: String,
-    /// When it was asked for.
+    /// When it was requested.
     pub at: Timestamp,
     /// Why the latest attempt failed. Empty: none failed.
     #[serde(flatten, with = "as_reason")]
@@ -159,7 +159,7 @@ pub struct LastSwitchover {
     pub decided: bool,
     /// When it ended.
     pub at: Timestamp,
-    /// Who asked for it.
+    /// Who requested it.
     pub by: String,
     /// Number of attempts.
     pub tries: u32,

@@ -142,7 +142,7 @@ pub(super) fn apply(
     Ok(reply)
 }
 
-/// Handles an agent that has begun steps of this operation and is not the one that the log knows.
+/// Handles an agent that has started steps of this operation and is not the one that the log knows.
 pub(super) fn identity_mismatch(
     operation: &mut Operation,
     entry: EntryContext<'_>,

@@ -24,7 +24,7 @@ const BLOCKERS_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The time in which clients may wait.
 pub(super) struct Window {
-    /// When clients began to wait.
+    /// When clients started to wait.
     since: Instant,
     /// The source must have confirmed the lockout by then.
     until: Instant,
@@ -158,7 +158,7 @@ impl Attempt<'_> {
     ) -> Result<(), Superseded> {
         let deciding = Instant::now();
         let (operation, attempt) = self.names();
-        // Whatever the answer is: the next attempt finds in the log whether the decision was made.
+        // Whatever the response is: the next attempt finds in the log whether the decision was made.
         self.task.propose(Command::Decide { operation, attempt, positions }).await?;
         measured.add("decide", deciding);
         reach("switchover.decided").await
@@ -266,7 +266,7 @@ fn held_up_by(pooler: &Pooler, reply: &PauseReply) -> String {
     reply.reason.clone()
 }
 
-/// Fails unless the target still runs as a primary. Its agent's answer is at most a few seconds old.
+/// Fails unless the target still runs as a primary. Its agent's response is at most a few seconds old.
 fn check_is_primary(node: &str, seen: &ObserveReply) -> Result<(), Failure> {
     let what = match (seen.running, seen.in_recovery) {
         (true, false) => return Ok(()),

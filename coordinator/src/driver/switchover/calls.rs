@@ -40,7 +40,7 @@ impl AgentConnection {
         notes.into_iter().map(|note| format!("{} (host {}): {note}", self.name, self.host)).collect()
     }
 
-    /// Waits for the answer to one call, until `until` at the latest.
+    /// Waits for the response to one call, until `until` at the latest.
     pub(super) async fn answer<T>(
         &self,
         until: Instant,

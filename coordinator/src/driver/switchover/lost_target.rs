@@ -23,7 +23,7 @@ use pgleap_core::state::Command;
 
 const RPC_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The answer of the target's agent, or why there is none.
+/// The response of the target's agent, or why there is none.
 enum AbortOutcome {
     Confirmed(AbortReply),
     /// The agent answers and refuses. So the target is not lost.

@@ -143,7 +143,7 @@ impl SwitchoverTask {
         (operation.status == Status::Switching).then_some((operation, switchover))
     }
 
-    /// Proposes until the log answers. A refusal ends this task: the log has moved on.
+    /// Proposes until the log responds. A refusal ends this task: the log has moved on.
     async fn propose(&self, command: Command) -> Result<Reply, Superseded> {
         self.context.propose(command, PROPOSE_RETRY_DELAY).await.map_err(|error| {
             tracing::info!(operation = self.context.operation, %error, "could not record the switchover; its task ends");

@@ -26,7 +26,7 @@ const LAG_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a balancer may take to reach the desired share of reads.
 const READS_TIMEOUT: Duration = Duration::from_secs(30);
 const READS_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Longest wait for one answer of a balancer.
+/// Longest wait for one response of a balancer.
 const RPC_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the target may take to say, after a failure, whether it still applies changes. Short, because
 /// clients may be waiting.
@@ -243,7 +243,7 @@ impl Attempt<'_> {
                     percent,
                 };
                 let mut client = party.client.clone();
-                // Give the last call its full time: its answer says why the share is not reached.
+                // Give the last call its full time: its response says why the share is not reached.
                 let answer = until.max(Instant::now() + RPC_TIMEOUT);
                 let reply = party.answer(answer, "switch reads", client.route_reads(request)).await;
                 let reply = reply.map_err(|failure| failure.or_code(Code::ReadsSwitchFailed))?;

@@ -495,7 +495,7 @@ async fn restored_agent_stops_the_operation_after_the_switchover_has_ended() {
         let coordinator = ready(&fixture).await;
         switch(&coordinator, Side::New).await;
         poll("it is asked", || !named(&calls(&fixture), held).is_empty()).await;
-        // It lacks what it was known to have before the switchover began.
+        // It lacks what it was known to have before the switchover started.
         fixture.second.restore(2, "restored");
         go.send(true).unwrap();
         coordinator.until("stopped", |op| matches!(op.status, Status::Stopped(_))).await;

@@ -40,7 +40,7 @@ struct Waiter {
     to: Side,
 }
 
-/// The turn of one attempt. When it is dropped, it leaves the queue, or ends if it has begun.
+/// The turn of one attempt. When it is dropped, it leaves the queue, or ends if it has started.
 pub(super) struct Turn<'t> {
     turns: &'t Turns,
     operation: &'t str,
@@ -52,7 +52,7 @@ impl Turns {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A turn that has neither begun nor a place in the queue.
+    /// A turn that has neither started nor a place in the queue.
     pub(super) fn of<'t>(&'t self, operation: &'t str) -> Turn<'t> {
         Turn { turns: self, operation, begun: false }
     }

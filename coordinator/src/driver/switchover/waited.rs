@@ -14,7 +14,7 @@ pub(super) type Answered = Option<(ResumeReply, Instant)>;
 
 impl Attempt<'_> {
     /// Microseconds from the first pause of this attempt to the last resume. None: unknown. `answers` holds
-    /// the answers of all poolers.
+    /// the responses of all poolers.
     pub(super) fn waited(&self, answers: &[Answered]) -> Option<u64> {
         let now = Instant::now();
         let reported = answers.iter().flatten().filter_map(|(reply, at)| {
@@ -33,7 +33,7 @@ impl Attempt<'_> {
     }
 }
 
-/// How long ago a pause began and ended, if the reply arrived `since` ago. None: there was no pause.
+/// How long ago a pause started and ended, if the reply arrived `since` ago. None: there was no pause.
 fn window(waited: &Waited, since: Duration) -> Option<(Duration, Duration)> {
     let ago = |us: u64| Duration::from_micros(us) + since;
     (waited.since_pause_us > 0).then(|| (ago(waited.since_pause_us), ago(waited.since_resume_us)))

@@ -13,7 +13,7 @@ pub(super) type Order = (u64, u64);
 #[derive(Clone)]
 pub(super) struct Journal {
     id: String,
-    /// Every start of the agent: the number of its incarnation, and the generation at which it began. The last one
+    /// Every start of the agent: the number of its incarnation, and the generation at which it started. The last one
     /// is the present incarnation.
     starts: Vec<(u64, u64)>,
     /// Counts the records written.

@@ -151,7 +151,7 @@ impl Host {
     }
 
     /// Starts the agent unless it runs or is lost. It takes over the fences and pauses that an earlier incarnation
-    /// began.
+    /// started.
     pub(super) fn start(&self, sim: &Shared) {
         if self.incarnation().is_some() || self.lost.load(Ordering::Relaxed) {
             return;

@@ -108,7 +108,7 @@ impl AgentModel {
         slot.lock_owned().await
     }
 
-    /// Points the pooler to a side and resumes it.
+    /// Points the pooler to a cluster and resumes it.
     fn resume_on(&self, key: &Key, slot: &mut Slot, to: Side) {
         let sim = self.sim();
         let writer = sim.ledger.lock().unwrap().write_owner(&key.0);
@@ -173,7 +173,7 @@ impl AgentModel {
         timeout(RPC_TIMEOUT, query).await.ok().flatten()
     }
 
-    /// Takes over pauses that an earlier incarnation of the agent began. The host's clock may have jumped, but a
+    /// Takes over pauses that an earlier incarnation of the agent started. The host's clock may have jumped, but a
     /// pause never lasts longer than planned.
     pub(super) fn take_over_pauses(&self) {
         let pending_pause: Vec<(Key, PendingPause)> = self.journal(|journal| {
@@ -194,7 +194,7 @@ impl AgentModel {
     }
 }
 
-/// The side of a primary, by the name of its node.
+/// The cluster of a primary, by the name of its node.
 fn side_of_primary(primary: &Leader) -> Side {
     let name = primary.node.as_ref().map(|node| node.name.as_str()).unwrap_or_default();
     if name.contains("-new-") { Side::New } else { Side::Old }

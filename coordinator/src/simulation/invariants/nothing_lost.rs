@@ -1,9 +1,9 @@
-//! The side that accepts a write has every row that was acknowledged before. Otherwise one of the two would
+//! The cluster that accepts a write has every row that was acknowledged before. Otherwise one of the two would
 //! be lost or applied out of order.
 
 use pgleap_core::state::Side;
 
-/// Checked before each write. `rows` were acknowledged so far, and the side `has` this number of them.
+/// Checked before each write. `rows` were acknowledged so far, and the cluster `has` this number of them.
 pub(in crate::simulation) fn check(side: Side, rows: u64, has: u64) -> Result<(), String> {
     if rows == has {
         return Ok(());

@@ -3,7 +3,7 @@
 
 use crate::simulation::world::SideState;
 
-/// Checked at every change of a side.
+/// Checked at every change of a cluster.
 pub(in crate::simulation) fn check(old: &SideState, new: &SideState) -> Result<(), String> {
     if old.open && new.open {
         return Err("both clusters accept clients".to_owned());

@@ -1,4 +1,4 @@
-//! A member that began with a snapshot has the same state as one that replayed the whole log (it is compared
+//! A member that started with a snapshot has the same state as one that replayed the whole log (it is compared
 //! like any other member). And reading the snapshot of a state returns that state.
 
 use pgleap_core::state::State;

@@ -22,7 +22,7 @@ pub(super) const CHECK: Check = Check {
 const TLS: [&str; 6] =
     ["ssl_cert_file", "ssl_key_file", "ssl_ca_file", "ssl_crl_file", "ssl_crl_dir", "ssl_dh_params_file"];
 
-/// For each new host that has answered, the files outside the data directory that the old primary's settings
+/// For each new host that has responded, the files outside the data directory that the old primary's settings
 /// name.
 pub fn needed(cluster: &ClusterSpec, facts: &Facts) -> BTreeMap<String, Vec<String>> {
     // A Patroni that makes the nodes has settings of its own.

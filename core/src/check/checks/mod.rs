@@ -76,7 +76,7 @@ mod way_back;
 
 pub use files::needed as files_needed;
 
-/// Every check, in the order in which people want to read them. A problem that makes other checks meaningless
+/// Every check, in the order in which users want to read them. A problem that makes other checks meaningless
 /// comes first.
 pub static TABLE: &[Check] = &[
     agents::CHECK,

@@ -11,7 +11,7 @@ use super::{balancer_path, pooler_path};
 
 /// After the pause is acquired, the rest of a switchover needs at least this long on a busy machine.
 const MIN_HOLD_AFTER_ACQUIRE_MS: u64 = 1_000;
-/// Clients give up after minutes (PgBouncer's `query_wait_timeout` is 120 s). Holding them for longer would
+/// Clients time out after minutes (PgBouncer's `query_wait_timeout` is 120 s). Holding them for longer would
 /// be an outage.
 const HOLD_MAX_MS: u64 = 110_000;
 

@@ -3,7 +3,7 @@
 
 use super::*;
 
-/// Checks that exactly the requests of people are in the audit log, with the person who asked.
+/// Checks that exactly the requests of users are in the audit log, with the user who asked.
 pub(super) fn check_audit(before: &State, after: &State, envelope: &Envelope, accepted: bool) {
     let asked = matches!(
         envelope.command,
