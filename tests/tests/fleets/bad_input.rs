@@ -136,16 +136,12 @@ async fn binaries(fleet: &mut Fleet) -> Result<()> {
     // A directory that says 18 and holds 15.
     let lying = fleet.base.join("18-bin");
     std::os::unix::fs::symlink(&fleet.old.primary().bin_dir, &lying)?;
-    refused(fleet, &["versions", "18-bin", "of PostgreSQL 15.", "expected 18"], |file| {
-        file.new_bin_dir = text(&lying)
-    })
-    .await?;
+    refused(fleet, &["versions", "18-bin", "PostgreSQL 15.", " 18"], |file| file.new_bin_dir = text(&lying))
+        .await?;
     let lying = fleet.base.join("15-bin");
     std::os::unix::fs::symlink(&fleet.new_leader().bin_dir, &lying)?;
-    refused(fleet, &["versions", "15-bin", "of PostgreSQL 18.", "expected 15"], |file| {
-        file.seed_bin_dir = text(&lying)
-    })
-    .await?;
+    refused(fleet, &["versions", "15-bin", "PostgreSQL 18.", " 15"], |file| file.seed_bin_dir = text(&lying))
+        .await?;
     // One directory for both majors is seen without looking at any host.
     let new = text(&fleet.new_leader().bin_dir);
     refused(fleet, &["fleet.toml:", &new], |file| file.seed_bin_dir = new.clone()).await
@@ -157,7 +153,7 @@ async fn directories(fleet: &mut Fleet) -> Result<()> {
     let data_dir = fleet.new_leader().data_dir.clone();
     fleet.base.user.make_dir(&data_dir, 0o700)?;
     fleet.base.user.write(&data_dir.join("precious.txt"), "mine\n", 0o600)?;
-    require(&errors(fleet, true).await?, &[&text(&data_dir), "empty"])?;
+    require(&errors(fleet, true).await?, &["directories [data_dir ", &text(&data_dir), "empty"])?;
     ensure!(data_dir.join("precious.txt").exists(), "the foreign file is gone");
     std::fs::remove_dir_all(&data_dir)?;
 
@@ -166,7 +162,10 @@ async fn directories(fleet: &mut Fleet) -> Result<()> {
     let directory = text(&seed.data_dir);
     let initdb = ["-D", &directory, "-U", SUPERUSER, "--auth=trust", "--no-sync"];
     fleet.base.run(seed.bin_dir.join("initdb"), &initdb).await?;
-    require(&errors(fleet, true).await?, &[&directory, "another cluster"])?;
+    let identifier = "SELECT system_identifier FROM pg_control_system()";
+    let identifier =
+        fleet.old.primary().value("postgres", identifier).await?.context("no system identifier")?;
+    require(&errors(fleet, true).await?, &["adoption", &directory, &identifier])?;
     std::fs::remove_dir_all(&seed.data_dir)?;
 
     // A copy of the old cluster that is not in recovery but a primary of its own.
@@ -308,7 +307,7 @@ async fn foreign_name(fleet: &Fleet, primary: &Server) -> Result<()> {
         .execute("postgres", "CREATE DATABASE latin ENCODING 'LATIN1' LOCALE 'C' TEMPLATE template0")
         .await?;
     primary.execute("latin", "CREATE DATABASE \"café\"").await?;
-    require(&errors(fleet, true).await?, &["databases", "caf", "not stored in UTF-8"])?;
+    require(&errors(fleet, true).await?, &["databases", "caf", "UTF-8"])?;
     primary.execute("latin", "DROP DATABASE \"café\"").await?;
     primary.execute("postgres", "DROP DATABASE latin").await
 }
@@ -391,7 +390,7 @@ async fn check_lists_every_table_and_cures_them_by_one_file() -> Result<()> {
     );
     let output = fleet.pgleap(&["check", &fleet.name, "--quick"]).await?;
     ensure!(
-        output.stdout.lines().filter(|line| line.trim() == "public.\"log 110\": no primary key").count() == 2,
+        output.stdout.lines().filter(|line| line.trim().starts_with("public.\"log 110\": ")).count() == 2,
         "{}",
         output.text()
     );

@@ -93,7 +93,8 @@ async fn settings_of_each_side_are_told(scenario: &Scenario, database: &str) -> 
     eventually("the change to be told", Duration::from_secs(60), || async {
         let status = scenario.fleet.status(&scenario.fleet.name).await?.context("no status")?;
         let told = status.problems.iter().any(|problem| {
-            problem.kind == "setting" && problem.message.contains("ALTER SYSTEM of archive_command")
+            problem.kind == "setting"
+                && ["ALTER SYSTEM", "archive_command"].iter().all(|part| problem.message.contains(part))
         });
         Ok((told && !status.needs_attention).then_some(()))
     })

@@ -145,7 +145,7 @@ async fn new_cluster_failover_before_switchover_stops_operation() -> Result<()> 
     let promoted = fail_over(&scenario, Side::New).await?;
     let status = stops_after_failover(&scenario, &promoted, "pgleap cancel").await?;
     ensure!(
-        status.evidence.iter().any(|line| line.contains("is confirmed to slot")),
+        status.evidence.iter().any(|line| line.contains(&promoted.name) && line.contains("slot pgleap_")),
         "{:?}",
         status.evidence
     );

@@ -117,7 +117,8 @@ async fn every_port_enforces_certificate_roles() -> Result<()> {
     ];
     for refused in refused {
         let refused = refused.context("an agent reads what nobody offered to it")?;
-        assert!(refused.message().contains("node o1 of host o1 is not offered to agent n1"), "{refused}");
+        let names_both = refused.message().contains("node o1") && refused.message().contains("agent n1");
+        assert!(refused.code() == Code::PermissionDenied && names_both, "{refused}");
     }
 
     // The coordinator.

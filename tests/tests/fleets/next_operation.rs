@@ -195,8 +195,7 @@ async fn is_reminded_of_clients_that_nobody_leads(scenario: &Scenario) -> Result
     eventually("the direct client to be told of", Duration::from_secs(60), || async {
         let status = scenario.fleet.status("ledger").await?.context("no status")?;
         let told = |reminder: &Reminder| {
-            reminder.accept == "direct-clients"
-                && reminder.message.contains("application \"pgleap-tests-direct\"")
+            reminder.accept == "direct-clients" && reminder.message.contains("pgleap-tests-direct")
         };
         Ok(status.reminders.iter().any(told).then_some(()))
     })

@@ -156,23 +156,24 @@ async fn clients_on_other_ways_come_along() -> Result<()> {
             .await?;
     }
 
-    let (certificate, rule) =
-        ("certificate is for localhost", "user \"job\" would connect from 127.0.0.1 with TLS");
+    let certificate = |text: &str| text.contains("verify-full") && text.contains("localhost");
+    let rule = |text: &str| ["\"job\"", HERE, "with TLS"].iter().all(|part| text.contains(part));
     let found = warnings(&scenario, "pooler-logins").await?;
     ensure!(
-        found.len() == 2 && found[0].message.contains(certificate) && found[1].message.contains(rule),
+        found.len() == 2
+            && found.iter().any(|one| certificate(&one.message))
+            && found.iter().any(|one| rule(&one.message)),
         "{found:?}"
     );
     scenario.prepare_for_switchover().await?;
     eventually("status to remind of the logins", Duration::from_secs(60), || async {
         let status = scenario.fleet.status(&scenario.fleet.name).await?.context("no status")?;
         let reminder = status.reminders.into_iter().find(|reminder| reminder.accept == "pooler-logins");
-        Ok(reminder
-            .filter(|reminder| reminder.message.contains(certificate) && reminder.message.contains(rule)))
+        Ok(reminder.filter(|reminder| certificate(&reminder.message) && rule(&reminder.message)))
     })
     .await?;
     let error = refused(&scenario).await?;
-    ensure!(error.contains(certificate) && error.contains(rule), "{error}");
+    ensure!(certificate(&error) && rule(&error), "{error}");
     accepted_all_the_same(&scenario).await?;
     authority.certify(&scenario, scenario.leader(Side::New), HERE).await?;
     let error = refused(&scenario).await?;

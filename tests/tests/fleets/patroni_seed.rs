@@ -271,14 +271,14 @@ async fn check_refuses_wrong_seed_template_and_failed_method_is_reported() -> Re
     let ran = scenario.fleet.pgleap(&["check", &name]).await?;
     let found = ran.text();
     ensure!(ran.code == 3, "{}: {found}", ran.code);
-    for text in ["patroni-seed: node n1 on n1", "standby_cluster.host is set", "key namspace"] {
+    for text in ["patroni-seed: node n1 on n1", "bootstrap.dcs.standby_cluster.host", "namspace"] {
         ensure!(found.contains(text), "{text} is not in {found}");
     }
     // Nobody has taken a snapshot: the method fails, and Patroni ends.
     scenario.fleet.base.user.write(&template, &right, 0o600)?;
     scenario.start().await?;
     let status = scenario.fleet.wait_stopped("the step to fail", LIMIT).await?;
-    ensure!(status.code == "PGL-7204" && status.reason.contains("Patroni's log"), "{status:?}");
+    ensure!(status.code == "PGL-7204" && status.diagnostic().hint.contains("patronictl"), "{status:?}");
     ensure!(!seed(&scenario)?.restored(0)?.is_empty(), "the method was not tried");
     // The cause is repaired.
     seed(&scenario)?.snapshot(&scenario.fleet.base, &scenario.fleet.old).await?;

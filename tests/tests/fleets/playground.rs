@@ -63,7 +63,7 @@ async fn playground_starts_recovers_and_cleans_up() -> Result<()> {
     let mut playground = up(&binaries, directory.path()).await?;
     let lab = typed(directory.path(), "echo \"$LAB\"")?;
     ensure!(
-        typed(directory.path(), "pgleap status")?.contains("no operations"),
+        typed(directory.path(), "pgleap status --json")?.contains("\"operations\":[]"),
         "an operation is there already"
     );
     typed(directory.path(), "psql -X -c 'CREATE TABLE mine (id int PRIMARY KEY)' \"$APP\"")?;

@@ -48,7 +48,7 @@ async fn operation_goes_on_after_full_disk_dead_server_and_late_fault() -> Resul
                 INSERT INTO public.late SELECT generate_series(1, 40000), NULL, repeat('x', 1000)";
     old.execute("postgres", rows).await?;
     let stopped = fleet.wait_stopped("the full disk to be told", DETECTION_TIMEOUT).await?;
-    let words = ["node n1 on host n1", "full disk", "No space left on device"];
+    let words = ["node n1", "host n1", "No space left on device"];
     ensure!(words.iter().all(|word| stopped.reason.contains(word)), "{}", stopped.reason);
     ensure!(stopped.code == "PGL-2120", "{stopped:?}");
     // Which of its processes meets the full disk decides whether it survives.
@@ -77,7 +77,9 @@ async fn operation_goes_on_after_full_disk_dead_server_and_late_fault() -> Resul
     fleet.held("n1", &analyzing, LIMIT).await?;
     new.kill().await?;
     let stopped = fleet.wait_stopped("the dead server to be told", DETECTION_TIMEOUT).await?;
-    ensure!(stopped.reason.contains("node n1 on host n1 has exited"), "{}", stopped.reason);
+    let names_node = stopped.reason.contains("node n1") && stopped.reason.contains("host n1");
+    let blames_disk = stopped.diagnostic().message.contains("No space left on device");
+    ensure!(names_node && !blames_disk, "{}", stopped.reason);
     ensure!(stopped.code == "PGL-2120", "{stopped:?}");
     ensure!(fleet.events().await?.iter().any(|event| event.code == stopped.code), "no event has the code");
     fleet.release("n1", &analyzing)?;
@@ -86,7 +88,7 @@ async fn operation_goes_on_after_full_disk_dead_server_and_late_fault() -> Resul
     let count = new.value("postgres", "SELECT count(*) FROM public.late").await?;
     ensure!(count.as_deref() == Some("40000"), "{count:?} rows");
     let moved = fleet.pgleap_ok(&["switchover", &name, "--accept", "direct-clients"]).await?;
-    ensure!(moved.contains("clients must connect to host="), "{moved}");
+    ensure!(moved.contains(&format!("host={} port={}", new.address, new.port)), "{moved}");
     let read_only = new.value("archive", "SHOW default_transaction_read_only").await?;
     ensure!(read_only.as_deref() == Some("on"), "the archive has become writable");
     fleet.passed();

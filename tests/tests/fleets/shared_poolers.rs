@@ -130,8 +130,9 @@ async fn two_clusters_behind_the_same_poolers_move_in_turn() -> Result<()> {
     faults::held(&scenario, place, &first).await?;
     let meanwhile = async {
         eventually("the second switchover to wait", SWITCHOVER_TIMEOUT, || async {
-            let status = fleet.pgleap_ok(&["status", STOCK]).await?;
-            Ok(status.contains(&format!("switchover of operation {}-", fleet.name)).then_some(()))
+            let traffic = fleet.status(STOCK).await?.and_then(|status| status.traffic);
+            let waiting = traffic.and_then(|traffic| traffic.switchover).unwrap_or_default().waiting;
+            Ok(waiting.iter().any(|line| line.contains(&format!("{}-", fleet.name))).then_some(()))
         })
         .await?;
         go_on(stock.leader(Side::Old), &Vec::from_iter(&of_stock)).await?;

@@ -86,11 +86,15 @@ impl BehindHaproxy {
 }
 
 /// It says what would happen, and leaves everything as it was. The load shows that no client noticed.
-async fn dry_run_moves_nothing(scenario: &Scenario, writer: Side, measured: &str) -> Result<()> {
-    let ran = scenario.dry_run(writer).await?;
-    let text = ran.text();
-    let expected = ["up to the pause succeeded", "clients wait: ", "is fenced", measured];
-    ensure!(ran.code == 0 && expected.iter().all(|part| text.contains(part)), "{}: {text}", ran.code);
+async fn dry_run_moves_nothing(scenario: &Scenario, writer: Side, measured: bool) -> Result<()> {
+    let (verb, name) = (switching::verb(writer), scenario.fleet.name.as_str());
+    let arguments = [verb, name, "--dry-run", "--accept", switching::ACCEPT_WATCHED, "--json"];
+    let reply: pgleap_proto::fleet::TrySwitchoverReply =
+        serde_json::from_str(&scenario.fleet.pgleap_ok(&arguments).await?)?;
+    ensure!(reply.reason.is_empty() && reply.measured_ms.is_some() == measured, "{reply:?}");
+    let course = reply.course.join("\n");
+    ensure!(scenario.fleet.pooler_processes().all(|pooler| course.contains(&pooler.name)), "{course}");
+    ensure!(course.contains(&scenario.leader(writer).name), "{course}");
     ensure!(scenario.dry_run(writer.other()).await?.code == 1, "the writes are there already");
     scenario.poolers_point_to(writer).await?;
     let status = scenario.fleet.status(&scenario.fleet.name).await?.context("no status")?;
@@ -117,7 +121,7 @@ async fn switchovers_under_load_fail_no_transaction() -> Result<()> {
     scenario.load(options).await?;
     scenario.write_more(1000).await?;
     refuses_what_was_not_accepted(&scenario).await?;
-    dry_run_moves_nothing(&scenario, Side::Old, "not been measured").await?;
+    dry_run_moves_nothing(&scenario, Side::Old, false).await?;
     for percent in [10, 50, 100] {
         route_reads(&scenario, &readers, percent).await?;
     }
@@ -137,7 +141,7 @@ async fn switchovers_under_load_fail_no_transaction() -> Result<()> {
     }
     let without = behind_haproxy.end(scenario.leader(Side::Old), &scenario.databases[0]).await?;
     println!("behind HAProxy alone, the longest time without a row: {without:?}");
-    dry_run_moves_nothing(&scenario, Side::Old, "in the latest switchover").await?;
+    dry_run_moves_nothing(&scenario, Side::Old, true).await?;
     scenario.write_more(500).await?;
     let seconds = scenario.elapsed().as_secs_f64();
     let second = scenario.stop_load().await?;

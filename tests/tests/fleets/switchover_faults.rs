@@ -312,9 +312,7 @@ async fn a_frozen_pooler(scenario: &Scenario) -> Result<()> {
     let frozen = &scenario.fleet.poolers[0].poolers[0];
     frozen.signal(Signal::SIGSTOP)?;
     let ran = scenario.try_switch(from).await?;
-    // The timeout occurs either while the agent connects or while it waits for the response to a command.
-    let timed_out = ["no response within", "did not respond", "backlog is full"];
-    let is_reported = timed_out.iter().any(|part| ran.text().contains(part));
+    let is_reported = ran.text().contains("PGL-4208") && ran.text().contains(&frozen.name);
     ensure!(ran.code == 6 && is_reported, "{}: {}", ran.code, ran.text());
     scenario.write_more_within(50, SERVICE_TIMEOUT).await?;
     frozen.signal(Signal::SIGCONT)?;

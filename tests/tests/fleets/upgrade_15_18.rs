@@ -65,9 +65,9 @@ async fn only_missing_rows_differ(scenario: &Scenario, new: &Server, database: &
     ensure!(!differs.text().contains("4711"), "{}", differs.text());
     let shown = fleet.pgleap_ok(&["evidence", &fleet.name]).await?;
     ensure!(shown.contains("key (4711): missing"), "{shown}");
-    eventually("the status to say that it differs", Duration::from_secs(30), || async {
-        let status = fleet.pgleap_ok(&["status", &fleet.name]).await?;
-        Ok(status.contains("1 of 1 table DIFFERENT").then_some(()))
+    eventually("the status to report the difference", Duration::from_secs(30), || async {
+        let traffic = fleet.status(&fleet.name).await?.and_then(|status| status.traffic).unwrap_or_default();
+        Ok(traffic.comparisons.iter().any(|one| one.tables == 1 && one.differing == 1).then_some(()))
     })
     .await?;
     change("INSERT INTO shop.audited VALUES (4711)").await?;

@@ -89,12 +89,12 @@ echo "$to {WRITES}" >{:?} && kill -HUP {}
     let of_poolers =
         findings.iter().filter(|one| one.check.starts_with("pooler") && one.severity() != Severity::Ok);
     let is_unreachable =
-        |one: &Finding| one.severity() == Severity::Note && one.message.contains("unreachable");
+        |one: &Finding| one.severity() == Severity::Note && one.cure.contains("new_endpoint");
     ensure!(of_poolers.map(is_unreachable).eq([true, true]), "{}", ran.text());
     scenario.prepare_for_switchover().await?;
     for ran in [scenario.dry_run(Side::Old).await?, scenario.try_switch(Side::Old).await?] {
-        let is_reported =
-            ran.text().contains("PGL-4208") && ran.text().contains("could not reach PostgreSQL");
+        let names_endpoint = [new.as_str(), NEW].iter().any(|host| ran.text().contains(&format!("{host}:")));
+        let is_reported = ran.text().contains("PGL-4208") && names_endpoint;
         ensure!(ran.code == 6 && is_reported, "{}", ran.text());
     }
     let _daemons = VirtualAddress::start(&scenario.fleet.base, scenario.patroni(Side::New)?, 1)?;

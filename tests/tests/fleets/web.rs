@@ -125,7 +125,10 @@ async fn switch_over_and_roll_back(scenario: &Scenario, browser: &Browser, page:
     submit_and_accept(browser, BACK, "large-objects").await?;
     browser.press("Dry run").await?;
     let shown = browser.shows("Expected: about").await?;
-    ensure!(shown.matches("lock out").count() >= 2, "expected and measured, with their parts: {shown}");
+    ensure!(
+        shown.matches(pgleap_proto::timing::part_name("fence")).count() >= 2,
+        "expected and measured, with their parts: {shown}"
+    );
     ensure!(scenario.open_sides().await == [Side::New], "a dry run has moved the writes");
     picture(fleet, browser, "dry-run", (1280, 760), "dark").await?;
     fleet.hold(COORDINATOR, "switchover.decided")?;
@@ -137,7 +140,10 @@ async fn switch_over_and_roll_back(scenario: &Scenario, browser: &Browser, page:
     fleet.held(COORDINATOR, "switchover.decided", SWITCHOVER_TIMEOUT).await?;
     fleet.release(COORDINATOR, "switchover.decided")?;
     let shown = browser.shows("pgleap switchover ledger").await?;
-    ensure!(shown.matches("lock out").count() == 2, "both pauses with their parts: {shown}");
+    ensure!(
+        shown.matches(pgleap_proto::timing::part_name("fence")).count() == 2,
+        "both pauses with their parts: {shown}"
+    );
     ensure!(scenario.open_sides().await == [Side::Old], "the writes have not come back");
 
     browser.open(&format!("{page}/cancel")).await?;
@@ -157,7 +163,7 @@ async fn viewer_is_read_only(fleet: &Fleet, browser: &Browser, page: &str, membe
     {
         browser.open(&format!("{page}/{verb}")).await?;
         browser.value(&format!("document.querySelector('{button}').click()")).await?;
-        browser.shows("viewer victor may not").await.context(verb)?;
+        browser.shows("[PGL-8006]").await.context(verb)?;
     }
     let audit = fleet.pgleap_ok(&["audit"]).await?;
     for words in [["operator alice", "reverse"], ["viewer victor", "finish"]] {
