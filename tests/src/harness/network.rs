@@ -148,7 +148,7 @@ impl Network {
     }
 
     /// Lets `to` receive again what `from` sends.
-    pub fn mend(&self, from: &str, to: &str) -> Result<()> {
+    pub fn restore(&self, from: &str, to: &str) -> Result<()> {
         self.set_element("delete", from, to)
     }
 

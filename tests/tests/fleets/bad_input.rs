@@ -1,4 +1,4 @@
-//! Mistakes of operators, and problems of their hosts.
+//! Operator mistakes and host problems.
 //!
 //! For each one, `fleet apply` or `check` reports what is wrong, where, and what to do, and `start` refuses too.
 //! Afterwards the old cluster is unchanged and the new hosts are untouched.
@@ -22,14 +22,14 @@ async fn apply_changed(fleet: &mut Fleet, change: impl FnOnce(&mut FleetFile)) -
     let path = fleet.write_file()?.to_string_lossy().into_owned();
     fleet.file = valid;
     let ran = fleet.pgleap(&["fleet", "apply", &path]).await?;
-    ensure!(matches!(ran.code, 0 | 1), "fleet apply ended with {}: {}", ran.code, ran.text());
+    ensure!(matches!(ran.code, 0 | 1), "fleet apply exited with {}: {}", ran.code, ran.text());
     Ok((ran.code == 1).then_some(ran.stderr))
 }
 
-/// The errors of `check`, one text each; and `start` has to refuse too.
+/// Returns the errors of `check`, one string each, and verifies that `start` is refused too.
 async fn errors(fleet: &Fleet, quick: bool) -> Result<Vec<String>> {
     let (findings, ran) = fleet.check(if quick { &["--quick"] } else { &[] }).await?;
-    ensure!(ran.code == 3, "check ended with {}: {} {findings:#?}", ran.code, ran.stderr);
+    ensure!(ran.code == 3, "check exited with {}: {} {findings:#?}", ran.code, ran.stderr);
     let start = fleet.pgleap(&["start", &fleet.name, "--accept-warnings"]).await?;
     if start.code == 0 {
         fleet.pgleap(&["cancel", &fleet.name, "--yes", "--wait"]).await?;
@@ -50,7 +50,7 @@ fn require(errors: &[String], words: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// Applies a changed file, in which either `apply` or `check` has to find the fault.
+/// Applies a changed file, which either `apply` or `check` must reject.
 async fn refused(fleet: &mut Fleet, words: &[&str], change: impl FnOnce(&mut FleetFile)) -> Result<()> {
     let errors = match apply_changed(fleet, change).await? {
         Some(text) => vec![text],
@@ -81,7 +81,7 @@ async fn apply_and_check_refuse_faulty_fleet_without_changes() -> Result<()> {
     schema::make(&primary, None, 100).await?;
     fleet.apply().await?;
     let (findings, ran) = fleet.check(&["--quick"]).await?;
-    ensure!(ran.code == 0, "the sound fleet: {findings:#?}");
+    ensure!(ran.code == 0, "the valid fleet: {findings:#?}");
     let before = Snapshot::take(&fleet.base, &primary).await?;
 
     files(&mut fleet).await.context("fleet file")?;
@@ -122,7 +122,7 @@ async fn files(fleet: &mut Fleet) -> Result<()> {
         })
     })
     .await?;
-    // An unknown key, with its line and what was perhaps meant.
+    // An unknown key is reported with its line and a suggestion.
     refused(fleet, &["slot_timout", "slot_timeout", "fleet.toml:"], |file| {
         file.options.push(("slot_timout".into(), "\"5s\"".into()));
     })
@@ -133,16 +133,20 @@ async fn files(fleet: &mut Fleet) -> Result<()> {
 async fn binaries(fleet: &mut Fleet) -> Result<()> {
     let missing = text(&fleet.base.join("nowhere/18/bin"));
     refused(fleet, &["binaries", &missing], |file| file.new_bin_dir = missing.clone()).await?;
-    // A directory that says 18 and holds 15.
-    let lying = fleet.base.join("18-bin");
-    std::os::unix::fs::symlink(&fleet.old.primary().bin_dir, &lying)?;
-    refused(fleet, &["versions", "18-bin", "PostgreSQL 15.", " 18"], |file| file.new_bin_dir = text(&lying))
-        .await?;
-    let lying = fleet.base.join("15-bin");
-    std::os::unix::fs::symlink(&fleet.new_leader().bin_dir, &lying)?;
-    refused(fleet, &["versions", "15-bin", "PostgreSQL 18.", " 15"], |file| file.seed_bin_dir = text(&lying))
-        .await?;
-    // One directory for both majors is seen without looking at any host.
+    // A directory that is declared as 18 but contains the binaries of 15.
+    let mislabeled = fleet.base.join("18-bin");
+    std::os::unix::fs::symlink(&fleet.old.primary().bin_dir, &mislabeled)?;
+    refused(fleet, &["versions", "18-bin", "PostgreSQL 15.", " 18"], |file| {
+        file.new_bin_dir = text(&mislabeled)
+    })
+    .await?;
+    let mislabeled = fleet.base.join("15-bin");
+    std::os::unix::fs::symlink(&fleet.new_leader().bin_dir, &mislabeled)?;
+    refused(fleet, &["versions", "15-bin", "PostgreSQL 18.", " 15"], |file| {
+        file.seed_bin_dir = text(&mislabeled)
+    })
+    .await?;
+    // One directory for both major versions is detected without contacting any host.
     let new = text(&fleet.new_leader().bin_dir);
     refused(fleet, &["fleet.toml:", &new], |file| file.seed_bin_dir = new.clone()).await
 }
@@ -168,7 +172,7 @@ async fn directories(fleet: &mut Fleet) -> Result<()> {
     require(&errors(fleet, true).await?, &["adoption", &directory, &identifier])?;
     std::fs::remove_dir_all(&seed.data_dir)?;
 
-    // A copy of the old cluster that is not in recovery but a primary of its own.
+    // A copy of the old cluster that runs as a primary instead of a standby.
     let upstream = format!(
         "host=127.0.0.1 port={} user={REPLICATOR} passfile={}",
         fleet.old.primary().port,
@@ -184,7 +188,7 @@ async fn directories(fleet: &mut Fleet) -> Result<()> {
     std::fs::remove_dir_all(&seed.data_dir)?;
     require(&found?, &["adoption", "n1", "in production"])?;
 
-    // Outside of what the agent may touch.
+    // Outside the agent's roots.
     let outside = text(&fleet.base.join("elsewhere/18"));
     let outside_seed = text(&fleet.base.join("elsewhere/15"));
     refused(fleet, &["elsewhere", "roots"], |file| {
@@ -231,7 +235,7 @@ async fn slot_names(fleet: &mut Fleet, primary: &Server) -> Result<()> {
         let there = primary.value("shop", &there).await?;
         primary.execute("shop", &format!("SELECT pg_drop_replication_slot('{name}')")).await?;
         let found = found?;
-        ensure!(found.len() == 1, "one fault, one error: {found:#?}");
+        ensure!(found.len() == 1, "expected exactly one error: {found:#?}");
         require(&found, &["leftovers", "o1", name, "pg_drop_replication_slot"])?;
         ensure!(there.as_deref() == Some("1"), "the leftover slot is gone");
     }
@@ -260,7 +264,7 @@ async fn databases(fleet: &mut Fleet, primary: &Server) -> Result<()> {
             "DROP TABLE shop.fleeting",
             &["unlogged-tables", "shop", "fleeting"],
         ),
-        // An array in a row type in a domain: nothing of it is hidden.
+        // The type is found even as an array in a row type in a domain.
         (
             "shop",
             "CREATE TYPE shop.grants AS (acl aclitem[]); CREATE DOMAIN shop.given AS shop.grants; \
@@ -356,7 +360,7 @@ async fn check_refuses_old_cluster_without_logical_decoding() -> Result<()> {
 
 /// Hundreds of tables without a key are fixed with one SQL file.
 #[tokio::test(flavor = "multi_thread")]
-async fn check_lists_every_table_and_cures_them_by_one_file() -> Result<()> {
+async fn check_lists_every_table_and_one_script_fixes_them() -> Result<()> {
     let mut fleet = Fleet::make(small()).await?;
     let primary = fleet.old.primary().clone();
     let tables = "DO $$ BEGIN FOR i IN 1..110 LOOP EXECUTE format('CREATE TABLE public.%I (a int, b json)', 'log ' || i); \
@@ -369,7 +373,7 @@ async fn check_lists_every_table_and_cures_them_by_one_file() -> Result<()> {
         primary.execute(database, tables).await?;
     }
     fleet.apply().await?;
-    // As an editor of Windows saves it, and with a directory as a shell completes it.
+    // In UTF-16, as Windows editors save it, and with the trailing slash that shell completion adds.
     let (valid, saved) = (std::fs::read_to_string(fleet.write_file()?)?, fleet.base.join("saved.toml"));
     let data_dir = text(&primary.data_dir);
     let typed = valid.replace(&format!("\"{data_dir}\""), &format!("\"{data_dir}/\""));

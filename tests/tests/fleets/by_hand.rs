@@ -1,5 +1,5 @@
-//! The switchover by hand, which `make bench` holds pgleap's against, loses nothing either: a comparison with something that
-//! cuts corners would be worth nothing.
+//! The manual switchover that `make bench` uses as its baseline loses no transaction either. Otherwise the comparison
+//! would be unfair.
 
 use std::time::Duration;
 
@@ -47,12 +47,12 @@ async fn manual_switchover_loses_no_transaction() -> Result<()> {
         poolers: &poolers,
     };
     by_hand.prepare().await?;
-    let ways = |database: &str| {
+    let configs = |database: &str| {
         let entries = ENTRIES.iter().filter(|(_, of)| *of == database);
         entries.flat_map(|(entry, _)| poolers.iter().map(|host| host.config(entry))).collect()
     };
     let targets =
-        databases.iter().map(|name| Target { database: name.clone(), configs: ways(name) }).collect();
+        databases.iter().map(|name| Target { database: name.clone(), configs: configs(name) }).collect();
     let options = ledger::Options { light: true, rate: 0.0, ..ledger::Options::default() };
     let load = Ledger::start(targets, options).await?;
     let mut windows = Vec::new();
@@ -74,7 +74,7 @@ async fn manual_switchover_loses_no_transaction() -> Result<()> {
     for server in old.nodes.iter().chain(&new) {
         let verdict = verify(&record, |database| server.config(database)).await?;
         verdict.require(&server.name)?;
-        ensure!(verdict.acknowledged == record.acknowledged(), "not all were looked for");
+        ensure!(verdict.acknowledged == record.acknowledged(), "not all transactions were verified");
     }
     base.passed();
     Ok(())

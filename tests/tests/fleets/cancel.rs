@@ -1,8 +1,11 @@
-//! `cancel` in each phase, one after the other on one fleet under load, and at last an upgrade that is let through.
+//! Runs `cancel` in each phase in turn, on one fleet under load, and then completes an upgrade.
 //!
-//! Claims: after each cancel the old primary and the old replica are exactly as they were found, in settings and
-//! configuration files, slots, publications, subscriptions, roles, databases and schemas; nothing of the new cluster
-//! is left on disk; clients noticed nothing; and none of it stands in the way of the next attempt.
+//! Verifies that:
+//! - after each cancel, the old primary and standby have their original settings, configuration files, slots,
+//!   publications, subscriptions, roles, databases and schemas;
+//! - no file of the new cluster remains;
+//! - clients are not affected;
+//! - the next attempt succeeds.
 
 use anyhow::{Context, Result, ensure};
 use pgleap_tests::scenario::{LIMIT, Options, Scenario};
@@ -18,19 +21,19 @@ async fn cancel_in_every_phase_restores_old_cluster() -> Result<()> {
         scenario.start().await?;
         scenario.fleet.held(&failpoint.process, &failpoint.name, LIMIT).await?;
         let ran = scenario.fleet.pgleap(&["cancel", &scenario.fleet.name, "--yes"]).await?;
-        ensure!(ran.code == 0, "cancel in {phase} ended with {}: {}", ran.code, ran.text());
-        // Its step is under way, and ends before it is taken back.
+        ensure!(ran.code == 0, "cancel in {phase} exited with {}: {}", ran.code, ran.text());
+        // The step in progress completes before it is undone.
         scenario.fleet.release(&failpoint.process, &failpoint.name)?;
         scenario.fleet.wait_for("cancelled", LIMIT, |status| status.state == "cancelled").await?;
         let status = scenario.fleet.status(&scenario.fleet.name).await?.context("no status")?;
         ensure!(status.state == "cancelled", "after cancel in {phase}: {}", status.state);
         scenario.as_found(&before).await.with_context(|| format!("after cancel in {phase}"))?;
     }
-    // And from the end of all phases, where it waits at the gate.
+    // Also cancel when the operation is ready for switchover.
     scenario.start().await?;
     scenario.fleet.wait_done(LIMIT).await?;
     scenario.cancel().await?;
-    scenario.as_found(&before).await.context("after cancel at the gate")?;
+    scenario.as_found(&before).await.context("after cancelling a ready operation")?;
 
     scenario.start().await?;
     scenario.prove().await?;

@@ -1,9 +1,10 @@
-//! Clients that others wrote write through poolers while the writes move there, back and there again: pgbench in each of its ways to
-//! send a statement and with a list of hosts, and psycopg2 with its pool of connections; through PgBouncer, old and new, and HAProxy. With `PGLEAP_PGCAT`,
-//! through that PgCat, too.
+//! Third-party clients write during a switchover, a rollback and a second switchover: pgbench in each query mode and
+//! with a host list, and psycopg2 with its connection pool. They connect through HAProxy and an old and a new
+//! PgBouncer. If `PGLEAP_PGCAT` is set, they also connect through that PgCat.
 //!
-//! Claims: none of them gets an error, and each transaction that they count is there exactly once. The newest PgBouncer closes
-//! connections on the way back to PostgreSQL 15, which `check` tells; so its clients come for the ways there only.
+//! Verifies that no client gets an error, and that each transaction they count exists exactly once. The newest
+//! PgBouncer closes connections in a rollback to PostgreSQL 15, which `check` reports, so its clients run only during
+//! the forward switchovers.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -16,9 +17,9 @@ use pgleap_tests::harness::process::Process;
 use pgleap_tests::scenario::Scenario;
 use pgleap_tests::switching::{self, Side};
 
-use crate::programs::{Client, Switchovers, go_on, make_table, pgbench, psycopg, way};
+use crate::programs::{Client, Switchovers, make_table, pgbench, psycopg, set_connection, wait_for_writes};
 
-/// A real PgCat on the host p1, declared beside the other poolers.
+/// Starts a real PgCat on host p1, and declares it as an additional pooler.
 async fn pgcat(scenario: &Scenario, program: &str) -> Result<(Process, Port)> {
     let (base, server, port) = (&scenario.fleet.base, scenario.leader(Side::Old), Port::reserve()?);
     let config = base.make_dir("p1/pgcat")?.join("pgcat.toml");
@@ -40,18 +41,19 @@ fn host_list([first, second]: [u16; 2]) -> String {
     format!("host=127.0.0.1,127.0.0.1 port={first},{second} target_session_attrs=read-write")
 }
 
-/// libpq gives up at a closed leader, so nobody is paused before a person knows of such a client.
-async fn list_of_leaders_is_refused(scenario: &Scenario) -> Result<()> {
+/// libpq does not try the next host when a fenced primary rejects it. Such a client therefore blocks the switchover
+/// before any client is paused.
+async fn client_with_host_list_blocks_switchover(scenario: &Scenario) -> Result<()> {
     let ports = [Side::Old, Side::New].map(|side| scenario.leader(side).port);
     let mut psql = scenario.fleet.base.command(scenario.leader(Side::Old).bin_dir.join("psql"));
-    way(&mut psql, "127.0.0.1", ports[0], "shop");
+    set_connection(&mut psql, "127.0.0.1", ports[0], "shop");
     psql.args(["-X", &host_list(ports)]).env("PGAPPNAME", "listing").stdin(Stdio::piped());
     let mut psql = tokio::process::Command::from(psql).kill_on_drop(true).spawn()?;
     let sessions = async |count: &str| {
         let sql = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'listing'";
         Ok(scenario.leader(Side::Old).value("shop", sql).await?.filter(|found| found == count))
     };
-    eventually("psql to come", Duration::from_secs(60), || sessions("1")).await?;
+    eventually("psql to connect", Duration::from_secs(60), || sessions("1")).await?;
     let arguments = ["switchover", &scenario.fleet.name, "--accept", switching::ACCEPT, "--json"];
     let ran = scenario.fleet.pgleap(&arguments).await?;
     ensure!(
@@ -65,11 +67,11 @@ async fn list_of_leaders_is_refused(scenario: &Scenario) -> Result<()> {
         ran.stdout
     );
     psql.wait().await?;
-    eventually("psql to leave", Duration::from_secs(60), || sessions("0")).await.map(drop)
+    eventually("psql to disconnect", Duration::from_secs(60), || sessions("0")).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_that_others_wrote_notice_only_a_wait() -> Result<()> {
+async fn third_party_clients_see_only_a_pause() -> Result<()> {
     let mut options = switching::options(&[]);
     if let Some(traffic) = &mut options.fleet.traffic {
         traffic.newest.push("p2".into());
@@ -87,13 +89,13 @@ async fn clients_that_others_wrote_notice_only_a_wait() -> Result<()> {
 
     let ports: Vec<u16> = scenario.fleet.pooler_processes().map(|pooler| pooler.port).collect();
     let (plain, newest) = (("127.0.0.1", ports[0]), ("127.0.0.1", ports[ports.len() - 1]));
-    list_of_leaders_is_refused(&scenario).await?;
-    let nobody = Port::reserve()?;
+    client_with_host_list_blocks_switchover(&scenario).await?;
+    let unused = Port::reserve()?;
     let mut clients = vec![
         pgbench(&scenario, "simple", &["-M", "simple", "-R", "100"], plain, "shop")?,
         pgbench(&scenario, "connecting", &["-C", "-R", "20"], plain, "shop")?,
         psycopg(&scenario, plain)?,
-        pgbench(&scenario, "host-list", &["-R", "20", &host_list([nobody.number, plain.1])], plain, "shop")?,
+        pgbench(&scenario, "host-list", &["-R", "20", &host_list([unused.number, plain.1])], plain, "shop")?,
     ];
     if let Some((_, port)) = &cat {
         clients.push(pgbench(
@@ -120,9 +122,9 @@ async fn clients_that_others_wrote_notice_only_a_wait() -> Result<()> {
         }
         let all: Vec<&Client> = one_way.iter().chain(&clients).collect();
         let (from, to) = if round == "back" { (Side::New, Side::Old) } else { (Side::Old, Side::New) };
-        go_on(scenario.leader(from), &all).await?;
+        wait_for_writes(scenario.leader(from), &all).await?;
         switchovers.time(scenario.switch()).await.context(round)?;
-        go_on(scenario.leader(to), &all).await?;
+        wait_for_writes(scenario.leader(to), &all).await?;
         for client in one_way {
             println!("{}", client.end(scenario.leader(Side::New), &switchovers).await?);
         }
@@ -131,7 +133,7 @@ async fn clients_that_others_wrote_notice_only_a_wait() -> Result<()> {
         println!("{}", client.end(scenario.leader(Side::New), &switchovers).await?);
     }
     for event in scenario.fleet.events().await?.iter().filter(|event| event.kind == "try-failed") {
-        println!("a try was taken back: {}", event.message);
+        println!("an attempt was aborted: {}", event.message);
     }
     scenario.finish().await?;
     scenario.nothing_is_left(Side::New).await?;

@@ -1,11 +1,15 @@
-//! A whole upgrade and its finish, and a whole cancel, with a death at every step; in a fleet with a pooler and a balancer.
+//! Runs a whole upgrade with `finish`, and a whole cancel, with a crash at every step. The fleet has a pooler and a
+//! load balancer. The process that crashes is the agent (at five points of its step), the leader of three coordinators,
+//! or the PostgreSQL servers on the step's host.
 //!
-//! Claims: each operation ends completed or cleanly cancelled, whatever dies at whichever step: the agent (at five points of
-//! its step), the leading coordinator of three, the PostgreSQL servers of the step's host; every transaction is there
-//! exactly once; a cancelled operation leaves the old cluster as it was, and nothing of a finished one is left on the side that stays.
+//! Verifies that:
+//! - each operation completes or is cleanly cancelled;
+//! - every transaction exists exactly once;
+//! - a cancelled operation leaves the old cluster unchanged;
+//! - a finished operation leaves nothing on the remaining cluster.
 //!
-//! The first two tests choose a crash for each step from `PGLEAP_CRASH_SEED`. Each test in [`each`] has the same crash at
-//! every step. `PGLEAP_CRASH_STEP` limits the crashes to the steps whose id contains its value.
+//! The first two tests choose a crash for each step from `PGLEAP_CRASH_SEED`. Each test in [`each`] has the same crash
+//! at every step. `PGLEAP_CRASH_STEP` limits the crashes to the steps whose id contains its value.
 
 use anyhow::Result;
 use pgleap_tests::crashes::{self, Crash, CrashInjector, CrashScope, Victim};
@@ -33,26 +37,26 @@ async fn upgrade_survives_crash_at_every_step() -> Result<()> {
 
 async fn upgrade(mut choose: impl FnMut(&str) -> Crash) -> Result<()> {
     let mut scenario = Scenario::begin(options()).await?;
-    // So that no step finds its work done.
+    // Ensures that every step has work to do.
     collations::create_outdated_collation(&scenario).await?;
     scenario.load(ledger::Options { rate: 60.0, ..ledger::Options::default() }).await?;
-    let mut storm = CrashInjector::arm(&scenario.fleet, CrashScope::Upgrade, &mut choose).await?;
+    let mut injector = CrashInjector::arm(&scenario.fleet, CrashScope::Upgrade, &mut choose).await?;
     scenario.start().await?;
     let done = |status: &pgleap_proto::fleet::OperationStatus| {
         status.steps_total > 0 && status.steps_done == status.steps_total
     };
-    storm.run_with_crashes(&mut scenario.fleet, done).await?;
+    injector.run_with_crashes(&mut scenario.fleet, done).await?;
     scenario.prove_allowing_failures().await?;
     collations::check_collation_refreshed(&scenario).await?;
-    let upgraded = storm.report(&scenario.fleet).await?;
+    let upgraded = injector.report(&scenario.fleet).await?;
 
-    let mut storm = CrashInjector::arm(&scenario.fleet, CrashScope::Finish, choose).await?;
+    let mut injector = CrashInjector::arm(&scenario.fleet, CrashScope::Finish, choose).await?;
     scenario
         .fleet
         .pgleap_ok(&["finish", &scenario.fleet.name, "--yes", "--no-wait", "--stay-on", "15"])
         .await?;
-    storm.run_with_crashes(&mut scenario.fleet, |status| status.state == "finished").await?;
-    let finished = storm.report(&scenario.fleet).await?;
+    injector.run_with_crashes(&mut scenario.fleet, |status| status.state == "finished").await?;
+    let finished = injector.report(&scenario.fleet).await?;
     scenario.nothing_is_left(Side::Old).await?;
     scenario.fleet.passed();
     println!("{upgraded}\nfinish: {finished}");
@@ -68,17 +72,17 @@ async fn cancel_survives_crash_at_every_step() -> Result<()> {
     let before = scenario.old_cluster().await?;
     scenario.start().await?;
     scenario.fleet.wait_done(LIMIT).await?;
-    // Its servers are being taken away: nobody starts them again.
+    // Do not crash PostgreSQL: its servers are being removed, and would not be restarted.
     let agents = move |step: &str| loop {
         let crash = mixed(step);
         if crash.victim != Victim::Postgres {
             return crash;
         }
     };
-    let mut storm = CrashInjector::arm(&scenario.fleet, CrashScope::Cancel, agents).await?;
+    let mut injector = CrashInjector::arm(&scenario.fleet, CrashScope::Cancel, agents).await?;
     scenario.fleet.pgleap_ok(&["cancel", &scenario.fleet.name, "--yes"]).await?;
-    storm.run_with_crashes(&mut scenario.fleet, |status| status.state == "cancelled").await?;
-    println!("{}", storm.report(&scenario.fleet).await?);
+    injector.run_with_crashes(&mut scenario.fleet, |status| status.state == "cancelled").await?;
+    println!("{}", injector.report(&scenario.fleet).await?);
     scenario.as_found(&before).await?;
     scenario.fleet.passed();
     Ok(())

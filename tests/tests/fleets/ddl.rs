@@ -1,11 +1,15 @@
-//! Applications deploy from `start` to `finish`: every second or so a migration runs on the side that takes the writes, several
-//! statements in one string, while clients write; and so do a history of migrations of every kind, random ones, and the jobs of
-//! the night, pg_repack and pg_partman.
+//! Applications deploy migrations from `start` to `finish` while clients write. About once a second, a multi-statement
+//! migration runs on the publisher. So do a fixed history of migrations of every kind, random migrations, and nightly
+//! jobs (pg_repack and pg_partman).
 //!
-//! Claims: no statement of an application fails or is refused; by `pg_dump` and by `pgleap diff`, the definitions are the same on both
-//! sides at the gate and after each of three switchovers, and so are all rows; a role made in the last moment can log in on the new
-//! side, which has what ALTER SYSTEM has set in the last moment, too; a definition that did not come along is told before a
-//! switchover; every transaction of the clients is everywhere exactly once; and `finish` leaves nothing behind.
+//! Verifies that:
+//! - no application statement fails or is rejected;
+//! - both clusters have the same rows and, according to `pg_dump` and `pgleap diff`, the same schema, before the first
+//!   of three switchovers and after each;
+//! - a role created just before a switchover can log in to the target, which also has the latest ALTER SYSTEM settings;
+//! - DDL that was not replicated is reported before a switchover;
+//! - every client transaction exists exactly once on every server;
+//! - `finish` leaves nothing behind.
 //!
 //! `PGLEAP_DDL_SEED` is the seed of the random migrations; the default is 1.
 
@@ -27,10 +31,10 @@ use pgleap_tests::switching::{self, Side};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
-/// Between two migrations while the new cluster is made.
-const EVERY: Duration = Duration::from_secs(1);
+/// Interval between migrations while the new cluster is being created.
+const DEPLOY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What every deployed version changes, as one string.
+/// Returns the migration of one application version as a single query string.
 fn migration(n: u32) -> String {
     format!(
         "SET ROLE app; CREATE TABLE shop.deployed_{n} (id int PRIMARY KEY, at timestamptz NOT NULL DEFAULT now()); \
@@ -41,7 +45,7 @@ fn migration(n: u32) -> String {
     )
 }
 
-/// Deploys one version after the other until it is ended.
+/// Deploys one version after another until it is stopped.
 struct Deploying {
     ended: Arc<AtomicBool>,
     task: tokio::task::JoinHandle<Result<()>>,
@@ -52,7 +56,7 @@ impl Deploying {
         let ended = Arc::new(AtomicBool::new(false));
         let (server, database, over) = (server.clone(), database.to_owned(), ended.clone());
         let task = tokio::spawn(async move {
-            let mut ticks = tokio::time::interval(EVERY);
+            let mut ticks = tokio::time::interval(DEPLOY_INTERVAL);
             while !over.load(Ordering::Relaxed) {
                 ticks.tick().await;
                 let n = count.fetch_add(1, Ordering::Relaxed);
@@ -72,10 +76,10 @@ impl Deploying {
     }
 }
 
-/// A definition that did not come along keeps the writes where they are, until somebody accepts that.
-async fn lacking_definitions_are_told(scenario: &Scenario, database: &str) -> Result<()> {
+/// DDL that was not replicated blocks the switchover until the operator accepts the difference.
+async fn unreplicated_ddl_blocks_switchover(scenario: &Scenario, database: &str) -> Result<()> {
     let leader = scenario.leader(Side::New);
-    // With this setting, DDL does not travel to the other side.
+    // With this setting, DDL is not replicated.
     let here = "SET pgleap.local = 'on'";
     let create = "CREATE FUNCTION shop.left_behind() RETURNS int LANGUAGE sql AS 'SELECT 1'";
     leader.execute(database, &format!("{here}; {create}")).await?;
@@ -86,23 +90,24 @@ async fn lacking_definitions_are_told(scenario: &Scenario, database: &str) -> Re
     leader.execute(database, &format!("{here}; DROP FUNCTION shop.left_behind()")).await
 }
 
-/// A setting of which each side has its own value is told, and is no obstacle.
-async fn settings_of_each_side_are_told(scenario: &Scenario, database: &str) -> Result<()> {
+/// A change to a cluster-specific setting is reported, but needs no attention.
+async fn cluster_specific_setting_is_reported(scenario: &Scenario, database: &str) -> Result<()> {
     let change = "ALTER SYSTEM SET archive_command = 'false'";
     scenario.leader(Side::New).execute(database, change).await?;
-    eventually("the change to be told", Duration::from_secs(60), || async {
+    eventually("the change to be reported", Duration::from_secs(60), || async {
         let status = scenario.fleet.status(&scenario.fleet.name).await?.context("no status")?;
-        let told = status.problems.iter().any(|problem| {
+        let reported = status.problems.iter().any(|problem| {
             problem.kind == "setting"
                 && ["ALTER SYSTEM", "archive_command"].iter().all(|part| problem.message.contains(part))
         });
-        Ok((told && !status.needs_attention).then_some(()))
+        Ok((reported && !status.needs_attention).then_some(()))
     })
     .await
 }
 
-/// A role and a setting of the last moment before a switchover. The result is the question whether they came along.
-async fn last_moment(leader: &Server, database: &str, round: usize) -> Result<String> {
+/// Creates a role and changes a setting just before a switchover. Returns a query that tests whether both were
+/// replicated.
+async fn change_role_and_setting(leader: &Server, database: &str, round: usize) -> Result<String> {
     let (role, work_mem) = (format!("leased_{round}"), format!("{}MB", 5 + round));
     let lease = format!(
         "CREATE ROLE {role} LOGIN PASSWORD 'for an hour'; GRANT SELECT ON shop.versions TO {role}; GRANT USAGE ON SCHEMA shop TO {role}"
@@ -122,7 +127,7 @@ async fn applications_deploy_from_start_to_finish() -> Result<()> {
     let mut random = StdRng::seed_from_u64(seed);
     let mut scenario = Scenario::begin(switching::options(&[])).await?;
     let (database, count) = (scenario.databases[0].clone(), Arc::new(AtomicU32::new(1)));
-    scenario.leader(Side::Old).execute(&database, NIGHT).await?;
+    scenario.leader(Side::Old).execute(&database, SETUP_SQL).await?;
     scenario.load(ledger::Options::light(50.0)).await?;
     let deploying = Deploying::start(scenario.leader(Side::Old), &database, count.clone());
     scenario.start().await?;
@@ -138,20 +143,20 @@ async fn applications_deploy_from_start_to_finish() -> Result<()> {
         let (from, to) = (scenario.leader(writer), scenario.leader(writer.other()));
         let script = migrations::script(&mut random, 150);
         let what = || format!("PGLEAP_DDL_SEED={seed}, switchover {round}:\n{script}");
-        night(&scenario, writer, round + 1).await.with_context(|| format!("night {round}"))?;
+        run_nightly_jobs(&scenario, writer, round + 1).await.with_context(|| format!("night {round}"))?;
         run(&scenario, writer, &script).await?;
         equal(&scenario, writer).await.with_context(what)?;
         from.execute(&database, &migration(count.fetch_add(1, Ordering::Relaxed))).await?;
-        let came_along = last_moment(from, &database, round).await?;
+        let replicated = change_role_and_setting(from, &database, round).await?;
         scenario.switch().await.with_context(what)?;
-        let came_along = to.value(&database, &came_along).await?;
+        let replicated = to.value(&database, &replicated).await?;
         ensure!(
-            came_along.as_deref() == Some("true"),
-            "the last moment before switchover {round} is missing"
+            replicated.as_deref() == Some("true"),
+            "the role or setting from just before switchover {round} is missing"
         );
         to.execute(&database, &migration(count.fetch_add(1, Ordering::Relaxed))).await?;
     }
-    lacking_definitions_are_told(&scenario, &database).await?;
+    unreplicated_ddl_blocks_switchover(&scenario, &database).await?;
     scenario.write_more(200).await?;
     let compared = eventually("the table that the last migration rewrote to be compared", LIMIT, || async {
         let status = scenario.fleet.status(&scenario.fleet.name).await?.context("no status")?;
@@ -164,7 +169,7 @@ async fn applications_deploy_from_start_to_finish() -> Result<()> {
         status.reason,
         status.problems
     );
-    settings_of_each_side_are_told(&scenario, &database).await?;
+    cluster_specific_setting_is_reported(&scenario, &database).await?;
     let records = scenario.stop_load().await?;
     for record in &records {
         record.none_failed()?;
@@ -177,9 +182,9 @@ async fn applications_deploy_from_start_to_finish() -> Result<()> {
     Ok(())
 }
 
-/// Replication must not wait for an index on a gigabyte of rows: the agent builds it beside that.
+/// Replication must not wait for an index build on a gigabyte of rows: the agent builds it in the background.
 #[tokio::test(flavor = "multi_thread")]
-async fn large_index_is_built_beside_replication() -> Result<()> {
+async fn large_index_build_does_not_block_replication() -> Result<()> {
     let mut scenario = Scenario::ready(&[]).await?;
     scenario.load(ledger::Options::light(50.0)).await?;
     let database = scenario.databases[0].clone();
@@ -199,11 +204,11 @@ async fn large_index_is_built_beside_replication() -> Result<()> {
             "SELECT count(*)::text FROM {schema}.ddl WHERE facts ->> 'object' = 'shop.archived' AND outcome = 'later'"
         );
         let is_left = async |wanted: &str| {
-            let looking =
+            let polling =
                 eventually("the index to be left to the agent, and then to be done", LIMIT, || async {
                     Ok((there.value(&database, &left).await?.as_deref() == Some(wanted)).then_some(()))
                 });
-            scenario.explain(looking.await).await
+            scenario.explain(polling.await).await
         };
         is_left("1").await?;
         scenario.write_more(200).await?;
@@ -211,7 +216,7 @@ async fn large_index_is_built_beside_replication() -> Result<()> {
         let index = "SELECT (indisvalid AND indisready)::text FROM pg_index WHERE indexrelid = to_regclass('shop.archived')";
         ensure!(
             there.value(&database, index).await?.as_deref() == Some("true"),
-            "the other side lacks the index"
+            "the subscriber lacks the index"
         );
         here.execute(&database, &format!("SET ROLE app; DROP INDEX shop.archived; DROP TABLE {table}"))
             .await?;
@@ -225,8 +230,8 @@ async fn large_index_is_built_beside_replication() -> Result<()> {
     Ok(())
 }
 
-/// What the jobs of a night and the migrations find. All of it is in the schema `public`.
-const NIGHT: &str = "
+/// The objects that the nightly jobs and the migrations use. The tables are in schema `public`.
+const SETUP_SQL: &str = "
 CREATE EXTENSION pg_repack; CREATE SCHEMA partman; CREATE EXTENSION pg_partman SCHEMA partman; CREATE ROLE client;
 SET search_path = public; CREATE TABLE t (id int PRIMARY KEY, v text); INSERT INTO t SELECT g, 'row ' || g FROM generate_series(1, 100) g;
 CREATE TABLE busy (id int PRIMARY KEY, v text); CREATE INDEX ON busy (v);
@@ -236,7 +241,7 @@ SELECT partman.create_parent('public.measured', 'at', 'native', 'daily'); ALTER 
 CREATE PROCEDURE work(round int) LANGUAGE plpgsql AS $$ BEGIN FOR i IN 1..2000 LOOP INSERT INTO public.busy VALUES (1000000 * round + i, 'new');
   UPDATE public.busy SET v = 'changed ' || i WHERE id = 10000 * round + i; DELETE FROM public.busy WHERE id = 10000 * round + 5000 + i; COMMIT; END LOOP; END $$;";
 
-/// As an application: statement by statement, and on after an error.
+/// Runs a script as an application would: one statement at a time, continuing after errors.
 async fn run(scenario: &Scenario, side: Side, script: &str) -> Result<()> {
     let server = scenario.leader(side);
     let file = scenario.fleet.base.join("migration.sql");
@@ -245,21 +250,21 @@ async fn run(scenario: &Scenario, side: Side, script: &str) -> Result<()> {
     psql.args(["-X", "-q", "-U", "postgres", "-d", &scenario.databases[0], "-f"]).arg(&file);
     psql.env("PGHOST", &server.socket_dir).env("PGPORT", server.port.to_string());
     let status = tokio::process::Command::from(psql).stdout(Stdio::null()).stderr(Stdio::null()).status();
-    ensure!(status.await?.success(), "psql ended: {script}");
+    ensure!(status.await?.success(), "psql failed: {script}");
     Ok(())
 }
 
-/// pg_repack and pg_partman on the side that takes the writes, while clients change the same table.
-async fn night(scenario: &Scenario, writer: Side, round: usize) -> Result<()> {
+/// Runs pg_repack and pg_partman on the publisher, while clients change the same table.
+async fn run_nightly_jobs(scenario: &Scenario, writer: Side, round: usize) -> Result<()> {
     let (server, database) = (scenario.leader(writer).clone(), scenario.databases[0].clone());
     let working = tokio::spawn({
         let (server, database) = (server.clone(), database.clone());
         async move { server.execute(&database, &format!("CALL public.work({round})")).await }
     });
     let (host, port) = (server.socket_dir.to_string_lossy(), server.port.to_string());
-    let whom = ["-h", &host, "-p", &port, "-U", "postgres", "-d", &database, "-t", "public.busy"];
+    let connection = ["-h", &host, "-p", &port, "-U", "postgres", "-d", &database, "-t", "public.busy"];
     let repack = server.bin_dir.join("pg_repack");
-    scenario.fleet.base.run(&repack, &whom).await?;
+    scenario.fleet.base.run(&repack, &connection).await?;
     let days = 5 + round;
     let partitions = format!(
         "UPDATE partman.part_config SET premake = {days}; SELECT partman.run_maintenance(); \
@@ -267,22 +272,22 @@ async fn night(scenario: &Scenario, writer: Side, round: usize) -> Result<()> {
     );
     server.execute(&database, &partitions).await?;
     working.await??;
-    scenario.fleet.base.run(&repack, &[whom.as_slice(), &["--only-indexes"]].concat()).await.map(drop)
+    scenario.fleet.base.run(&repack, &[connection.as_slice(), &["--only-indexes"]].concat()).await.map(drop)
 }
 
-/// What the newer `pg_dump` says of a side.
+/// Dumps a cluster's schema with the newer `pg_dump`.
 async fn dump(scenario: &Scenario, side: Side, database: &str) -> Result<Vec<String>> {
     let server = scenario.leader(side);
     let (host, port) = (server.socket_dir.to_string_lossy(), server.port.to_string());
-    let whom = ["-h", &host, "-p", &port, "-U", "postgres", "-d", database];
+    let connection = ["-h", &host, "-p", &port, "-U", "postgres", "-d", database];
     let what = ["--schema-only", "--no-publications", "--no-subscriptions", "-N", "pgleap*"];
     let program = scenario.leader(Side::New).bin_dir.join("pg_dump");
-    let text = scenario.fleet.base.run(&program, &[whom.as_slice(), &what].concat()).await?;
-    // Each side has its own event trigger of pgleap.
+    let text = scenario.fleet.base.run(&program, &[connection.as_slice(), &what].concat()).await?;
+    // Each cluster has its own pgleap event trigger.
     Ok(dumps::comparable(&text).into_iter().filter(|line| !line.contains("pgleap_")).collect())
 }
 
-/// Neither definitions nor rows differ.
+/// Verifies that both clusters have the same schema and rows.
 async fn equal(scenario: &Scenario, writer: Side) -> Result<()> {
     scenario.drain(writer).await?;
     scenario.fleet.pgleap_ok(&["diff", &scenario.fleet.name]).await?;

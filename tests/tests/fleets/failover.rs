@@ -1,10 +1,13 @@
-//! One of the two clusters fails over within itself while the operation stands at the gate, as Patroni would do it: the
-//! leader's server dies, and its replica is promoted. On each side, before and after the writes have moved, and in the middle of that.
+//! One cluster fails over after the upgrade steps are done: its primary dies and its standby is promoted, as Patroni
+//! would do. Covers both clusters before and after a switchover, and the old cluster during one.
 //!
-//! Claims: the operation stops and says why and what to type; clients of the side that takes the writes notice nothing of a
-//! failover of the other one; the promoted server of that one lets no client write, although nobody told it; what pgleap made is
-//! taken away from whoever leads by then; nothing that was acknowledged is missing there; and a host that never comes back
-//! can be abandoned.
+//! Verifies that:
+//! - the operation stops, and reports the reason and the next command;
+//! - a failover of the subscriber does not affect clients of the publisher;
+//! - a promoted standby of the subscriber is fenced automatically;
+//! - pgleap's objects are removed from whichever node is the primary by then;
+//! - no acknowledged transaction is missing there;
+//! - a permanently lost host can be abandoned.
 
 use std::time::Duration;
 
@@ -19,14 +22,14 @@ use pgleap_tests::switching::{self, Side, accepts_writes};
 /// Longest time until a failover stops the operation.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
-async fn at_the_gate() -> Result<Scenario> {
+async fn ready_under_load() -> Result<Scenario> {
     let mut scenario = Scenario::ready(&[]).await?;
     scenario.load(ledger::Options::light(100.0)).await?;
     scenario.write_more(100).await?;
     Ok(scenario)
 }
 
-/// The leader of a side dies and its replica leads; the latter.
+/// Kills a cluster's primary and promotes its standby. Returns the promoted server.
 async fn fail_over(scenario: &Scenario, side: Side) -> Result<Server> {
     let nodes = match side {
         Side::Old => &scenario.fleet.old.nodes,
@@ -49,7 +52,7 @@ async fn stops_after_failover(scenario: &Scenario, promoted: &Server, next: &str
     Ok(status)
 }
 
-/// The load stops, and everything it wrote is on that server's replica too: a physical failover may lose what was not.
+/// Stops the load, and waits until the standby has replayed all of it, so that a failover loses nothing.
 async fn stop_load_and_replay(scenario: &mut Scenario, side: Side) -> Result<Vec<Record>> {
     let records = scenario.stop_load().await?;
     let (leader, replica) = match side {
@@ -60,15 +63,15 @@ async fn stop_load_and_replay(scenario: &mut Scenario, side: Side) -> Result<Vec
     Ok(records)
 }
 
-async fn lets_clients_in(scenario: &Scenario, server: &Server) -> Result<()> {
+async fn require_writable(scenario: &Scenario, server: &Server) -> Result<()> {
     for database in &scenario.databases {
-        ensure!(accepts_writes(&server.direct(database)).await, "{} lets no client write", server.name);
+        ensure!(accepts_writes(&server.direct(database)).await, "{} rejects writes", server.name);
     }
     Ok(())
 }
 
-/// Starts a former leader as a standby of the new one, as Patroni does when its host is back.
-async fn comes_back_as_standby(scenario: &Scenario, former: &Server, leader: &Server) -> Result<()> {
+/// Starts a former primary as a standby of the new one, as Patroni does when its host returns.
+async fn restart_as_standby(scenario: &Scenario, former: &Server, leader: &Server) -> Result<()> {
     std::fs::write(former.data_dir.join("standby.signal"), "")?;
     scenario.fleet.base.user.own(&former.data_dir.join("standby.signal"))?;
     let auto = former.data_dir.join("postgresql.auto.conf");
@@ -80,21 +83,21 @@ async fn comes_back_as_standby(scenario: &Scenario, former: &Server, leader: &Se
 
 #[tokio::test(flavor = "multi_thread")]
 async fn old_cluster_failover_before_switchover_stops_operation() -> Result<()> {
-    let mut scenario = at_the_gate().await?;
+    let mut scenario = ready_under_load().await?;
     let name = scenario.fleet.name.clone();
     let records = stop_load_and_replay(&mut scenario, Side::Old).await?;
     let promoted = fail_over(&scenario, Side::Old).await?;
     stops_after_failover(&scenario, &promoted, "pgleap cancel").await?;
-    lets_clients_in(&scenario, &promoted).await?;
+    require_writable(&scenario, &promoted).await?;
     let ran = scenario.try_switch(Side::Old).await?;
     ensure!(ran.code != 0, "a switchover began after a failover: {}", ran.text());
 
-    // What lies in the former leader's slots needs its server: that is said, with both ways out of it.
+    // Dropping the former primary's slots requires its server. The error suggests starting it or abandoning its host.
     scenario.fleet.pgleap_ok(&["cancel", &name, "--yes"]).await?;
     let stopped = scenario.fleet.wait_stopped("the cancel to stop", LIMIT).await?;
     ensure!(stopped.reason.contains("pgleap abandon"), "{}", stopped.reason);
     let former = scenario.fleet.old.nodes[0].clone();
-    comes_back_as_standby(&scenario, &former, &promoted).await?;
+    restart_as_standby(&scenario, &former, &promoted).await?;
     scenario.fleet.pgleap_ok(&["retry", &name]).await?;
     scenario.fleet.wait_for("the end of the cancel", LIMIT, |s| s.state == "cancelled").await?;
     scenario.is_clean(&promoted).await?;
@@ -105,7 +108,7 @@ async fn old_cluster_failover_before_switchover_stops_operation() -> Result<()> 
         former.name
     );
     scenario.nothing_of_the_new_cluster()?;
-    lets_clients_in(&scenario, &promoted).await?;
+    require_writable(&scenario, &promoted).await?;
     scenario.prove_on(&[&promoted], &records).await?;
     scenario.fleet.passed();
     Ok(())
@@ -114,21 +117,21 @@ async fn old_cluster_failover_before_switchover_stops_operation() -> Result<()> 
 #[tokio::test(flavor = "multi_thread")]
 async fn old_cluster_failover_during_switchover_stops_operation() -> Result<()> {
     const FENCED: &str = "switchover.fenced";
-    let mut scenario = at_the_gate().await?;
+    let mut scenario = ready_under_load().await?;
     scenario.fleet.hold(COORDINATOR, FENCED)?;
-    let verb =
+    let command =
         scenario.fleet.begin(&["switchover", &scenario.fleet.name, "--accept", switching::ACCEPT_WATCHED]);
     eventually("the source to be fenced", LIMIT, || async {
-        ensure!(!verb.has_ended(), "the switchover ended before its source was fenced");
+        ensure!(!command.has_ended(), "the switchover ended before its source was fenced");
         Ok(scenario.fleet.is_held(COORDINATOR, FENCED)?.then_some(()))
     })
     .await?;
     let promoted = fail_over(&scenario, Side::Old).await?;
     scenario.fleet.release(COORDINATOR, FENCED)?;
-    let ran = verb.end(switching::SWITCHOVER_TIMEOUT).await?;
-    ensure!(ran.code != 0, "it went through without its source: {}", ran.text());
+    let ran = command.end(switching::SWITCHOVER_TIMEOUT).await?;
+    ensure!(ran.code != 0, "the switchover succeeded without its source: {}", ran.text());
     stops_after_failover(&scenario, &promoted, "pgleap cancel").await?;
-    lets_clients_in(&scenario, &promoted).await?;
+    require_writable(&scenario, &promoted).await?;
     scenario.wait_until_fenced(scenario.fleet.new_leader(), DETECTION_TIMEOUT).await?;
     scenario.stop_load().await?;
     scenario.fleet.passed();
@@ -165,7 +168,7 @@ async fn new_cluster_failover_before_switchover_stops_operation() -> Result<()> 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn old_cluster_failover_after_switchover_stops_operation() -> Result<()> {
-    let mut scenario = at_the_gate().await?;
+    let mut scenario = ready_under_load().await?;
     let name = scenario.fleet.name.clone();
     scenario.switch().await?;
     scenario.write_more(100).await?;
@@ -174,18 +177,19 @@ async fn old_cluster_failover_after_switchover_stops_operation() -> Result<()> {
     scenario.wait_until_fenced(&promoted, DETECTION_TIMEOUT).await?;
     scenario.write_more(100).await?;
 
-    // Its host never comes back.
+    // Its host is permanently lost.
     let former = scenario.fleet.old.nodes[0].name.clone();
     scenario.fleet.kill_agent(&former);
     let early = scenario.fleet.pgleap(&["abandon", &name, &former, "--yes"]).await?;
-    ensure!(early.code != 0, "nothing is being taken back yet: {}", early.text());
+    ensure!(early.code != 0, "abandon succeeded before cancel or finish: {}", early.text());
     scenario.fleet.pgleap_ok(&["finish", &name, "--yes", "--no-wait"]).await?;
     scenario.fleet.pgleap_ok(&["abandon", &name, &former, "--yes"]).await?;
     scenario.fleet.wait_for("the end", LIMIT, |s| s.state == "finished").await?;
     scenario.write_more(100).await?;
     ensure!(scenario.failed() == 0, "clients of the new cluster saw failures");
     let left = scenario.fleet.events().await?;
-    let left = left.iter().find(|event| event.kind == "abandoned").context("nobody says what is left")?;
+    let left =
+        left.iter().find(|event| event.kind == "abandoned").context("no event lists the abandoned steps")?;
     ensure!(left.message.contains("create_slots"), "{}", left.message);
     let records = scenario.stop_load().await?;
     for server in &scenario.fleet.new {
@@ -194,7 +198,7 @@ async fn old_cluster_failover_after_switchover_stops_operation() -> Result<()> {
     let new: Vec<&Server> = scenario.fleet.new.iter().collect();
     new[1].catch_up(new[0]).await?;
     scenario.prove_on(&new, &records).await?;
-    // The side that went away stays closed.
+    // The retired cluster stays fenced.
     scenario.wait_until_fenced(&promoted, DETECTION_TIMEOUT).await?;
     scenario.fleet.passed();
     Ok(())
@@ -202,14 +206,14 @@ async fn old_cluster_failover_after_switchover_stops_operation() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn new_cluster_failover_after_switchover_stops_operation() -> Result<()> {
-    let mut scenario = at_the_gate().await?;
+    let mut scenario = ready_under_load().await?;
     let name = scenario.fleet.name.clone();
     scenario.switch().await?;
     scenario.write_more(100).await?;
     let records = stop_load_and_replay(&mut scenario, Side::New).await?;
     let promoted = fail_over(&scenario, Side::New).await?;
     stops_after_failover(&scenario, &promoted, "pgleap finish").await?;
-    lets_clients_in(&scenario, &promoted).await?;
+    require_writable(&scenario, &promoted).await?;
     let cancel = scenario.fleet.pgleap(&["cancel", &name, "--yes"]).await?;
     ensure!(cancel.code != 0, "the new cluster's writes would be lost: {}", cancel.text());
     scenario.fleet.pgleap_ok(&["finish", &name, "--yes", "--no-wait"]).await?;
@@ -220,7 +224,7 @@ async fn new_cluster_failover_after_switchover_stops_operation() -> Result<()> {
     scenario.fleet.wait_for("the end", LIMIT, |s| s.state == "finished").await?;
     scenario.is_clean(&promoted).await?;
     scenario.is_clean_and_fenced(scenario.fleet.old.primary()).await?;
-    lets_clients_in(&scenario, &promoted).await?;
+    require_writable(&scenario, &promoted).await?;
     scenario.prove_on(&[&promoted], &records).await?;
     scenario.fleet.passed();
     Ok(())

@@ -1,9 +1,13 @@
-//! The old cluster, three members of PostgreSQL 18 under real Patroni, moves to other hosts and fails over within itself while the operation stands
-//! at the gate, or while it is on its way there. Clients come through PgBouncer and an HAProxy that asks Patroni who leads.
+//! The old cluster (three PostgreSQL 18 members under real Patroni) is moved to other hosts. It fails over before or
+//! after the operation becomes ready for switchover. Clients connect through PgBouncer and an HAProxy that finds the
+//! primary through Patroni.
 //!
-//! Claims: nobody has to tell a pooler who leads, before the writes have moved and after they are back; with slots that standbys copy, the operation goes on with the new leader by itself, after a switchover of Patroni's and after the
-//! death of a leader; a former leader that is back as a standby has copies and nothing of its own; everything that was acknowledged is on every
-//! server at the end; and one that is promoted without what the new cluster has applied already is not followed.
+//! Verifies that:
+//! - poolers follow the primary automatically, before a switchover and after a rollback;
+//! - with synchronized slots, the operation continues automatically after a Patroni switchover or a primary crash;
+//! - a former primary that returns as a standby has only synchronized slots;
+//! - every acknowledged transaction is on every server in the end;
+//! - a promoted standby that lacks changes which the new cluster has applied is not adopted.
 
 use std::time::Duration;
 
@@ -17,8 +21,8 @@ use pgleap_tests::patroni_fleets::{self, DETECTION_TIMEOUT};
 use pgleap_tests::scenario::{LIMIT, Options, Scenario};
 use pgleap_tests::switching::Side;
 
-/// Longest time until Patroni has failed over, and PostgreSQL has copied slots.
-const PATRONI: Duration = Duration::from_secs(90);
+/// Timeout for a Patroni failover, and for slot synchronization.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(90);
 
 const SLOTS: &str = "SELECT count(*) FROM pg_replication_slots WHERE slot_name LIKE 'pgleap%' AND slot_type = 'logical' AND NOT temporary";
 
@@ -30,7 +34,7 @@ fn options(members: usize, wait_for_standbys: bool) -> Options {
     if let Some(traffic) = &mut options.fleet.traffic {
         traffic.behind_haproxy.clone_from(&traffic.pooler_hosts);
     }
-    // A move: within which major does not matter to what is claimed here.
+    // This is a move, and its major version does not matter here.
     let old = &mut options.fleet.old;
     old.version = std::env::var("PGLEAP_OLD").unwrap_or_else(|_| "18".into());
     for name in ["sync_replication_slots", "hot_standby_feedback"] {
@@ -40,13 +44,13 @@ fn options(members: usize, wait_for_standbys: bool) -> Options {
     options
 }
 
-/// Every standby of the old cluster has whole copies of all slots, and none of its own.
+/// Waits until every old standby has persistent synchronized copies of all slots, and no slots of its own.
 async fn standbys_have_copies(scenario: &Scenario) -> Result<()> {
     for standby in &scenario.fleet.old.nodes[1..] {
-        eventually(&format!("copies of the slots on {}", standby.name), PATRONI, || async {
+        eventually(&format!("copies of the slots on {}", standby.name), FAILOVER_TIMEOUT, || async {
             let copies = standby.value("postgres", &format!("{SLOTS} AND synced")).await?;
             let all = standby.value("postgres", SLOTS).await?;
-            // One for "postgres" besides.
+            // Plus one for database "postgres".
             let wanted = Some((scenario.databases.len() + 1).to_string());
             ensure!(copies == wanted && all == wanted, "{copies:?} copies, {all:?} slots, {wanted:?} wanted");
             Ok(Some(()))
@@ -56,10 +60,10 @@ async fn standbys_have_copies(scenario: &Scenario) -> Result<()> {
     Ok(())
 }
 
-/// Waits until one of the others leads; from then on it is the primary for the scenario.
-async fn taken_over(scenario: &mut Scenario) -> Result<Server> {
+/// Waits until another node is promoted, and makes it the scenario's primary.
+async fn wait_for_promotion(scenario: &mut Scenario) -> Result<Server> {
     let nodes = scenario.fleet.old.nodes.clone();
-    let found = eventually("another leader of the old cluster", PATRONI, || async {
+    let found = eventually("another primary of the old cluster", FAILOVER_TIMEOUT, || async {
         for (index, node) in nodes.iter().enumerate().skip(1) {
             let leads = node.value("postgres", "SELECT NOT pg_is_in_recovery()").await;
             if leads.is_ok_and(|leads| leads.as_deref() == Some("t")) {
@@ -73,26 +77,28 @@ async fn taken_over(scenario: &mut Scenario) -> Result<Server> {
     Ok(nodes[found].clone())
 }
 
-/// The operation has gone on with this leader, so often by now, and stands at the gate.
-async fn goes_on(scenario: &Scenario, leader: &Server, times: usize) -> Result<()> {
+/// Waits until the operation has adopted `leader` in failover number `times`, and is ready for switchover.
+async fn continues_with(scenario: &Scenario, leader: &Server, times: usize) -> Result<()> {
     let primary = format!("node \"{}\"", leader.name);
-    eventually("the operation to go on", DETECTION_TIMEOUT, || async {
+    eventually("the operation to continue", DETECTION_TIMEOUT, || async {
         let events = scenario.fleet.events().await?;
-        let told = events.iter().filter(|event| event.kind == "redirected");
+        let redirects = events.iter().filter(|event| event.kind == "redirected");
         let status = scenario.fleet.status(&scenario.fleet.name).await?.context("no operation")?;
         ensure!(status.state != "stopped", "it stopped: {}", status.reason);
-        let (last, count) = (told.clone().next_back(), told.count());
+        let (last, count) = (redirects.clone().next_back(), redirects.count());
         Ok((count == times && last.is_some_and(|event| event.message.starts_with(&primary))).then_some(()))
     })
     .await?;
-    let status =
-        scenario.fleet.wait_for("the gate", DETECTION_TIMEOUT, |status| status.state == "waiting").await?;
+    let status = scenario
+        .fleet
+        .wait_for("the operation to be ready", DETECTION_TIMEOUT, |status| status.state == "waiting")
+        .await?;
     ensure!(status.state == "waiting", "{}: {}", status.state, status.reason);
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn operation_at_gate_survives_failovers_of_old_cluster() -> Result<()> {
+async fn ready_operation_survives_failovers_of_old_cluster() -> Result<()> {
     let mut scenario = Scenario::begin(options(3, true)).await?;
     let light = ledger::Options::light(40.0);
     scenario.load(light.clone()).await?;
@@ -100,15 +106,16 @@ async fn operation_at_gate_survives_failovers_of_old_cluster() -> Result<()> {
     standbys_have_copies(&scenario).await?;
     scenario.write_more(50).await?;
 
-    // Under load, as a person does it. Who led is a standby at once, with the slots that it made.
+    // A manual Patroni switchover under load. The former primary becomes a standby at once, and still has its slots.
     scenario.patroni(Side::Old)?.request_switchover(0, 1).await?;
-    let leader = taken_over(&mut scenario).await?;
-    goes_on(&scenario, &leader, 1).await?;
+    let leader = wait_for_promotion(&mut scenario).await?;
+    continues_with(&scenario, &leader, 1).await?;
     scenario.patroni_mut(Side::Old)?.wait_healthy().await?;
     standbys_have_copies(&scenario).await?;
     scenario.write_more(50).await?;
 
-    // It dies, with its Patroni. What was acknowledged and is on no standby is lost without pgleap, too; so nothing is written meanwhile.
+    // Kill the primary and its Patroni. Stop the load first: commits that reached no standby are lost with or without
+    // pgleap.
     let mut records = scenario.stop_load().await?;
     let nodes = scenario.fleet.old.nodes.clone();
     for standby in &nodes[1..] {
@@ -117,9 +124,9 @@ async fn operation_at_gate_survives_failovers_of_old_cluster() -> Result<()> {
     let dead = scenario.patroni(Side::Old)?.position(&leader.name).context("it is a member")?;
     scenario.patroni_mut(Side::Old)?.kill(dead);
     nodes[0].kill().await?;
-    let leader = taken_over(&mut scenario).await?;
+    let leader = wait_for_promotion(&mut scenario).await?;
     scenario.start_member(dead)?;
-    goes_on(&scenario, &leader, 2).await?;
+    continues_with(&scenario, &leader, 2).await?;
     scenario.patroni_mut(Side::Old)?.wait_healthy().await?;
     standbys_have_copies(&scenario).await?;
 
@@ -143,27 +150,29 @@ async fn retry_continues_after_failover_during_upgrade() -> Result<()> {
     let mut scenario = Scenario::begin(options(2, true)).await?;
     let name = scenario.fleet.name.clone();
     scenario.load(ledger::Options::light(40.0)).await?;
-    // The new cluster follows and has not caught up: the last step of the phase waits.
+    // Hold the last step of the phase: the new cluster is replicating, but has not caught up.
     let failpoint = scenario.fleet.hold_phase("replicate").await?;
     scenario.start().await?;
     scenario.fleet.held(&failpoint.process, &failpoint.name, LIMIT).await?;
     standbys_have_copies(&scenario).await?;
     scenario.write_more(50).await?;
     scenario.patroni(Side::Old)?.request_switchover(0, 1).await?;
-    let leader = taken_over(&mut scenario).await?;
+    let leader = wait_for_promotion(&mut scenario).await?;
     scenario.patroni_mut(Side::Old)?.wait_healthy().await?;
     scenario.fleet.release(&failpoint.process, &failpoint.name)?;
-    let stopped =
-        scenario.fleet.wait_for("the failover to be told", LIMIT, |status| status.state == "stopped").await?;
+    let stopped = scenario
+        .fleet
+        .wait_for("the failover to be reported", LIMIT, |status| status.state == "stopped")
+        .await?;
     println!("stopped: {}; {}", stopped.reason, stopped.next);
 
     scenario.fleet.pgleap_ok(&["retry", &name]).await?;
-    goes_on(&scenario, &leader, 1).await?;
+    continues_with(&scenario, &leader, 1).await?;
     standbys_have_copies(&scenario).await?;
     scenario.write_more(50).await?;
     scenario.switch().await?;
     scenario.write_more(50).await?;
-    // The only old server that the balancer knows leads now and takes no reads: that must not close the way back.
+    // The load balancer's only old server is now the primary and serves no reads. That must not prevent a rollback.
     scenario.fleet.pgleap_ok(&["reverse", &name, "--accept", "materialized-views,reads"]).await?;
     scenario.write_more(50).await?;
     let records = scenario.stop_load().await?;
@@ -176,9 +185,9 @@ async fn retry_continues_after_failover_during_upgrade() -> Result<()> {
     Ok(())
 }
 
-/// No slot of pgleap's on an old node; a copy goes a moment after the leader's.
+/// Waits until a node has no pgleap slots. A synchronized slot is dropped shortly after the primary's.
 async fn nothing_is_left(node: &Server) -> Result<()> {
-    eventually(&format!("{} to have no slot of pgleap's", node.name), PATRONI, || async {
+    eventually(&format!("{} to have no pgleap slots", node.name), FAILOVER_TIMEOUT, || async {
         let left = node.value("postgres", SLOTS).await?;
         ensure!(left.as_deref() == Some("0"), "{left:?} are left");
         Ok(Some(()))
@@ -193,7 +202,7 @@ async fn promoted_replica_that_lags_behind_new_cluster_stops_operation() -> Resu
     scenario.prepare_for_switchover().await?;
     standbys_have_copies(&scenario).await?;
 
-    // What is written from here on reaches the new cluster, and not the standby.
+    // From now on, writes reach the new cluster but not the standby.
     let nodes = scenario.fleet.old.nodes.clone();
     let receiver = nodes[1]
         .value("postgres", "SELECT pid FROM pg_stat_wal_receiver")
@@ -204,24 +213,25 @@ async fn promoted_replica_that_lags_behind_new_cluster_stops_operation() -> Resu
     let database = scenario.databases[0].clone();
     let insert = "INSERT INTO load.marks VALUES (gen_random_uuid()) RETURNING id";
     let mark = nodes[0].value(&database, insert).await?.unwrap_or_default();
-    let question = format!("SELECT 1 FROM load.marks WHERE id = '{mark}'");
-    eventually("the row on the new leader", PATRONI, || {
-        scenario.fleet.new_leader().value(&database, &question)
+    let query = format!("SELECT 1 FROM load.marks WHERE id = '{mark}'");
+    eventually("the row on the new primary", FAILOVER_TIMEOUT, || {
+        scenario.fleet.new_leader().value(&database, &query)
     })
     .await?;
     scenario.patroni_mut(Side::Old)?.kill(0);
     nodes[0].kill().await?;
-    // What lies in its socket is lost with it.
+    // The WAL in its socket buffer is lost with it.
     kill(receiver, Signal::SIGKILL)?;
-    let leader = taken_over(&mut scenario).await?;
-    ensure!(leader.value(&database, &question).await?.is_none(), "the standby had the row");
+    let leader = wait_for_promotion(&mut scenario).await?;
+    ensure!(leader.value(&database, &query).await?.is_none(), "the standby had the row");
 
-    let status = scenario.fleet.wait_stopped("the failover to be told", DETECTION_TIMEOUT).await?;
+    let status = scenario.fleet.wait_stopped("the failover to be reported", DETECTION_TIMEOUT).await?;
     ensure!(status.code == "PGL-3201", "{}: {}", status.code, status.reason);
     let retried = scenario.fleet.pgleap(&["retry", &name]).await?;
     ensure!(retried.code != 0 && retried.stderr.contains("PGL-3201"), "{}", retried.text());
 
-    // Its WAL leads elsewhere, so Patroni cannot use it; its host is made anew. Nothing is left anywhere, not on the promoted node either.
+    // The former primary's WAL has diverged, so Patroni has to recreate it. The cancel must leave nothing on any node,
+    // including the promoted one.
     std::fs::remove_dir_all(&nodes[0].data_dir)?;
     scenario.start_member(0)?;
     scenario.patroni_mut(Side::Old)?.wait_healthy().await?;

@@ -1,9 +1,14 @@
-//! What goes on at the gate between the two sides is known there, and a switchover asks before anybody waits.
+//! Replication between the clusters is monitored, and a switchover checks it before pausing any client. All cases run
+//! on one fleet under load.
 //!
-//! Claims, all on one fleet and under load: a column that was added on the side that writes only is told within ten seconds, with
-//! database, table and the server's own sentence; so is a change that found no row; with either, and while a purge of a table with
-//! REPLICA IDENTITY FULL is being applied, a switchover is refused and no client waits. What is cured clears by itself. After the
-//! switchover the same holds for the way back; its cure, typed as it is told, opens it again. No row is lost.
+//! Verifies that:
+//! - a column added only on the publisher is reported within ten seconds, with database, table and server error;
+//! - so is a change whose target row is missing;
+//! - either problem, or a bulk delete with REPLICA IDENTITY FULL that is still being applied, blocks a switchover
+//!   without pausing clients;
+//! - a problem clears automatically once it is fixed;
+//! - the same holds for reverse replication, which the statement in the hint repairs;
+//! - no row is lost.
 
 use std::time::Duration;
 
@@ -15,11 +20,11 @@ use pgleap_tests::ledger;
 use pgleap_tests::scenario::Scenario;
 use pgleap_tests::switching::{self, ACCEPT, SHORT_DEADLINES, SWITCHOVER_TIMEOUT, Side, repair};
 
-/// From the event to the status.
-const KNOWN: Duration = Duration::from_secs(10);
-/// From the cure to the status: a worker tries again every five seconds.
-const CURED: Duration = Duration::from_secs(20);
-/// Many times a pause that succeeds, and a fraction of one that waits for what never comes.
+/// Time allowed for a problem to appear in the status.
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time allowed for a fixed problem to clear. An apply worker retries every five seconds.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
+/// Much longer than a successful pause, and much shorter than one that times out.
 const NO_PAUSE: Duration = Duration::from_secs(2);
 const DATABASE: &str = "shop";
 
@@ -40,19 +45,21 @@ async fn switchover_is_refused_while_replication_fails_or_lags() -> Result<()> {
     scenario.load(ledger::Options::light(25.0)).await?;
     scenario.fleet.pgleap_ok(&["watch", &scenario.fleet.name, "--until-idle"]).await?;
 
-    let mut refused = vec![added_column(&scenario).await.context("a column that only one side has")?];
+    let mut refused = vec![added_column(&scenario).await.context("a column that only one cluster has")?];
     refused.push(purge(&scenario).await.context("a purge that is being applied")?);
-    refused.push(missing_row(&scenario).await.context("a row that only one side has")?);
+    refused.push(missing_row(&scenario).await.context("a row that only one cluster has")?);
     let accept = format!("{ACCEPT},conflicts");
     let name = scenario.fleet.name.clone();
     let moved =
         scenario.fleet.begin(&["switchover", &name, "--accept", &accept]).end(SWITCHOVER_TIMEOUT).await?;
     ensure!(moved.code == 0, "{}", moved.text());
     scenario.poolers_point_to(Side::New).await?;
-    refused.push(way_back(&scenario).await.context("a value that the old major does not have")?);
+    refused.push(
+        reverse_replication_fails(&scenario).await.context("a value that the old major does not have")?,
+    );
     let counted = "SELECT sum(confl_update_missing)::text FROM pg_stat_subscription_stats";
     let counted = scenario.leader(Side::New).value("postgres", counted).await?;
-    ensure!(counted.as_deref() == Some("0"), "what was accepted would be told of again: {counted:?}");
+    ensure!(counted.as_deref() == Some("0"), "what was accepted would be reported again: {counted:?}");
     scenario.switch().await?;
 
     scenario.write_more(100).await?;
@@ -71,22 +78,22 @@ async fn switchover_is_refused_while_replication_fails_or_lags() -> Result<()> {
         );
         let old = scenario.leader(Side::Old).value(DATABASE, &sql).await?;
         let new = scenario.leader(Side::New).value(DATABASE, &sql).await?;
-        ensure!(old == new && old.is_some(), "{table}: {old:?} on the old side, {new:?} on the new one");
+        ensure!(old == new && old.is_some(), "{table}: {old:?} on the old cluster, {new:?} on the new one");
     }
     scenario.fleet.passed();
     Ok(())
 }
 
-/// Times by the clock of the load.
+/// Start and end, relative to the start of the load.
 type Window = (Duration, Duration);
 
 async fn added_column(scenario: &Scenario) -> Result<Window> {
     let (old, new) = (scenario.leader(Side::Old), scenario.leader(Side::New));
     let column = "ALTER TABLE shop.coupon ADD COLUMN note text";
-    // DDL comes along, unless its session keeps it here.
+    // DDL is replicated unless its session sets `pgleap.local`.
     old.execute(DATABASE, &format!("SET pgleap.local = on; {column}")).await?;
     old.execute(DATABASE, "INSERT INTO shop.coupon VALUES (11, 'c11', 'new')").await?;
-    let (status, problem) = known(scenario, "apply-failing").await?;
+    let (status, problem) = wait_for_problem(scenario, "apply-failing").await?;
     ensure!(problem.table == "shop.coupon" && problem.database == DATABASE, "{problem:?}");
     ensure!(problem.message.contains("is missing replicated column: \"note\""), "{problem:?}");
     ensure!(status.code == "PGL-3101" && problem.code == status.code, "{status:?}");
@@ -103,10 +110,10 @@ async fn added_column(scenario: &Scenario) -> Result<Window> {
     Ok(window)
 }
 
-/// Few bytes that take long, typed at once: nothing tells yet that they do.
+/// A small change that is slow to apply. The switchover is requested at once, before the lag shows in the status.
 async fn purge(scenario: &Scenario) -> Result<Window> {
     let new = scenario.leader(Side::New);
-    // However quick the machine is, it is being applied until this ends.
+    // The lock blocks the apply worker, however fast the machine is.
     let holding = new.connect(DATABASE).await?;
     holding.batch_execute("SET default_transaction_read_only = off").await?;
     holding.batch_execute("BEGIN; LOCK TABLE shop.visit IN SHARE MODE").await?;
@@ -114,7 +121,7 @@ async fn purge(scenario: &Scenario) -> Result<Window> {
     let (window, ran) = refused(scenario, Side::Old).await?;
     ensure!(ran.stderr.contains("--accept lag"), "{}", ran.text());
     holding.batch_execute("COMMIT").await?;
-    eventually("the purge on the new side", Duration::from_secs(300), || async {
+    eventually("the purge on the new cluster", Duration::from_secs(300), || async {
         let left = new.value(DATABASE, "SELECT count(*) FROM shop.visit").await?;
         Ok((left.as_deref() == Some("0")).then_some(()))
     })
@@ -125,22 +132,22 @@ async fn purge(scenario: &Scenario) -> Result<Window> {
 
 async fn missing_row(scenario: &Scenario) -> Result<Window> {
     let (old, new) = (scenario.leader(Side::Old), scenario.leader(Side::New));
-    // As if it had never arrived: what is written by hand would be found, and would stop the operation.
+    // Simulate a row that never arrived. An ordinary local write would be detected, and would stop the operation.
     repair(new, DATABASE, "DELETE FROM shop.coupon WHERE id = 1").await?;
     old.execute(DATABASE, "UPDATE shop.coupon SET code = 'used' WHERE id = 1").await?;
-    let (_, problem) = known(scenario, "conflicts").await?;
+    let (_, problem) = wait_for_problem(scenario, "conflicts").await?;
     ensure!(problem.message.contains("update_missing") && problem.table == "shop.coupon", "{problem:?}");
     let (window, ran) = refused(scenario, Side::Old).await?;
     ensure!(ran.stderr.contains("--accept conflicts"), "{}", ran.text());
-    // As the cure says.
+    // Follow the hint.
     repair(new, DATABASE, "INSERT INTO shop.coupon VALUES (1, 'used', NULL)").await?;
     Ok(window)
 }
 
-async fn way_back(scenario: &Scenario) -> Result<Window> {
+async fn reverse_replication_fails(scenario: &Scenario) -> Result<Window> {
     let (old, new) = (scenario.leader(Side::Old), scenario.leader(Side::New));
     new.execute(DATABASE, "INSERT INTO shop.deadline VALUES (1, 'infinity')").await?;
-    let (_, problem) = known(scenario, "apply-failing").await?;
+    let (_, problem) = wait_for_problem(scenario, "apply-failing").await?;
     ensure!(problem.code == "PGL-3104", "{problem:?}");
     ensure!(problem.message.contains("interval") && problem.table == "shop.deadline", "{problem:?}");
     let (window, ran) = refused(scenario, Side::New).await?;
@@ -152,9 +159,9 @@ async fn way_back(scenario: &Scenario) -> Result<Window> {
     Ok(window)
 }
 
-/// The status tells of such a problem in time.
-async fn known(scenario: &Scenario, kind: &str) -> Result<(OperationStatus, FollowerProblem)> {
-    let found = eventually(kind, KNOWN, || async {
+/// Waits until the status reports a problem of this kind.
+async fn wait_for_problem(scenario: &Scenario, kind: &str) -> Result<(OperationStatus, FollowerProblem)> {
+    let found = eventually(kind, DETECTION_TIMEOUT, || async {
         let status = scenario.fleet.status(&scenario.fleet.name).await?.context("no operation")?;
         let problem = status.problems.iter().find(|problem| problem.kind == kind).cloned();
         Ok(problem.map(|problem| (status, problem)))
@@ -164,17 +171,17 @@ async fn known(scenario: &Scenario, kind: &str) -> Result<(OperationStatus, Foll
 
 async fn cleared(scenario: &Scenario, kind: &str) -> Result<()> {
     let what = format!("the end of {kind}");
-    let gone = eventually(&what, CURED, || async {
+    let gone = eventually(&what, RECOVERY_TIMEOUT, || async {
         let status = scenario.fleet.status(&scenario.fleet.name).await?.context("no operation")?;
         Ok(status.problems.iter().all(|problem| problem.kind != kind).then_some(()))
     });
     scenario.explain(gone.await).await
 }
 
-/// The verb that moves writes away from that side is refused, and tries nothing.
+/// Verifies that a switchover away from `from` is refused without an attempt.
 async fn refused(scenario: &Scenario, from: Side) -> Result<(Window, Ran)> {
     let began = scenario.elapsed();
     let ran = scenario.try_switch(from).await?;
-    ensure!(ran.code == 1, "{} ended with {}: {}", switching::verb(from), ran.code, ran.text());
+    ensure!(ran.code == 1, "{} exited with {}: {}", switching::verb(from), ran.code, ran.text());
     Ok(((began, scenario.elapsed()), ran))
 }

@@ -1,7 +1,9 @@
 //! Three coordinators, ten simulated agents, three upgrades at once, and SIGKILL to the leader in the middle.
 //!
-//! Claims: every operation comes to its gate; on the hosts every step was done once, in the order of the plan, and never
-//! started twice in one term; the log says the same, and is the same on all three disks (`swarm::verify`, `swarm::disk`).
+//! Verifies that:
+//! - every operation becomes ready for switchover;
+//! - the hosts ran every step once, in plan order, and never started one twice in a term;
+//! - the Raft log agrees, and is identical on all three disks (`swarm::verify`, `swarm::disk`).
 
 use std::time::Duration;
 
@@ -14,7 +16,10 @@ async fn killed_coordinator_leader_loses_and_repeats_no_step() -> Result<()> {
     let mut arena = Arena::make()?;
     let run = disturbed(&arena, 10, Duration::from_millis(100), 1).await?;
     assert_eq!(run.failovers.len(), 1);
-    assert!(run.failovers.iter().all(|failover| failover.step_ms.is_some()), "the work was over: {run:?}");
+    assert!(
+        run.failovers.iter().all(|failover| failover.step_ms.is_some()),
+        "no step ran after the failover: {run:?}"
+    );
     arena.base.passed();
     Ok(())
 }

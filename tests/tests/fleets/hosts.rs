@@ -1,16 +1,18 @@
-//! Three real hosts: installed over ssh by the project's own playbooks, one cluster upgraded on them, while pgleap itself is upgraded and
-//! one host loses its power.
+//! The project's playbooks install pgleap on three real hosts over SSH. A cluster is upgraded there, while pgleap
+//! itself is upgraded and one host loses power.
 //!
-//! Claims: a dry run changes nothing; a second run changes nothing; what the agent has started lives in a service of its own and
-//! goes on when the agent is restarted and removed; the log of an operation can be read by its name; a host whose power fails in the middle is
-//! waited for, or the operation stops with its reason, and it finishes when the host is back.
+//! Verifies that:
+//! - neither a dry run nor a second run of the playbook changes anything;
+//! - servers that the agent started run in their own service, and survive a restart and the removal of the agent;
+//! - the journal can be filtered by operation name;
+//! - after a power failure the operation waits or stops with a reason, and completes when the host returns.
 
 use anyhow::{Context, Result, ensure};
 use pgleap_tests::harness::fleet_file::{FleetFile, NodeEntry, guard};
 use pgleap_tests::harness::{eventually, skip};
 use pgleap_tests::hosts::{AgentVars, Hosts, Inventory, Operator, STAGE_TIMEOUT, impossible};
 
-/// Directory of data on every host.
+/// Parent of the data directories on every host.
 const DATA: &str = "/var/lib/postgresql";
 
 #[tokio::test(flavor = "multi_thread")]
@@ -34,14 +36,14 @@ async fn upgrade_of_real_hosts_survives_power_failure_and_pgleap_upgrade() -> Re
 
     fleet.reaches("upgrade").await?;
     drop(fleet);
-    println!("the upgrade is under way; h3 loses its power");
+    println!("the upgrade is in progress; h3 loses its power");
 
     hosts.power_off("h3")?;
     Operator::of(&hosts, &inventory).misses(3).await?;
     hosts.power_on("h3").await?;
     println!("h3 is back");
 
-    // What is left of the operation goes on while pgleap itself is upgraded.
+    // The operation continues while pgleap itself is upgraded.
     let upgraded = inventory.play(&hosts, "upgrade", 2, &[]).await?;
     ensure!(upgraded.changed > 0, "nothing was upgraded:\n{}", upgraded.output);
     for machine in &hosts.machines {
@@ -60,7 +62,7 @@ async fn upgrade_of_real_hosts_survives_power_failure_and_pgleap_upgrade() -> Re
     outlives_the_agent(&hosts, &inventory).await
 }
 
-/// The playbook, dry, wet and once more.
+/// Runs the playbook in check mode, for real, and again.
 async fn installed(hosts: &Hosts, inventory: &Inventory) -> Result<()> {
     inventory.play(hosts, "install", 1, &["--check"]).await?;
     for machine in &hosts.machines {
@@ -81,13 +83,13 @@ async fn installed(hosts: &Hosts, inventory: &Inventory) -> Result<()> {
     Ok(())
 }
 
-/// The new leader was started by the agent: it is the same server after restart and removal of that.
+/// The new primary, which the agent started, survives a restart and the removal of the agent.
 async fn outlives_the_agent(hosts: &Hosts, inventory: &Inventory) -> Result<()> {
     let machine = hosts.machine("h2");
     let pid = || machine.ssh(&format!("head -1 {DATA}/18/main/postmaster.pid"));
     let before = pid()?;
     let unit = machine.unit_of(&before)?;
-    ensure!(unit.starts_with("pgleap-postgres@"), "PostgreSQL lives in {unit}");
+    ensure!(unit.starts_with("pgleap-postgres@"), "PostgreSQL runs in {unit}");
     machine
         .ssh("systemctl restart pgleap-agent && systemctl kill --kill-who=main --signal KILL pgleap-agent")?;
     eventually("the agent is back", STAGE_TIMEOUT, async || {
@@ -96,14 +98,14 @@ async fn outlives_the_agent(hosts: &Hosts, inventory: &Inventory) -> Result<()> 
     .await?;
     let alive = || machine.ssh(&format!("kill -0 {before} && runuser -u postgres -- psql -XAtc 'SELECT 1'"));
     alive().context("after restart and kill of the agent")?;
-    ensure!(pid()? == before, "it is another server now");
+    ensure!(pid()? == before, "the server was restarted");
 
     inventory
         .play(hosts, "uninstall", 2, &["-e", "agent_purge=true", "-e", "coordinator_purge=true"])
         .await?;
     machine.ssh("test ! -e /usr/bin/pgleap-agent -a ! -e /var/lib/pgleap/agent")?;
     alive().context("after removal of the agent")?;
-    // Its unit asks it to shut down fast.
+    // Stopping the unit requests a fast shutdown.
     machine.ssh(&format!("systemctl stop '{unit}'"))?;
     let state = machine.ssh(&format!("{}/pg_controldata {DATA}/18/main", new_bin(hosts)?))?;
     ensure!(
@@ -117,7 +119,7 @@ fn new_bin(hosts: &Hosts) -> Result<String> {
     Ok(hosts.binaries.postgres("18")?.display().to_string())
 }
 
-/// PostgreSQL 15 on the first host, by the packages' programs, with somebody who writes all the time.
+/// Starts the packaged PostgreSQL 15 on the first host, and a client that writes continuously.
 fn old_cluster(hosts: &Hosts) -> Result<()> {
     let address = &hosts.machine("h1").address;
     let net = address.rsplit_once('.').context("an address")?.0.to_owned();

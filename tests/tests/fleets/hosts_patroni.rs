@@ -1,10 +1,14 @@
-//! Four real hosts that run Patroni as units of systemd, with etcd on three of them, REST APIs behind TLS and a password, and a synchronous
-//! replica, the old cluster by IPv4 and the new one by IPv6: pgleap installed over ssh by its own playbooks, the cluster of two hosts upgraded to the other two, one of these cut off and powered off meanwhile.
+//! Four real hosts run Patroni under systemd, with etcd on three of them, REST APIs that require TLS and a password,
+//! and a synchronous standby. The old cluster uses IPv4, and the new one IPv6. The playbooks install pgleap over SSH.
+//! The cluster is upgraded from two hosts to the other two, one of which is disconnected and powered off meanwhile.
 //!
-//! Claims: the fleet file can be written from what `fleet import` says; the operation finishes, or stops with its reason and goes on after `retry`; the
-//! new cluster is Patroni's, started by its unit by the agent's user; writes move to it, back and there again; `finish`
-//! wants the old cluster's Patroni stopped before it ends its servers; Patroni switches the new cluster over within itself, and no row is
-//! missing.
+//! Verifies that:
+//! - the fleet file can be written from the output of `fleet import`;
+//! - the operation completes, or stops with a reason and continues after `retry`;
+//! - Patroni manages the new cluster, in a unit that the agent's user started;
+//! - a switchover, a rollback and a second switchover succeed;
+//! - `finish` does not stop the old servers until their Patroni is stopped;
+//! - a Patroni switchover of the new cluster loses no row.
 
 use anyhow::{Context, Result, ensure};
 use pgleap_tests::harness::fleet_file::{FleetFile, NodeEntry, guard};
@@ -12,9 +16,9 @@ use pgleap_tests::harness::{eventually, skip};
 use pgleap_tests::hosts::patroni::{self, RestTls, Scope};
 use pgleap_tests::hosts::{AgentVars, Hosts, Inventory, Operator, STAGE_TIMEOUT, impossible};
 
-/// Directory of data on every host.
+/// Parent of the data directories on every host.
 const DATA: &str = "/var/lib/postgresql";
-const STORE: [&str; 3] = ["h1", "h2", "h4"];
+const ETCD_HOSTS: [&str; 3] = ["h1", "h2", "h4"];
 const OLD_BIN: &str = "/usr/lib/postgresql/15/bin";
 
 #[tokio::test(flavor = "multi_thread")]
@@ -27,10 +31,10 @@ async fn upgrade_of_real_hosts_with_patroni_survives_power_failure() -> Result<(
     let new_bin = hosts.binaries.postgres("18")?.display().to_string();
     let old = Scope { name: "ledger", major: 15, bin_dir: OLD_BIN.into(), ipv6: false };
     let new = Scope { name: "ledger18", major: 18, bin_dir: new_bin, ipv6: true };
-    patronis(&hosts, &old, &new).await?;
+    set_up_patroni(&hosts, &old, &new).await?;
     println!("Patroni runs the old cluster");
 
-    let inventory = Inventory::write(&hosts, &STORE, |machine| {
+    let inventory = Inventory::write(&hosts, &ETCD_HOSTS, |machine| {
         let scope = scope_of(&machine.name, &old, &new);
         let address = scope.address(machine).to_owned();
         AgentVars {
@@ -52,7 +56,7 @@ async fn upgrade_of_real_hosts_with_patroni_survives_power_failure() -> Result<(
     operator.reaches("upgrade").await?;
     drop(operator);
     hosts.cut_off("h4")?;
-    println!("the upgrade is under way; h4 is cut off");
+    println!("the upgrade is in progress; h4 is cut off");
     Operator::of(&hosts, &inventory).misses(3).await?;
     hosts.power_off("h4")?;
     println!("h4 has no power");
@@ -68,22 +72,22 @@ async fn upgrade_of_real_hosts_with_patroni_survives_power_failure() -> Result<(
         let machine = hosts.machine(host);
         let pid = machine.ssh(&format!("head -1 {DATA}/18/main/postmaster.pid"))?;
         let unit = machine.unit_of(&pid)?;
-        ensure!(unit == "patroni.service", "PostgreSQL of {host} lives in {unit}");
-        ensure!(patroni::state(machine, &new)?.0 == role, "{host} is no {role}");
+        ensure!(unit == "patroni.service", "PostgreSQL of {host} runs in {unit}");
+        ensure!(patroni::state(machine, &new)?.0 == role, "{host} is not a {role}");
     }
-    println!("the new cluster is Patroni's");
+    println!("Patroni manages the new cluster");
 
     for (verb, writes, host) in [("switchover", "h3", "n"), ("reverse", "h1", "o"), ("switchover", "h3", "m")]
     {
         operator.pgleap(&[verb, "ledger", "--accept", "direct-clients"])?;
         let text = format!("by {verb} {host}");
         hosts.machine(writes).ssh(&psql(&format!("INSERT INTO entry (what) VALUES ('{text}')")))?;
-        everywhere(&hosts, &text).await.with_context(|| format!("after {verb}"))?;
-        println!("{verb}: {writes} takes writes");
+        wait_for_row(&hosts, &text).await.with_context(|| format!("after {verb}"))?;
+        println!("{verb}: {writes} accepts writes");
     }
     decommissioned(&hosts, &operator).await?;
     println!("finished, and the old cluster is stopped");
-    within_the_new_cluster(&hosts, &new).await
+    patroni_switchover_loses_no_row(&hosts, &new).await
 }
 
 fn scope_of<'s>(host: &str, old: &'s Scope, new: &'s Scope) -> &'s Scope {
@@ -94,12 +98,13 @@ fn psql(statement: &str) -> String {
     format!("runuser -u postgres -- psql -XAtqv ON_ERROR_STOP=1 -c \"{statement}\"")
 }
 
-/// etcd, the old cluster with somebody who writes all the time, and configuration and unit of the new members, which do not run.
-async fn patronis(hosts: &Hosts, old: &Scope, new: &Scope) -> Result<()> {
-    patroni::start_etcd(hosts, STORE).await?;
+/// Starts etcd, the old cluster and a client that writes continuously. Installs the configuration and the units of the
+/// new members without starting them.
+async fn set_up_patroni(hosts: &Hosts, old: &Scope, new: &Scope) -> Result<()> {
+    patroni::start_etcd(hosts, ETCD_HOSTS).await?;
     let tls = RestTls::new()?;
     for machine in &hosts.machines {
-        patroni::configure(hosts, &tls, STORE, scope_of(&machine.name, old, new), &machine.name)?;
+        patroni::configure(hosts, &tls, ETCD_HOSTS, scope_of(&machine.name, old, new), &machine.name)?;
     }
     for host in ["h1", "h2"] {
         patroni::start(hosts, old, host).await?;
@@ -116,7 +121,7 @@ async fn patronis(hosts: &Hosts, old: &Scope, new: &Scope) -> Result<()> {
     Ok(())
 }
 
-/// What discovery says of the old cluster, from the outside, is what is there.
+/// Verifies that `fleet import` describes the old cluster correctly from its REST API.
 fn imported(hosts: &Hosts, operator: &Operator<'_>) -> Result<()> {
     let directory = hosts.directory.path();
     let ca = directory.join("patroni-ca.crt");
@@ -125,7 +130,7 @@ fn imported(hosts: &Hosts, operator: &Operator<'_>) -> Result<()> {
     std::fs::write(&password, hosts.machine("h1").ssh("cat /etc/patroni/password")?)?;
     let rest = format!("https://{}:8008", hosts.machine("h2").address);
     let (ca, password) = (ca.display().to_string(), password.display().to_string());
-    let said = operator.pgleap(&[
+    let output = operator.pgleap(&[
         "fleet",
         "import",
         &rest,
@@ -137,7 +142,7 @@ fn imported(hosts: &Hosts, operator: &Operator<'_>) -> Result<()> {
         &password,
     ])?;
     for wanted in ["scope = \"ledger\"", "name = \"h1\"", "name = \"h2\"", &format!("rest = \"{rest}\"")] {
-        ensure!(said.contains(wanted), "{wanted} is not in what was imported:\n{said}");
+        ensure!(output.contains(wanted), "{wanted} is not in what was imported:\n{output}");
     }
     Ok(())
 }
@@ -182,8 +187,8 @@ fn fleet_file(hosts: &Hosts, old: &Scope, new: &Scope) -> FleetFile {
     }
 }
 
-/// A row has come to every node.
-async fn everywhere(hosts: &Hosts, text: &str) -> Result<()> {
+/// Waits until a row has reached every node.
+async fn wait_for_row(hosts: &Hosts, text: &str) -> Result<()> {
     for machine in &hosts.machines {
         let arrived = async || {
             let count = machine.ssh(&psql(&format!("SELECT count(*) FROM entry WHERE what = '{text}'")))?;
@@ -194,7 +199,8 @@ async fn everywhere(hosts: &Hosts, text: &str) -> Result<()> {
     Ok(())
 }
 
-/// Nobody is stopped whom Patroni would start again or replace: the operator stops it, replicas first, and pgleap sees that.
+/// pgleap does not stop a server that Patroni would restart or replace. The operator stops Patroni, standbys first, and
+/// pgleap detects that.
 async fn decommissioned(hosts: &Hosts, operator: &Operator<'_>) -> Result<()> {
     let refused = operator.pgleap(&["finish", "ledger", "--yes", "--decommission"]).err();
     let refused = refused.context("it stopped a server under Patroni")?.to_string();
@@ -207,8 +213,8 @@ async fn decommissioned(hosts: &Hosts, operator: &Operator<'_>) -> Result<()> {
     eventually("the operation to be finished", STAGE_TIMEOUT, finished).await
 }
 
-/// Patroni switches the new cluster over; what is written then arrives at the former leader, and no row is missing.
-async fn within_the_new_cluster(hosts: &Hosts, new: &Scope) -> Result<()> {
+/// After a Patroni switchover of the new cluster, writes reach the former primary, and no row is missing.
+async fn patroni_switchover_loses_no_row(hosts: &Hosts, new: &Scope) -> Result<()> {
     let bin = hosts.binaries.setting("PGLEAP_PATRONI_BIN").context("no Patroni")?;
     let count = psql("SELECT count(*) FROM entry");
     let before: u64 = hosts.machine("h3").ssh(&count)?.parse()?;
@@ -217,7 +223,7 @@ async fn within_the_new_cluster(hosts: &Hosts, new: &Scope) -> Result<()> {
     ))?;
     let leads =
         async || Ok((patroni::state(hosts.machine("h4"), new)? == ("primary".into(), true)).then_some(()));
-    eventually("h4 to lead", STAGE_TIMEOUT, leads).await?;
+    eventually("h4 to be the leader", STAGE_TIMEOUT, leads).await?;
     hosts.machine("h4").ssh(&psql("INSERT INTO entry (what) VALUES ('after')"))?;
     let arrived = async || {
         let now: u64 = hosts.machine("h3").ssh(&count)?.parse()?;
@@ -225,7 +231,10 @@ async fn within_the_new_cluster(hosts: &Hosts, new: &Scope) -> Result<()> {
         Ok(Some(()))
     };
     eventually("the row on h3", STAGE_TIMEOUT, arrived).await?;
-    let told = hosts.machine("h4").ssh(&format!("cat {}", patroni::CALLBACK_LOG))?;
-    ensure!(told.lines().any(|line| line == "on_role_change primary ledger18"), "callbacks told: {told}");
+    let callbacks = hosts.machine("h4").ssh(&format!("cat {}", patroni::CALLBACK_LOG))?;
+    ensure!(
+        callbacks.lines().any(|line| line == "on_role_change primary ledger18"),
+        "callback log: {callbacks}"
+    );
     Ok(())
 }

@@ -1,10 +1,13 @@
-//! An old primary to which nobody writes, without a replica, to a new cluster of one node, whose place already has a standby of the old
-//! primary that streams from it.
+//! Upgrades an idle primary without other standbys to a single new node, whose seed directory already contains a
+//! streaming standby of that primary.
 //!
-//! Claims: the upgrade does not wait for a record that never comes (the slots' position lies ahead of all WAL), and the
-//! rows that were there are there. What is written afterwards arrives. Checksums (none), the size of a WAL segment and the
-//! locale provider are those of the old cluster, and not the new major's defaults. The standby is adopted, not cloned; a cancel before its
-//! promotion leaves it as it was found, streaming; one after it leaves it stopped, and removes none of its files.
+//! Verifies that:
+//! - the upgrade does not wait for a WAL record that is never written (the slots' position is past the end of WAL);
+//! - existing rows are preserved, and later writes are replicated;
+//! - checksums (off), WAL segment size and locale provider are the old cluster's, not the new version's defaults;
+//! - the standby is adopted, not cloned;
+//! - a cancel before its promotion leaves it unchanged and streaming;
+//! - a later cancel leaves it stopped, and removes none of its files.
 
 use anyhow::{Context, Result, ensure};
 use pgleap_common::failpoint::STEP_FAILPOINTS;
@@ -15,8 +18,8 @@ use pgleap_tests::ledger;
 use pgleap_tests::scenario::{LIMIT, Options, Scenario, TABLESPACE};
 use pgleap_tests::snapshot::Snapshot;
 
-/// Makes the standby that will be found, and tells what it and the old cluster are.
-async fn stand_by(scenario: &Scenario) -> Result<(Server, Snapshot, Vec<Snapshot>)> {
+/// Creates the standby to be adopted. Returns it with snapshots of it and of the old cluster.
+async fn create_standby(scenario: &Scenario) -> Result<(Server, Snapshot, Vec<Snapshot>)> {
     let (fleet, base) = (&scenario.fleet, &scenario.fleet.base);
     let standby = fleet.seed(fleet.new_leader());
     base.user.make_dir(&tablespace_dir(base, &standby.name, TABLESPACE), 0o700)?;
@@ -25,8 +28,8 @@ async fn stand_by(scenario: &Scenario) -> Result<(Server, Snapshot, Vec<Snapshot
     Ok((standby, found, scenario.old_cluster().await?))
 }
 
-/// A cancel while it is stopped and not promoted yet.
-async fn taken_back_before_its_promotion(scenario: &Scenario) -> Result<()> {
+/// Cancels while the standby is stopped but not yet promoted.
+async fn cancel_before_promotion(scenario: &Scenario) -> Result<()> {
     let fleet = &scenario.fleet;
     let (primary, failpoint) =
         (&fleet.old.primary().name, format!("{}@convert.create_slots", STEP_FAILPOINTS[0]));
@@ -43,18 +46,18 @@ async fn upgrade_completes_on_idle_primary() -> Result<()> {
     let mut options = Options { rate: 0.0, ..Options::default() };
     options.fleet.old.nodes.truncate(1);
     options.fleet.new_nodes.truncate(1);
-    // Nothing of it is the default: the new cluster takes it over from the old one.
+    // None of these is the default, so the new cluster must inherit them.
     options.fleet.old.checksums = false;
     options.fleet.old.initdb =
         ["--wal-segsize=32", "--locale-provider=icu", "--icu-locale=de-AT"].map(str::to_owned).into();
-    // Nothing may write WAL by itself.
+    // No background process may write WAL.
     options.fleet.old.settings =
         [("autovacuum", "off"), ("checkpoint_timeout", "1h"), ("bgwriter_lru_maxpages", "0")]
             .map(|(name, value)| (name.to_owned(), value.to_owned()))
             .into();
     let mut scenario = Scenario::begin(options).await?;
-    let (standby, found, old) = stand_by(&scenario).await?;
-    taken_back_before_its_promotion(&scenario).await.context("cancel before the promotion")?;
+    let (standby, found, old) = create_standby(&scenario).await?;
+    cancel_before_promotion(&scenario).await.context("cancel before the promotion")?;
     scenario.old_cluster_unchanged(&old).await?;
     found.require_same(&Snapshot::glance(&standby).await?).context("the adopted standby")?;
     standby.catch_up(scenario.fleet.old.primary()).await?;

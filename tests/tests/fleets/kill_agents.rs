@@ -1,7 +1,8 @@
-//! SIGKILL of every agent once in each phase, under load: while the phase's last step begins, and in the middle of every step.
+//! SIGKILL of every agent once in each phase, under load: while the phase's last step begins, and in the middle of
+//! every step.
 //!
-//! Claims: the coordinator waits for the agent to come back, and the step is resumed or joined by itself; the upgrade
-//! completes; every transaction is there exactly once.
+//! Verifies that the coordinator waits for the agent to return and resumes or rejoins the step automatically, that the
+//! upgrade completes, and that every transaction exists exactly once.
 
 use anyhow::Result;
 use pgleap_tests::scenario::{LIMIT, Options, Scenario};
@@ -27,7 +28,7 @@ async fn upgrade_survives_killed_agents_in_every_phase() -> Result<()> {
     Ok(())
 }
 
-/// The agent whose step it is dies in the middle of every step that lasts long enough to be seen under way.
+/// Kills the responsible agent during every step that lasts long enough to show as running.
 #[tokio::test(flavor = "multi_thread")]
 async fn upgrade_survives_killed_agent_during_every_long_step() -> Result<()> {
     let mut scenario = Scenario::begin(Options::default()).await?;
@@ -36,7 +37,7 @@ async fn upgrade_survives_killed_agent_during_every_long_step() -> Result<()> {
     loop {
         let status = scenario
             .fleet
-            .wait_for("a step under way that no kill has met", LIMIT, |status| {
+            .wait_for("a running step whose agent was not killed yet", LIMIT, |status| {
                 let over = status.steps_total > 0 && status.steps_done == status.steps_total;
                 over || status.steps.iter().any(|s| s.state == "running" && !killed.contains(&s.id))
             })
@@ -49,9 +50,9 @@ async fn upgrade_survives_killed_agent_during_every_long_step() -> Result<()> {
         scenario.fleet.start_agent(&step.host).await?;
     }
     for phase in ["check", "seed", "convert", "upgrade", "replicate"] {
-        assert!(killed.iter().any(|id| id.starts_with(phase)), "no kill met {phase}: {killed:?}");
+        assert!(killed.iter().any(|id| id.starts_with(phase)), "no agent was killed in {phase}: {killed:?}");
     }
-    assert!(killed.len() > 10, "only these steps were seen under way: {killed:?}");
+    assert!(killed.len() > 10, "only these steps were seen in progress: {killed:?}");
     scenario.prove().await?;
     scenario.fleet.passed();
     Ok(())

@@ -1,7 +1,7 @@
 //! SIGKILL of the coordinator once in each phase, under load.
 //!
-//! Claims: started again it resumes by itself, nobody has to say so; the upgrade completes; every transaction is there
-//! exactly once; no step that was done is done again.
+//! Verifies that the restarted coordinator resumes automatically, that the upgrade completes, that every transaction
+//! exists exactly once, and that no completed step is repeated.
 
 use std::collections::BTreeMap;
 

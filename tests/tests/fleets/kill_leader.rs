@@ -1,7 +1,10 @@
 //! Three coordinators, and SIGKILL to the leader in two phases of an upgrade under load.
 //!
-//! Claims: the others go on by themselves and the command line finds them; the killed one comes back as a follower; the
-//! upgrade completes; every transaction is there exactly once; no step that was done is done again.
+//! Verifies that:
+//! - the other coordinators continue automatically, and the command line finds them;
+//! - the killed coordinator returns as a follower;
+//! - the upgrade completes without repeating a completed step;
+//! - every transaction exists exactly once.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +22,7 @@ async fn upgrade_survives_killed_coordinator_leader() -> Result<()> {
         scenario.fleet.wait_phase(phase, LIMIT).await?;
         let killed = scenario.fleet.kill_leader().await?;
         let next = scenario.fleet.leading_member().await?;
-        assert_ne!(next, killed, "who was killed cannot lead");
+        assert_ne!(next, killed, "the killed coordinator is still the leader");
         scenario.fleet.wait_phase(phase, LIMIT).await?;
         scenario.fleet.revive_member(killed).await?;
     }

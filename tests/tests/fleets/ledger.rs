@@ -1,8 +1,8 @@
-//! The load generator on one PostgreSQL 15, because everything else is judged by it.
+//! Tests the load generator and its verifier on PostgreSQL 15, because all other scenarios rely on them.
 //!
-//! Claims: an undisturbed load verifies as exact; so does one through a crash and restart of the server; and every
-//! kind of fault made behind its back is found: a transaction lost, one doubled, a row of the table without a key
-//! doubled, a row changed, a transaction that was rolled back come back to life.
+//! Verification passes for an undisturbed load, and across a server crash and restart. It detects every kind of
+//! injected corruption: a lost or duplicated transaction, a duplicated row in the table without a key, a changed row,
+//! and a rolled-back transaction that reappears.
 
 use std::time::Duration;
 
@@ -61,25 +61,25 @@ async fn load_verifier_finds_lost_duplicated_and_changed_rows() -> Result<()> {
         }
     }
 
-    let judge = || verify(&record, |database| primary.config(database));
-    let spoil = async |sql: &str| -> Result<Verdict> {
+    let check = || verify(&record, |database| primary.config(database));
+    let corrupt = async |sql: &str| -> Result<Verdict> {
         primary.execute("postgres", &format!("SET session_replication_role = replica; {sql}")).await?;
-        judge().await
+        check().await
     };
     let one = "(SELECT ctid FROM load.ledger WHERE worker = 2 ORDER BY counter LIMIT 1)";
 
-    let lost = spoil(&format!("DELETE FROM load.ledger WHERE ctid = {one}")).await?;
+    let lost = corrupt(&format!("DELETE FROM load.ledger WHERE ctid = {one}")).await?;
     assert_eq!((lost.lost.len(), lost.duplicated.len()), (1, 0), "{}", lost.faults());
     let doubled =
-        spoil(&format!("INSERT INTO load.ledger SELECT * FROM load.ledger WHERE ctid = {one}")).await?;
+        corrupt(&format!("INSERT INTO load.ledger SELECT * FROM load.ledger WHERE ctid = {one}")).await?;
     assert_eq!((doubled.lost.len(), doubled.duplicated.len()), (1, 1), "{}", doubled.faults());
     let plain = "(SELECT max(ctid) FROM load.plain WHERE worker < 10)";
     let before = doubled.wrong_state.len();
     let plain =
-        spoil(&format!("INSERT INTO load.plain SELECT * FROM load.plain WHERE ctid = {plain}")).await?;
+        corrupt(&format!("INSERT INTO load.plain SELECT * FROM load.plain WHERE ctid = {plain}")).await?;
     assert_eq!(plain.wrong_state.len(), before + 1, "{}", plain.faults());
-    let undead = spoil("INSERT INTO load.ledger VALUES (1, -5, 'savepoint')").await?;
-    assert_eq!(undead.resurrected.len(), 1, "{}", undead.faults());
+    let reappeared = corrupt("INSERT INTO load.ledger VALUES (1, -5, 'savepoint')").await?;
+    assert_eq!(reappeared.resurrected.len(), 1, "{}", reappeared.faults());
     for (table, change) in [
         ("accounts", "UPDATE load.accounts SET balance = balance + 1 WHERE id = 1003"),
         ("counters", "UPDATE load.counters SET value = value + 1 WHERE id = 1"),
@@ -89,11 +89,11 @@ async fn load_verifier_finds_lost_duplicated_and_changed_rows() -> Result<()> {
         ),
         ("events", "DELETE FROM load.events WHERE id = (SELECT max(id) FROM load.events WHERE worker < 10)"),
     ] {
-        let verdict = spoil(change).await?;
+        let verdict = corrupt(change).await?;
         assert!(verdict.wrong_state.iter().any(|text| text.contains(table)), "{table}: {}", verdict.faults());
     }
     // The other database was left alone throughout. (Values have a ☃ in them, too.)
-    let faults = judge().await?.faults();
+    let faults = check().await?.faults();
     assert!(faults.lines().all(|line| !line.trim_start().starts_with("we\"ird ☃: ")), "{faults}");
     base.passed();
     Ok(())

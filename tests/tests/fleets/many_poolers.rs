@@ -1,7 +1,7 @@
 //! Twenty PgBouncer processes on ten hosts are paused together.
 //!
-//! Claims: no transaction fails while the writes move there and back; and when the coordinator dies in the middle of a pause, every
-//! host ends it by itself. How long clients waited is printed.
+//! Verifies that no transaction fails during switchovers and rollbacks, and that every host resumes its clients
+//! automatically if the coordinator dies during a pause. Prints how long clients waited.
 
 use std::time::Duration;
 
@@ -34,7 +34,12 @@ async fn twenty_poolers_pause_together_and_end_a_pause_alone() -> Result<()> {
         let last = status.traffic.and_then(|traffic| traffic.last).context("no switchover in the status")?;
         let parts = last.timings.iter().filter(|part| !part.name.contains('.'));
         let parts: Vec<String> = parts.map(|part| format!("{} {}", part.name, part.us / 1000)).collect();
-        println!("to the {:?} side: clients waited {:.0} ms: {}", moved.to, last.pause_ms, parts.join(", "));
+        println!(
+            "to the {:?} cluster: clients waited {:.0} ms: {}",
+            moved.to,
+            last.pause_ms,
+            parts.join(", ")
+        );
     }
 
     let place = "switchover.paused";

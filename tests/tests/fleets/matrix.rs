@@ -1,11 +1,16 @@
-//! Other majors than those of every other test, and the same one on other hosts, the whole way under load: upgraded or moved, written to on the new side, brought back, moved
-//! forward again and finished.
+//! Upgrades between other major versions, and moves within one, under load. Each test switches over, writes to the new
+//! cluster, rolls back, switches over again and finishes.
 //!
-//! Claims: no transaction fails, none is lost and none is there twice, whatever the pair. Nor is a row of tables with the
-//! traits of real applications (a thousand, for one pair), which are written to on each side. An index whose collation sorts otherwise
-//! on the new side than it was recorded is rebuilt there before anything is applied, and the recorded version is that of the host.
-//! Access rules may name groups and include files. A transaction around the poolers is named and waited for. From 17 on, another tool's
-//! failover slot on an adopted standby stops nothing; from 19 on, `wal_level = replica` is enough.
+//! Verifies that:
+//! - no transaction fails, is lost or is duplicated;
+//! - the same holds for rows written on either cluster to tables modeled on real applications (a thousand tables, for
+//!   one pair of versions);
+//! - an index with an outdated collation version is rebuilt on the new cluster before any change is applied, and the
+//!   host's version is recorded;
+//! - pg_hba.conf may name groups and include files;
+//! - a transaction that bypasses the poolers is reported and waited for;
+//! - from 17 on, another tool's failover slot on an adopted standby does not stop the operation;
+//! - from 19 on, `wal_level = replica` is sufficient.
 
 use anyhow::{Context, Result, ensure};
 use pgleap_tests::applications::Applications;
@@ -18,7 +23,7 @@ use pgleap_tests::switching::{self, Side};
 
 // The same major twice is a move. 16.2 is one of the minors whose launcher forgets workers that it was asked to start.
 test_each! {
-    the_whole_way;
+    run_whole_operation;
     from_16_to_18: ("16", "18"),
     from_15_to_19: ("15", "19"),
     from_15_to_17: ("15", "17"),
@@ -32,7 +37,7 @@ test_each! {
     from_19_to_19: ("19", "19"),
 }
 
-async fn the_whole_way((old, new): (&str, &str)) -> Result<()> {
+async fn run_whole_operation((old, new): (&str, &str)) -> Result<()> {
     if !Binaries::find()?.has_optional_postgres(&[old, new]) {
         return Ok(());
     }
@@ -57,11 +62,11 @@ async fn the_whole_way((old, new): (&str, &str)) -> Result<()> {
     scenario.fleet.apply_fix_sql(&[]).await?;
     let sorted = collations::create_outdated_collation(&scenario).await?;
     if old == new {
-        // Seed and new node are one directory there: it goes when it is taken back.
+        // In a move, the seed and the new node share one directory, which a cancel must remove.
         let before = scenario.old_cluster().await?;
         scenario.prepare_for_switchover().await?;
         scenario.cancel().await?;
-        scenario.as_found(&before).await.context("after cancel at the gate")?;
+        scenario.as_found(&before).await.context("after cancelling a ready operation")?;
     }
     scenario.prepare_for_switchover().await?;
     if sorted {
@@ -77,14 +82,14 @@ async fn the_whole_way((old, new): (&str, &str)) -> Result<()> {
     records.iter().try_for_each(Record::none_failed)?;
     scenario.prove_both_sides(Side::Old, &records).await?;
 
-    switch_beside_a_direct_transaction(&scenario).await?;
+    switch_during_direct_transaction(&scenario).await?;
     scenario.finish().await?;
-    ensure!(scenario.open_sides().await == [Side::New], "{:?} take writes", scenario.open_sides().await);
+    ensure!(scenario.open_sides().await == [Side::New], "{:?} accept writes", scenario.open_sides().await);
     scenario.fleet.passed();
     Ok(())
 }
 
-/// Only a file that another one includes lets the subscriptions in, by a group.
+/// Rewrites pg_hba.conf so that subscriptions are accepted only through a group in a nested include file.
 async fn spread_access_rules(scenario: &Scenario) -> Result<()> {
     let (base, old) = (&scenario.fleet.base, &scenario.fleet.old);
     old.primary().execute("postgres", &format!("CREATE ROLE followers ROLE {REPLICATOR}")).await?;
@@ -102,7 +107,7 @@ async fn spread_access_rules(scenario: &Scenario) -> Result<()> {
     Ok(())
 }
 
-/// The new leader's seed is there already, and copies the slot of a tool that has not read it for long.
+/// Creates the new primary's seed in advance. It synchronizes the slot of another tool, which then stays inactive.
 async fn standby_with_foreign_slot(scenario: &Scenario) -> Result<()> {
     let fleet = &scenario.fleet;
     let (primary, seed) = (fleet.old.primary(), fleet.seed(fleet.new_leader()));
@@ -126,7 +131,7 @@ async fn standby_with_foreign_slot(scenario: &Scenario) -> Result<()> {
     copied.await.map(drop)
 }
 
-async fn switch_beside_a_direct_transaction(scenario: &Scenario) -> Result<()> {
+async fn switch_during_direct_transaction(scenario: &Scenario) -> Result<()> {
     let old = scenario.leader(Side::Old);
     let client = connect(old.direct("shop").application_name("nightly")).await?;
     client.batch_execute("BEGIN; INSERT INTO shop.empty VALUES (4711)").await?;

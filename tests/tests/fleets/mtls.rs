@@ -1,8 +1,11 @@
-//! Who may do what, proven by knocking on every door with every certificate.
+//! Tests authorization by trying every certificate on every port.
 //!
-//! Claims: there is no plaintext; a certificate of another CA opens nothing; an agent obeys only coordinators and shows
-//! its files only to agents; the coordinator lets viewers read and operators act, and agents do neither; an agent that
-//! is not who the fleet file says is not taken for it; and a whole fleet changes its CA while an operation runs, without any restart.
+//! Verifies that:
+//! - plaintext connections and certificates of another CA are rejected;
+//! - an agent accepts commands only from coordinators, and serves its files only to agents;
+//! - the coordinator lets viewers read and operators act, and agents do neither;
+//! - an agent whose identity does not match the fleet file is rejected;
+//! - a whole fleet can replace its CA during an operation, without a restart.
 
 use std::time::Duration;
 
@@ -53,17 +56,17 @@ async fn every_port_enforces_certificate_roles() -> Result<()> {
     fleet.issue(&foreign, "coordinator", "c1", "foreign-coordinator").await?;
     fleet.issue(&foreign, "operator", "alice", "foreign-operator").await?;
 
-    // The agent's orders.
+    // The agent's command service.
     let hello = fleet.agent("n1", "coordinator").await?.hello(HelloRequest::default()).await?.into_inner();
     assert_eq!(hello.host, "n1");
     for holder in ["operator", "viewer", "agent-o1"] {
         let refused = match fleet.agent("n1", holder).await?.hello(HelloRequest::default()).await {
-            Ok(_) => anyhow::bail!("the agent obeys {holder}"),
+            Ok(_) => anyhow::bail!("the agent accepts commands from {holder}"),
             Err(status) => status,
         };
         assert_eq!(refused.code(), Code::PermissionDenied, "{holder}: {refused}");
     }
-    // With the wrong CA the agent's own certificate is refused first; trusting it, the agent refuses.
+    // A client with the wrong CA rejects the agent's certificate. If it trusts the agent, the agent rejects the client.
     assert!(channel(&fleet, "n1", "foreign-coordinator").await.is_err());
     for file in ["tls.crt", "tls.key"] {
         let from = fleet.base.join("pki/foreign-coordinator").join(file);
@@ -71,16 +74,16 @@ async fn every_port_enforces_certificate_roles() -> Result<()> {
         std::fs::copy(from, fleet.base.join("pki/mixed").join(file))?;
     }
     std::fs::copy(fleet.base.join("pki/ca/ca.crt"), fleet.base.join("pki/mixed/ca.crt"))?;
-    let knock = async || -> Result<()> {
+    let call = async || -> Result<()> {
         AgentClient::new(channel(&fleet, "n1", "mixed").await?).hello(HelloRequest::default()).await?;
         Ok(())
     };
-    assert!(knock().await.is_err(), "a foreign certificate was let in");
-    // Another host's name does not fit the certificate.
+    assert!(call().await.is_err(), "a foreign certificate was accepted");
+    // Another host's name does not match the certificate.
     let identity = TlsFiles::in_directory(&fleet.base.join("pki/coordinator")).load()?;
     let address = fleet.agent_address("n1").unwrap_or_default();
     assert!(identity.connect(&tls::endpoint(&address)?, Role::Agent, "o1").await.is_err());
-    // Nothing is said in plaintext.
+    // Plaintext requests get no response.
     let plain = Endpoint::from_shared(format!("http://{address}"))?.connect().await;
     if let Ok(channel) = plain {
         assert!(
@@ -98,12 +101,12 @@ async fn every_port_enforces_certificate_roles() -> Result<()> {
             Ok(reply) => reply.into_inner().message().await.err().map_or(Code::Ok, |status| status.code()),
             Err(status) => status.code(),
         };
-        // An agent is let in, and told that there is no such offer.
+        // An agent is authorized, but gets an error because no such offer exists.
         assert_eq!(code != Code::PermissionDenied, may, "{holder}: {code:?}");
-        assert_ne!(code, Code::Ok, "{holder} was shown files that nobody offered");
+        assert_ne!(code, Code::Ok, "{holder} was shown files that were not offered");
     }
 
-    // What lies in its databases: another host's agent reads it when that was offered, and not before.
+    // Another host's agent may read the databases only after they were offered to it.
     let mut peer = PeerClient::new(channel(&fleet, "o1", "agent-n1").await?);
     let node = || Some(Node { name: "o1".into(), host: "o1".into(), ..Node::default() });
     let tables = TablesRequest { node: node(), database: "postgres".into(), publication: String::new() };
@@ -116,7 +119,7 @@ async fn every_port_enforces_certificate_roles() -> Result<()> {
         peer.leadership(LeadershipRequest { node: node() }).await.err(),
     ];
     for refused in refused {
-        let refused = refused.context("an agent reads what nobody offered to it")?;
+        let refused = refused.context("an agent reads data that was not offered to it")?;
         let names_both = refused.message().contains("node o1") && refused.message().contains("agent n1");
         assert!(refused.code() == Code::PermissionDenied && names_both, "{refused}");
     }
@@ -136,9 +139,9 @@ async fn every_port_enforces_certificate_roles() -> Result<()> {
         }
     }
     for (holder, may) in [("viewer", true), ("operator", true), ("agent-o1", false)] {
-        for look in [&["status"] as &[&str], &["fleet", "show"]] {
-            let ran = as_holder(&fleet, holder, look).await?;
-            ensure!((ran.code == 0) == may, "{holder} {look:?}: {}", ran.text());
+        for command in [&["status"] as &[&str], &["fleet", "show"]] {
+            let ran = as_holder(&fleet, holder, command).await?;
+            ensure!((ran.code == 0) == may, "{holder} {command:?}: {}", ran.text());
         }
     }
     let ran = as_holder(&fleet, "foreign-operator", &["status"]).await?;
@@ -147,7 +150,7 @@ async fn every_port_enforces_certificate_roles() -> Result<()> {
     Ok(())
 }
 
-/// An impostor: host o1's certificate answers at the address of n1's agent.
+/// The agent of n1 is given the certificate of host o1.
 #[tokio::test(flavor = "multi_thread")]
 async fn agent_with_certificate_of_another_host_does_not_start() -> Result<()> {
     let mut fleet = fleet().await?;
@@ -158,7 +161,7 @@ async fn agent_with_certificate_of_another_host_does_not_start() -> Result<()> {
     }
     std::fs::rename(fleet.base.join("pki/swap-n1"), fleet.base.join("pki/agent-o1"))?;
     std::fs::rename(fleet.base.join("pki/swap-o1"), fleet.base.join("pki/agent-n1"))?;
-    // Its own certificate says another host than its configuration: it does not even start.
+    // It does not start, because its certificate and its configuration name different hosts.
     let refused = match fleet.start_agent("n1").await {
         Ok(()) => anyhow::bail!("an agent runs with another host's certificate"),
         Err(error) => format!("{error:#}"),
@@ -168,8 +171,8 @@ async fn agent_with_certificate_of_another_host_does_not_start() -> Result<()> {
     Ok(())
 }
 
-/// Whether an agent takes this holder's certificate; what it then thinks of the call is another matter.
-async fn is_let_in(fleet: &Fleet, host: &str, holder: &str) -> bool {
+/// Whether an agent accepts this holder's certificate, regardless of whether it authorizes the call.
+async fn is_accepted(fleet: &Fleet, host: &str, holder: &str) -> bool {
     let Ok(channel) = channel(fleet, host, holder).await else { return false };
     match AgentClient::new(channel).hello(HelloRequest::default()).await {
         Ok(_) => true,
@@ -179,12 +182,13 @@ async fn is_let_in(fleet: &Fleet, host: &str, holder: &str) -> bool {
     }
 }
 
-/// Waits until every agent and a coordinator take the certificates of these holders (a coordinator's and an operator's), or do not.
-async fn until_let_in(fleet: &Fleet, coordinator: &str, operator: &str, wanted: bool) -> Result<()> {
-    let what = format!("{coordinator} and {operator} to be let in: {wanted}");
+/// Waits until every agent accepts the certificate of `coordinator`, and a coordinator that of `operator`. If `wanted`
+/// is false, waits until they reject them.
+async fn wait_until_accepted(fleet: &Fleet, coordinator: &str, operator: &str, wanted: bool) -> Result<()> {
+    let what = format!("{coordinator} and {operator} to be accepted: {wanted}");
     eventually(&what, Duration::from_secs(60), || async {
         for host in fleet.host_names() {
-            if is_let_in(fleet, &host, coordinator).await != wanted {
+            if is_accepted(fleet, &host, coordinator).await != wanted {
                 return Ok(None);
             }
         }
@@ -195,7 +199,7 @@ async fn until_let_in(fleet: &Fleet, coordinator: &str, operator: &str, wanted: 
     .await
 }
 
-/// As docs/security.md says: both CAs are trusted, certificates of the new one, only the new one is trusted.
+/// Follows docs/security.md: trust both CAs, issue certificates from the new one, and then trust only the new one.
 #[tokio::test(flavor = "multi_thread")]
 async fn ca_is_replaced_without_restart_during_operation() -> Result<()> {
     let mut fleet = fleet_of(3).await?;
@@ -214,7 +218,7 @@ async fn ca_is_replaced_without_restart_during_operation() -> Result<()> {
     fleet.pgleap_ok(&["start", "ledger", "--accept-warnings"]).await?;
     fleet.held(&failpoint.process, &failpoint.name, LIMIT).await?;
 
-    // Of the old CA, and nobody renews them.
+    // These certificates of the old CA are never renewed.
     fleet.issue(&path("ca"), "coordinator", "c1", "old-coordinator").await?;
     fleet.issue(&path("ca"), "operator", "alice", "old-operator").await?;
     fleet.base.run(&pgleap, &["pki", "init", "--dir", &path("ca2")]).await?;
@@ -236,25 +240,28 @@ async fn ca_is_replaced_without_restart_during_operation() -> Result<()> {
         issue(role, name, &format!("new-{prefix}"), &[&new]).await?;
         trust(&format!("old-{prefix}"), &both).await?;
     }
-    ensure!(!is_let_in(&fleet, "n1", "both-coordinator").await, "a CA is trusted that nobody put there");
+    ensure!(
+        !is_accepted(&fleet, "n1", "both-coordinator").await,
+        "the new CA is trusted before it is installed"
+    );
 
     for (_, _, directory) in &holders {
         trust(directory, &both).await?;
     }
-    until_let_in(&fleet, "both-coordinator", "both-operator", true).await?;
+    wait_until_accepted(&fleet, "both-coordinator", "both-operator", true).await?;
     for (role, name, directory) in &holders {
         issue(role, name, directory, &both).await?;
     }
-    // They trust only the new one: so it is certificates of the new one that daemons show.
-    until_let_in(&fleet, "new-coordinator", "new-operator", true).await?;
-    until_let_in(&fleet, "old-coordinator", "old-operator", true).await?;
+    // These clients trust only the new CA, which proves that the daemons present their new certificates.
+    wait_until_accepted(&fleet, "new-coordinator", "new-operator", true).await?;
+    wait_until_accepted(&fleet, "old-coordinator", "old-operator", true).await?;
     for (_, _, directory) in &holders {
         trust(directory, &[&new]).await?;
     }
-    until_let_in(&fleet, "old-coordinator", "old-operator", false).await?;
-    until_let_in(&fleet, "new-coordinator", "new-operator", true).await?;
+    wait_until_accepted(&fleet, "old-coordinator", "old-operator", false).await?;
+    wait_until_accepted(&fleet, "new-coordinator", "new-operator", true).await?;
 
-    // Everybody has to connect anew to the next leader, and it to them; nobody was started again.
+    // A leader change forces new connections in both directions. No process has been restarted.
     fleet.kill_leader().await?;
     fleet.release(&failpoint.process, &failpoint.name)?;
     fleet.wait_done(LIMIT).await?;

@@ -1,9 +1,15 @@
-//! One operation after another on the same cluster: an upgrade from 15 to 18 that is finished, then a move of what it has made.
+//! Consecutive operations on one cluster: a finished upgrade from 15 to 18, and then a move of the result.
 //!
-//! Claims: Prometheus takes the metrics, and every documented one is there; completion knows the fleet; `check` of a cluster in operation says so, finds nothing wrong and advises against nothing of it; the first `status` at the gate tells what is
-//! known and no more; `finish` before any switchover wants the major said that stays; after the end one line says that it is over and what is left to do;
-//! nothing of pgleap is left on any node that stays, and no replica was stopped for that; the next operation begins with a check without a word of
-//! the first one and comes to its gate; and what a release before left behind is taken away by the very words of the check's cure.
+//! Verifies that:
+//! - Prometheus accepts the metrics, and every documented metric exists;
+//! - shell completion offers the fleet's names;
+//! - `check` during an operation reports the operation, finds no problem, and does not suggest removing its objects;
+//! - the first `status` after the upgrade steps shows no placeholders;
+//! - `finish` before any switchover requires `--stay-on`;
+//! - after `finish`, `status` shows the result and the remaining tasks;
+//! - nothing of pgleap is left on the remaining nodes, and no standby was restarted for that;
+//! - the next operation's check does not mention the first, and that operation becomes ready for switchover;
+//! - the statements in the check's hint remove what an earlier release left behind.
 
 use std::time::Duration;
 
@@ -28,32 +34,32 @@ async fn finished_cluster_can_be_moved_by_a_second_operation() -> Result<()> {
     let mut scenario = Scenario::begin(options).await?;
     has_no_operation_yet(&scenario).await?;
     scenario.prepare_for_switchover().await?;
-    tells_what_is_known(&scenario).await?;
-    shell_is_told_names(&scenario).await?;
-    is_reminded_of_clients_that_nobody_leads(&scenario).await?;
+    status_has_no_placeholders(&scenario).await?;
+    completion_offers_names(&scenario).await?;
+    status_reports_direct_clients(&scenario).await?;
     is_checked_in_operation(&scenario, "the old cluster accepts writes").await?;
-    stays_on_the_old_major_only_when_told(&scenario).await?;
+    finish_requires_stay_on(&scenario).await?;
     scenario.switch().await?;
     is_checked_in_operation(&scenario, "the new cluster accepts writes").await?;
-    metrics_are_taken_by_prometheus(&scenario).await?;
+    promtool_accepts_metrics(&scenario).await?;
 
     let started = started(&scenario.fleet.new).await?;
     scenario.finish().await?;
-    tells_that_it_is_over(&scenario).await?;
+    status_shows_result(&scenario).await?;
     scenario.nothing_is_left(Side::New).await?;
     ensure!(started == self::started(&scenario.fleet.new).await?, "a server was restarted by finish");
 
     scenario.fleet.describe_next("18")?;
     scenario.fleet.apply().await?;
-    says_nothing_of_earlier_operations(&scenario).await?;
-    the_cure_for_an_old_slot_works(&scenario).await?;
+    check_finds_no_leftovers(&scenario).await?;
+    hint_removes_leftover_slot(&scenario).await?;
     scenario.start().await?;
     scenario.fleet.wait_done(LIMIT).await?;
     scenario.fleet.passed();
     Ok(())
 }
 
-/// Two upgrades and a move, one after another, each on the hosts that the one before has left. Every transaction of every time is there in the end.
+/// Two upgrades and a move, each starting from the result of the previous one. No transaction of any of them is lost.
 #[tokio::test(flavor = "multi_thread")]
 async fn cluster_is_upgraded_three_times_in_a_row() -> Result<()> {
     if !Binaries::find()?.has_optional_postgres(&["19"]) {
@@ -78,7 +84,7 @@ async fn cluster_is_upgraded_three_times_in_a_row() -> Result<()> {
         if let Some(version) = next {
             scenario.fleet.describe_next(version)?;
             scenario.fleet.apply().await?;
-            says_nothing_of_earlier_operations(&scenario).await?;
+            check_finds_no_leftovers(&scenario).await?;
         }
     }
     scenario.fleet.passed();
@@ -94,17 +100,17 @@ async fn has_no_operation_yet(scenario: &Scenario) -> Result<()> {
     Ok(())
 }
 
-/// The very first screen at the gate.
-async fn tells_what_is_known(scenario: &Scenario) -> Result<()> {
+/// Checks the first status after the operation becomes ready for switchover.
+async fn status_has_no_placeholders(scenario: &Scenario) -> Result<()> {
     let screen = scenario.fleet.pgleap_ok(&["status", "ledger"]).await?;
-    for inside in ["not monitored", "not known yet", "have not found", "not polled yet", "unknown"] {
-        ensure!(!screen.contains(inside), "{inside:?} in:\n{screen}");
+    for placeholder in ["not monitored", "not known yet", "have not found", "not polled yet", "unknown"] {
+        ensure!(!screen.contains(placeholder), "{placeholder:?} in:\n{screen}");
     }
     Ok(())
 }
 
-/// Asks as the script for fish does.
-async fn shell_is_told_names(scenario: &Scenario) -> Result<()> {
+/// Requests completions as the fish script does.
+async fn completion_offers_names(scenario: &Scenario) -> Result<()> {
     for (line, expected) in [
         ("status l", "ledger"),
         ("abandon ledger o", "o1\no2"),
@@ -123,17 +129,17 @@ async fn shell_is_told_names(scenario: &Scenario) -> Result<()> {
 async fn scrape(address: &str) -> Result<String> {
     let mut stream = TcpStream::connect(address).await?;
     stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: pgleap\r\nConnection: close\r\n\r\n").await?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await?;
-    let (head, page) = answer.split_once("\r\n\r\n").context("no answer")?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await?;
+    let (head, page) = response.split_once("\r\n\r\n").context("no answer")?;
     ensure!(head.starts_with("HTTP/1.1 200"), "{head}");
     Ok(page.to_owned())
 }
 
-/// The pages and the rules that come with the package, by Prometheus' own tool.
-async fn metrics_are_taken_by_prometheus(scenario: &Scenario) -> Result<()> {
-    /// A sound operation at its gate has none of these.
-    const PASSING: [&str; 6] = [
+/// Validates the metrics pages and the packaged rules with promtool.
+async fn promtool_accepts_metrics(scenario: &Scenario) -> Result<()> {
+    /// A healthy operation that is ready for switchover has none of these.
+    const TRANSIENT: [&str; 6] = [
         "pgleap_operation_code",
         "pgleap_pooler_waiting_clients",
         "pgleap_operation_step",
@@ -151,7 +157,7 @@ async fn metrics_are_taken_by_prometheus(scenario: &Scenario) -> Result<()> {
             scrape(&agent("n1")).await?,
         ];
         let all = pages.concat();
-        for (name, ..) in COORDINATOR.iter().chain(AGENT).filter(|(name, ..)| !PASSING.contains(name)) {
+        for (name, ..) in COORDINATOR.iter().chain(AGENT).filter(|(name, ..)| !TRANSIENT.contains(name)) {
             ensure!(["{", "_count{"].iter().any(|end| all.contains(&format!("\n{name}{end}"))), "no {name}");
         }
         Ok(Some(pages))
@@ -188,16 +194,16 @@ async fn metrics_are_taken_by_prometheus(scenario: &Scenario) -> Result<()> {
     base.run("promtool", &["check", "rules", "rules.yml", "queries.yml"]).await.map(drop)
 }
 
-/// What the next switchover will ask stands in `status` long before anybody types it.
-async fn is_reminded_of_clients_that_nobody_leads(scenario: &Scenario) -> Result<()> {
-    let way = scenario.leader(Side::Old).direct("shop");
-    let client = connect(&way).await?;
-    eventually("the direct client to be told of", Duration::from_secs(60), || async {
+/// `status` shows a blocker of the next switchover before one is attempted.
+async fn status_reports_direct_clients(scenario: &Scenario) -> Result<()> {
+    let config = scenario.leader(Side::Old).direct("shop");
+    let client = connect(&config).await?;
+    eventually("the direct client to be reported", Duration::from_secs(60), || async {
         let status = scenario.fleet.status("ledger").await?.context("no status")?;
-        let told = |reminder: &Reminder| {
+        let reported = |reminder: &Reminder| {
             reminder.accept == "direct-clients" && reminder.message.contains("pgleap-tests-direct")
         };
-        Ok(status.reminders.iter().any(told).then_some(()))
+        Ok(status.reminders.iter().any(reported).then_some(()))
     })
     .await?;
     let screen = scenario.fleet.pgleap_ok(&["status", "ledger"]).await?;
@@ -206,15 +212,16 @@ async fn is_reminded_of_clients_that_nobody_leads(scenario: &Scenario) -> Result
     Ok(())
 }
 
-/// `check` at the gate: no error, and no advice against what the operation has made. Right after a switchover the other side may not have taken up its slots.
+/// `check` reports no error, and does not suggest removing the operation's objects. It is retried, because the slots
+/// may be inactive right after a switchover.
 async fn is_checked_in_operation(scenario: &Scenario, writes: &str) -> Result<()> {
-    eventually("a check without complaint", Duration::from_secs(30), || async {
-        looks_well_in_operation(scenario, writes).await.map(Some)
+    eventually("the check to pass", Duration::from_secs(30), || async {
+        check_passes_in_operation(scenario, writes).await.map(Some)
     })
     .await
 }
 
-async fn looks_well_in_operation(scenario: &Scenario, writes: &str) -> Result<()> {
+async fn check_passes_in_operation(scenario: &Scenario, writes: &str) -> Result<()> {
     let (findings, ran) = scenario.fleet.check(&[]).await?;
     let first = findings.first().context("check found nothing")?;
     let names_operation = first.check == "operation" && first.message.contains("operation ledger-");
@@ -230,7 +237,7 @@ async fn looks_well_in_operation(scenario: &Scenario, writes: &str) -> Result<()
     Ok(())
 }
 
-async fn stays_on_the_old_major_only_when_told(scenario: &Scenario) -> Result<()> {
+async fn finish_requires_stay_on(scenario: &Scenario) -> Result<()> {
     for more in [&[][..], &["--stay-on", "18"]] {
         let arguments = [&["finish", "ledger", "--yes"], more].concat();
         let ran = scenario.fleet.pgleap(&arguments).await?;
@@ -242,7 +249,7 @@ async fn stays_on_the_old_major_only_when_told(scenario: &Scenario) -> Result<()
     Ok(())
 }
 
-async fn tells_that_it_is_over(scenario: &Scenario) -> Result<()> {
+async fn status_shows_result(scenario: &Scenario) -> Result<()> {
     let screen = scenario.fleet.pgleap_ok(&["status", "ledger"]).await?;
     for missing in ["PostgreSQL 18", "archive", "at boot", "o1 and o2"] {
         ensure!(screen.contains(missing), "no {missing:?} in:\n{screen}");
@@ -262,20 +269,20 @@ async fn started(servers: &[Server]) -> Result<Vec<Option<String>>> {
     Ok(all)
 }
 
-async fn says_nothing_of_earlier_operations(scenario: &Scenario) -> Result<()> {
+async fn check_finds_no_leftovers(scenario: &Scenario) -> Result<()> {
     let (findings, ran) = scenario.fleet.check(&[]).await?;
     let of_pgleap = |finding: &&Finding| {
         finding.severity() == Severity::Error
             || finding.message.contains("pgleap_")
             || finding.check == "leftovers" && finding.severity() != Severity::Ok
     };
-    let told: Vec<&Finding> = findings.iter().filter(of_pgleap).collect();
-    ensure!(ran.code == 0 && told.is_empty(), "exit code {}: {told:#?}", ran.code);
+    let reported: Vec<&Finding> = findings.iter().filter(of_pgleap).collect();
+    ensure!(ran.code == 0 && reported.is_empty(), "exit code {}: {reported:#?}", ran.code);
     Ok(())
 }
 
-/// Releases before this one left a replica with a slot of the operation's name.
-async fn the_cure_for_an_old_slot_works(scenario: &Scenario) -> Result<()> {
+/// Earlier releases left a standby streaming from a slot named after the operation.
+async fn hint_removes_leftover_slot(scenario: &Scenario) -> Result<()> {
     let [leader, replica] = &scenario.fleet.old.nodes[..] else { anyhow::bail!("not two nodes") };
     let plain = replica.value("postgres", "SHOW primary_slot_name").await?.unwrap_or_default();
     let copy = format!("SELECT pg_copy_physical_replication_slot('{plain}', 'pgleap_aaaaaa_n2')");
@@ -286,11 +293,11 @@ async fn the_cure_for_an_old_slot_works(scenario: &Scenario) -> Result<()> {
 
     let (findings, _) = scenario.fleet.check(&[]).await?;
     let left = findings.iter().find(|f| f.check == "leftovers" && f.severity() == Severity::Error);
-    let cure = &left.context("the slot is not found")?.cure;
+    let hint = &left.context("the slot is not found")?.cure;
     // `on NODE: STATEMENT; STATEMENT`, in this order.
     let typed: Vec<(&str, &str)> =
-        cure.lines().filter_map(|line| line.trim().strip_prefix("on ")?.split_once(": ")).collect();
-    ensure!(typed.len() == 3, "{cure}");
+        hint.lines().filter_map(|line| line.trim().strip_prefix("on ")?.split_once(": ")).collect();
+    ensure!(typed.len() == 3, "{hint}");
     for (node, statements) in typed {
         let server = if node == leader.name { leader } else { replica };
         eventually(statements, Duration::from_secs(30), || async {
@@ -301,12 +308,12 @@ async fn the_cure_for_an_old_slot_works(scenario: &Scenario) -> Result<()> {
         })
         .await?;
     }
-    says_nothing_of_earlier_operations(scenario).await
+    check_finds_no_leftovers(scenario).await
 }
 
 async fn drop_slot(server: &Server, name: &str) -> Result<()> {
     let sql = format!("SELECT pg_drop_replication_slot('{name}')");
-    // In use until the replica has taken up the other one.
+    // The slot is active until the standby has switched to the other one.
     eventually(&sql, Duration::from_secs(30), || async { Ok(Some(server.execute("postgres", &sql).await?)) })
         .await
 }

@@ -1,9 +1,13 @@
-//! Clients reach the cluster in other ways than by a pooler on a host of its own: PgBouncer on the leader's host, by `localhost` with a
-//! verified certificate and by the unix socket; PgBouncer in session mode on a replica's host; HAProxy alone; and a name that a hook changes.
+//! Clients connect without a dedicated pooler host: through PgBouncer on the primary's host (over `localhost` with a
+//! verified certificate, and over the Unix socket), through PgBouncer in session mode on a standby's host, through
+//! HAProxy alone, and by a name that a hook changes.
 //!
-//! Claims: what would keep a pooler from the new leader is told before anything is copied and again before anybody is paused, and the
-//! cures work as they are printed. Afterwards each transaction that a client counts is there exactly once, and no client of a transaction pool
-//! gets an error.
+//! Verifies that:
+//! - whatever would prevent a pooler from connecting to the new primary is reported before the copy, and again before
+//!   clients are paused;
+//! - the hints work as printed;
+//! - each transaction that a client counts exists exactly once;
+//! - no client of a transaction pool gets an error.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -18,9 +22,9 @@ use pgleap_tests::scenario::Scenario;
 use pgleap_tests::switching::{self, ACCEPT_WATCHED, SWITCHOVER_TIMEOUT, Side};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 
-use crate::programs::{come_along, make_table, pgbench, reconnecting, way};
+use crate::programs::{make_table, pgbench, reconnecting, set_connection, switch_with_clients};
 
-const HERE: &str = "127.0.0.1";
+const LOOPBACK: &str = "127.0.0.1";
 
 /// The CA of the servers' certificates.
 struct Authority {
@@ -38,7 +42,7 @@ impl Authority {
         Ok(Authority { file, issuer: Issuer::new(params, key) })
     }
 
-    /// Has a server use a certificate for this name.
+    /// Installs a certificate for this name on a server.
     async fn certify(&self, scenario: &Scenario, server: &Server, name: &str) -> Result<()> {
         let (key, user) = (KeyPair::generate()?, &scenario.fleet.base.user);
         let certificate = CertificateParams::new([name.to_owned()])?.signed_by(&key, &self.issuer)?;
@@ -53,7 +57,7 @@ fn append(file: &Path, text: &str) -> Result<()> {
     Ok(std::fs::write(file, std::fs::read_to_string(file)? + text)?)
 }
 
-/// Declares a hook that points a name to the leader, and applies the fleet file. Returns libpq's file of such names.
+/// Declares a hook that points a service name to the primary, and applies the fleet file. Returns libpq's service file.
 async fn hook_for_a_name(scenario: &mut Scenario) -> Result<PathBuf> {
     let (base, leader) = (&scenario.fleet.base, scenario.leader(Side::Old));
     let names = base.join("lb1/services");
@@ -81,7 +85,7 @@ fn between<'t>(text: &'t str, start: &str, end: &str) -> Result<&'t str> {
     part.map(|(part, _)| part).with_context(|| format!("no {start:?} … {end:?} in: {text}"))
 }
 
-async fn file_of_root_is_cured_by_the_printed_command(scenario: &Scenario, config: &Path) -> Result<()> {
+async fn hint_fixes_file_owned_by_root(scenario: &Scenario, config: &Path) -> Result<()> {
     for path in [config, config.parent().context("no directory")?] {
         std::os::unix::fs::chown(path, Some(0), None)?;
     }
@@ -94,7 +98,7 @@ async fn file_of_root_is_cured_by_the_printed_command(scenario: &Scenario, confi
     Ok(())
 }
 
-/// The switchover and its dry run refuse. Returns what they say.
+/// Verifies that the switchover and its dry run are refused. Returns the error.
 async fn refused(scenario: &Scenario) -> Result<String> {
     let (dry, real) = (scenario.dry_run(Side::Old).await?, scenario.try_switch(Side::Old).await?);
     for ran in [&dry, &real] {
@@ -103,8 +107,8 @@ async fn refused(scenario: &Scenario) -> Result<String> {
     Ok(real.stderr)
 }
 
-/// Whoever moves the writes all the same meets what was foretold, and can go back.
-async fn accepted_all_the_same(scenario: &Scenario) -> Result<()> {
+/// Overriding the blocker causes the predicted login failure, and a rollback still works.
+async fn override_login_blocker(scenario: &Scenario) -> Result<()> {
     let accept = format!("{ACCEPT_WATCHED},pooler-logins");
     let ran = scenario
         .fleet
@@ -127,7 +131,7 @@ async fn accepted_all_the_same(scenario: &Scenario) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_on_other_ways_come_along() -> Result<()> {
+async fn clients_on_other_connection_paths_follow_switchover() -> Result<()> {
     let mut options = switching::options(&[("session_pools", "\"reconnect\"")]);
     options.fleet.traffic.as_mut().context("no traffic")?.pooler_hosts.clear();
     let mut scenario = Scenario::begin(options).await?;
@@ -145,19 +149,18 @@ async fn clients_on_other_ways_come_along() -> Result<()> {
         old.socket_dir.display(),
         old.port
     );
-    let beside_leader = (HERE, scenario.fleet.add_pooler("o1", "localhost", None, &more).await?);
+    let beside_leader = (LOOPBACK, scenario.fleet.add_pooler("o1", "localhost", None, &more).await?);
     let sessions = scenario.fleet.add_pooler("o2", &old.address, None, "pool_mode = session\n").await?;
     let names = hook_for_a_name(&mut scenario).await?;
     for entry in ["shop", "job"] {
         connect(&scenario.fleet.poolers[0].config(entry)).await?.simple_query("SELECT 1").await?;
     }
     if OsUser::may("a pooler's file that root owns") {
-        file_of_root_is_cured_by_the_printed_command(&scenario, &scenario.fleet.poolers[1].poolers[0].config)
-            .await?;
+        hint_fixes_file_owned_by_root(&scenario, &scenario.fleet.poolers[1].poolers[0].config).await?;
     }
 
     let certificate = |text: &str| text.contains("verify-full") && text.contains("localhost");
-    let rule = |text: &str| ["\"job\"", HERE, "with TLS"].iter().all(|part| text.contains(part));
+    let rule = |text: &str| ["\"job\"", LOOPBACK, "with TLS"].iter().all(|part| text.contains(part));
     let found = warnings(&scenario, "pooler-logins").await?;
     ensure!(
         found.len() == 2
@@ -166,7 +169,7 @@ async fn clients_on_other_ways_come_along() -> Result<()> {
         "{found:?}"
     );
     scenario.prepare_for_switchover().await?;
-    eventually("status to remind of the logins", Duration::from_secs(60), || async {
+    eventually("status to report the logins", Duration::from_secs(60), || async {
         let status = scenario.fleet.status(&scenario.fleet.name).await?.context("no status")?;
         let reminder = status.reminders.into_iter().find(|reminder| reminder.accept == "pooler-logins");
         Ok(reminder.filter(|reminder| certificate(&reminder.message) && rule(&reminder.message)))
@@ -174,8 +177,8 @@ async fn clients_on_other_ways_come_along() -> Result<()> {
     .await?;
     let error = refused(&scenario).await?;
     ensure!(certificate(&error) && rule(&error), "{error}");
-    accepted_all_the_same(&scenario).await?;
-    authority.certify(&scenario, scenario.leader(Side::New), HERE).await?;
+    override_login_blocker(&scenario).await?;
+    authority.certify(&scenario, scenario.leader(Side::New), LOOPBACK).await?;
     let error = refused(&scenario).await?;
     let (line, file) = (between(&error, "`", "`")?, between(&error, "` to ", " on host n1")?);
     append(Path::new(file), &format!("{line}\n"))?;
@@ -185,20 +188,22 @@ async fn clients_on_other_ways_come_along() -> Result<()> {
     let clients = vec![
         pgbench(&scenario, "by-localhost", &["-M", "extended", "-R", "50"], beside_leader, "shop")?,
         pgbench(&scenario, "by-socket", &["-C", "-R", "20"], beside_leader, "job")?,
-        reconnecting(&scenario, "in-session-mode", |command| way(command, HERE, sessions, "shop"))?,
-        reconnecting(&scenario, "by-haproxy", |command| way(command, HERE, haproxy, "shop"))?,
+        reconnecting(&scenario, "in-session-mode", |command| {
+            set_connection(command, LOOPBACK, sessions, "shop")
+        })?,
+        reconnecting(&scenario, "by-haproxy", |command| set_connection(command, LOOPBACK, haproxy, "shop"))?,
         reconnecting(&scenario, "by-name", |command| {
-            way(command, "", 0, "shop");
+            set_connection(command, "", 0, "shop");
             command.env("PGSERVICEFILE", &names).env("PGSERVICE", "shop");
         })?,
     ];
-    let seen = come_along(&mut scenario, clients, async |scenario| {
+    let summary = switch_with_clients(&mut scenario, clients, async |scenario| {
         let balancer = scenario.fleet.balancer.as_mut().context("no balancer")?;
         balancer.kill();
         balancer.start(&scenario.fleet.base).await
     })
     .await?;
-    println!("{seen}");
+    println!("{summary}");
     scenario.fleet.passed();
     Ok(())
 }

@@ -1,13 +1,16 @@
-//! Old nodes whose settings name certificates, access rules and logs by absolute paths below their data directory,
-//! while every node has its data directory elsewhere.
+//! Old nodes configure certificates, authentication files and logs with absolute paths inside their data directory,
+//! which differs for every node.
 //!
-//! Claims: each seed and each new node reads its own copies, never another node's files; and TLS still works. An unlogged table, which a
-//! standby has without its rows, comes along empty, and keeps no replica from being relinked.
+//! Verifies that each seed and new node reads its own copies, and that TLS still works. An unlogged table, whose rows a
+//! standby lacks, arrives empty and does not prevent relinking.
 //!
-//! Then old nodes as Debian's packages make them, with their configuration in `/etc/postgresql/15/main`.
+//! In the second test, old nodes use Debian's layout, with their configuration in `/etc/postgresql/15/main`.
 //!
-//! Claims: it comes along without anybody's help, also to where Debian looks for that of the new major; the old data directories keep
-//! nothing of it; `cancel` removes what was written; and after `finish` Debian's own tools find a cluster that starts at boot.
+//! Verifies that:
+//! - the configuration is copied automatically to where Debian expects it for the new major version;
+//! - no copy remains in the old data directories;
+//! - `cancel` removes the written files;
+//! - after `finish`, Debian's tools find a cluster that starts at boot.
 
 use std::path::{Path, PathBuf};
 
@@ -44,8 +47,8 @@ async fn name_absolute_paths(scenario: &Scenario, node: &Server) -> Result<()> {
     node.start(base).await
 }
 
-/// The file that a setting of a node means, as its server would open it.
-async fn meant(scenario: &Scenario, node: &Server, name: &str) -> Result<std::path::PathBuf> {
+/// Resolves a path setting of a node as its server would.
+async fn resolve_path(scenario: &Scenario, node: &Server, name: &str) -> Result<std::path::PathBuf> {
     let data_dir = node.data_dir.to_string_lossy();
     let arguments = ["-C", name, "-D", data_dir.as_ref()];
     let printed = scenario.fleet.base.run(node.bin_dir.join("postgres"), &arguments).await?;
@@ -74,14 +77,14 @@ async fn absolute_paths_are_rewritten_per_node() -> Result<()> {
         for server in [scenario.fleet.seed(node), node.clone()] {
             let own = |file: &str| server.data_dir.join(file);
             for (name, file) in FILES {
-                // The new cluster has its access rules where servers look for them by themselves.
+                // The new cluster has its authentication files in the default location.
                 let upgraded = server.data_dir == node.data_dir;
                 let file = if name == "ident_file" && upgraded { "pg_ident.conf" } else { file };
-                let found = meant(&scenario, &server, name).await?;
+                let found = resolve_path(&scenario, &server, name).await?;
                 ensure!(found == own(file), "{name} of {}: {}", server.data_dir.display(), found.display());
                 ensure!(own(file).exists(), "{} is missing", own(file).display());
             }
-            let log = meant(&scenario, &server, "log_directory").await?;
+            let log = resolve_path(&scenario, &server, "log_directory").await?;
             ensure!(log == own("log"), "log_directory of {}: {}", server.data_dir.display(), log.display());
         }
         let ssl = node.value("postgres", "SHOW ssl").await?;
@@ -94,7 +97,7 @@ async fn absolute_paths_are_rewritten_per_node() -> Result<()> {
     Ok(())
 }
 
-/// The place of a node's configuration in Debian's layout, below the directory of its host.
+/// Returns a node's configuration directory in Debian's layout, below the directory of its host.
 fn configuration(scenario: &Scenario, major: &str, node: &Server) -> PathBuf {
     scenario.fleet.base.join(format!("{}/etc/postgresql/{major}/main", node.name))
 }
@@ -125,7 +128,7 @@ async fn move_configuration(scenario: &Scenario, node: &Server) -> Result<PathBu
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_configuration_outside_the_data_directory_comes_along() -> Result<()> {
+async fn configuration_outside_data_directory_is_copied() -> Result<()> {
     let mut scenario = Scenario::begin(Options { rate: 0.0, ..Options::default() }).await?;
     let text = |path: &Path| path.to_string_lossy().into_owned();
     for (index, node) in scenario.fleet.old.nodes.clone().iter().enumerate() {

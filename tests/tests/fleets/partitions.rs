@@ -1,8 +1,10 @@
-//! Three coordinators and every host at an address of its own; the network between them is cut.
+//! Network partitions between three coordinators and the hosts, each of which has its own address.
 //!
-//! Claims: under cuts at random an upgrade completes (an operation that stops says why, and goes on when told to);
-//! whatever is cut in the middle of a switchover, clients are served again by exactly one side, without waiting for the
-//! network where anybody can still serve them; every transaction is there exactly once.
+//! Verifies that:
+//! - an upgrade completes despite random partitions; if it stops, it reports why and continues after `retry`;
+//! - after any partition during a switchover, exactly one cluster serves clients again, without waiting for the network
+//!   to recover if either can still serve them;
+//! - every transaction exists exactly once.
 //!
 //! The tests in [`each`] cover every cut at every place; the others take a sample that `PGLEAP_PARTITION_SEED` selects.
 //! `PGLEAP_PARTITIONS` replaces that sample: a number of cuts, or part of the name of a place or cut. Requires root.
@@ -15,10 +17,10 @@ use pgleap_tests::partitions::{self, Partition, RandomCuts};
 use pgleap_tests::scenario::{LIMIT, Options, Scenario};
 use pgleap_tests::{faults, switching};
 
-/// Cuts of a sample.
+/// Number of partitions in a sample.
 const SAMPLE: usize = 4;
-/// How often an operation may stop in bad weather.
-const PATIENCE: u32 = 20;
+/// How often an operation may stop during random partitions.
+const MAX_STOPS: u32 = 20;
 const SEED: &str = "PGLEAP_PARTITION_SEED";
 
 fn options(options: Options) -> Options {
@@ -40,27 +42,27 @@ fn chosen(seed: u64) -> Vec<Partition> {
     }
 }
 
-/// Tells an operation that stopped to go on, until it is at its gate; why it stopped.
-async fn carry_through(scenario: &Scenario) -> Result<Vec<String>> {
+/// Retries the operation whenever it stops, until it is ready for switchover. Returns the reasons for the stops.
+async fn retry_until_ready(scenario: &Scenario) -> Result<Vec<String>> {
     let name = &scenario.fleet.name;
     let mut stops = Vec::new();
-    for _ in 0..PATIENCE {
+    for _ in 0..MAX_STOPS {
         let status = scenario.fleet.wait_done(LIMIT).await;
         let Err(why) = status else { return Ok(stops) };
-        let stands = scenario.fleet.status(name).await?.context("no operation")?;
-        if stands.state != "stopped" {
+        let current = scenario.fleet.status(name).await?.context("no operation")?;
+        if current.state != "stopped" {
             return Err(why);
         }
-        ensure!(!stands.reason.is_empty() && stands.next.contains("retry"), "{}", describe(&stands));
-        stops.push(stands.reason);
+        ensure!(!current.reason.is_empty() && current.next.contains("retry"), "{}", describe(&current));
+        stops.push(current.reason);
         scenario.fleet.pgleap_ok(&["retry", name]).await?;
     }
-    bail!("stopped {PATIENCE} times")
+    bail!("stopped {MAX_STOPS} times")
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn upgrade_survives_random_network_cuts() -> Result<()> {
-    if !OsUser::may("an upgrade in bad weather") {
+    if !OsUser::may("an upgrade with random network cuts") {
         return Ok(());
     }
     let seed = faults::seed(SEED);
@@ -68,11 +70,11 @@ async fn upgrade_survives_random_network_cuts() -> Result<()> {
     let mut scenario = Scenario::begin(options(Options::default())).await?;
     scenario.start().await?;
     let fleet = &scenario.fleet;
-    let mut weather =
+    let mut random_cuts =
         RandomCuts::new(seed, fleet.host_names().into_iter().chain(fleet.member_hosts()).collect());
-    let stops = weather.during(&fleet.base.network, carry_through(&scenario)).await?;
-    ensure!(weather.cuts > 0, "the weather was fine");
-    println!("{} cuts; stopped: {stops:#?}", weather.cuts);
+    let stops = random_cuts.during(&fleet.base.network, retry_until_ready(&scenario)).await?;
+    ensure!(random_cuts.cuts > 0, "the network was never cut");
+    println!("{} cuts; stopped: {stops:#?}", random_cuts.cuts);
     scenario.prove().await?;
     scenario.fleet.passed();
     Ok(())
@@ -122,28 +124,28 @@ mod each {
     }
 }
 
-/// The harness itself: what is cut does not arrive, the other way does, and mended is mended.
+/// Tests the harness: a cut in one direction prevents connections, and restoring the link allows them again.
 #[tokio::test(flavor = "multi_thread")]
 async fn harness_network_cut_works() -> Result<()> {
-    if !OsUser::may("what the harness's cuts do") {
+    if !OsUser::may("the harness's network cuts") {
         return Ok(());
     }
     let mut base = pgleap_tests::harness::Base::new()?;
     base.separate(["a".to_owned(), "b".to_owned()])?;
-    // One packet a way; an answer needs both.
+    // A connection attempt needs one packet in each direction.
     let arrives = |from: &str, to: &str| -> Result<bool> {
         let mut ping = std::process::Command::new("bash");
         let port = 9;
-        // A closed port answers at once; a cut does not answer at all.
+        // A closed port refuses at once, whereas a cut link times out.
         let address = base.network.address(to);
         ping.arg("-c").arg(format!("timeout 1 bash -c '</dev/tcp/{address}/{port}'; test $? -ne 124"));
         Ok(base.network.on(from, ping).stderr(std::process::Stdio::null()).status()?.success())
     };
     assert!(arrives("a", "b")? && arrives("b", "a")?);
     base.network.cut("a", "b")?;
-    assert!(!arrives("a", "b")? && !arrives("b", "a")?, "an answer needs both ways");
+    assert!(!arrives("a", "b")? && !arrives("b", "a")?, "a connection needs both directions");
     assert!(matches!(base.network, Network::Hosts(_)));
-    base.network.mend("a", "b")?;
+    base.network.restore("a", "b")?;
     assert!(arrives("a", "b")? && arrives("b", "a")?);
     assert_ne!(base.network.address("a"), base.network.address("b"));
     base.passed();

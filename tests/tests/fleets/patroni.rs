@@ -1,10 +1,14 @@
-//! The old cluster is run by real Patroni as most fleets have it: three members that connect to their PostgreSQL over TCP, with a password,
-//! and have the rules for clients in their own files; and a REST API that wants a password. It stays so during a whole
-//! operation: its daemon is killed and started, reloads, and restarts PostgreSQL, at the gate and while its leader is fenced.
+//! Real Patroni manages the old cluster in a typical setup: three members that connect to PostgreSQL over TCP with a
+//! password, `pg_hba` in their local files, and a password-protected REST API. Patroni is killed, restarted and
+//! reloaded before the switchover and while its primary is fenced, when it also restarts PostgreSQL.
 //!
-//! Claims: `fleet import` describes it; Patroni neither drops a slot of pgleap nor opens a fence, and comes through it, while others with
-//! its role do not; not one transaction fails or is lost through the upgrade, the switchover, the way back and forward again; its leader
-//! leads all the time; and its configuration is as it was in the end.
+//! Verifies that:
+//! - `fleet import` describes the cluster;
+//! - Patroni neither drops a pgleap slot nor lifts a fence;
+//! - Patroni can connect through the fence, but other clients with its role cannot;
+//! - no transaction fails or is lost in the upgrade, the switchover, the rollback and a second switchover;
+//! - the Patroni leader never changes;
+//! - Patroni's configuration is restored in the end.
 
 use std::time::Duration;
 
@@ -24,27 +28,27 @@ fn options() -> Options {
         PatroniOptions {
             ignore_slots: json!([{"type": "logical", "plugin": "wal2json"}]),
             password: true,
-            // Its daemon is killed and started: nobody else may lead meanwhile.
+            // Patroni is killed and restarted, and no other member may become the leader meanwhile.
             ..PatroniOptions::steady()
         },
     )
 }
 
-/// What the old cluster's Patroni has in its dynamic configuration.
+/// Returns the dynamic configuration of the old cluster's Patroni.
 async fn dynamic(scenario: &Scenario) -> Result<Value> {
     scenario.patroni(Side::Old)?.dynamic().await
 }
 
 async fn o1_leads(scenario: &Scenario) -> Result<()> {
-    eventually("o1 to lead", Duration::from_secs(60), || async {
-        ensure!(scenario.patroni(Side::Old)?.leader().await? == Some(0), "another one leads");
+    eventually("o1 to be the leader", Duration::from_secs(60), || async {
+        ensure!(scenario.patroni(Side::Old)?.leader().await? == Some(0), "another member is the leader");
         Ok(Some(()))
     })
     .await
 }
 
-/// Everything at which Patroni looks at its slots and writes its files anew: a reload, its own start, a restart of PostgreSQL.
-async fn stir(scenario: &mut Scenario, restart: bool) -> Result<()> {
+/// Makes Patroni check its slots and rewrite its files: by a reload, its own restart, and a restart of PostgreSQL.
+async fn reload_and_restart(scenario: &mut Scenario, restart: bool) -> Result<()> {
     scenario.reload_patroni(Side::Old).await?;
     scenario.patroni_mut(Side::Old)?.kill(0);
     scenario.start_member(0)?;
@@ -59,15 +63,18 @@ async fn stir(scenario: &mut Scenario, restart: bool) -> Result<()> {
     Ok(())
 }
 
-/// The rules for clients of the old leader.
+/// Returns the old primary's pg_hba.conf.
 fn hba_file(scenario: &Scenario) -> Result<String> {
     Ok(std::fs::read_to_string(scenario.leader(Side::Old).data_dir.join("pg_hba.conf"))?)
 }
 
-/// The old leader keeps out who uses Patroni's role from elsewhere, and lets Patroni in.
-async fn stays_closed(scenario: &Scenario) -> Result<()> {
+/// The old primary accepts Patroni, but rejects Patroni's role from other addresses.
+async fn stays_fenced(scenario: &Scenario) -> Result<()> {
     let leader = scenario.leader(Side::Old);
-    ensure!(!patroni_fleets::superuser_from_elsewhere(leader).await, "a superuser from elsewhere comes in");
+    ensure!(
+        !patroni_fleets::superuser_from_elsewhere(leader).await,
+        "a superuser can connect from another address"
+    );
     let sql = "SELECT count(*) FROM pg_stat_activity WHERE application_name LIKE 'Patroni%' AND client_addr IS NOT NULL";
     eventually("Patroni to have its sessions over TCP", Duration::from_secs(30), || async {
         Ok(leader.value("postgres", sql).await?.filter(|count| count != "0").map(drop))
@@ -75,7 +82,7 @@ async fn stays_closed(scenario: &Scenario) -> Result<()> {
     .await
 }
 
-/// What the dynamic configuration says of what pgleap touches.
+/// Returns the parts of the dynamic configuration that pgleap changes.
 fn touched(dynamic: &Value) -> Value {
     json!([dynamic["ignore_slots"], dynamic["postgresql"]["pg_hba"], dynamic["pgleap"]])
 }
@@ -86,15 +93,18 @@ async fn patroni_manages_old_cluster_during_whole_operation() -> Result<()> {
     let before = dynamic(&scenario).await?;
     let rules = hba_file(&scenario)?;
     import(&scenario).await?;
-    ensure!(patroni_fleets::superuser_from_elsewhere(scenario.leader(Side::Old)).await, "no rule lets it in");
+    ensure!(
+        patroni_fleets::superuser_from_elsewhere(scenario.leader(Side::Old)).await,
+        "no pg_hba.conf entry accepts the superuser"
+    );
 
     scenario.load(ledger::Options::light(40.0)).await?;
     scenario.prepare_for_switchover().await?;
     let made = scenario.pgleap_slots(Side::Old).await?;
     ensure!(made.split(' ').count() == scenario.databases.len() + 1, "slots: {made}");
     let during = dynamic(&scenario).await?;
-    ensure!(during["ignore_slots"][0] == before["ignore_slots"][0], "theirs is gone: {during}");
-    stir(&mut scenario, false).await?;
+    ensure!(during["ignore_slots"][0] == before["ignore_slots"][0], "the existing entry is gone: {during}");
+    reload_and_restart(&mut scenario, false).await?;
     ensure!(
         scenario.pgleap_slots(Side::Old).await? == made,
         "Patroni dropped slots: {made} became {}",
@@ -104,13 +114,13 @@ async fn patroni_manages_old_cluster_during_whole_operation() -> Result<()> {
     let watch = scenario.watch_sides();
     scenario.switch().await?;
     scenario.write_more(50).await?;
-    stays_closed(&scenario).await?;
-    stir(&mut scenario, true).await?;
-    stays_closed(&scenario).await?;
+    stays_fenced(&scenario).await?;
+    reload_and_restart(&mut scenario, true).await?;
+    stays_fenced(&scenario).await?;
     scenario.follows(Side::Old).await?;
     ensure!(
         scenario.open_sides().await == [Side::New],
-        "Patroni opened the fence: {:?}",
+        "Patroni lifted the fence: {:?}",
         scenario.open_sides().await
     );
     ensure!(scenario.pgleap_slots(Side::Old).await? == made, "Patroni dropped slots while fenced");
@@ -124,16 +134,16 @@ async fn patroni_manages_old_cluster_during_whole_operation() -> Result<()> {
     records.iter().try_for_each(Record::none_failed)?;
     scenario.prove_both_sides(Side::Old, &records).await?;
 
-    ensure!(hba_file(&scenario)? == rules, "the rules for clients are others than before");
+    ensure!(hba_file(&scenario)? == rules, "pg_hba.conf was not restored");
 
-    // Forward once more, and there it stays; the old leader stays closed.
+    // Switch over again and finish. The old primary stays fenced.
     scenario.switch().await?;
     scenario.finish().await?;
     let after = dynamic(&scenario).await?;
     ensure!(after == before, "{before} became {after}");
     scenario.reload_patroni(Side::Old).await?;
-    ensure!(scenario.open_sides().await == [Side::New], "the old leader was opened");
-    // Written over while no agent stands by: closed again as soon as it does.
+    ensure!(scenario.open_sides().await == [Side::New], "the old primary is not fenced");
+    // A fence that is overwritten while the agent is down is restored when the agent starts.
     scenario.fleet.kill_agent("o1");
     scenario.reload_patroni(Side::Old).await?;
     scenario.fleet.start_agent("o1").await?;
@@ -150,33 +160,34 @@ async fn cancel_restores_patroni_configuration_of_old_cluster() -> Result<()> {
     let mut scenario = Scenario::begin(options).await?;
     let before = dynamic(&scenario).await?;
     scenario.prepare_for_switchover().await?;
-    ensure!(touched(&dynamic(&scenario).await?) != touched(&before), "nothing was put in");
+    ensure!(touched(&dynamic(&scenario).await?) != touched(&before), "the configuration was not changed");
     scenario.switch().await?;
     scenario.switch().await?;
     scenario.cancel().await?;
     let after = dynamic(&scenario).await?;
     ensure!(after == before, "{before} became {after}");
-    stir(&mut scenario, true).await?;
+    reload_and_restart(&mut scenario, true).await?;
     ensure!(scenario.open_sides().await == [Side::Old], "clients cannot write");
     ensure!(scenario.pgleap_slots(Side::Old).await?.is_empty(), "slots are left");
     scenario.fleet.passed();
     Ok(())
 }
 
-/// From the address of a replica's REST API, and from a member's file: what comes out describes the fleet.
+/// Verifies `fleet import` from a standby's REST API, and from a member's configuration file.
 async fn import(scenario: &Scenario) -> Result<()> {
     let patroni = scenario.patroni(Side::Old)?;
     let password = scenario.fleet.base.join("o1/rest-password").to_string_lossy().into_owned();
     let rest = format!("http://{}", patroni.members[1].rest_address());
-    let asked = ["fleet", "import", &rest, "--user", REST_USER, "--password-file", &password, "--json"];
-    let found: Value = serde_json::from_str(&scenario.fleet.pgleap_ok(&asked).await?)?;
+    let arguments = ["fleet", "import", &rest, "--user", REST_USER, "--password-file", &password, "--json"];
+    let found: Value = serde_json::from_str(&scenario.fleet.pgleap_ok(&arguments).await?)?;
     ensure!(found["members"][0]["name"] == "o1" && found["members"][0]["role"] == "leader", "{found}");
     ensure!(found["major"] == 15 && found["hba"] == "" && found["members"][2]["port"].is_u64(), "{found}");
 
     let file = patroni.members[0].config.to_string_lossy().into_owned();
     let part = scenario.fleet.pgleap_ok(&["fleet", "import", &file]).await?;
     ensure!(!part.contains(PASSWORD) && !part.contains("s3cret"), "a password is printed: {part}");
-    // The directories of the other members are taken from this file, and here each has its own; agents listen elsewhere, too.
+    // The import assumes this file's directories for all members, but here each has its own. Agent addresses differ
+    // too.
     let written = std::fs::read_to_string(scenario.fleet.write_file()?)?;
     let mut part: toml::Table = part.parse()?;
     let mut whole: toml::Table = written.parse()?;
@@ -203,7 +214,7 @@ async fn import(scenario: &Scenario) -> Result<()> {
     for key in ["socket_dir", "data_dir"] {
         ensure!(old["node"][0][key] == known[0][key], "{key}: {}", old["node"][0][key]);
     }
-    // With the new side filled in, and the directories looked after, it is taken.
+    // The file is accepted once the new cluster is added and the directories are corrected.
     let nodes = part["cluster"][0]["old"]["node"].as_array_mut().context("nodes")?;
     for (index, node) in nodes.iter_mut().enumerate() {
         for key in ["socket_dir", "data_dir"] {

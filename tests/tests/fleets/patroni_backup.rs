@@ -1,9 +1,11 @@
-//! The seed of the new cluster comes from a backup, by real tools for backups, called by real Patroni.
+//! Real Patroni restores the seed of the new cluster with a real backup tool.
 //!
-//! Claims: with pgBackRest, and with barman, as the only method, a whole upgrade goes through to the gate and beyond, though the old nodes
-//! have none of the backup's WAL any more: the nodes were restored, and their WAL came from the archive, then by streaming. Not a
-//! transaction is lost or failed. The archive stays the old cluster's alone: neither seed nor converted nor upgraded cluster puts
-//! anything into it, and `check` refuses a new Patroni that would.
+//! Verifies that:
+//! - an upgrade completes with pgBackRest or Barman as the only replica creation method;
+//! - the old nodes no longer need the backup's WAL, because the restored nodes read the archive before they stream;
+//! - no transaction fails or is lost;
+//! - the seed, the converted and the upgraded cluster never write to the old cluster's archive;
+//! - `check` rejects a new Patroni configuration that would.
 
 use std::path::Path;
 
@@ -17,13 +19,13 @@ use pgleap_tests::patroni_fleets;
 use pgleap_tests::scenario::{LIMIT, Options, Scenario, relinked};
 use pgleap_tests::switching::Side;
 
-/// The new replica is about to be started as a standby of the promoted leader.
+/// The new standby is about to start streaming from the promoted primary.
 const FOLLOWS: &str = "step.before-journal@convert.start_standby:n2";
 
 fn options() -> Options {
     let patroni = PatroniOptions { password: true, ..PatroniOptions::steady() };
     let mut options = patroni_fleets::options(2, patroni.clone());
-    // Nothing is kept that only an archive should have.
+    // Retain no WAL, so that only the archive has it.
     let archiving = [("archive_mode", "on"), ("wal_keep_size", "0")];
     options.fleet.old.settings.extend(archiving.map(|(name, value)| (name.to_owned(), value.to_owned())));
     options.fleet.new_patroni = Some(patroni.for_new());
@@ -50,14 +52,15 @@ async fn restores_the_seed(tool: Tool) -> Result<()> {
     scenario.write_more(50).await?;
     backup.outdate(&scenario.fleet).await?;
 
-    // The new members' files are copies of the old ones': archive_mode is on, and archive_command comes along with the configuration.
+    // The new members' files are copies of the old ones: archive_mode is on, and archive_command is inherited.
     let ran = scenario.fleet.pgleap(&["check", &name]).await?;
     let found = ran.text();
     let is_reported = found.contains("archiving: node n1 on n1: ") && found.contains("archive_mode = on");
     ensure!(ran.code == 3 && is_reported, "{}: {found}", ran.code);
     let own = Backup::configure_new_archive(&scenario.fleet)?;
 
-    // When the new replica begins to follow the promoted leader, the archive has what comes behind the slots already.
+    // When the new standby starts streaming from the promoted primary, the archive already has WAL past the slots'
+    // position.
     scenario.fleet.hold("n2", FOLLOWS)?;
     scenario.start().await?;
     scenario.fleet.held("n2", FOLLOWS, LIMIT).await?;
@@ -85,14 +88,14 @@ async fn restores_the_seed(tool: Tool) -> Result<()> {
     scenario.finish().await?;
     scenario.nothing_is_left(Side::New).await?;
     archives_into_its_own(&scenario, &own).await?;
-    // Whatever was promoted began another timeline.
+    // Any promoted server would have archived another timeline.
     let timelines = backup.timelines();
     ensure!(timelines.iter().eq(["00000001"]), "the old cluster's archive has {timelines:?}");
     scenario.fleet.passed();
     Ok(())
 }
 
-/// Has a leader archive everything that it has written; gives the name of the last file.
+/// Makes a primary archive all its WAL. Returns the name of the last segment.
 async fn archive_all(leader: &Server) -> Result<String> {
     leader.execute("postgres", "SELECT pg_logical_emit_message(true, 'tests', 'archived')").await?;
     let file = leader.value("postgres", "SELECT pg_walfile_name(pg_switch_wal())").await?;
@@ -102,9 +105,9 @@ async fn archive_all(leader: &Server) -> Result<String> {
     Ok(file)
 }
 
-/// The new leader puts its WAL into this directory.
+/// Verifies that the new primary archives its WAL to this directory.
 async fn archives_into_its_own(scenario: &Scenario, archive: &Path) -> Result<()> {
     let file = archive.join(archive_all(scenario.fleet.new_leader()).await?);
-    ensure!(file.exists(), "{} is not there", file.display());
+    ensure!(file.exists(), "{} does not exist", file.display());
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The harness's own Patroni: a cluster of three members with a real etcd comes up, fails over, and goes away.
+//! Tests the harness: a three-member Patroni cluster with real etcd starts, fails over and stops.
 
 use std::time::Duration;
 
@@ -18,12 +18,12 @@ async fn harness_patroni_cluster_fails_over() -> Result<()> {
         replica.catch_up(&servers[0]).await?;
     }
     let patroni = cluster.patroni.as_mut().context("it is run by Patroni")?;
-    ensure!(patroni.leader().await? == Some(0), "another one leads");
+    ensure!(patroni.leader().await? == Some(0), "another member is the leader");
 
     // The host dies: Patroni and PostgreSQL.
     patroni.kill(0);
     servers[0].kill().await?;
-    let next = eventually("another member to lead", Duration::from_secs(90), || async {
+    let next = eventually("another member to be the leader", Duration::from_secs(90), || async {
         Ok(patroni.leader().await?.filter(|index| *index != 0))
     })
     .await?;
@@ -33,10 +33,10 @@ async fn harness_patroni_cluster_fails_over() -> Result<()> {
     // It comes back, as a replica.
     patroni.start(&base, 0)?;
     patroni.wait_healthy().await?;
-    ensure!(patroni.leader().await? == Some(next), "the lead moved");
+    ensure!(patroni.leader().await? == Some(next), "the leader changed");
     servers[0].catch_up(&servers[next]).await?;
 
-    // Whoever runs it goes away with PostgreSQL.
+    // Stopping Patroni also stops PostgreSQL.
     for (index, server) in servers.iter().enumerate() {
         patroni.stop(index);
         ensure!(!server.is_running(), "{} still runs", server.name);

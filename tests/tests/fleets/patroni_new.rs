@@ -1,8 +1,11 @@
-//! The new cluster is handed over to real Patroni, three members beside the three of the old cluster, in the same store.
+//! The new cluster is handed over to real Patroni. Its three members share a DCS with the three old members.
 //!
-//! Claims: every new node ends up under its own Patroni, not cloned anew, streaming by Patroni's slots; a restart by Patroni and a reload keep
-//! the fence and pgleap's slots; not one transaction fails or is lost through the upgrade, the switchover, back and forward; after `finish`
-//! nothing of pgleap is left in its configuration, and it switches over within itself. `cancel` leaves neither Patroni nor server.
+//! Verifies that:
+//! - Patroni manages every new node without cloning it again, and standbys stream from Patroni's slots;
+//! - the fence and pgleap's slots survive a restart and a reload by Patroni;
+//! - no transaction fails or is lost in the upgrade, the switchover, the rollback and a second switchover;
+//! - after `finish`, Patroni's configuration has nothing of pgleap, and a Patroni switchover works;
+//! - `cancel` stops Patroni and removes the servers.
 
 use std::time::{Duration, Instant};
 
@@ -30,19 +33,19 @@ async fn healthy(scenario: &mut Scenario) -> Result<()> {
     scenario.patroni_mut(Side::New)?.wait_healthy().await
 }
 
-/// Each new node runs as its Patroni started it, and each replica streams by the slot that Patroni made for it.
-async fn is_patronis(scenario: &Scenario) -> Result<()> {
-    ensure!(scenario.patroni(Side::New)?.leader().await? == Some(0), "n1 does not lead");
+/// Verifies that Patroni started each new node, and that each standby streams from the slot that Patroni created.
+async fn is_managed_by_patroni(scenario: &Scenario) -> Result<()> {
+    ensure!(scenario.patroni(Side::New)?.leader().await? == Some(0), "n1 is not the leader");
     scenario.is_handed_over().await?;
     for node in &scenario.fleet.new[1..] {
         let slot = node.value("postgres", "SELECT slot_name FROM pg_stat_wal_receiver").await?;
-        ensure!(slot.as_ref() == Some(&node.name), "{} streams by {slot:?}", node.name);
+        ensure!(slot.as_ref() == Some(&node.name), "{} streams from slot {slot:?}", node.name);
     }
     Ok(())
 }
 
-/// Everything at which Patroni looks at its slots and writes its files anew.
-async fn stir(scenario: &mut Scenario) -> Result<()> {
+/// Makes Patroni check its slots and rewrite its files.
+async fn reload_and_restart(scenario: &mut Scenario) -> Result<()> {
     scenario.reload_patroni(Side::New).await?;
     scenario.patroni(Side::New)?.restart(0).await?;
     healthy(scenario).await
@@ -56,11 +59,11 @@ async fn new_cluster_under_patroni_keeps_fence_and_slots_until_finish() -> Resul
     scenario.prepare_for_switchover().await?;
     relinked(&scenario.fleet.status(&name).await?.context("no operation")?)?;
     healthy(&mut scenario).await?;
-    is_patronis(&scenario).await?;
+    is_managed_by_patroni(&scenario).await?;
     let made = scenario.pgleap_slots(Side::New).await?;
-    // One in each database for the way back, "postgres" too; those that kept WAL for the replicas are gone.
+    // One slot per database for reverse replication, including "postgres". The standbys' physical slots are gone.
     ensure!(made.split(' ').count() == scenario.databases.len() + 1, "slots: {made}");
-    stir(&mut scenario).await?;
+    reload_and_restart(&mut scenario).await?;
     ensure!(scenario.open_sides().await == [Side::Old], "open: {:?}", scenario.open_sides().await);
     ensure!(scenario.pgleap_slots(Side::New).await? == made, "Patroni dropped slots of {made}");
 
@@ -68,14 +71,14 @@ async fn new_cluster_under_patroni_keeps_fence_and_slots_until_finish() -> Resul
     let records = scenario.stop_load().await?;
     records.iter().try_for_each(Record::none_failed)?;
     scenario.prove_both_sides(Side::New, &records).await?;
-    is_patronis(&scenario).await?;
+    is_managed_by_patroni(&scenario).await?;
 
     scenario.finish().await?;
     let after = scenario.patroni(Side::New)?.dynamic().await?;
     ensure!(after["pgleap"].is_null() && after["ignore_slots"].is_null(), "{after}");
     ensure!(scenario.pgleap_slots(Side::New).await?.is_empty(), "slots are left");
 
-    // It is a cluster of Patroni's like any other.
+    // It is now an ordinary Patroni cluster.
     scenario.patroni_mut(Side::New)?.switch_over(0, 1).await?;
     let new: Vec<_> = scenario.fleet.new.iter().collect();
     scenario.prove_on(&new, &records).await?;
@@ -85,7 +88,7 @@ async fn new_cluster_under_patroni_keeps_fence_and_slots_until_finish() -> Resul
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_behind_endpoint_follow_failover_of_new_side() -> Result<()> {
+async fn clients_behind_endpoint_follow_failover_of_new_cluster() -> Result<()> {
     let mut options = options();
     options.fleet.old.nodes.truncate(2);
     options.fleet.new_nodes.truncate(2);
@@ -98,11 +101,11 @@ async fn clients_behind_endpoint_follow_failover_of_new_side() -> Result<()> {
     scenario.switch().await?;
     scenario.patroni_mut(Side::New)?.switch_over(0, 1).await?;
     let stopped =
-        scenario.fleet.wait_stopped("the failover to be told", patroni_fleets::DETECTION_TIMEOUT).await?;
+        scenario.fleet.wait_stopped("the failover to be reported", patroni_fleets::DETECTION_TIMEOUT).await?;
     ensure!(stopped.code == "PGL-3005" && stopped.scope == "ledger18", "{stopped:?}");
-    for way in scenario.fleet.pooled(&scenario.databases[0]) {
+    for config in scenario.fleet.pooled(&scenario.databases[0]) {
         eventually("clients to be served", LIMIT, || async {
-            Ok(switching::accepts_writes(&way).await.then_some(()))
+            Ok(switching::accepts_writes(&config).await.then_some(()))
         })
         .await?;
     }
@@ -115,34 +118,38 @@ async fn clients_behind_endpoint_follow_failover_of_new_side() -> Result<()> {
     Ok(())
 }
 
-/// Nothing is left of what was handed over, and the old cluster is as before.
-async fn is_taken_back(scenario: &Scenario, before: &Value) -> Result<()> {
+/// Verifies that the new cluster is removed, and the old cluster is unchanged.
+async fn is_undone(scenario: &Scenario, before: &Value) -> Result<()> {
     scenario.patroni(Side::New)?.require_all_stopped().await?;
     for node in &scenario.fleet.new {
-        ensure!(!node.is_running() && !node.data_dir.exists(), "{} is there", node.name);
+        ensure!(!node.is_running() && !node.data_dir.exists(), "{} still exists", node.name);
     }
     let after = scenario.patroni(Side::Old)?.dynamic().await?;
     ensure!(after == *before, "{before} became {after}");
-    ensure!(scenario.patroni(Side::Old)?.leader().await? == Some(0), "o1 does not lead");
+    ensure!(scenario.patroni(Side::Old)?.leader().await? == Some(0), "o1 is not the leader");
     ensure!(scenario.open_sides().await == [Side::Old], "clients cannot write");
     ensure!(scenario.pgleap_slots(Side::Old).await?.is_empty(), "slots are left");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn cancel_at_gate_removes_new_cluster_and_its_patroni() -> Result<()> {
+async fn cancel_when_ready_removes_new_cluster_and_its_patroni() -> Result<()> {
     let mut scenario = Scenario::begin(options()).await?;
     let before = scenario.patroni(Side::Old)?.dynamic().await?;
     scenario.prepare_for_switchover().await?;
     healthy(&mut scenario).await?;
     scenario.cancel().await?;
-    is_taken_back(&scenario, &before).await?;
+    is_undone(&scenario, &before).await?;
     scenario.fleet.passed();
     Ok(())
 }
 
-/// Starts agents that have died, until the operation is there; every failpoint has been come to then.
-async fn rise_again(scenario: &mut Scenario, failpoints: &[(String, String)], state: &str) -> Result<()> {
+/// Restarts crashed agents until the operation reaches `state`, and verifies that every failpoint was reached.
+async fn restart_agents_until(
+    scenario: &mut Scenario,
+    failpoints: &[(String, String)],
+    state: &str,
+) -> Result<()> {
     let (name, limit) = (scenario.fleet.name.clone(), Instant::now() + LIMIT);
     loop {
         for host in scenario.fleet.host_names() {
@@ -150,7 +157,7 @@ async fn rise_again(scenario: &mut Scenario, failpoints: &[(String, String)], st
                 scenario.fleet.start_agent(&host).await?;
             }
         }
-        let status = scenario.fleet.status(&name).await?.context("no operation shows")?;
+        let status = scenario.fleet.status(&name).await?.context("no operation")?;
         ensure!(status.state != "stopped" && Instant::now() < limit, "{status:?}");
         if status.state == state {
             break;
@@ -158,13 +165,13 @@ async fn rise_again(scenario: &mut Scenario, failpoints: &[(String, String)], st
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     for (host, failpoint) in failpoints {
-        ensure!(!scenario.fleet.is_set(host, failpoint, "abort")?, "nobody came to {failpoint}");
+        ensure!(!scenario.fleet.is_set(host, failpoint, "abort")?, "{failpoint} was not reached");
     }
     Ok(())
 }
 
-/// The agent of each new node dies at every failpoint of the step that hands it over, while Patroni does not run, starts, or is told to restart,
-/// and of its undo.
+/// The agent of each new node crashes at every failpoint of the handover step and of its undo: while Patroni is
+/// stopped, starting, or restarting PostgreSQL.
 #[tokio::test(flavor = "multi_thread")]
 async fn handover_to_patroni_survives_agent_crash_at_every_point() -> Result<()> {
     let mut scenario = Scenario::begin(options()).await?;
@@ -183,9 +190,9 @@ async fn handover_to_patroni_survives_agent_crash_at_every_point() -> Result<()>
         scenario.fleet.abort(host, failpoint)?;
     }
     scenario.start().await?;
-    rise_again(&mut scenario, &failpoints, "waiting").await?;
+    restart_agents_until(&mut scenario, &failpoints, "waiting").await?;
     healthy(&mut scenario).await?;
-    is_patronis(&scenario).await?;
+    is_managed_by_patroni(&scenario).await?;
     scenario.switch().await?;
     scenario.switch().await?;
 
@@ -196,8 +203,8 @@ async fn handover_to_patroni_survives_agent_crash_at_every_point() -> Result<()>
         scenario.fleet.abort(host, failpoint)?;
     }
     scenario.fleet.pgleap_ok(&["cancel", &name, "--yes"]).await?;
-    rise_again(&mut scenario, &failpoints, "cancelled").await?;
-    is_taken_back(&scenario, &before).await?;
+    restart_agents_until(&mut scenario, &failpoints, "cancelled").await?;
+    is_undone(&scenario, &before).await?;
     scenario.fleet.passed();
     Ok(())
 }

@@ -1,9 +1,13 @@
-//! Real Patroni makes the seed of the new cluster, from a template, or has made it before; then the new cluster is handed over to another.
+//! Real Patroni creates the seed from a template, or has created it in advance. The new cluster is then handed over to
+//! another Patroni.
 //!
-//! Claims: the new nodes stream as a standby cluster that Patroni made by a method of the operator's; pgleap takes them while
-//! PostgreSQL goes on, and the upgrade, the switchover, back and forward lose nothing. An agent that dies in the middle resumes. `cancel`
-//! leaves no file, no daemon, no server, and the next try is not in the way of the first. A standby cluster that was there before is given
-//! back as it was, as long as it has not been promoted.
+//! Verifies that:
+//! - the new nodes stream as a standby cluster that Patroni created with the operator's method;
+//! - pgleap takes them over while PostgreSQL keeps running;
+//! - the upgrade, the switchover, the rollback and a second switchover lose nothing;
+//! - an agent that crashes during the takeover resumes it;
+//! - `cancel` leaves no file, daemon or server, and a second attempt does not conflict with the first;
+//! - an existing standby cluster is returned unchanged unless it has been promoted.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -19,25 +23,25 @@ use pgleap_tests::scenario::{LIMIT, Options, Scenario, relinked};
 use pgleap_tests::switching::Side;
 use serde_json::json;
 
-/// Where the agent of the new leader has paused Patroni or is about to.
+/// The new primary's agent has paused Patroni, or is about to.
 const TAKING: &str = "step.during-act@seed.take_from_patroni:n1";
 /// Right after all daemons were stopped.
 const TAKEN: &str = "step.before-journal@seed.clone_node:n1";
-/// Where the agent of the new replica has taken its server from Patroni, which still has the leader's.
+/// The new standby's agent is about to take its server over from Patroni, which still manages the primary's seed.
 const TAKEN_REPLICA: &str = "step.before-journal@seed.take_from_patroni:n2";
-/// The last thing before the promotion.
+/// The last step before the promotion.
 const BEFORE_PROMOTION: &str = "step.before-journal@convert.create_slots";
 
 fn seed_options() -> SeedOptions {
     SeedOptions { scope: "ledger-seed".into(), snapshot: false, exists: false }
 }
 
-/// By the unix socket: the superuser of an old cluster that nobody runs has no password.
+/// Uses the Unix socket, because the superuser of an old cluster without Patroni has no password.
 fn patroni() -> PatroniOptions {
     PatroniOptions { password: true, unix_socket: true, ..PatroniOptions::steady() }
 }
 
-/// Two nodes on each side, without poolers, the old ones run by nobody: what is short.
+/// A small, fast fleet: two nodes per cluster, no poolers, and no Patroni on the old cluster.
 fn short(seed: SeedOptions) -> Options {
     let mut options = Options { rows: 100, rate: 0.0, ..Options::default() };
     options.fleet.old.tablespaces.clear();
@@ -47,31 +51,31 @@ fn short(seed: SeedOptions) -> Options {
 }
 
 fn seed(scenario: &Scenario) -> Result<&Seed> {
-    scenario.fleet.seed_patroni.as_ref().context("nobody makes the seed")
+    scenario.fleet.seed_patroni.as_ref().context("the fleet has no Patroni for the seed")
 }
 
-/// Under the REST APIs of its members the seed's Patroni answers first.
+/// The new cluster's Patroni. Until the handover, the seed's Patroni uses the same REST addresses.
 fn new(scenario: &Scenario) -> Result<&Patroni> {
     scenario.patroni(Side::New)
 }
 
-/// No daemon answers, and no configuration that pgleap wrote is there.
+/// Verifies that no Patroni responds, and that the configuration that pgleap wrote is removed.
 async fn no_daemon_and_no_configuration(scenario: &Scenario) -> Result<()> {
     new(scenario)?.require_all_stopped().await?;
     for host in &seed(scenario)?.hosts {
-        ensure!(!host.config.exists(), "{} is there", host.config.display());
+        ensure!(!host.config.exists(), "{} still exists", host.config.display());
     }
     Ok(())
 }
 
-/// The name under which a seed runs: its Patroni's cluster.
+/// Returns a seed's `cluster_name`, which is its Patroni scope, and the source of that setting.
 async fn cluster_name(scenario: &Scenario, index: usize) -> Result<String> {
     let seed = scenario.fleet.seed(&scenario.fleet.new[index]);
     let sql = "SELECT setting || ' by ' || source FROM pg_settings WHERE name = 'cluster_name'";
     seed.value("postgres", sql).await?.context("no setting")
 }
 
-/// Cancels while a step is held, and lets that go on.
+/// Cancels while a step is held, and then releases the step.
 async fn cancel_while_held(scenario: &Scenario, host: &str, place: &str) -> Result<()> {
     scenario.fleet.pgleap_ok(&["cancel", &scenario.fleet.name, "--yes"]).await?;
     scenario.fleet.release(host, place)?;
@@ -92,13 +96,13 @@ async fn upgrade_completes_with_seed_made_by_patroni_replica_method() -> Result<
     scenario.prepare_for_switchover().await?;
     relinked(&scenario.fleet.status(&name).await?.context("no operation")?)?;
 
-    // The methods of a standby cluster are those of its replicas, too.
+    // A standby cluster creates its replicas with the same methods as its leader.
     for index in 0..2 {
         let restored = seed(&scenario)?.restored(index)?;
         ensure!(restored.len() == 1 && restored[0].contains("--scope=ledger-seed-"), "{index}: {restored:?}");
     }
     for host in &seed(&scenario)?.hosts {
-        ensure!(!host.config.exists(), "{} is there", host.config.display());
+        ensure!(!host.config.exists(), "{} still exists", host.config.display());
     }
     scenario.patroni_mut(Side::New)?.wait_healthy().await?;
     scenario.is_handed_over().await?;
@@ -129,7 +133,7 @@ async fn seeding_by_patroni_resumes_after_agent_crash_and_can_be_cancelled() -> 
     scenario.fleet.held("n1", TAKEN, LIMIT).await?;
     no_daemon_and_no_configuration(&scenario).await?;
     for index in 0..2 {
-        // PostgreSQL goes on, as Patroni has started it.
+        // The server that Patroni started is still running.
         let by = cluster_name(&scenario, index).await?;
         ensure!(by.starts_with("ledger-seed-") && by.ends_with(" by command line"), "{index}: {by}");
     }
@@ -143,7 +147,8 @@ async fn seeding_by_patroni_resumes_after_agent_crash_and_can_be_cancelled() -> 
     scenario.as_found(&before).await?;
     no_daemon_and_no_configuration(&scenario).await?;
 
-    // The store has the keys of the first try, a pause among them. This one is cancelled while Patroni has the seed.
+    // The DCS still has the keys of the first attempt, including its pause. Cancel this attempt while Patroni manages
+    // the seed.
     scenario.fleet.hold("n2", TAKEN_REPLICA)?;
     scenario.start().await?;
     scenario.fleet.held("n2", TAKEN_REPLICA, LIMIT).await?;
@@ -158,7 +163,7 @@ async fn seeding_by_patroni_resumes_after_agent_crash_and_can_be_cancelled() -> 
     }
     let second = cluster_name(&scenario, 1).await?;
     ensure!(second.starts_with("ledger-seed-") && second.ends_with(" by command line"), "{second}");
-    ensure!(second.split(' ').next() != first.split(' ').next(), "both tries were {second}");
+    ensure!(second.split(' ').next() != first.split(' ').next(), "both attempts used {second}");
     cancel_while_held(&scenario, "n2", TAKEN_REPLICA).await?;
     scenario.as_found(&before).await?;
     no_daemon_and_no_configuration(&scenario).await?;
@@ -177,7 +182,7 @@ async fn cancel_returns_existing_patroni_standby_cluster_unchanged() -> Result<(
     scenario.fleet.held("o1", BEFORE_PROMOTION, LIMIT).await?;
     new(&scenario)?.require_all_stopped().await?;
     cancel_while_held(&scenario, "o1", BEFORE_PROMOTION).await?;
-    // As it was: the same roles, nothing paused, the servers Patroni's, and following.
+    // The cluster is restored: same roles, not paused, managed by Patroni, and streaming.
     for index in 0..2 {
         seed(&scenario)?.streams(new(&scenario)?, index).await?;
         let by = cluster_name(&scenario, index).await?;
@@ -193,22 +198,26 @@ async fn cancel_returns_existing_patroni_standby_cluster_unchanged() -> Result<(
     })
     .await?;
 
-    // Taken again, all the way. After the promotion nobody can give it back.
+    // Run all steps this time. After the promotion, the standby cluster cannot be restored.
     scenario.start().await?;
     scenario.fleet.wait_done(LIMIT).await?;
     scenario.patroni_mut(Side::New)?.wait_healthy().await?;
     scenario.cancel().await?;
     for node in &scenario.fleet.new {
         let seed = scenario.fleet.seed(node);
-        ensure!(seed.data_dir.exists(), "{} was not pgleap's to remove", seed.data_dir.display());
-        ensure!(!node.is_running() && !node.data_dir.exists(), "{} is there", node.name);
+        ensure!(
+            seed.data_dir.exists(),
+            "{} was removed, although pgleap did not create it",
+            seed.data_dir.display()
+        );
+        ensure!(!node.is_running() && !node.data_dir.exists(), "{} still exists", node.name);
     }
     new(&scenario)?.require_all_stopped().await?;
     scenario.fleet.passed();
     Ok(())
 }
 
-/// `patronictl remove`, as the runbook has it after a `cancel`.
+/// Runs `patronictl remove`, as the runbook prescribes after `cancel`.
 async fn remove_keys(scenario: &Scenario) -> Result<()> {
     let (base, new) = (&scenario.fleet.base, new(scenario)?);
     let typed = base.join("typed");
@@ -223,8 +232,8 @@ async fn remove_keys(scenario: &Scenario) -> Result<()> {
     Ok(())
 }
 
-/// The scopes below which the store has keys of seeds; fails when it has others than the few that stay.
-async fn seeds_in_the_store(scenario: &Scenario) -> Result<BTreeSet<String>> {
+/// Returns the seed scopes in the DCS. Fails if they have unexpected persistent keys.
+async fn seed_scopes_in_dcs(scenario: &Scenario) -> Result<BTreeSet<String>> {
     let keys = new(scenario)?.etcd.persistent_keys(NAMESPACE).await?;
     let apart = keys.iter().filter_map(|key| key.strip_prefix(NAMESPACE)?.split_once('/'));
     let apart: Vec<(&str, &str)> = apart.collect();
@@ -237,18 +246,18 @@ async fn seeds_in_the_store(scenario: &Scenario) -> Result<BTreeSet<String>> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn operation_seeded_by_patroni_can_start_again_after_cancel_at_gate() -> Result<()> {
+async fn operation_seeded_by_patroni_can_start_again_after_cancel() -> Result<()> {
     let mut scenario = Scenario::begin(short(seed_options())).await?;
     let before = scenario.old_cluster().await?;
-    for tries in 1..=2 {
+    for attempts in 1..=2 {
         scenario.prepare_for_switchover().await?;
         scenario.patroni_mut(Side::New)?.wait_healthy().await?;
-        ensure!(seeds_in_the_store(&scenario).await?.len() == tries, "a try had the scope of another");
+        ensure!(seed_scopes_in_dcs(&scenario).await?.len() == attempts, "an attempt reused a scope");
         scenario.cancel().await?;
         scenario.as_found(&before).await?;
         no_daemon_and_no_configuration(&scenario).await?;
-        ensure!(seeds_in_the_store(&scenario).await?.len() == tries, "a scope came or went");
-        // Those of the new cluster's Patroni stay, too, and would be in the way.
+        ensure!(seed_scopes_in_dcs(&scenario).await?.len() == attempts, "the number of scopes changed");
+        // The keys of the new cluster's Patroni remain too, and would block the next attempt.
         remove_keys(&scenario).await?;
         let left = new(&scenario)?.etcd.persistent_keys(&format!("{}ledger18/", patroni::NAMESPACE)).await?;
         ensure!(left.is_empty(), "{left:?}");
@@ -274,7 +283,7 @@ async fn check_refuses_wrong_seed_template_and_failed_method_is_reported() -> Re
     for text in ["patroni-seed: node n1 on n1", "bootstrap.dcs.standby_cluster.host", "namspace"] {
         ensure!(found.contains(text), "{text} is not in {found}");
     }
-    // Nobody has taken a snapshot: the method fails, and Patroni ends.
+    // There is no snapshot, so the method fails and Patroni exits.
     scenario.fleet.base.user.write(&template, &right, 0o600)?;
     scenario.start().await?;
     let status = scenario.fleet.wait_stopped("the step to fail", LIMIT).await?;

@@ -1,5 +1,5 @@
-//! The playground in its smallest form: it comes up, a shell that sources its file can ask and write, what is killed comes back,
-//! and nothing is left when it ends, in order or by SIGKILL.
+//! The smallest playground starts, a shell that sources its environment file can query and write, and killed processes
+//! are restarted. Nothing remains after a clean shutdown or SIGKILL.
 
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -12,7 +12,7 @@ use pgleap_tests::harness::{Binaries, eventually};
 
 const LIMIT: Duration = Duration::from_secs(180);
 
-/// The program; ended in order when a claim fails.
+/// The playground process. It is shut down cleanly if an assertion fails.
 struct Playground(Child);
 
 impl Drop for Playground {
@@ -48,8 +48,8 @@ async fn up(binaries: &Binaries, directory: &Path) -> Result<Playground> {
     Ok(playground)
 }
 
-/// What a person types after having sourced the file.
-fn typed(directory: &Path, line: &str) -> Result<String> {
+/// Runs a command in a shell that has sourced the environment file.
+fn shell(directory: &Path, line: &str) -> Result<String> {
     let env = directory.join("env.sh");
     let output = Command::new("sh").arg("-c").arg(format!(". {} && {line}", env.display())).output()?;
     ensure!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
@@ -61,45 +61,45 @@ async fn playground_starts_recovers_and_cleans_up() -> Result<()> {
     let binaries = Binaries::find()?;
     let directory = tempfile::tempdir()?;
     let mut playground = up(&binaries, directory.path()).await?;
-    let lab = typed(directory.path(), "echo \"$LAB\"")?;
+    let lab = shell(directory.path(), "echo \"$LAB\"")?;
     ensure!(
-        typed(directory.path(), "pgleap status --json")?.contains("\"operations\":[]"),
-        "an operation is there already"
+        shell(directory.path(), "pgleap status --json")?.contains("\"operations\":[]"),
+        "an operation already exists"
     );
-    typed(directory.path(), "psql -X -c 'CREATE TABLE mine (id int PRIMARY KEY)' \"$APP\"")?;
-    let version = typed(directory.path(), "psql -XAt -c 'SHOW server_version_num' \"$O2\" postgres")?;
+    shell(directory.path(), "psql -X -c 'CREATE TABLE mine (id int PRIMARY KEY)' \"$APP\"")?;
+    let version = shell(directory.path(), "psql -XAt -c 'SHOW server_version_num' \"$O2\" postgres")?;
     ensure!(version.starts_with("15"), "o2 is {version}");
 
-    // Whoever dies is back: a server, an agent, the coordinator.
-    typed(directory.path(), "kill -9 $(head -n 1 \"$O1_DATA/postmaster.pid\")")?;
-    typed(directory.path(), "kill -9 $(pgrep -f \"^$LAB/bin/pgleap\")")?;
+    // Killed servers, agents and coordinators are restarted.
+    shell(directory.path(), "kill -9 $(head -n 1 \"$O1_DATA/postmaster.pid\")")?;
+    shell(directory.path(), "kill -9 $(pgrep -f \"^$LAB/bin/pgleap\")")?;
     eventually("everything to be back", LIMIT, || async {
-        typed(directory.path(), "psql -X -c 'INSERT INTO mine VALUES (1) ON CONFLICT DO NOTHING' \"$APP\"")?;
-        let shown = typed(directory.path(), "pgleap fleet show --json")?;
+        shell(directory.path(), "psql -X -c 'INSERT INTO mine VALUES (1) ON CONFLICT DO NOTHING' \"$APP\"")?;
+        let shown = shell(directory.path(), "pgleap fleet show --json")?;
         let reply: pgleap_proto::fleet::ShowFleetReply = serde_json::from_str(&shown)?;
         Ok((reply.agents.len() == 4 && reply.agents.iter().all(|agent| agent.reachable)).then_some(()))
     })
     .await?;
 
-    // A second one is refused, and the first is ended by name.
+    // A second playground is refused, and `--stop` stops the first.
     let again =
         Command::new(binaries.beside("playground")?).arg("--directory").arg(directory.path()).output()?;
-    let said = String::from_utf8_lossy(&again.stderr).into_owned();
-    ensure!(!again.status.success() && said.contains("make playground-stop"), "{said}");
+    let stderr = String::from_utf8_lossy(&again.stderr).into_owned();
+    ensure!(!again.status.success() && stderr.contains("make playground-stop"), "{stderr}");
     let stop = Command::new(binaries.beside("playground")?)
         .args(["--stop", "--directory"])
         .arg(directory.path())
         .output()?;
     ensure!(stop.status.success(), "{}", String::from_utf8_lossy(&stop.stderr));
-    ensure!(playground.0.wait()?.success(), "it did not end in order");
+    ensure!(playground.0.wait()?.success(), "the playground did not exit cleanly");
     nothing_is_left(directory.path(), &lab)?;
 
-    // Killed, its watcher ends the rest; the next call waits for that.
+    // After SIGKILL, its reaper stops the other processes. The next call waits for that.
     let mut playground = up(&binaries, directory.path()).await?;
-    let lab = typed(directory.path(), "echo \"$LAB\"")?;
+    let lab = shell(directory.path(), "echo \"$LAB\"")?;
     playground.signal(Signal::SIGKILL)?;
     playground.0.wait()?;
-    ensure!(pgleap_tests::playground::stop(directory.path()).await?, "nothing was left to end");
+    ensure!(pgleap_tests::playground::stop(directory.path()).await?, "there was nothing to stop");
     nothing_is_left(directory.path(), &lab)
 }
 

@@ -1,8 +1,11 @@
-//! What stands between clients and servers, without pgleap, because scenarios of switchovers are judged through it.
+//! Tests the harness's poolers and load balancer without pgleap, because the switchover scenarios rely on them.
 //!
-//! Claims: a load through PgBouncer, several processes on one port, two names for one database, is exact, also when
-//! processes are killed; PAUSE and RESUME of all of them fail no transaction; HAProxy sends readers to the servers
-//! whose own health endpoint says so; and readers see by how much a replica is behind.
+//! Verifies that:
+//! - a load through PgBouncer (several processes on one port, two names for one database) passes verification, even if
+//!   processes are killed;
+//! - PAUSE and RESUME of all processes fail no transaction;
+//! - HAProxy sends readers only to servers whose own health check passes;
+//! - readers measure a standby's lag.
 
 use std::time::{Duration, Instant};
 
@@ -81,17 +84,17 @@ async fn load_through_pgbouncer_stays_exact_across_pause_and_kill() -> Result<()
     Ok(())
 }
 
-/// Answers 200 to the path while it is to be had, 503 to everything else.
+/// Responds with 200 to requests for `path`, and with 503 to all others.
 async fn health(port: u16, path: &'static str) -> Result<tokio::task::JoinHandle<()>> {
     let listener = tokio::net::TcpListener::bind(("127.0.0.1", port)).await?;
     Ok(tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
-            let mut asked = [0; 512];
-            let length = stream.read(&mut asked).await.unwrap_or_default();
-            let well = asked[..length].starts_with(format!("GET {path} HTTP/").as_bytes());
-            let status = if well { "200 OK" } else { "503 Service Unavailable" };
-            let answer = format!("HTTP/1.0 {status}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
-            let _ = stream.write_all(answer.as_bytes()).await;
+            let mut request = [0; 512];
+            let length = stream.read(&mut request).await.unwrap_or_default();
+            let healthy = request[..length].starts_with(format!("GET {path} HTTP/").as_bytes());
+            let status = if healthy { "200 OK" } else { "503 Service Unavailable" };
+            let response = format!("HTTP/1.0 {status}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
+            let _ = stream.write_all(response.as_bytes()).await;
         }
     }))
 }
@@ -148,7 +151,7 @@ async fn readers_behind_haproxy_measure_replica_lag() -> Result<()> {
     assert_eq!(reads.connections.keys().copied().collect::<Vec<_>>(), [i32::from(replica.port)]);
     ensure!(reads.oldest.0 < Duration::from_secs(3), "{:?}", reads.oldest);
 
-    // A reload loses what was set at run time, and no reader's connection.
+    // A reload resets runtime settings, but closes no reader's connection.
     balancer.ask("set server reads/o2 weight 7").await?;
     ensure!(balancer.servers().await?.iter().any(|(_, weight, _)| *weight == 7), "the weight was not set");
     balancer.reload().await?;
@@ -156,7 +159,7 @@ async fn readers_behind_haproxy_measure_replica_lag() -> Result<()> {
     ensure!(balancer.servers().await?.iter().all(|(_, weight, _)| *weight == 100), "a weight was kept");
     ensure!(answered(&readers).await?.failures.is_empty(), "a reload failed reads");
 
-    // What is kept from the replica is seen as old.
+    // Paused replay shows as stale reads.
     let held = Instant::now();
     replica.execute("postgres", "SELECT pg_wal_replay_pause()").await?;
     readers.take();

@@ -13,7 +13,7 @@ use pgleap_tests::switching::Side;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-/// A pool of connections from which four threads take one for each row, until the standard input ends.
+/// Four threads take a pooled connection for each row, until standard input is closed.
 const PSYCOPG: &str = r#"
 import sys, threading, time
 from psycopg2.pool import ThreadedConnectionPool
@@ -39,8 +39,8 @@ if errors: raise errors[0]
 for transaction in done: print(*transaction)
 "#;
 
-/// Writes numbered rows until the standard input ends. When its connection is lost, it connects anew and repeats the row. Any other
-/// error ends it, such as that of a side that only reads.
+/// Writes numbered rows until standard input is closed. After a lost connection, it reconnects and repeats the row. Any
+/// other error, such as a read-only transaction, is fatal.
 const RECONNECTING: &str = r#"
 import select, sys, time, psycopg2
 connection, done = None, []
@@ -61,7 +61,7 @@ while not select.select([sys.stdin], [], [], 0.02)[0]:
 for transaction in done: print(*transaction)
 "#;
 
-/// Makes the table into which all of them write.
+/// Creates the table that all clients write to.
 pub async fn make_table(leader: &Server) -> Result<()> {
     let columns =
         "id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, who text NOT NULL, n int, UNIQUE (who, n)";
@@ -71,12 +71,12 @@ pub async fn make_table(leader: &Server) -> Result<()> {
 /// When a transaction or a switchover began and ended.
 type Span = Range<SystemTime>;
 
-/// When commands that move the writes have run.
+/// The time spans of switchover and rollback commands.
 #[derive(Default)]
 pub struct Switchovers(Vec<Span>);
 
 impl Switchovers {
-    /// Runs one more.
+    /// Runs a command, and records its time span.
     pub async fn time<T>(&mut self, command: impl Future<Output = T>) -> T {
         let began = SystemTime::now();
         let outcome = command.await;
@@ -84,7 +84,8 @@ impl Switchovers {
         outcome
     }
 
-    /// The longest of the transactions that met one of them, and of the others. The second shows what the machine adds by itself.
+    /// Returns the longest transaction that overlapped a switchover, and the longest that did not. The latter is the
+    /// machine's baseline.
     fn longest(&self, transactions: &[Span]) -> [Duration; 2] {
         let meets = |one: &Span| self.0.iter().any(|moved| one.start < moved.end && moved.start < one.end);
         [true, false].map(|met| {
@@ -94,7 +95,7 @@ impl Switchovers {
     }
 }
 
-/// A program that writes rows in its name until it is ended.
+/// A program that writes rows tagged with its name until it is stopped.
 pub struct Client {
     name: String,
     over: watch::Sender<bool>,
@@ -102,7 +103,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// Ends it, looks for its rows on the leader, and says how it went.
+    /// Stops the client, verifies its rows on the primary, and returns a summary.
     pub async fn end(self, leader: &Server, switchovers: &Switchovers) -> Result<String> {
         let Client { name, over, run } = self;
         over.send_replace(true);
@@ -121,13 +122,13 @@ async fn rows(leader: &Server, name: &str) -> Result<usize> {
     Ok(leader.value("shop", &count).await?.unwrap_or_default().parse()?)
 }
 
-/// How a client reaches its pooler.
-pub fn way(command: &mut Command, address: &str, port: u16, database: &str) {
+/// Sets a client's connection parameters.
+pub fn set_connection(command: &mut Command, address: &str, port: u16, database: &str) {
     command.env("PGHOST", address).env("PGPORT", port.to_string()).env("PGDATABASE", database);
     command.env("PGUSER", APP).env("PGPASSWORD", PASSWORD);
 }
 
-/// Runs pgbench for a few seconds, again and again.
+/// Runs pgbench repeatedly, for a few seconds each time.
 pub fn pgbench(
     scenario: &Scenario,
     name: &str,
@@ -144,9 +145,10 @@ pub fn pgbench(
     let program = scenario.leader(Side::Old).bin_dir.join("pgbench");
     let run = |seed: u32| {
         let mut command = scenario.fleet.base.command(&program);
-        way(&mut command, to.0, to.1, entry);
+        set_connection(&mut command, to.0, to.1, entry);
         let log = format!("--log-prefix={}/{seed}", directory.display());
-        // A thread for each client: one that waits to prepare a statement would leave the transactions of its others open.
+        // One thread per client: a thread that blocks on preparing a statement would leave its other clients'
+        // transactions open.
         command.args(["-n", "-c", "4", "-j", "4", "-T", "5", "-l", &log, "-f"]).arg(&script).args(arguments);
         command.stdin(Stdio::null());
         command
@@ -159,14 +161,15 @@ pub fn pgbench(
         while !*ended.borrow() {
             let command = commands.pop().context("the test takes too long")?;
             let output = tokio::process::Command::from(command).kill_on_drop(true).output().await?;
-            let (said, errors) =
+            let (stdout, errors) =
                 (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-            ensure!(output.status.success(), "pgbench: {}\n{said}{errors}", output.status);
+            ensure!(output.status.success(), "pgbench: {}\n{stdout}{errors}", output.status);
             let figure = |name: &str| {
-                let line = said.lines().find_map(|line| line.strip_prefix(name)).context("no such figure")?;
+                let line =
+                    stdout.lines().find_map(|line| line.strip_prefix(name)).context("no such figure")?;
                 line.split([' ', '/']).find_map(|word| word.parse::<usize>().ok()).context("no number")
             };
-            ensure!(figure("number of failed transactions:")? == 0, "{said}{errors}");
+            ensure!(figure("number of failed transactions:")? == 0, "{stdout}{errors}");
             processed += figure("number of transactions actually processed:")?;
         }
         let logged = logged(&directory)?;
@@ -176,7 +179,7 @@ pub fn pgbench(
     Ok(Client { name: name.to_owned(), over, run })
 }
 
-/// The transactions in pgbench's logs. Each begins when it was due by the rate, so it includes the wait for earlier ones.
+/// Reads the transactions from pgbench's logs. Each starts at its scheduled time, so it includes the schedule lag.
 fn logged(directory: &Path) -> Result<Vec<Span>> {
     let mut transactions = Vec::new();
     for log in std::fs::read_dir(directory)? {
@@ -199,19 +202,24 @@ fn numbers(line: &str) -> Result<Vec<u64>> {
 }
 
 pub fn psycopg(scenario: &Scenario, to: (&str, u16)) -> Result<Client> {
-    python(scenario, PSYCOPG, "psycopg", |command| way(command, to.0, to.1, "shop"))
+    python(scenario, PSYCOPG, "psycopg", |command| set_connection(command, to.0, to.1, "shop"))
 }
 
-/// A client for the ways on which a switchover closes connections.
-pub fn reconnecting(scenario: &Scenario, name: &str, way: impl FnOnce(&mut Command)) -> Result<Client> {
-    python(scenario, RECONNECTING, name, way)
+/// Starts a client for connection paths on which a switchover closes connections.
+pub fn reconnecting(scenario: &Scenario, name: &str, configure: impl FnOnce(&mut Command)) -> Result<Client> {
+    python(scenario, RECONNECTING, name, configure)
 }
 
-fn python(scenario: &Scenario, script: &str, name: &str, way: impl FnOnce(&mut Command)) -> Result<Client> {
+fn python(
+    scenario: &Scenario,
+    script: &str,
+    name: &str,
+    configure: impl FnOnce(&mut Command),
+) -> Result<Client> {
     let base = &scenario.fleet.base;
     let patroni = base.binaries.setting("PGLEAP_PATRONI_BIN").context("no Patroni: run `make setup`")?;
     let mut command = base.command(PathBuf::from(patroni).join("python"));
-    way(&mut command);
+    configure(&mut command);
     command.args(["-c", script, name]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = tokio::process::Command::from(command).kill_on_drop(true).spawn()?;
     let (over, mut ended) = watch::channel(false);
@@ -223,7 +231,7 @@ fn python(scenario: &Scenario, script: &str, name: &str, way: impl FnOnce(&mut C
         }
         drop(input);
         let output = child.wait_with_output().await?;
-        let said = String::from_utf8_lossy(&output.stdout).into_owned();
+        let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
         ensure!(output.status.success(), "psycopg2: {}", String::from_utf8_lossy(&output.stderr));
         let transaction = |line| match numbers(line)?[..] {
             [began, ended] => {
@@ -231,40 +239,40 @@ fn python(scenario: &Scenario, script: &str, name: &str, way: impl FnOnce(&mut C
             }
             _ => bail!("psycopg2 has printed {line}"),
         };
-        said.lines().map(transaction).collect()
+        stdout.lines().map(transaction).collect()
     });
     Ok(Client { name: name.to_owned(), over, run })
 }
 
-/// Moves the writes there, back and there again while these clients write, and returns what they saw. `first` runs after the
-/// first move.
-pub async fn come_along(
+/// Switches over, rolls back and switches over again while these clients write, and returns their summaries. `first`
+/// runs after the first switchover.
+pub async fn switch_with_clients(
     scenario: &mut Scenario,
     clients: Vec<Client>,
     first: impl AsyncFnOnce(&mut Scenario) -> Result<()>,
 ) -> Result<String> {
     let (all, mut first) = (Vec::from_iter(&clients), Some(first));
-    go_on(scenario.leader(Side::Old), &all).await?;
+    wait_for_writes(scenario.leader(Side::Old), &all).await?;
     let mut switchovers = Switchovers::default();
     for _ in 0..3 {
         let moved = switchovers.time(scenario.switch()).await?;
         if let Some(first) = first.take() {
             first(scenario).await?;
         }
-        go_on(scenario.leader(moved.to), &all).await?;
+        wait_for_writes(scenario.leader(moved.to), &all).await?;
     }
-    let mut seen = Vec::new();
+    let mut summaries = Vec::new();
     for client in clients {
-        seen.push(client.end(scenario.leader(Side::New), &switchovers).await?);
+        summaries.push(client.end(scenario.leader(Side::New), &switchovers).await?);
     }
-    Ok(seen.join("\n"))
+    Ok(summaries.join("\n"))
 }
 
-/// Waits until each client has written more rows on a leader.
-pub async fn go_on(leader: &Server, clients: &[&Client]) -> Result<()> {
+/// Waits until each client has written more rows on a primary.
+pub async fn wait_for_writes(leader: &Server, clients: &[&Client]) -> Result<()> {
     for Client { name, .. } in clients {
         let wanted = rows(leader, name).await? + 50;
-        eventually(&format!("{name} to go on"), Duration::from_secs(60), || async {
+        eventually(&format!("{name} to continue"), Duration::from_secs(60), || async {
             Ok((rows(leader, name).await? >= wanted).then_some(()))
         })
         .await?;

@@ -1,7 +1,11 @@
 //! `pgleap rehearse` on a cluster that clients use.
 //!
-//! Claims: it carries out the whole upgrade, tries the switchover, runs the given SQL and the given command on the new major, and finds the statement that gets
-//! another plan there; a role that is made meanwhile stops nothing; no transaction fails; and afterwards the old cluster is as it was found, and the operation is over.
+//! Verifies that:
+//! - it runs the whole upgrade, a dry run of the switchover, and the given SQL and command on the new major version;
+//! - it finds the statement whose plan changes;
+//! - a role created meanwhile does not stop it;
+//! - no transaction fails;
+//! - afterwards the old cluster is unchanged, and the operation has ended.
 
 use anyhow::{Context, Result, ensure};
 use pgleap_tests::harness::postgres::{APP, PASSWORD, connect};
@@ -13,7 +17,7 @@ use serde_json::Value;
 /// From 18 on, the planner removes a join of a table with itself.
 const SELF_JOIN: &str = "SELECT a.id FROM public.visits a JOIN public.visits b ON a.id = b.id WHERE a.id < 7";
 
-/// `pg_stat_statements` shows it in a form that no grammar reads.
+/// `pg_stat_statements` normalizes this statement to invalid SQL.
 const TYPED: &str = "SELECT id FROM public.visits WHERE date '2026-01-01' + id > now()";
 
 const ROLES_DUMPED: &str = "rehearse.roles-dumped";
@@ -28,7 +32,7 @@ async fn role_between_the_dumps(scenario: &Scenario) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rehearsal_tells_what_an_upgrade_takes_and_leaves_nothing() -> Result<()> {
+async fn rehearsal_reports_results_and_leaves_nothing() -> Result<()> {
     let mut options = switching::options(&[]);
     options.fleet.old.settings.push(("shared_preload_libraries".into(), "pg_stat_statements".into()));
     let mut scenario = Scenario::begin(options).await?;
@@ -53,15 +57,15 @@ async fn a_rehearsal_tells_what_an_upgrade_takes_and_leaves_nothing() -> Result<
     let mut arguments = vec!["rehearse", &name, "--yes", "--accept-warnings", "--accept", ACCEPT, "--json"];
     arguments.extend(["--top", "500", "--sql", &file, "--database", "shop", "--role", APP]);
     let psql = scenario.fleet.new_leader().bin_dir.join("psql").to_string_lossy().into_owned();
-    let asked = "SELECT current_setting('server_version_num')::int / 10000, pg_is_in_recovery() FROM public.visits WHERE id = 1";
+    let query = "SELECT current_setting('server_version_num')::int / 10000, pg_is_in_recovery() FROM public.visits WHERE id = 1";
     let password = pgleap_common::quote::sh(PASSWORD);
     let command =
-        format!("PGPASSWORD={password} {psql} -XAt -U {APP} -d shop -c \"{asked}\" | grep -x '18|t'");
+        format!("PGPASSWORD={password} {psql} -XAt -U {APP} -d shop -c \"{query}\" | grep -x '18|t'");
     arguments.extend(["--run", &command]);
     scenario.fleet.hold("n1", ROLES_DUMPED)?;
     let (ran, ()) = tokio::try_join!(scenario.fleet.pgleap(&arguments), role_between_the_dumps(&scenario))?;
     primary.execute("shop", "DROP OWNED BY late; DROP ROLE late").await?;
-    ensure!(ran.code == 0, "rehearse ended with {}: {}", ran.code, ran.text());
+    ensure!(ran.code == 0, "rehearse exited with {}: {}", ran.code, ran.text());
     let report: Value = serde_json::from_str(&ran.stdout)?;
     let phases = report["status"]["phases"].as_array().context("no phases")?;
     ensure!(phases.iter().any(|phase| phase["name"] == "seed" && phase["complete"] == true), "{phases:?}");

@@ -1,10 +1,11 @@
-//! A fleet that a release has brought to the gate goes on under today's programs: coordinators and agents are replaced one by one while
-//! the new side takes the writes, as the playbook does it, and everything that the release had stored is read by them.
+//! An operation that a release started continues with the current binaries. After a switchover, coordinators and agents
+//! are replaced one at a time, as the playbook does, and must read everything that the release stored.
 //!
-//! Claims, for every release of `tests/releases`: the operation is still at its gate, with the same register and history, whichever of
-//! the programs are replaced already; writes move back while the agents are still the release's, and there again when all are
-//! replaced; the release's own command line is understood to the end; every transaction is on every server exactly once, and none
-//! fails when all programs are today's.
+//! For every release in `tests/releases`, verifies that:
+//! - the operation keeps its state, write owner and history, whichever binaries have been replaced;
+//! - a rollback works with the release's agents, and another switchover once all are replaced;
+//! - the release's command line works throughout;
+//! - every transaction exists exactly once on every server, and none fails once all binaries are current.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -16,9 +17,9 @@ use pgleap_tests::ledger::{self, Record};
 use pgleap_tests::scenario::Scenario;
 use pgleap_tests::switching::{self, ACCEPT, SWITCHOVER_TIMEOUT, Side};
 
-/// What a client may get in a switchover by the agents of 66cae84, which leave PgBouncer's settings as they are: one
-/// login that the closed leader refuses, and PgBouncer turns clients away for a while.
-const TURNED_AWAY: &str = "08P01: server login has been failing, try again later (server_login_retry)";
+/// An error that clients may get in a switchover by agents of 66cae84, which do not adjust PgBouncer's settings. After
+/// the fenced primary rejects one login, PgBouncer rejects clients for a while.
+const LOGIN_RETRY_ERROR: &str = "08P01: server login has been failing, try again later (server_login_retry)";
 
 const FIRST_RELEASE: &str = "66cae84";
 
@@ -31,7 +32,7 @@ fn releases() -> Result<(&'static str, Vec<&'static str>)> {
 
 #[tokio::test]
 async fn operation_of_newest_release_continues_with_current_programs() -> Result<()> {
-    goes_on(releases()?.0).await
+    continue_operation_of(releases()?.0).await
 }
 
 #[tokio::test]
@@ -39,12 +40,12 @@ async fn operation_of_earlier_release_continues_with_current_programs() -> Resul
     let (_, earlier) = releases()?;
     ensure!(earlier.contains(&FIRST_RELEASE), "tests/releases lacks {FIRST_RELEASE}");
     for release in earlier {
-        goes_on(release).await.with_context(|| format!("release {release}"))?;
+        continue_operation_of(release).await.with_context(|| format!("release {release}"))?;
     }
     Ok(())
 }
 
-async fn goes_on(release: &str) -> Result<()> {
+async fn continue_operation_of(release: &str) -> Result<()> {
     if !Binaries::find()?.target_dir().join("released").join(release).exists() {
         skip(&format!("release {release} is not built; run `make setup-releases`"));
         return Ok(());
@@ -64,12 +65,13 @@ async fn goes_on(release: &str) -> Result<()> {
     let load = ledger::Options { rate: 60.0, ..ledger::Options::default() };
     scenario.load(load.clone()).await?;
     scenario.prepare_for_switchover().await?;
-    ensure!(typed(&scenario, &cli, "switchover").await? == Side::New, "the writes did not move");
-    // Whoever joins gets a snapshot, and all keep one: what is read later is the stored state, not only the log that led to it.
+    ensure!(switch_with(&scenario, &cli, "switchover").await? == Side::New, "the writes did not move");
+    // Adding a member makes every member store a snapshot, so the current binaries must read the stored state as well
+    // as the log.
     scenario.fleet.grow_group(3).await?;
     let before = scenario.fleet.status(&scenario.fleet.name).await?.context("no operation")?;
 
-    // Those that follow first; the leader hands over.
+    // Followers first, and then the leader, which transfers its leadership.
     scenario.fleet.base.install(&["pgleap", "pgleap-agent"])?;
     let leader = scenario.fleet.leading_member().await?;
     let others = (1..=3).filter(|member| *member != leader);
@@ -77,7 +79,7 @@ async fn goes_on(release: &str) -> Result<()> {
         scenario.fleet.restart_member(member).await?;
         same(&scenario, &before).await?;
     }
-    ensure!(typed(&scenario, &cli, "reverse").await? == Side::Old, "the writes did not come back");
+    ensure!(switch_with(&scenario, &cli, "reverse").await? == Side::Old, "the writes were not rolled back");
     scenario.write_more(200).await?;
     for host in scenario.fleet.host_names() {
         scenario.fleet.restart_agent(&host).await?;
@@ -85,7 +87,7 @@ async fn goes_on(release: &str) -> Result<()> {
     let by_the_release = scenario.stop_load().await?;
     for record in &by_the_release {
         let mut others = record.failures();
-        others.retain(|why| release != FIRST_RELEASE || why != TURNED_AWAY);
+        others.retain(|why| release != FIRST_RELEASE || why != LOGIN_RETRY_ERROR);
         ensure!(others.is_empty(), "transactions failed: {others:?}");
     }
     scenario.load(ledger::Options { first_worker: 100, ..load }).await?;
@@ -93,21 +95,21 @@ async fn goes_on(release: &str) -> Result<()> {
     if release != FIRST_RELEASE {
         ddl_functions_are_migrated(&scenario).await?;
     }
-    ensure!(typed(&scenario, &cli, "switchover").await? == Side::New, "the writes did not move");
+    ensure!(switch_with(&scenario, &cli, "switchover").await? == Side::New, "the writes did not move");
     scenario.write_more(200).await?;
 
     let records = scenario.stop_load().await?;
     records.iter().try_for_each(Record::none_failed)?;
     scenario.prove_both_sides(Side::New, &[by_the_release, records].concat()).await?;
     let finish = command(&scenario, &cli, &["finish", &scenario.fleet.name, "--yes"]).await?;
-    ensure!(finish.code == 0, "finish ended with {}: {}", finish.code, finish.text());
-    // Replicas go on using the slots that the release made for them, under its names.
+    ensure!(finish.code == 0, "finish exited with {}: {}", finish.code, finish.text());
+    // Standbys keep using the slots that the release created, under their original names.
     scenario.primary_is_clean(Side::New).await?;
     scenario.fleet.passed();
     Ok(())
 }
 
-/// Both primaries get today's functions while statements keep coming, and none of the statements is lost.
+/// Both primaries get the current functions while DDL keeps running, and no statement is lost.
 async fn ddl_functions_are_migrated(scenario: &Scenario) -> Result<()> {
     let (publisher, subscriber) = (scenario.leader(Side::Old), scenario.leader(Side::New));
     let database = &scenario.databases[0];
@@ -125,7 +127,7 @@ async fn ddl_functions_are_migrated(scenario: &Scenario) -> Result<()> {
         Ok(Some(()))
     });
     scenario.explain(migrated.await).await?;
-    // The release could not replicate this statement, and roles now take another way.
+    // The release could not replicate this statement, and it replicated roles differently.
     let table = "DO $$ DECLARE v int := 1; BEGIN CREATE TABLE migrated.last AS SELECT v; END $$";
     publisher.execute(database, &format!("{table}; CREATE ROLE migrated LOGIN PASSWORD 'new'")).await?;
     let tables = "SELECT count(*) || ' ' || (SELECT count(rolpassword) FROM pg_authid WHERE rolname = 'migrated') FROM pg_tables \
@@ -137,10 +139,10 @@ async fn ddl_functions_are_migrated(scenario: &Scenario) -> Result<()> {
     scenario.explain(arrived.await).await
 }
 
-/// The operation is as it was, in the eyes of today's command line.
+/// Verifies with the current command line that the operation is unchanged.
 async fn same(scenario: &Scenario, before: &OperationStatus) -> Result<()> {
     let now = scenario.fleet.status(&scenario.fleet.name).await?.context("the operation is gone")?;
-    // What only the log knows; lag and nodes are looked at anew.
+    // Compare only what the Raft log stores. Lag and node states are polled again.
     let kept = |status: &OperationStatus| {
         let traffic = status.traffic.clone().unwrap_or_default();
         let (started, ended) = ((status.started_at.clone(), status.started_by.clone()), traffic.last);
@@ -158,11 +160,11 @@ async fn same(scenario: &Scenario, before: &OperationStatus) -> Result<()> {
     Ok(())
 }
 
-/// Moves the writes by the release's own command line, and says where they are by its `status --json`.
-async fn typed(scenario: &Scenario, cli: &std::path::Path, verb: &str) -> Result<Side> {
+/// Switches with the release's command line, and checks its `status --json`. Returns the cluster that accepts writes.
+async fn switch_with(scenario: &Scenario, cli: &std::path::Path, verb: &str) -> Result<Side> {
     let name = &scenario.fleet.name;
     let ran = command(scenario, cli, &[verb, name, "--accept", ACCEPT]).await?;
-    ensure!(ran.code == 0, "{verb} ended with {}: {}", ran.code, ran.text());
+    ensure!(ran.code == 0, "{verb} exited with {}: {}", ran.code, ran.text());
     let shown = command(scenario, cli, &["status", name, "--json"]).await?;
     let reply: StatusReply = serde_json::from_str(&shown.stdout)?;
     ensure!(reply.operations.len() == 1 && shown.code == 0, "{}", shown.text());

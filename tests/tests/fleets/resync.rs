@@ -1,9 +1,11 @@
 //! Tables are resynchronized while clients write to them, in both directions.
 //!
-//! Claims: `pgleap resync` repairs a table at which replication has stopped, and every table of the schema; a statement that
-//! cannot be replayed, and a rewrite that is too large to be sent, repair their table without a command; no client fails; every
-//! transaction is on both clusters exactly once; and each switchover afterwards needs no `--accept`. `status` names
-//! objects that would stop replication.
+//! Verifies that:
+//! - `pgleap resync` repairs a table at which replication has stopped, and every other table of the schema;
+//! - a table is repaired automatically after a statement that cannot be replayed, or a rewrite too large to send;
+//! - no client fails, and every transaction exists exactly once on both clusters;
+//! - later switchovers need no additional `--accept`;
+//! - `status` names objects that would stop replication.
 
 use anyhow::{Context, Result, ensure};
 use pgleap_tests::harness::{REPLICATOR, eventually};
@@ -109,7 +111,7 @@ async fn busy_tables_are_resynchronized_in_both_directions() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn large_rewrite_is_copied_beside_replication() -> Result<()> {
+async fn large_rewrite_is_copied_in_background() -> Result<()> {
     let mut scenario = Scenario::ready(&[]).await?;
     scenario.load(ledger::Options::light(50.0)).await?;
     let (publisher, database) = (scenario.leader(Side::Old), &scenario.databases[0]);

@@ -1,18 +1,18 @@
-//! Each module of the agent and of the coordinator uses only modules that can be understood without it: no circle of imports.
+//! The top-level modules of the agent, the command line, the coordinator and the core have no import cycles.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use anyhow::{Result, ensure};
 
-/// Modules by name, each with those that it names.
+/// Maps each module to the modules that it imports.
 type Modules = BTreeMap<String, BTreeSet<String>>;
 
 fn first_word(text: &str) -> String {
     text.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect()
 }
 
-/// Modules of a crate, with the modules that their code names. Comments and tests may name any.
+/// Returns the import graph of a crate, ignoring comments and tests.
 fn imports(source: &Path) -> Result<Modules> {
     let mut found = Modules::new();
     let mut files = vec![source.to_owned()];
@@ -39,8 +39,8 @@ fn imports(source: &Path) -> Result<Modules> {
     Ok(found)
 }
 
-/// What is left when modules that use nothing any more are taken away again and again: the circles, and what uses them.
-fn circles(mut modules: Modules) -> Modules {
+/// Repeatedly removes modules without imports. Only cycles and their dependents remain.
+fn cycles(mut modules: Modules) -> Modules {
     loop {
         let known: BTreeSet<String> = modules.keys().cloned().collect();
         modules.values_mut().for_each(|uses| uses.retain(|other| known.contains(other)));
@@ -53,16 +53,13 @@ fn circles(mut modules: Modules) -> Modules {
 }
 
 #[test]
-fn modules_import_each_other_in_no_circle() -> Result<()> {
+fn modules_have_no_import_cycles() -> Result<()> {
     let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
     for member in ["agent", "cli", "coordinator", "core"] {
         let modules = imports(&tests.join("..").join(member).join("src"))?;
         ensure!(modules.len() > 8, "{member}: {modules:?}");
-        let left = circles(modules);
-        ensure!(
-            left.is_empty(),
-            "{member}: modules that import each other in a circle, or use such: {left:#?}"
-        );
+        let left = cycles(modules);
+        ensure!(left.is_empty(), "{member}: import cycles and their dependents: {left:#?}");
     }
     Ok(())
 }

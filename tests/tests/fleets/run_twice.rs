@@ -1,11 +1,13 @@
-//! Every step of the step table, done twice and taken back twice, on a real fleet.
+//! Runs every step of the step table twice, and undoes it twice, on a real fleet.
 //!
-//! The plan is made by the coordinator's own planner from what the agents say, and its steps are asked of the agents in
-//! the plan's order, each with what earlier ones reported: a new row of the table is in it by itself.
+//! The real planner builds the plan from the agents' facts. The agents run its steps in order, each with the outputs of
+//! earlier ones, so a new row of the table is covered automatically.
 //!
-//! Claims: a step that is asked for again, under a newer fence, right after it was done, is done, tells the same, and
-//! changes nothing; one that changes anything recognises by itself that it was done, or else only waits again. An undo that is asked for again
-//! changes nothing either. After the undo of all steps the whole fleet is as it was found, Patroni's configuration included.
+//! Verifies that:
+//! - a step that is repeated at once with a newer fencing token succeeds, has the same output, and changes nothing;
+//! - a step that changes anything detects that it is already done, or only waits again;
+//! - a repeated undo changes nothing;
+//! - undoing all steps restores the whole fleet, including Patroni's configuration.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,16 +26,16 @@ use pgleap_tests::schema;
 use pgleap_tests::world::{Files, require_still, settled};
 
 const OPERATION: &str = "ledger-abc123";
-const TAG: &str = "pgleap_abc123";
+const PREFIX: &str = "pgleap_abc123";
 
-/// Steps that only look, but do so by starting the (empty) new server for a moment: each look writes its files anew.
+/// Read-only steps that briefly start the empty new server, which rewrites its files each time.
 const STARTS_A_SERVER: [&str; 1] = ["seed.check_upgrade"];
 
-/// Steps that change something, and then wait for others to take it up, which does not show anywhere: asked for again, they change
-/// nothing, but wait again.
+/// Steps that make a change and then wait for Patroni to apply it, which leaves no trace. When repeated, they change
+/// nothing but wait again.
 const WAITS_AGAIN: [&str; 2] = ["seed.protect_from_patroni", "upgrade.protect_from_patroni"];
 
-/// Asks agents for the plan's steps as the driver does.
+/// Requests the plan's steps from the agents, as the driver does.
 struct Drive<'f> {
     fleet: &'f Fleet,
     plan: Plan,
@@ -63,10 +65,10 @@ async fn plan(fleet: &Fleet) -> Result<Plan> {
         let reply = fleet.agent(&host, "coordinator").await?.inspect(request).await?.into_inner();
         facts.replies.insert(host, reply);
     }
-    Ok(build(cluster, &facts, OPERATION, TAG)?)
+    Ok(build(cluster, &facts, OPERATION, PREFIX)?)
 }
 
-/// Without the positions that are somewhere else at each look.
+/// Clears the WAL positions that differ between runs.
 fn comparable(output: Option<Output>) -> Option<Output> {
     let kind = output.and_then(|output| output.kind).map(|kind| match kind {
         output::Kind::Standby(mut standby) => {
@@ -82,7 +84,7 @@ fn comparable(output: Option<Output>) -> Option<Output> {
     Some(Output { kind })
 }
 
-/// Has the steps of the plan done and taken back, each twice; `rows` of the table are to be among them.
+/// Runs and undoes each step of the plan twice. The plan must cover the table rows that `rows` selects.
 async fn twice(fleet: &Fleet, plan: Plan, rows: impl Fn(&Row) -> bool) -> Result<()> {
     let planned: BTreeSet<&str> = plan.steps.iter().map(|step| step.id.as_str()).collect();
     let nodes = fleet.old.nodes.iter().chain(&fleet.new).map(|node| node.name.clone());
@@ -104,19 +106,19 @@ async fn twice(fleet: &Fleet, plan: Plan, rows: impl Fn(&Row) -> bool) -> Result
         let files = if STARTS_A_SERVER.contains(&step.id.as_str()) { Files::Names } else { Files::Exact };
         let first = drive.ask(step, Verb::Do).await?;
         let after = settled(fleet, files).await?;
-        let again = drive.ask(step, Verb::Do).await.context("asked for again")?;
+        let again = drive.ask(step, Verb::Do).await.context("when repeated")?;
         let still = require_still(fleet, files, &after).await;
         still.with_context(|| format!("{}, done again, changed something", step.id))?;
         ensure!(
             comparable(first.output.clone()) == comparable(again.output.clone()),
-            "{} told {:?}, then {:?}",
+            "{} returned {:?}, then {:?}",
             step.id,
             first.output,
             again.output
         );
         let changed = files == Files::Exact && before != after;
         let waits = WAITS_AGAIN.contains(&step.id.as_str());
-        ensure!(again.already || !changed || waits, "{} does not see that it was done", step.id);
+        ensure!(again.already || !changed || waits, "{} does not detect that it is already done", step.id);
         drive.outputs.insert(step.id.clone(), first.output.unwrap_or_default());
         done.insert(step.id.clone());
         before = if files == Files::Exact { after } else { settled(fleet, Files::Exact).await? };
@@ -125,24 +127,24 @@ async fn twice(fleet: &Fleet, plan: Plan, rows: impl Fn(&Row) -> bool) -> Result
     for step in plan.steps.iter().rev() {
         drive.ask(step, Verb::Undo).await?;
         let after = settled(fleet, Files::Exact).await?;
-        drive.ask(step, Verb::Undo).await.context("asked for again")?;
+        drive.ask(step, Verb::Undo).await.context("when repeated")?;
         let still = require_still(fleet, Files::Exact, &after).await;
-        still.with_context(|| format!("{}, taken back again, changed something", step.id))?;
+        still.with_context(|| format!("{}, undone again, changed something", step.id))?;
     }
     require_still(fleet, Files::Exact, &found).await.context("after the undo of all steps")
 }
 
-/// Whether rows of the table are for fleets whose old cluster Patroni runs.
+/// Whether a row applies only if Patroni manages the old cluster.
 fn for_patroni(row: &Row) -> bool {
     row.each == Each::UnderPatroni
 }
 
-/// Whether rows of the table are for fleets whose new cluster is handed over to Patroni.
+/// Whether a row applies only if the new cluster is handed over to Patroni.
 fn to_patroni(row: &Row) -> bool {
     matches!(row.each, Each::LeaderToPatroni | Each::ReplicaToPatroni)
 }
 
-/// Whether rows of the table are for fleets whose seed a Patroni makes.
+/// Whether a row applies only if Patroni creates the seed.
 fn by_patroni(row: &Row) -> bool {
     matches!(row.each, Each::LeaderByPatroni | Each::ReplicaByPatroni)
 }
@@ -156,7 +158,7 @@ async fn steps_and_undos_are_idempotent() -> Result<()> {
     let mut fleet = Fleet::make(options).await?;
     schema::make(fleet.old.primary(), Some(TABLESPACE), 100).await?;
     let mut plan = plan(&fleet).await?;
-    // What ends the servers of the side that goes away belongs to `finish` alone, and is not taken back.
+    // Only `finish` stops the retired cluster's servers, and those steps have no undo.
     plan.steps.retain(|step| step.phase != Phase::Retire);
     twice(&fleet, plan, |row| {
         row.phase != Phase::Retire && !for_patroni(row) && !to_patroni(row) && !by_patroni(row)
@@ -172,7 +174,7 @@ async fn patroni_steps_are_idempotent() -> Result<()> {
     options.old.patroni = Some(PatroniOptions { hba: Hba::Dynamic, ..PatroniOptions::default() });
     let mut fleet = Fleet::make(options).await?;
     let mut plan = plan(&fleet).await?;
-    // Those alone: the others are the same with and without Patroni on the old side.
+    // The other steps do not depend on whether Patroni manages the old cluster.
     let theirs = |step: &PlannedStep| {
         let mut rows = table::rows().filter(|row| for_patroni(row));
         rows.any(|row| step.id.split('/').next() == Some(&format!("{}.{}", row.phase, row.name)))
@@ -206,7 +208,7 @@ async fn steps_are_idempotent_when_patroni_makes_the_seed() -> Result<()> {
     let mut fleet = Fleet::make(options).await?;
     schema::make(fleet.old.primary(), None, 100).await?;
     let mut plan = plan(&fleet).await?;
-    // The others are the same whoever makes it.
+    // Later steps do not depend on how the seed was created.
     plan.steps.retain(|step| step.phase <= Phase::Seed);
     twice(&fleet, plan, by_patroni).await?;
     fleet.passed();

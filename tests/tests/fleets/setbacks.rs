@@ -1,8 +1,12 @@
-//! What goes wrong between the check and the gate, on a cluster with pgaudit and a read-only database.
+//! Failures between the check and the switchover, on a cluster with pgaudit and a read-only database.
 //!
-//! Claims: the rehearsal refuses neither. A full disk of the new leader stops the operation within seconds, with the server's own
-//! sentence, while a step runs on another host; `retry` starts a server that has died. What `pg_upgrade` would refuse, and was made during
-//! the copy, stops the operation before anything is published, and its cure needs no second copy.
+//! Verifies that:
+//! - the trial schema restore accepts both;
+//! - a full disk on the new primary stops the operation within seconds, with the server's error, even while the current
+//!   step runs on another host;
+//! - `retry` starts a server that has exited;
+//! - an object that is created during the copy, and that `pg_upgrade` would reject, stops the operation before anything
+//!   is published, and can be fixed without a second copy.
 
 use std::time::Duration;
 
@@ -13,11 +17,11 @@ use pgleap_tests::harness::small_disk::SmallDisk;
 use pgleap_tests::harness::{Fleet, FleetOptions};
 use pgleap_tests::scenario::LIMIT;
 
-/// Much less than a step waits for a standby that stands still.
+/// Much shorter than a step's timeout for a stalled standby.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(45);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn operation_goes_on_after_full_disk_dead_server_and_late_fault() -> Result<()> {
+async fn operation_continues_after_full_disk_dead_server_and_failed_recheck() -> Result<()> {
     if !OsUser::may("a full disk") {
         return Ok(());
     }
@@ -42,16 +46,16 @@ async fn operation_goes_on_after_full_disk_dead_server_and_late_fault() -> Resul
     fleet.pgleap_ok(&["start", &name, "--accept-warnings"]).await?;
     fleet.wait_step("seed.check_upgrade", LIMIT).await?;
     fleet.held("n2", &catching_up, LIMIT).await?;
-    // Room for one more file of WAL, so that the server itself fills the disk.
+    // Leave space for one more WAL segment, so that the server itself fills the disk.
     disk.leave_free(17)?;
     let rows = "CREATE TABLE public.late (id int PRIMARY KEY, handler regproc, filler text); \
                 INSERT INTO public.late SELECT generate_series(1, 40000), NULL, repeat('x', 1000)";
     old.execute("postgres", rows).await?;
-    let stopped = fleet.wait_stopped("the full disk to be told", DETECTION_TIMEOUT).await?;
+    let stopped = fleet.wait_stopped("the full disk to be reported", DETECTION_TIMEOUT).await?;
     let words = ["node n1", "host n1", "No space left on device"];
     ensure!(words.iter().all(|word| stopped.reason.contains(word)), "{}", stopped.reason);
     ensure!(stopped.code == "PGL-2120", "{stopped:?}");
-    // Which of its processes meets the full disk decides whether it survives.
+    // Whether the server survives depends on which of its processes hits the full disk.
     let _ = fleet.seed(&new).stop(&fleet.base).await;
     disk.leave_free(4096)?;
     fleet.release("n2", &catching_up)?;
@@ -76,7 +80,7 @@ async fn operation_goes_on_after_full_disk_dead_server_and_late_fault() -> Resul
     fleet.wait_step("upgrade.refresh_collations", LIMIT).await?;
     fleet.held("n1", &analyzing, LIMIT).await?;
     new.kill().await?;
-    let stopped = fleet.wait_stopped("the dead server to be told", DETECTION_TIMEOUT).await?;
+    let stopped = fleet.wait_stopped("the dead server to be reported", DETECTION_TIMEOUT).await?;
     let names_node = stopped.reason.contains("node n1") && stopped.reason.contains("host n1");
     let blames_disk = stopped.diagnostic().message.contains("No space left on device");
     ensure!(names_node && !blames_disk, "{}", stopped.reason);

@@ -1,7 +1,10 @@
-//! Two PgBouncers serve the clients of two clusters, and both clusters are upgraded and moved at the same time.
+//! Two PgBouncers serve two clusters, which are upgraded and switched over at the same time.
 //!
-//! Claims: while the clients of one cluster are paused, those of the other go on, and its switchover waits. Switchovers that begin at the
-//! same moment both succeed at their first try, and the cancel of one operation leaves the other alone. No client gets an error, and each transaction is on its own cluster exactly once.
+//! Verifies that:
+//! - while one cluster's clients are paused, the other's clients continue and its switchover waits;
+//! - simultaneous switchovers both succeed on their first attempt;
+//! - cancelling one operation does not affect the other;
+//! - no client gets an error, and each transaction exists exactly once on its own cluster.
 
 use anyhow::{Context, Result, ensure};
 use pgleap_tests::faults;
@@ -13,11 +16,11 @@ use pgleap_tests::harness::{Server, eventually};
 use pgleap_tests::scenario::{LIMIT, Scenario};
 use pgleap_tests::switching::{self, ACCEPT_WATCHED, SWITCHOVER_TIMEOUT, Side, verb};
 
-use crate::programs::{Switchovers, go_on, make_table, pgbench};
+use crate::programs::{Switchovers, make_table, pgbench, wait_for_writes};
 
 /// The second cluster, and its entry in the poolers.
 const STOCK: &str = "stock";
-/// The hosts of its old and its new leader. Each has one of the poolers.
+/// The hosts of its old and new primary. Each runs one of the poolers.
 const HOSTS: [&str; 2] = ["o3", "n3"];
 
 struct Stock {
@@ -27,7 +30,7 @@ struct Stock {
 }
 
 impl Stock {
-    /// Makes the cluster, and has the poolers serve it.
+    /// Creates the cluster, and adds it to the poolers.
     async fn make(scenario: &Scenario) -> Result<Stock> {
         let (base, [old, new]) = (&scenario.fleet.base, HOSTS);
         let old =
@@ -74,7 +77,7 @@ impl Stock {
     }
 }
 
-async fn moved(scenario: &Scenario, cluster: &str, from: Side) -> Result<()> {
+async fn switch_cluster(scenario: &Scenario, cluster: &str, from: Side) -> Result<()> {
     let ran = scenario
         .fleet
         .begin(&[verb(from), cluster, "--accept", ACCEPT_WATCHED])
@@ -96,7 +99,7 @@ async fn two_clusters_behind_the_same_poolers_move_in_turn() -> Result<()> {
     let fleet = &scenario.fleet;
     fleet.pgleap_ok(&["start", STOCK, "--accept-warnings"]).await?;
     scenario.prepare_for_switchover().await?;
-    eventually("the second cluster to be at its gate", LIMIT, || async {
+    eventually("the second cluster to be ready for switchover", LIMIT, || async {
         Ok(fleet.status(STOCK).await?.filter(|status| status.state == "waiting"))
     })
     .await?;
@@ -108,17 +111,21 @@ async fn two_clusters_behind_the_same_poolers_move_in_turn() -> Result<()> {
             clients.push(pgbench(&scenario, &name, &["-R", "50"], ("127.0.0.1", pooler.port), entry)?);
         }
     }
-    let all_go_on = async |side| {
-        go_on(scenario.leader(side), &Vec::from_iter(&of_ledger)).await?;
-        go_on(stock.leader(side), &Vec::from_iter(&of_stock)).await
+    let all_clients_write = async |side| {
+        wait_for_writes(scenario.leader(side), &Vec::from_iter(&of_ledger)).await?;
+        wait_for_writes(stock.leader(side), &Vec::from_iter(&of_stock)).await
     };
-    all_go_on(Side::Old).await?;
+    all_clients_write(Side::Old).await?;
     let mut switchovers = Switchovers::default();
     for from in [Side::Old, Side::New] {
-        let both =
-            async { tokio::try_join!(moved(&scenario, &fleet.name, from), moved(&scenario, STOCK, from)) };
+        let both = async {
+            tokio::try_join!(
+                switch_cluster(&scenario, &fleet.name, from),
+                switch_cluster(&scenario, STOCK, from)
+            )
+        };
         switchovers.time(both).await?;
-        all_go_on(from.other()).await?;
+        all_clients_write(from.other()).await?;
     }
     for client in of_ledger {
         println!("{}", client.end(scenario.leader(Side::Old), &switchovers).await?);
@@ -135,20 +142,22 @@ async fn two_clusters_behind_the_same_poolers_move_in_turn() -> Result<()> {
             Ok(waiting.iter().any(|line| line.contains(&format!("{}-", fleet.name))).then_some(()))
         })
         .await?;
-        go_on(stock.leader(Side::Old), &Vec::from_iter(&of_stock)).await?;
+        wait_for_writes(stock.leader(Side::Old), &Vec::from_iter(&of_stock)).await?;
         fleet.release(COORDINATOR, place)?;
         let ran = first.end(SWITCHOVER_TIMEOUT).await?;
         ensure!(ran.code == 0, "{}", ran.text());
         Ok(())
     };
-    switchovers.time(async { tokio::try_join!(moved(&scenario, STOCK, Side::Old), meanwhile) }).await?;
-    go_on(stock.leader(Side::New), &Vec::from_iter(&of_stock)).await?;
+    switchovers
+        .time(async { tokio::try_join!(switch_cluster(&scenario, STOCK, Side::Old), meanwhile) })
+        .await?;
+    wait_for_writes(stock.leader(Side::New), &Vec::from_iter(&of_stock)).await?;
 
     scenario.poolers_point_to(Side::New).await?;
     switchovers.time(scenario.switch()).await?;
     scenario.cancel().await?;
     scenario.poolers_point_to(Side::Old).await?;
-    go_on(stock.leader(Side::New), &Vec::from_iter(&of_stock)).await?;
+    wait_for_writes(stock.leader(Side::New), &Vec::from_iter(&of_stock)).await?;
     for client in of_stock {
         println!("{}", client.end(stock.leader(Side::New), &switchovers).await?);
     }

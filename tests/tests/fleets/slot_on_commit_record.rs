@@ -1,10 +1,10 @@
 //! The record that begins exactly at the slot's LSN is a COMMIT: the case in which recovery with the default
 //! `recovery_target_inclusive = on` would apply that transaction twice.
 //!
-//! Slots are made, through the agent's own step, again and again under load until it happens (one in ten, FACTS); then
-//! the conversion goes on with that very slot, by the agent's own steps, to a subscription of the same major.
+//! The agent's step creates slots under load repeatedly until that happens (about one time in ten). The agent's steps
+//! then convert the standby with that slot to a subscriber of the same major version.
 //!
-//! Claims: the transaction of that COMMIT, and every other one, is on the new leader exactly once.
+//! Verifies that this transaction, like every other, exists exactly once on the new primary.
 
 use std::time::Duration;
 
@@ -24,9 +24,9 @@ use pgleap_tests::harness::{Fleet, FleetOptions, eventually};
 use pgleap_tests::ledger::{self, Ledger, Target, verify};
 
 const OPERATION: &str = "ledger-abc123";
-const TAG: &str = "pgleap_abc123";
+const PREFIX: &str = "pgleap_abc123";
 
-/// Runs steps with ever newer fences.
+/// Runs steps with increasing fencing tokens.
 struct Steps<'f> {
     fleet: &'f Fleet,
     attempt: u64,
@@ -41,7 +41,7 @@ impl Steps<'_> {
         action: Kind,
     ) -> Result<Option<output::Kind>> {
         self.attempt += 1;
-        // A step of its own for each attempt at the slots, as after a cancel.
+        // Each attempt to create the slots is a separate step, as after a cancel.
         let step = if verb == Verb::Undo { step.to_owned() } else { format!("{step}-{}", self.attempt) };
         let call = StepCall { operation: OPERATION, step: &step, attempt: self.attempt, verb, action };
         Ok(self.fleet.step_done(host, call).await?.and_then(|output| output.kind))
@@ -67,12 +67,12 @@ fn node(server: &Server, major: u32) -> Node {
     }
 }
 
-/// The record that begins exactly there, as pg_waldump prints it; none when none does.
+/// Returns the record that starts exactly at `lsn`, if any, as pg_waldump prints it.
 async fn record_at(fleet: &Fleet, lsn: Lsn) -> Result<Option<String>> {
     let primary = fleet.old.primary();
     let wal = primary.data_dir.join("pg_wal").to_string_lossy().into_owned();
     let start = lsn.to_string();
-    let printed = eventually("a record behind the slot", Duration::from_secs(10), || async {
+    let printed = eventually("a record after the slot's LSN", Duration::from_secs(10), || async {
         let arguments = ["-p", &wal, "-s", &start, "-n", "1"];
         fleet.base.run(primary.bin_dir.join("pg_waldump"), &arguments).await.map(Some)
     })
@@ -113,13 +113,13 @@ async fn commit_record_at_slot_lsn_is_applied_exactly_once() -> Result<()> {
         .await?
         .context("system identifier")?
         .parse()?;
-    let slot = format!("{TAG}_n1");
+    let slot = format!("{PREFIX}_n1");
     let mut slots: Vec<DatabaseSlot> = Vec::new();
     for database in &databases {
         let oid =
             primary.value(database, "SELECT oid FROM pg_database WHERE datname = current_database()").await?;
         let oid = oid.context("oid")?;
-        slots.push(DatabaseSlot { database: database.clone(), slot: format!("{TAG}_{oid}"), lsn: 0 });
+        slots.push(DatabaseSlot { database: database.clone(), slot: format!("{PREFIX}_{oid}"), lsn: 0 });
     }
 
     let mut steps = Steps { fleet: &fleet, attempt: 0 };
@@ -142,7 +142,7 @@ async fn commit_record_at_slot_lsn_is_applied_exactly_once() -> Result<()> {
     steps.act("n1", "start", Kind::StartStandby(start)).await?;
     let publish = Publish {
         node: Some(old.clone()),
-        publication: TAG.into(),
+        publication: PREFIX.into(),
         databases: databases.clone(),
         ..Default::default()
     };
@@ -150,10 +150,10 @@ async fn commit_record_at_slot_lsn_is_applied_exactly_once() -> Result<()> {
     steps.act("n1", "halt", Kind::HaltStandby(HaltStandby { node: Some(seed.clone()) })).await?;
 
     let wanted = CreateSlots { node: Some(old.clone()), slots, timeout_ms: 60_000, failover: false };
-    let mut tries = 0;
+    let mut attempts = 0;
     let (made, commit) = loop {
-        tries += 1;
-        ensure!(tries <= 400, "no slot on a COMMIT in 400 tries");
+        attempts += 1;
+        ensure!(attempts <= 400, "no slot on a COMMIT in 400 attempts");
         let name = format!("slots-{}", steps.attempt + 1);
         let made = match steps.act("o1", "slots", Kind::CreateSlots(wanted.clone())).await? {
             Some(output::Kind::Slots(made)) => made.slots,
@@ -167,7 +167,7 @@ async fn commit_record_at_slot_lsn_is_applied_exactly_once() -> Result<()> {
         steps.run("o1", Verb::Undo, &name, Kind::CreateSlots(wanted.clone())).await?;
     };
     let target = made.iter().map(|slot| slot.lsn).max().context("no slots")?;
-    let told = format!("after {tries} tries, at {}: {commit}", Lsn(target));
+    let summary = format!("after {attempts} attempts, at {}: {commit}", Lsn(target));
 
     let recover = RecoverTo {
         node: Some(seed.clone()),
@@ -177,27 +177,27 @@ async fn commit_record_at_slot_lsn_is_applied_exactly_once() -> Result<()> {
     };
     match steps.act("n1", "recover", Kind::RecoverTo(recover)).await? {
         Some(output::Kind::Recovered(recovered)) => {
-            ensure!(recovered.lsn == target, "recovered to {}, {told}", Lsn(recovered.lsn));
+            ensure!(recovered.lsn == target, "recovered to {}, {summary}", Lsn(recovered.lsn));
         }
         other => anyhow::bail!("recover: {other:?}"),
     }
-    let clean = CleanPromoted { node: Some(seed.clone()), publication: TAG.into() };
+    let clean = CleanPromoted { node: Some(seed.clone()), publication: PREFIX.into() };
     steps.act("n1", "clean", Kind::CleanPromoted(clean)).await?;
-    // Recovery ran with settings of its own, which keep apply workers away; pg_upgrade would come between.
+    // The recovery settings disable apply workers. In a real upgrade, the server is restarted for pg_upgrade here.
     server.stop(&fleet.base).await?;
     server.start(&fleet.base).await?;
     let subscribe = Subscribe {
         node: Some(seed.clone()),
         publisher: Some(upstream),
-        publication: TAG.into(),
-        subscription: TAG.into(),
+        publication: PREFIX.into(),
+        subscription: PREFIX.into(),
         slots: made.clone(),
         target_lsn: target,
     };
     steps.act("n1", "subscribe", Kind::Subscribe(subscribe)).await?;
     let enable = EnableSubscriptions {
         node: Some(seed.clone()),
-        subscription: TAG.into(),
+        subscription: PREFIX.into(),
         slots: made,
         target_lsn: target,
     };
@@ -206,8 +206,8 @@ async fn commit_record_at_slot_lsn_is_applied_exactly_once() -> Result<()> {
     let record = load.stop().await?;
     drain(&primary, &server, &[], &databases, Duration::from_secs(120)).await?;
     let verdict = verify(&record, |database| server.config(database)).await?;
-    ensure!(verdict.is_good(), "{told}\n{}", verdict.faults());
-    assert!(verdict.acknowledged > 500, "{told}");
+    ensure!(verdict.is_good(), "{summary}\n{}", verdict.faults());
+    assert!(verdict.acknowledged > 500, "{summary}");
     fleet.passed();
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! The snapshot of a cluster with the rich schema: two taken in a row are the same, under load too, and each kind of
-//! thing that an upgrade could leave behind shows.
+//! Tests the harness's snapshots on the full test schema. Consecutive snapshots are equal even under load, and every
+//! kind of object that an upgrade could leave behind is detected.
 
 use anyhow::Result;
 use pgleap_tests::harness::postgres::APP;

@@ -1,8 +1,11 @@
-//! Three coordinators; the leader is stopped (SIGSTOP) while a step is under way, and woken (SIGCONT) while another one is.
+//! The leader of three coordinators is frozen (SIGSTOP) during one step, and resumed (SIGCONT) during another.
 //!
-//! Claims: the next leader joins the step that runs; the woken one starts nothing and undoes nothing: agents accept no older
-//! term, every step has one start and one end, every long program ran once; it follows from then on, and the upgrade
-//! completes with every transaction there exactly once.
+//! Verifies that:
+//! - the next leader joins the running step;
+//! - the former leader starts and undoes nothing: agents reject older terms, every step starts and ends once, and every
+//!   long-running program runs once;
+//! - the former leader becomes a follower;
+//! - the upgrade completes, and every transaction exists exactly once.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,7 +21,7 @@ async fn frozen_coordinator_leader_starts_and_undoes_no_step_when_resumed() -> R
     let defaults = Options::default();
     let fleet = FleetOptions { coordinators: 3, ..defaults.fleet.clone() };
     let mut scenario = Scenario::begin(Options { fleet, ..defaults }).await?;
-    // The first while its base backup runs, the second while it acts: each waits for the test.
+    // Hold the first step during its base backup, and the second during its action.
     let cloning = format!("{JOB_STARTED}@seed.clone_node:n1");
     let upgrading = format!("{}@upgrade.upgrade", STEP_FAILPOINTS[2]);
     scenario.fleet.hold("n1", &cloning)?;
@@ -36,13 +39,13 @@ async fn frozen_coordinator_leader_starts_and_undoes_no_step_when_resumed() -> R
     })
     .await?;
     let next = scenario.fleet.leading_member().await?;
-    ensure!(next != stopped, "who is stopped cannot lead");
-    // Its outcome lies in a buffer of the stopped one, too: news of a step that it believes to be its own.
+    ensure!(next != stopped, "the frozen coordinator is still the leader");
+    // The result also reaches the socket buffer of the frozen coordinator, which still considers the step its own.
     scenario.fleet.release("n1", &cloning)?;
 
     scenario.fleet.held("n1", &upgrading, LIMIT).await?;
     scenario.fleet.signal_member(stopped, Signal::SIGCONT)?;
-    eventually("the woken one to follow", Duration::from_secs(60), || async {
+    eventually("the former leader to become a follower", Duration::from_secs(60), || async {
         let list = scenario.fleet.members().await?;
         let leads = list.leader == list.member && list.leader != stopped;
         let follows = list.members.iter().any(|m| m.id == stopped && m.matched > 0 && m.problem.is_empty());
@@ -65,33 +68,33 @@ async fn frozen_coordinator_leader_starts_and_undoes_no_step_when_resumed() -> R
         ensure!(times.values().all(|times| *times == 1), "{what} more than once: {times:?}");
     }
     ensure!(started.len() == done.len(), "{started:?} {done:?}");
-    let mut asked = 0;
+    let mut requests = 0;
     for host in scenario.fleet.host_names() {
         let log = std::fs::read_to_string(scenario.fleet.base.join(format!("log/agent-{host}.log")))?;
-        asked += no_older_term_was_let_in(&log).with_context(|| format!("agent of {host}"))?;
+        requests += older_terms_were_rejected(&log).with_context(|| format!("agent of {host}"))?;
     }
-    ensure!(asked > 0, "no agent's log says what it was asked for");
+    ensure!(requests > 0, "no agent has logged a step request");
     scenario.fleet.passed();
     Ok(())
 }
 
-/// By the agent's own log: after a term, an older one is asked for in vain, if at all. How often anything was asked for.
-fn no_older_term_was_let_in(log: &str) -> Result<u32> {
+/// Verifies from an agent's log that every request with an outdated term was rejected. Returns the number of requests.
+fn older_terms_were_rejected(log: &str) -> Result<u32> {
     let mut newest = 0;
     let mut lines = log.lines().peekable();
-    let mut asked = 0;
+    let mut requests = 0;
     while let Some(line) = lines.next() {
         if !line.contains("step requested") {
             continue;
         }
-        asked += 1;
-        let (_, rest) = line.split_once("term: ").context("a step was asked for without a term")?;
+        requests += 1;
+        let (_, rest) = line.split_once("term: ").context("a step was requested without a term")?;
         let term: u64 = rest.split(|c: char| !c.is_ascii_digit()).next().unwrap_or_default().parse()?;
         if term < newest {
             let refused = lines.clone().take(5).any(|line| line.contains("no longer the leader"));
-            ensure!(refused, "term {term} was let in after term {newest}: {line}");
+            ensure!(refused, "term {term} was accepted after term {newest}: {line}");
         }
         newest = newest.max(term);
     }
-    Ok(asked)
+    Ok(requests)
 }

@@ -1,9 +1,15 @@
-//! The side that follows is written to by replication alone, also where jobs of the host come in as superuser over the local socket.
+//! Only replication writes to the subscriber, even if local jobs connect as superuser over the Unix socket. Two jobs
+//! run on the source primary's host during a switchover and a rollback: one writes once a second, and the other as fast
+//! as it can.
 //!
-//! Claims, in both directions: of a job that writes once a second on the host of the leader that hands over, and of one that writes as fast as it can, every row
-//! that was acknowledged is on both sides; afterwards they are refused, and may read; triggers that fire on replicated rows may write there.
-//! Rows of a session that sets itself read-write stop the operation within seconds, with their table and how many they are, and it goes on as the stop says.
-//! `pgleap validate` finds both sides equal after the first switchover. A cancel leaves nothing of it, and gives a database back the setting that its owner had made.
+//! Verifies that:
+//! - every acknowledged row is on both clusters;
+//! - afterwards the jobs can read but not write;
+//! - triggers that fire on replicated rows can write on the subscriber;
+//! - writes by a session that makes itself read-write stop the operation within seconds, with table and row count;
+//! - the suggested commands let the operation continue;
+//! - `pgleap validate` finds both clusters equal after the first switchover;
+//! - `cancel` leaves nothing behind, and restores a database's own read-only setting.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -16,7 +22,7 @@ use pgleap_tests::switching::{self, Side};
 use tokio::task::JoinHandle;
 use tokio_postgres::error::SqlState;
 
-/// Longest time until rows that were written on the side that follows are told.
+/// Time allowed for detecting local writes on the subscriber.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 const TABLES: &str = "
@@ -29,7 +35,7 @@ const TABLES: &str = "
     CREATE TRIGGER note AFTER INSERT ON public.job FOR EACH ROW EXECUTE FUNCTION public.note();
     ALTER TABLE public.job ENABLE ALWAYS TRIGGER note;";
 
-/// A job on the host of a leader: each run is a session of its own, as with cron and psql.
+/// A job on a primary's host. Each run opens a new session, as with cron and psql.
 struct Job {
     name: String,
     ended: Arc<AtomicBool>,
@@ -44,7 +50,7 @@ impl Job {
         Job { name: name.to_owned(), ended, refused, task: tokio::spawn(work) }
     }
 
-    /// Ends it once it was refused a few times; the numbers of the rows that were acknowledged.
+    /// Stops the job after a few rejected writes. Returns its name and the numbers of the acknowledged rows.
     async fn end(self) -> Result<(String, Vec<i32>)> {
         let what = format!("{} to be refused", self.name);
         let refused = eventually(&what, DETECTION_TIMEOUT, || async {
@@ -59,7 +65,7 @@ impl Job {
     }
 }
 
-/// Tells which rows were acknowledged. Where writing is refused, reading has to work.
+/// Returns the acknowledged rows. When a write is rejected, reading must still work.
 async fn run(
     server: Server,
     name: String,
@@ -72,22 +78,22 @@ async fn run(
         if ended.load(Ordering::Relaxed) {
             break;
         }
-        // Sessions are ended in the moment of a switchover.
+        // A switchover terminates sessions.
         if let Ok(client) = server.connect("shop").await {
             match client.execute("INSERT INTO public.job VALUES ($1, $2)", &[&name, &n]).await {
                 Ok(_) => acknowledged.push(n),
                 Err(error) if error.code() == Some(&SqlState::READ_ONLY_SQL_TRANSACTION) => {
                     match client.query_one("SELECT count(*) FROM public.job", &[]).await {
                         Ok(_) => _ = refused.fetch_add(1, Ordering::Relaxed),
-                        // Clients are refused to write a moment before their sessions are ended.
+                        // Writes are rejected shortly before sessions are terminated.
                         Err(error) if ended_by_server(&error) => {}
                         Err(error) => {
-                            let what = format!("{name} is refused to read on {}", server.name);
+                            let what = format!("{name} cannot read on {}", server.name);
                             return Err(error).context(what);
                         }
                     }
                 }
-                // Ended in the middle: nobody was told that it is there.
+                // The session was terminated, so the row was not acknowledged.
                 Err(_) => {}
             }
         }
@@ -100,7 +106,7 @@ fn ended_by_server(error: &tokio_postgres::Error) -> bool {
     error.is_closed() || error.code() == Some(&SqlState::ADMIN_SHUTDOWN)
 }
 
-/// Moves the writes away from a side on whose host two jobs write all the time.
+/// Switches away from a cluster while two jobs write on its primary's host.
 async fn switch_under_jobs(scenario: &Scenario, from: Side) -> Result<()> {
     let server = scenario.leader(from);
     let slow = Job::start(server, &format!("{from:?} slow "), Duration::from_secs(1));
@@ -115,7 +121,7 @@ async fn switch_under_jobs(scenario: &Scenario, from: Side) -> Result<()> {
         for side in [Side::Old, Side::New] {
             let sql = format!("SELECT count(*) FROM public.job WHERE name = '{name}'");
             let there = scenario.leader(side).value("shop", &sql).await?;
-            // A commit may be done whose session was ended before it could say so.
+            // A session may be terminated after it commits, but before the commit is acknowledged.
             let there: usize = there.unwrap_or_default().parse()?;
             ensure!(
                 there >= rows.len(),
@@ -128,7 +134,7 @@ async fn switch_under_jobs(scenario: &Scenario, from: Side) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn side_that_is_not_write_owner_accepts_only_replicated_writes() -> Result<()> {
+async fn subscriber_accepts_only_replicated_writes() -> Result<()> {
     let mut scenario = Scenario::begin(switching::options(&[])).await?;
     let name = scenario.fleet.name.clone();
     let old = scenario.fleet.old.primary().clone();
@@ -137,11 +143,11 @@ async fn side_that_is_not_write_owner_accepts_only_replicated_writes() -> Result
     let before = scenario.old_cluster().await?;
     scenario.prepare_for_switchover().await?;
     switch_under_jobs(&scenario, Side::Old).await?;
-    // The old leader follows, and compares.
+    // The old primary is now the subscriber, and runs the comparison.
     scenario.fleet.pgleap_ok(&["validate", &name]).await?;
     switch_under_jobs(&scenario, Side::New).await?;
 
-    // The writer's last row has come with its trigger's.
+    // The publisher's last row is replicated together with its trigger's change.
     scenario.leader(Side::Old).execute("shop", "INSERT INTO public.job VALUES ('last', 7)").await?;
     let new = scenario.leader(Side::New).clone();
     let seen = "SELECT 1 FROM public.last WHERE seen = 'last7'";
@@ -149,11 +155,11 @@ async fn side_that_is_not_write_owner_accepts_only_replicated_writes() -> Result
 
     let write = "SET transaction_read_only = off; INSERT INTO public.job SELECT 'stray', n FROM generate_series(1, 3) n";
     new.execute("shop", write).await?;
-    let stopped = scenario.fleet.wait_stopped("the rows to be told", DETECTION_TIMEOUT).await?;
+    let stopped = scenario.fleet.wait_stopped("the rows to be reported", DETECTION_TIMEOUT).await?;
     let expected = ["3 rows", "public.job", "\"shop\"", new.name.as_str()];
     let named = expected.iter().all(|part| stopped.reason.contains(part));
     ensure!(stopped.code == "PGL-3004" && named, "{}: {}", stopped.code, stopped.reason);
-    // Their trigger changed a row that had been there: that is for a person.
+    // Their trigger updated an existing row, which has to be reconciled manually.
     let refused = scenario.fleet.pgleap(&["retry", &name, "--carry"]).await?;
     let expected = ["PGL-8017", "public.last", "\"shop\""];
     let is_reported = expected.iter().all(|part| refused.stderr.contains(part));
@@ -162,7 +168,7 @@ async fn side_that_is_not_write_owner_accepts_only_replicated_writes() -> Result
         let line = stopped.evidence.iter().find(|line| line.contains(function));
         let (_, command) = line.and_then(|line| line.split_once(": psql ")).context("no command")?;
         let command = format!("{} {command}", new.bin_dir.join("psql").display());
-        // The agent looks into the slot now and then, and nobody else can meanwhile.
+        // The agent reads the slot periodically, and no other session can use it meanwhile.
         let text = eventually(&command, DETECTION_TIMEOUT, || async {
             let output = scenario.fleet.base.command("sh").arg("-c").arg(&command).output()?;
             ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -177,7 +183,7 @@ async fn side_that_is_not_write_owner_accepts_only_replicated_writes() -> Result
     let write =
         "SET transaction_read_only = off; INSERT INTO public.page SELECT n FROM generate_series(1, 3) n";
     new.execute("shop", write).await?;
-    scenario.fleet.wait_stopped("the rows to be told", DETECTION_TIMEOUT).await?;
+    scenario.fleet.wait_stopped("the rows to be reported", DETECTION_TIMEOUT).await?;
     scenario.fleet.pgleap_ok(&["retry", &name, "--carry"]).await?;
     scenario.fleet.wait_done(LIMIT).await?;
     let pages = "SELECT string_agg(p::text, ' ' ORDER BY id) FROM public.page p";

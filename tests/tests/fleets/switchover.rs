@@ -1,10 +1,14 @@
-//! Writes move forward and back, again and again, under more than a thousand transactions a second through two hosts
-//! with two processes of PgBouncer each, one of which reaches each leader through HAProxy, with readers behind HAProxy.
+//! Repeated switchovers and rollbacks under more than a thousand transactions per second. Clients connect through two
+//! hosts with two PgBouncer processes each. One host reaches the primaries through HAProxy, which also serves readers.
 //!
-//! Claims: not one transaction fails and no client loses its connection; every transaction is on both sides and on all
-//! their replicas exactly once; never can clients write to both sides; reads are never older than the bound; sequences stand
-//! exactly where they stood; a client that reaches the leader through HAProxy alone connects anew, to the right side, and
-//! loses nothing that was acknowledged; and after `finish` nothing of pgleap is left on the side that stays.
+//! Verifies that:
+//! - no transaction fails, and no pooled client loses its connection;
+//! - every transaction exists exactly once on both primaries and all standbys;
+//! - clients can never write to both clusters;
+//! - reads are never staler than the limit;
+//! - sequences keep their exact values;
+//! - a client that uses only HAProxy reconnects to the right cluster, and loses no acknowledged write;
+//! - `finish` leaves nothing of pgleap on the remaining cluster.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -22,17 +26,18 @@ use pgleap_tests::switching::{self, Side};
 /// An even number, so that the old cluster is the primary in the end.
 const SWITCHOVERS: usize = 10;
 
-/// `read_max_age` of the fleet file's defaults.
+/// The default of `read_max_age` in the fleet file.
 const READ_MAX_AGE: Duration = Duration::from_secs(5);
 
-/// Of any one client: below the 15 s for which PgBouncer turns away from a server, and above what a switchover takes on a busy machine.
+/// Limit for any one client: below PgBouncer's login retry delay of 15 s, and above the duration of a switchover on a
+/// busy machine.
 const LONGEST_WAIT: Duration = Duration::from_secs(12);
 
-/// Transactions a second on each of the two databases. Not as fast as it goes: two processors that serve both sides, all
-/// replicas and all clients could not apply what they can write.
+/// Transactions per second in each of the two databases. The rate is limited, because two processors that run all
+/// servers and clients can write faster than they can apply.
 const RATE: f64 = 550.0;
 
-/// A client without a pooler. HAProxy leads it to the leader whose agent says that it takes the writes. It connects
+/// A client without a pooler. HAProxy routes it to the primary whose agent reports that it accepts writes. It connects
 /// for each row, and again after an error.
 struct BehindHaproxy {
     ended: Arc<AtomicBool>,
@@ -65,7 +70,7 @@ impl BehindHaproxy {
     }
 
     /// Waits until it writes again.
-    async fn goes_on(&self) -> Result<()> {
+    async fn wait_for_writes(&self) -> Result<()> {
         let before = self.written.load(Ordering::Relaxed);
         eventually("the client behind HAProxy to write", Duration::from_secs(30), || async {
             Ok((self.written.load(Ordering::Relaxed) > before + 3).then_some(()))
@@ -85,7 +90,7 @@ impl BehindHaproxy {
     }
 }
 
-/// It says what would happen, and leaves everything as it was. The load shows that no client noticed.
+/// A dry run reports what would happen, and changes nothing. The load shows that no client is affected.
 async fn dry_run_moves_nothing(scenario: &Scenario, writer: Side, measured: bool) -> Result<()> {
     let (verb, name) = (switching::verb(writer), scenario.fleet.name.as_str());
     let arguments = [verb, name, "--dry-run", "--accept", switching::ACCEPT_WATCHED, "--json"];
@@ -95,7 +100,10 @@ async fn dry_run_moves_nothing(scenario: &Scenario, writer: Side, measured: bool
     let course = reply.course.join("\n");
     ensure!(scenario.fleet.pooler_processes().all(|pooler| course.contains(&pooler.name)), "{course}");
     ensure!(course.contains(&scenario.leader(writer).name), "{course}");
-    ensure!(scenario.dry_run(writer.other()).await?.code == 1, "the writes are there already");
+    ensure!(
+        scenario.dry_run(writer.other()).await?.code == 1,
+        "a dry run toward the current primary was not refused"
+    );
     scenario.poolers_point_to(writer).await?;
     let status = scenario.fleet.status(&scenario.fleet.name).await?.context("no status")?;
     ensure!(!status.needs_attention && status.state == "waiting", "{status:#?}");
@@ -129,7 +137,7 @@ async fn switchovers_under_load_fail_no_transaction() -> Result<()> {
     let behind_haproxy = BehindHaproxy::start(&scenario)?;
     let mut switched = Vec::new();
     for round in 0..SWITCHOVERS {
-        // Moving reads takes as long as the switchover itself: each way twice is enough.
+        // Switching reads takes as long as the switchover itself, so twice in each direction is enough.
         if round < 4 {
             let read_percent = if round % 2 == 0 { 100 } else { 0 };
             route_reads(&scenario, &readers, read_percent).await.with_context(|| format!("round {round}"))?;
@@ -137,7 +145,7 @@ async fn switchovers_under_load_fail_no_transaction() -> Result<()> {
         scenario.write_more(500).await?;
         switched.push(scenario.switch().await.with_context(|| format!("round {round}"))?);
         same_sequences(&scenario).await.with_context(|| format!("round {round}"))?;
-        behind_haproxy.goes_on().await.with_context(|| format!("round {round}"))?;
+        behind_haproxy.wait_for_writes().await.with_context(|| format!("round {round}"))?;
     }
     let without = behind_haproxy.end(scenario.leader(Side::Old), &scenario.databases[0]).await?;
     println!("behind HAProxy alone, the longest time without a row: {without:?}");
@@ -158,7 +166,7 @@ async fn switchovers_under_load_fail_no_transaction() -> Result<()> {
     let all = [first, second].concat();
     scenario.prove_both_sides(Side::Old, &all).await?;
 
-    // Forward once more, and there it stays.
+    // Switch over once more, and finish.
     let options = ledger::Options { rate: 200.0, light: true, first_worker: 200, ..Default::default() };
     scenario.load(options).await?;
     route_reads(&scenario, &readers, 100).await?;
@@ -180,7 +188,7 @@ async fn switchovers_under_load_fail_no_transaction() -> Result<()> {
     Ok(())
 }
 
-/// A large object would stay behind: somebody has to accept that.
+/// Large objects are not replicated, which the operator has to accept.
 async fn refuses_what_was_not_accepted(scenario: &Scenario) -> Result<()> {
     let (leader, database) = (scenario.leader(Side::Old), &scenario.databases[0]);
     leader.value(database, "SELECT lo_create(4711)").await?;
@@ -190,15 +198,15 @@ async fn refuses_what_was_not_accepted(scenario: &Scenario) -> Result<()> {
     leader.value(database, "SELECT lo_unlink(4711)").await.map(drop)
 }
 
-/// Moves reads, and waits until about that share of new connections comes to the new side.
+/// Switches reads, and waits until about that share of new connections reaches the new cluster.
 async fn route_reads(scenario: &Scenario, readers: &Readers, percent: u32) -> Result<()> {
     let name = &scenario.fleet.name;
     scenario.fleet.pgleap_ok(&["switch-reads", name, "--percent", &percent.to_string()]).await?;
     let seen = readers.take();
     let mut seen = Reads { connections: Default::default(), ..seen };
     let new: Vec<i32> = scenario.fleet.new[1..].iter().map(|node| i32::from(node.port)).collect();
-    // HAProxy deals connections out in turn, so that few of them are enough to see the share.
-    let what = format!("{percent} % of reads on the new side");
+    // HAProxy uses round robin, so a few connections are enough to measure the share.
+    let what = format!("{percent} % of reads on the new cluster");
     let arrived = eventually(&what, Duration::from_secs(60), || {
         let more = readers.take();
         let all = more.connections.values().sum::<u64>();
@@ -214,7 +222,7 @@ async fn route_reads(scenario: &Scenario, readers: &Readers, percent: u32) -> Re
             0 | 100 => share == f64::from(percent),
             _ => of_new > 0 && of_new < all && (share - f64::from(percent)).abs() <= 20.0,
         };
-        // Begin counting anew while connections made before are still among them.
+        // Restart the count while it still includes connections from before the change.
         let settled = all >= 20 && close;
         if all >= 20 && !settled {
             seen.connections.clear();
@@ -227,7 +235,7 @@ async fn route_reads(scenario: &Scenario, readers: &Readers, percent: u32) -> Re
     Ok(())
 }
 
-/// Sequences that nobody draws from stand exactly alike on both sides; one at its end is at its end on both.
+/// Verifies that idle sequences, including an exhausted one, have the same state on both clusters.
 async fn same_sequences(scenario: &Scenario) -> Result<()> {
     for database in &scenario.databases {
         for sequence in

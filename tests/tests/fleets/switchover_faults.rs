@@ -1,13 +1,16 @@
-//! Everything that can die in the middle of a switchover dies, at every step of it; and what else goes wrong there.
+//! Kills each participant at each step of a switchover, and covers other switchover failures.
 //!
-//! Claims, after each fault: clients are served again within the deadline, on exactly one side, never on both; poolers are
-//! paused nowhere; the other side follows; and every transaction is on both sides and their replicas exactly once. And what ends it all
-//! does so after all that, too: `finish` after `reverse` leaves nothing on the old side; a target that is lost for good right after the decision
-//! is given up for the source, and `cancel` brings the reads back. In the whole run no secret comes into a log, an event, the audit log or a
-//! process's arguments, and what pgleap keeps is for its own user only.
+//! Verifies that:
+//! - after each fault, exactly one cluster serves clients again within the deadline, and never both;
+//! - no pooler stays paused, and the other cluster replicates;
+//! - every transaction exists exactly once on both primaries and their standbys;
+//! - after all faults, `finish` following `reverse` leaves nothing on the old cluster;
+//! - a target that is permanently lost right after the decision can be abandoned, and `cancel` restores the reads;
+//! - no secret appears in a log, an event, the audit log or process arguments;
+//! - only pgleap's user can access its files.
 //!
-//! The tests in [`each`] cover every fault; the first test takes a sample that `PGLEAP_FAULT_SEED` selects. `PGLEAP_FAULTS`
-//! replaces that sample: a number of faults, or part of the name of one.
+//! The tests in [`each`] cover every fault; the first test takes a sample that `PGLEAP_FAULT_SEED` selects.
+//! `PGLEAP_FAULTS` replaces that sample: a number of faults, or part of the name of one.
 
 use std::time::Duration;
 
@@ -23,7 +26,7 @@ use pgleap_tests::scenario::Scenario;
 use pgleap_tests::secrets::Watch;
 use pgleap_tests::switching::{self, SHORT_DEADLINES, SWITCHOVER_TIMEOUT, Side};
 
-/// Faults of a sample.
+/// Number of faults in a sample.
 const SAMPLE: usize = 5;
 
 fn chosen(seed: u64) -> Vec<Fault> {
@@ -44,7 +47,7 @@ async fn crash_during_switchover_never_causes_split_brain() -> Result<()> {
     scenario.prepare_for_switchover().await?;
     survive(&mut scenario, chosen(seed)).await?;
     secrets.end(&scenario.fleet).await?;
-    the_target_is_lost_for_good(&mut scenario).await.context("the target is lost for good")?;
+    target_is_permanently_lost(&mut scenario).await.context("the target is permanently lost")?;
     scenario.fleet.passed();
     Ok(())
 }
@@ -61,7 +64,7 @@ async fn survive(scenario: &mut Scenario, faults: Vec<Fault>) -> Result<()> {
 mod each {
     use super::*;
 
-    /// The place at which the coordinator is held, or `None` for an agent that aborts at a place of its own.
+    /// The failpoint at which the coordinator is held, or `None` if an agent aborts at its own failpoint.
     fn held_at(fault: &Fault) -> Option<&'static str> {
         match fault {
             Fault::Kill { place, .. } => Some(place),
@@ -106,28 +109,28 @@ async fn switchover_reports_what_blocks_it_and_clients_continue() -> Result<()> 
     scenario.load(ledger::Options::light(100.0)).await?;
     for from in [Side::Old, Side::New] {
         a_long_transaction(&scenario, from).await.with_context(|| format!("long transaction, {from:?}"))?;
-        lag_without_end(&scenario, from).await.with_context(|| format!("lag, {from:?}"))?;
+        stalled_apply_worker(&scenario, from).await.with_context(|| format!("lag, {from:?}"))?;
         ensure!(scenario.failed() == 0, "clients saw failures");
-        around_the_pooler(&mut scenario, from).await.with_context(|| format!("direct client, {from:?}"))?;
+        direct_client(&mut scenario, from).await.with_context(|| format!("direct client, {from:?}"))?;
     }
     a_frozen_coordinator(&scenario).await.context("a frozen coordinator")?;
     another_coordinator_completes_it(&mut scenario).await.context("a coordinator that dies")?;
     a_frozen_pooler(&scenario).await.context("a frozen pooler")?;
     ensure!(scenario.failed() == 0, "clients saw failures");
-    somebody_takes_the_fence_away(&scenario).await.context("the fence is taken away")?;
+    fence_is_overwritten(&scenario).await.context("the fence is overwritten")?;
     let writer = at_rest(&scenario).await?;
     let records = scenario.stop_load().await?;
     records[0].none_failed()?;
     scenario.prove_both_sides(writer, &records).await?;
-    back_and_finished(&mut scenario, &records).await?;
+    roll_back_and_finish(&mut scenario, &records).await?;
     scenario.fleet.passed();
     Ok(())
 }
 
-/// After `reverse` the old side stays: nothing of pgleap is left there, and nothing is missing.
-async fn back_and_finished(scenario: &mut Scenario, before: &[Record]) -> Result<()> {
+/// Finishes on the old cluster after `reverse`. Nothing of pgleap remains there, and no data is missing.
+async fn roll_back_and_finish(scenario: &mut Scenario, before: &[Record]) -> Result<()> {
     if at_rest(scenario).await? == Side::New {
-        ensure!(scenario.switch().await?.to == Side::Old, "reverse led elsewhere");
+        ensure!(scenario.switch().await?.to == Side::Old, "reverse did not switch to the old cluster");
     }
     scenario
         .load(ledger::Options { light: true, rate: 100.0, first_worker: 700, ..Default::default() })
@@ -142,22 +145,23 @@ async fn back_and_finished(scenario: &mut Scenario, before: &[Record]) -> Result
     scenario.prove_on(&[scenario.leader(Side::Old)], &all).await
 }
 
-/// The host of the new leader is lost for good between the decision and its opening, with a part of the reads on the new side. Clients wait
-/// until that is said; then they go on where they were with everything that was acknowledged, and `cancel` brings the reads back.
-async fn the_target_is_lost_for_good(scenario: &mut Scenario) -> Result<()> {
+/// The new primary's host is permanently lost after the decision but before it accepts writes, while the new cluster
+/// serves some reads. Clients wait until the host is abandoned, and then continue on the old cluster with every
+/// acknowledged write. `cancel` restores the reads.
+async fn target_is_permanently_lost(scenario: &mut Scenario) -> Result<()> {
     if at_rest(scenario).await? == Side::New {
         scenario.switch().await?;
     }
     let name = scenario.fleet.name.clone();
     scenario.fleet.pgleap_ok(&["switch-reads", &name, "--percent", "50"]).await?;
     let both = || async { Ok((reads_of(scenario).await? == (true, true)).then_some(())) };
-    eventually("reads on both sides", SERVICE_TIMEOUT, both).await?;
+    eventually("reads on both clusters", SERVICE_TIMEOUT, both).await?;
     scenario.load(faults::load(900)).await?;
     scenario.write_more(30).await?;
     let place = "switchover.decided";
     scenario.fleet.hold(COORDINATOR, place)?;
-    let verb = faults::begin(scenario, Side::Old);
-    faults::held(scenario, place, &verb).await?;
+    let command = faults::begin(scenario, Side::Old);
+    faults::held(scenario, place, &command).await?;
     let lost = scenario.leader(Side::New).clone();
     scenario.fleet.kill_agent(&lost.name);
     lost.kill().await?;
@@ -168,9 +172,9 @@ async fn the_target_is_lost_for_good(scenario: &mut Scenario) -> Result<()> {
         Ok(scenario.fleet.pgleap(&["status", &name]).await?.text().contains(&abandon).then_some(()))
     })
     .await?;
-    ensure!(scenario.open_sides().await.is_empty(), "somebody takes writes");
+    ensure!(scenario.open_sides().await.is_empty(), "a cluster accepts writes");
     scenario.fleet.pgleap_ok(&["abandon", &name, &lost.name, "--yes"]).await?;
-    let ran = verb.end(SWITCHOVER_TIMEOUT).await?;
+    let ran = command.end(SWITCHOVER_TIMEOUT).await?;
     ensure!(ran.code == 6 && ran.text().contains("PGL-4403"), "{}: {}", ran.code, ran.text());
     scenario.write_more_within(30, SERVICE_TIMEOUT).await?;
     ensure!(scenario.writer(SERVICE_TIMEOUT).await? == Side::Old, "writes are elsewhere");
@@ -178,11 +182,11 @@ async fn the_target_is_lost_for_good(scenario: &mut Scenario) -> Result<()> {
     let again = scenario.try_switch(Side::Old).await?;
     ensure!(again.code == 1 && again.text().contains("PGL-4008"), "{}: {}", again.code, again.text());
     scenario.cancel().await?;
-    // As they were found; what keeps reads from servers that are gone is the balancer's own check of their health.
+    // The original weights are restored. The load balancer's health checks exclude the removed servers.
     let weights = scenario.fleet.balancer.as_ref().context("no balancer")?.servers().await?;
     ensure!(
         weights.iter().all(|(_, weight, _)| *weight == 100),
-        "the weights were not given back: {weights:?}"
+        "the weights were not restored: {weights:?}"
     );
     scenario.write_more(30).await?;
     let records = scenario.stop_load().await?;
@@ -190,7 +194,7 @@ async fn the_target_is_lost_for_good(scenario: &mut Scenario) -> Result<()> {
     scenario.nothing_is_left(Side::Old).await
 }
 
-/// Whether the balancer sends reads to the old side, and to the new one.
+/// Whether the balancer sends reads to the old cluster, and to the new one.
 async fn reads_of(scenario: &Scenario) -> Result<(bool, bool)> {
     let servers = scenario.fleet.balancer.as_ref().context("no balancer")?.servers().await?;
     let of = |new: bool| {
@@ -200,13 +204,13 @@ async fn reads_of(scenario: &Scenario) -> Result<(bool, bool)> {
     Ok((of(false), of(true)))
 }
 
-/// PAUSE would wait for it in vain: it is named, nobody is paused, and clients go on where they were.
+/// A transaction that would make PAUSE time out is reported. No client is paused or redirected.
 async fn a_long_transaction(scenario: &Scenario, from: Side) -> Result<()> {
     let pooled = scenario.fleet.pooled("shop").into_iter().next().context("no pooler")?;
     let client = connect(&pooled).await?;
     client.batch_execute("BEGIN; INSERT INTO load.marks VALUES (gen_random_uuid())").await?;
     let pid: i32 = client.query_typed_one("SELECT pg_backend_pid()", &[]).await?.get(0);
-    // Older than the pause may take: seen beforehand, so that nobody is paused in vain.
+    // A transaction older than the pause timeout is detected before any client is paused.
     let old = format!(
         "SELECT 1 FROM pg_stat_activity WHERE pid = {pid} AND clock_timestamp() - xact_start > '1 s'"
     );
@@ -217,19 +221,19 @@ async fn a_long_transaction(scenario: &Scenario, from: Side) -> Result<()> {
     let ran = scenario.dry_run(from).await?;
     ensure!(ran.code == 0 && ran.text().contains(&pid.to_string()), "a dry run: {}", ran.text());
     let ran = scenario.try_switch(from).await?;
-    ensure!(ran.code != 0, "it went through: {}", ran.text());
+    ensure!(ran.code != 0, "the switchover succeeded: {}", ran.text());
     ensure!(ran.text().contains(&pid.to_string()), "pid {pid} is not named: {}", ran.text());
     ensure!(ran.text().contains("PGL-4102"), "clients were paused: {}", ran.text());
     scenario.poolers_point_to(from).await?;
     scenario.write_more_within(50, SERVICE_TIMEOUT).await?;
     ensure!(at_rest(scenario).await? == from, "writes were moved");
-    // It did not suffer either.
-    client.batch_execute("COMMIT").await.context("the long transaction was ended")
+    // The transaction itself is not affected.
+    client.batch_execute("COMMIT").await.context("the long transaction was terminated")
 }
 
-/// The target does not apply: the switchover ends with that reason, and the source goes on serving. (A lock would not do:
-/// arming the target ends whoever holds it.)
-async fn lag_without_end(scenario: &Scenario, from: Side) -> Result<()> {
+/// The target stops applying changes. The switchover fails for that reason, and the source keeps serving clients. A
+/// lock would not work here, because preparing the target terminates its holder.
+async fn stalled_apply_worker(scenario: &Scenario, from: Side) -> Result<()> {
     let sql = "SELECT pid FROM pg_stat_subscription WHERE subname LIKE 'pgleap%' AND pid IS NOT NULL \
                AND subid IN (SELECT oid FROM pg_subscription WHERE subdbid = \
                (SELECT oid FROM pg_database WHERE datname = 'shop'))";
@@ -239,8 +243,8 @@ async fn lag_without_end(scenario: &Scenario, from: Side) -> Result<()> {
     let ran = scenario.write_more(20).await.and(scenario.try_switch(from).await);
     kill(worker, Signal::SIGCONT)?;
     let ran = ran?;
-    ensure!(ran.code != 0, "it went through: {}", ran.text());
-    // Reads that have moved come back when the lag is beyond their bounds, and then that is what a try meets first.
+    ensure!(ran.code != 0, "the switchover succeeded: {}", ran.text());
+    // Switched reads fall back when the lag exceeds their limit. The attempt may then fail on the reads first.
     let no_server = format!("no server of the {} cluster", format!("{:?}", from.other()).to_lowercase());
     let is_named = ran.text().contains("shop") || ran.text().contains(&no_server);
     ensure!(is_named, "neither the database nor the reads are named: {}", ran.text());
@@ -249,8 +253,8 @@ async fn lag_without_end(scenario: &Scenario, from: Side) -> Result<()> {
     Ok(())
 }
 
-/// It writes to the source before the switchover, is refused after it, and nothing of it is lost.
-async fn around_the_pooler(scenario: &mut Scenario, from: Side) -> Result<()> {
+/// A direct client writes to the source before the switchover, is rejected after it, and loses no write.
+async fn direct_client(scenario: &mut Scenario, from: Side) -> Result<()> {
     let leader = scenario.leader(from);
     let targets = scenario.databases.iter().map(|name| Target::new(name, leader.direct(name))).collect();
     let first_worker = if from == Side::Old { 500 } else { 600 };
@@ -265,23 +269,23 @@ async fn around_the_pooler(scenario: &mut Scenario, from: Side) -> Result<()> {
     ensure!(switched.to == from.other(), "writes are on {:?}", switched.to);
     let acknowledged = direct.acknowledged();
     scenario.write_more(200).await?;
-    ensure!(direct.acknowledged() == acknowledged, "it still writes to the fenced side");
+    ensure!(direct.acknowledged() == acknowledged, "it still writes to the fenced cluster");
     let record = direct.stop().await?;
     ensure!(record.reconnections() > 0, "it was never refused");
     let (from, to) = (scenario.leader(from), scenario.leader(switched.to));
     scenario.prove_on(&[from, to], std::slice::from_ref(&record)).await
 }
 
-/// It stands still in the pause until the poolers let their clients go by themselves. The next try succeeds, and what it tells of the time that
-/// clients waited covers both.
+/// The coordinator freezes during the pause until the poolers resume automatically. The next attempt succeeds, and the
+/// reported downtime covers both attempts.
 async fn a_frozen_coordinator(scenario: &Scenario) -> Result<()> {
     let (from, place) = (at_rest(scenario).await?, "switchover.paused");
     scenario.fleet.hold(COORDINATOR, place)?;
-    let verb = faults::begin(scenario, from);
-    faults::held(scenario, place, &verb).await?;
+    let command = faults::begin(scenario, from);
+    faults::held(scenario, place, &command).await?;
     scenario.write_more_within(50, SERVICE_TIMEOUT).await?;
     scenario.fleet.release(COORDINATOR, place)?;
-    let ran = verb.end(SWITCHOVER_TIMEOUT).await?;
+    let ran = command.end(SWITCHOVER_TIMEOUT).await?;
     ensure!(ran.code == 0, "{}: {}", ran.code, ran.text());
     let status = scenario.fleet.status(&scenario.fleet.name).await?;
     let last = status.and_then(|status| status.traffic?.last).context("no switchover in the status")?;
@@ -293,12 +297,12 @@ async fn a_frozen_coordinator(scenario: &Scenario) -> Result<()> {
     Ok(())
 }
 
-/// The one that paused the clients dies after the decision: how long they waited is known all the same.
+/// The coordinator that paused the clients dies after the decision. The downtime is still reported.
 async fn another_coordinator_completes_it(scenario: &mut Scenario) -> Result<()> {
     let (from, place) = (at_rest(scenario).await?, "switchover.decided");
     scenario.fleet.abort(COORDINATOR, place)?;
-    let verb = faults::begin(scenario, from);
-    faults::dies(scenario, COORDINATOR, place, verb).await?;
+    let command = faults::begin(scenario, from);
+    faults::dies(scenario, COORDINATOR, place, command).await?;
     ensure!(at_rest(scenario).await? == from.other(), "writes were not moved");
     let status = scenario.fleet.status(&scenario.fleet.name).await?;
     let last = status.and_then(|status| status.traffic?.last).context("no switchover in the status")?;
@@ -306,7 +310,7 @@ async fn another_coordinator_completes_it(scenario: &mut Scenario) -> Result<()>
     Ok(())
 }
 
-/// One process of PgBouncer is stopped by a signal. Nobody waits for it but its own clients, and it is brought into line when it goes on.
+/// One PgBouncer process is frozen. Only its own clients wait for it, and it is redirected when it resumes.
 async fn a_frozen_pooler(scenario: &Scenario) -> Result<()> {
     let from = at_rest(scenario).await?;
     let frozen = &scenario.fleet.poolers[0].poolers[0];
@@ -318,14 +322,14 @@ async fn a_frozen_pooler(scenario: &Scenario) -> Result<()> {
     frozen.signal(Signal::SIGCONT)?;
     ensure!(at_rest(scenario).await? == from, "writes were moved");
 
-    // And when everybody is paused.
+    // Freeze it again, this time while all clients are paused.
     let place = "switchover.decided";
     scenario.fleet.hold(COORDINATOR, place)?;
-    let verb = faults::begin(scenario, from);
-    faults::held(scenario, place, &verb).await?;
+    let command = faults::begin(scenario, from);
+    faults::held(scenario, place, &command).await?;
     frozen.signal(Signal::SIGSTOP)?;
     scenario.fleet.release(COORDINATOR, place)?;
-    let ran = verb.end(SWITCHOVER_TIMEOUT).await?;
+    let ran = command.end(SWITCHOVER_TIMEOUT).await?;
     ensure!(ran.code == 0, "{}: {}", ran.code, ran.text());
     scenario.write_more_within(50, SERVICE_TIMEOUT).await?;
     frozen.signal(Signal::SIGCONT)?;
@@ -333,9 +337,9 @@ async fn a_frozen_pooler(scenario: &Scenario) -> Result<()> {
     Ok(())
 }
 
-/// Configuration management writes the client authentication file of the side that follows: it is closed again, and the operation
-/// stops, because what clients wrote there meanwhile is nowhere else.
-async fn somebody_takes_the_fence_away(scenario: &Scenario) -> Result<()> {
+/// Configuration management overwrites the subscriber's pg_hba.conf. The fence is restored, and the operation stops,
+/// because any client writes made there meanwhile are missing on the publisher.
+async fn fence_is_overwritten(scenario: &Scenario) -> Result<()> {
     let (name, follower) = (&scenario.fleet.name, at_rest(scenario).await?.other());
     let leader = scenario.leader(follower);
     let open = std::fs::read_to_string(scenario.leader(follower.other()).data_dir.join("pg_hba.conf"))?;
@@ -343,7 +347,7 @@ async fn somebody_takes_the_fence_away(scenario: &Scenario) -> Result<()> {
     leader.execute("postgres", "SELECT pg_reload_conf()").await?;
     let stopped = scenario.fleet.wait_stopped("the operation to stop", SERVICE_TIMEOUT).await?;
     ensure!(stopped.code == "PGL-3001", "{}: {}", stopped.code, stopped.reason);
-    ensure!(scenario.open_sides().await == [follower.other()], "{follower:?} lets clients in");
+    ensure!(scenario.open_sides().await == [follower.other()], "{follower:?} is not fenced");
     scenario.fleet.pgleap_ok(&["retry", name]).await?;
     let switched = scenario.switch().await?;
     ensure!(switched.to == follower, "writes are on {:?}", switched.to);

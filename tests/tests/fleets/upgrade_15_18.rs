@@ -1,11 +1,14 @@
-//! The main job: PostgreSQL 15, primary and replica, two databases, a tablespace, partitions, tables without a key,
-//! identity and serial columns, large values, written to throughout, with transactions open whenever the slots are
-//! made, to a caught-up PostgreSQL 18, leader and replica.
+//! The main use case: upgrades a PostgreSQL 15 primary and standby to a caught-up PostgreSQL 18 primary and standby.
+//! The cluster has two databases, a tablespace, partitions, tables without a key, identity and serial columns, and
+//! large values. Clients write throughout, and transactions are open whenever slots are created.
 //!
-//! Claims: every transaction the clients saw committed is on the new leader and on the new replica exactly once and
-//! with all its rows; none that was rolled back is; every table was compared and none differs; the old cluster served
-//! every client without one failure, a table without key that is made during the upgrade included; agents ran the statements that
-//! `pgleap plan` had shown; `pgleap diff` finds only definitions that somebody changed, and `pgleap validate` only rows that differ.
+//! Verifies that:
+//! - every committed transaction exists exactly once, with all its rows, on both new nodes, and no rolled-back one
+//!   does;
+//! - every table was compared, and none differs;
+//! - no client of the old cluster fails, even on a table without a key that is created during the upgrade;
+//! - agents ran the statements that `pgleap plan` showed;
+//! - `pgleap diff` reports only real schema changes, and `pgleap validate` only rows that differ.
 
 use std::time::Duration;
 
@@ -14,11 +17,11 @@ use pgleap_tests::harness::{Server, eventually};
 use pgleap_tests::plan_statements::Printed;
 use pgleap_tests::scenario::{Options, Scenario, relinked};
 
-/// `pgleap diff` finds nothing to do where 15 and 18 only print a definition differently, and finds a new one.
+/// `pgleap diff` ignores definitions that 15 and 18 merely print differently, and reports a new object.
 async fn only_changed_definitions_differ(scenario: &Scenario, old: &Server, database: &str) -> Result<()> {
     let fleet = &scenario.fleet;
     fleet.pgleap_ok(&["diff", &fleet.name]).await?;
-    // With this setting, DDL does not travel to the other side.
+    // With this setting, DDL is not replicated.
     let here = "SET pgleap.local = 'on'";
     let create = "CREATE FUNCTION shop.fresh() RETURNS int LANGUAGE sql AS 'SELECT 1'";
     old.execute(database, &format!("{here}; {create}")).await?;
@@ -27,8 +30,8 @@ async fn only_changed_definitions_differ(scenario: &Scenario, old: &Server, data
     old.execute(database, &format!("{here}; DROP FUNCTION shop.fresh()")).await
 }
 
-/// A comparison ends with the command that asked for it, and another one goes on from there.
-async fn interrupted_comparison_goes_on(scenario: &Scenario) -> Result<()> {
+/// A comparison stops when its command is killed, and `--resume` continues it.
+async fn interrupted_comparison_resumes(scenario: &Scenario) -> Result<()> {
     let fleet = &scenario.fleet;
     let slowly = fleet.operator(&["validate", &fleet.name, "--rows-per-second", "100"]);
     let mut slowly = tokio::process::Command::from(slowly).kill_on_drop(true).spawn()?;
@@ -46,13 +49,13 @@ async fn interrupted_comparison_goes_on(scenario: &Scenario) -> Result<()> {
     Ok(())
 }
 
-/// `pgleap validate` finds a row that is gone on the new leader. Its key stays on the host until somebody asks for it.
+/// `pgleap validate` finds a row that is missing on the new primary. Only `pgleap evidence` reveals its key.
 async fn only_missing_rows_differ(scenario: &Scenario, new: &Server, database: &str) -> Result<()> {
     let fleet = &scenario.fleet;
     let same = fleet.pgleap_ok(&["validate", &fleet.name, "--indexes"]).await?;
     ensure!(same.contains("same  ") && same.contains("amcheck"), "{same}");
-    interrupted_comparison_goes_on(scenario).await?;
-    // A change with an origin is taken for a replicated one, so nobody else notices it.
+    interrupted_comparison_resumes(scenario).await?;
+    // A change with a replication origin counts as replicated, so it is not detected as a local write.
     let change = async |sql: &str| {
         let origin = "SELECT pg_replication_origin_session_setup('test')";
         new.execute(database, &format!("SET transaction_read_only = off; {origin}; {sql}")).await
@@ -100,7 +103,7 @@ async fn upgrade_from_15_to_18_under_load_loses_no_transaction() -> Result<()> {
         Ok((new.value(&database, "SELECT a FROM shop.late").await?.as_deref() == Some("2")).then_some(()))
     })
     .await?;
-    // Each side is published, and keeps its tables writable.
+    // Both clusters publish the table, which must stay writable.
     let identity = "SELECT relreplident FROM pg_class WHERE oid = 'shop.late'::regclass";
     for node in [&old, new] {
         assert_eq!(node.value(&database, identity).await?.as_deref(), Some("f"), "{}", node.name);
@@ -113,17 +116,17 @@ async fn upgrade_from_15_to_18_under_load_loses_no_transaction() -> Result<()> {
     let phases: Vec<&str> = proof.status.phases.iter().map(|phase| phase.name.as_str()).collect();
     assert_eq!(phases, ["check", "seed", "convert", "upgrade", "replicate", "route"]);
     relinked(&proof.status)?;
-    // The tools' own lines reached the operator.
+    // The tools' output reaches the operator.
     let events = scenario.fleet.events().await?;
     for (step, line) in [
         ("upgrade.upgrade", "Performing Consistency Checks"),
         ("upgrade.relink/n2", "total size is"),
         ("upgrade.analyze", "INFO:  analyzing"),
     ] {
-        let told = events.iter().any(|event| event.step == step && event.message.contains(line));
-        assert!(told, "no event of {step} says \"{line}\"");
+        let logged = events.iter().any(|event| event.step == step && event.message.contains(line));
+        assert!(logged, "no event of {step} says \"{line}\"");
     }
-    // Taken back, the old cluster has nothing of it, and the table the identity that it was made with.
+    // A cancel leaves nothing on the old cluster, and restores the table's replica identity.
     scenario.cancel().await?;
     scenario.is_clean(&old).await?;
     assert_eq!(old.value(&database, identity).await?.as_deref(), Some("d"));

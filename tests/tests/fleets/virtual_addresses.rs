@@ -1,9 +1,13 @@
-//! Patroni runs both clusters on hosts with addresses of their own, and keepalived keeps a virtual address on each leader. One PgBouncer
-//! names that address, one a DNS name for it. A third client has no pooler, and a DNS name that a hook changes.
+//! Patroni manages both clusters on hosts with separate addresses, and keepalived maintains a virtual address on each
+//! primary. One PgBouncer uses that address, and another a DNS name for it. A third client has no pooler, and uses a
+//! DNS name that a hook changes.
 //!
-//! Claims: `check` takes no offence at an address that nobody holds yet, and a switchover and its dry run refuse it. The poolers follow
-//! when Patroni changes the leader of the old cluster before `start`, and that of the new cluster after the writes have moved. In between
-//! their clients get no error from a switchover, and each transaction that any client counts is there exactly once.
+//! Verifies that:
+//! - `check` tolerates an address that is not assigned yet, but a switchover and its dry run fail on it;
+//! - the poolers follow a Patroni switchover of the old cluster before `start`, and of the new cluster once it accepts
+//!   writes;
+//! - pgleap's switchovers cause no errors for pooled clients;
+//! - each transaction that a client counts exists exactly once.
 
 use std::time::Duration;
 
@@ -19,16 +23,16 @@ use pgleap_tests::patroni_fleets::{self, DETECTION_TIMEOUT};
 use pgleap_tests::scenario::{Options, Scenario};
 use pgleap_tests::switching::Side;
 
-use crate::programs::{come_along, make_table, pgbench, reconnecting, way};
+use crate::programs::{make_table, pgbench, reconnecting, set_connection, switch_with_clients};
 
 /// The names of the two virtual addresses.
 const OLD: &str = "old.test";
 const NEW: &str = "new.test";
-/// The name that the hook points to the leader that takes the writes.
+/// The name that the hook points to the primary that accepts writes.
 const WRITES: &str = "writes.test";
 
 fn options() -> Result<Options> {
-    // The third takes the reads when the second leads.
+    // The third node serves reads when the second is the primary.
     let mut options = patroni_fleets::options(3, PatroniOptions::steady());
     options.fleet.new_patroni = Some(PatroniOptions::steady().for_new());
     options.fleet.separate = true;
@@ -36,11 +40,11 @@ fn options() -> Result<Options> {
     Ok(options)
 }
 
-/// Waits until every pooler leads a client to this node, and it can write there.
+/// Waits until clients can write to this node through every pooler.
 async fn poolers_reach(scenario: &Scenario, side: Side, index: usize) -> Result<()> {
     let node = &scenario.patroni(side)?.members[index].server;
     let started = "SELECT pg_postmaster_start_time()::text WHERE NOT pg_is_in_recovery()";
-    let wanted = node.value("postgres", started).await?.context("it does not lead")?;
+    let wanted = node.value("postgres", started).await?.context("it is not the leader")?;
     for host in &scenario.fleet.poolers {
         eventually(&format!("{} to reach {}", host.name, node.name), DETECTION_TIMEOUT, || async {
             let client = connect(&host.config("shop")).await?;
@@ -54,7 +58,7 @@ async fn poolers_reach(scenario: &Scenario, side: Side, index: usize) -> Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_come_along_by_virtual_addresses_and_names() -> Result<()> {
+async fn clients_follow_virtual_addresses_and_dns_names() -> Result<()> {
     if !OsUser::may("virtual addresses and a name server") {
         return Ok(());
     }
@@ -116,17 +120,17 @@ echo "$to {WRITES}" >{:?} && kill -HUP {}
         )?,
         pgbench(&scenario, "by-its-name", &["-C", "-R", "20"], (&o2, by_name), "shop")?,
         reconnecting(&scenario, "by-dns", |command| {
-            // Here the clusters differ in their ports, too, which no name tells.
-            way(command, &format!("{WRITES},{WRITES}"), 0, "shop");
+            // Here the clusters also have different ports, which a DNS name cannot convey.
+            set_connection(command, &format!("{WRITES},{WRITES}"), 0, "shop");
             command.env("PGPORT", format!("{},{}", ports[0], ports[1]));
             *command = network.on("lb1", std::mem::replace(command, std::process::Command::new("")));
         })?,
     ];
-    println!("{}", come_along(&mut scenario, clients, async |_| Ok(())).await?);
+    println!("{}", switch_with_clients(&mut scenario, clients, async |_| Ok(())).await?);
 
     scenario.patroni_mut(Side::New)?.switch_over(0, 1).await?;
     poolers_reach(&scenario, Side::New, 1).await?;
-    scenario.fleet.wait_stopped("the failover to be told", DETECTION_TIMEOUT).await?;
+    scenario.fleet.wait_stopped("the failover to be reported", DETECTION_TIMEOUT).await?;
     scenario.finish().await?;
     poolers_reach(&scenario, Side::New, 1).await?;
     scenario.fleet.passed();

@@ -1,11 +1,15 @@
 //! An upgrade driven in Chromium by keyboard, with notifications, three coordinators, and clients that write.
 //!
-//! Claims: a link logs in once; the page leads from `start` through a stop, a switchover and a rollback to
-//! `finish`, and keeps updating when the Raft leader is killed; the server refuses every action of a viewer, a form
-//! without its token, and an outdated confirmation; the page fits a phone and works without scripts; sessions can
-//! be revoked. Each notification arrives once, signed, after a failed attempt.
+//! Verifies that:
+//! - a login link works once;
+//! - the page leads from `start` through a stop, a switchover and a rollback to `finish`;
+//! - it keeps updating when the Raft leader is killed;
+//! - the server refuses every action of a viewer, a form without its token, and an outdated confirmation;
+//! - the page fits a phone, and works without scripts;
+//! - sessions can be revoked;
+//! - each notification arrives once, signed, after a failed attempt.
 //!
-//! Pictures of the pages are left in `target/pictures`.
+//! Screenshots are saved in `target/pictures`.
 
 use anyhow::{Context, Result, ensure};
 use pgleap_common::failpoint::STEP_FAILPOINTS;
@@ -175,7 +179,7 @@ async fn viewer_is_read_only(fleet: &Fleet, browser: &Browser, page: &str, membe
     browser.shows("You are not logged in").await.map(drop)
 }
 
-/// Nothing may stick out of the window.
+/// Saves a screenshot, and verifies that the page does not overflow horizontally.
 async fn picture(
     fleet: &Fleet,
     browser: &Browser,
@@ -220,7 +224,7 @@ async fn notified(receiver: &Receiver, events: &[&str]) -> Result<()> {
     all.await
 }
 
-/// By the command in the documentation.
+/// Verifies the signatures with the command from the documentation.
 async fn are_signed(fleet: &Fleet, receiver: &Receiver) -> Result<()> {
     for one in receiver.taken() {
         let sign = r#"printf %s.%s "$1" "$2" | openssl dgst -sha256 -hmac "$0" -binary | base64"#;
