@@ -57,6 +57,8 @@ pub struct Table {
 pub struct Entry {
     /// `PGL-2101`.
     pub code: String,
+    /// It is shown for errors that have no other code on its occasions.
+    general: bool,
     /// Codes that are shown as this one on its occasions.
     replaces: Vec<Code>,
     /// The cause.
@@ -67,8 +69,7 @@ pub struct Entry {
     pub steps: Vec<String>,
     /// It applies only to these commands.
     verbs: Vec<String>,
-    /// Its messages in earlier releases. `…` matches any text, and `|` is ignored. Empty: it is the general code
-    /// of its occasions.
+    /// Its messages in earlier releases. `…` matches any text, and `|` is ignored.
     texts: Vec<String>,
     /// For a step: the checks that predict the error.
     #[serde(rename = "asked")]
@@ -192,7 +193,7 @@ fn anchor(heading: &str) -> String {
 impl Entry {
     /// Whether it is the code for everything that has no other on its occasion.
     fn is_general(&self) -> bool {
-        self.texts.is_empty()
+        self.general || self.texts.is_empty() && !self.checks.is_empty()
     }
 
     /// Its messages in earlier releases.

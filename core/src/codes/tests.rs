@@ -85,7 +85,7 @@ fn released_texts_match_their_own_codes() {
         ];
         let all =
             [Occasion::Ending, Occasion::Operation, Occasion::Attempt, Occasion::Undoing, Occasion::Decided];
-        for text in entry.texts().chain(entry.texts.is_empty().then(|| "unknown message".to_owned())) {
+        for text in entry.texts().chain(entry.is_general().then(|| "unknown message".to_owned())) {
             let own = named.iter().chain(&all).filter(|occasion| has(&table.on, occasion.name()));
             let found: Vec<String> = own.map(|occasion| code(*occasion, &text)).collect();
             if !found.contains(&entry.code) {
