@@ -25,12 +25,10 @@ pub(super) async fn find(config: &AgentConfig, node: &Node) -> Option<Outage> {
     marker::read(data_dir).ok()??;
     let stopped = ctl::state(node).await.ok()? == ServerState::Stopped;
     let evidence: Vec<String> = ServerLog::whole(node).evidence(20).into_iter().map(redacted).collect();
-    // A log that is itself on the full disk does not contain the error.
-    let least = if evidence.iter().any(|line| line.contains("No space left on device")) {
-        WAL_SEGMENT_BYTES
-    } else {
-        1
-    };
+    // A server that has exited may have removed the WAL segment that it could not complete. A running one may
+    // still recycle segments, unless its log reports the error.
+    let reported = evidence.iter().any(|line| line.contains("No space left on device"));
+    let least = if stopped || reported { WAL_SEGMENT_BYTES } else { 1 };
     let is_full = |place: &PathBuf| {
         statvfs(place).is_ok_and(|disk| disk.blocks_available().saturating_mul(disk.fragment_size()) < least)
     };
