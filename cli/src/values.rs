@@ -23,12 +23,12 @@ fn percent_from(minimum: u32, text: &str) -> Result<u32, String> {
 
 /// Parses a number of hours, or a duration such as `2d`.
 pub(super) fn hours(text: &str) -> Result<u32, String> {
-    whole_units(text, Duration::from_hours(1), "hours")
+    whole_units(text, Duration::from_secs(3600), "hours")
 }
 
 /// Parses a number of days, or a duration such as `48h`.
 pub(super) fn days(text: &str) -> Result<u32, String> {
-    whole_units(text, Duration::from_hours(24), "days")
+    whole_units(text, Duration::from_secs(24 * 3600), "days")
 }
 
 fn whole_units(text: &str, unit: Duration, unit_name: &str) -> Result<u32, String> {

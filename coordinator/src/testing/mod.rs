@@ -22,6 +22,7 @@ use pgleap_core::state::State;
 pub struct Pki(tempfile::TempDir);
 
 impl Pki {
+    #[expect(clippy::new_without_default, reason = "it creates files")]
     pub fn new() -> Pki {
         let dir = tempfile::tempdir().unwrap();
         crate::pki::init(&dir.path().join("ca"), Timestamp::now()).unwrap();
