@@ -125,7 +125,7 @@ impl From<std::io::Error> for Failure {
 pub type Outcome = Result<(), Failure>;
 
 const EXIT_CODES: &str = "\
-Getting started: `pgleap fleet import` describes a Patroni cluster, `pgleap fleet apply FILE` loads that
+Getting started: `pgleap fleet import` describes a running cluster, `pgleap fleet apply FILE` loads that
 description, and `pgleap check CLUSTER` tells you what to do next. For certificates, see `pgleap pki --help`.
 
 Exit codes:
@@ -148,7 +148,7 @@ Environment:
   PGLEAP_PATRONI_PASSWORD  password for `fleet import --user`
   NO_COLOR                 disables colored output";
 
-/// Upgrades PostgreSQL clusters across major versions while they serve traffic. Every step can be undone.
+/// Upgrades PostgreSQL clusters across major versions while they serve traffic. You can roll back until you finish.
 #[derive(Debug, Parser)]
 #[command(name = "pgleap", version, after_help = EXIT_CODES, max_term_width = 110)]
 pub struct Cli {

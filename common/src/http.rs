@@ -28,15 +28,11 @@ pub async fn exchange<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let describe = |error: &dyn std::error::Error| match error.source() {
-        Some(source) => format!("{error}: {source}"),
-        None => error.to_string(),
-    };
     let opened = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
-    let (mut sender, connection) = opened.map_err(|error| describe(&error))?;
+    let (mut sender, connection) = opened.map_err(|error| crate::error_chain(&error))?;
     let driven = tokio::spawn(connection);
     let result = async {
-        let response = sender.send_request(request).await.map_err(|error| describe(&error))?;
+        let response = sender.send_request(request).await.map_err(|error| crate::error_chain(&error))?;
         let status = response.status();
         let body = Limited::new(response.into_body(), max_bytes).collect().await;
         Ok((status, body.map_err(|error| error.to_string())?.to_bytes()))

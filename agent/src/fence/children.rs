@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::host::processes::Child;
-use crate::pg::hba::Kept;
+use crate::pg::hba::AllowedClients;
 use crate::pg::sql::{Session, TERMINATE};
 use crate::wait::Wait;
 
@@ -68,7 +68,7 @@ pub(crate) struct Activity {
 
 impl Activity {
     /// Whether the process may continue while the node is fenced.
-    pub(crate) fn may_stay(&self, kept: &Kept, all: &BTreeMap<i32, Activity>) -> bool {
+    pub(crate) fn may_stay(&self, kept: &AllowedClients, all: &BTreeMap<i32, Activity>) -> bool {
         match self.kind.as_str() {
             "client backend" => self.is_agent(kept) || self.is_own_patroni(kept),
             // A physical walsender names no database, and cannot run statements.
@@ -92,7 +92,7 @@ impl Activity {
             && !self.has_xid
     }
 
-    fn is_agent(&self, kept: &Kept) -> bool {
+    fn is_agent(&self, kept: &AllowedClients) -> bool {
         self.local && self.user == kept.superuser && self.application == "pgleap"
     }
 
@@ -147,14 +147,18 @@ pub(crate) async fn activity(session: &Session) -> Result<BTreeMap<i32, Activity
 }
 
 /// Those of the postmaster's children that may stay for as long as they live.
-pub(super) async fn staying(session: &Session, mut children: Vec<Child>, kept: &Kept) -> Result<Vec<Child>> {
+pub(super) async fn staying(
+    session: &Session,
+    mut children: Vec<Child>,
+    kept: &AllowedClients,
+) -> Result<Vec<Child>> {
     let known = activity(session).await?;
     children.retain(|child| stays(*child, &known, kept));
     Ok(children)
 }
 
 /// `known` has to be younger than the child: one that is alive but not listed is not known to the server yet.
-fn stays(child: Child, known: &BTreeMap<i32, Activity>, kept: &Kept) -> bool {
+fn stays(child: Child, known: &BTreeMap<i32, Activity>, kept: &AllowedClients) -> bool {
     known.get(&child.pid).map_or_else(|| is_own(&child.title()), |row| row.may_stay(kept, known))
 }
 
@@ -163,7 +167,7 @@ fn stays(child: Child, known: &BTreeMap<i32, Activity>, kept: &Kept) -> bool {
 pub(super) async fn evict(
     session: &Session,
     mut left: Vec<Child>,
-    kept: &Kept,
+    kept: &AllowedClients,
     limit: Duration,
 ) -> Result<u32> {
     if left.is_empty() {
@@ -250,8 +254,13 @@ fn is_own(title: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn kept() -> Kept {
-        Kept { superuser: "postgres".into(), logins: vec!["repl".into()], major: 15, ..Kept::default() }
+    fn kept() -> AllowedClients {
+        AllowedClients {
+            superuser: "postgres".into(),
+            logins: vec!["repl".into()],
+            major: 15,
+            ..AllowedClients::default()
+        }
     }
 
     fn row(kind: &str, user: &str, database: &str, application: &str) -> Activity {

@@ -8,7 +8,7 @@ use pgleap_proto::node::Node;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Result, WithContext};
-use crate::pg::hba::{self, Answers, Kept};
+use crate::pg::hba::{self, AllowedClients, Answers};
 use crate::pg::sql::Session;
 use crate::state::records::{self, Record};
 
@@ -41,7 +41,7 @@ pub async fn remember(state_dir: &Path, operation: &str, node: &Node, session: &
 }
 
 /// The answers of a running server.
-pub(super) async fn of_running(session: &Session, rules: &str, kept: &Kept) -> Result<Answers> {
+pub(super) async fn of_running(session: &Session, rules: &str, kept: &AllowedClients) -> Result<Answers> {
     let roles: Vec<String> =
         std::iter::once(&kept.superuser).chain(&kept.logins).chain(&kept.patroni.users).cloned().collect();
     resolve(session, &roles, &hba::questions(rules, kept.major)).await

@@ -39,7 +39,7 @@ use crate::config::AgentConfig;
 use crate::error::{Code, Result, StepError, WithCode, WithContext};
 use crate::host::processes::{self, Bystanders};
 use crate::pg::ctl::{self, ServerState};
-use crate::pg::hba::{self, Kept};
+use crate::pg::hba::{self, AllowedClients};
 use crate::pg::settings::configured;
 use crate::pg::sql::{self, Session};
 
@@ -164,7 +164,7 @@ pub struct Fence {
     file: HbaFile,
     text: String,
     made_from: String,
-    kept: Kept,
+    kept: AllowedClients,
     state_dir: PathBuf,
     bystanders: Bystanders,
 }
@@ -203,7 +203,7 @@ pub async fn prepare(config: &AgentConfig, node: &Node, operation: &str, logins:
     logins.sort_unstable();
     logins.dedup();
     let patroni = own_patroni::find(config, node, session.as_ref()).await?;
-    let kept = Kept { superuser: node.superuser.clone(), logins, patroni, major: node.major };
+    let kept = AllowedClients { superuser: node.superuser.clone(), logins, patroni, major: node.major };
     let answers = match &session {
         Some(session) => memberships::of_running(session, &rules, &kept).await?,
         None => memberships::of_stopped(&config.state_dir, operation, node, &rules)?,
@@ -235,7 +235,7 @@ fn confine(config: &AgentConfig, path: &Path) -> Result<()> {
 
 impl Fence {
     /// The clients that the fence admits.
-    pub(crate) fn kept(&self) -> &Kept {
+    pub(crate) fn kept(&self) -> &AllowedClients {
         &self.kept
     }
 

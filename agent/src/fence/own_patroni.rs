@@ -12,7 +12,7 @@ use crate::config::AgentConfig;
 use crate::error::{Result, WithContext};
 use crate::host::addresses::own_addresses;
 use crate::patroni;
-use crate::pg::hba::{Kept, OwnPatroni};
+use crate::pg::hba::{AllowedClients, OwnPatroni};
 use crate::pg::sql::Session;
 
 /// Names of Patroni's sessions (Patroni's postgresql/connection.py). "Patroni ctl" is a person and not among
@@ -69,14 +69,14 @@ pub(super) fn rules(config: &AgentConfig, node: &Node, file: &str) -> String {
 
 impl Activity {
     /// Whether this is a reading session of the node's own Patroni.
-    pub(super) fn is_own_patroni(&self, kept: &Kept) -> bool {
+    pub(super) fn is_own_patroni(&self, kept: &AllowedClients) -> bool {
         APPLICATION_NAMES.contains(&self.application.as_str())
             && !self.has_xid
             && self.comes_as_own_patroni(kept)
     }
 
     /// Whether the session has the role and an address of the node's own Patroni.
-    pub(crate) fn comes_as_own_patroni(&self, kept: &Kept) -> bool {
+    pub(crate) fn comes_as_own_patroni(&self, kept: &AllowedClients) -> bool {
         let own = |address: IpAddr| kept.patroni.addresses.contains(&address);
         kept.patroni.users.contains(&self.user) && (self.local || self.address.parse().is_ok_and(own))
     }
@@ -90,7 +90,7 @@ mod tests {
     fn patroni_sessions_are_recognized_by_role_and_address() {
         let patroni =
             OwnPatroni { users: vec!["admin".into()], addresses: own_addresses(), ..OwnPatroni::default() };
-        let kept = Kept { patroni, ..Kept::default() };
+        let kept = AllowedClients { patroni, ..AllowedClients::default() };
         let row = Activity {
             user: "admin".into(),
             application: "Patroni heartbeat".into(),
@@ -98,7 +98,7 @@ mod tests {
             ..Activity::default()
         };
         assert!(row.is_own_patroni(&kept) && row.comes_as_own_patroni(&kept));
-        assert!(!row.is_own_patroni(&Kept::default()), "no Patroni runs it");
+        assert!(!row.is_own_patroni(&AllowedClients::default()), "no Patroni runs it");
         let other = Activity { application: "psql".into(), ..row.clone() };
         assert!(!other.is_own_patroni(&kept) && other.comes_as_own_patroni(&kept));
         for stranger in [

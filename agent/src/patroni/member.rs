@@ -9,7 +9,7 @@ use pgleap_proto::agent::Complaint;
 use pgleap_proto::node::{Node, Patroni};
 
 use super::validator::{Validator, port};
-use crate::pg::hba::{self, Answers, Kept, OwnPatroni, Refused};
+use crate::pg::hba::{self, AllowedClients, Answers, OwnPatroni, Refused};
 
 /// Patroni's default superuser (its `validator.py`).
 const SUPERUSER: &str = "postgres";
@@ -87,7 +87,12 @@ impl Validator<'_> {
             .into_iter()
             .filter_map(|address| address.parse().ok());
         let patroni = OwnPatroni { users: superuser, over_tcp, addresses: addresses.collect() };
-        let kept = Kept { superuser: node.superuser.clone(), patroni, major: node.major, ..Kept::default() };
+        let kept = AllowedClients {
+            superuser: node.superuser.clone(),
+            patroni,
+            major: node.major,
+            ..AllowedClients::default()
+        };
         match hba::narrowed(&file.hba.join("\n"), &kept, &Answers::new()) {
             // Only the server knows groups, and included files may come with the data. Both are asked later.
             Ok(_) | Err(Refused::Unknown { .. } | Refused::OtherFile { .. }) => {}

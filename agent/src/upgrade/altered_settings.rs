@@ -225,10 +225,7 @@ mod tests {
             ..known("postmaster")
         };
         assert_eq!(decision("shared_buffers", (None, Some("9GB")), in_file.clone()), Decision::Nothing);
-        assert!(matches!(
-            decision("shared_buffers", (Some("9GB"), None), in_file),
-            Decision::Manual(_)
-        ));
+        assert!(matches!(decision("shared_buffers", (Some("9GB"), None), in_file), Decision::Manual(_)));
         assert!(
             !is_notice("cron.launch_active_jobs", known("sighup")),
             "differs between the clusters on purpose"

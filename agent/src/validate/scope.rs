@@ -40,7 +40,7 @@ impl Scope {
             1..=10 => Some(format!("tables {}", self.tables.join(", "))),
             many => Some(format!("{many} tables")),
         };
-        let sample = (!self.is_without_sample()).then(|| format!("{} % of the rows", self.sample_percent));
+        let sample = (!self.is_without_sample()).then(|| format!("{}% of the rows", self.sample_percent));
         tables.into_iter().chain(sample).collect::<Vec<_>>().join(", ")
     }
 }
@@ -107,7 +107,7 @@ mod tests {
         assert_eq!(Scope::default().text(), "");
         assert_eq!(
             Scope { sample_percent: 5, ..scope(&["a", "b.*"]) }.text(),
-            "tables a, b.*, 5 % of the rows"
+            "tables a, b.*, 5% of the rows"
         );
     }
 }

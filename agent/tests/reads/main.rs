@@ -163,11 +163,11 @@ fn talk(port: u16, text: &str) -> String {
 }
 
 /// Waits until the condition holds, and panics with the last observation if it never does.
-async fn eventually<S: std::fmt::Debug>(what: &str, mut look: impl AsyncFnMut() -> (bool, S)) {
+async fn eventually<S: std::fmt::Debug>(what: &str, mut observe: impl AsyncFnMut() -> (bool, S)) {
     let begun = Instant::now();
     let mut last = String::new();
     let happened = holds_within(Duration::from_secs(60), Duration::from_millis(20), async || {
-        let (holds, seen) = look().await;
+        let (holds, seen) = observe().await;
         last = format!("{seen:?}");
         holds
     })

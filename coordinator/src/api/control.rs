@@ -100,7 +100,7 @@ impl Api {
             return Ok(None);
         }
         match observations.failover_verdict(operation) {
-            FailoverVerdict::GoesOn(_, command) => Ok(Some(command)),
+            FailoverVerdict::Continues(_, command) => Ok(Some(command)),
             FailoverVerdict::Lost(error) => Err(precondition(
                 error
                     .context("cannot continue with the new primary after a failover of the old cluster")

@@ -18,7 +18,7 @@ use pgleap_core::state::{Command, Operation};
 #[derive(Debug)]
 pub enum FailoverVerdict {
     /// It continues with this node as the primary of the old cluster. The command records that.
-    GoesOn(String, Command),
+    Continues(String, Command),
     /// Not known yet; with the reason.
     Unclear(Diagnostic),
     /// It cannot continue; with the reason.
@@ -56,7 +56,7 @@ impl Observations {
                          cluster replicates from it"
                     );
                     let (operation, plan) = (operation.id.clone(), Arc::new(plan));
-                    FailoverVerdict::GoesOn(
+                    FailoverVerdict::Continues(
                         to,
                         Command::Redirected { operation, plan, timeline, reason, evidence },
                     )

@@ -132,7 +132,7 @@ impl WatchTask {
             let observations: Vec<Observation<'_>> = observations.into_iter().flatten().collect();
             half_open = self.open_databases(writer, &observations, &half_open).await;
             let timeline = if known.plan.may_survive() { known.old_timeline() } else { 0 };
-            let wrongs = observations.iter().filter_map(|Observation { side, at, reply }| {
+            let disturbances = observations.iter().filter_map(|Observation { side, at, reply }| {
                 let leader = self.topology.leader(*side).what.name == at.what.name;
                 let local_writes = || {
                     let cluster = service::cluster_of(&self.context.operation);
@@ -144,7 +144,7 @@ impl WatchTask {
                     })
                     .map(|wrong| (*side, wrong))
             });
-            let (wrong, redirect) = self.choose_disturbance(&known, wrongs.collect()).await;
+            let (wrong, redirect) = self.choose_disturbance(&known, disturbances.collect()).await;
             if wrong
                 .as_ref()
                 .is_some_and(|wrong| suspicion.as_ref().is_some_and(|before| wrong.is_same(before)))
@@ -188,26 +188,26 @@ impl WatchTask {
     async fn choose_disturbance(
         &self,
         known: &Operation,
-        wrongs: Vec<(Side, Disturbance)>,
+        disturbances: Vec<(Side, Disturbance)>,
     ) -> (Option<Disturbance>, Option<Command>) {
         let survivable = known.traffic.writer == Side::Old && known.plan.may_survive();
-        let failed = wrongs.iter().find_map(|(side, wrong)| match wrong {
+        let failed = disturbances.iter().find_map(|(side, wrong)| match wrong {
             Disturbance::FailedOver(error) if survivable && *side == Side::Old => Some(error.message.clone()),
             _ => None,
         });
         // If the new cluster failed over as well, the operation cannot survive.
-        let both = wrongs
+        let both = disturbances
             .iter()
             .any(|(side, wrong)| *side == Side::New && matches!(wrong, Disturbance::FailedOver(..)));
         let Some(what) = failed.filter(|_| !both) else {
-            return (wrongs.into_iter().next().map(|(_, wrong)| wrong), None);
+            return (disturbances.into_iter().next().map(|(_, wrong)| wrong), None);
         };
         let (raft, agents) = (&self.context.raft, &self.context.agents);
         match observe_all_nodes(raft, agents, &self.context.by, &self.context.operation, &self.topology)
             .await
             .failover_verdict(known)
         {
-            FailoverVerdict::GoesOn(to, command) => (Some(Disturbance::Survived(to)), Some(command)),
+            FailoverVerdict::Continues(to, command) => (Some(Disturbance::Survived(to)), Some(command)),
             FailoverVerdict::Lost(why) => {
                 let code = if why.is(Code::SubscriberAhead) {
                     Code::SubscriberAhead
@@ -219,7 +219,7 @@ impl WatchTask {
             }
             FailoverVerdict::Unclear(why) => {
                 // Until that is known, report any other problem first.
-                let other = wrongs.into_iter().map(|(_, wrong)| wrong);
+                let other = disturbances.into_iter().map(|(_, wrong)| wrong);
                 let other = other.into_iter().find(|wrong| !matches!(wrong, Disturbance::FailedOver(..)));
                 let unknown =
                     "It is unknown whether the primary has everything that the new cluster has applied";
@@ -287,7 +287,7 @@ impl WatchTask {
                 let notes = reply.notes.into_iter().map(|note| format!("{node}: {note}"));
                 std::iter::once(format!("{node} {state} again")).chain(notes).collect()
             }
-            Err(why) => vec![format!("could NOT {verb} {node} again: {why}")],
+            Err(why) => vec![format!("could not {verb} {node} again: {why}")],
         }
     }
 
@@ -453,12 +453,13 @@ fn gap(writer: Side, observations: &[Observation<'_>], topology: &TrafficTopolog
         let origin = to.reply.origins.iter().find(|origin| origin.database == *database);
         let (had, confirmed) = (Lsn(origin.map_or(0, |origin| origin.lsn)), Lsn(slot.lsn));
         let verdict = if had < confirmed {
-            "unless that is WAL without changes, it is missing"
+            "any changes between these positions are missing"
         } else {
-            "no gap was seen"
+            "no gap was detected"
         };
         format!(
-            "database \"{database}\": {node} had {had} when first seen as primary, {confirmed} is confirmed to slot {}: {verdict}",
+            "database \"{database}\": {node} had applied up to {had} when its promotion was detected, and \
+             slot {} has confirmed {confirmed}: {verdict}",
             slot.slot
         )
     };

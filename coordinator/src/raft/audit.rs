@@ -132,10 +132,10 @@ impl Auditor {
     ///
     /// # Errors
     /// The entry could not be written, so the caller must not perform the action.
-    pub async fn done(&self, asked: &Authorized) -> Result<(), Status> {
-        let command = Command::Audit { note: asked.note.clone() };
-        let request_id = (!asked.request_id.is_empty()).then(|| asked.request_id.clone());
-        self.raft.propose(&asked.peer.to_string(), request_id, command).await?;
+    pub async fn done(&self, request: &Authorized) -> Result<(), Status> {
+        let command = Command::Audit { note: request.note.clone() };
+        let request_id = (!request.request_id.is_empty()).then(|| request.request_id.clone());
+        self.raft.propose(&request.peer.to_string(), request_id, command).await?;
         Ok(())
     }
 

@@ -28,7 +28,7 @@ pub enum Class {
     /// It is unknown which cluster changed it.
     Unexplained,
     /// Changed as maintenance; one cluster may then have values that the other cannot store.
-    ClosesWayBack,
+    BlocksRollback,
     /// Changed as maintenance. Nothing has to be done.
     Maintenance,
 }
@@ -40,7 +40,7 @@ impl Class {
             // Released command lines ignore a class that they do not know.
             Class::Permissive | Class::Missing => "missing",
             Class::Unexplained => "unexplained",
-            Class::ClosesWayBack => "closes-way-back",
+            Class::BlocksRollback => "closes-way-back",
             Class::Maintenance => "maintenance",
         }
     }
@@ -242,7 +242,7 @@ impl<'a> Compared<'a> {
         }
         let changer = if changed(follower) { follower } else { writer };
         match fit::misfit(self.kind, key, self.now(changer), self.now(changer.other()), changer.other()) {
-            Some(reason) => Some((Class::ClosesWayBack, reason)),
+            Some(reason) => Some((Class::BlocksRollback, reason)),
             None => quiet(Class::Maintenance),
         }
     }
@@ -292,7 +292,7 @@ impl States {
         let mut found: BTreeMap<Class, Vec<fleet::Change>> = BTreeMap::new();
         for (class, mut line) in lines {
             match class {
-                Class::ClosesWayBack => {}
+                Class::BlocksRollback => {}
                 Class::Permissive => {
                     line.reason = format!("the {} cluster is more permissive", writer.other())
                 }

@@ -51,7 +51,7 @@ const ID: &str = "|owner|OWNER TO app; column id|type|integer; column id|not nul
 
 #[test]
 fn changes_before_a_switchover_are_told_apart() {
-    use Class::{ClosesWayBack, Maintenance, Missing};
+    use Class::{BlocksRollback, Maintenance, Missing};
     let with = |more: &str| format!("{ID}; {more}");
     let bigint = ID.replace("integer", "bigint");
     let nullable = ID.replace("; column id|not null|NOT NULL", "");
@@ -73,7 +73,7 @@ fn changes_before_a_switchover_are_told_apart() {
             "table",
             [ID, ID, &bigint],
             vec![(
-                ClosesWayBack,
+                BlocksRollback,
                 "column id the old cluster cannot hold every bigint in a column of type integer",
             )],
         ),
@@ -81,7 +81,7 @@ fn changes_before_a_switchover_are_told_apart() {
             "the operator dropped a NOT NULL",
             "table",
             [ID, ID, &nullable],
-            vec![(ClosesWayBack, "column id the old cluster rejects NULL in column id")],
+            vec![(BlocksRollback, "column id the old cluster rejects NULL in column id")],
         ),
         (
             "both changed something",
@@ -93,7 +93,7 @@ fn changes_before_a_switchover_are_told_apart() {
             "the operator made a table",
             "table",
             ["", "", ID],
-            vec![(ClosesWayBack, "the old cluster has no such table; column id")],
+            vec![(BlocksRollback, "the old cluster has no such table; column id")],
         ),
         ("the operator made a view", "view", ["", "", "|definition|SELECT 1"], vec![(Maintenance, "")]),
         (
@@ -106,7 +106,7 @@ fn changes_before_a_switchover_are_told_apart() {
             "the operator added a label",
             "type",
             [label, label, "|owner|OWNER TO app; label a|label|; label b|label|"],
-            vec![(ClosesWayBack, "label b the old cluster has no label b")],
+            vec![(BlocksRollback, "label b the old cluster has no label b")],
         ),
         (
             "a renamed check holds as before",
@@ -118,7 +118,7 @@ fn changes_before_a_switchover_are_told_apart() {
             "a dropped check does not",
             "table",
             [&checked, &checked, ID],
-            vec![(ClosesWayBack, "constraint a the old cluster rejects rows that violate constraint a")],
+            vec![(BlocksRollback, "constraint a the old cluster rejects rows that violate constraint a")],
         ),
         (
             "both majors print a new view differently",
@@ -144,7 +144,7 @@ fn maintenance_from_before_a_switchover_stays_maintenance() {
     let differences =
         States { old: table(ID), new, earlier: Some(earlier), old_major: 15 }.compare(Side::New);
     let classes: Vec<Class> = differences.iter().map(|difference| difference.class).collect();
-    assert_eq!(classes, [Class::Missing, Class::ClosesWayBack]);
+    assert_eq!(classes, [Class::Missing, Class::BlocksRollback]);
     assert_eq!(differences[0].describe(), "table public.x in database \"app\": column note");
     assert!(differences[0].blocks_switchover() && !differences[1].blocks_switchover());
 }

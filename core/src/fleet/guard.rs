@@ -47,7 +47,7 @@ impl Default for GuardSpec {
 }
 
 impl FreeSpace {
-    /// Parses a text such as `20%` or `50GB`. A number without a unit is ambiguous and is rejected.
+    /// Parses a string such as `20%` or `50GB`. A number without a unit is ambiguous and is rejected.
     pub(super) fn parse(text: &str) -> Option<FreeSpace> {
         let text = text.trim();
         if !text.starts_with(|c: char| c.is_ascii_digit()) || text.ends_with(|c: char| c.is_ascii_digit()) {

@@ -27,7 +27,7 @@ pub use error::{Fault, FleetError};
 pub use guard::{FreeSpace, GuardSpec};
 pub use notify::{NotifySpec, receiver_url};
 pub use policy::{Limits, Opening, Policy, Window, Zone};
-pub use rollout::{WaveSpec, Who, WindowSpec, divide};
+pub use rollout::{WaveMembers, WaveSpec, WindowSpec, divide};
 pub(crate) use rules::{MAX_LABEL_LENGTH, MAX_NODE_NAME_LENGTH};
 pub use spec::{
     ClusterSpec, DdlSpec, FleetSpec, HostSpec, LoginSpec, NewNodeSpec, NewSpec, OldNodeSpec, OldSpec,

@@ -2,7 +2,7 @@
 
 use super::policy::Limits;
 use super::read::small;
-use super::rollout::{DAYS, WaveSpec, Who, WindowSpec};
+use super::rollout::{DAYS, WaveMembers, WaveSpec, WindowSpec};
 use super::section::Section;
 
 /// The default limit: enough operations to be quick, and few enough that a user can follow what fails.
@@ -73,13 +73,13 @@ pub(super) fn wave(mut section: Section<'_, '_>) -> WaveSpec {
     let rest = section.optional_truth("rest");
     let soak_ms = section.optional_duration_or_none_ms("soak", "24h").unwrap_or_default();
     let who = match (clusters.is_empty(), percent, rest) {
-        (false, None, false) => Who::Clusters(clusters),
-        (true, Some(percent), false) => Who::Percent(percent),
-        (true, None, true) => Who::Rest,
+        (false, None, false) => WaveMembers::Clusters(clusters),
+        (true, Some(percent), false) => WaveMembers::Percent(percent),
+        (true, None, true) => WaveMembers::Rest,
         _ => {
             let hint = "Use one of clusters = [\"canary\"], percent = 5 and rest = true.";
             section.fault("clusters", "a wave needs exactly one of clusters, percent and rest", hint);
-            Who::default()
+            WaveMembers::default()
         }
     };
     section.finish();

@@ -24,7 +24,7 @@ pub struct WindowSpec {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct WaveSpec {
     /// The clusters in it.
-    pub who: Who,
+    pub who: WaveMembers,
     /// How long its operations must be ready for switchover before the next wave starts, in milliseconds.
     pub soak_ms: u64,
 }
@@ -32,7 +32,7 @@ pub struct WaveSpec {
 /// The clusters in a wave.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Who {
+pub enum WaveMembers {
     /// These clusters.
     Clusters(Vec<String>),
     /// This percentage of all clusters in the rollout, rounded up. They are taken from the clusters that no
@@ -42,9 +42,9 @@ pub enum Who {
     Rest,
 }
 
-impl Default for Who {
+impl Default for WaveMembers {
     fn default() -> Self {
-        Who::Clusters(Vec::new())
+        WaveMembers::Clusters(Vec::new())
     }
 }
 
@@ -52,18 +52,20 @@ impl Default for Who {
 /// the soak time of each wave, without empty waves. If the file has no waves, all clusters are in one.
 pub fn divide(waves: &[WaveSpec], clusters: &[String]) -> Vec<(Vec<String>, u64)> {
     let named = |name: &String| {
-        waves.iter().any(|wave| matches!(&wave.who, Who::Clusters(names) if names.contains(name)))
+        waves.iter().any(|wave| matches!(&wave.who, WaveMembers::Clusters(names) if names.contains(name)))
     };
     let mut free: Vec<String> = clusters.iter().filter(|name| !named(name)).cloned().collect();
     let mut divided = Vec::new();
     for wave in waves {
         let taken = match &wave.who {
-            Who::Clusters(names) => clusters.iter().filter(|name| names.contains(name)).cloned().collect(),
-            Who::Percent(percent) => {
+            WaveMembers::Clusters(names) => {
+                clusters.iter().filter(|name| names.contains(name)).cloned().collect()
+            }
+            WaveMembers::Percent(percent) => {
                 let share = (clusters.len() * usize::try_from(*percent).unwrap_or(100)).div_ceil(100);
                 free.drain(..share.min(free.len())).collect()
             }
-            Who::Rest => std::mem::take(&mut free),
+            WaveMembers::Rest => std::mem::take(&mut free),
         };
         divided.push((taken, wave.soak_ms));
     }
@@ -83,9 +85,9 @@ mod tests {
         let names = |range: std::ops::Range<u32>| range.map(|n| format!("c{n:02}")).collect::<Vec<_>>();
         let wave = |who, soak_ms| WaveSpec { who, soak_ms };
         let waves = [
-            wave(Who::Clusters(vec!["c03".into(), "c90".into()]), 7),
-            wave(Who::Percent(5), 8),
-            wave(Who::Rest, 0),
+            wave(WaveMembers::Clusters(vec!["c03".into(), "c90".into()]), 7),
+            wave(WaveMembers::Percent(5), 8),
+            wave(WaveMembers::Rest, 0),
         ];
         let divided = divide(&waves, &names(0..41));
         assert_eq!(divided[0], (vec!["c03".to_owned()], 7));

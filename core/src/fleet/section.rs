@@ -73,11 +73,11 @@ impl<'r, 't> Section<'r, 't> {
         self.read_text(key, example, ", or omit the key")
     }
 
-    /// Reads a text. `alternative` ends the hint for an empty one.
+    /// Reads a string. `alternative` ends the hint for an empty one.
     fn read_text(&mut self, key: &'static str, example: &str, alternative: &str) -> Option<String> {
         let value = self.find(key)?;
         let Some(text) = value.get_ref().as_str() else {
-            self.wrong_type(key, value.get_ref(), "a text", example);
+            self.wrong_type(key, value.get_ref(), "a string", example);
             return None;
         };
         if let Some(fault) = too_long(text) {
@@ -187,7 +187,7 @@ impl<'r, 't> Section<'r, 't> {
         None
     }
 
-    /// Reads an optional size: a number of bytes, or a text such as "16MB". `least` is 0 or 1.
+    /// Reads an optional size: a number of bytes, or a string such as "16MB". `least` is 0 or 1.
     pub(super) fn optional_size(&mut self, key: &'static str, least: u64) -> Option<u64> {
         let value = self.find(key)?.get_ref();
         let parsed = match value {
@@ -294,17 +294,17 @@ impl<'r, 't> Section<'r, 't> {
                     texts.insert(name, text.to_owned());
                 }
                 Some(_) => section.fault("", "a name or value is too long", "Shorten it."),
-                None => section.wrong_type(&name, value.get_ref(), "a text", "\"...\""),
+                None => section.wrong_type(&name, value.get_ref(), "a string", "\"...\""),
             }
         }
         texts
     }
 
-    /// Reads an optional list of texts. A missing one reads as empty.
+    /// Reads an optional list of strings. A missing one reads as empty.
     pub(super) fn list(&mut self, key: &'static str, example: &str) -> Vec<String> {
         let Some(value) = self.find(key) else { return Vec::new() };
         let DeValue::Array(array) = value.get_ref() else {
-            self.wrong_type(key, value.get_ref(), "a list of texts", example);
+            self.wrong_type(key, value.get_ref(), "a list of strings", example);
             return Vec::new();
         };
         let mut texts = Vec::new();
@@ -324,7 +324,7 @@ impl<'r, 't> Section<'r, 't> {
                 Some(_) => {
                     self.fault(key, "an element is empty or contains a control character", "Remove it.")
                 }
-                None => self.wrong_type(key, element, "a text in the list", example),
+                None => self.wrong_type(key, element, "a string in the list", example),
             }
         }
         texts
@@ -394,7 +394,7 @@ fn article(noun: &str) -> &'static str {
     if noun.starts_with(['a', 'e', 'i', 'o', 'u']) { "an" } else { "a" }
 }
 
-/// A value for messages: a text in quotes, or else its type.
+/// A value for messages: a string in quotes, or else its type.
 fn described(value: &DeValue<'_>) -> String {
     match value.as_str() {
         Some(text) if too_long(text).is_none() => format!("\"{text}\""),

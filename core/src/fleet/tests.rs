@@ -79,7 +79,10 @@ fn reads_limits_windows_and_waves() {
     let spec = parse(&broken(&[racked, (OPTIONS, more)]), "f").unwrap();
     assert_eq!(spec.limits, Limits { operations: Some(20), per_rack: Some(1) });
     assert_eq!((spec.windows[0].from, spec.windows[0].to, spec.windows[0].days.len()), (1320, 1440, 0));
-    assert_eq!((spec.waves.len(), spec.waves[0].soak_ms, &spec.waves[1].who), (2, 86_400_000, &Who::Rest));
+    assert_eq!(
+        (spec.waves.len(), spec.waves[0].soak_ms, &spec.waves[1].who),
+        (2, 86_400_000, &WaveMembers::Rest)
+    );
     let policy = spec.policy(jiff::Timestamp::UNIX_EPOCH);
     assert_eq!(policy.racks, [("db2".to_owned(), "r2".to_owned())].into());
     assert!(policy.windows[0].days.iter().all(|day| *day) && !policy.windows[0].zone.changes.is_empty());

@@ -35,7 +35,7 @@ pub(super) fn set_reads(
     let before = operation.traffic.reads;
     operation.traffic.reads = percent;
     new_token(operation, entry);
-    note(operation, entry, "", "reads", &format!("{before} % -> {percent} % on the new cluster"));
+    note(operation, entry, "", "reads", &format!("{before}% -> {percent}% on the new cluster"));
     Ok(Reply::Operation { id: operation.id.clone() })
 }
 

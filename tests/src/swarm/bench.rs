@@ -19,7 +19,7 @@ use super::serve::Swarm;
 use super::verify::History;
 
 /// Longest wait until all operations are at their gates.
-const GATE_TIMEOUT: Duration = Duration::from_secs(1800);
+const READY_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// Options of the benchmark.
 #[derive(Debug, Clone)]
@@ -61,7 +61,7 @@ async fn undisturbed(arena: &Arena, agents: usize, options: &Options) -> Result<
     let (leader, led, before) = (group.leader().await?, term(&group).await?, group.usage()?);
     let probe = Probe::begin(operator.clone());
     let load = Load::begin(&operator, &swarm).await?;
-    load.wait_gates(&operator, &swarm, GATE_TIMEOUT).await?;
+    load.wait_until_ready(&operator, &swarm, READY_TIMEOUT).await?;
     let latencies = probe.end().await?;
     let after = group.usage()?;
     let one_leader = term(&group).await? == led;
@@ -102,12 +102,12 @@ pub async fn disturbed(arena: &Arena, agents: usize, work: Duration, kills: u32)
     let mut failovers: Vec<Failover> = Vec::new();
     for kill in 1..=u64::from(kills) {
         let due = load.steps() * kill / (u64::from(kills) + 1);
-        load.wait_runs(&operator, &swarm, due, GATE_TIMEOUT).await?;
+        load.wait_runs(&operator, &swarm, due, READY_TIMEOUT).await?;
         let failover = kill_leader(&mut group, &swarm.recorder).await?;
         failovers.push(failover);
         group.restart(failover.killed - 1).await?;
     }
-    load.wait_gates(&operator, &swarm, GATE_TIMEOUT).await?;
+    load.wait_until_ready(&operator, &swarm, READY_TIMEOUT).await?;
     let events = operator.events().await?;
     let hosts = swarm.recorder.steps();
     let history = history(&load, &hosts, &events);

@@ -41,7 +41,7 @@ pub async fn prepare(operator: &Operator, layout: &Layout) -> Result<()> {
         .await?;
     start(operator, PROBE).await?;
     eventually("the probe at its gate", Duration::from_secs(60), || async {
-        at_gate(&operator.operation(PROBE).await?)
+        ready(&operator.operation(PROBE).await?)
     })
     .await
     .context("preparing")
@@ -70,7 +70,7 @@ async fn plan(operator: &Operator, cluster: &str) -> Result<PlanReply> {
 }
 
 /// Returns `Some` if the operation is at its gate. Fails if the operation has stopped.
-fn at_gate(status: &OperationStatus) -> Result<Option<()>> {
+fn ready(status: &OperationStatus) -> Result<Option<()>> {
     if status.is(OperationState::Stopped) {
         bail!("{} stopped: {} {:?}", status.operation, status.reason, status.evidence);
     }
@@ -158,7 +158,7 @@ impl Load {
     }
 
     /// Waits until every operation is at its gate.
-    pub async fn wait_gates(
+    pub async fn wait_until_ready(
         &self,
         operator: &Operator,
         swarm: &Swarm,
@@ -173,7 +173,7 @@ impl Load {
         .await?;
         for status in &statuses {
             let state = &status.state;
-            ensure!(at_gate(status)?.is_some(), "{} is {state}: {}", status.operation, status.reason);
+            ensure!(ready(status)?.is_some(), "{} is {state}: {}", status.operation, status.reason);
         }
         ensure!(statuses.len() == self.operations.len(), "{} operations are known", statuses.len());
         Ok(statuses)

@@ -21,7 +21,7 @@ pub use own_patroni::OwnPatroni;
 
 /// The clients to accept, besides physical standbys.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Kept {
+pub struct AllowedClients {
     /// The role by which the agent connects over the local socket.
     pub superuser: String,
     /// Roles by which subscriptions connect over the network. They need lines for ordinary databases, since
@@ -166,7 +166,7 @@ fn is_question(token: &Token, major: u32) -> bool {
 }
 
 /// The lines of the narrowed file.
-pub fn narrowed(original: &str, kept: &Kept, answers: &Answers) -> Result<String, Refused> {
+pub fn narrowed(original: &str, kept: &AllowedClients, answers: &Answers) -> Result<String, Refused> {
     let mut out = String::new();
     let mut agent = Entry::default();
     let mut logins = vec![Entry::default(); kept.logins.len()];
@@ -312,12 +312,12 @@ mod tests {
 
     use super::*;
 
-    fn kept(logins: &[&str]) -> Kept {
-        Kept {
+    fn kept(logins: &[&str]) -> AllowedClients {
+        AllowedClients {
             superuser: "postgres".into(),
             logins: logins.iter().map(|login| (*login).to_owned()).collect(),
             major: 16,
-            ..Kept::default()
+            ..AllowedClients::default()
         }
     }
 
@@ -362,7 +362,7 @@ local   replication     all                                     peer
         let addresses = vec!["127.0.0.1".parse().unwrap(), "10.0.0.3".parse().unwrap()];
         let patroni = OwnPatroni { users: users.clone(), over_tcp: users, addresses };
         let narrowed = |original: &str, logins: &[&str]| {
-            let kept = Kept { patroni: patroni.clone(), ..kept(logins) };
+            let kept = AllowedClients { patroni: patroni.clone(), ..kept(logins) };
             narrowed(original, &kept, &Answers::new())
                 .map(|text| text.lines().map(str::to_owned).collect::<Vec<_>>())
         };
@@ -486,7 +486,7 @@ local   replication     all                                     peer
         #[test]
         fn any_file_is_narrowed_or_refused_and_narrowing_it_again_changes_nothing(file in files(), major in 13_u32..19) {
             let socket = "local all postgres peer\nhost all repl all md5\n";
-            let kept = Kept { major, ..kept(&["repl"]) };
+            let kept = AllowedClients { major, ..kept(&["repl"]) };
             for text in [file.clone(), format!("{socket}{file}")] {
                 references(&text, major);
                 let answers = questions(&text, major).into_iter();

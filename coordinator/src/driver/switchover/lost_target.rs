@@ -80,7 +80,7 @@ impl Attempt<'_> {
     }
 
     /// Makes the source the write owner again in the log, then undoes everything else.
-    pub(super) async fn take_back(&self, evidence: Vec<String>) -> Result<(), Superseded> {
+    pub(super) async fn revert_decision(&self, evidence: Vec<String>) -> Result<(), Superseded> {
         let (operation, attempt) = self.names();
         self.task.propose(Command::TakeBack { operation, attempt, evidence }).await?;
         self.roll_back().await

@@ -176,7 +176,7 @@ impl Attempt<'_> {
             self.decide(positions, &mut measured).await?;
         }
         if let Some(evidence) = self.target_is_lost().await {
-            return Ok(self.take_back(evidence).await?);
+            return Ok(self.revert_decision(evidence).await?);
         }
         self.open_target(&mut measured).await?;
         let pause_us = self.resume_poolers_and_reverse_replication(&mut measured).await?;

@@ -255,7 +255,7 @@ impl Attempt<'_> {
                 }
                 if Instant::now() + READS_POLL_INTERVAL >= until {
                     let message = format!(
-                        "balancer \"{}\" sends {} % of the reads to the new cluster instead of {percent} %: {}",
+                        "balancer \"{}\" sends {}% of the reads to the new cluster instead of {percent}%: {}",
                         at.what.name, reply.effective_percent, reply.reason
                     );
                     let hint = format!("Use --accept {READS} to switch the writes regardless.");

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use super::super::policy::zone;
 use super::super::reader::Reader;
-use super::super::rollout::Who;
+use super::super::rollout::WaveMembers;
 use super::super::spec::FleetSpec;
 use super::super::suggest::nearest;
 
@@ -33,7 +33,7 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
         let last = n + 1 == spec.waves.len();
         let path = format!("wave[{n}]");
         match &wave.who {
-            Who::Clusters(clusters) => {
+            WaveMembers::Clusters(clusters) => {
                 let path = format!("{path}.clusters");
                 exist(spec, reader, &path, clusters);
                 for cluster in clusters {
@@ -47,13 +47,13 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
                     }
                 }
             }
-            Who::Rest if !last => {
+            WaveMembers::Rest if !last => {
                 let hint = "Move this wave to the end, or use percent.";
                 reader.fault(&format!("{path}.rest"), "no clusters remain for later waves", hint);
             }
-            Who::Percent(_) | Who::Rest => {}
+            WaveMembers::Percent(_) | WaveMembers::Rest => {}
         }
-        if last && wave.who != Who::Rest && !reader.is_faulty(&format!("{path}.clusters")) {
+        if last && wave.who != WaveMembers::Rest && !reader.is_faulty(&format!("{path}.clusters")) {
             let hint = "End with a [[wave]] that has rest = true.";
             reader.fault(
                 &path,

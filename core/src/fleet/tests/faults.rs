@@ -12,7 +12,7 @@ const CASES: &[(&str, &[(&str, &str)])] = &[
     ("an unknown table", &[("[cluster.options]", "[cluster.opts]")]),
     ("an unknown key in an inline table", &[("chunk_rows = 5000", "chunk_row = 5000")]),
     ("text for a number", &[("version = 15", "version = \"15\"")]),
-    ("number for a text", &[("host = \"db1\"", "host = 1")]),
+    ("number for a string", &[("host = \"db1\"", "host = 1")]),
     (
         "a table for a list",
         &[(

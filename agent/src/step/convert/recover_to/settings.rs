@@ -23,7 +23,11 @@ pub(super) async fn write_fence(cx: &Context, node: &Node) -> Result<Option<Stri
     let text = tokio::fs::read_to_string(&original)
         .await
         .with_context(|| format!("could not read file \"{original}\""))?;
-    let kept = hba::Kept { superuser: node.superuser.clone(), major: node.major, ..hba::Kept::default() };
+    let kept = hba::AllowedClients {
+        superuser: node.superuser.clone(),
+        major: node.major,
+        ..hba::AllowedClients::default()
+    };
     let text = hba::expanded(&text, hba::beside(original.as_ref()), node.major)?.text;
     let answers = memberships::of_stopped(&cx.config.state_dir, &cx.operation, node, &text)?;
     let fenced = match hba::narrowed(&text, &kept, &answers) {
