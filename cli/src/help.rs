@@ -113,6 +113,12 @@ mod tests {
     }
 
     #[test]
+    fn exit_codes_are_not_wrapped_again_in_a_narrow_terminal() {
+        let help = command().term_width(80).render_help().to_string();
+        assert!(help.contains(crate::AFTER_HELP), "{help}");
+    }
+
+    #[test]
     fn suggestions_go_by_meaning_before_spelling() {
         assert_eq!(suggested("pgleap stop ledger"), ["hold", "cancel"]);
         assert_eq!(suggested("pgleap --json revert ledger"), ["reverse", "cancel"]);

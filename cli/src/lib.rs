@@ -124,43 +124,52 @@ impl From<std::io::Error> for Failure {
 /// The result of a subcommand.
 pub type Outcome = Result<(), Failure>;
 
-const EXIT_CODES: &str = "\
-Getting started: `pgleap fleet import` describes a running cluster, `pgleap fleet apply FILE` loads that
-description, and `pgleap check CLUSTER` tells you what to do next. For certificates, see `pgleap pki --help`.
+/// No line is longer than 80 columns, because clap would wrap it again.
+const AFTER_HELP: &str = "\
+Getting started:
+  pgleap pki --help        create the certificates
+  pgleap fleet import      describe a running cluster
+  pgleap fleet apply FILE  load that description
+  pgleap check CLUSTER     find out what to do next
 
 Exit codes:
   0  success
-  1  refused or failed; stderr gives the cause, a hint and a code for `pgleap explain`
+  1  refused or failed; stderr has the cause and a code for `pgleap explain`
   2  invalid usage
   3  `check` found errors
   4  no coordinator is reachable
-  5  the operation stopped and needs an operator (`watch`, `cancel --wait`, `finish`)
-  6  `switchover` or `reverse` was aborted and clients remain on the same cluster, or `rehearse` found
-     that the switchover would be aborted
-  7  the operation is idle and has a replication problem (`watch --until-idle`), the subscriber lacks
-     schema changes (`diff`), rows differ (`validate`, `resync`), or a statement has a more expensive
-     plan (`statements`, `rehearse`)
+  5  the operation stopped and needs an operator (`watch`, `cancel --wait`,
+     `finish`)
+  6  `switchover` or `reverse` was aborted and clients remain on the same
+     cluster, or `rehearse` found that the switchover would be aborted
+  7  the operation is idle and has a replication problem (`watch --until-idle`),
+     the subscriber lacks schema changes (`diff`), rows differ (`validate`,
+     `resync`), or a query plan is more expensive (`statements`, `rehearse`)
 
 Environment:
-  PGLEAP_COORDINATOR       comma-separated coordinator hosts; the default port is 7430
-  PGLEAP_TLS_DIR           directory with an operator's or viewer's ca.crt, tls.crt and tls.key
-  PGLEAP_CONTEXT           fleet in ~/.config/pgleap/config.toml; replaces the two variables above
+  PGLEAP_COORDINATOR       comma-separated coordinators; default port 7430
+  PGLEAP_TLS_DIR           directory with your ca.crt, tls.crt and tls.key
+  PGLEAP_CONTEXT           fleet in ~/.config/pgleap/config.toml; replaces the
+                           two variables above
   PGLEAP_PATRONI_PASSWORD  password for `fleet import --user`
   NO_COLOR                 disables colored output";
 
-/// Upgrades PostgreSQL clusters across major versions while they serve traffic. You can roll back until you finish.
+/// The section of a subcommand's help for the options that all subcommands share.
+const GLOBAL_OPTIONS: &str = "Global options";
+
+/// Major version upgrades of PostgreSQL with near-zero downtime and rollback
 #[derive(Debug, Parser)]
-#[command(name = "pgleap", version, after_help = EXIT_CODES, max_term_width = 110)]
+#[command(name = "pgleap", version, after_help = AFTER_HELP, max_term_width = 110)]
 pub struct Cli {
     #[command(flatten)]
     connection: Connection,
 
     /// Print JSON on stdout (one object, or one object per line for streams)
-    #[arg(long, global = true)]
+    #[arg(long, global = true, help_heading = GLOBAL_OPTIONS)]
     json: bool,
 
     /// Output format; `-o json` is the same as --json
-    #[arg(long, short, alias = "format", global = true, value_name = "FORMAT")]
+    #[arg(long, short, alias = "format", global = true, help_heading = GLOBAL_OPTIONS, value_name = "FORMAT")]
     output: Option<OutputFormat>,
 
     #[command(subcommand)]
@@ -184,16 +193,16 @@ enum OutputFormat {
 pub struct Connection {
     /// Comma-separated coordinators, as host or host:port; any member redirects to the Raft leader [env:
     /// PGLEAP_COORDINATOR] [default: 127.0.0.1:7430]
-    #[arg(long, global = true, value_name = "ADDR")]
+    #[arg(long, global = true, help_heading = GLOBAL_OPTIONS, value_name = "ADDR")]
     coordinator: Option<String>,
 
     /// Directory with ca.crt, tls.crt and tls.key [env: PGLEAP_TLS_DIR] [default: ~/.config/pgleap/tls]
-    #[arg(long, global = true, value_name = "DIR")]
+    #[arg(long, global = true, help_heading = GLOBAL_OPTIONS, value_name = "DIR")]
     tls_dir: Option<PathBuf>,
 
     /// Fleet in ~/.config/pgleap/config.toml that provides the coordinators and the certificate [env:
     /// PGLEAP_CONTEXT]
-    #[arg(long, global = true, value_name = "NAME")]
+    #[arg(long, global = true, help_heading = GLOBAL_OPTIONS, value_name = "NAME")]
     context: Option<String>,
 }
 
