@@ -1,6 +1,7 @@
 //! `pgleap members`: shows and changes the group of coordinators.
 
 use clap::{Args, Subcommand};
+use pgleap_proto::Code;
 use pgleap_proto::fleet::CoordinatorStatus;
 use pgleap_proto::raft::{
     AddRequest, ChangeReply, ListReply, ListRequest, MemberStatus, RemoveRequest, TransferRequest,
@@ -118,7 +119,10 @@ fn render(out: &Out, reply: &ListReply) -> String {
         leader => format!("member {leader} is the leader in term {}", reply.term),
     });
     if voters > 1 && voters % 2 == 0 {
-        lines.push(format!("{voters} voters tolerate no more failures than {}; add a member", voters - 1));
+        lines.push(Code::EvenVoters.annotate(format!(
+            "{voters} voters tolerate no more failures than {}; add a member",
+            voters - 1
+        )));
     }
     lines.join("\n")
 }
@@ -127,7 +131,10 @@ fn line(out: &Out, member: &MemberStatus) -> String {
     let contact = match member.seconds_since_contact {
         ..0.0 => String::new(),
         seconds if seconds < CONTACT_TIMEOUT_SECONDS => "in contact".to_owned(),
-        seconds => out.paint(Tone::Warn, &format!("no contact for {}", format::seconds(seconds))),
+        seconds => out.paint(
+            Tone::Warn,
+            &Code::MemberUnreachable.annotate(format!("no contact for {}", format::seconds(seconds))),
+        ),
     };
     let matched = if member.matched > 0 { format!("entry {}", member.matched) } else { String::new() };
     let mut line =

@@ -24,6 +24,13 @@ macro_rules! codes {
 #[error("unknown error code \"{0}\"")]
 pub struct UnknownCode(String);
 
+impl Code {
+    /// Appends the code to a notice that is only logged or printed, so that `pgleap explain` can be used on it.
+    pub fn annotate(self, notice: impl fmt::Display) -> String {
+        format!("{notice}  [{self}]")
+    }
+}
+
 impl fmt::Display for Code {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "PGL-{}", *self as u16)

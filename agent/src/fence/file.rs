@@ -177,12 +177,12 @@ impl HbaFile {
                 // The fence was replaced by another file, which becomes the original.
                 let kept = self.free("pgleap-replaced");
                 self.rename(&open, &kept)?;
-                notes.push(format!(
+                notes.push(Code::ManualCleanup.annotate(format!(
                     "\"{}\" was replaced while the node was fenced; the file from before the fence is \
                      saved as \"{}\"",
                     self.path.display(),
                     kept.display()
-                ));
+                )));
             }
         }
         if fs::hard_link(&self.path, &open).is_err() {
@@ -218,12 +218,12 @@ impl HbaFile {
         let kept = self.free("pgleap-edited");
         write_new(&kept, current, 0o600).with_context(could_not("write", &kept))?;
         self.sync()?;
-        notes.push(format!(
+        notes.push(Code::ManualCleanup.annotate(format!(
             "\"{}\" was edited while the node was fenced; the edited file is saved as \"{}\"; apply the \
              edit to the restored file if it is still needed",
             self.path.display(),
             kept.display()
-        ));
+        )));
         Ok(())
     }
 
@@ -253,12 +253,12 @@ impl HbaFile {
                 Ok(_) => {
                     let kept = self.free("pgleap-replaced");
                     self.rename(&open, &kept)?;
-                    notes.push(format!(
+                    notes.push(Code::ManualCleanup.annotate(format!(
                         "\"{}\" was replaced while the node was fenced and is left unchanged; the file from \
                          before the fence is saved as \"{}\"",
                         self.path.display(),
                         kept.display()
-                    ));
+                    )));
                 }
                 Err(e) if e.kind() == ErrorKind::NotFound => {}
                 Err(e) => return Err(e).with_context(could_not("read", &open)),

@@ -12,7 +12,7 @@ use pgleap_proto::node::Node;
 use pgleap_proto::traffic::Cluster;
 
 use super::nodes::MonitoredNode;
-use crate::error::Result;
+use crate::error::{Code, Result};
 use crate::pg::slots::{self, Slot};
 use crate::pg::sql;
 
@@ -57,6 +57,7 @@ pub(super) async fn watch(monitored: std::sync::Arc<MonitoredNode>) {
                 tracing::error!(
                     node = node.name,
                     reason = problem,
+                    code = %Code::FormerSlotsRemain,
                     "could not drop the replication slots of a former primary"
                 );
             }

@@ -129,11 +129,11 @@ pub fn restore_rules(config: &Value, operation: &str) -> Result<Option<(Value, O
     let forget = json!({operation: {"pg_hba": null}});
     Ok(Some(match stage(config, operation) {
         Rules::There => {
-            let note = format!(
+            let note = Code::PatroniHbaSetAgain.annotate(format!(
                 "postgresql.pg_hba was set again after pgleap had removed it, and is left unchanged; the \
                  original value was {}",
                 json!(before)
-            );
+            ));
             (json!({KEY: forget}), Some(note))
         }
         Rules::Gone | Rules::Marked(_) => (json!({"postgresql": {"pg_hba": before}, KEY: forget}), None),

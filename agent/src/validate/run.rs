@@ -153,7 +153,8 @@ impl Comparison {
                     tally.note(format!("{database}: {name}: dropped in both clusters during the comparison"));
                 }
                 Some(error) if there.contains(&name) => {
-                    tally.differs(database, &name, 0, Some(format!("could not be compared: {error}")));
+                    let notice = Code::TablesNotCompared.annotate(format!("could not be compared: {error}"));
+                    tally.differs(database, &name, 0, Some(notice));
                 }
                 _ => {}
             }

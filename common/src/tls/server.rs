@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
+use pgleap_proto::Code;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
@@ -143,7 +144,8 @@ impl Refusals {
         *count += 1;
         if last_warning.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) {
             let peer = peer.map(|peer| peer.to_string()).unwrap_or_default();
-            tracing::warn!(peer, why, refused = *count, "connections were refused; this is the latest");
+            let code = Code::ConnectionsRefused;
+            tracing::warn!(%code, peer, why, refused = *count, "connections were refused; this is the latest");
             (*count, *last_warning) = (0, Some(Instant::now()));
         }
     }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use jiff::Timestamp;
+use pgleap_proto::Code;
 use pgleap_proto::states::OperationState;
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::{Output, output};
@@ -118,10 +119,12 @@ impl StepRecord {
     /// What people should know about a step although it is done. Usually empty.
     pub fn remark(&self) -> String {
         match self.output.as_ref().and_then(|output| output.kind.as_ref()) {
-            Some(output::Kind::Verified(found)) if !found.equal => format!(
-                "the standby differs from the primary and is cloned again instead: {}",
-                found.differences.first().map_or("no difference was reported", String::as_str)
-            ),
+            Some(output::Kind::Verified(found)) if !found.equal => {
+                Code::StandbyFilesDiffer.annotate(format!(
+                    "the standby differs from the primary and is cloned again instead: {}",
+                    found.differences.first().map_or("no difference was reported", String::as_str)
+                ))
+            }
             _ => String::new(),
         }
     }

@@ -190,16 +190,16 @@ pub async fn unstage(
     let mut notes = Vec::new();
     let runtime = Runtime(&record.balancer.socket);
     if weights_stay {
-        notes.push(format!(
+        notes.push(Code::ManualCleanup.annotate(format!(
             "the weights of backend {} are left as they are; they exist only in HAProxy's memory, so put them \
              into its configuration",
             record.balancer.backend
-        ));
+        )));
     } else if runtime.is_gone().await {
-        notes.push(format!(
+        notes.push(Code::ManualCleanup.annotate(format!(
             "HAProxy is not running on \"{}\"; when it starts, it uses the weights from its configuration",
             record.balancer.socket
-        ));
+        )));
     } else {
         let mut present = runtime.servers(&record.balancer.backend).await?;
         for server in record.found.keys().filter(|name| present.iter().all(|status| status.name != **name)) {

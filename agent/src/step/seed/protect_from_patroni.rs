@@ -178,10 +178,10 @@ impl Step for ProtectFromPatroniStep {
         for name in cycles(&cx.config, &self.patroni()?.scope, &rest, limit).await? {
             cx.report.log(
                 "pgleap",
-                format!(
+                Code::PatroniMemberDown.annotate(format!(
                     "Patroni on member {name} is unreachable; it applies the configuration when it is \
                      running again"
-                ),
+                )),
             );
         }
         Ok(())
@@ -203,7 +203,9 @@ impl Step for ProtectFromPatroniStep {
                 // The cluster goes away, and its configuration with it.
                 cx.report.log(
                     "pgleap",
-                    format!("could not remove pgleap's entries from Patroni's configuration: {error}"),
+                    Code::PatroniEntriesRemain.annotate(format!(
+                        "could not remove pgleap's entries from Patroni's configuration: {error}"
+                    )),
                 );
                 return Ok(());
             }
@@ -215,12 +217,12 @@ impl Step for ProtectFromPatroniStep {
             if let Some((patch, _)) = dynamic::restore_rules(&config(&rest).await?, &cx.operation)? {
                 cx.report.log(
                     "pgleap",
-                    format!(
+                    Code::OldClusterStaysFenced.annotate(format!(
                         "cluster {} remains fenced, so postgresql.pg_hba is not restored in its \
                          Patroni configuration; the original value was {}",
                         self.patroni()?.scope,
                         patch["postgresql"]["pg_hba"]
-                    ),
+                    )),
                 );
             }
         } else {

@@ -174,18 +174,21 @@ impl Step for SeedByPatroniStep {
         let scope = &self.patroni()?.scope;
         cx.report.log(
             "pgleap",
-            format!(
+            Code::StandbyClusterKeysRemain.annotate(format!(
                 "removed \"{}\"; unused keys of cluster {scope} remain in the DCS and can be removed \
                  with \"{}\"",
                 node.data_dir,
                 seed.removal()
-            ),
+            )),
         );
         if seed.failed().exists() {
             let left = seed.failed();
             cx.report.log(
                 "pgleap",
-                format!("Patroni left an incomplete copy in \"{}\"; remove it manually", left.display()),
+                Code::PatroniIncompleteCopy.annotate(format!(
+                    "Patroni left an incomplete copy in \"{}\"; remove it manually",
+                    left.display()
+                )),
             );
         }
         Ok(())

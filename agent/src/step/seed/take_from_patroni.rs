@@ -129,12 +129,12 @@ impl Step for TakeFromPatroniStep {
             if let Some(why) = self.lost(cx).await? {
                 cx.report.log(
                     "pgleap",
-                    format!(
+                    Code::NodeNotReturned.annotate(format!(
                         "cannot return node {} to Patroni (cluster {}, which is paused): {why}; the \
                          node must be recreated",
                         node.name,
                         self.patroni()?.scope
-                    ),
+                    )),
                 );
                 return Ok(());
             }

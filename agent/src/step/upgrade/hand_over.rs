@@ -77,10 +77,10 @@ impl Step for HandOverStep {
         daemon.stop(cx).await?;
         // The REST API has no call for this.
         let (scope, command) = (daemon.scope(), daemon.removal());
-        let line = format!(
+        let line = Code::DcsKeysRemain.annotate(format!(
             "the keys of cluster {scope} remain in the DCS; before reusing the name, run \
                  \"{command}\""
-        );
+        ));
         cx.report.log("pgleap", line);
         Ok(())
     }

@@ -324,11 +324,11 @@ impl Step for RecoverToStep {
         if data_dir.exists() && !left_standby && !marker::made_by_operation(cx, data_dir)? {
             cx.report.log(
                 "pgleap",
-                format!(
+                Code::ManualCleanup.annotate(format!(
                     "adopted node {} was promoted and is left stopped in \"{}\"; it must be recreated \
                      before it can be a standby of the old cluster again",
                     node.name, node.data_dir
-                ),
+                )),
             );
         }
         Ok(())

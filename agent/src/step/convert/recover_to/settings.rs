@@ -6,7 +6,7 @@ use pgleap_proto::node::{Conninfo, Node};
 
 use super::fence_path;
 use crate::context::Context;
-use crate::error::{Result, WithContext};
+use crate::error::{Code, Result, WithContext};
 use crate::fence::memberships;
 use crate::fence::schedulers::stem;
 use crate::pg::settings::configured;
@@ -37,11 +37,11 @@ pub(super) async fn write_fence(cx: &Context, node: &Node) -> Result<Option<Stri
         Err(refused) => {
             cx.report.log(
                 "pgleap",
-                format!(
+                Code::SeedNotFenced.annotate(format!(
                     "cannot fence node {} with \"{original}\": {refused}. Make sure that no client \
                      connects to the node during the conversion",
                     node.name
-                ),
+                )),
             );
             return Ok(None);
         }
