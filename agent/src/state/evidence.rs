@@ -56,7 +56,9 @@ fn failures(node: &Node) -> Vec<String> {
     };
     let parsed = files.iter().map(|(path, format)| log_entries::parse(&server_log::tail(path, 0), *format));
     let entries = parsed.into_iter().find(|entries| !entries.is_empty()).unwrap_or_default();
-    let failed: Vec<&Entry> = entries.iter().filter(|entry| is_apply_failure(entry)).collect();
+    let mut failed: Vec<&Entry> = entries.iter().filter(|entry| is_apply_failure(entry)).collect();
+    // A worker repeats its failure every few seconds.
+    failed.dedup();
     let newest = failed.iter().skip(failed.len().saturating_sub(MAX_FAILURES));
     newest
         .flat_map(|entry| entry.lines())
@@ -64,13 +66,20 @@ fn failures(node: &Node) -> Vec<String> {
         .collect()
 }
 
-/// Leaves out terminated workers (SQLSTATE class 57) and lost connections (08), which concern no row. A failure
-/// that concerns a row has a detail or a context.
+/// Leaves out warnings, terminated workers (SQLSTATE class 57) and lost connections (08), which concern no row.
+/// A failure that concerns a row has a detail or a context.
 fn is_apply_failure(entry: &Entry) -> bool {
     entry.is_failure()
-        && entry.mentions("replication")
+        && entry.parts.first().is_some_and(|(severity, _)| severity != "WARNING")
+        && (entry.mentions("replication") || names_origin(entry))
         && entry.lines().len() > 1
         && !["57", "08"].iter().any(|class| entry.sqlstate.starts_with(class))
+}
+
+/// From PostgreSQL 15 on, a worker's context names its replication origin, `pg_OID`, in every language.
+fn names_origin(entry: &Entry) -> bool {
+    let mut suffixes = entry.parts.iter().flat_map(|(_, text)| text.split("pg_").skip(1));
+    suffixes.any(|rest| rest.starts_with(|c: char| c.is_ascii_digit()))
 }
 
 #[cfg(test)]
@@ -87,7 +96,10 @@ mod tests {
                    1 CONTEXT:  processing remote data for replication origin \"pg_5\"\n\
                    2 ERROR:  duplicate key value violates unique constraint \"u\"\n2 DETAIL:  Key (id)=(8) already exists.\n\
                    3 FATAL:  terminating logical replication worker due to administrator command\n\
-                   4 FATAL:  57P01: terminating logical replication worker\n4 CONTEXT:  processing remote data\n";
+                   4 FATAL:  57P01: terminating logical replication worker\n4 CONTEXT:  processing remote data\n\
+                   5 WARNING:  subscription was created, but is not connected\n5 HINT:  To initiate replication, enable it.\n\
+                   6 FEHLER:  doppelter Schlüssel\n6 ZUSAMMENHANG:  Origin »pg_5«\n\
+                   7 FEHLER:  doppelter Schlüssel\n7 ZUSAMMENHANG:  Origin »pg_5«\n";
         std::fs::write(data.join("log"), log).unwrap();
         keep(&state, "op-1", vec!["app: public.t: key (5): missing".into()]).unwrap();
         let node = Node { name: "n1".into(), data_dir: data.display().to_string(), ..Node::default() };
@@ -100,10 +112,12 @@ mod tests {
                 "n1: ERROR: duplicate key value violates unique constraint \"t_pkey\"",
                 "n1: DETAIL: Key (id)=(7) already exists.",
                 "n1: CONTEXT: processing remote data for replication origin \"pg_5\"",
+                "n1: FEHLER: doppelter Schlüssel",
+                "n1: ZUSAMMENHANG: Origin »pg_5«",
             ],
-            "errors of applications and terminated workers are left out"
+            "warnings, repetitions, errors of applications and terminated workers are left out"
         );
         forget(&state, "op-1").unwrap();
-        assert_eq!(read(&state, &request).unwrap().lines.len(), 3);
+        assert_eq!(read(&state, &request).unwrap().lines.len(), 5);
     }
 }
