@@ -24,7 +24,7 @@ pub(super) const MAX_ITEMS: usize = 10;
 /// The longest list of blockers in a refusal. The rest is left for the message and the hint.
 const MAX_DETAIL_BYTES: usize = MAX_REFUSAL_BYTES * 2 / 3;
 
-/// The checks that are too expensive for the status.
+/// The checks that the status does not run itself.
 const DEFERRED: [&str; 2] = ["schema comparison", "comparison of rewritten tables"];
 /// The checks that the status lacks until the first inspection has completed.
 const NOT_INSPECTED: &str = "inspection of unreplicated data, clients, pooler logins and durability";
@@ -87,7 +87,7 @@ impl Api {
                 .transpose()?
                 .unwrap_or_default(),
             replication: follower_status::certain_problems(operation, topology, &traffic),
-            schema: Vec::new(),
+            schema: self.cached_schema_blockers(operation),
             rows: self.cached_row_blockers(operation, topology),
         })
     }

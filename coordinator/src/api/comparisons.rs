@@ -31,8 +31,29 @@ const COMPARISON_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Longest description of one object.
 const DESCRIPTION_BYTES: usize = 150;
+/// How long the status shows the result of a schema comparison.
+pub(super) const SCHEMA_TTL: Duration = Duration::from_secs(3600);
 
 impl Api {
+    /// Compares the schemas, and saves the blockers for the status.
+    pub(super) async fn compare_schemas(
+        &self,
+        operation: &Operation,
+        topology: &TrafficTopology,
+    ) -> Result<Compared, NotCompared> {
+        let compared = self.compare_definitions(operation, topology).await;
+        let plan = &operation.plan;
+        let blockers = evaluate_schemas(compared.clone(), &plan.cluster, plan.records_schema(), &[]);
+        self.schemas.put(&schema_key(operation), blockers);
+        compared
+    }
+
+    /// The status starts no comparison itself: that locks the tables of views, and could deadlock with a migration
+    /// whenever a dashboard is open.
+    pub(super) fn cached_schema_blockers(&self, operation: &Operation) -> Vec<Blocker> {
+        self.schemas.get(&schema_key(operation)).unwrap_or_default()
+    }
+
     /// Compares the schemas, unless all differences are accepted.
     pub(super) async fn schema_blockers(
         &self,
@@ -43,7 +64,7 @@ impl Api {
         if accepted.iter().any(|value| value == DDL) {
             return Vec::new();
         }
-        let compared = self.compare_definitions(operation, topology).await;
+        let compared = self.compare_schemas(operation, topology).await;
         if let Err(NotCompared { error, .. }) = &compared {
             tracing::warn!(operation = operation.id, %error, "could not compare the schemas before a switchover");
         }
@@ -136,6 +157,11 @@ impl Api {
         }
         Ok(())
     }
+}
+
+/// A result applies only until the next switchover, which swaps publisher and subscriber.
+fn schema_key(operation: &Operation) -> String {
+    format!("{} {}", operation.id, operation.traffic.count)
 }
 
 /// A blocker while tables differ according to the latest complete validation, or to a later one.

@@ -33,7 +33,7 @@ const NOT_RECORDED: &str = "the agents have no record of the schemas at the conv
     an older pgleap started this operation, or the primary is on another host now";
 
 /// The result of a comparison.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct Compared {
     /// Everything that differs.
     pub differences: Vec<Difference>,
@@ -44,7 +44,7 @@ pub(super) struct Compared {
 }
 
 /// Why a comparison has no result.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct NotCompared {
     /// Which agent or server failed.
     pub error: Diagnostic,
@@ -75,7 +75,7 @@ impl Api {
         let topology = comparable(operation).map_err(precondition)?;
         // Write the audit entry first. If that fails, show nothing.
         self.audit.done(caller).await?;
-        let compared = self.compare_definitions(operation, &topology).await;
+        let compared = self.compare_schemas(operation, &topology).await;
         let Compared { differences, unexplained, left_out } =
             compared.map_err(|failure| precondition(failure.error))?;
         let mut reply = DiffReply {

@@ -55,14 +55,14 @@ use std::sync::Arc;
 use futures::Stream;
 use pgleap_proto::fleet::fleet_server::Fleet;
 use pgleap_proto::fleet::{
-    AbandonReply, AbandonRequest, ApplyFleetReply, ApplyFleetRequest, AuditReply, AuditRequest, CancelReply,
-    CancelRequest, CheckEvent, CheckRequest, CompareStatementsReply, CompareStatementsRequest, DiffReply,
-    DiffRequest, EventsRequest, EvidenceReply, EvidenceRequest, FinishReply, FinishRequest, HeldClients,
-    HoldReply, HoldRequest, LagStatus, OperationEvent, PlanReply, PlanRequest, ProceedReply, ProceedRequest,
-    ResyncRequest, RetryReply, RetryRequest, ShowFleetReply, ShowFleetRequest, StartReply, StartRequest,
-    StartRolloutReply, StartRolloutRequest, StatusReply, StatusRequest, SwitchReadsReply, SwitchReadsRequest,
-    SwitchoverReply, SwitchoverRequest, TrySwitchoverReply, TrySwitchoverRequest, ValidateEvent,
-    ValidateRequest,
+    AbandonReply, AbandonRequest, ApplyFleetReply, ApplyFleetRequest, AuditReply, AuditRequest, Blocker,
+    CancelReply, CancelRequest, CheckEvent, CheckRequest, CompareStatementsReply, CompareStatementsRequest,
+    DiffReply, DiffRequest, EventsRequest, EvidenceReply, EvidenceRequest, FinishReply, FinishRequest,
+    HeldClients, HoldReply, HoldRequest, LagStatus, OperationEvent, PlanReply, PlanRequest, ProceedReply,
+    ProceedRequest, ResyncRequest, RetryReply, RetryRequest, ShowFleetReply, ShowFleetRequest, StartReply,
+    StartRequest, StartRolloutReply, StartRolloutRequest, StatusReply, StatusRequest, SwitchReadsReply,
+    SwitchReadsRequest, SwitchoverReply, SwitchoverRequest, TrySwitchoverReply, TrySwitchoverRequest,
+    ValidateEvent, ValidateRequest,
 };
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
@@ -83,6 +83,8 @@ pub struct Api {
     lag: Arc<Recent<Vec<LagStatus>>>,
     held: Arc<Recent<Vec<HeldClients>>>,
     inspections: Arc<Inspections>,
+    /// The blockers that the latest schema comparison has found.
+    schemas: Arc<Recent<Vec<Blocker>>>,
     /// Ends the streams when the coordinator stops.
     stop: CancellationToken,
 }
@@ -99,7 +101,8 @@ impl Api {
         let lag = Arc::new(Recent::new(lag::CACHE_TTL));
         let inspections = Arc::default();
         let held = Arc::new(Recent::new(held_clients::CACHE_TTL));
-        Api { raft, audit, agents, live, lag, held, inspections, stop }
+        let schemas = Arc::new(Recent::new(comparisons::SCHEMA_TTL));
+        Api { raft, audit, agents, live, lag, held, inspections, schemas, stop }
     }
 }
 

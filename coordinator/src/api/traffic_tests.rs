@@ -74,7 +74,7 @@ async fn status_dry_run_and_refusal_report_the_same_blockers() {
         accept: Vec::new(),
         list_blockers,
     };
-    let mut reply = client.try_switchover(dry_run(true)).await.unwrap().into_inner();
+    let reply = client.try_switchover(dry_run(true)).await.unwrap().into_inner();
     let expected = [
         (ErrorCode::DataNotReplicated, "large-objects"),
         (ErrorCode::DataNotReplicated, "unlogged-tables"),
@@ -94,8 +94,7 @@ async fn status_dry_run_and_refusal_report_the_same_blockers() {
     let command = format!("pgleap switchover ledger --accept {}", values.join(","));
     assert!(refusal.hint.contains(&command), "{refusal:?}");
 
-    // The status does not compare the schemas, and says so. It has the rest after the monitor's next poll.
-    reply.blockers.retain(|blocker| blocker.accept != ["ddl"]);
+    // The status has the latest schema comparison, and the rest after the monitor's next poll.
     let deadline = tokio::time::Instant::now() + std::time::Duration::from_secs(20);
     loop {
         let status = status(&mut client).await;
@@ -106,6 +105,11 @@ async fn status_dry_run_and_refusal_report_the_same_blockers() {
         assert!(tokio::time::Instant::now() < deadline, "{:#?}", status.blockers);
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
     }
+
+    // A later comparison replaces that result. The agents of the first release need none.
+    fixture.agents[2].fails_definitions(Status::unimplemented(""));
+    client.try_switchover(dry_run(true)).await.unwrap();
+    assert!(status(&mut client).await.blockers.iter().all(|blocker| blocker.accept != ["ddl"]));
 
     assert_eq!(switch(&mut client, to(Side::New, "w-1", &values)).await.traffic.unwrap().writer, "new");
     serving.stop().await;
