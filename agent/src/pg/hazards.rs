@@ -27,6 +27,12 @@ pub async fn find(session: &Session, major: u32) -> Result<Vec<Hazard>> {
             "ALTER TABLE … NO FORCE ROW LEVEL SECURITY until the operation is finished",
         ),
         (
+            major >= 16,
+            OWNERS_WITHOUT_PRIVILEGES,
+            "a change for which the table's owner lacks the privilege will stop replication",
+            "GRANT ALL ON TABLE … TO the owner until the operation is finished",
+        ),
+        (
             true,
             UNQUALIFIED_FUNCTIONS,
             "a function that needs a search_path may stop replication",
@@ -138,6 +144,14 @@ SELECT format('%I.%I (owner %I)', n.nspname, c.relname, r.rolname) FROM pg_catal
 JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace JOIN pg_catalog.pg_roles r ON r.oid = c.relowner
 WHERE c.relkind = 'r' AND c.relpersistence = 'p' AND c.relrowsecurity AND c.relforcerowsecurity AND NOT r.rolsuper AND NOT r.rolbypassrls
 ORDER BY 1";
+
+/// Tables whose owner has revoked one of its own privileges that a subscription needs from 16 on.
+const OWNERS_WITHOUT_PRIVILEGES: &str = "\
+SELECT format('%I.%I (owner %s lacks %s)', n.nspname, c.relname, c.relowner::regrole, string_agg(p, ', ' ORDER BY p))
+FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace,
+  unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE', 'TRUNCATE']) AS p
+WHERE c.relkind = 'r' AND c.relpersistence = 'p' AND c.relacl IS NOT NULL AND NOT pg_catalog.has_table_privilege(c.relowner, c.oid, p)
+GROUP BY n.nspname, c.relname, c.relowner ORDER BY 1";
 
 /// Unlogged tables. WAL does not have their content, and a standby has only the empty init fork.
 /// The second column says whether the table's file is empty, without waiting for a lock.
