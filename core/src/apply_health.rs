@@ -174,6 +174,8 @@ pub fn problems(follower: Follower<'_>, observation: &ObserveReply, max_age: Dur
 fn left_ddl(follower: Follower<'_>, left: &LeftDdl) -> Problem {
     let (name, writer) = (&follower.node.name, follower.side.other());
     let LeftDdl { database, id, tag, object, reason, schema, only_told } = left;
+    // The messages below say so themselves.
+    let reason = reason.trim_start_matches("not replicated: ");
     let what = if object.is_empty() { tag.clone() } else { format!("{tag} of {object}") };
     let wait = || "Wait until it has completed.".to_owned();
     let (kind, code, message, hint) = if tag == HAZARD {
