@@ -53,7 +53,7 @@ pub(super) const IN_DATABASE: [Query; 27] = [
         ],
         sql: "SELECT r.kind, r.nspname, r.relname, '', '', '',
   CASE WHEN c.relkind IN ('v', 'm') THEN 'AS' || chr(10) || pg_get_viewdef(c.oid) END,
-  CASE c.relpersistence WHEN 'u' THEN 'UNLOGGED' END,
+  CASE WHEN c.relpersistence = 'u' AND c.relkind <> 'p' THEN 'UNLOGGED' END,
   CASE c.relkind WHEN 'p' THEN 'PARTITION BY ' || pg_get_partkeydef(c.oid) END,
   CASE WHEN c.relispartition THEN 'PARTITION OF ' ELSE 'INHERITS ' END || i.parents,
   pg_get_expr(c.relpartbound, c.oid),

@@ -12,7 +12,7 @@ use crate::error::{Code, Result, StepError, WithContext};
 /// maintenance changes (TRUNCATE, VACUUM, ANALYZE, indexes).
 const TABLES: &str = "SELECT count(*), coalesce(sum(hashtextextended(concat_ws(' ', c.oid, c.relnamespace, c.relname, \
     c.relnatts), 0)), 0)::text FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
-    WHERE c.relkind IN ('r', 'p') AND c.relpersistence = 'p' AND n.nspname NOT IN ('pg_catalog', 'information_schema')";
+    WHERE (c.relkind, c.relpersistence) IN (('r', 'p'), ('p', 'p'), ('p', 'u')) AND n.nspname NOT IN ('pg_catalog', 'information_schema')";
 
 /// Differs after every change of a table, sequence or schema, and costs a fraction of reading them. It also
 /// differs after some other changes (TRUNCATE, VACUUM FREEZE).

@@ -9,6 +9,7 @@ mod certificates;
 mod client;
 mod crash;
 mod ddl;
+mod ddl_environment;
 mod ddl_privileges;
 mod ddl_text;
 mod definitions;

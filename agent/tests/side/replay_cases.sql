@@ -246,3 +246,22 @@ CREATE FUNCTION forget() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN
 CREATE EVENT TRIGGER forget ON sql_drop EXECUTE FUNCTION forget();
 DROP TABLE m;
 DROP EVENT TRIGGER forget;
+
+-- case: constraint_from_an_index_whose_first_build_failed
+CREATE TABLE m (id int PRIMARY KEY, email text);
+INSERT INTO m VALUES (1, 'a'), (2, 'a');
+\set ON_ERROR_STOP off
+CREATE UNIQUE INDEX CONCURRENTLY one_email ON m (email);
+\set ON_ERROR_STOP on
+DELETE FROM m WHERE id = 2;
+REINDEX INDEX CONCURRENTLY one_email;
+ALTER TABLE m ADD UNIQUE USING INDEX one_email;
+
+-- case: unlogged_partitioned_table
+SELECT current_setting('server_version_num')::int < 180000 AS is_allowed \gset
+\if :is_allowed
+CREATE /* UNLOGGED */ UNLOGGED TABLE m (id int PRIMARY KEY) PARTITION BY RANGE (id);
+CREATE UNLOGGED TABLE m1 PARTITION OF m FOR VALUES FROM (0) TO (10) PARTITION BY LIST (id);
+CREATE TABLE m11 PARTITION OF m1 DEFAULT;
+INSERT INTO m VALUES (1);
+\endif

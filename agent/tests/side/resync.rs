@@ -16,7 +16,7 @@ use crate::scenario;
 
 /// Workers that start while the new cluster is fenced need the owner that the step `subscribe` gives a
 /// subscription.
-async fn pair() -> Pair {
+pub async fn pair() -> Pair {
     let pair = Pair::new(15, 18).await;
     run_locally(
         &pair,

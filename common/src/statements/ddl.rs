@@ -22,7 +22,7 @@ pub const HAZARD: &str = "HAZARD";
 const BASE: &str = include_str!("ddl/base.sql");
 const MIGRATE: &str = include_str!("ddl/migrate.sql");
 /// Functions refer to those of later scripts.
-const SCRIPTS: [&str; 17] = [
+const SCRIPTS: [&str; 18] = [
     "SET LOCAL check_function_bodies = off; SET LOCAL standard_conforming_strings = on;\n",
     include_str!("ddl/state.sql"),
     include_str!("ddl/text.sql"),
@@ -32,6 +32,7 @@ const SCRIPTS: [&str; 17] = [
     include_str!("ddl/rows.sql"),
     include_str!("ddl/owners.sql"),
     include_str!("ddl/obstacles.sql"),
+    include_str!("ddl/extensions.sql"),
     include_str!("ddl/capture.sql"),
     include_str!("ddl/sandbox.sql"),
     include_str!("ddl/apply.sql"),

@@ -11,11 +11,12 @@ BEGIN
     pg_catalog.set_config('pgleap.caller_settings', pg_catalog.jsonb_strip_nulls(pg_catalog.jsonb_build_object({replayed_settings}))::pg_catalog.text, true);
 END $$;
 
--- Whether the statement is one of pgleap's own, or belongs to an extension's script.
+-- Whether the statement is one of pgleap's own, or belongs to an extension's script. Scripts contain ALTER EXTENSION
+-- themselves, so pgleap.script has one character for each such statement that has started and not ended.
 CREATE FUNCTION {schema}.is_internal(tag text) RETURNS boolean LANGUAGE sql AS $$
   SELECT coalesce(current_setting('pgleap.local', true) = 'internal'
     OR current_setting('pgleap.local', true) = 'on' AND current_setting('application_name') = 'pgleap'
-    OR current_setting('pgleap.script', true) = 'on' AND tag NOT IN ('CREATE EXTENSION', 'ALTER EXTENSION'), false)
+    OR current_setting('pgleap.script', true) <> '' AND tag NOT IN ('CREATE EXTENSION', 'ALTER EXTENSION'), false)
 $$;
 
 -- In replica mode, which restores often use, the row would be replayed on the publisher itself.
@@ -57,12 +58,15 @@ DECLARE
   objects jsonb := {schema}.changed_objects(tag, span);
   relations oid[] := ARRAY(SELECT (o ->> 1)::oid FROM jsonb_array_elements(objects) AS o WHERE (o ->> 0)::oid = 'pg_class'::regclass);
   tables oid[] := '{}';
+  withheld oid[] := '{}';
+  to_compare oid[] := ARRAY(SELECT key::oid FROM jsonb_each_text(rewrites) WHERE value::int & 6 <> 0);
   added oid[];
   facts jsonb := '{}';
   plan record;
   problem text;
 BEGIN
   IF tag IN ('CREATE EXTENSION', 'ALTER EXTENSION') THEN
+    SELECT * INTO withheld, to_compare FROM {schema}.after_script();
     tables := ARRAY(SELECT d.objid FROM jsonb_array_elements(objects) AS o JOIN pg_depend d ON (d.refclassid, d.refobjid) = ((o ->> 0)::oid, (o ->> 1)::oid)
       JOIN pg_class c ON c.oid = d.objid WHERE d.classid = 'pg_class'::regclass AND d.deptype = 'e' AND c.relkind = 'r' AND {schema}.is_written(d.xmin, d.cmin, span));
   ELSIF tag IN ('CREATE TABLE', 'CREATE TABLE AS', 'SELECT INTO', 'CREATE SCHEMA', 'ALTER TABLE') THEN
@@ -70,7 +74,7 @@ BEGIN
     tables := ARRAY(SELECT oid FROM pg_class WHERE relkind = 'r' AND oid = ANY (relations
       || CASE WHEN sources[1] ->> 'outline' ~* '^ALTER.*\mPRIMARY\M' THEN {schema}.with_descendants({schema}.target(tag)) END));
   END IF;
-  added := {schema}.track(tables);
+  added := {schema}.track(tables) || {schema}.track(withheld);
   IF tag IN ('CREATE TABLE', 'ALTER TABLE') AND EXISTS (SELECT FROM pg_partitioned_table WHERE partrelid = ANY (relations)
       UNION ALL SELECT FROM pg_inherits WHERE inhrelid = ANY (relations)) THEN
     PERFORM {schema}.watch_truncates();
@@ -110,7 +114,7 @@ BEGIN
       'object', coalesce((SELECT object_identity FROM pg_event_trigger_ddl_commands() ORDER BY command_tag <> tag LIMIT 1), dropped #>> '{named,0}'),
       'version', current_setting('server_version_num'), 'alternatives', plan.statements[2:], 'tables', {schema}.names(tables),
       'outlines', CASE WHEN tag IN ('CREATE TABLE', 'CREATE TABLE AS', 'SELECT INTO', 'CREATE SCHEMA', 'ALTER TABLE') THEN {schema}.outlines(relations) END,
-      'rewritten', {schema}.names(ARRAY(SELECT key::oid FROM jsonb_each_text(rewrites) WHERE value::int & 6 <> 0)),
+      'rewritten', {schema}.names(to_compare),
       'dropped', dropped -> 'keys', 'named', dropped -> 'named', 'objects', coalesce(jsonb_agg(key) FILTER (WHERE state = 'exists'), '[]'),
       'states', coalesce(facts -> 'comment', '{}') || coalesce(jsonb_object_agg(key, state), '{}'), 'repairs', jsonb_object_agg(key, repair))
     INTO facts FROM {schema}.describe_all(objects)
@@ -135,10 +139,10 @@ DECLARE
   sources jsonb[] := '{}';
 BEGIN
   IF {schema}.is_internal(TG_TAG) OR TG_TAG = 'REINDEX' THEN RETURN; END IF;
+  IF set_config('pgleap.script', substr(concat(current_setting('pgleap.script', true)), 2), true) <> '' THEN RETURN; END IF;
   GET DIAGNOSTICS context = PG_CONTEXT;
   dropped := {schema}.take('dropped ' || {schema}.frame(context), '{"keys": {}}');
   rewrites := {schema}.take('rewritten ' || {schema}.frame(context), '{}');
-  PERFORM set_config('pgleap.script', '', true);
   IF TG_TAG <> 'SELECT INTO' AND NOT is_replay THEN
     sources := {schema}.current_statements(TG_TAG, context, role, settings, true);
     -- Only privileges on columns need a scan of pg_attribute.
@@ -166,7 +170,11 @@ BEGIN
   IF {schema}.is_internal(TG_TAG) THEN RETURN; END IF;
   GET DIAGNOSTICS context = PG_CONTEXT;
   IF TG_TAG LIKE '% EXTENSION' THEN
-    PERFORM set_config('pgleap.script', 'on', true), {schema}.next_span();
+    IF set_config('pgleap.script', concat(current_setting('pgleap.script', true), '('), true) <> '(' THEN RETURN; END IF;
+    IF {schema}.policy() = 'carry' AND current_setting('pgleap.local', true) IS DISTINCT FROM 'on' AND NOT {schema}.is_subscriber() THEN
+      PERFORM {schema}.before_script(({schema}.current_statements(TG_TAG, context, role, settings, false))[1], role);
+    END IF;
+    PERFORM {schema}.next_span();
   ELSIF TG_TAG IN ('GRANT', 'REVOKE') THEN
     PERFORM {schema}.next_span();
   ELSIF current_setting('pgleap.applying', true) IS DISTINCT FROM 'on' THEN

@@ -5,7 +5,7 @@ CREATE FUNCTION {schema}.outlines(tables oid[]) RETURNS jsonb LANGUAGE plpgsql S
 BEGIN
   RETURN (SELECT jsonb_agg(jsonb_build_object('name', {schema}.names(ARRAY[c.oid]) -> 0, 'ancestors', {schema}.names({schema}.ancestors(c.oid)),
       'columns', ARRAY(SELECT attname FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped AND attgenerated = '' ORDER BY attnum)))
-    FROM pg_class c WHERE c.oid = ANY (tables) AND c.relkind IN ('r', 'p') AND c.relpersistence = 'p');
+    FROM pg_class c WHERE c.oid = ANY (tables) AND (c.relkind, c.relpersistence) IN (('r', 'p'), ('p', 'p'), ('p', 'u')));
 END $$;
 
 CREATE FUNCTION {schema}.ancestors(id oid) RETURNS oid[] LANGUAGE sql STABLE AS $$

@@ -35,7 +35,7 @@ $$;
 
 -- A table's columns as a statement. Defaults, constraints and indexes follow as repairs.
 CREATE FUNCTION {schema}.create_table(id oid, if_not_exists text DEFAULT '') RETURNS text LANGUAGE sql STABLE {portable} AS $$
-  SELECT format('CREATE %sTABLE %s%s (%s)%s%s%s', CASE c.relpersistence WHEN 'u' THEN 'UNLOGGED ' END, if_not_exists, id::regclass,
+  SELECT format('CREATE %sTABLE %s%s (%s)%s%s%s', CASE WHEN c.relpersistence = 'u' AND c.relkind = 'r' THEN 'UNLOGGED ' END, if_not_exists, id::regclass,
     (SELECT string_agg(concat_ws(' ', quote_ident(a.attname), format_type(a.atttypid, a.atttypmod),
        'COLLATE ' || nullif(a.attcollation, t.typcollation)::regcollation, CASE WHEN a.attnotnull THEN 'NOT NULL' END,
        'GENERATED ALWAYS AS (' || pg_get_expr(d.adbin, id) || CASE a.attgenerated WHEN 's' THEN ') STORED' ELSE ') VIRTUAL' END), ', ' ORDER BY a.attnum)
@@ -204,5 +204,9 @@ BEGIN
   ELSE
     NULL;
   END CASE;
+  -- UNLOGGED has no effect on a partitioned table, and PostgreSQL 18 rejects it.
+  IF tag = 'CREATE TABLE' AND source ->> 'outline' ~* '^CREATE\s+UNLOGGED\M.*\mPARTITION\s+BY\M' THEN
+    statements := statements || {schema}.replace_part(source || jsonb_build_object('statement', statements[1]), '^(CREATE\s+)(UNLOGGED)', '');
+  END IF;
   statements := array_remove(statements, NULL);
 END $$;

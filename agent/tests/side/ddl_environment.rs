@@ -1,0 +1,186 @@
+//! DDL whose replication depends on what surrounds it: the server's language, files on the hosts, and privileges.
+
+use std::path::Path;
+use std::process::Command;
+
+use pgleap_agent::pg::{hazards, sql};
+use pgleap_proto::traffic::Side;
+
+use crate::ddl::{arrived, check_same, wait_for_pending_ddl};
+use crate::pair::{Pair, TAG, server, server_with};
+use crate::postgres::{Cluster, succeeded};
+use crate::support::skip::skip;
+use crate::{resync, scenario};
+
+/// Restarts a server with a German locale that is compiled into `directory`. False: it has no German messages.
+fn restart_with_german(server: &Cluster, directory: &Path) -> bool {
+    let locale = directory.join("de_DE.UTF-8");
+    let compiled = Command::new("localedef").args(["-i", "de_DE", "-f", "UTF-8"]).arg(locale).status();
+    if !compiled.is_ok_and(|status| status.success()) {
+        return false;
+    }
+    let data = &server.node.data_dir;
+    let mut restart = server.command("pg_ctl");
+    restart.args(["-D", data, "-l", &format!("{data}/server.log"), "-w", "-s", "restart"]);
+    succeeded("pg_ctl", restart.env("LOCPATH", directory).env_remove("LANGUAGE").output().unwrap());
+    let mut psql = server.command("psql");
+    psql.args(["-X", "-c", "SET lc_messages = 'de_DE.UTF-8'; SELECT 1 / 0"]);
+    psql.output().unwrap().stderr.starts_with(b"FEHLER")
+}
+
+/// The text of nested DDL is in the error context, which the server translates.
+#[test]
+fn nested_ddl_is_replicated_in_any_server_language() {
+    scenario("ddl_environment::nested_ddl_is_replicated_in_any_server_language", async || {
+        let (locales, old) = (tempfile::tempdir().unwrap(), server("old", 15));
+        if !restart_with_german(&old, locales.path()) {
+            return skip("the locale sources or PostgreSQL's German messages are not installed");
+        }
+        let pair = Pair::of(old, server("new", 18)).await;
+        pair.old.sql(
+            "app",
+            "SET lc_messages = 'de_DE.UTF-8'; \
+             DO $$ BEGIN CREATE TABLE m (id int PRIMARY KEY); EXECUTE 'ALTER TABLE m ADD a int'; END $$; \
+             CREATE FUNCTION widen() RETURNS void LANGUAGE sql AS 'ALTER TABLE m ALTER a TYPE bigint'; \
+             SELECT widen(); INSERT INTO m VALUES (1, 5000000000)",
+        );
+        check_same(&pair, Side::Old, "with German messages");
+    });
+}
+
+/// As PostGIS fills `spatial_ref_sys`. The script runs on both clusters, and the publisher's rows count.
+#[test]
+fn rows_of_an_extension_script_arrive_once() {
+    scenario("ddl_environment::rows_of_an_extension_script_arrive_once", async || {
+        let share = tempfile::tempdir().unwrap();
+        let files = share.path().join("extension");
+        std::fs::create_dir(&files).unwrap();
+        for (name, text) in [
+            ("units.control", "default_version = '1'"),
+            (
+                "units--1.sql",
+                "CREATE TABLE unit (id int PRIMARY KEY, v float); INSERT INTO unit VALUES (1, random())",
+            ),
+            (
+                "units--1--2.sql",
+                "ALTER TABLE unit ADD note text; INSERT INTO unit VALUES (3, random(), 'x'); UPDATE unit SET v = v + 1",
+            ),
+            ("units--2--3.sql", "INSERT INTO public.history VALUES (3)"),
+        ] {
+            std::fs::write(files.join(name), text).unwrap();
+        }
+        let path = format!("extension_control_path = '{}:$system'", share.path().display());
+        let pair = Pair::of(server_with("old", 18, &path), server_with("new", 18, &path)).await;
+        pair.old.sql("app", "CREATE EXTENSION units; INSERT INTO unit VALUES (2, 0)");
+        check_same(&pair, Side::Old, "after the installation");
+        // The second time, there is nothing to update.
+        for _ in 0..2 {
+            let change = "UPDATE unit SET v = v + 1";
+            pair.old.sql("app", &format!("{change}; ALTER EXTENSION Units UPDATE TO '2'; {change}"));
+            check_same(&pair, Side::Old, "after the update");
+        }
+
+        // A script may write to any table. Those of the application are compared afterwards.
+        pair.old.sql("app", "CREATE TABLE history (version int); INSERT INTO t (v) VALUES ('before'); ALTER EXTENSION units UPDATE TO '3'");
+        arrived(&pair, Side::Old, "the last update");
+        let compared =
+            pair.new.sql("app", &format!("SELECT settings, facts FROM {TAG}.ddl WHERE tag = 'COMPARE'"));
+        assert!(compared.contains("history") && !compared.contains("public.t\""), "{compared}");
+    });
+}
+
+/// These scripts contain `ALTER EXTENSION` themselves.
+#[test]
+fn statements_of_an_extension_script_are_not_replicated_separately() {
+    scenario(
+        "ddl_environment::statements_of_an_extension_script_are_not_replicated_separately",
+        async || {
+            let pair = Pair::new(15, 18).await;
+            pair.old.sql("app", "CREATE EXTENSION pg_stat_statements VERSION '1.8'; ALTER EXTENSION pg_stat_statements UPDATE TO '1.10'; CREATE TABLE m (id int PRIMARY KEY)");
+            let tags = pair.old.sql(
+                "app",
+                &format!(
+                    "SELECT string_agg(tag, ', ' ORDER BY tag) FROM {TAG}.ddl WHERE tag !~ 'OWNED|CLUSTER'"
+                ),
+            );
+            assert_eq!(tags.trim(), "ALTER EXTENSION, CREATE EXTENSION, CREATE TABLE");
+            check_same(&pair, Side::Old, "after the update");
+        },
+    );
+}
+
+#[test]
+fn every_extension_that_both_versions_have_can_be_created_and_dropped() {
+    scenario(
+        "ddl_environment::every_extension_that_both_versions_have_can_be_created_and_dropped",
+        async || {
+            let pair = Pair::new(15, 18).await;
+            let available = "SELECT quote_ident(name) FROM pg_available_extensions WHERE installed_version IS NULL \
+                         AND name !~ '^(pg_cron|pgaudit|pg_repack|pg_partman)$' ORDER BY 1";
+            let [old, new] = [&pair.old, &pair.new].map(|server| server.sql("app", available));
+            let names: Vec<&str> =
+                old.lines().filter(|name| new.lines().any(|other| other == *name)).collect();
+            assert!(names.len() > 30, "{names:?}");
+            let create = names.iter().map(|name| format!("CREATE EXTENSION IF NOT EXISTS {name} CASCADE;"));
+            let scripts = [create.collect(), format!("DROP EXTENSION {}", names.join(", "))];
+            for writer in [Side::Old, Side::New] {
+                for script in &scripts {
+                    pair.server(writer).sql("app", script);
+                    check_same(&pair, writer, script);
+                }
+                pair.switch(writer).await;
+            }
+        },
+    );
+}
+
+#[test]
+fn missing_tablespace_is_named_and_creating_it_resumes_replication() {
+    scenario(
+        "ddl_environment::missing_tablespace_is_named_and_creating_it_resumes_replication",
+        async || {
+            let pair = resync::pair().await;
+            let create = |server: &Cluster| {
+                let settings = "SET allow_in_place_tablespaces = on; SET default_transaction_read_only = off";
+                server.run("psql", &["-X", "-c", settings, "-c", "CREATE TABLESPACE fast LOCATION ''"]);
+            };
+            create(&pair.old);
+            pair.old
+                .sql("app", "CREATE TABLE m (id int PRIMARY KEY) TABLESPACE fast; INSERT INTO m VALUES (1)");
+            wait_for_pending_ddl(&pair.new, "tablespace \"fast\" does not exist").await;
+            create(&pair.new);
+            check_same(&pair, Side::Old, "with the tablespace");
+        },
+    );
+}
+
+#[test]
+fn hazards_are_found_before_a_row_meets_them_and_their_fixes_work() {
+    scenario("ddl_environment::hazards_are_found_before_a_row_meets_them_and_their_fixes_work", async || {
+        let pair = Pair::new(15, 18).await;
+        pair.old.sql("app", "CREATE TABLE m (id int PRIMARY KEY); ALTER TABLE m OWNER TO client");
+        let session = sql::connect(&pair.new.node, "app").await.unwrap();
+        for (hazard, fix) in [
+            ("REVOKE DELETE ON m FROM client", "GRANT ALL ON m TO client"),
+            (
+                "ALTER TABLE m ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY",
+                "ALTER TABLE m NO FORCE ROW LEVEL SECURITY",
+            ),
+            (
+                "CREATE FUNCTION ok() RETURNS bool LANGUAGE sql AS 'SELECT count(*) >= 0 FROM m'; \
+                 ALTER TABLE m ADD CHECK (ok())",
+                "ALTER FUNCTION ok SET search_path = public",
+            ),
+        ] {
+            for (statement, expected) in [(hazard, 1), (fix, 0)] {
+                pair.old.sql("app", statement);
+                arrived(&pair, Side::Old, statement);
+                let found = hazards::find(&session, 18).await.unwrap();
+                let of_table = found.iter().filter(|hazard| hazard.message.contains("public.m"));
+                assert_eq!(of_table.count(), expected, "{statement}: {found:?}");
+            }
+            pair.old.sql("app", "DELETE FROM m; INSERT INTO m VALUES (1), (2); DELETE FROM m WHERE id = 1");
+            check_same(&pair, Side::Old, fix);
+        }
+    });
+}

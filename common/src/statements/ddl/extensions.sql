@@ -1,0 +1,36 @@
+-- An extension's script runs on both clusters, so the rows that it writes must not also be replicated.
+
+-- How many rows this session has recently changed, by table. The numbers only grow within a transaction.
+CREATE FUNCTION {schema}.write_counts() RETURNS jsonb LANGUAGE sql AS $$
+  SELECT coalesce(jsonb_object_agg(oid, n), '{}') FROM pg_class,
+    LATERAL (SELECT pg_stat_get_xact_tuples_inserted(oid) + pg_stat_get_xact_tuples_updated(oid) + pg_stat_get_xact_tuples_deleted(oid)) AS counted(n)
+  WHERE relkind = 'r' AND oid >= 16384 AND relnamespace <> '{schema}'::regnamespace AND n > 0
+$$;
+
+-- Removes the tables of an extension that is being updated from the publication, until the end of the statement. Their
+-- contents are then sent whole. Writers wait meanwhile, so large tables stay published.
+CREATE FUNCTION {schema}.before_script(source jsonb, role name) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+  extension name := (parse_ident({schema}.part(source, '^(ALTER\s+EXTENSION\s*)({identifier})\s*\mUPDATE\M')))[1];
+  withheld oid[] := ARRAY(SELECT d.objid FROM pg_extension e
+    JOIN pg_depend d ON (d.refclassid, d.refobjid, d.classid, d.deptype) = ('pg_extension'::regclass, e.oid, 'pg_class'::regclass, 'e')
+    JOIN pg_publication_rel r ON r.prrelid = d.objid AND r.prpubid = {schema}.publication()
+    WHERE e.extname = extension AND pg_has_role(role, e.extowner, 'USAGE') ORDER BY 1);
+  id oid;
+BEGIN
+  withheld := ARRAY(SELECT t FROM unnest(withheld) AS t WHERE pg_table_size(t) <= pg_size_bytes('64MB'));
+  FOREACH id IN ARRAY withheld LOOP
+    EXECUTE format('LOCK TABLE ONLY %s IN SHARE ROW EXCLUSIVE MODE', id::regclass);
+    PERFORM {schema}.unlist(id);
+  END LOOP;
+  PERFORM {schema}.remember('script', jsonb_build_object('withheld', withheld, 'counts', {schema}.write_counts()));
+END $$;
+
+-- The tables that `before_script` has removed, and all that may differ now. The subscriber compares the latter.
+CREATE FUNCTION {schema}.after_script(OUT withheld oid[], OUT written oid[]) LANGUAGE plpgsql AS $$
+DECLARE before jsonb := {schema}.take('script', NULL);
+BEGIN
+  withheld := ARRAY(SELECT jsonb_array_elements_text(before -> 'withheld')::oid);
+  written := {schema}.logged(withheld
+    || ARRAY(SELECT key::oid FROM jsonb_each({schema}.write_counts()) WHERE value IS DISTINCT FROM before -> 'counts' -> key));
+END $$;
