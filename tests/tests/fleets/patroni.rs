@@ -214,10 +214,11 @@ async fn import(scenario: &Scenario) -> Result<()> {
     for key in ["socket_dir", "data_dir"] {
         ensure!(old["node"][0][key] == known[0][key], "{key}: {}", old["node"][0][key]);
     }
-    // The file is accepted once the new cluster is added and the directories are corrected.
+    // The file is accepted once the new cluster is added and the directories are corrected. The members share one
+    // address, so the import put them on one host; the balancer checks each at the agent of its own.
     let nodes = part["cluster"][0]["old"]["node"].as_array_mut().context("nodes")?;
     for (index, node) in nodes.iter_mut().enumerate() {
-        for key in ["socket_dir", "data_dir"] {
+        for key in ["host", "socket_dir", "data_dir"] {
             node.as_table_mut().context("node")?.insert(key.into(), known[index][key].clone());
         }
     }
