@@ -265,3 +265,11 @@ CREATE UNLOGGED TABLE m1 PARTITION OF m FOR VALUES FROM (0) TO (10) PARTITION BY
 CREATE TABLE m11 PARTITION OF m1 DEFAULT;
 INSERT INTO m VALUES (1);
 \endif
+
+-- case: session_that_claims_to_run_an_extension_script
+GRANT ALL ON SCHEMA :schema TO client;
+SET ROLE client;
+CREATE TABLE m (id int PRIMARY KEY, amount numeric(10, 2));
+SET pgleap.script = '(';
+ALTER TABLE m ALTER amount TYPE numeric(10, 4);
+INSERT INTO m VALUES (1, 1.2345);

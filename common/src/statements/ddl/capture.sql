@@ -11,12 +11,11 @@ BEGIN
     pg_catalog.set_config('pgleap.caller_settings', pg_catalog.jsonb_strip_nulls(pg_catalog.jsonb_build_object({replayed_settings}))::pg_catalog.text, true);
 END $$;
 
--- Whether the statement is one of pgleap's own, or belongs to an extension's script. Scripts contain ALTER EXTENSION
--- themselves, so pgleap.script has one character for each such statement that has started and not ended.
+-- Whether the statement is one of pgleap's own, or belongs to an extension's script.
 CREATE FUNCTION {schema}.is_internal(tag text) RETURNS boolean LANGUAGE sql AS $$
   SELECT coalesce(current_setting('pgleap.local', true) = 'internal'
     OR current_setting('pgleap.local', true) = 'on' AND current_setting('application_name') = 'pgleap'
-    OR current_setting('pgleap.script', true) <> '' AND tag NOT IN ('CREATE EXTENSION', 'ALTER EXTENSION'), false)
+    OR tag NOT IN ('CREATE EXTENSION', 'ALTER EXTENSION') AND {schema}.script_depth(0) > 0, false)
 $$;
 
 -- In replica mode, which restores often use, the row would be replayed on the publisher itself.
@@ -139,7 +138,9 @@ DECLARE
   sources jsonb[] := '{}';
 BEGIN
   IF {schema}.is_internal(TG_TAG) OR TG_TAG = 'REINDEX' THEN RETURN; END IF;
-  IF set_config('pgleap.script', substr(concat(current_setting('pgleap.script', true)), 2), true) <> '' THEN RETURN; END IF;
+  IF TG_TAG IN ('CREATE EXTENSION', 'ALTER EXTENSION') THEN
+    IF {schema}.script_depth(-1) > 0 THEN RETURN; END IF;
+  END IF;
   GET DIAGNOSTICS context = PG_CONTEXT;
   dropped := {schema}.take('dropped ' || {schema}.frame(context), '{"keys": {}}');
   rewrites := {schema}.take('rewritten ' || {schema}.frame(context), '{}');
@@ -170,7 +171,7 @@ BEGIN
   IF {schema}.is_internal(TG_TAG) THEN RETURN; END IF;
   GET DIAGNOSTICS context = PG_CONTEXT;
   IF TG_TAG LIKE '% EXTENSION' THEN
-    IF set_config('pgleap.script', concat(current_setting('pgleap.script', true), '('), true) <> '(' THEN RETURN; END IF;
+    IF {schema}.script_depth(1) > 1 THEN RETURN; END IF;
     IF {schema}.policy() = 'carry' AND current_setting('pgleap.local', true) IS DISTINCT FROM 'on' AND NOT {schema}.is_subscriber() THEN
       PERFORM {schema}.before_script(({schema}.current_statements(TG_TAG, context, role, settings, false))[1], role);
     END IF;

@@ -1,5 +1,16 @@
 -- An extension's script runs on both clusters, so the rows that it writes must not also be replicated.
 
+-- Changes and returns the number of CREATE and ALTER EXTENSION statements that have started and not ended. Scripts
+-- contain such statements themselves.
+CREATE FUNCTION {schema}.script_depth(change int) RETURNS int LANGUAGE plpgsql AS $$
+DECLARE
+  key text := 'script depth ' || statement_timestamp();
+  depth int := greatest(coalesce({schema}.recall(key)::int, 0) + change, 0);
+BEGIN
+  IF change <> 0 THEN PERFORM {schema}.remember(key, to_jsonb(depth)); END IF;
+  RETURN depth;
+END $$;
+
 -- How many rows this session has recently changed, by table. The numbers only grow within a transaction.
 CREATE FUNCTION {schema}.write_counts() RETURNS jsonb LANGUAGE sql AS $$
   SELECT coalesce(jsonb_object_agg(oid, n), '{}') FROM pg_class,
