@@ -6,7 +6,7 @@ use std::process::Command;
 use pgleap_agent::pg::{hazards, sql};
 use pgleap_proto::traffic::Side;
 
-use crate::ddl::{arrived, check_same, wait_for_pending_ddl};
+use crate::ddl::{arrived, check_same, run_locally, wait_for_pending_ddl};
 use crate::pair::{Pair, TAG, server, server_with};
 use crate::postgres::{Cluster, succeeded};
 use crate::support::skip::skip;
@@ -66,6 +66,10 @@ fn rows_of_an_extension_script_arrive_once() {
                 "ALTER TABLE unit ADD note text; INSERT INTO unit VALUES (3, random(), 'x'); UPDATE unit SET v = v + 1",
             ),
             ("units--2--3.sql", "INSERT INTO public.history VALUES (3)"),
+            ("units--3--4.sql", "INSERT INTO public.history VALUES (4)"),
+            ("units--4--5.sql", "ALTER TABLE public.history ADD r float DEFAULT random()"),
+            ("units--5--6.sql", "ALTER TABLE public.history ADD at timestamptz DEFAULT now()"),
+            ("units--6--7.sql", "INSERT INTO public.history VALUES (7)"),
         ] {
             std::fs::write(files.join(name), text).unwrap();
         }
@@ -86,6 +90,23 @@ fn rows_of_an_extension_script_arrive_once() {
         let compared =
             pair.new.sql("app", &format!("SELECT settings, facts FROM {TAG}.ddl WHERE tag = 'COMPARE'"));
         assert!(compared.contains("history") && !compared.contains("public.t\""), "{compared}");
+
+        let pending = "tag = 'COMPARE' AND outcome = 'pending'";
+        let update = |version: u32, before: &str| {
+            run_locally(&pair, Side::New, &format!("UPDATE {TAG}.ddl SET outcome = 'done' WHERE {pending}"));
+            let statements = format!("{before}; ALTER EXTENSION units UPDATE TO '{version}'");
+            pair.old.sql("app", &statements);
+            arrived(&pair, Side::Old, &statements);
+            let tables = pair.new.sql("app", &format!("SELECT settings FROM {TAG}.ddl WHERE {pending}"));
+            assert!(tables.contains("public.history"), "{statements}: {tables}");
+        };
+        update(4, "SET track_counts = off; INSERT INTO history VALUES (0)");
+        update(5, "SELECT");
+        update(6, "INSERT INTO history VALUES (0)");
+        // Only pgleap needs a lock on this table.
+        pair.old.sql("app", "BEGIN; LOCK unit IN ROW EXCLUSIVE MODE; PREPARE TRANSACTION 'writer'");
+        update(7, "SET lock_timeout = '100ms'");
+        pair.old.sql("app", "ROLLBACK PREPARED 'writer'");
     });
 }
 

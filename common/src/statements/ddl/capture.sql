@@ -173,7 +173,11 @@ BEGIN
   IF TG_TAG LIKE '% EXTENSION' THEN
     IF {schema}.script_depth(1) > 1 THEN RETURN; END IF;
     IF {schema}.policy() = 'carry' AND current_setting('pgleap.local', true) IS DISTINCT FROM 'on' AND NOT {schema}.is_subscriber() THEN
-      PERFORM {schema}.before_script(({schema}.current_statements(TG_TAG, context, role, settings, false))[1], role);
+      BEGIN
+        PERFORM {schema}.before_script(({schema}.current_statements(TG_TAG, context, role, settings, false))[1], role);
+      EXCEPTION WHEN OTHERS THEN
+        RAISE WARNING 'pgleap: could not prepare for %, so the tables that it changes will be compared: %', TG_TAG, SQLERRM;
+      END;
     END IF;
     PERFORM {schema}.next_span();
   ELSIF TG_TAG IN ('GRANT', 'REVOKE') THEN

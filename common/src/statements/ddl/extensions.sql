@@ -11,11 +11,13 @@ BEGIN
   RETURN depth;
 END $$;
 
--- How many rows this session has recently changed, by table. The numbers only grow within a transaction.
-CREATE FUNCTION {schema}.write_counts() RETURNS jsonb LANGUAGE sql AS $$
-  SELECT coalesce(jsonb_object_agg(oid, n), '{}') FROM pg_class,
-    LATERAL (SELECT pg_stat_get_xact_tuples_inserted(oid) + pg_stat_get_xact_tuples_updated(oid) + pg_stat_get_xact_tuples_deleted(oid)) AS counted(n)
-  WHERE relkind = 'r' AND oid >= 16384 AND relnamespace <> '{schema}'::regnamespace AND n > 0
+-- The tables that this transaction has locked to write or alter them. Each has a value that changes with its rows and
+-- with its row in pg_class, or null if writes are not counted.
+CREATE FUNCTION {schema}.write_marks() RETURNS jsonb LANGUAGE sql AS $$
+  SELECT coalesce(jsonb_object_agg(oid, CASE WHEN current_setting('track_counts')::boolean THEN concat_ws(' ', ctid,
+    pg_stat_get_xact_tuples_inserted(oid), pg_stat_get_xact_tuples_updated(oid), pg_stat_get_xact_tuples_deleted(oid)) END), '{}')
+  FROM pg_class WHERE relkind = 'r' AND relnamespace <> '{schema}'::regnamespace AND oid = ANY (ARRAY(
+    SELECT relation FROM pg_locks WHERE pid = pg_backend_pid() AND mode IN ('RowExclusiveLock', 'AccessExclusiveLock')))
 $$;
 
 -- Removes the tables of an extension that is being updated from the publication, until the end of the statement. Their
@@ -34,14 +36,14 @@ BEGIN
     EXECUTE format('LOCK TABLE ONLY %s IN SHARE ROW EXCLUSIVE MODE', id::regclass);
     PERFORM {schema}.unlist(id);
   END LOOP;
-  PERFORM {schema}.remember('script', jsonb_build_object('withheld', withheld, 'counts', {schema}.write_counts()));
+  PERFORM {schema}.remember('script ' || statement_timestamp(), jsonb_build_object('withheld', withheld, 'marks', {schema}.write_marks()));
 END $$;
 
 -- The tables that `before_script` has removed, and all that may differ now. The subscriber compares the latter.
 CREATE FUNCTION {schema}.after_script(OUT withheld oid[], OUT written oid[]) LANGUAGE plpgsql AS $$
-DECLARE before jsonb := {schema}.take('script', NULL);
+DECLARE before jsonb := {schema}.take('script ' || statement_timestamp(), NULL);
 BEGIN
   withheld := ARRAY(SELECT jsonb_array_elements_text(before -> 'withheld')::oid);
   written := {schema}.logged(withheld
-    || ARRAY(SELECT key::oid FROM jsonb_each({schema}.write_counts()) WHERE value IS DISTINCT FROM before -> 'counts' -> key));
+    || ARRAY(SELECT key::oid FROM jsonb_each_text({schema}.write_marks()) WHERE (value = before -> 'marks' ->> key) IS NOT TRUE));
 END $$;
