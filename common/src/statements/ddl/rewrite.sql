@@ -92,7 +92,9 @@ BEGIN
   copy := '{}';
   IF EXISTS (SELECT FROM jsonb_each_text(rewrites) WHERE value::int & 4 <> 0) AND NOT {schema}.converts_alike(source) THEN copy := rewritten; END IF;
   FOR one IN SELECT * FROM {schema}.actions(source) LOOP
-    parts := array_append(parts, one.action ->> 'statement');
+    -- SET LOGGED and SET UNLOGGED have no effect on a partitioned table, and PostgreSQL 18 rejects them. RESET has none either.
+    parts := array_append(parts, coalesce((SELECT {schema}.replace_part(one.action, '^(.*)(\mSET\s+(?:UN)?LOGGED)\s*$', 'RESET (pgleap)')
+      FROM pg_partitioned_table WHERE partrelid = root), one.action ->> 'statement'));
     SELECT a.attidentity, d.adbin IS NOT NULL AS has_default, coalesce(d.adbin, t.typdefaultbin)::text AS expression INTO added
     FROM pg_attribute a JOIN pg_type t ON t.oid = a.atttypid LEFT JOIN pg_attrdef d ON d.adrelid = root AND d.adnum = a.attnum
     WHERE a.attrelid = root AND a.attname = one.added AND a.attgenerated = '' AND {schema}.is_written(a.xmin, a.cmin, span);
