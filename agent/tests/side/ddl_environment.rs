@@ -4,9 +4,10 @@ use std::path::Path;
 use std::process::Command;
 
 use pgleap_agent::pg::{hazards, sql};
+use pgleap_common::statements::ddl;
 use pgleap_proto::traffic::Side;
 
-use crate::ddl::{arrived, check_same, run_locally, wait_for_pending_ddl};
+use crate::ddl::{arrived, check_same, identities, run_locally, wait_for_pending_ddl};
 use crate::pair::{Pair, TAG, server, server_with};
 use crate::postgres::{Cluster, succeeded};
 use crate::support::skip::skip;
@@ -203,5 +204,32 @@ fn hazards_are_found_before_a_row_meets_them_and_their_fixes_work() {
             pair.old.sql("app", "DELETE FROM m; INSERT INTO m VALUES (1), (2); DELETE FROM m WHERE id = 1");
             check_same(&pair, Side::Old, fix);
         }
+    });
+}
+
+#[test]
+fn unpublished_table_is_still_reported_after_a_rollback() {
+    scenario("ddl_environment::unpublished_table_is_still_reported_after_a_rollback", async || {
+        let pair = Pair::new(15, 18).await;
+        identities(&pair);
+        pair.switch(Side::Old).await;
+        for table in ["keyless", "keyed"] {
+            let columns = "a int, b int GENERATED ALWAYS AS (a * a) STORED";
+            pair.new.sql("app", &format!("CREATE TABLE {table} ({columns}); INSERT INTO {table} VALUES (3)"));
+        }
+        pair.new.sql("app", "ALTER TABLE keyed ADD PRIMARY KEY (a)");
+        arrived(&pair, Side::New, "the tables");
+        pair.switch(Side::New).await;
+        let left = format!(
+            "SELECT tag, settings ->> 'table', left(outcome, 6) FROM {TAG}.ddl WHERE outcome <> 'done'"
+        );
+        for _ in 0..2 {
+            run_locally(&pair, Side::New, &ddl::maintain(TAG, false));
+            assert_eq!(pair.new.sql("app", &left).trim(), "RESYNC|public.keyless|failed");
+        }
+        assert_eq!(pair.new.sql("app", "SELECT b FROM keyless").trim(), "9");
+        pair.old.sql("app", "DROP TABLE keyless");
+        arrived(&pair, Side::Old, "the drop");
+        assert_eq!(pair.new.sql("app", &left), "");
     });
 }

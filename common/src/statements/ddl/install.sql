@@ -12,6 +12,7 @@ BEGIN
   IF NOT is_publisher THEN
     PERFORM {schema}.list_all_tables() FROM pg_publication WHERE oid = {schema}.publication() AND puballtables;
     PERFORM {schema}.add_equality(ARRAY(SELECT oid FROM pg_class WHERE relreplident = 'f'));
+    PERFORM {schema}.report_unpublished();
     RETURN NULL;
   END IF;
   PERFORM {schema}.send_changed_owners(), {schema}.send_clustered_indexes(), {schema}.drop_equality();

@@ -87,7 +87,21 @@ BEGIN
   PERFORM {schema}.unlist(of_table);
   IF {schema}.is_subscriber() OR {schema}.recall('unpublished ' || of_table, 0) = 'true' THEN RETURN; END IF;
   PERFORM {schema}.remember('unpublished ' || of_table, 'true', 0);
-  PERFORM {schema}.send('INSERT', NULL, jsonb_build_object('table', of_table::regclass), jsonb_build_object('unpublished', {schema}.names(ARRAY[of_table])), problem);
+  PERFORM {schema}.send('INSERT', NULL, jsonb_build_object('table', of_table::regclass),
+    jsonb_build_object('unpublished', {schema}.names(ARRAY[of_table]), 'relation', of_table), problem);
+END $$;
+
+-- On a former publisher: reports the tables that it did not publish, until an operator resynchronizes them. That is not
+-- automatic, because it discards the only copy of their rows. Only a cluster's own rows of table ddl have no outcome.
+CREATE FUNCTION {schema}.report_unpublished() RETURNS void LANGUAGE plpgsql AS $$
+DECLARE tables oid[];
+BEGIN
+  IF NOT {schema}.is_subscriber() THEN RETURN; END IF;
+  WITH sent AS (UPDATE {schema}.ddl SET outcome = 'done' WHERE tag = 'INSERT' AND outcome IS NULL RETURNING (facts ->> 'relation')::oid AS id)
+  SELECT {schema}.unpublishable(ARRAY(SELECT id FROM sent EXCEPT SELECT relation FROM {schema}.tasks())) INTO tables;
+  PERFORM {schema}.set_task(t, 'RESYNC', 'comparing') FROM unnest(tables) AS t;
+  PERFORM {schema}.fail_task(id, 'that would discard the changes that were not replicated before the last switchover; copy any that are needed to the publisher')
+  FROM {schema}.tasks() WHERE relation = ANY (tables);
 END $$;
 
 -- Gives the publication its list, and adds the tables that it lacks without sending their rows. That is right before the
