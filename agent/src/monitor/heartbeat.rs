@@ -13,12 +13,17 @@ use pgleap_proto::node::Node;
 use pgleap_proto::side::Side;
 use tokio::time::Instant;
 
+use super::in_flight::InFlight;
 use crate::error::{Result, StepError, WithContext};
 use crate::globals::{self, legacy};
 use crate::pg::sql::{self, Session};
 
 /// The longest time for which one heartbeat may delay a fence.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a heartbeat waits for new sessions. A slower one is used by a later heartbeat.
+const CONNECT_WAIT: Duration = Duration::from_millis(500);
+/// Timeout for opening a session.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// After checking for changes of roles, wait this many times as long as the check took. With thousands of
 /// roles a check is slow, and the server has other work.
@@ -39,6 +44,7 @@ pub(super) enum PrimaryState {
 #[derive(Default)]
 pub struct HeartbeatWriter {
     sessions: HashMap<String, Arc<Session>>,
+    connecting: InFlight<String, Result<Session>>,
     /// Changes of roles are not checked before this time.
     next_share: Option<Instant>,
 }
@@ -59,7 +65,7 @@ impl HeartbeatWriter {
         databases: &[String],
     ) -> Result<PrimaryState> {
         // Connects before it takes the lock, because connecting takes longer than a fence should wait.
-        self.open(node, databases).await;
+        self.open(node, databases, CONNECT_WAIT).await;
         let any = databases.iter().find_map(|database| self.sessions.get(database));
         let any = any.ok_or_else(|| {
             StepError::unspecified(format!("could not connect to any database of node {}", node.name))
@@ -87,7 +93,7 @@ impl HeartbeatWriter {
         side: Side,
         databases: &[String],
     ) -> Vec<Result<()>> {
-        self.open(node, databases).await;
+        self.open(node, databases, CONNECT_TIMEOUT).await;
         self.write(node, tag, side, databases).await
     }
 
@@ -108,15 +114,18 @@ impl HeartbeatWriter {
     }
 
     /// Opens the missing sessions. The write reports the sessions that could not be opened.
-    async fn open(&mut self, node: &Node, databases: &[String]) {
+    async fn open(&mut self, node: &Node, databases: &[String], wait: Duration) {
         self.sessions.retain(|database, session| !session.is_closed() && databases.contains(database));
-        let missing = databases.iter().filter(|database| !self.sessions.contains_key(*database));
-        let opened =
-            join_all(missing.map(|database| async move { (database, prepared(node, database).await) }));
-        let opened = opened.await;
-        for (database, session) in opened {
+        for database in databases.iter().filter(|database| !self.sessions.contains_key(*database)) {
+            let (node, database) = (node.clone(), database.clone());
+            self.connecting.start(database.clone(), async move {
+                let session = tokio::time::timeout(CONNECT_TIMEOUT, prepared(&node, &database)).await;
+                session.with_context(|| format!("could not connect to database \"{database}\""))?
+            });
+        }
+        for (database, session) in self.connecting.finished(wait).await {
             match session {
-                Ok(session) => drop(self.sessions.insert(database.clone(), Arc::new(session))),
+                Ok(session) => drop(self.sessions.insert(database, Arc::new(session))),
                 Err(error) => tracing::debug!(reason = %error, "could not open a heartbeat session"),
             }
         }
@@ -137,9 +146,11 @@ impl HeartbeatWriter {
                 .with_context(context)
         });
         let done = join_all(beats).await;
-        if done.iter().any(Result::is_err) {
-            // A session may still be waiting for a response that never arrives.
-            self.sessions.clear();
+        for (database, result) in databases.iter().zip(&done) {
+            if result.is_err() {
+                // The session may still be waiting for a response that never arrives.
+                self.sessions.remove(database);
+            }
         }
         // An open session with template1 would make CREATE DATABASE fail.
         self.sessions.remove("template1");

@@ -22,8 +22,10 @@ mod globals;
 pub(crate) mod guard;
 mod health;
 pub mod heartbeat;
+mod in_flight;
 mod lag;
 mod left_ddl;
+mod markers;
 mod metrics;
 mod nodes;
 mod primaries;
@@ -52,7 +54,7 @@ use crate::validate::record;
 
 use crate::wal_guard::WalGuards;
 use nodes::NodeMonitors;
-use primaries::{Primaries, STALE_US};
+use primaries::STALE_US;
 use sampler::{Sample, Sampler};
 
 /// The agent's work between switchovers.
@@ -113,10 +115,9 @@ impl Monitor {
             (Some(_), None) => "its lag is not known yet",
             (Some(_), Some(_)) => "its latest lag sample is stale",
         };
-        let fresh = newest.filter(|sample| clock::now_us() - sample.at_us <= STALE_US);
-        let sample = match fresh {
-            Some(sample) => sample,
-            None => {
+        let mut reply = match newest {
+            Some(sample) if clock::now_us() - sample.at_us <= STALE_US => observed(sample),
+            stale => {
                 // A new sample shows the server's state immediately. Only the monitor knows both clusters,
                 // and therefore the lag.
                 let side = request.cluster.as_ref().map_or(Ok(Side::Old), |_| side(request.side))?;
@@ -125,14 +126,19 @@ impl Monitor {
                     cluster: request.cluster.clone(),
                     ..Default::default()
                 };
-                let current = Sampler::new(record, side).sample(&Primaries::unknown()).await;
-                Sample {
-                    lag: current.server.as_ref().map_or_else(|e| Err(e.clone()), |_| Err(why.into())),
-                    ..current
+                let mut sampler = Sampler::new(record, side);
+                let mut reply = observed(sampler.without_lag(why).await);
+                // A slow monitor must not hide a stalled subscription. The reply is as old as its oldest part.
+                if let Some(stale) = stale.map(observed)
+                    && reply.fenced
+                    && !reply.in_recovery
+                    && !stale.apply.is_empty()
+                {
+                    (reply.apply, reply.sample_age_ms) = (stale.apply, stale.sample_age_ms);
                 }
+                reply
             }
         };
-        let mut reply = observed(sample);
         // A primary that accepts writes has no such rows, whatever was known before.
         if let Some(monitored) = monitored.filter(|_| reply.fenced) {
             reply.strays = monitored.local_rows(&reply.confirmed);
@@ -164,10 +170,11 @@ fn observed(sample: Sample) -> ObserveReply {
         ..Default::default()
     };
     let now = clock::now_us();
+    reply.sample_age_ms = u64::try_from((now - sample.at_us) / 1000).unwrap_or(0);
     reply.apply = sample.apply;
     // If the writer is unknown, so is its clock. The other cluster's marker row would count then, which
     // dates from that cluster's last write.
-    let known = reply.lag_bytes >= 0;
+    let known = sample.writer.is_some();
     for state in &mut reply.apply {
         let mut marks = sample.marks.iter().filter(|_| known);
         let mark = marks.find(|(database, _)| *database == state.database);

@@ -36,8 +36,9 @@ use crate::state::records::{self, KeptBalancer};
 const SCAN_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between two samples of a node.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
-/// Timeout of one sample. If it expires, the previous sample becomes stale.
-const SAMPLE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout of one sample, after which its sessions are closed. It is long, because reconnecting makes a busy
+/// server slower still. The previous sample becomes stale much earlier.
+const SAMPLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval between two heartbeats of the primary that accepts writes.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval at which any other primary is checked.

@@ -19,6 +19,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::transport::Channel;
 
 use super::clock::now_us;
+use super::in_flight::InFlight;
 use super::lag::{Trail, Writer};
 use crate::config::AgentConfig;
 use crate::error::{Result, StepError};
@@ -30,6 +31,9 @@ pub const STALE_US: i64 = 3_000_000;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout of one poll, including the time to connect.
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long one primary's reply waits for the other's. Recording them together avoids a moment after a
+/// switchover in which both seem to accept clients.
+const REPLY_WAIT: Duration = Duration::from_millis(500);
 
 /// The reply of one primary's agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -209,6 +213,20 @@ impl Poller {
     }
 }
 
+/// The result of a poll, and the poller for the next one.
+type Polled = (Result<Observation, String>, Poller);
+
+/// Records the replies at once, and returns their pollers.
+fn record_replies(known: &Mutex<Knowledge>, replies: Vec<(Side, Polled)>) -> Vec<(Side, Poller)> {
+    let mut known = known.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut idle = Vec::new();
+    for (side, (observation, poller)) in replies {
+        known.record(side, observation);
+        idle.push((side, poller));
+    }
+    idle
+}
+
 /// What is known of both primaries of an operation. A task keeps it up to date until this value is dropped.
 #[derive(Debug)]
 pub struct Primaries {
@@ -220,7 +238,8 @@ impl Primaries {
     /// Starts the task that polls both primaries.
     pub fn poll(cluster: &Cluster, config: &AgentConfig, tls: &TlsIdentity) -> Primaries {
         let poller = |leader: &Option<Leader>| Poller::new(leader.clone().unwrap_or_default(), config, tls);
-        let (mut old, mut new) = (poller(&cluster.old_leader), poller(&cluster.new_leader));
+        let mut idle =
+            vec![(Side::Old, poller(&cluster.old_leader)), (Side::New, poller(&cluster.new_leader))];
         let known: Arc<Mutex<Knowledge>> = Arc::default();
         let shared = known.clone();
         let polling = CancellationToken::new();
@@ -228,21 +247,18 @@ impl Primaries {
         let task = async move {
             let mut ticks = interval(POLL_INTERVAL);
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+            let mut polls: InFlight<Side, Polled> = InFlight::default();
             loop {
                 ticks.tick().await;
-                let (old, new) = tokio::join!(old.poll(), new.poll());
-                let mut shared = shared.lock().unwrap_or_else(PoisonError::into_inner);
-                shared.record(Side::Old, old);
-                shared.record(Side::New, new);
+                idle.extend(record_replies(&shared, polls.finished(Duration::ZERO).await));
+                for (side, mut poller) in std::mem::take(&mut idle) {
+                    polls.start(side, async move { (poller.poll().await, poller) });
+                }
+                idle.extend(record_replies(&shared, polls.finished(REPLY_WAIT).await));
             }
         };
         tokio::spawn(async move { ended.run_until_cancelled(task).await });
         Primaries { known, _polling: polling.drop_guard() }
-    }
-
-    /// Polls no agent, so nothing is known.
-    pub fn unknown() -> Primaries {
-        Primaries { known: Arc::default(), _polling: CancellationToken::new().drop_guard() }
     }
 
     /// Converts a time of the cluster's clock to this agent's clock. `None` while the cluster's clock is

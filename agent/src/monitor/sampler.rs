@@ -12,11 +12,11 @@ use pgleap_proto::traffic::{ApplyState, SideDatabase, SlotAt, SlotState};
 use super::apply::ApplyWatch;
 use super::clock::now_us;
 use super::lag::{self, DatabaseProgress, Lag, NodeProgress};
+use super::markers::Markers;
 use super::primaries::Primaries;
 use crate::error::{Result, WithContext};
 use crate::fence::Scheduler;
 use crate::pg::sql::{self, Session};
-use crate::switchover::left_ddl::IS_INCOMPLETE;
 
 /// A node at one moment.
 #[derive(Debug, Clone, PartialEq)]
@@ -95,63 +95,70 @@ const DELAYED: &str = "SELECT CASE WHEN NOT pg_is_in_recovery() THEN NULL \
 pub struct Sampler {
     record: KeepTraffic,
     side: Side,
-    sessions: HashMap<String, Session>,
+    /// For the state of the server. It reads only catalogs.
+    session: Option<Session>,
+    markers: Markers,
 }
 
 impl Sampler {
     /// Starts without open sessions.
     pub fn new(record: KeepTraffic, side: Side) -> Sampler {
-        Sampler { record, side, sessions: HashMap::new() }
+        Sampler { record, side, session: None, markers: Markers::default() }
     }
 
     fn node(&self) -> Node {
         self.record.node.clone().unwrap_or_default()
     }
 
-    /// Takes a sample. A server that does not respond is part of the result.
+    /// Takes a sample. A server or database that does not respond is part of the result.
     pub async fn sample(&mut self, primaries: &Primaries) -> Sample {
-        let observed = self.server(primaries).await;
+        let (node, cluster) = (self.node(), self.record.cluster.clone().unwrap_or_default());
+        self.markers.refresh(&node, &cluster).await;
+        let mut sample = self.without_lag("").await;
+        let writer = primaries.writer(now_us());
+        sample.writer = writer.as_ref().ok().map(|writer| writer.side);
+        let Ok(server) = &sample.server else { return sample };
+        let (mut databases, mut problem) = (Vec::new(), None);
+        for SideDatabase { database, .. } in cluster.databases {
+            problem = problem.or_else(|| self.markers.problem(&node, &database));
+            let mark_us = self.markers.mark_us(&database, primaries);
+            sample.marks.extend(mark_us.map(|at_us| (database.clone(), at_us)));
+            let origin = server.origins.iter().find(|at| at.database == database).map(|at| Lsn(at.lsn));
+            databases.push(DatabaseProgress { database, mark_us, origin });
+        }
+        let own =
+            NodeProgress { side: self.side, in_recovery: server.in_recovery, lsn: server.lsn, databases };
+        sample.lag = match (writer, problem) {
+            (Err(why), _) => Err(why),
+            (Ok(_), Some(problem)) => Err(self.delayed(&node).await.unwrap_or(problem)),
+            (Ok(writer), None) => lag::hybrid(sample.at_us, &own, &writer),
+        };
+        sample
+    }
+
+    /// Takes a sample of the server alone, without waiting for its databases. The lag is unknown for the given
+    /// reason.
+    pub async fn without_lag(&mut self, reason: &str) -> Sample {
+        let server = self.server().await.map_err(|error| error.to_string());
         let at_us = now_us();
-        let state = match self.sessions.values().next() {
+        let state = match &self.session {
             Some(session) => crate::fence::state_by(session).await.ok(),
             None => None,
         };
-        let fenced = state.as_ref().map(|state| state.operation().is_some());
-        let closed = state.as_ref().is_some_and(|state| state.keeps_writes_out());
-        let scheduler = state.and_then(|state| state.scheduler);
-        let writer = primaries.writer(at_us);
-        let side = writer.as_ref().ok().map(|writer| writer.side);
-        match observed {
-            Ok((server, databases)) => {
-                let held = databases.iter().flatten();
-                let marks = held.filter_map(|held| Some((held.database.clone(), held.mark_us?))).collect();
-                let read_only = closed && !server.in_recovery;
-                let databases = databases.map(|databases| NodeProgress {
-                    side: self.side,
-                    in_recovery: server.in_recovery,
-                    lsn: server.lsn,
-                    databases,
-                });
-                let lag = writer.and_then(|writer| lag::hybrid(at_us, &databases?, &writer));
-                let (server, apply) = (Ok(server), Vec::new());
-                Sample { at_us, server, fenced, read_only, scheduler, writer: side, lag, marks, apply }
-            }
-            Err(error) => {
-                self.sessions.clear();
-                let lag = Err(error.to_string());
-                let (server, marks, apply) = (Err(error.to_string()), Vec::new(), Vec::new());
-                Sample {
-                    at_us,
-                    server,
-                    fenced,
-                    read_only: closed,
-                    scheduler,
-                    writer: side,
-                    lag,
-                    marks,
-                    apply,
-                }
-            }
+        if server.is_err() {
+            self.session = None;
+        }
+        let is_standby = server.as_ref().is_ok_and(|server| server.in_recovery);
+        Sample {
+            at_us,
+            fenced: state.as_ref().map(|state| state.operation().is_some()),
+            read_only: !is_standby && state.as_ref().is_some_and(|state| state.keeps_writes_out()),
+            scheduler: state.and_then(|state| state.scheduler),
+            writer: None,
+            lag: Err(server.as_ref().err().map_or(reason, String::as_str).to_owned()),
+            marks: Vec::new(),
+            apply: Vec::new(),
+            server,
         }
     }
 
@@ -159,17 +166,13 @@ impl Sampler {
     pub async fn apply(&mut self, watch: &mut ApplyWatch) -> Result<Vec<ApplyState>> {
         let (node, cluster) = (self.node(), self.record.cluster.clone().unwrap_or_default());
         let name = if self.side == Side::Old { &cluster.reverse_tag } else { &cluster.tag };
-        let session = any(&mut self.sessions, &node, &self.record).await?;
+        let session = session(&mut self.session, &node, &self.record).await?;
         watch.observe(session, name, Path::new(&node.data_dir), now_us()).await
     }
 
-    /// The state of the server, and what it holds. The second part may be unknown even if the first is known.
-    async fn server(
-        &mut self,
-        primaries: &Primaries,
-    ) -> Result<(Server, Result<Vec<DatabaseProgress>, String>)> {
+    async fn server(&mut self) -> Result<Server> {
         let node = self.node();
-        let session = any(&mut self.sessions, &node, &self.record).await?;
+        let session = session(&mut self.session, &node, &self.record).await?;
         let context = || format!("could not read the state of node {}", node.name);
         let row = session.fetch_one(SERVER, &[]).await.with_context(context)?;
         let cluster = self.record.cluster.clone().unwrap_or_default();
@@ -220,7 +223,7 @@ impl Sampler {
             });
         }
         let timeline = row.get::<_, Option<i32>>("timeline").unwrap_or_default().cast_unsigned();
-        let server = Server {
+        Ok(Server {
             origins: reached,
             confirmed,
             slots: states,
@@ -230,103 +233,35 @@ impl Sampler {
             system_identifier: row.get::<_, i64>("system_identifier").cast_unsigned(),
             lsn: sql::lsn(&row, "lsn")?,
             following,
-        };
-        let mut databases = Vec::new();
-        for database in cluster.databases.iter().map(|database| &database.database) {
-            match self.mark(&node, database, &cluster.tag, primaries).await {
-                Ok(Err(incomplete)) => return Ok((server, Err(incomplete))),
-                Ok(Ok(mark_us)) => databases.push(DatabaseProgress {
-                    database: database.clone(),
-                    mark_us,
-                    origin: origins.get(database).copied().filter(|lsn| lsn.is_valid()),
-                }),
-                Err(error) => {
-                    self.sessions.remove(database);
-                    let delayed = if server.in_recovery { self.delayed(&node).await } else { None };
-                    return Ok((server, Err(delayed.unwrap_or(error.to_string()))));
-                }
-            }
-        }
-        Ok((server, Ok(databases)))
+        })
     }
 
     /// Why a standby is behind on purpose. It may lack the objects that the operation created, and errors
     /// about them would be misleading.
     async fn delayed(&mut self, node: &Node) -> Option<String> {
-        let session = any(&mut self.sessions, node, &self.record).await.ok()?;
+        let session = session(&mut self.session, node, &self.record).await.ok()?;
         let row = session.fetch_one(DELAYED, &[]).await.ok()?;
         let why: Option<String> = row.get(0);
         Some(format!("node {} {}", node.name, why?))
     }
-
-    /// The younger of the marker rows whose clock is known, on this agent's clock. The inner error names
-    /// a table that lacks rows, however young the marker is; the node must not serve reads then.
-    async fn mark(
-        &mut self,
-        node: &Node,
-        database: &str,
-        tag: &str,
-        primaries: &Primaries,
-    ) -> Result<Result<Option<i64>, String>> {
-        let session = session(&mut self.sessions, node, database).await?;
-        let schema = sql::ident(tag);
-        let statement = format!(
-            "SELECT side, (extract(epoch FROM at) * 1000000)::bigint, to_regclass($1) IS NOT NULL FROM {schema}.marker \
-             WHERE isfinite(at)"
-        );
-        let context =
-            || format!("could not read the marker of database \"{database}\" on node {}", node.name);
-        let rows = session.query(&statement, &[&format!("{schema}.state")]).await.with_context(context)?;
-        let mut incomplete = None;
-        if rows.first().is_some_and(|row| row.get(2)) {
-            let statement = format!(
-                "SELECT settings ->> 'table' FROM {schema}.ddl WHERE outcome <> 'done' AND {IS_INCOMPLETE} LIMIT 1"
-            );
-            incomplete = session.query_opt(&statement, &[]).await.with_context(context)?;
-        }
-        let times = rows.iter().filter_map(|row| {
-            let side =
-                [Side::Old, Side::New].into_iter().find(|side| side.name() == row.get::<_, &str>(0))?;
-            primaries.local_us(side, row.get(1))
-        });
-        let youngest = times.max();
-        if database == "template1" {
-            // An open session with template1 would make CREATE DATABASE fail.
-            self.sessions.remove(database);
-        }
-        Ok(match incomplete {
-            None => Ok(youngest),
-            Some(row) => Err(format!(
-                "table {} in database \"{database}\" is being resynchronized on node {}",
-                row.get::<_, &str>(0),
-                node.name
-            )),
-        })
-    }
 }
 
-/// The kept session with a database, or a new one.
+/// The kept session, or a new one. It prefers database `postgres`, which applications are least likely to block.
 async fn session<'s>(
-    sessions: &'s mut HashMap<String, Session>,
-    node: &Node,
-    database: &str,
-) -> Result<&'s Session> {
-    if sessions.get(database).is_none_or(|session| session.is_closed()) {
-        sessions.insert(database.to_owned(), sql::connect(node, database).await?);
-    }
-    match sessions.get(database) {
-        Some(session) => Ok(session),
-        None => unreachable!("the session was just inserted"),
-    }
-}
-
-/// A session with one of the cluster's databases. The samples need those sessions anyway.
-async fn any<'s>(
-    sessions: &'s mut HashMap<String, Session>,
+    kept: &'s mut Option<Session>,
     node: &Node,
     record: &KeepTraffic,
 ) -> Result<&'s Session> {
-    let databases = record.cluster.iter().flat_map(|cluster| &cluster.databases);
-    let first = databases.map(|database| database.database.as_str()).find(|name| *name != "template1");
-    session(sessions, node, first.unwrap_or("postgres")).await
+    if let Some(session) = kept.take().filter(|session| !session.is_closed()) {
+        return Ok(kept.insert(session));
+    }
+    let other = record
+        .cluster
+        .as_ref()
+        .and_then(|cluster| cluster.databases.iter().find(|one| one.database != "template1"));
+    let session = match (sql::connect(node, "postgres").await, other) {
+        (Err(_), Some(other)) => sql::connect(node, &other.database).await?,
+        (result, _) => result?,
+    };
+    Ok(kept.insert(session))
 }

@@ -11,6 +11,7 @@ mod peers;
 #[path = "../postgres/mod.rs"]
 mod postgres;
 mod share;
+mod slow;
 #[path = "../support/mod.rs"]
 mod support;
 
