@@ -1,5 +1,5 @@
 //! Computes the response of a health endpoint from the node's newest sample alone. A stale sample counts as
-//! missing, and a node in an unknown state never serves.
+//! missing, and a node in an unknown state never passes.
 
 use pgleap_common::units::count;
 use pgleap_proto::side::Side;
@@ -38,6 +38,48 @@ impl HealthCheck {
     }
 }
 
+/// How suitable a node of the write owner is for reads if no node passes its check, best first. It reaches the
+/// balancer's agent through HAProxy, as the reason phrase of status 503.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Fitness {
+    /// A primary that accepts clients.
+    Primary,
+    /// Its lag or its whole state is unknown.
+    Unverified,
+    /// Its lag exceeds a bound.
+    Lagging,
+    /// It is down or fenced.
+    Unfit,
+}
+
+impl Fitness {
+    /// The reason phrase. Agents of other versions read it, so it must not change.
+    pub fn phrase(self) -> &'static str {
+        match self {
+            Fitness::Primary => "Primary",
+            Fitness::Unverified => "Service Unavailable",
+            Fitness::Lagging => "Lagging",
+            Fitness::Unfit => "Unfit",
+        }
+    }
+
+    /// Parses a reason phrase.
+    pub fn of_phrase(phrase: &str) -> Fitness {
+        let known = [Fitness::Primary, Fitness::Lagging, Fitness::Unfit];
+        known.into_iter().find(|fitness| fitness.phrase() == phrase).unwrap_or(Fitness::Unverified)
+    }
+
+    /// Of a node that has failed its check for reads.
+    fn of_failed(sample: &Sample) -> Fitness {
+        match (&sample.server, sample.fenced) {
+            (Err(_), _) | (_, Some(true)) => Fitness::Unfit,
+            (Ok(server), _) if !server.in_recovery => Fitness::Primary,
+            _ if sample.lag.is_ok() => Fitness::Lagging,
+            _ => Fitness::Unverified,
+        }
+    }
+}
+
 /// The result of a health check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Verdict {
@@ -47,6 +89,8 @@ pub struct Verdict {
     pub alive: bool,
     /// Why the check failed.
     pub reason: String,
+    /// Set if a check for reads failed on a fresh sample.
+    pub fitness: Option<Fitness>,
     /// Figures about the node.
     pub body: Value,
 }
@@ -84,7 +128,9 @@ pub fn evaluate(check: HealthCheck, view: NodeView<'_>, bounds: Bounds, now_us: 
     let passed = result.is_ok() || check == HealthCheck::Lag;
     let reason = result.err().unwrap_or_default();
     let body = body(view, fresh, &reason, now_us);
-    Verdict { passed, alive, reason, body }
+    let for_reads = matches!(check, HealthCheck::Replica | HealthCheck::ReadOnly);
+    let fitness = fresh.filter(|_| for_reads && !passed).map(Fitness::of_failed);
+    Verdict { passed, alive, reason, fitness, body }
 }
 
 fn primary(sample: &Sample, side: Side) -> Result<(), String> {
@@ -235,6 +281,22 @@ mod tests {
         assert!(passed(HealthCheck::Replica, &alone), "the subscriber's primary");
         alone.server.as_mut().unwrap().following.clear();
         assert!(!passed(HealthCheck::Replica, &alone));
+    }
+
+    #[test]
+    fn a_failed_check_for_reads_reports_the_fitness() {
+        let standby = sample(true, Side::New);
+        for (sample, expected) in [
+            (sample(false, Side::New), Fitness::Primary),
+            (Sample { lag: Err("unknown".into()), ..standby.clone() }, Fitness::Unverified),
+            (Sample { fenced: Some(true), ..sample(false, Side::Old) }, Fitness::Unfit),
+            (Sample { server: Err("down".into()), ..standby.clone() }, Fitness::Unfit),
+            (standby, Fitness::Lagging),
+        ] {
+            let verdict = run_check(HealthCheck::Replica, &sample, Bounds { bytes: Some(1), ms: None }, 0);
+            assert_eq!(verdict.fitness, Some(expected));
+            assert_eq!(Fitness::of_phrase(expected.phrase()), expected);
+        }
     }
 
     #[test]

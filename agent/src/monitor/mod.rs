@@ -101,7 +101,9 @@ impl Monitor {
         request: RouteReadsRequest,
     ) -> Result<RouteReadsReply> {
         let balancer = crate::error::required(&request.balancer, "balancer")?;
-        reads::balancer::route(&self.config.state_dir, &token.operation, balancer, request.percent).await
+        let writer = Side::of_message(request.writer);
+        reads::balancer::route(&self.config.state_dir, &token.operation, balancer, request.percent, writer)
+            .await
     }
 
     pub(crate) async fn observe(&self, request: ObserveRequest) -> Result<ObserveReply> {

@@ -12,7 +12,7 @@ use crate::fake::{self, certificates::Authority};
 use crate::peers::FakeLeader;
 use crate::postgres::{Cluster, binaries};
 use crate::support::was_run_as_ordinary_user;
-use crate::{Agent, OPERATION, eventually};
+use crate::{Agent, OPERATION, eventually, talk};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn leader_writes_heartbeat_until_it_is_fenced() {
@@ -73,6 +73,7 @@ async fn leader_writes_heartbeat_until_it_is_fenced() {
     eventually("the row of its own side is young, and only that", is(young)).await;
     eventually("it is the primary", async || (agent.get("/primary") == 200, agent.figures("o1"))).await;
     assert_eq!((agent.get("/read-only"), agent.get("/replica")), (200, 503));
+    assert!(talk(agent.health, "GET /replica HTTP/1.0\r\n\r\n").contains(" 503 Primary\r\n"));
 
     let mut config = fake::config(agent.path(), "db1");
     config.roots = vec![old.node.socket_dir.clone().into()];

@@ -4,6 +4,7 @@
 
 #[path = "../fake/mod.rs"]
 mod fake;
+mod fallback;
 mod haproxy;
 mod heart;
 mod lag;
@@ -31,6 +32,7 @@ use pgleap_agent::report::Reporter;
 use pgleap_agent::server::{Server, prepare};
 use pgleap_agent::step::{self, Probe};
 use pgleap_common::tls::{self, Role};
+use pgleap_proto::side::Side;
 use pgleap_proto::step::{Action, action};
 use pgleap_proto::traffic::traffic_client::TrafficClient;
 use pgleap_proto::traffic::{Balancer, FencingToken, RouteReadsReply, RouteReadsRequest};
@@ -130,8 +132,19 @@ impl Agent {
     }
 
     async fn route(&self, balancer: &Balancer, percent: u32) -> Result<RouteReadsReply, Status> {
+        self.route_with(balancer, percent, None).await
+    }
+
+    async fn route_with(
+        &self,
+        balancer: &Balancer,
+        percent: u32,
+        writer: Option<Side>,
+    ) -> Result<RouteReadsReply, Status> {
+        let writer = writer.map(Side::message).unwrap_or_default();
         let token = FencingToken { operation: OPERATION.into(), term: 1, attempt: 1 };
-        let request = RouteReadsRequest { token: Some(token), balancer: Some(balancer.clone()), percent };
+        let request =
+            RouteReadsRequest { token: Some(token), balancer: Some(balancer.clone()), percent, writer };
         self.traffic.clone().unwrap().route_reads(request).await.map(|reply| reply.into_inner())
     }
 

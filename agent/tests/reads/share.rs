@@ -12,7 +12,7 @@ use crate::haproxy::{Haproxy, Named};
 use crate::support::free_port;
 use crate::{Agent, OPERATION, eventually};
 
-fn stage(balancer: &Balancer) -> Kind {
+pub fn stage(balancer: &Balancer) -> Kind {
     Kind::StageBalancer(StageBalancer {
         operation: OPERATION.into(),
         balancer: Some(balancer.clone()),

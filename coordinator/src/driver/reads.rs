@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 use super::task::TaskContext;
 use crate::explain::{explain_status, no_response};
 use crate::raft::Raft;
-use pgleap_core::plan::{OnHost, TrafficTopology};
+use pgleap_core::plan::{OnHost, Side, TrafficTopology};
 use pgleap_core::state::{Command, Reply, Status, Traffic};
 
 /// Time between two calls to a balancer. A change of the desired share is sent at once.
@@ -32,8 +32,9 @@ impl ReadsTask {
     /// Runs until the operation's status changes; the driver aborts it then.
     pub(super) async fn run(self) {
         loop {
-            let Some((token, percent)) = self.desired_reads().await else { return };
-            let calls = self.topology.balancers.iter().map(|at| self.route_reads_to(at, &token, percent));
+            let Some((token, percent, writer)) = self.desired_reads().await else { return };
+            let calls =
+                self.topology.balancers.iter().map(|at| self.route_reads_to(at, &token, percent, writer));
             join_all(calls).await;
             let changed = self.changed(token.attempt, percent);
             // Repeat when the desired share changes or the interval has passed.
@@ -55,9 +56,9 @@ impl ReadsTask {
         }
     }
 
-    /// Returns a token of this term and the desired share. None: another coordinator leads, or the operation
-    /// is in another status.
-    async fn desired_reads(&self) -> Option<(FencingToken, u32)> {
+    /// Returns a token of this term, the desired share and the write owner. None: another coordinator leads, or
+    /// the operation is in another status.
+    async fn desired_reads(&self) -> Option<(FencingToken, u32, Side)> {
         let known = self.context.known().filter(|known| known.status == Status::Ready)?;
         if !self.context.leads() {
             return None;
@@ -70,12 +71,16 @@ impl ReadsTask {
             self.context.term,
         )
         .await?;
-        Some((token, u32::from(known.traffic.reads)))
+        Some((token, u32::from(known.traffic.reads), known.traffic.writer))
     }
 
-    async fn route_reads_to(&self, at: &OnHost<Balancer>, token: &FencingToken, percent: u32) {
-        let request =
-            RouteReadsRequest { token: Some(token.clone()), balancer: Some(at.what.clone()), percent };
+    async fn route_reads_to(&self, at: &OnHost<Balancer>, token: &FencingToken, percent: u32, writer: Side) {
+        let request = RouteReadsRequest {
+            token: Some(token.clone()),
+            balancer: Some(at.what.clone()),
+            percent,
+            writer: writer.message(),
+        };
         let ask = async {
             let client =
                 self.context.agents.traffic(&at.host, &at.agent).await.map_err(|error| error.to_string());

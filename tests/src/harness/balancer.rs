@@ -224,10 +224,12 @@ fn backend(name: &str, question: &str, bind: &str, servers: &[BalancedServer]) -
     if name == WRITES {
         text.push_str("    default-server on-marked-down shutdown-sessions\n");
     }
+    // A server that the agent keeps up for reads must last until the agent marks it again.
+    let fall = if name == WRITES { 2 } else { 4 };
     for server in servers {
         let address = &server.address;
         text.push_str(&format!(
-            "    server {} {address}:{} weight 100 check addr {address} port {} inter 250 fall 2 rise 1\n",
+            "    server {} {address}:{} weight 100 check addr {address} port {} inter 250 fall {fall} rise 1\n",
             server.node, server.port, server.health
         ));
     }

@@ -9,12 +9,14 @@ use std::time::Duration;
 
 use pgleap_proto::side::Side;
 use pgleap_proto::traffic::{self as wire, Balancer, RouteReadsReply, ServerState};
+use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
+use super::fallback::Fallback;
 use super::haproxy::{Runtime, ServerStatus};
-use super::weights::{Guard, Server, weights, whole};
+use super::weights::{Guard, Server, ceiling, weights, whole};
 use crate::error::{Code, Result, StepError};
-use crate::state::records::{self, KeptBalancer};
+use crate::state::records::{self, KeptBalancer, Record};
 
 /// Time between two checks of the weights.
 pub const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -22,6 +24,21 @@ pub const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Every task that changes a balancer's record or weights holds this lock: the monitor, the calls and the
 /// steps. The map has the guard of each balancer, by operation and name.
 static GUARDS: LazyLock<Mutex<HashMap<(String, String), Guard>>> = LazyLock::new(Mutex::default);
+
+/// The write owner that the coordinator last named for a balancer. It names none during a switchover. This is a
+/// separate record because released agents reject unknown fields in [`KeptBalancer`].
+#[derive(Serialize, Deserialize)]
+struct WriteOwner {
+    side: Option<Side>,
+}
+
+impl Record for WriteOwner {
+    const DIRECTORY: &'static str = "write-owners";
+}
+
+fn write_owner(state_dir: &Path, operation: &str, name: &str) -> Result<Option<Side>> {
+    Ok(records::load::<WriteOwner>(state_dir, operation, name)?.and_then(|owner| owner.side))
+}
 
 /// A listed server, as HAProxy reports it.
 struct Listed {
@@ -80,13 +97,62 @@ async fn set_weights(balancer: &Balancer, mut wanted: Vec<(&mut ServerStatus, u3
     Ok(true)
 }
 
+/// Marks servers of the write owner as up if no healthy server may take its reads. Returns their names.
+async fn fall_back(
+    balancer: &Balancer,
+    listed: &mut [Listed],
+    writer: Side,
+    fallback: &Fallback,
+) -> Result<Vec<String>> {
+    let mut marked = Vec::new();
+    // The old cluster may take the new cluster's share, but not the reverse.
+    if listed.iter().any(|one| one.status.is_healthy() && [writer, Side::Old].contains(&one.side)) {
+        return Ok(marked);
+    }
+    let own = listed.iter().filter(|one| one.side == writer).map(|one| &one.status).collect();
+    let chosen = fallback.choose(own).await;
+    for Listed { status, .. } in listed {
+        if chosen.contains(&status.name)
+            && Runtime(&balancer.socket).mark_up(&balancer.backend, &status.name).await?
+        {
+            status.up = true;
+            marked.push(status.name.clone());
+        }
+    }
+    Ok(marked)
+}
+
 /// Checks and corrects the weights once.
-async fn tick(record: &KeptBalancer, guard: &mut Guard, in_turn: bool) -> Result<RouteReadsReply> {
+async fn tick(
+    state_dir: &Path,
+    operation: &str,
+    record: &KeptBalancer,
+    guard: &mut Guard,
+    in_turn: bool,
+) -> Result<RouteReadsReply> {
     let balancer = &record.balancer;
+    let writer = write_owner(state_dir, operation, &balancer.name)?;
     let (mut listed, unlisted) = servers(balancer).await?;
-    let servers: Vec<Server> =
-        listed.iter().map(|one| Server { side: one.side, up: one.status.up }).collect();
+    for one in &listed {
+        guard.fallback.observe(&one.status);
+    }
+    let marked = match writer {
+        Some(writer) => fall_back(balancer, &mut listed, writer, &guard.fallback).await?,
+        None => Vec::new(),
+    };
+    // A server of the write owner that is about to go down no longer counts, so the weights change in time.
+    let is_up = |one: &Listed| {
+        if Some(one.side) == writer {
+            one.status.is_healthy() || marked.contains(&one.status.name)
+        } else {
+            one.status.up
+        }
+    };
+    let servers: Vec<Server> = listed.iter().map(|one| Server { side: one.side, up: is_up(one) }).collect();
     let (mut percent, mut reason) = guard.evaluate(&servers, record.percent, in_turn);
+    if writer == Some(Side::Old) {
+        (percent, reason) = ceiling(&servers, record.percent, percent, reason);
+    }
     let runtime = Runtime(&balancer.socket);
     if guard.all_or_nothing.is_some() && guard.all_or_nothing != runtime.pid().await? {
         guard.all_or_nothing = None;
@@ -112,6 +178,7 @@ async fn tick(record: &KeptBalancer, guard: &mut Guard, in_turn: bool) -> Result
     let staying: Vec<String> =
         staying.map(|one| format!("{} on {}", one.status.sessions, one.status.name)).collect();
     for (what, names) in [
+        ("servers of the cluster that accepts writes stay up although their health checks fail", marked),
         ("existing sessions remain until their clients close them", staying),
         ("servers that the fleet file does not list keep their own weight", unlisted),
     ] {
@@ -160,7 +227,7 @@ pub async fn stage(state_dir: &Path, operation: &str, balancer: &Balancer) -> Re
         }
     };
     let guard = guards.entry((operation.to_owned(), balancer.name.clone())).or_default();
-    tick(&record, guard, false).await.map(drop)
+    tick(state_dir, operation, &record, guard, false).await.map(drop)
 }
 
 /// Whether the agent manages this balancer. Fails if HAProxy is unreachable or lacks a listed server.
@@ -215,6 +282,7 @@ pub async fn unstage(
             ));
         }
     }
+    records::remove::<WriteOwner>(state_dir, operation, name)?;
     records::remove::<KeptBalancer>(state_dir, operation, name)?;
     guards.remove(&(operation.to_owned(), name.to_owned()));
     Ok(notes)
@@ -227,6 +295,7 @@ pub async fn route(
     operation: &str,
     balancer: &Balancer,
     percent: u32,
+    writer: Option<Side>,
 ) -> Result<RouteReadsReply> {
     if percent > 100 {
         return Err(StepError::unspecified(format!("invalid share of reads: {percent} percent"))
@@ -244,12 +313,15 @@ pub async fn route(
     if record.balancer != *balancer {
         return Err(other_definition(balancer));
     }
+    if write_owner(state_dir, operation, &balancer.name)? != writer {
+        records::save(state_dir, operation, &balancer.name, &WriteOwner { side: writer })?;
+    }
     if record.percent != percent {
         record.percent = percent;
         records::save(state_dir, operation, &balancer.name, &record)?;
     }
     let guard = guards.entry((operation.to_owned(), balancer.name.clone())).or_default();
-    tick(&record, guard, false).await
+    tick(state_dir, operation, &record, guard, false).await
 }
 
 /// Maintains one balancer until its record is removed or the task is cancelled.
@@ -263,7 +335,7 @@ pub(in crate::monitor) async fn maintain(state_dir: &Path, operation: &str, name
                 Ok(Some(record)) if record.ending => Ok(String::new()),
                 Ok(Some(record)) => {
                     let guard = guards.entry((operation.to_owned(), name.to_owned())).or_default();
-                    tick(&record, guard, true).await.map(|reply| {
+                    tick(state_dir, operation, &record, guard, true).await.map(|reply| {
                         if reply.effective_percent == record.percent { String::new() } else { reply.reason }
                     })
                 }

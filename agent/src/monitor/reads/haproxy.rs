@@ -2,6 +2,7 @@
 //! columns.
 
 use std::collections::HashMap;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -22,6 +23,32 @@ const OUT_OF_SERVICE: u32 = 0x3f;
 /// is stopping (soft-stop, takes no new sessions).
 const RUNNING: [u32; 2] = [1, 2];
 
+/// The result of a server's latest health check.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum LastCheck {
+    /// The server has no check of its own, or none has completed.
+    Absent,
+    /// The check succeeded.
+    Passed,
+    /// The response had an error status. Its reason phrase is unknown while the next check runs.
+    Rejected(Option<String>),
+    /// There was no valid response.
+    Unanswered,
+}
+
+impl LastCheck {
+    fn of(figures: &Row) -> LastCheck {
+        let status = figures.get("check_status").map_or("", String::as_str);
+        let running = status.strip_prefix("* ");
+        match running.unwrap_or(status) {
+            "L4OK" | "L6OK" | "L7OK" => LastCheck::Passed,
+            "L7STS" => LastCheck::Rejected(figures.get("last_chk").filter(|_| running.is_none()).cloned()),
+            "SOCKERR" | "L4TOUT" | "L4CON" | "L7TOUT" | "L7RSP" => LastCheck::Unanswered,
+            _ => LastCheck::Absent,
+        }
+    }
+}
+
 /// One server of a backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServerStatus {
@@ -39,6 +66,19 @@ pub struct ServerStatus {
     pub sessions: u64,
     /// Sessions since HAProxy was started or reloaded, or since its counters were cleared.
     pub sessions_total: u64,
+    /// Whether the server is neither in maintenance nor drained.
+    pub in_service: bool,
+    /// Where HAProxy sends clients, if that is a TCP address.
+    pub address: Option<SocketAddr>,
+    /// The result of the latest health check.
+    pub last_check: LastCheck,
+}
+
+impl ServerStatus {
+    /// Whether the server is up, and has not failed its latest check.
+    pub fn is_healthy(&self) -> bool {
+        self.up && matches!(self.last_check, LastCheck::Absent | LastCheck::Passed)
+    }
 }
 
 /// A runtime socket.
@@ -146,6 +186,14 @@ impl Runtime<'_> {
         ))
     }
 
+    /// Marks a server as up, until it has failed `fall` more checks. `false`: HAProxy refused.
+    pub async fn mark_up(&self, backend: &str, server: &str) -> Result<bool> {
+        validate_name("backend", backend)?;
+        validate_name("server", server)?;
+        let response = self.run(&format!("set server {backend}/{server} health up")).await?;
+        Ok(response.trim().is_empty())
+    }
+
     fn unexpected_response(&self, command: &str, backend: &str, response: &str) -> StepError {
         StepError::new(
             Code::BalancerUnusable,
@@ -183,6 +231,10 @@ fn table<'t>(mut lines: impl Iterator<Item = &'t str>, separator: char) -> Optio
     Some(lines.filter(|line| !line.trim().is_empty()).map(row).collect())
 }
 
+fn address(row: &Row) -> Option<SocketAddr> {
+    Some(SocketAddr::new(row.get("srv_addr")?.parse().ok()?, row.get("srv_port")?.parse().ok()?))
+}
+
 fn status(row: &Row, figures: &[Row]) -> Option<ServerStatus> {
     let name = row.get("srv_name")?;
     let number = |column: &str| row.get(column)?.parse::<u32>().ok();
@@ -197,6 +249,9 @@ fn status(row: &Row, figures: &[Row]) -> Option<ServerStatus> {
         check: figures.get("status")?.clone(),
         sessions: count("scur")?,
         sessions_total: count("stot")?,
+        in_service: admin & OUT_OF_SERVICE == 0,
+        address: address(row),
+        last_check: LastCheck::of(figures),
     })
 }
 
@@ -224,7 +279,10 @@ mod tests {
                 up: true,
                 check: "UP".into(),
                 sessions: 3,
-                sessions_total: 40
+                sessions_total: 40,
+                in_service: true,
+                address: None,
+                last_check: LastCheck::Absent,
             }
         );
         assert_eq!((read[1].up, read[1].check.as_str()), (false, "DOWN 1/2"));

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::body::Incoming;
+use hyper::ext::ReasonPhrase;
 use hyper::{Method, Request, Response, StatusCode, header};
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
@@ -55,7 +56,13 @@ fn respond<B>(monitors: &NodeMonitors, request: &Request<B>) -> Response<Full<By
                     let verdict = check_node(monitored, check, bounds);
                     let passed =
                         if verdict.passed { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-                    (passed, verdict.body)
+                    let mut response = json_response(passed, &verdict.body);
+                    if let Some(fitness) = verdict.fitness {
+                        response
+                            .extensions_mut()
+                            .insert(ReasonPhrase::from_static(fitness.phrase().as_bytes()));
+                    }
+                    return response;
                 }
                 Err(reason) => (StatusCode::BAD_REQUEST, json!({"reason": reason})),
             }

@@ -3,6 +3,7 @@
 pub(super) mod agent_check;
 pub mod balancer;
 pub(super) mod bounds;
+mod fallback;
 pub(super) mod haproxy;
 pub(super) mod http;
 mod weights;

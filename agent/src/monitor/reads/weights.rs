@@ -1,9 +1,12 @@
 //! Computes the weights that give the new cluster its share of reads.
 //!
 //! If all servers of a cluster are down, that cluster gets no reads, whatever share was requested. It gets
-//! its share again after it has been up for a while.
+//! its share again after it has been up for a while. While the old cluster accepts writes, the new one never
+//! gets more than the requested share.
 
 use pgleap_proto::side::Side;
+
+use super::fallback::Fallback;
 
 /// HAProxy's greatest weight.
 pub const MAX_WEIGHT: u32 = 256;
@@ -29,6 +32,8 @@ pub struct Guard {
     checked: bool,
     /// The HAProxy process that gives a server all of its weight or nothing.
     pub all_or_nothing: Option<u32>,
+    /// Chooses servers if none passes its check.
+    pub fallback: Fallback,
 }
 
 impl Guard {
@@ -73,6 +78,20 @@ impl Guard {
             ([false, true], _) if wanted[0] => fall_back(Side::Old, up[0]),
             _ => (percent, String::new()),
         }
+    }
+}
+
+/// Limits the result of [`Guard::evaluate`] to the requested percentage. Without an old server, any weight would
+/// give the new cluster all reads.
+pub fn ceiling(servers: &[Server], requested: u32, percent: u32, reason: String) -> (u32, String) {
+    if requested < 100 && !servers.iter().any(|server| server.side == Side::Old && server.up) {
+        let why = "no server of the old cluster is up, and reads fail because the new cluster may not serve \
+                   more than the requested percentage";
+        (0, if servers.iter().any(|server| server.up) { why.to_owned() } else { reason })
+    } else if percent > requested {
+        (requested, String::new())
+    } else {
+        (percent, reason)
     }
 }
 
@@ -176,6 +195,17 @@ mod tests {
         }
         assert_eq!(guard.evaluate(&both, 60, true), (60, String::new()));
         assert_eq!(guard.evaluate(&servers(&[false], &[true]), 10, true).0, 100);
+    }
+
+    #[test]
+    fn the_ceiling_holds_while_the_old_cluster_is_down_or_has_just_returned() {
+        let mut guard = Guard::default();
+        for (old_up, requested, expected) in [(false, 10, 0), (false, 100, 100), (true, 10, 10), (true, 0, 0)]
+        {
+            let servers = servers(&[old_up], &[true]);
+            let (percent, reason) = guard.evaluate(&servers, requested, true);
+            assert_eq!(ceiling(&servers, requested, percent, reason).0, expected);
+        }
     }
 
     #[test]

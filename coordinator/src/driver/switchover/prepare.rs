@@ -241,6 +241,8 @@ impl Attempt<'_> {
                     token: Some(self.token.clone()),
                     balancer: Some(at.what.clone()),
                     percent,
+                    // No write owner: it is about to change.
+                    ..RouteReadsRequest::default()
                 };
                 let mut client = party.client.clone();
                 // Give the last call its full time: its response says why the share is not reached.
