@@ -55,7 +55,8 @@ pub(super) fn render(out: &Out, traffic: &TrafficStatus, lines: &mut Vec<String>
             label(out, "last"),
             out.paint(Tone::Dim, &format!("{at} by {}", last.by))
         ));
-        lines.push(format!("           {}", render_result(out, last)));
+        lines
+            .extend(render_result(out, last).lines().map(|line| format!("           {}", line.trim_start())));
         let parts: Vec<String> = last
             .timings
             .iter()
@@ -143,6 +144,15 @@ mod tests {
     use pgleap_proto::traffic::Timing;
 
     use super::*;
+
+    #[test]
+    fn every_line_of_the_last_switchover_is_indented() {
+        let last =
+            Some(LastSwitchover { decided: true, connect_to: "host=n1".into(), ..LastSwitchover::default() });
+        let mut lines = Vec::new();
+        render(&Out::captured(false), &TrafficStatus { last, ..TrafficStatus::default() }, &mut lines);
+        assert!(lines.join("\n").contains("\n           no pooler"), "{lines:#?}");
+    }
 
     #[test]
     fn parts_of_the_pause_have_their_documented_names() {
