@@ -22,7 +22,7 @@ impl Evidence {
         } else {
             for host in &reply.hosts {
                 for line in &host.lines {
-                    out.line(&format!("{}: {line}", host.host))?;
+                    out.line(&with_host(&host.host, line))?;
                 }
             }
             if reply.hosts.iter().all(|host| host.lines.is_empty()) {
@@ -39,5 +39,22 @@ impl Evidence {
             return Ok(());
         }
         Err(Diagnostic::new(Code::AgentUnreachable, missing.join("; ")).into())
+    }
+}
+
+/// Log lines start with the name of their node, which is often that of the host.
+fn with_host(host: &str, line: &str) -> String {
+    let prefix = format!("{host}: ");
+    format!("{prefix}{}", line.strip_prefix(&prefix).unwrap_or(line))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::with_host;
+
+    #[test]
+    fn node_named_like_its_host_is_named_once() {
+        assert_eq!(with_host("n1", "n1: ERROR"), "n1: ERROR");
+        assert_eq!(with_host("db3", "n1: ERROR"), "db3: n1: ERROR");
     }
 }
