@@ -142,7 +142,7 @@ Exit codes:
      `finish`)
   6  `switchover` or `reverse` was aborted and clients remain on the same
      cluster, or `rehearse` found that the switchover would be aborted
-  7  the operation is idle and has a replication problem (`watch --until-idle`),
+  7  the operation is idle and needs attention (`watch --until-idle`),
      the subscriber lacks schema changes (`diff`), rows differ (`validate`,
      `resync`), or a query plan is more expensive (`statements`, `rehearse`)
 

@@ -108,6 +108,8 @@ fn render_operation(out: &Out, operation: &OperationStatus, all_steps: bool, lin
             Tone::Warn
         }
         _ if operation.needs_attention => Tone::Bad,
+        // Its health is not known yet.
+        Some(OperationState::Waiting) if !operation.idle => Tone::Warn,
         _ => Tone::Good,
     };
     let attention = if operation.needs_attention { ", needs attention" } else { "" };
@@ -174,7 +176,8 @@ fn render_operation(out: &Out, operation: &OperationStatus, all_steps: bool, lin
         lines.push(format!("  {} {}", label(out, "lag"), lag.join(", ")));
     }
     if let Some(wal) = &operation.wal {
-        lines.push(format!("  {} {}", label(out, "wal"), format::kept_wal(wal)));
+        let age = format::observed(wal.age_seconds);
+        lines.push(format!("  {} {}{age}", label(out, "wal"), format::kept_wal(wal)));
     }
     if let Some(traffic) = &operation.traffic {
         traffic::render(out, traffic, lines);
@@ -208,6 +211,9 @@ fn render_problems(out: &Out, operation: &OperationStatus, lines: &mut Vec<Strin
     };
     for blocker in &operation.blockers {
         show("blocker", Some(Tone::Warn), &format::blocker_lines(blocker).join("\n"));
+    }
+    if let Some(ages) = format::check_ages(operation) {
+        show("checked", None, &ages);
     }
     if !operation.deferred_checks.is_empty() {
         let checks = operation.deferred_checks.join(", ");

@@ -386,6 +386,7 @@ fn status_screen() {
         ],
         wal: Some(WalStatus {
             kept_for: "new".into(),
+            age_seconds: None,
             kept: Some(KeptWal {
                 bytes: 3 << 30,
                 free_bytes: 210 << 30,
@@ -413,6 +414,8 @@ fn status_screen() {
         reason: if lag_bytes < 0 { "the agent is unreachable".into() } else { String::new() },
         being_looked_at: false,
         strays: String::new(),
+        age_seconds: None,
+        fence_unknown: false,
     };
     let traffic = TrafficStatus {
         writer: "new".into(),

@@ -92,6 +92,7 @@ fn reads(out: &Out, requested: u32, balancer: &BalancerStatus) -> String {
     if !balancer.reason.is_empty() {
         text.push_str(&format!("; {}", out.paint(Tone::Warn, &balancer.reason)));
     }
+    text.push_str(&format::observed(balancer.age_seconds));
     text
 }
 
@@ -135,6 +136,7 @@ fn node(out: &Out, node: &NodeStatus) -> String {
     if !node.strays.is_empty() {
         text.push_str(&format!("; {}", out.paint(Tone::Warn, &node.strays)));
     }
+    text.push_str(&format::observed(node.age_seconds));
     text
 }
 

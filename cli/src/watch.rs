@@ -24,8 +24,8 @@ pub struct Watch {
     /// Cluster, operation or rollout [default: all]
     name: Option<String>,
     /// Exit when nothing more happens automatically: the operation is ready for switchover or rollback,
-    /// cancelled, held, stopped (exit code 5), or needs attention because of a replication problem (exit code
-    /// 7)
+    /// cancelled, held, stopped (exit code 5), or needs attention because of a replication problem or an
+    /// unknown state (exit code 7)
     #[arg(long)]
     until_idle: bool,
 }

@@ -1,7 +1,7 @@
 //! Formats durations, amounts and parts of the status, for the command line and the web page.
 
 use pgleap_common::units::bytes;
-use pgleap_proto::fleet::{Blocker, HeldClients, WalStatus};
+use pgleap_proto::fleet::{Blocker, HeldClients, OperationStatus, WalStatus};
 
 /// The time until a disk is full is shown only below this many seconds (60 days).
 const FORECAST_HORIZON: u64 = 60 * 86_400;
@@ -42,6 +42,22 @@ pub fn kept_wal(wal: &WalStatus) -> String {
         text.push_str(&format!(", full in {} at this rate", self::seconds(seconds as f64)));
     }
     text
+}
+
+/// The age of an observation, to be appended to it. Empty if there was none.
+pub fn observed(age_seconds: Option<f64>) -> String {
+    age_seconds.map(|age| format!("  (observed {} ago)", seconds(age))).unwrap_or_default()
+}
+
+/// The ages of the cached checks behind the blockers in a status. None: no check has run.
+pub fn check_ages(status: &OperationStatus) -> Option<String> {
+    let ages = [
+        ("inspection of the primaries", status.inspection_age_seconds),
+        ("schema comparison", status.schema_comparison_age_seconds),
+    ];
+    let ages: Vec<String> =
+        ages.into_iter().filter_map(|(check, age)| Some(format!("{check} {} ago", seconds(age?)))).collect();
+    (!ages.is_empty()).then(|| ages.join(", "))
 }
 
 /// How many clients wait, and at which poolers. None: no pooler reports it.

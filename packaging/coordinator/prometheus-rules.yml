@@ -42,6 +42,13 @@ groups:
         annotations:
           summary: "The pgleap coordinators have no Raft leader"
           description: "Operations cannot progress, but clients are still served. Run: pgleap members"
+      - alert: PgleapOperationsNotReported
+        expr: pgleap_coordinator_reports_operations == 0 and pgleap_raft_is_leader == 1
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "The Raft leader, coordinator {{ $labels.member }}, cannot report the state of operations"
+          description: "No alert about an operation can fire. Run: pgleap status"
       - alert: PgleapCertificateEnds
         expr: pgleap_coordinator_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels: {severity: warning}

@@ -263,6 +263,7 @@ codes! {
     ResyncInProgress = 3112,
     TableResyncFailed = 3113,
     ReplicationHazard = 3114,
+    StateUnknown = 3115,
     // Failover
     SubscriberAhead = 3201,
     FailoverSlotMissing = 3202,

@@ -11,6 +11,11 @@ pub const COORDINATOR: &[Metric] = &[
         "member",
         "Expiry time of the coordinator's certificate",
     ),
+    (
+        "pgleap_coordinator_reports_operations",
+        "member",
+        "Whether this scrape includes the operations; 0 on a Raft follower, or if reading the status failed",
+    ),
     ("pgleap_raft_is_leader", "member", "Whether this coordinator is the Raft leader"),
     ("pgleap_raft_term", "member", "Raft term; increases with each election"),
     ("pgleap_raft_applied_entries", "member", "Index of the last applied Raft log entry"),
@@ -33,7 +38,7 @@ pub const COORDINATOR: &[Metric] = &[
     (
         "pgleap_operation_needs_attention",
         "cluster",
-        "Whether the operation needs an operator because it stopped or has a replication problem",
+        "Whether the operation needs an operator because it stopped, has a replication problem, or its state is unknown",
     ),
     (
         "pgleap_operation_code",
@@ -52,7 +57,7 @@ pub const COORDINATOR: &[Metric] = &[
     (
         "pgleap_operation_problems",
         "cluster, kind",
-        "Number of problems by kind: apply-failing, apply-disabled, apply-slow, conflicts, disk, vacuum, slots-released",
+        "Number of problems by kind: apply-failing, apply-disabled, apply-slow, conflicts, disk, vacuum, slots-released, unknown",
     ),
     ("pgleap_write_owner", "cluster, side", "1 for the cluster that accepts writes: old or new"),
     ("pgleap_reads_new_side_ratio", "cluster", "Fraction of reads sent to the new cluster, from 0 to 1"),
@@ -93,15 +98,34 @@ pub const COORDINATOR: &[Metric] = &[
         "cluster, node, side, scope, role",
         "1 for the node's role: leader (the primary), standby, stopped, unknown",
     ),
-    ("pgleap_node_closed", "cluster, node, side, scope", "Whether the node is fenced against clients"),
+    (
+        "pgleap_node_closed",
+        "cluster, node, side, scope",
+        "Whether the node is fenced against clients. Absent if unknown",
+    ),
     (
         "pgleap_node_has_strays",
         "cluster, node, side, scope",
-        "Whether local writes were detected on the node while it was the subscriber",
+        "Whether local writes were detected on the node while it was the subscriber. Absent if unknown",
     ),
-    ("pgleap_balancer_is_fine", "cluster, balancer", "Whether the load balancer routes reads as intended"),
+    (
+        "pgleap_node_observation_age_seconds",
+        "cluster, node, side, scope",
+        "Age of the latest sample of the node",
+    ),
+    (
+        "pgleap_balancer_observation_age_seconds",
+        "cluster, balancer",
+        "Time since the load balancer's state was known",
+    ),
+    (
+        "pgleap_balancer_is_fine",
+        "cluster, balancer",
+        "Whether the load balancer routes reads as intended. Absent if unknown",
+    ),
     ("pgleap_comparison_age_seconds", "cluster", "Time since the last row comparison of both clusters"),
     ("pgleap_comparison_differing_tables", "cluster", "Tables that differed in the last comparison"),
+    ("pgleap_wal_observation_age_seconds", "cluster, node", "Time since the WAL figures were known"),
     ("pgleap_wal_kept_bytes", "cluster, node", "WAL retained on the node by the operation's slots"),
     ("pgleap_wal_disk_free_bytes", "cluster, node", "Free space on the WAL file system"),
     ("pgleap_wal_disk_size_bytes", "cluster, node", "Size of the WAL file system"),

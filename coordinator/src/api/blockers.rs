@@ -80,7 +80,7 @@ impl Api {
         topology: &TrafficTopology,
         inspection: Option<&Inspection>,
     ) -> Result<Results, Diagnostic> {
-        let traffic = self.live.traffic_now(&operation.id);
+        let traffic = self.live.traffic_now(&operation.id).without_stale(Instant::now());
         Ok(Results {
             inspection: inspection
                 .map(|inspection| inspection.blockers.clone())

@@ -54,6 +54,11 @@ impl Api {
         self.schemas.get(&schema_key(operation)).unwrap_or_default()
     }
 
+    /// The age of [`Api::cached_schema_blockers`]. None: there is no recent comparison.
+    pub(super) fn schema_comparison_age(&self, operation: &Operation) -> Option<Duration> {
+        self.schemas.age(&schema_key(operation))
+    }
+
     /// Compares the schemas, unless all differences are accepted.
     pub(super) async fn schema_blockers(
         &self,

@@ -1,8 +1,9 @@
-//! Adds replication problems to the status of an operation that is ready for switchover.
+//! Adds replication problems to the status of an operation that is ready for switchover, or stopped then.
 
 use pgleap_proto::Diagnostic;
 use pgleap_proto::fleet::OperationStatus;
 
+use super::unknown_status::is_monitored;
 use crate::driver::TrafficNow;
 use pgleap_core::apply_health::{CONFLICTS, DDL, Follower, Kind, Problem, problems, time_to_apply};
 use pgleap_core::plan::{Side, TrafficTopology};
@@ -10,13 +11,13 @@ use pgleap_core::state::{Operation, Status as Lifecycle};
 
 /// Adds the certain problems. One that needs the operator replaces the reason for which the operation waits.
 pub(super) fn add(status: &mut OperationStatus, operation: &Operation, now: &TrafficNow) {
-    let Some(topology) = operation.plan.traffic_topology().filter(|_| operation.status == Lifecycle::Ready)
-    else {
+    let Some(topology) = operation.plan.traffic_topology().filter(|_| is_monitored(operation)) else {
         return;
     };
     let found = certain_problems(operation, &topology, now);
-    if let Some(first) = found.iter().find(|problem| problem.needs_attention()) {
-        status.needs_attention = true;
+    let first = found.iter().find(|problem| problem.needs_attention());
+    status.needs_attention |= first.is_some();
+    if let Some(first) = first.filter(|_| operation.status == Lifecycle::Ready) {
         status.reason.clone_from(&first.message);
         status.diagnostic = Some(Diagnostic::new(first.code, &first.message));
         status.evidence = first.evidence.iter().cloned().chain([format!("hint: {}", first.hint)]).collect();

@@ -31,6 +31,8 @@ pub(super) struct Inspection {
     pub blockers: Result<Vec<Blocker>, Diagnostic>,
     /// None: one of the primaries could not be inspected.
     pub reminders: Option<Vec<Reminder>>,
+    /// When it completed.
+    pub at: Instant,
 }
 
 /// The latest inspections, by operation and number of switchovers.
@@ -77,10 +79,11 @@ impl Api {
         cache.insert(key, CacheEntry { started: Instant::now(), result: result.clone() });
         let (api, operation, topology) = (self.clone(), operation.clone(), topology.clone());
         tokio::spawn(async move {
-            let Inspection { blockers, reminders } = api.inspect_primaries(&operation, &topology, &[]).await;
+            let Inspection { blockers, reminders, at } =
+                api.inspect_primaries(&operation, &topology, &[]).await;
             sender.send_modify(|cached| {
                 let reminders = reminders.or_else(|| cached.take()?.reminders);
-                *cached = Some(Inspection { blockers, reminders });
+                *cached = Some(Inspection { blockers, reminders, at });
             });
         });
         result
@@ -119,9 +122,13 @@ impl Api {
             let mut blockers =
                 unreplicated::blockers(topology, (&source, target.as_ref()), operation.plan.replicates_ddl());
             blockers.extend(consents);
-            Ok(Inspection { blockers: Ok(blockers), reminders })
+            Ok(Inspection { blockers: Ok(blockers), reminders, at: Instant::now() })
         };
-        inspect.await.unwrap_or_else(|error| Inspection { blockers: Err(error), reminders: None })
+        inspect.await.unwrap_or_else(|error| Inspection {
+            blockers: Err(error),
+            reminders: None,
+            at: Instant::now(),
+        })
     }
 
     pub(super) async fn primary_facts(

@@ -13,6 +13,12 @@ pub(crate) fn page(status: &StatusReply, now: Timestamp) -> Page {
     let mut page = Page::default();
     if let Some(coordinator) = &status.coordinator {
         add_coordinator(&mut page, coordinator);
+        let member = coordinator.member.to_string();
+        page.set(
+            "pgleap_coordinator_reports_operations",
+            &[("member", member.as_str())],
+            flag(status.summary.is_some()),
+        );
     }
     for operation in &status.operations {
         add_operation(&mut page, operation, now);
@@ -78,6 +84,11 @@ fn add_operation(page: &mut Page, operation: &OperationStatus, now: Timestamp) {
     if let Some(traffic) = &operation.traffic {
         add_traffic(page, cluster, traffic);
     }
+    if let Some(wal) = &operation.wal
+        && let (Some(kept), Some(age)) = (&wal.kept, wal.age_seconds)
+    {
+        page.set("pgleap_wal_observation_age_seconds", &[cluster, ("node", kept.node.as_str())], age);
+    }
     if let Some(kept) =
         operation.wal.as_ref().and_then(|wal| wal.kept.as_ref()).filter(|kept| kept.unknown.is_empty())
     {
@@ -126,16 +137,24 @@ fn add_traffic(page: &mut Page, cluster: (&str, &str), traffic: &TrafficStatus) 
             &[labels[0], labels[1], labels[2], labels[3], ("role", &node.role)],
             1.0,
         );
-        page.set("pgleap_node_closed", &labels, flag(node.fenced));
-        page.set("pgleap_node_has_strays", &labels, flag(!node.strays.is_empty()));
+        if let Some(age) = node.age_seconds {
+            page.set("pgleap_node_observation_age_seconds", &labels, age);
+        }
+        if !node.fence_unknown {
+            page.set("pgleap_node_closed", &labels, flag(node.fenced));
+        }
+        if matches!(node.role.as_str(), "leader" | "standby") || !node.strays.is_empty() {
+            page.set("pgleap_node_has_strays", &labels, flag(!node.strays.is_empty()));
+        }
     }
     for balancer in &traffic.balancers {
         let labels = [cluster, ("balancer", balancer.name.as_str())];
-        page.set(
-            "pgleap_balancer_is_fine",
-            &labels,
-            flag(balancer.reason.is_empty() || balancer.being_looked_at),
-        );
+        if let Some(age) = balancer.age_seconds {
+            page.set("pgleap_balancer_observation_age_seconds", &labels, age);
+        }
+        if balancer.effective >= 0 && !balancer.being_looked_at {
+            page.set("pgleap_balancer_is_fine", &labels, flag(balancer.reason.is_empty()));
+        }
     }
     if let Some(last) = traffic.comparisons.first() {
         page.set("pgleap_comparison_age_seconds", &[cluster], last.seconds_ago as f64);
@@ -263,7 +282,7 @@ mod tests {
              rule_files:\n  - /usr/share/pgleap/prometheus-rules.yml\n\
              ```\n\
              The package includes these alert rules. They fire when an operation needs attention, a disk is filling up,\n\
-             a node lags, rows differ, the subscriber has local writes, there is no Raft leader, or a certificate is about\n\
+             a node lags, rows differ, the subscriber has local writes, no Raft leader reports, or a certificate is about\n\
              to expire. The same directory contains `grafana-dashboard.json`, which you can import into Grafana.\n\n\
              This page is generated from `common/src/metrics/catalogue.rs`; a test fails if it is out of date.\n\n\
              | metric | labels | meaning |\n| --- | --- | --- |\n",

@@ -31,6 +31,7 @@ mod statements;
 mod status;
 mod traffic;
 mod traffic_status;
+mod unknown_status;
 mod unreplicated;
 mod validate;
 mod wal_status;

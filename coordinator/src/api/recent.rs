@@ -21,6 +21,12 @@ impl<T: Clone> Recent<T> {
         entries.get(key).filter(|(at, _)| at.elapsed() < self.ttl).map(|(_, value)| value.clone())
     }
 
+    /// The age of the value that [`Recent::get`] returns.
+    pub(super) fn age(&self, key: &str) -> Option<Duration> {
+        let entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        entries.get(key).map(|(at, _)| at.elapsed()).filter(|age| *age < self.ttl)
+    }
+
     pub(super) fn put(&self, key: &str, value: T) {
         let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
         entries.retain(|_, (at, _)| at.elapsed() < self.ttl);

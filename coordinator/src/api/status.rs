@@ -11,11 +11,13 @@ use pgleap_proto::fleet::{
 };
 use pgleap_proto::raft::MemberStatus;
 use pgleap_proto::states::StepState as ShownState;
+use tokio::time::Instant;
 use tonic::Status;
 
 use super::blockers::Source;
 use super::error::{find, refused};
 use super::over::over;
+use super::unknown_status::{self, Times};
 use super::{Api, fleet_status, follower_status, forecast, traffic_status, wal_status};
 use crate::driver::{LiveStatus, TrafficNow};
 use crate::raft::View;
@@ -44,6 +46,8 @@ struct Readiness {
     blockers: Vec<Blocker>,
     deferred_checks: Vec<String>,
     reminders: Vec<Reminder>,
+    schema_age: Option<Duration>,
+    inspection_age: Option<Duration>,
 }
 
 impl Api {
@@ -88,18 +92,28 @@ impl Api {
         let live = |operation: &str, step: &str| self.live.status(operation, step);
         let admission = Admission::of(&view.state, now);
         let operations = selected.iter().zip(details).map(|(operation, (lag, readiness))| {
-            let Readiness { blockers, deferred_checks, reminders } = readiness;
+            let Readiness { blockers, deferred_checks, reminders, schema_age, inspection_age } = readiness;
             let mut status = OperationStatus {
                 blockers,
                 deferred_checks,
                 reminders,
+                schema_comparison_age_seconds: schema_age.map(|age| age.as_secs_f64()),
+                inspection_age_seconds: inspection_age.map(|age| age.as_secs_f64()),
                 ..present(operation, lag, &live, now)
             };
-            let traffic = self.live.traffic_now(&operation.id);
+            let instant = Instant::now();
+            let traffic = self.live.traffic_now(&operation.id).without_stale(instant);
+            let times = Times {
+                now: instant,
+                monitored: traffic.freshness.monitored_for((view.term, operation.status_since), instant),
+                in_state: now.duration_since(operation.status_since).unsigned_abs(),
+            };
             follower_status::add(&mut status, operation, &traffic);
             wal_status::add(&mut status, operation, &traffic);
+            let is_pending = unknown_status::add(&mut status, operation, &traffic.freshness, times);
             let about = (self.live.status(&operation.id, ""), now);
             fleet_status::place(&mut status, &view.state, operation, &admission, about);
+            status.idle &= !is_pending;
             status.code = code_of(operation, &status, &traffic);
             if extent == Extent::Brief {
                 (status.steps, status.phases) = (Vec::new(), Vec::new());
@@ -107,11 +121,12 @@ impl Api {
                 if extent == Extent::Whole || operation.status == Lifecycle::Running {
                     status.last_time = forecast::last_time(&view.state, operation);
                 }
-                status.traffic = traffic_status::present(operation, &traffic, now);
+                status.traffic = traffic_status::present(operation, &traffic, times.monitored);
                 if let Some(topology) = operation.plan.traffic_topology() {
                     status.scope = traffic_status::scope(&topology.leader(operation.traffic.writer).what);
                 }
             }
+            unknown_status::add_ages(&mut status, &traffic.freshness, instant);
             status
         });
         let mut operations: Vec<OperationStatus> = operations.collect();
@@ -139,6 +154,8 @@ impl Api {
         Readiness {
             blockers: self.blockers(operation, &topology, source).await,
             deferred_checks: source.deferred_checks(),
+            schema_age: self.schema_comparison_age(operation),
+            inspection_age: inspection.as_ref().map(|inspection| inspection.at.elapsed()),
             reminders: inspection.and_then(|inspection| inspection.reminders).unwrap_or_default(),
         }
     }

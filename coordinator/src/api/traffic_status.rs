@@ -1,21 +1,23 @@
 //! Which cluster receives writes and reads, and the progress of a switchover, for the status.
 
-use jiff::{SignedDuration, Timestamp};
+use std::time::Duration;
+
 use pgleap_proto::fleet::{BalancerStatus, LastSwitchover, NodeStatus, SwitchoverStatus, TrafficStatus};
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{Comparison, ObserveReply, RouteReadsReply};
 
+use super::unknown_status::is_monitored;
 use crate::driver::{TrafficNow, local_writes};
 use pgleap_core::codes::{Occasion, shown};
 use pgleap_core::plan::{Phase, Side, TrafficTopology};
-use pgleap_core::state::{Operation, Status as Lifecycle, StepState, Traffic};
+use pgleap_core::state::{Operation, StepState, Traffic};
 
 /// How long agents and HAProxy's checks may lack results after the operation became ready for switchover, or
 /// after a switchover.
-const GRACE_PERIOD: SignedDuration = SignedDuration::from_secs(10);
+const GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// None before the phase `route` has started, and for plans without that phase.
-pub(super) fn present(operation: &Operation, now: &TrafficNow, at: Timestamp) -> Option<TrafficStatus> {
+pub(super) fn present(operation: &Operation, now: &TrafficNow, monitored: Duration) -> Option<TrafficStatus> {
     let topology = operation.plan.traffic_topology()?;
     let started = |step: &pgleap_core::plan::PlannedStep| {
         let record = operation.steps.get(&step.id);
@@ -25,9 +27,7 @@ pub(super) fn present(operation: &Operation, now: &TrafficNow, at: Timestamp) ->
         return None;
     }
     let Traffic { writer, reads, count, .. } = operation.traffic;
-    // The coordinator monitors the nodes only while the operation is ready for switchover.
-    let settled =
-        operation.status == Lifecycle::Ready && at.duration_since(operation.status_since) > GRACE_PERIOD;
+    let settled = is_monitored(operation) && monitored > GRACE_PERIOD;
     Some(TrafficStatus {
         writer: writer.to_string(),
         switchovers: count,
@@ -111,7 +111,7 @@ fn balancer(name: &str, now: &TrafficNow, settled: bool) -> BalancerStatus {
     let is_pending = match found {
         Some(Ok(reply)) => !settled && !reply.reason.is_empty(),
         Some(Err(_)) => false,
-        None => true,
+        None => !settled,
     };
     let (effective, reason, servers) = match found {
         Some(Ok(RouteReadsReply { servers, effective_percent, reason })) => {
@@ -120,7 +120,14 @@ fn balancer(name: &str, now: &TrafficNow, settled: bool) -> BalancerStatus {
         Some(Err(why)) => (-1, why.clone(), Vec::new()),
         None => (-1, "not polled yet".to_owned(), Vec::new()),
     };
-    BalancerStatus { name: name.to_owned(), effective, reason, servers, being_looked_at: is_pending }
+    BalancerStatus {
+        name: name.to_owned(),
+        effective,
+        reason,
+        servers,
+        being_looked_at: is_pending,
+        age_seconds: None,
+    }
 }
 
 /// The latest complete and the latest partial comparison. After a switchover, they are on different hosts.
@@ -150,9 +157,11 @@ fn nodes(topology: &TrafficTopology, now: &TrafficNow, settled: bool) -> Vec<Nod
             being_looked_at: false,
             strays: String::new(),
             scope: scope.clone(),
+            age_seconds: None,
+            fence_unknown: true,
         };
         match now.nodes.get(name) {
-            None => NodeStatus { being_looked_at: true, ..unknown("not polled yet") },
+            None => NodeStatus { being_looked_at: !settled, ..unknown("not polled yet") },
             Some(Err(why)) => unknown(why),
             Some(Ok(observation)) => {
                 let ObserveReply { running, in_recovery, fenced, lag_bytes, lag_ms, reason, strays, .. } =
@@ -176,6 +185,8 @@ fn nodes(topology: &TrafficTopology, now: &TrafficNow, settled: bool) -> Vec<Nod
                     being_looked_at,
                     strays,
                     scope,
+                    age_seconds: None,
+                    fence_unknown: !fenced && !observation.open,
                 }
             }
         }

@@ -29,5 +29,6 @@ pub(super) fn add(status: &mut OperationStatus, operation: &Operation, now: &Tra
         status.next = next(cluster, writer);
     }
     status.problems.extend(found);
-    status.wal = Some(WalStatus { kept_for: writer.other().to_string(), kept: Some(kept.clone()) });
+    status.wal =
+        Some(WalStatus { kept_for: writer.other().to_string(), kept: Some(kept.clone()), age_seconds: None });
 }

@@ -3,14 +3,16 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use jiff::Timestamp;
 use pgleap_proto::Diagnostic;
 use pgleap_proto::agent::{LogLine, Progress};
 use pgleap_proto::traffic::{KeptWal, ObserveReply, RouteReadsReply};
 use tokio::sync::broadcast;
+use tokio::time::Instant;
 
+use super::freshness::{Fact, Freshness, STALE};
 use super::replay::Replay;
 use super::switchover::Turns;
 
@@ -69,6 +71,84 @@ pub struct TrafficNow {
     pub nodes: BTreeMap<String, Result<ObserveReply, String>>,
     /// The WAL that the operation's slots retain, by node.
     pub wal: BTreeMap<String, KeptWal>,
+    /// How old all of this is.
+    pub freshness: Freshness,
+}
+
+impl TrafficNow {
+    /// Stores the result of polling a node.
+    pub(crate) fn record_node(&mut self, name: &str, reply: Result<ObserveReply, String>, now: Instant) {
+        for fact in [Fact::Sample, Fact::Server, Fact::Lag, Fact::Apply, Fact::Wal] {
+            self.record_fact(fact, name, &reply, now);
+        }
+        self.nodes.insert(name.to_owned(), reply);
+    }
+
+    /// Records whether the result of polling a node has a fact.
+    pub(super) fn record_fact(
+        &mut self,
+        fact: Fact,
+        name: &str,
+        reply: &Result<ObserveReply, String>,
+        now: Instant,
+    ) {
+        let age = reply.as_ref().map_err(String::clone).and_then(|reply| age_in(reply, fact));
+        self.freshness.record(fact, name, age, now);
+    }
+
+    /// Stores the result of calling a balancer's agent.
+    pub(crate) fn record_balancer(
+        &mut self,
+        name: &str,
+        reply: Result<RouteReadsReply, String>,
+        now: Instant,
+    ) {
+        let age = reply.as_ref().map(|_| Duration::ZERO).map_err(String::clone);
+        self.freshness.record(Fact::Reads, name, age, now);
+        self.balancers.insert(name.to_owned(), reply);
+    }
+
+    /// Removes the values that are too old to be shown as current.
+    pub(crate) fn without_stale(mut self, now: Instant) -> TrafficNow {
+        let freshness = &self.freshness;
+        for (name, reply) in &mut self.nodes {
+            if reply.is_ok() && freshness.is_stale(Fact::Sample, name, now) {
+                *reply = Err(STALE.to_owned());
+            }
+        }
+        for (name, reply) in &mut self.balancers {
+            if reply.is_ok() && freshness.is_stale(Fact::Reads, name, now) {
+                *reply = Err(STALE.to_owned());
+            }
+        }
+        // Dropped slots stay dropped, and a report without figures says why it has none.
+        self.wal.retain(|name, kept| {
+            kept.released.is_some() || !kept.unknown.is_empty() || !freshness.is_stale(Fact::Wal, name, now)
+        });
+        self
+    }
+}
+
+/// The age of a fact in an agent's reply, or why the reply lacks it.
+fn age_in(reply: &ObserveReply, fact: Fact) -> Result<Duration, String> {
+    let age = Duration::from_millis(reply.sample_age_ms);
+    match fact {
+        Fact::Server if !reply.running => Err(reply.reason.clone()),
+        Fact::Lag if reply.lag_bytes < 0 => Err(reply.reason.clone()),
+        Fact::Apply => {
+            match reply.following.iter().find(|name| reply.apply.iter().all(|state| state.database != **name))
+            {
+                Some(name) => Err(format!("the agent could not check the worker of database \"{name}\"")),
+                None => Ok(age),
+            }
+        }
+        // These figures are not part of the sample.
+        Fact::Wal => match &reply.wal {
+            Some(kept) if !kept.unknown.is_empty() => Err(kept.unknown.clone()),
+            _ => Ok(Duration::ZERO),
+        },
+        _ => Ok(age),
+    }
 }
 
 /// Something a switchover waits for.
@@ -203,7 +283,7 @@ impl Live {
     /// Stores the response of a balancer's agent.
     pub(super) fn reads(&self, operation: &str, balancer: &str, reply: RouteReadsReply) {
         self.traffic(operation, |now| {
-            now.balancers.insert(balancer.to_owned(), Ok(reply));
+            now.record_balancer(balancer, Ok(reply), Instant::now());
         });
     }
 

@@ -22,6 +22,7 @@ mod errors;
 mod event_log;
 mod facts;
 mod failover_check;
+mod freshness;
 mod live;
 pub(crate) mod local_writes;
 mod logins;
@@ -60,9 +61,11 @@ pub(crate) use apply_check::{observe, observe_with, wait_until_applied};
 pub(crate) use copy_rows::copy_local_writes;
 pub use errors::{status_diagnostic, unreachable_code};
 pub use failover_check::{FailoverVerdict, observe_all_nodes};
+pub use freshness::{Fact, Freshness, MAX_FACT_AGE, Unknown};
 pub use live::{Live, LiveLine, LiveStatus, TrafficNow};
 pub(crate) use switchover::{DryRun, dry_run};
 pub(crate) use task::propose;
+pub(crate) use wal_watch::guarded_nodes;
 
 use crate::raft::{Raft, View};
 use admit::AdmissionTask;
@@ -246,6 +249,8 @@ impl Driver {
     fn settle(&mut self, state: &State, operation: &Arc<Operation>, (term, now): (u64, Timestamp)) {
         let desired_tasks = desired_tasks(state, operation, self.queue.turn.contains(&operation.id), now);
         let Some(known) = self.known.get_mut(&operation.id) else { return };
+        let period = (term, operation.status_since);
+        self.live.traffic(&operation.id, |traffic| traffic.freshness.monitor(period, Instant::now()));
         known.seen = Some(operation.clone());
         known.opens = desired_tasks.opens;
         known.running.retain(|job, task| {

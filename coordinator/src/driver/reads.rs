@@ -95,7 +95,7 @@ impl ReadsTask {
         let late = || Err(no_response(RPC_TIMEOUT));
         let answer = tokio::time::timeout(RPC_TIMEOUT, ask).await.unwrap_or_else(|_| late());
         self.context.live.traffic(&self.context.operation, |now| {
-            now.balancers.insert(at.what.name.clone(), answer);
+            now.record_balancer(&at.what.name, answer, tokio::time::Instant::now());
         });
     }
 }

@@ -4,9 +4,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures::future::join_all;
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{KeptWal, ObserveRequest, ReleasedSlots};
+use tokio::time::Instant;
 
+use super::freshness::Fact;
 use super::task::TaskContext;
 use pgleap_core::plan::{OnHost, Side};
 use pgleap_core::state::{Command, Operation, Outcome, Status, StepState, Verb};
@@ -22,7 +25,7 @@ pub(super) struct WalTask {
 }
 
 /// The nodes that have slots of this operation, each once.
-pub(super) fn guarded_nodes(operation: &Operation) -> Vec<OnHost<Node>> {
+pub(crate) fn guarded_nodes(operation: &Operation) -> Vec<OnHost<Node>> {
     let mut nodes: BTreeMap<String, OnHost<Node>> = BTreeMap::new();
     for step in &operation.plan.steps {
         let record = operation.steps.get(&step.id);
@@ -42,8 +45,11 @@ impl WalTask {
         while self.context.leads() {
             let Some(operation) = self.context.known() else { return };
             let mut retained = BTreeMap::new();
-            for at in guarded_nodes(&operation) {
-                if let Some(kept) = self.poll(&operation, &at).await {
+            // Concurrently, so that unreachable agents do not make the figures of the others stale.
+            let nodes = guarded_nodes(&operation);
+            let reports = join_all(nodes.iter().map(|at| self.poll(&operation, at))).await;
+            for (at, report) in nodes.into_iter().zip(reports) {
+                if let Some(kept) = report {
                     retained.insert(at.what.name, kept);
                 }
             }
@@ -67,7 +73,12 @@ impl WalTask {
             node: Some(at.what.clone()),
             ..ObserveRequest::default()
         };
-        self.context.handshake().observe(at, request).await?.wal
+        let reply = self.context.handshake().observe(at, request).await;
+        let reply = reply.ok_or_else(|| "the agent did not respond".to_owned());
+        self.context
+            .live
+            .traffic(&operation.id, |now| now.record_fact(Fact::Wal, &at.what.name, &reply, Instant::now()));
+        reply.ok()?.wal
     }
 
     /// Stops the operation if it is running or ready for switchover. During a switchover the attempt ends first.

@@ -322,7 +322,7 @@ impl WatchTask {
         let late = || Err(no_response(RPC_TIMEOUT));
         let answer = tokio::time::timeout(RPC_TIMEOUT, ask).await.unwrap_or_else(|_| late());
         self.context.live.traffic(&self.context.operation, |now| {
-            now.nodes.insert(at.what.name.clone(), answer.clone());
+            now.record_node(&at.what.name, answer.clone(), tokio::time::Instant::now());
         });
         answer.ok().map(|reply| Observation { side, at, reply })
     }

@@ -62,6 +62,7 @@ struct Inner {
     /// Definitions, by `definitions_request::State`.
     definitions: Mutex<HashMap<i32, Vec<Definition>>>,
     definitions_error: Mutex<Option<Status>>,
+    observe_error: Mutex<Option<Status>>,
     compared: Mutex<Vec<CompareRequest>>,
 }
 
@@ -100,6 +101,11 @@ impl FakeAgent {
     /// Fails every request for definitions from now on.
     pub fn fails_definitions(&self, error: Status) {
         *self.0.definitions_error.lock().unwrap() = Some(error);
+    }
+
+    /// Sets the error with which every observation fails. None: they succeed.
+    pub fn fails_observations(&self, error: Option<Status>) {
+        *self.0.observe_error.lock().unwrap() = error;
     }
 
     /// Adds what the next runs of this step do.
@@ -277,6 +283,9 @@ impl Backend for FakeAgent {
         healthy: ObserveReply,
     ) -> Result<ObserveReply, Status> {
         self.check_incarnation(&request)?;
+        if let Some(error) = self.0.observe_error.lock().unwrap().clone() {
+            return Err(error);
+        }
         Ok(self.0.traffic.observe(healthy))
     }
 

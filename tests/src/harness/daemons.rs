@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 
 use super::eventually::eventually;
 use super::failpoints::COORDINATOR;
@@ -59,6 +61,13 @@ impl Fleet {
         self.base.user.write(&config, &table.to_string(), 0o600)?;
         self.agents.insert(host.to_owned(), Agent { config, address, port, health, process: None });
         Ok(())
+    }
+
+    /// Sends a signal to the agent of a host, mostly SIGSTOP or SIGCONT.
+    pub fn signal_agent(&self, host: &str, signal: Signal) -> Result<()> {
+        let process = self.agents.get(host).and_then(|agent| agent.process.as_ref());
+        let process = process.with_context(|| format!("the agent of {host} is not running"))?;
+        Ok(kill(Pid::from_raw(i32::try_from(process.pid())?), signal)?)
     }
 
     /// Returns the `[[patroni]]` section for a host. It says how to reach Patroni's REST API and, for a

@@ -8,11 +8,13 @@
 //!   without pausing clients;
 //! - a problem clears automatically once it is fixed;
 //! - the same holds for reverse replication, which the statement in the hint repairs;
+//! - frozen agents need attention, and no switchover is suggested meanwhile;
 //! - no row is lost.
 
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use nix::sys::signal::Signal;
 use pgleap_proto::fleet::{FollowerProblem, OperationStatus};
 use pgleap_tests::harness::eventually;
 use pgleap_tests::harness::pgleap::Ran;
@@ -45,6 +47,7 @@ async fn switchover_is_refused_while_replication_fails_or_lags() -> Result<()> {
     scenario.load(ledger::Options::light(25.0)).await?;
     scenario.fleet.pgleap_ok(&["watch", &scenario.fleet.name, "--until-idle"]).await?;
 
+    frozen_agents(&scenario).await.context("frozen agents of both primaries")?;
     let mut refused = vec![added_column(&scenario).await.context("a column that only one cluster has")?];
     refused.push(purge(&scenario).await.context("a purge that is being applied")?);
     refused.push(missing_row(&scenario).await.context("a row that only one cluster has")?);
@@ -82,6 +85,35 @@ async fn switchover_is_refused_while_replication_fails_or_lags() -> Result<()> {
     }
     scenario.fleet.passed();
     Ok(())
+}
+
+async fn frozen_agents(scenario: &Scenario) -> Result<()> {
+    let fleet = &scenario.fleet;
+    let primaries = [Side::Old, Side::New].map(|side| scenario.leader(side).name.clone());
+    let signal = |signal: Signal| primaries.iter().try_for_each(|host| fleet.signal_agent(host, signal));
+    let watch = ["watch", fleet.name.as_str(), "--until-idle"];
+    signal(Signal::SIGSTOP)?;
+    let status = eventually("both primaries to be unknown", Duration::from_secs(40), || async {
+        let status = fleet.status(&fleet.name).await?.context("no operation")?;
+        let is_reported = |name: &String| {
+            status.problems.iter().any(|one| one.message.contains(&format!("the state of node \"{name}\"")))
+        };
+        let both = primaries.iter().all(is_reported);
+        Ok(both.then_some(status))
+    })
+    .await;
+    let watched = fleet.pgleap(&watch).await;
+    signal(Signal::SIGCONT)?;
+
+    let (status, watched) = (status?, watched?);
+    ensure!(status.needs_attention && !status.next.contains("switchover"), "{status:?}");
+    ensure!(watched.code == 7, "{}: {}", watched.code, watched.text());
+    let nodes = status.traffic.context("no traffic")?.nodes;
+    for node in nodes.iter().filter(|node| primaries.contains(&node.name)) {
+        ensure!(node.lag_bytes < 0 && node.fence_unknown && node.age_seconds >= Some(15.0), "{node:?}");
+    }
+    cleared(scenario, "unknown").await?;
+    fleet.pgleap_ok(&watch).await.map(drop)
 }
 
 /// Start and end, relative to the start of the load.

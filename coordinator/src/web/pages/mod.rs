@@ -102,6 +102,8 @@ fn badge(status: &OperationStatus) -> Markup {
     use OperationState::{Cancelling, Finished, Finishing, Running, Switching, Waiting};
     let tone = match status.state() {
         _ if needs_attention(status) => "bad",
+        // Its health is not known yet.
+        Some(Waiting) if !status.idle => "busy",
         Some(Waiting | Finished) => "good",
         Some(Running | Switching | Finishing | Cancelling) => "busy",
         _ => "idle",

@@ -79,6 +79,7 @@ fn next(visitor: &Visitor, status: &OperationStatus) -> Markup {
                 @if !status.deferred_checks.is_empty() {
                     p class="dim" { "Checked only by a switchover or dry run: " (status.deferred_checks.join(", ")) }
                 }
+                @if let Some(ages) = format::check_ages(status) { p class="dim" { "Last checks: " (ages) } }
                 @for left in tasks.map(|reminder| &reminder.message).chain(&status.left) {
                     p { strong { "To do: " } (prose(left)) }
                 }
@@ -149,8 +150,8 @@ fn side(status: &OperationStatus, new: bool) -> Markup {
             @if let Some(traffic) = &status.traffic {
                 @for one in traffic.nodes.iter().filter(|node| node.side == name) { (node(one, writes, traffic.max_lag_bytes)) }
             } @else if new {
-                @for lag in status.lag.iter().filter(|lag| lag.bytes >= 0) {
-                    p { (lag.database) ": " (bytes(lag.bytes.unsigned_abs())) " behind" }
+                @for lag in &status.lag {
+                    p { (lag.database) ": " @if lag.bytes >= 0 { (bytes(lag.bytes.unsigned_abs())) " behind" } @else { "lag unknown" } }
                 }
             }
         }
@@ -171,6 +172,7 @@ fn node(node: &NodeStatus, writes: bool, limit: u64) -> Markup {
                 }
             }
             @if !node.being_looked_at { " " span class="bad" { (node.reason) " " (node.strays) } }
+            span class="dim" { (format::observed(node.age_seconds)) }
         }
     }
 }
@@ -180,8 +182,8 @@ fn health(status: &OperationStatus) -> Markup {
         section {
             @if let Some(wal) = &status.wal {
                 p {
-                    (format::kept_wal(wal))
-                    @if let Some(kept) = &wal.kept {
+                    (format::kept_wal(wal)) span class="dim" { (format::observed(wal.age_seconds)) }
+                    @if let Some(kept) = wal.kept.as_ref().filter(|kept| kept.unknown.is_empty()) {
                         @let room = kept.bytes.saturating_add(kept.free_bytes);
                         meter aria-label="Retained WAL compared with free disk space" value=(kept.bytes) max=(room) high=(room / 2) optimum="0" {}
                     }
@@ -197,8 +199,9 @@ fn health(status: &OperationStatus) -> Markup {
                 @for balancer in traffic.balancers.iter().filter(|balancer| !balancer.being_looked_at) {
                     p {
                         "Reads through " (balancer.name) ": "
-                        @if balancer.effective >= 0 { (balancer.effective) "% on the new cluster " }
+                        @if balancer.effective >= 0 { (balancer.effective) "% on the new cluster " } @else { "unknown; " }
                         span class="bad" { (balancer.reason) }
+                        span class="dim" { (format::observed(balancer.age_seconds)) }
                     }
                 }
             }
