@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::timeout;
@@ -50,6 +50,8 @@ struct Process {
     ever: Mutex<Vec<Weak<Pool>>>,
     /// PgDog's maintenance.
     maintenance: watch::Sender<bool>,
+    /// Clients of PgDog that have sent only BEGIN.
+    begun: AtomicU64,
 }
 
 impl Double {
@@ -61,6 +63,7 @@ impl Double {
             pools: Mutex::default(),
             ever: Mutex::default(),
             maintenance: watch::Sender::new(false),
+            begun: AtomicU64::new(0),
         });
         let table = process.reload().await.unwrap();
         let port = table["general"]["port"].as_integer().unwrap();
@@ -154,6 +157,7 @@ impl Process {
     /// One transaction after the other, each on any server.
     async fn pool(&self, client: &mut TcpStream, name: &str) -> Option<()> {
         let mut held: Option<(Arc<Pool>, TcpStream)> = None;
+        let mut begun: Option<Counted<'_>> = None;
         loop {
             let (kind, body) = read(client).await?;
             if kind != b'Q' {
@@ -162,8 +166,18 @@ impl Process {
             let (pool, mut server) = match held.take() {
                 Some(held) => held,
                 None => {
-                    let mut maintenance = self.maintenance.subscribe();
-                    maintenance.wait_for(|on| !on).await.ok()?;
+                    if begun.is_none() {
+                        let mut maintenance = self.maintenance.subscribe();
+                        maintenance.wait_for(|on| !on).await.ok()?;
+                        // As with replicas: the next statement decides which server is needed.
+                        if self.kind == Kind::PgDog && body == b"BEGIN\0" {
+                            self.begun.fetch_add(1, Ordering::SeqCst);
+                            begun = Some(Counted(&self.begun));
+                            let reply = [message(b'C', b"BEGIN\0"), message(b'Z', b"T")].concat();
+                            client.write_all(&reply).await.ok()?;
+                            continue;
+                        }
+                    }
                     let pool = self.pools.lock().unwrap().get(name).cloned()?;
                     if pool.paused.load(Ordering::SeqCst) {
                         // Indefinitely, if RELOAD removes this pool.
@@ -180,6 +194,10 @@ impl Process {
                     }
                 }
             };
+            if begun.take().is_some() {
+                // If the server has gone, the statement itself fails.
+                let _ = relay(&mut tokio::io::sink(), &mut server, &message(b'Q', b"BEGIN\0")).await;
+            }
             let ended = relay(client, &mut server, &message(kind, &body)).await;
             match ended {
                 Some(b'I') => pool.give_back(Some(server)),
@@ -242,6 +260,10 @@ impl Process {
     }
 
     fn show(&self, kind: Kind, command: &str) -> Option<Vec<u8>> {
+        if command.starts_with("SHOW CLIENTS") {
+            let row = |_| BTreeMap::from([("state", "idle in transaction".to_owned())]);
+            return Some(table(&(0..self.begun.load(Ordering::SeqCst)).map(row).collect::<Vec<_>>()));
+        }
         let pools: Vec<Arc<Pool>> = match command {
             "SHOW SERVERS" => self.ever.lock().unwrap().iter().filter_map(Weak::upgrade).collect(),
             _ => self.pools.lock().unwrap().values().cloned().collect(),
@@ -406,7 +428,7 @@ impl Drop for Counted<'_> {
 
 /// Sends a query and what the server answers. Returns the state of the transaction, or `None` if the server
 /// has gone.
-async fn relay(client: &mut TcpStream, server: &mut TcpStream, query: &[u8]) -> Option<u8> {
+async fn relay(client: &mut (impl AsyncWrite + Unpin), server: &mut TcpStream, query: &[u8]) -> Option<u8> {
     server.write_all(query).await.ok()?;
     let mut answer = Vec::new();
     loop {

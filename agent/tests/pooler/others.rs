@@ -171,7 +171,7 @@ async fn moves_without_an_error(world: &mut World, kind: Kind) {
     world.resume(&pooler, Side::Old).await.unwrap();
     load.more(200).await;
 
-    // A transaction that does not end: no client is held for longer than the limit.
+    // A transaction that does not end: no client is held for longer than the limit. In PgDog it has no server yet.
     let (client, connection) = connect(process.port, "app").await.unwrap();
     tokio::spawn(connection);
     client.simple_query("BEGIN").await.unwrap();

@@ -117,8 +117,10 @@ impl Config {
             );
         }
         for (name, pool) in self.pools.iter().filter(|(name, _)| pools.contains(name)) {
-            let modes = pool.users.values().map(|user| &user.pool_mode).chain([&pool.pool_mode]);
-            if modes.flatten().any(|mode| mode == "session") {
+            // A user's mode overrides the pool's. PgCat also accepts "Session".
+            let mut modes =
+                pool.users.values().filter_map(|user| user.pool_mode.as_ref().or(pool.pool_mode.as_ref()));
+            if modes.any(|mode| mode.eq_ignore_ascii_case("session")) {
                 return Some(
                     StepError::new(
                         Code::SessionPooling,
@@ -245,5 +247,23 @@ shards.0 = { servers = [["127.0.0.1", 7000, "primary"], ["10.0.0.2", 5432, "repl
         );
         let tls = "port = 6433\nserver_tls = true\nverify_server_certificate = true";
         assert!(with("port = 6433", tls).unwrap().message.contains("verify_server_certificate"));
+    }
+
+    #[test]
+    fn pool_mode_is_read_as_pgcat_reads_it() {
+        for (pool, user, is_session) in [
+            ("Session", "", true),
+            ("Transaction", "", false),
+            ("transaction", "pool_mode = 'Session'", true),
+            ("session", "pool_mode = 'Transaction'", false),
+        ] {
+            let text = TEXT.replace("transaction", pool).replace("connect_timeout = 500", user);
+            let obstacle = Config::read(&text).unwrap().obstacle(&["shop".to_owned()]);
+            assert_eq!(
+                obstacle.is_some_and(|error| error.is(Code::SessionPooling)),
+                is_session,
+                "{pool} {user}"
+            );
+        }
     }
 }

@@ -3,6 +3,8 @@
 //! The code relies on these facts (0.1.17, and the source of 0.1.54):
 //! - `MAINTENANCE ON` holds new transactions of the whole process without a limit. It answers at once, outlives
 //!   its connection and `RELOAD`, and nothing shows whether it is on.
+//! - With replicas or shards, PgDog answers `BEGIN` itself and assigns a server only for the next statement.
+//!   Maintenance mode does not hold that statement, and only `SHOW CLIENTS` shows the transaction.
 //! - `PAUSE` fails clients after `checkout_timeout`.
 //! - `RELOAD` keeps server connections whose address is unchanged, even those that a fence terminated. Clients
 //!   would get their errors, unless `RECONNECT` follows.
@@ -102,10 +104,15 @@ impl PgDogDriver {
         self.control.insert(console).run(command).await
     }
 
-    /// Whether a server is in use. In maintenance every database of the process is held, so all count.
+    /// Whether a transaction is open. In maintenance every database of the process is held, so all count.
     async fn is_busy(&mut self) -> Result<bool> {
         let rows = self.run("SHOW POOLS").await?;
-        Ok(rows.iter().any(|row| number(row, "sv_active") + number(row, "cl_waiting") > 0))
+        if rows.iter().any(|row| number(row, "sv_active") + number(row, "cl_waiting") > 0) {
+            return Ok(true);
+        }
+        // A client that gets a server between the two commands is seen by the next poll.
+        let clients = self.run("SHOW CLIENTS state").await?;
+        Ok(clients.iter().any(|row| column(row, "state") == Some("idle in transaction")))
     }
 
     async fn wait_until_free(&mut self, mut poll: IdlePoll) -> Result<bool> {
