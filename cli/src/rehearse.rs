@@ -1,5 +1,5 @@
 //! `pgleap rehearse`: runs an upgrade up to the switchover, reports its duration, and undoes it. It uses the
-//! requests of the other subcommands, so if it is interrupted, an ordinary operation remains.
+//! requests of the other subcommands, so if it is interrupted, the operation remains, labelled as a rehearsal.
 
 use std::time::Instant;
 
@@ -31,7 +31,7 @@ pub struct Rehearse {
     /// read-only; a nonzero exit code counts as a finding
     #[arg(long, value_name = "COMMAND")]
     run: Option<String>,
-    /// Do not undo the operation; leave it ready for switchover
+    /// Do not undo the operation; turn it into a real upgrade that is ready for switchover
     #[arg(long)]
     keep: bool,
     /// Do not ask for confirmation
@@ -76,11 +76,19 @@ impl Rehearse {
                           cluster until the rehearsal is undone. No clients are moved.";
             out.confirm(&format!("rehearse the upgrade of \"{cluster}\""), effect, false)?;
         }
-        let request = StartRequest { cluster: cluster.clone(), request_id: request_id(), accept_warnings };
+        let request = StartRequest {
+            cluster: cluster.clone(),
+            request_id: request_id(),
+            accept_warnings,
+            rehearsal: true,
+            from_rehearsal: false,
+        };
         let operation = connection.open().await?.start(request).await?.into_inner().operation;
         out.notice(&format!(
-            "started operation {operation}; it continues if this command is interrupted; to undo it: pgleap cancel {operation}"
+            "started rehearsal {operation}; it continues if this command is interrupted; to undo it: pgleap cancel {operation}"
         ));
+        // Coordinators of earlier releases start an ordinary operation.
+        let was_rehearsal = watch::status_of(connection, out, &operation).await?.rehearsal;
         let mut report = Report { operation: operation.clone(), ..Report::default() };
         let started = Instant::now();
         let readiness = watch::until_idle(connection, out, &operation, verbose).await;
@@ -110,9 +118,14 @@ impl Rehearse {
                 }
             }
         }
-        // Leave a failed operation in place so that it can be investigated.
-        let is_kept = readiness.is_err() || keep;
-        let outcome = if is_kept { readiness } else { undo(connection, out, &operation, verbose).await };
+        let is_rehearsal = watch::status_of(connection, out, &operation).await?.rehearsal;
+        // Leave a failed operation in place for investigation, and one that was made a real upgrade meanwhile.
+        let is_kept = readiness.is_err() || keep || (was_rehearsal && !is_rehearsal);
+        let outcome = match readiness {
+            Ok(()) if !is_kept => undo(connection, out, &operation, verbose).await,
+            Ok(()) if is_rehearsal => convert(connection, &operation).await,
+            other => other,
+        };
         if out.json {
             out.value(&report)?;
         } else {
@@ -129,6 +142,17 @@ impl Rehearse {
         });
         outcome.and_then(|()| report.outcome())
     }
+}
+
+async fn convert(connection: &Connection, operation: &str) -> Outcome {
+    let request = StartRequest {
+        cluster: operation.to_owned(),
+        request_id: request_id(),
+        from_rehearsal: true,
+        ..StartRequest::default()
+    };
+    connection.open().await?.start(request).await?;
+    Ok(())
 }
 
 async fn undo(connection: &Connection, out: &mut Out, operation: &str, verbose: bool) -> Outcome {

@@ -23,10 +23,18 @@ pub struct Start {
     /// With several clusters, start those that are ready and only report the others
     #[arg(long)]
     ready_only: bool,
+    /// Turn the cluster's rehearsal into a real upgrade, so that it can switch over
+    #[arg(long, conflicts_with_all = ["all", "ready_only"])]
+    from_rehearsal: bool,
 }
 
 impl Start {
     pub(super) async fn run(self, connection: &Connection, out: &mut Out) -> Outcome {
+        if self.from_rehearsal && self.clusters.len() > 1 {
+            return Err(
+                pgleap_proto::Diagnostic::unspecified("--from-rehearsal takes only one cluster").into()
+            );
+        }
         match (&self.clusters[..], self.all) {
             ([cluster], false) => self.start_operation(connection, out, cluster).await,
             _ => self.start_rollout(connection, out).await,
@@ -38,6 +46,8 @@ impl Start {
             cluster: cluster.to_owned(),
             request_id: request_id(),
             accept_warnings: self.accept_warnings,
+            rehearsal: false,
+            from_rehearsal: self.from_rehearsal,
         };
         let reply = connection.open().await?.start(request).await?.into_inner();
         if out.json {

@@ -115,7 +115,7 @@ fn render_operation(out: &Out, operation: &OperationStatus, all_steps: bool, lin
     let attention = if operation.needs_attention { ", needs attention" } else { "" };
     lines.push(format!(
         "{}  {} → {}  {}  {}  since {} by {}",
-        out.paint(Tone::Strong, &operation.cluster),
+        out.paint(Tone::Strong, &pgleap_core::format::labelled(&operation.cluster, operation.rehearsal)),
         operation.old_major,
         operation.new_major,
         operation.operation,

@@ -74,8 +74,8 @@ fn line(out: &Out, operation: &OperationStatus) -> String {
     let wave = if operation.wave > 0 { format!("wave {}", operation.wave) } else { String::new() };
     let state = out.paint(tone, &format!("{:<10}", operation.state));
     let steps = format!("{}/{}", operation.steps_done, operation.steps_total);
-    let mut text =
-        format!("  {:<24} {state} {:<10} {steps:<7} {wave:<8}", operation.cluster, operation.phase);
+    let cluster = pgleap_core::format::labelled(&operation.cluster, operation.rehearsal);
+    let mut text = format!("  {cluster:<24} {state} {:<10} {steps:<7} {wave:<8}", operation.phase);
     if (!operation.is(OperationState::Waiting) || operation.needs_attention) && !operation.reason.is_empty() {
         text.push_str(&format!(" {}", with_code(&operation.reason, &operation.code)));
     } else if !operation.held.is_empty() {

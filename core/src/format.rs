@@ -6,6 +6,11 @@ use pgleap_proto::fleet::{Blocker, HeldClients, OperationStatus, WalStatus};
 /// The time until a disk is full is shown only below this many seconds (60 days).
 const FORECAST_HORIZON: u64 = 60 * 86_400;
 
+/// A cluster's name, marked if its operation is a rehearsal.
+pub fn labelled(cluster: &str, rehearsal: bool) -> String {
+    if rehearsal { format!("{cluster} (rehearsal)") } else { cluster.to_owned() }
+}
+
 /// A duration such as `850 ms`, `12.4 s`, `3m 05s`, `2h 07m` or `3d 04h`.
 pub fn seconds(value: f64) -> String {
     let whole = value.max(0.0) as u64;

@@ -290,6 +290,7 @@ codes! {
     ValidationFoundDifferences = 4015,
     AmbiguousAccept = 4016,
     RewritesNotCompared = 4017,
+    OnlyRehearsal = 4018,
     // Switchover attempts that are repeated
     PauseTimeout = 4101,
     LongTransactions = 4102,

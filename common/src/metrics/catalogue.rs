@@ -30,6 +30,7 @@ pub const COORDINATOR: &[Metric] = &[
         "cluster, operation, old_major, new_major, phase, scope",
         "1 for the latest operation of each cluster",
     ),
+    ("pgleap_operation_is_rehearsal", "cluster", "Whether the operation is a rehearsal"),
     (
         "pgleap_operation_state",
         "cluster, state",

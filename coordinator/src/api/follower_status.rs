@@ -21,7 +21,9 @@ pub(super) fn add(status: &mut OperationStatus, operation: &Operation, now: &Tra
         status.reason.clone_from(&first.message);
         status.diagnostic = Some(Diagnostic::new(first.code, &first.message));
         status.evidence = first.evidence.iter().cloned().chain([format!("hint: {}", first.hint)]).collect();
-        status.next = next(operation, &found);
+        if !operation.rehearsal {
+            status.next = next(operation, &found);
+        }
     }
     status.problems = found.into_iter().map(Problem::present).collect();
 }

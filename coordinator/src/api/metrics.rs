@@ -54,6 +54,7 @@ fn add_operation(page: &mut Page, operation: &OperationStatus, now: Timestamp) {
         ("scope", &operation.scope),
     ];
     page.set("pgleap_operation_info", &info, 1.0);
+    page.set("pgleap_operation_is_rehearsal", &[cluster], flag(operation.rehearsal));
     page.set("pgleap_operation_state", &[cluster, ("state", &operation.state)], 1.0);
     let attention = operation.needs_attention || operation.is(OperationState::Stopped);
     page.set("pgleap_operation_needs_attention", &[cluster], flag(attention));

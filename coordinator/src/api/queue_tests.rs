@@ -31,7 +31,12 @@ fn all(request_id: &str) -> StartRolloutRequest {
 }
 
 fn start(cluster: &str) -> StartRequest {
-    StartRequest { cluster: cluster.into(), request_id: format!("s-{cluster}"), accept_warnings: true }
+    StartRequest {
+        cluster: cluster.into(),
+        request_id: format!("s-{cluster}"),
+        accept_warnings: true,
+        ..StartRequest::default()
+    }
 }
 
 fn proceed(name: &str) -> ProceedRequest {

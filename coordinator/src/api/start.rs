@@ -10,7 +10,8 @@ use pgleap_proto::{Code, Diagnostic};
 use tonic::Status;
 
 use super::Api;
-use super::error::{UNCHANGED, cluster, given, operation_of, precondition, refused, spec};
+use super::error::{UNCHANGED, cluster, given, invalid, operation_of, precondition, refused, spec};
+use super::propose::Target;
 use crate::names::{new_id, new_tag};
 use crate::raft::ProposeError;
 use pgleap_core::check::{self, Unready, ready};
@@ -34,7 +35,15 @@ impl Api {
         peer: &Peer,
         request: StartRequest,
     ) -> Result<StartReply, Status> {
-        let StartRequest { cluster: name, request_id, accept_warnings } = request;
+        let StartRequest { cluster: name, request_id, accept_warnings, rehearsal, from_rehearsal } = request;
+        if rehearsal && from_rehearsal {
+            return Err(invalid(Diagnostic::unspecified("cannot both start and convert a rehearsal")));
+        }
+        if from_rehearsal {
+            let convert = |operation| Command::ConvertRehearsal { operation };
+            let id = self.propose_for(peer, Target::Operation(&name), &request_id, convert).await?;
+            return Ok(started(&self.raft.latest().state, id));
+        }
         let state = self.raft.read().await.map_err(refused)?.state;
         // The request is repeated after it succeeded: return the same reply without calling the agents.
         if let Some(reply) = state.requests.get(&request_id) {
@@ -55,11 +64,15 @@ impl Api {
         let plan = Arc::new(plan.for_log(fleet.shared_hosts(cluster)));
         drop((facts, permit));
         let generation = state.generation();
-        let command = Command::StartOperation { id: id.clone(), plan, generation };
+        let command = if rehearsal {
+            Command::StartRehearsal { id: id.clone(), plan, generation }
+        } else {
+            Command::StartOperation { id: id.clone(), plan, generation }
+        };
         let by = peer.to_string();
         let mut reply = self.raft.propose(&by, given(&request_id), command).await;
         if matches!(&reply, Err(ProposeError::Rejected(rejection)) if rejection.is_for_now()) {
-            let operations = vec![new_operation(&fleet, cluster, id)];
+            let operations = vec![NewOperation { rehearsal, ..new_operation(&fleet, cluster, id) }];
             let command = Command::Queue { operations, rollout: None, generation, accept_warnings };
             reply = self.raft.propose(&by, given(&request_id), command).await;
         }
@@ -77,6 +90,7 @@ pub(super) fn new_operation(fleet: &FleetSpec, cluster: &ClusterSpec, id: String
         old_major: cluster.old.version,
         new_major: cluster.new.version,
         hosts: cluster.agents().into_keys().filter(|host| !shared.contains(host)).collect(),
+        rehearsal: false,
     }
 }
 

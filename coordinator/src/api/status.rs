@@ -215,6 +215,7 @@ fn present(
         phase: operation.phase().map(|phase| phase.to_string()).unwrap_or_default(),
         started_at: operation.started_at.to_string(),
         started_by: operation.started_by.clone(),
+        rehearsal: operation.rehearsal,
         steps_done: count(done),
         steps_total: count(steps.len()),
         steps,
@@ -308,6 +309,9 @@ fn reason(operation: &Operation, diagnostic: Option<&Diagnostic>) -> (String, Ve
         Lifecycle::Stopped(stop) => (text, stop.evidence.clone()),
         Lifecycle::Ready => {
             let text = match operation.traffic.writer {
+                Side::Old if operation.rehearsal => {
+                    "every step of the rehearsal is done; it moves no traffic"
+                }
                 Side::Old => "ready for switchover: the new cluster replicates from the old one",
                 Side::New => "the new cluster accepts writes, and the old one replicates from it",
             };
@@ -373,6 +377,11 @@ pub(super) fn next(operation: &Operation) -> String {
         Lifecycle::Stopped(_) => format!("pgleap retry {id}   (or undo everything: pgleap cancel {id})"),
         Lifecycle::Ready if operation.plan.traffic_topology().is_none() => {
             format!("pgleap cancel {id}   (undoes everything; its plan does not support a switchover)")
+        }
+        Lifecycle::Ready if operation.rehearsal => {
+            format!(
+                "pgleap cancel {id}   (or make it a real upgrade: pgleap start {cluster} --from-rehearsal)"
+            )
         }
         Lifecycle::Ready if writer == Side::Old => {
             format!("pgleap switchover {cluster}   (or undo everything: pgleap cancel {id})")

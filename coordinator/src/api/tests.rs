@@ -19,7 +19,12 @@ pub(super) fn diagnostic(status: &Status) -> Diagnostic {
 }
 
 pub(super) fn start(request_id: &str) -> StartRequest {
-    StartRequest { cluster: "ledger".into(), request_id: request_id.into(), accept_warnings: true }
+    StartRequest {
+        cluster: "ledger".into(),
+        request_id: request_id.into(),
+        accept_warnings: true,
+        ..StartRequest::default()
+    }
 }
 
 pub(super) fn named(name: &str) -> StatusRequest {
@@ -47,6 +52,30 @@ pub(super) async fn events_until(
     let done = tokio::time::timeout(std::time::Duration::from_secs(20), reading).await;
     assert!(done.is_ok(), "no {kind}: {events:#?}");
     events
+}
+
+#[tokio::test]
+async fn rehearsal_is_labelled_and_offers_no_switchover() {
+    let fixture = Fixture::new().await;
+    let serving = fixture.serve().await;
+    let mut client = fixture.client(&serving, Role::Operator).await;
+    client.apply_fleet(fixture.apply()).await.unwrap();
+    let started = client.start(StartRequest { rehearsal: true, ..start("s-1") }).await.unwrap().into_inner();
+    let events = events_until(&mut client, "ledger", "waiting").await;
+    assert!(events.iter().any(|event| event.message.starts_with("ledger (rehearsal)")), "{events:#?}");
+    let status = client.status(named("ledger")).await.unwrap().into_inner();
+    let shown = &status.operations[0];
+    assert!(shown.rehearsal && !shown.next.contains("switchover"), "{shown:#?}");
+    let metrics = super::metrics::page(&status, jiff::Timestamp::UNIX_EPOCH).print();
+    assert!(metrics.contains("pgleap_operation_is_rehearsal{cluster=\"ledger\"} 1.0"), "{metrics}");
+    let to = pgleap_proto::traffic::Side::New.into();
+    let request = SwitchoverRequest { name: "ledger".into(), to, ..SwitchoverRequest::default() };
+    let refused = client.switchover(request).await.unwrap_err();
+    assert!(diagnostic(&refused).is(ErrorCode::OnlyRehearsal), "{refused}");
+
+    client.start(StartRequest { from_rehearsal: true, ..start("s-2") }).await.unwrap();
+    let shown = client.status(named("ledger")).await.unwrap().into_inner().operations.remove(0);
+    assert_eq!((shown.operation, shown.rehearsal), (started.operation, false));
 }
 
 #[tokio::test]

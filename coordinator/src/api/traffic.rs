@@ -55,6 +55,7 @@ impl Api {
         let found = find(&state, &name)?;
         // If the log would refuse the request anyway, skip the checks and let the log give its reason.
         if found.traffic.writer != to
+            && !found.rehearsal
             && found.status == Lifecycle::Ready
             && let Some(topology) = found.plan.traffic_topology()
             && ![&topology.old, &topology.new].iter().any(|at| found.abandoned.contains(&at.host))

@@ -98,7 +98,8 @@ async fn admissible_operations_follow_the_state() {
     for n in 0..3 {
         let hosts = [format!("h{n}")].into();
         let (id, cluster) = (format!("c{n}-1"), format!("c{n}"));
-        let operations = vec![NewOperation { id, cluster, old_major: 15, new_major: 18, hosts }];
+        let operations =
+            vec![NewOperation { id, cluster, old_major: 15, new_major: 18, hosts, rehearsal: false }];
         hand.apply(Command::Queue { operations, rollout: None, generation: 1, accept_warnings: false });
     }
     hand.reconcile();

@@ -8,6 +8,7 @@ use pgleap_proto::states::OperationState;
 use serde::Serialize;
 
 use pgleap_core::codes::with_code;
+use pgleap_core::format::labelled;
 use pgleap_core::state::{Sent, State};
 
 /// Older events are not notified.
@@ -25,6 +26,7 @@ pub(super) struct Notification {
     pub fleet: String,
     pub cluster: String,
     pub operation: String,
+    pub rehearsal: bool,
     pub at: Timestamp,
     /// For `pgleap explain`. Empty: nothing is wrong.
     pub code: String,
@@ -74,10 +76,11 @@ pub(super) fn events(fleet: &str, state: &State, after: u64, now: Timestamp) -> 
                 fleet: fleet.to_owned(),
                 cluster: operation.plan.cluster.clone(),
                 operation: operation.id.clone(),
+                rehearsal: operation.rehearsal,
                 at: one.at,
                 text: format!(
                     "{}: {}: {}",
-                    operation.plan.cluster,
+                    labelled(&operation.plan.cluster, operation.rehearsal),
                     title(event),
                     with_code(&one.message, &code)
                 ),
@@ -120,7 +123,13 @@ pub(super) fn conditions(
                     event,
                     cluster: operation.cluster.clone(),
                     operation: operation.operation.clone(),
-                    text: format!("{}: {}: {}", operation.cluster, title(event), with_code(message, code)),
+                    rehearsal: operation.rehearsal,
+                    text: format!(
+                        "{}: {}: {}",
+                        labelled(&operation.cluster, operation.rehearsal),
+                        title(event),
+                        with_code(message, code)
+                    ),
                     code: code.to_owned(),
                     next: operation.next.clone(),
                     ..plain.clone()

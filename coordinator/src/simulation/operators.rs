@@ -63,6 +63,7 @@ impl Operator {
             old_major: cluster.old.version,
             new_major: cluster.new.version,
             hosts: cluster.agents().into_keys().collect(),
+            rehearsal: false,
         });
         let soak_ms = sim.between(0, 20_000).as_millis() as u64;
         let wave = |of: &[&str]| Wave { operations: of.iter().map(|name| id(name)).collect(), soak_ms };

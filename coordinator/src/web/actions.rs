@@ -74,6 +74,10 @@ impl Action {
             )
         };
         match self {
+            Action::Start if is_rehearsing(status) => (
+                "Turn the rehearsal into a real upgrade".into(),
+                format!("A switchover to PostgreSQL {new} becomes possible. No clients are moved yet."),
+            ),
             Action::Start => (
                 format!("Start the upgrade to PostgreSQL {new}"),
                 format!(
@@ -127,9 +131,10 @@ impl Action {
             Action::Start => {
                 let (cluster, accept_warnings) =
                     (status.cluster.clone(), accept.iter().any(|name| name == WARNINGS));
-                api.start(visitor.request(StartRequest { cluster, request_id, accept_warnings }))
-                    .await
-                    .map(|_| None)
+                let from_rehearsal = is_rehearsing(status);
+                let request =
+                    StartRequest { cluster, request_id, accept_warnings, rehearsal: false, from_rehearsal };
+                api.start(visitor.request(request)).await.map(|_| None)
             }
             Action::Hold => api
                 .hold(visitor.request(HoldRequest { name, at: String::new(), request_id }))
@@ -172,6 +177,10 @@ pub(super) fn has_moved(status: &OperationStatus) -> bool {
     status.traffic.as_ref().is_some_and(|traffic| traffic.writer == "new")
 }
 
+fn is_rehearsing(status: &OperationStatus) -> bool {
+    status.rehearsal && status.is(OperationState::Waiting)
+}
+
 /// The major version that accepts writes, and the other one.
 pub(super) fn majors(status: &OperationStatus) -> (u32, u32) {
     if has_moved(status) {
@@ -185,7 +194,7 @@ pub(super) fn majors(status: &OperationStatus) -> (u32, u32) {
 pub(super) fn situation(status: &OperationStatus) -> String {
     format!(
         "{} {} {}",
-        status.operation,
+        pgleap_core::format::labelled(&status.operation, is_rehearsing(status)),
         status.new_major,
         status.traffic.as_ref().map_or(0, |traffic| traffic.switchovers)
     )

@@ -167,6 +167,11 @@ impl State {
                 let detail = format!("from {} to {}", plan.old_major, plan.new_major);
                 Some(Note::new("start", &plan.cluster, id, detail))
             }
+            Command::StartRehearsal { id, plan, .. } => {
+                let detail = format!("rehearsal from {} to {}", plan.old_major, plan.new_major);
+                Some(Note::new("start", &plan.cluster, id, detail))
+            }
+            Command::ConvertRehearsal { operation } => of("start", operation, "--from-rehearsal".into()),
             Command::Cancel { operation } => of("cancel", operation, String::new()),
             Command::Retry { operation } => of("retry", operation, String::new()),
             Command::Abandon { operation, host } => of("abandon", operation, format!("host {host}")),
@@ -185,6 +190,9 @@ impl State {
             Command::Queue { operations, rollout, .. } => {
                 let clusters: Vec<&str> = operations.iter().map(|new| new.cluster.as_str()).collect();
                 Some(match (rollout, operations.as_slice()) {
+                    (None, [only]) if only.rehearsal => {
+                        Note::new("start", &only.cluster, &only.id, "rehearsal, queued")
+                    }
                     (None, [only]) => Note::new("start", &only.cluster, &only.id, "queued"),
                     (rollout, _) => {
                         let id = rollout.as_ref().map(|rollout| rollout.id.as_str()).unwrap_or_default();

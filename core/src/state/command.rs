@@ -40,6 +40,20 @@ pub enum Command {
         /// Generation of the fleet file that the plan was made from.
         generation: u64,
     },
+    /// As `StartOperation`, but the operation moves no traffic until `ConvertRehearsal`.
+    StartRehearsal {
+        /// `CLUSTER-xxxxxx`
+        id: String,
+        /// The plan.
+        plan: Arc<Plan>,
+        /// Generation of the fleet file that the plan was made from.
+        generation: u64,
+    },
+    /// Turns a rehearsal into a real upgrade.
+    ConvertRehearsal {
+        /// Operation id.
+        operation: String,
+    },
     /// A coordinator is about to call an agent for a step. The state assigns the attempt. The fencing token's
     /// term is that of the log entry.
     StepStarted {
@@ -357,6 +371,8 @@ impl Command {
     /// older version keep working until they meet a command that they do not know.
     pub fn version(&self) -> u32 {
         match self {
+            Command::StartRehearsal { .. } | Command::ConvertRehearsal { .. } => 8,
+            Command::Queue { operations, .. } if operations.iter().any(|new| new.rehearsal) => 8,
             Command::StartOperation { plan, .. }
             | Command::Redirected { plan, .. }
             | Command::Admit { plan, .. }

@@ -17,8 +17,12 @@ impl State {
                 self.apply_fleet(entry, (toml, policy), *generation, keeps)
             }
             Command::StartOperation { id, plan, generation } => {
-                self.start_operation(entry, id, plan, *generation)
+                self.start_operation(entry, id, plan, *generation, false)
             }
+            Command::StartRehearsal { id, plan, generation } => {
+                self.start_operation(entry, id, plan, *generation, true)
+            }
+            Command::ConvertRehearsal { operation } => self.convert_rehearsal(entry, operation),
             Command::StepFinished { operation, step, agent, .. } => {
                 let reply = self.apply_to(operation, entry, &envelope.command)?;
                 self.agent_wrote(operation, step, agent.as_ref());

@@ -16,6 +16,7 @@ mod owners;
 pub mod queue;
 mod reason;
 mod redirected;
+mod rehearsal;
 pub mod rejection;
 pub mod requests;
 mod revert_decision;
@@ -60,6 +61,7 @@ pub use switchover::READS;
 pub use traffic::{Side, Stage, Traffic};
 
 use crate::fleet::Policy;
+use crate::format::labelled;
 use crate::plan::Plan;
 use audit::Audit;
 use events::{Event, Events};
@@ -212,6 +214,7 @@ impl State {
         id: &str,
         plan: &Arc<Plan>,
         generation: u64,
+        rehearsal: bool,
     ) -> Result<Reply, Rejection> {
         self.is_current(generation)?;
         if self.operations.contains_key(id) {
@@ -232,7 +235,12 @@ impl State {
             by: entry.by.to_owned(),
             step: String::new(),
             kind: "operation-started".into(),
-            message: format!("{} from {} to {}", plan.cluster, plan.old_major, plan.new_major),
+            message: format!(
+                "{} from {} to {}",
+                labelled(&plan.cluster, rehearsal),
+                plan.old_major,
+                plan.new_major
+            ),
             diagnostic: None,
         });
         let steps = plan.steps.iter().map(|step| (step.id.clone(), StepRecord::default())).collect();
@@ -250,6 +258,7 @@ impl State {
             place: Scheduling::default(),
             doubted: None,
             abandoned: BTreeSet::new(),
+            rehearsal,
         };
         self.operations.insert(id.to_owned(), Arc::new(operation));
         self.replace_cancelled(&plan.cluster, id);

@@ -52,6 +52,9 @@ pub struct Operation {
     /// Hosts that are permanently lost. No step is undone there.
     #[serde(default)]
     pub abandoned: BTreeSet<String>,
+    /// It is a rehearsal: it moves no traffic and belongs to no rollout.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub rehearsal: bool,
 }
 
 /// What an operation is doing.

@@ -22,6 +22,7 @@ use super::traffic::{Side, Stage, Traffic};
 use super::transition::{self, EntryContext, enter, note, note_error};
 use super::{Reply, State, plan_is_usable};
 use crate::fleet::{Opening, TrafficSpec};
+use crate::format::labelled;
 use crate::plan::{Phase, Plan};
 
 /// An operation to queue.
@@ -37,6 +38,9 @@ pub struct NewOperation {
     pub new_major: u32,
     /// The hosts that it will need for itself.
     pub hosts: BTreeSet<String>,
+    /// It is a rehearsal.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub rehearsal: bool,
 }
 
 /// A rollout: many operations in waves.
@@ -111,7 +115,10 @@ impl State {
 
     /// Puts a new operation of a cluster in the place that the cluster's cancelled operation has in a wave.
     pub(super) fn replace_cancelled(&mut self, cluster: &str, id: &str) {
-        let Some(new) = self.operations.get(id).filter(|new| new.place.rollout.is_none()) else { return };
+        let Some(new) = self.operations.get(id).filter(|new| new.place.rollout.is_none() && !new.rehearsal)
+        else {
+            return;
+        };
         let mut new = new.clone();
         let is_that = |other: &String| {
             let known = self.operations.get(other);
@@ -346,12 +353,12 @@ impl State {
         rollout.is_some_and(|rollout| rollout.is_open(&self.operations))
     }
 
-    fn known(&self, id: &str) -> Result<&Operation, Rejection> {
+    pub(super) fn known(&self, id: &str) -> Result<&Operation, Rejection> {
         let known = self.operations.get(id).map(AsRef::as_ref);
         known.ok_or_else(|| Rejection::UnknownOperation(id.to_owned()))
     }
 
-    fn change(&mut self, id: &str) -> Result<&mut Operation, Rejection> {
+    pub(super) fn change(&mut self, id: &str) -> Result<&mut Operation, Rejection> {
         let unknown = || Rejection::UnknownOperation(id.to_owned());
         self.operations.get_mut(id).map(Arc::make_mut).ok_or_else(unknown)
     }
@@ -367,7 +374,7 @@ fn queued(entry: EntryContext<'_>, new: &NewOperation, place: Scheduling) -> Ope
         by: entry.by.to_owned(),
         step: String::new(),
         kind: "queued".into(),
-        message: format!("{cluster} from {old_major} to {new_major}"),
+        message: format!("{} from {old_major} to {new_major}", labelled(cluster, new.rehearsal)),
         diagnostic: None,
     });
     Operation {
@@ -393,6 +400,7 @@ fn queued(entry: EntryContext<'_>, new: &NewOperation, place: Scheduling) -> Ope
         place,
         doubted: None,
         abandoned: BTreeSet::new(),
+        rehearsal: new.rehearsal,
     }
 }
 

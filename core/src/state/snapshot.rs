@@ -8,8 +8,10 @@ use serde::{Deserialize, Serialize};
 use super::State;
 
 /// The highest version of snapshots that this program reads.
-const SNAPSHOT_VERSION: u32 = 4;
-/// What it writes while no plan has shared hosts, so that older releases can read it.
+const SNAPSHOT_VERSION: u32 = 5;
+/// What it writes while no rehearsal is active.
+const WITHOUT_REHEARSALS: u32 = 4;
+/// What it writes while no plan has shared hosts either, so that older releases can read it.
 const WITHOUT_SHARED_HOSTS: u32 = 3;
 
 /// Why a snapshot cannot be read.
@@ -49,7 +51,13 @@ impl State {
     /// Writes the whole state to `to`.
     pub fn write_snapshot(&self, to: impl Write) -> Result<(), serde_json::Error> {
         let shares = self.active().any(|operation| !operation.plan.shared_hosts.is_empty());
-        let version = if shares { SNAPSHOT_VERSION } else { WITHOUT_SHARED_HOSTS };
+        let version = if self.active().any(|operation| operation.rehearsal) {
+            SNAPSHOT_VERSION
+        } else if shares {
+            WITHOUT_REHEARSALS
+        } else {
+            WITHOUT_SHARED_HOSTS
+        };
         serde_json::to_writer(to, &Snapshot { version, state: self })
     }
 

@@ -15,6 +15,7 @@ use super::next::{StepToRun, runnable};
 use super::operation::{Operation, Run, Status, StepRecord, StepState, Stop};
 use super::reason::Reason;
 use super::redirected;
+use super::rehearsal;
 use super::rejection::Rejection;
 use super::revert_decision;
 use super::switchover::{self, rejected, wrong_state};
@@ -80,6 +81,11 @@ pub(super) fn apply(
             if operation.plan.traffic_topology().is_some() =>
         {
             abandon::abandon_in_service(operation, entry, host)?
+        }
+        (Status::Ready, C::SetReads { percent: 1.., .. } | C::BeginSwitchover { to: Side::New, .. })
+            if operation.rehearsal =>
+        {
+            return Err(rehearsal::refusal(operation));
         }
         (Status::Ready, C::SetReads { percent, .. }) => switchover::set_reads(operation, entry, *percent)?,
         (Status::Ready, C::TakeToken { .. }) => switchover::take_token(operation, entry),
@@ -261,7 +267,12 @@ fn settle(operation: &mut Operation, entry: EntryContext<'_>) {
     if operation.status == Status::Running && operation.all_done() {
         operation.place.gate_since = Some(entry.at);
         enter(operation, entry, Status::Ready);
-        note(operation, entry, "", "waiting", "every step is done; ready for switchover");
+        let message = if operation.rehearsal {
+            "every step of the rehearsal is done"
+        } else {
+            "every step is done; ready for switchover"
+        };
+        note(operation, entry, "", "waiting", message);
     }
     identity::settle(operation, entry);
     if operation.status == Status::Cancelling && operation.touched().next().is_none() {

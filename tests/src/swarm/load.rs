@@ -50,7 +50,7 @@ pub async fn prepare(operator: &Operator, layout: &Layout) -> Result<()> {
 async fn start(operator: &Operator, cluster: &str) -> Result<String> {
     let (cluster, request_id) = (cluster.to_owned(), request_id());
     // Do not accept warnings: the simulated hosts are healthy, so there must be none.
-    let request = StartRequest { cluster, request_id, accept_warnings: false };
+    let request = StartRequest { cluster, request_id, ..StartRequest::default() };
     let reply = operator
         .call("start", |mut client| {
             let request = request.clone();

@@ -67,6 +67,7 @@ async fn rehearsal_reports_results_and_leaves_nothing() -> Result<()> {
     primary.execute("shop", "DROP OWNED BY late; DROP ROLE late").await?;
     ensure!(ran.code == 0, "rehearse exited with {}: {}", ran.code, ran.text());
     let report: Value = serde_json::from_str(&ran.stdout)?;
+    ensure!(report["status"]["rehearsal"] == true, "not labelled: {}", report["status"]);
     let phases = report["status"]["phases"].as_array().context("no phases")?;
     ensure!(phases.iter().any(|phase| phase["name"] == "seed" && phase["complete"] == true), "{phases:?}");
     ensure!(report["switchover"]["reason"] == "", "{}", report["switchover"]);

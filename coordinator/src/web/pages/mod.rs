@@ -110,6 +110,7 @@ fn badge(status: &OperationStatus) -> Markup {
     };
     html! {
         span class={ "badge " (tone) } {
+            @if status.rehearsal { "rehearsal, " }
             (status.state)
             @if status.needs_attention { ", needs attention" }
             @if !status.held.is_empty() { ", held" }

@@ -166,7 +166,7 @@ impl World {
         self.made += 1;
         let hosts = self.setup.hosts[cluster].iter().map(|host| format!("h{host}")).collect();
         let (id, cluster) = (format!("c{cluster}-{}", self.made), format!("c{cluster}"));
-        NewOperation { id, cluster, old_major: 15, new_major: 18, hosts }
+        NewOperation { id, cluster, old_major: 15, new_major: 18, hosts, rehearsal: false }
     }
 
     /// The id of an operation, mostly of an active one.
