@@ -297,3 +297,41 @@ async fn slots_are_dropped_before_they_fill_the_disk() {
     let log = std::fs::read_to_string(Path::new(&node.data_dir).join("server.log")).unwrap();
     assert!(!log.contains("No space left on device") && !log.contains("PANIC"), "{log}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn idle_slots_are_dropped_before_they_fill_the_disk_of_the_subscriber() {
+    if !may_mount() {
+        return;
+    }
+    let server = server();
+    let disk = SmallDisk::under(&server);
+    let agent = Agent::start().await;
+    let slot = DatabaseSlot { database: "postgres".into(), slot: "pgleap_aaaaaa_5".into(), lsn: 0 };
+    let create = Kind::CreateSlots(CreateSlots {
+        node: Some(server.node.clone()),
+        slots: vec![slot],
+        timeout_ms: 60_000,
+        ..CreateSlots::default()
+    });
+    assert_eq!(agent.step(OPERATION, Verb::Do, 1, &create).await, None);
+    // No server listens in that directory: it only matters that the subscription is enabled.
+    let subscribe = format!(
+        "CREATE SUBSCRIPTION pgleap_aaaaaa_r CONNECTION 'host={}' PUBLICATION p WITH (connect = false)",
+        disk.0.path().display()
+    );
+    server.sql("postgres", &subscribe);
+    server.sql("postgres", "ALTER SUBSCRIPTION pgleap_aaaaaa_r ENABLE");
+    fence::close_databases(&server.node, OPERATION).await.unwrap();
+    // Less than the disk holds, and more than release_free allows.
+    for _ in 0..MB / 8 * 3 / 4 {
+        assert!(write(&server).status.success());
+    }
+    server.sql("postgres", "CHECKPOINT");
+    eventually("the slot is dropped", async || slots(&server).is_empty()).await;
+    eventually("disk space is free again", async || disk.free() > (MB << 20) / 2).await;
+    eventually("the release is reported", async || {
+        let released = agent.kept(&server.node).await.and_then(|kept| kept.released);
+        released.is_some_and(|released| released.subscriber)
+    })
+    .await;
+}

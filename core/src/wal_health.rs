@@ -1,7 +1,7 @@
 //! Reports the effect of the operation's replication slots on the disk of a primary. The agent compares the free
 //! space with the limits and acts on its own; this module only turns its report into messages.
 
-use pgleap_common::units::bytes;
+use pgleap_common::units::{bytes, count};
 use pgleap_proto::fleet::FollowerProblem;
 use pgleap_proto::traffic::{KeptWal, ReleasedSlots};
 use pgleap_proto::{Code, Diagnostic};
@@ -33,6 +33,27 @@ pub fn slots_released(cluster: &str, writer: Side, kept: &KeptWal, released: &Re
         bytes(released.free_bytes)
     );
     let error = Diagnostic::new(Code::SlotsReleased, message);
+    if released.subscriber {
+        let known: Vec<String> = released
+            .local_writes
+            .iter()
+            .map(|writes| {
+                let rows = count(writes.rows, "row", "rows");
+                format!("{rows} of table {} in database \"{}\"", writes.table, writes.database)
+            })
+            .collect();
+        let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
+        let (subscriber, verb) = (writer.other(), if writer == Side::Old { "cancel" } else { "finish" });
+        let detail = format!(
+            "Writes can no longer be switched to the {subscriber} cluster. The slots were the only record of its \
+             local writes, which are missing on the {writer} cluster. Known local writes: {known}. There may \
+             be others."
+        );
+        return error.with_detail(detail).with_hint(format!(
+            "Find the differences with \"pgleap validate {cluster}\", copy the rows that you need, and then run \
+             \"pgleap {verb} {cluster}\"."
+        ));
+    }
     match writer {
         Side::Old => error
             .with_detail(
@@ -48,11 +69,22 @@ pub fn slots_released(cluster: &str, writer: Side, kept: &KeptWal, released: &Re
 }
 
 /// The next command after the slots were dropped.
-pub fn next(cluster: &str, writer: Side) -> String {
+pub fn next(cluster: &str, writer: Side, released: &ReleasedSlots) -> String {
     match writer {
+        Side::Old if released.subscriber => {
+            format!("pgleap validate {cluster}   (save any local writes; then: pgleap cancel {cluster})")
+        }
+        Side::New if released.subscriber => {
+            format!("pgleap validate {cluster}   (save any local writes; then: pgleap finish {cluster})")
+        }
         Side::Old => format!("pgleap cancel {cluster}   (then free disk space, and: pgleap start {cluster})"),
         Side::New => format!("pgleap finish {cluster}"),
     }
+}
+
+/// The cluster for which the slots of this node retain WAL.
+pub fn retained_for(writer: Side, kept: &KeptWal) -> Side {
+    if kept.subscriber { writer } else { writer.other() }
 }
 
 /// The problems that need the operator. Empty also if the agent could not measure the disk.
@@ -65,11 +97,16 @@ pub fn problems(cluster: &str, writer: Side, guard: &GuardSpec, kept: &KeptWal) 
         needs_attention: true,
         ..FollowerProblem::default()
     };
-    let (node, subscriber) = (&kept.node, writer.other());
+    let (node, subscriber) = (&kept.node, retained_for(writer, kept));
+    let remedy = if kept.subscriber {
+        format!("resolve the local writes on {node} or what else keeps its slots from advancing")
+    } else {
+        format!("let the {subscriber} cluster catch up")
+    };
     let mut found = Vec::new();
     if let Some(released) = &kept.released {
         let message = slots_released(cluster, writer, kept, released).to_string();
-        found.push(problem("slots-released", Code::SlotsReleased, message, next(cluster, writer)));
+        found.push(problem("slots-released", Code::SlotsReleased, message, next(cluster, writer, released)));
     } else if urgency(kept).1 > 0 && kept.bytes >= kept.free_bytes / MIN_RETAINED_DIVISOR {
         let share = kept.free_bytes * 100 / kept.size_bytes.max(1);
         let message = format!(
@@ -83,7 +120,7 @@ pub fn problems(cluster: &str, writer: Side, guard: &GuardSpec, kept: &KeptWal) 
         } else {
             format!("At {} free, the agent drops the slots and the operation fails.", guard.release_free)
         };
-        let hint = format!("Free disk space, or let the {subscriber} cluster catch up. {limit}");
+        let hint = format!("Free disk space, or {remedy}. {limit}");
         found.push(problem("disk", Code::WalDiskLow, message, hint));
     }
     if kept.vacuum_held_transactions > XID_AGE_WARNING {
@@ -92,7 +129,7 @@ pub fn problems(cluster: &str, writer: Side, guard: &GuardSpec, kept: &KeptWal) 
             kept.vacuum_held_transactions / 1_000_000
         );
         let hint = format!(
-            "Let the {subscriber} cluster catch up, or cancel or finish the operation. {node} rejects writes \
+            "Either {remedy}, or cancel or finish the operation. {node} rejects writes \
              at 2000 million transactions."
         );
         found.push(problem("vacuum", Code::VacuumHeldBack, message, hint));

@@ -91,7 +91,11 @@ impl Monitor {
             tokio::spawn(reads::agent_check::serve(listen(address)?, monitors.clone(), ended.clone()));
         }
         tokio::spawn(monitors.clone().run(ended.clone()));
-        tokio::spawn(wal.clone().run(ended.clone()));
+        let nodes = monitors.clone();
+        let local_writes = move |operation: &str, node: &str| {
+            nodes.node(operation, node).map(|node| node.last_local_rows()).unwrap_or_default()
+        };
+        tokio::spawn(wal.clone().run(local_writes, ended.clone()));
         Ok(Arc::new(Monitor { config, monitors, wal, _ended: ended.drop_guard() }))
     }
 

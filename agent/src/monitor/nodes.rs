@@ -97,9 +97,14 @@ impl MonitoredNode {
         *known = local_rows;
     }
 
+    /// The local writes that the last advance of the slots found.
+    pub(super) fn last_local_rows(&self) -> Vec<StrayRows> {
+        self.local_rows.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
     /// The remembered rows, as long as the slots still contain them at their present positions.
     pub fn local_rows(&self, slots: &[SlotAt]) -> Vec<StrayRows> {
-        let known = self.local_rows.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let known = self.last_local_rows();
         let there =
             |stray: &StrayRows| slots.iter().any(|at| at.slot == stray.slot && at.lsn == stray.confirmed_lsn);
         known.into_iter().filter(there).collect()

@@ -71,16 +71,16 @@ pub fn level(guard: &WalGuard, space: Space) -> Level {
     limits.into_iter().find(|(_, room)| passes(room)).map_or(Level::Fine, |(level, _)| level)
 }
 
-/// The slots to drop. `closed`: the node is fenced. `segment`: size of a WAL file. `recorded`: slots whose
-/// release is recorded, and which a crash may have left.
+/// The slots to drop. `switching`: a switchover needs them. `segment`: size of a WAL file. `recorded`: slots
+/// whose release is recorded, and which a crash may have left.
 pub fn to_release<'s>(
     guard: &WalGuard,
-    (space, closed): (Space, bool),
+    (space, switching): (Space, bool),
     slots: &'s [SlotState],
     segment: u64,
     recorded: &[String],
 ) -> Vec<&'s SlotState> {
-    if closed {
+    if switching {
         return Vec::new();
     }
     let min_gain = (space.free / MIN_GAIN_DIVISOR).max(segment);
@@ -187,22 +187,22 @@ mod tests {
             slot("gone", "", 40 * GB),
         ];
         let recorded = ["seed".to_owned()];
-        let released = |free, closed, slots: &[SlotState], recorded: &[String]| {
+        let released = |free, switching, slots: &[SlotState], recorded: &[String]| {
             let space = Space { free, size: 100 * GB };
-            let names = to_release(&guard(), (space, closed), slots, SEGMENT, recorded);
+            let names = to_release(&guard(), (space, switching), slots, SEGMENT, recorded);
             names.into_iter().map(|slot| slot.name.clone()).collect::<Vec<_>>().join(" ")
         };
         let table = [
             ("there is room", 6 * GB, false, &slots[..], &recorded[..0], ""),
             ("a logical slot takes the others along", 5 * GB, false, &slots, &[], "app idle gone"),
-            ("closed to clients", 0, true, &slots, &recorded, ""),
+            ("in a switchover", 0, true, &slots, &recorded, ""),
             ("begun before a crash", 50 * GB, false, &slots, &recorded, "seed"),
             ("something else fills the disk", GB, false, &[slot("app", "app", GB / 8)], &[], ""),
             ("and has nearly filled it", GB / 4, false, &[slot("app", "app", GB / 8)], &[], "app"),
             ("nothing would be removed", 0, false, &[slot("app", "app", SEGMENT - 1)], &[], ""),
         ];
-        for (case, free, closed, slots, recorded, wanted) in table {
-            assert_eq!(released(free, closed, slots, recorded), wanted, "{case}");
+        for (case, free, switching, slots, recorded, wanted) in table {
+            assert_eq!(released(free, switching, slots, recorded), wanted, "{case}");
         }
     }
 

@@ -7,8 +7,9 @@
 //!
 //! A step that is about to create a slot first writes its name and the limits of the guard into a record. The
 //! undo of the step removes the name again. From the record alone the agent decides when to drop the slots,
-//! so it also does that while no coordinator runs. It drops only slots that the record names, and none on a
-//! fenced node: there a switchover needs them, or no client writes.
+//! so it also does that while no coordinator runs. It drops only slots that the record names, and none that a
+//! switchover needs. The subscriber is guarded too: a local write keeps its idle slots from advancing, while
+//! replication continues to write WAL.
 
 mod limits;
 mod monitor;
@@ -118,6 +119,12 @@ pub fn remember(cx: &Context, node: &Node, slots: &[OwnSlot]) -> Result<()> {
         ))
         .with_hint("Free disk space on that node, cancel the operation, then start it again.")),
     }
+}
+
+/// Whether the agent has dropped slots of the operation on this node. They must not be recreated then.
+pub fn has_released(state_dir: &Path, operation: &str, node: &str) -> Result<bool> {
+    let record = records::load::<GuardedSlots>(state_dir, operation, node)?;
+    Ok(record.is_some_and(|record| record.released.is_some()))
 }
 
 /// Whether nothing is left for [`remember`] to do.

@@ -5,16 +5,16 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
-use pgleap_proto::traffic::{KeptSlot, KeptWal, ReleasedSlots};
+use pgleap_proto::traffic::{KeptSlot, KeptWal, ReleasedSlots, StrayRows};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::limits::{RateEstimator, SlotState, level, to_release};
-use super::reading::{Reading, read, wal_directory};
+use super::reading::{Reading, Role, read, role, wal_directory};
 use super::{GuardedSlots, change};
 use crate::config::AgentConfig;
 use crate::error::{Code, Result};
-use crate::fence::{self, hold};
+use crate::fence::hold;
 use crate::host::mounts::{self, Space};
 use crate::pg::slots;
 use crate::pg::sql::{self, Session};
@@ -53,17 +53,23 @@ impl WalGuards {
         observed.iter().map(|((operation, _), kept)| (operation.clone(), kept.clone())).collect()
     }
 
-    /// Monitors the nodes of all records until it is cancelled.
-    pub async fn run(self: Arc<WalGuards>, ended: CancellationToken) {
+    /// Monitors the nodes of all records until it is cancelled. `local_writes` returns the known local writes
+    /// for an operation and a node.
+    pub async fn run(
+        self: Arc<WalGuards>,
+        local_writes: impl Fn(&str, &str) -> Vec<StrayRows> + Clone + Send + Sync + 'static,
+        ended: CancellationToken,
+    ) {
         // An unreachable server must not keep the others from being monitored.
         let mut tasks: HashMap<Key, tokio::task::JoinHandle<()>> = HashMap::new();
         while !ended.is_cancelled() {
             tasks.retain(|_, task| !task.is_finished());
             for key in records::list::<GuardedSlots>(&self.config.state_dir) {
                 let (guards, ended, of) = (self.clone(), ended.clone(), key.clone());
+                let local_writes = local_writes.clone();
                 tasks.entry(key).or_insert_with(|| {
                     tokio::spawn(async move {
-                        let _ = ended.run_until_cancelled(guards.watch(&of)).await;
+                        let _ = ended.run_until_cancelled(guards.watch(&of, local_writes)).await;
                     })
                 });
             }
@@ -72,7 +78,7 @@ impl WalGuards {
     }
 
     /// Watches one node as long as it has a record.
-    async fn watch(&self, key: &Key) {
+    async fn watch(&self, key: &Key, local_writes: impl Fn(&str, &str) -> Vec<StrayRows>) {
         let state_dir = &self.config.state_dir;
         let (mut session, mut estimator, started) = (None, RateEstimator::default(), Instant::now());
         let mut logged = String::new();
@@ -88,7 +94,8 @@ impl WalGuards {
                         .insert(key.clone(), retained);
                     match observation {
                         Ok((space, Ok(reading))) => {
-                            release(state_dir, key, &record, space, &reading).await.err()
+                            let rows = local_writes(&key.0, &key.1);
+                            release(state_dir, key, &record, space, &reading, &rows).await.err()
                         }
                         Ok((_, Err(why))) | Err(why) => Some(crate::error::StepError::unspecified(why)),
                     }
@@ -157,7 +164,8 @@ fn describe(
             };
             kept.slots = reading.slots.iter().map(one).collect();
             kept.bytes = max_retained(&reading.slots);
-            kept.closed = reading.closed;
+            kept.closed = reading.role != Role::Open;
+            kept.subscriber = reading.role == Role::Subscriber;
             kept.oldest_transaction_seconds = reading.oldest_transaction;
             kept.vacuum_held_transactions = reading.vacuum_held;
             let rate = estimator.rate(at, (reading.lsn, kept.bytes), space.free);
@@ -180,10 +188,11 @@ async fn release(
     record: &GuardedSlots,
     space: Space,
     reading: &Reading,
+    local_writes: &[StrayRows],
 ) -> Result<()> {
     let started = record.released.as_ref().map_or(&[][..], |released| &released.slots);
-    let to_drop =
-        to_release(&record.guard, (space, reading.closed), &reading.slots, reading.segment, started);
+    let switching = reading.role == Role::Switching;
+    let to_drop = to_release(&record.guard, (space, switching), &reading.slots, reading.segment, started);
     if to_drop.is_empty() {
         return Ok(());
     }
@@ -191,11 +200,12 @@ async fn release(
     // A switchover fences the node, and an undo drops the slots, under the same lock.
     let held = hold(node).await;
     let session = sql::connect_any(node).await?;
-    if fence::state_by(&session).await?.keeps_writes_out() {
+    if role(&session, node).await? != reading.role {
         return Ok(());
     }
+    let local_writes = (reading.role == Role::Subscriber).then_some(local_writes);
     // The record may be on the very disk that is full. Then the slots are dropped first.
-    let recorded = record_release(state_dir, key, &to_drop, space);
+    let recorded = record_release(state_dir, key, &to_drop, space, local_writes);
     if recorded == Ok(false) {
         return Ok(());
     }
@@ -209,6 +219,7 @@ async fn release(
         operation,
         node = node.name,
         ?slots,
+        ?local_writes,
         free = space.free,
         kept = max_retained(&reading.slots),
         "dropped replication slots because the WAL that they retained would have filled the disk; cancel \
@@ -217,18 +228,19 @@ async fn release(
     // The server removes WAL only with a checkpoint.
     drop(session.batch_execute("CHECKPOINT").await);
     if recorded.is_err() {
-        record_release(state_dir, key, &to_drop, space)?;
+        record_release(state_dir, key, &to_drop, space, local_writes)?;
     }
     Ok(())
 }
 
 /// Records the release before it happens, so that a crash cannot hide it. False: the record is gone, because
-/// the slots are being undone.
+/// the slots are being undone. `local_writes` is `None` unless the node is the subscriber.
 fn record_release(
     state_dir: &Path,
     (operation, node): &Key,
     to_drop: &[&SlotState],
     space: Space,
+    local_writes: Option<&[StrayRows]>,
 ) -> Result<bool> {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let mut recorded = false;
@@ -238,6 +250,8 @@ fn record_release(
             slots: Vec::new(),
             at: now.as_secs(),
             free_bytes: space.free,
+            subscriber: local_writes.is_some(),
+            local_writes: local_writes.unwrap_or_default().to_vec(),
             bytes: to_drop.iter().map(|slot| slot.kept).max().unwrap_or(0),
         });
         for slot in to_drop {
@@ -258,5 +272,25 @@ async fn drop_own(session: &Session, slot: &SlotState) -> Result<()> {
             slots::drop(session, &slot.name).await
         }
         _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn local_writes_stay_in_the_record_of_a_release() {
+        let directory = tempfile::tempdir().unwrap();
+        let (state_dir, key) = (directory.path(), ("o-1".to_owned(), "n1".to_owned()));
+        records::save(state_dir, "o-1", "n1", &GuardedSlots::default()).unwrap();
+        let rows = [StrayRows { table: "public.t".into(), rows: 1, ..StrayRows::default() }];
+        // An agent that completes the release after a restart no longer knows the rows.
+        for known in [&rows[..], &rows[..0]] {
+            assert!(record_release(state_dir, &key, &[], Space { free: 1, size: 100 }, Some(known)).unwrap());
+        }
+        let record = records::load::<GuardedSlots>(state_dir, "o-1", "n1").unwrap().unwrap();
+        assert_eq!(record.released.unwrap().local_writes, rows);
+        assert!(crate::wal_guard::has_released(state_dir, "o-1", "n1").unwrap());
     }
 }

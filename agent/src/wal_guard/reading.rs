@@ -8,6 +8,7 @@ use super::OwnSlot;
 use super::limits::SlotState;
 use crate::error::{Result, WithContext};
 use crate::pg::sql::{self, Session};
+use crate::switchover::pause_window;
 
 /// The server needs the WAL after the oldest of these positions whether the operation has slots or not: the
 /// last checkpoint, other slots, and `wal_keep_size` before the end.
@@ -24,6 +25,30 @@ const SLOTS: &str = "SELECT slot_name::text AS name, coalesce(database::text, ''
     WHERE slot_name::text = ANY ($1) AND NOT temporary \
       AND NOT (pg_is_in_recovery() AND coalesce((to_jsonb(s) ->> 'synced')::boolean, false)) ORDER BY 1";
 
+const SUBSCRIBES: &str =
+    "SELECT EXISTS (SELECT FROM pg_subscription WHERE subenabled AND subname ~ '^pgleap_[0-9a-f]{6}')";
+
+/// What a node's slots are used for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Role {
+    /// It is not fenced.
+    Open,
+    /// It is fenced for a switchover, which needs the slots. Neither clients nor replication write for long.
+    Switching,
+    /// It is fenced and replicates from the other cluster, so its slots are idle.
+    Subscriber,
+}
+
+/// Reads the role of a node. The source of a switchover subscribes only after its last change has arrived.
+pub async fn role(session: &Session, node: &Node) -> Result<Role> {
+    if !crate::fence::state_by(session).await?.keeps_writes_out() {
+        return Ok(Role::Open);
+    }
+    let row = session.fetch_one(SUBSCRIBES, &[]).await;
+    let subscribes: bool = row.with_context(|| "could not read the subscriptions")?.get(0);
+    Ok(if subscribes && !pause_window::is_active(node) { Role::Subscriber } else { Role::Switching })
+}
+
 /// The state of a server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reading {
@@ -37,8 +62,8 @@ pub struct Reading {
     pub oldest_transaction: u64,
     /// Age of the oldest transaction whose rows vacuum has to retain for the slots, in transactions.
     pub vacuum_held: u32,
-    /// Whether the node is fenced.
-    pub closed: bool,
+    /// What the slots are used for.
+    pub role: Role,
 }
 
 /// The directory of a node's WAL. It may be a link to another file system.
@@ -52,7 +77,7 @@ pub async fn read(session: &Session, node: &Node, own: &[OwnSlot]) -> Result<Rea
     let names: Vec<&str> = own.iter().map(|slot| slot.name.as_str()).collect();
     let server = session.fetch_one(SERVER, &[&names]).await.with_context(context)?;
     let rows = session.fetch(SLOTS, &[&names]).await.with_context(context)?;
-    let closed = crate::fence::state_by(session).await?.keeps_writes_out();
+    let role = role(session, node).await?;
     let number = |column: &str| u64::try_from(server.get::<_, i64>(column)).unwrap_or(0);
     let lsn = sql::lsn(&server, "lsn")?.0;
     let needed = sql::lsn(&server, "needed")?.0.min(lsn.saturating_sub(number("keep")));
@@ -74,6 +99,6 @@ pub async fn read(session: &Session, node: &Node, own: &[OwnSlot]) -> Result<Rea
         segment: number("segment"),
         oldest_transaction: number("oldest"),
         vacuum_held,
-        closed,
+        role,
     })
 }

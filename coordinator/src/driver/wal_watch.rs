@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
+use pgleap_proto::Code;
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{KeptWal, ObserveRequest, ReleasedSlots};
 use tokio::time::Instant;
@@ -102,6 +103,10 @@ impl WalTask {
                 let Some((step, attempt)) = running.next() else { return };
                 let (step, outcome) = (step.clone(), Outcome::Failed { message: reason, evidence });
                 Command::StepFinished { operation, step, attempt, outcome, agent: None }
+            }
+            // The local writes that held the slots back have usually stopped it already.
+            Status::Stopped(stop) if released.subscriber && !stop.reason.is(Code::SlotsReleased) => {
+                Command::SlotsReleased { operation, reason }
             }
             _ => return,
         };

@@ -6,14 +6,14 @@ use pgleap_proto::Code;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::{Action, CreateSlots};
-use pgleap_proto::traffic::{KeptWal, ReleasedSlots};
+use pgleap_proto::traffic::{KeptWal, ReleasedSlots, StrayRows};
 use tokio::sync::watch;
 
 use crate::driver::tests::{Coordinator, Fixture, OP};
 use crate::testing::Behaviour;
 use pgleap_core::fleet::GuardSpec;
 use pgleap_core::plan::{Plan, PlannedStep};
-use pgleap_core::state::samples::plan;
+use pgleap_core::state::samples::{plan, reason};
 use pgleap_core::state::{Command, Operation, Status};
 
 /// A step that makes slots on node o1, and one after it.
@@ -73,4 +73,28 @@ async fn plan_without_a_guard_is_not_monitored() {
     begin(&coordinator, steps(&fixture), None).await;
     coordinator.until_ready().await;
     assert!(super::guarded_nodes(&coordinator.operation()).is_empty());
+}
+
+#[tokio::test]
+async fn release_on_the_subscriber_replaces_the_stop_and_names_the_local_writes() {
+    let fixture = Fixture::new().await;
+    let coordinator = fixture.coordinator();
+    begin(&coordinator, steps(&fixture), Some(GuardSpec::default())).await;
+    coordinator.until_ready().await;
+    let disturbed = Command::Disturbed {
+        operation: OP.into(),
+        reason: reason("a local write"),
+        evidence: Vec::new(),
+        failover: false,
+    };
+    coordinator.propose(disturbed).await;
+    let local_writes = vec![StrayRows { table: "public.t".into(), rows: 2, ..StrayRows::default() }];
+    let slots = ReleasedSlots { subscriber: true, local_writes, ..ReleasedSlots::default() };
+    fixture.first.keeps(KeptWal { released: Some(slots), ..released() });
+    let is_replaced = |operation: &Operation| {
+        let Status::Stopped(stop) = &operation.status else { return false };
+        stop.reason.text().contains("2 rows of table public.t")
+            && stop.evidence == ["stopped before: a local write"]
+    };
+    coordinator.until("stopped for the slots", is_replaced).await;
 }

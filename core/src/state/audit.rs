@@ -215,6 +215,7 @@ impl State {
             | Command::StepStarted { .. }
             | Command::StepFinished { .. }
             | Command::StepBlocked { .. }
+            | Command::SlotsReleased { .. }
             | Command::TakeToken { .. }
             | Command::SwitchoverStarted { .. }
             | Command::Decide { .. }

@@ -248,6 +248,15 @@ pub enum Command {
         /// Lines that prove that no data is missing.
         evidence: Vec<String>,
     },
+    /// The subscriber's slots were dropped while the operation was stopped, so fixing the cause of that stop no
+    /// longer helps. If the new cluster accepts writes, `finish` becomes possible.
+    SlotsReleased {
+        /// Operation id.
+        operation: String,
+        /// The new reason. The previous one is kept as evidence.
+        #[serde(flatten, with = "as_reason")]
+        reason: Reason,
+    },
     /// Queue these operations. Each is planned when its turn comes.
     Queue {
         /// In the order in which they are to begin.
@@ -371,7 +380,9 @@ impl Command {
     /// older version keep working until they meet a command that they do not know.
     pub fn version(&self) -> u32 {
         match self {
-            Command::StartRehearsal { .. } | Command::ConvertRehearsal { .. } => 8,
+            Command::StartRehearsal { .. }
+            | Command::ConvertRehearsal { .. }
+            | Command::SlotsReleased { .. } => 8,
             Command::Queue { operations, .. } if operations.iter().any(|new| new.rehearsal) => 8,
             Command::StartOperation { plan, .. }
             | Command::Redirected { plan, .. }

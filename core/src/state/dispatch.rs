@@ -57,6 +57,7 @@ impl State {
             | Command::TakeBack { operation, .. }
             | Command::SwitchoverServed { operation, .. }
             | Command::SwitchoverDone { operation, .. }
+            | Command::SlotsReleased { operation, .. }
             | Command::Finish { operation, .. }
             | Command::Disturbed { operation, .. }
             | Command::Redirected { operation, .. } => self.apply_to(operation, entry, &envelope.command),

@@ -118,6 +118,18 @@ pub(super) fn apply(
         {
             redirected::redirected(operation, entry, plan, (*timeline, reason, evidence))?
         }
+        (Status::Stopped(before), C::SlotsReleased { reason, .. }) if operation.is_upgrading() => {
+            let stop = Stop {
+                step: None,
+                reason: reason.clone(),
+                evidence: vec![format!("stopped before: {}", before.reason.diagnostic().message)],
+                failover: operation.traffic.writer == Side::New,
+                ..before.clone()
+            };
+            note_error(operation, entry, "", "disturbed", reason, &[]);
+            enter(operation, entry, Status::Stopped(stop));
+            Reply::Accepted
+        }
         (Status::Switching, C::Cancel { .. }) => switchover::abort(operation, entry)?,
         (Status::Switching, C::SwitchoverStarted { .. }) => switchover::started(operation, entry)?,
         (Status::Switching, C::Decide { attempt, positions, .. }) => {
