@@ -40,6 +40,8 @@ pub struct Switchover {
     ///
     /// no-synchronous-standby: commits would not wait for a synchronous standby on the target.
     ///
+    /// no-quorum: the target has fewer synchronous standbys than its commits wait for.
+    ///
     /// no-archive: WAL would not be archived on the target.
     #[arg(long, value_delimiter = ',', value_name = "WHAT")]
     accept: Vec<String>,

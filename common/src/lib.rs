@@ -11,6 +11,7 @@ pub mod patroni;
 pub mod quote;
 pub mod service;
 pub mod statements;
+pub mod synchronous;
 pub mod tls;
 pub mod units;
 pub mod version;

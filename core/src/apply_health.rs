@@ -23,6 +23,10 @@ pub const LAG: &str = "lag";
 pub const DDL: &str = "ddl";
 /// The value of `--accept` for unlogged tables. It is not needed if they are empty on both clusters.
 pub const UNLOGGED: &str = "unlogged-tables";
+/// The value of `--accept` if commits wait for a synchronous standby on the source, and would not on the target.
+pub const NO_SYNCHRONOUS_STANDBY: &str = "no-synchronous-standby";
+/// The value of `--accept` for a target that has fewer synchronous standbys than its commits wait for.
+pub const NO_QUORUM: &str = "no-quorum";
 
 /// A failure is certain after this many in a row on one table, or after this time. A broken connection is
 /// restored after five seconds (`wal_retrieve_retry_interval`).

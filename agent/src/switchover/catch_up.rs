@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use super::prepare::{Target, confirmed};
 use super::sessions::{Watch, make_durable};
 use super::workers::{self, Workers};
-use super::{globals, own_subscriptions, sequences, slots};
+use super::{globals, own_subscriptions, quorum, sequences, slots};
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::ctl::{self, ServerState};
 use crate::wait::Wait;
@@ -60,6 +60,11 @@ pub(super) async fn run(target: &Target, request: SettleRequest) -> Result<Settl
         positions = slots::next(view, sessions, &held).await?;
     }
     watch.lap("disabled");
+    // Last, so that a promoted standby also has the sequences and the disabled subscriptions.
+    if target.needs_quorum {
+        quorum::wait(view, session, limit.restarted()).await?;
+        watch.lap("quorum");
+    }
     pgleap_common::failpoint::reach("side.settled").await.with_context(|| "could not catch up")?;
     Ok(SettleReply { positions, timings: watch.timings() })
 }

@@ -15,6 +15,7 @@
 //! | `reconcile/` | copies rows that were inserted on the subscriber to the publisher |
 //! | `own_subscriptions.rs`, `workers.rs` | stop and start a cluster's subscriptions; terminate their workers |
 //! | `pause_window.rs` | defers the maintenance of a primary while clients wait |
+//! | `quorum.rs` | waits for the target's synchronous standbys |
 //! | `standbys.rs` | waits for the standbys without which the server does not advance a slot |
 //!
 //! The agent keeps the prepared source and target in memory, under the fencing token that prepared them.
@@ -37,6 +38,7 @@ mod open;
 mod own_subscriptions;
 pub(crate) mod pause_window;
 mod prepare;
+mod quorum;
 mod reconcile;
 mod refresh_sequences;
 mod reverse_replication;

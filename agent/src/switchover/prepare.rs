@@ -24,7 +24,8 @@ use super::unlogged::Unlogged;
 use super::view::{View, missing_field};
 use super::workers::{self, STOP_TIMEOUT, Workers};
 use super::{
-    Call, RETRY_HINT, own_subscriptions, refresh_sequences, running_transactions, slots, standbys, tables,
+    Call, RETRY_HINT, own_subscriptions, quorum, refresh_sequences, running_transactions, slots, standbys,
+    tables,
 };
 use crate::definitions;
 use crate::error::{Code, Result, StepError, WithContext};
@@ -75,6 +76,8 @@ pub(super) struct Target {
     pub legacy_settings: Option<legacy::AlterSystem>,
     /// Connection to the agent of the source.
     pub peer: PeerClient<Channel>,
+    /// Whether the decision has to wait for synchronous standbys.
+    pub needs_quorum: bool,
 }
 
 pub(super) async fn source(call: &Call, request: ArmSourceRequest) -> Result<(Source, ArmSourceReply)> {
@@ -157,6 +160,7 @@ pub(super) async fn source(call: &Call, request: ArmSourceRequest) -> Result<(So
         system_identifier: place.system_identifier,
         notes,
         seals_slots_in_use: true,
+        synchronous: quorum::is_configured(session).await?,
     };
     let token = call.token.clone();
     // When this node subscribes again, it starts from the other cluster's initial state.
@@ -270,6 +274,14 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
     let session = sessions.any()?;
     let place = check_primary(&view, session).await?;
     standbys::wait(&view, &sessions, flushed(session).await?).await?;
+    let needs_quorum = if quorum::is_configured(session).await? {
+        !request.ignore_quorum
+    } else {
+        request.require_synchronous
+    };
+    if needs_quorum {
+        quorum::probe(&view, session).await?;
+    }
     let held = crate::fence::hold(node).await;
     let state = fence::state_by(session).await?;
     // The fence need not be loaded yet: it is loaded below.
@@ -318,6 +330,7 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
         sessions,
         fence,
         peer,
+        needs_quorum,
     };
     check_tables(&mut target, Duration::from_millis(request.wait_ms)).await?;
     check_sequences(&target, &target.sequences)?;

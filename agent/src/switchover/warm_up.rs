@@ -8,7 +8,9 @@ use futures::future::try_join_all;
 
 use super::prepare::{Source, Target};
 use super::sessions::{check_none_prepared, flushed, make_durable};
-use super::{local_writes, own_subscriptions, running_transactions, slots, standbys, tables, workers};
+use super::{
+    local_writes, own_subscriptions, quorum, running_transactions, slots, standbys, tables, workers,
+};
 use crate::error::{Result, WithContext};
 use crate::fence;
 use crate::globals::legacy;
@@ -44,6 +46,9 @@ pub(super) async fn target(target: &Target) -> Result<()> {
     let session = sessions.any()?;
     running_transactions::note_before(view.node(), session).await?;
     standbys::wait(view, sessions, flushed(session).await?).await?;
+    if target.needs_quorum {
+        quorum::probe(view, session).await?;
+    }
     sessions.limit(STATEMENT_TIMEOUT).await?;
     let held = fence::hold(view.node()).await;
     // First: a session that has read a slot has forgotten its catalogs and plans (`InvalidateSystemCaches`).

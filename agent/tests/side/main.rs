@@ -21,6 +21,7 @@ mod migrations;
 mod pair;
 #[path = "../postgres/mod.rs"]
 mod postgres;
+mod quorum;
 mod replay;
 mod resync;
 mod sequences;

@@ -294,6 +294,7 @@ impl Pair {
             sequences,
             max_lag_bytes: 1 << 24,
             wait_ms: 30_000,
+            ..ArmTargetRequest::default()
         };
         self.sides.arm_target(token.clone(), request).await
     }

@@ -4,25 +4,26 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
+use pgleap_common::synchronous;
 use pgleap_proto::agent::{InspectRequest, PoolerFacts, ServerFacts};
 use pgleap_proto::fleet::Blocker;
 use pgleap_proto::{Code, Diagnostic};
 
 use super::Api;
 use super::blockers::blocker;
+use pgleap_core::apply_health::{NO_QUORUM, NO_SYNCHRONOUS_STANDBY};
 use pgleap_core::check::{Group, Logins, direct_clients};
 use pgleap_core::plan::{Side, TrafficTopology, by_host};
 
 /// Clients connect to the primary without one of the declared poolers.
 pub(super) const DIRECT_CLIENTS: &str = "direct-clients";
-/// Commits wait for a synchronous standby on the source, and would not on the target.
-const NO_SYNCHRONOUS_STANDBY: &str = "no-synchronous-standby";
 /// The source archives its WAL, and the target does not.
 const NO_ARCHIVE: &str = "no-archive";
 /// A pooler logs in to the source, and the target would reject it.
 pub(super) const POOLER_LOGINS: &str = "pooler-logins";
 /// The values of `--accept` for this module's blockers.
-pub(super) const NAMES: [&str; 4] = [DIRECT_CLIENTS, POOLER_LOGINS, NO_SYNCHRONOUS_STANDBY, NO_ARCHIVE];
+pub(super) const NAMES: [&str; 5] =
+    [DIRECT_CLIENTS, POOLER_LOGINS, NO_SYNCHRONOUS_STANDBY, NO_ARCHIVE, NO_QUORUM];
 
 /// Longest wait for the agent of a pooler's host.
 const RPC_TIMEOUT: Duration = Duration::from_secs(10);
@@ -105,7 +106,7 @@ pub(super) fn refused_logins(logins: &Logins) -> Option<Blocker> {
     Some(blocker(error, Some(POOLER_LOGINS), items))
 }
 
-/// Safeguards that `source` has and `target` lacks.
+/// Safeguards that `source` has and `target` lacks, and those of `target` that do not work.
 pub(super) fn safeguards(source: &ServerFacts, target: &ServerFacts) -> Vec<Blocker> {
     let standby = lacks_synchronous_standby(source, target).map(|names| {
         let error = Diagnostic::new(Code::TargetLessDurable, "the other cluster has no synchronous standby")
@@ -124,7 +125,23 @@ pub(super) fn safeguards(source: &ServerFacts, target: &ServerFacts) -> Vec<Bloc
             );
         blocker(error, Some(NO_ARCHIVE), Vec::new())
     });
-    standby.into_iter().chain(archive).collect()
+    standby.into_iter().chain(archive).chain(missing_quorum(target)).collect()
+}
+
+fn missing_quorum(target: &ServerFacts) -> Option<Blocker> {
+    let names = setting(target, "synchronous_standby_names");
+    let required = synchronous::required(names);
+    let connected = target.standbys.iter().filter(|one| synchronous::confirms(&one.sync_state)).count();
+    (connected < required).then(|| {
+        let message =
+            format!("the other cluster has too few synchronous standbys ({connected} of {required})");
+        let error = Diagnostic::new(Code::TargetLessDurable, message)
+            .with_detail(format!(
+                "Its commits would wait indefinitely (synchronous_standby_names = {names})."
+            ))
+            .with_hint("Restore its standbys, or change the setting.");
+        blocker(error, Some(NO_QUORUM), Vec::new())
+    })
 }
 
 /// Safeguards that the cluster that accepts writes lacks and the other one has. The operator has to set them up.
@@ -164,7 +181,29 @@ fn setting<'s>(server: &'s ServerFacts, name: &str) -> &'s str {
 
 #[cfg(test)]
 mod tests {
+    use pgleap_proto::agent::StandbyFacts;
+
     use super::*;
+
+    fn standby(sync_state: &str) -> StandbyFacts {
+        StandbyFacts { sync_state: sync_state.into(), ..StandbyFacts::default() }
+    }
+
+    #[test]
+    fn target_without_its_quorum_is_a_blocker() {
+        let needed = |names: &str, states: &[&str]| {
+            let target = ServerFacts {
+                settings: [("synchronous_standby_names".to_owned(), names.to_owned())].into(),
+                standbys: states.iter().copied().map(standby).collect(),
+                ..ServerFacts::default()
+            };
+            safeguards(&target, &target).into_iter().flat_map(|one| one.accept).collect::<Vec<_>>()
+        };
+        assert_eq!(needed("*", &[]), [NO_QUORUM]);
+        assert_eq!(needed("ANY 2 (a, b)", &["quorum", "potential", "async"]), [NO_QUORUM]);
+        assert!(needed("ANY 2 (a, b, c)", &["quorum", "quorum"]).is_empty());
+        assert!(needed("a, b", &["sync"]).is_empty() && needed("", &[]).is_empty());
+    }
 
     #[test]
     fn only_a_lost_safeguard_is_a_blocker() {
@@ -173,6 +212,7 @@ mod tests {
                 .iter()
                 .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
                 .collect(),
+            standbys: vec![standby("quorum")],
             ..ServerFacts::default()
         };
         let safe = server(&[

@@ -15,7 +15,7 @@ use super::super::offers;
 use super::calls::AgentConnection;
 use super::turns::Turn;
 use super::{Attempt, Failure, Superseded, millis};
-use pgleap_core::apply_health::{Kind, Problem, refusal};
+use pgleap_core::apply_health::{Kind, NO_QUORUM, NO_SYNCHRONOUS_STANDBY, Problem, refusal};
 use pgleap_core::plan::Side;
 use pgleap_core::state::{Command, READS};
 
@@ -90,6 +90,7 @@ impl Attempt<'_> {
         let source = self.arm_source(participants).await?;
         let mut notes = participants.source.notes(source.notes);
         participants.workers_may_linger = source.seals_slots_in_use;
+        let is_accepted = |name: &str| self.switchover.accepted.iter().any(|value| value == name);
         let request = ArmTargetRequest {
             token: Some(self.token.clone()),
             cluster: Some(self.topology.cluster.clone()),
@@ -97,6 +98,8 @@ impl Attempt<'_> {
             sequences: source.sequences,
             max_lag_bytes: self.operation.plan.traffic.max_lag_bytes,
             wait_ms: millis(LAG_TIMEOUT),
+            ignore_quorum: is_accepted(NO_QUORUM),
+            require_synchronous: source.synchronous && !is_accepted(NO_SYNCHRONOUS_STANDBY),
         };
         let mut client = participants.target.client.clone();
         let until = Instant::now() + LAG_TIMEOUT + PREPARE_TIMEOUT;
