@@ -38,6 +38,19 @@ pub struct AgentConfig {
     /// `[[hook]]`: applications of this host that hold connections themselves and take part in a switchover.
     #[serde(default)]
     pub hook: Vec<HookConfig>,
+    /// `[[archive]]`: the WAL archives that the fleet file may name for a new cluster.
+    #[serde(default)]
+    pub archive: Vec<ArchiveConfig>,
+}
+
+/// One `[[archive]]`. The server passes the command to a shell, so it must not come from a coordinator.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ArchiveConfig {
+    /// The archive's name in the fleet file.
+    pub name: String,
+    /// The value of `archive_command`.
+    pub command: String,
 }
 
 /// One `[[hook]]`: a name, and either `exec` or `url`. docs/hooks.md describes the messages to it.
@@ -265,6 +278,14 @@ impl AgentConfig {
                 return Err(format!(
                     "patroni {scope} is specified twice. Use one [[patroni]] for each scope."
                 ));
+            }
+        }
+        for (at, ArchiveConfig { name, command }) in self.archive.iter().enumerate() {
+            if command.trim().is_empty() || command.contains(['\n', '\r']) {
+                return Err(format!("archive \"{name}\": command must be one line that is not empty"));
+            }
+            if self.archive.iter().skip(at + 1).any(|other| other.name == *name) {
+                return Err(format!("archive \"{name}\" is specified twice. Archive names must be unique."));
             }
         }
         for (at, hook) in self.hook.iter().enumerate() {

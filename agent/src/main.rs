@@ -107,6 +107,10 @@ Configuration (unknown keys are rejected):
   name = \"shop\"
   exec = [\"/opt/shop/flip\"]         # or url = \"http://127.0.0.1:8080/pgleap\"
 
+  [[archive]]                         # the WAL archive of a new cluster: docs/fleet-file.md
+  name = \"ledger18\"
+  command = \"pgbackrest --stanza=ledger18 archive-push %p\"
+
   [[patroni]]                         # how to reach Patroni and start it for a new node: docs/patroni.md
   user = \"admin\"                    # also scope, ca, cert, key
   password_file = \"/etc/pgleap/patroni-password\"

@@ -9,6 +9,12 @@ pub fn required(names: &str) -> usize {
     number.unwrap_or(usize::from(!names.is_empty()))
 }
 
+/// The setting that makes commits wait for any `number` of these standbys.
+pub fn any_of(number: u32, names: &[String]) -> String {
+    let quoted: Vec<String> = names.iter().map(|name| format!("\"{}\"", name.replace('"', "\"\""))).collect();
+    format!("ANY {number} ({})", quoted.join(", "))
+}
+
 /// Whether a standby with this `sync_state` can confirm a commit.
 pub fn confirms(sync_state: &str) -> bool {
     matches!(sync_state, "sync" | "quorum")

@@ -3,6 +3,7 @@
 use pgleap_proto::agent::HostFacts;
 
 use crate::config::AgentConfig;
+use crate::error::redact::without_secrets;
 use crate::host::program::Program;
 
 pub(super) async fn facts(config: &AgentConfig) -> HostFacts {
@@ -25,5 +26,10 @@ pub(super) async fn facts(config: &AgentConfig) -> HostFacts {
             .unwrap_or_default(),
         cpus: std::thread::available_parallelism().map_or(0, |n| n.get() as u32),
         memory_bytes: system.total_memory(),
+        archives: config
+            .archive
+            .iter()
+            .map(|one| (one.name.clone(), without_secrets(&one.command)))
+            .collect(),
     }
 }

@@ -133,10 +133,11 @@ pub async fn connect(node: &Node, database: &str) -> Result<Session> {
             // Overrides defaults of the role or the database.
             // pgleap's own DDL is not replicated. Statements about the catalogs look costly to
             // the planner, and compiling them takes longer than running them.
+            // Synchronous standbys may not exist yet, or no longer, while a step runs or is undone.
             &format!("SET search_path = ''; SET pgleap.local = 'on'; SET jit = off; SET statement_timeout = 0; SET lock_timeout = 0; \
              SET idle_in_transaction_session_timeout = 0; SET client_min_messages = warning; \
              SET default_transaction_read_only = off; SET default_transaction_isolation = 'read committed'; \
-             {later}"),
+             SET synchronous_commit = local; {later}"),
         )
         .await
         .with_context(context)

@@ -184,6 +184,7 @@ pub fn config(state_dir: &Path, host: &str) -> AgentConfig {
         tls_dir: state_dir.join("tls"),
         roots: vec![state_dir.join("data")],
         hook: Vec::new(),
+        archive: Vec::new(),
         patroni: Vec::new(),
         health_listen: None,
         agent_check_listen: None,

@@ -97,6 +97,7 @@ impl Scratch {
             tls_dir: root.path().join("tls"),
             roots: vec!["/var/tmp".into(), root.path().to_owned()],
             hook: Vec::new(),
+            archive: Vec::new(),
             patroni: Vec::new(),
             health_listen: None,
             agent_check_listen: None,

@@ -160,6 +160,7 @@ async fn upgrade_phase_steps_are_idempotent_and_can_be_undone() {
             slot: "again".into(),
             verified,
             moved: None,
+            durability: None,
         })
     };
     std::fs::create_dir(&n2.node.data_dir).unwrap();

@@ -1,5 +1,7 @@
 //! The same phase of a move, which keeps its major.
 
+use pgleap_proto::step::Durability;
+
 use super::*;
 
 /// In a move, the promoted seed and its standby keep their directories and get the settings of a subscriber.
@@ -19,13 +21,14 @@ async fn move_within_major_continues_in_seed_directories() {
     world.add_new("n2", &upstream, &b18).await;
     let (n1, n2) = (world.new[0].seed.clone(), world.new[1].seed.clone());
     let moved = Some(Moved { databases: 12 });
-    let leader = Kind::StartLeader(StartLeader { node: Some(n1.clone()), moved });
+    let leader = Kind::StartLeader(StartLeader { node: Some(n1.clone()), moved, durability: None });
     let replica = Kind::StartReplica(StartReplica {
         node: Some(n2.clone()),
         upstream: Some(world.conninfo(&n1)),
         slot: "slot_n2".into(),
         verified: false,
         moved,
+        durability: None,
     });
 
     world.stop(&n1, StopMode::Fast).await;
@@ -72,6 +75,10 @@ async fn move_within_major_continues_in_seed_directories() {
         .eventually_in("it arrives", &n2, "app", "SELECT (EXISTS (SELECT FROM public.t WHERE a = -1))::text")
         .await;
 
+    world.undo("start-n2", replica.clone()).await;
+    world.undo("start-n1", leader.clone()).await;
+    start_with_durability(&world, leader.clone(), replica.clone()).await;
+
     world.undo("start-n2", replica).await;
     world.undo("start-n1", leader).await;
     for node in [&n1, &n2] {
@@ -82,4 +89,27 @@ async fn move_within_major_continues_in_seed_directories() {
         );
         assert!(Path::new(&node.data_dir).join("PG_VERSION").exists(), "and stays");
     }
+}
+
+/// Starts the stopped nodes with a synchronous standby and an archive.
+async fn start_with_durability(world: &World, leader: Kind, replica: Kind) {
+    let (Kind::StartLeader(mut leader), Kind::StartReplica(mut replica)) = (leader, replica) else {
+        unreachable!()
+    };
+    let (n1, n2) = (&world.new[0].seed, &world.new[1].seed);
+    leader.durability = Some(Durability {
+        synchronous_standbys: 1,
+        nodes: vec!["n1".into(), "n2".into()],
+        archive: "own".into(),
+    });
+    replica.durability.clone_from(&leader.durability);
+    world.twice("start-n1", Kind::StartLeader(leader)).await;
+    // Steps write before the standby runs.
+    world.sql(n1, "app", &["INSERT INTO t VALUES (-2, 'alone')"]).await;
+    world.twice("start-n2", Kind::StartReplica(replica)).await;
+    for node in [n1, n2] {
+        assert_eq!(world.value(node, "app", "SHOW archive_command").await, "test -f %p");
+    }
+    let quorum = "SELECT (count(*) = 1)::text FROM pg_stat_replication WHERE sync_state = 'quorum'";
+    world.eventually("n2 is synchronous", n1, quorum).await;
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use pgleap_agent::config::AgentConfig;
+use pgleap_agent::config::{AgentConfig, ArchiveConfig};
 use pgleap_agent::context::Context;
 use pgleap_agent::error::Result;
 use pgleap_agent::host::jobs::Jobs;
@@ -158,6 +158,7 @@ impl World {
             tls_dir: self.dir.path().join("tls"),
             roots: vec![self.dir.path().join("d")],
             hook: Vec::new(),
+            archive: vec![ArchiveConfig { name: "own".into(), command: "test -f %p".into() }],
             patroni: Vec::new(),
             health_listen: None,
             agent_check_listen: None,

@@ -67,6 +67,7 @@ pub fn of(cluster: ClusterSpec) -> Case {
             rsync_version: "3.5.0".into(),
             cpus: 8,
             memory_bytes: 64 * GIB,
+            ..HostFacts::default()
         };
         facts.replies.insert(
             host,

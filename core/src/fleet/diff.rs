@@ -89,6 +89,8 @@ fn cluster_changes(name: &str, old: &ClusterSpec, new: &ClusterSpec, changes: &m
             ("new.jobs", n.jobs.map_or("processors".into(), |jobs| jobs.to_string())),
             ("new.replication", login(&n.replication)),
             ("new.environment", format!("{:?}", n.environment)),
+            ("new.synchronous_standbys", n.synchronous_standbys.to_string()),
+            ("new.archive", n.archive.clone()),
             ("new.patroni.scope", scope(&n.patroni)),
             ("new.patroni.seed_scope", n.patroni.as_ref().map(|p| p.seed_scope.clone()).unwrap_or_default()),
             ("guard.warn_free", c.guard.warn_free.to_string()),

@@ -169,11 +169,28 @@ fn new_cluster(mut section: Section<'_, '_>, hosts: &[HostSpec], old: &OldSpec) 
     let environment = section.texts("environment");
     let replication = login(section.section("replication", None)).unwrap_or_else(|| old.replication.clone());
     let patroni = patroni(section.section("patroni", None), true);
+    let synchronous_standbys = section.optional_number("synchronous_standbys", 1, 64).map_or(0, small);
+    let archive = section.optional_text("archive", "\"ledger18\"").unwrap_or_default();
     let nodes =
         section.sections("node", Some("Add a [[cluster.new.node]]. The first becomes the new primary."));
+    if !nodes.is_empty() && synchronous_standbys as usize >= nodes.len() {
+        let message = format!("exceeds the number of new standbys ({})", nodes.len() - 1);
+        section.fault("synchronous_standbys", message, "Lower the number, or add a [[cluster.new.node]].");
+    }
     let nodes = nodes.into_iter().map(|node| new_node(node, hosts, is_move)).collect();
     section.finish();
-    NewSpec { version, bin_dir, old_bin_dir, jobs, environment, replication, patroni, nodes }
+    NewSpec {
+        version,
+        bin_dir,
+        old_bin_dir,
+        jobs,
+        environment,
+        replication,
+        patroni,
+        synchronous_standbys,
+        archive,
+        nodes,
+    }
 }
 
 /// Reads a new node. In a move it has only one directory and one configuration, so the file need not repeat

@@ -162,6 +162,12 @@ pub struct NewSpec {
     /// The Patroni that will take the cluster over. None: there is none.
     #[serde(default)]
     pub patroni: Option<PatroniSpec>,
+    /// How many standbys have to confirm a commit. 0: not declared.
+    #[serde(default)]
+    pub synchronous_standbys: u32,
+    /// The name of an `[[archive]]` in the `agent.toml` of the new hosts. Empty: not declared.
+    #[serde(default)]
+    pub archive: String,
     /// The nodes. The first becomes the new primary.
     pub nodes: Vec<NewNodeSpec>,
 }

@@ -2,7 +2,7 @@
 
 use pgleap_proto::agent::{DatabaseFacts, ServerFacts};
 use pgleap_proto::node::{Conninfo, Node, SeedPatroni, TablespaceMap};
-use pgleap_proto::step::{DatabaseSlot, Moved};
+use pgleap_proto::step::{DatabaseSlot, Durability, Moved};
 use pgleap_proto::traffic::{Cluster, Leader, SideDatabase};
 
 use crate::check::FAILOVER_SLOTS;
@@ -133,6 +133,26 @@ impl Draft<'_> {
             patroni.scope = format!("{}-{unique}", patroni.scope);
         }
         Some(patroni)
+    }
+
+    /// How the new cluster protects its data.
+    pub fn durability(&self) -> Durability {
+        let new = &self.cluster.new;
+        Durability {
+            synchronous_standbys: new.synchronous_standbys,
+            nodes: new.nodes.iter().map(|node| node.name.clone()).collect(),
+            archive: new.archive.clone(),
+        }
+    }
+
+    /// The part that is set when pgleap starts a new node. Patroni, if there is one, sets the rest.
+    pub fn durability_at_start(&self) -> Durability {
+        let all = self.durability();
+        if self.cluster.new.patroni.is_some() {
+            Durability { archive: all.archive, ..Durability::default() }
+        } else {
+            all
+        }
     }
 
     /// What a move keeps on the new nodes. None: this is an upgrade.

@@ -387,6 +387,13 @@ impl Command {
             Command::StartOperation { plan, .. }
             | Command::Redirected { plan, .. }
             | Command::Admit { plan, .. }
+                if plan.steps.iter().any(declares_durability) =>
+            {
+                8
+            }
+            Command::StartOperation { plan, .. }
+            | Command::Redirected { plan, .. }
+            | Command::Admit { plan, .. }
                 if !plan.shared_hosts.is_empty() =>
             {
                 7
@@ -403,6 +410,16 @@ impl Command {
             _ => 3,
         }
     }
+}
+
+/// Older versions would start the new cluster without its synchronous standbys or its archive.
+fn declares_durability(step: &PlannedStep) -> bool {
+    let wanted = match &step.action.kind {
+        Some(action::Kind::StartLeader(start)) => start.durability.as_ref(),
+        Some(action::Kind::HandOver(hand_over)) => hand_over.durability.as_ref(),
+        _ => None,
+    };
+    wanted.is_some_and(|wanted| wanted.synchronous_standbys > 0 || !wanted.archive.is_empty())
 }
 
 /// Older versions do not know these kinds of poolers.

@@ -22,6 +22,7 @@ pub(super) fn inspect(cluster: &SwarmCluster, host: &str, request: &InspectReque
         rsync_version: "3.5.0".into(),
         cpus: 8,
         memory_bytes: 64 * GIB,
+        ..HostFacts::default()
     };
     let nodes = request.nodes.iter().map(|query| node(cluster, query)).collect();
     InspectReply { host: Some(facts), nodes, ..InspectReply::default() }

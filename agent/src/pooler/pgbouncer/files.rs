@@ -273,6 +273,7 @@ mod tests {
             agent_check_listen: None,
             programs: Vec::new(),
             hook: Vec::new(),
+            archive: Vec::new(),
             patroni: Vec::new(),
         };
         fs::write(at("databases.ini"), shared).unwrap();

@@ -50,8 +50,11 @@ fn command(node: &Node, run: &Run, jobs: u32) -> Program {
         .args(["--host", &node.socket_dir, "--port", &port, "--username", &node.superuser, "--no-password"])
         .args(run.options.iter().copied())
         // Timeouts of the role or the database must not apply, and the progress is parsed from English
-        // messages.
-        .env("PGOPTIONS", "-c statement_timeout=0 -c lock_timeout=0 -c lc_messages=C")
+        // messages. Synchronous standbys may not exist yet.
+        .env(
+            "PGOPTIONS",
+            "-c statement_timeout=0 -c lock_timeout=0 -c lc_messages=C -c synchronous_commit=local",
+        )
 }
 
 #[async_trait]

@@ -16,6 +16,7 @@ use crate::error::{Code, Result, StepError};
 use crate::fence;
 use crate::patroni::{Daemon, MemberView, Role};
 use crate::step::{Probe, Step};
+use crate::upgrade::durability;
 use crate::wait::Wait;
 
 /// How long it may take until a fence that Patroni has written over is in effect again.
@@ -34,12 +35,15 @@ impl Role for HandOverStep {
 #[async_trait]
 impl Step for HandOverStep {
     async fn probe(&self, cx: &Context) -> Result<Probe> {
-        let managed = Daemon::of_request(cx, &self.0.node)?.has_it_already(self).await?;
+        let managed = Daemon::of_request(cx, &self.0.node)?.has_it_already(self).await?
+            && durability::is_applied(cx, required(&self.0.node, "node")?, self.0.durability.as_ref())
+                .await?;
         Ok(if managed { Probe::Done(self.verify(cx).await?) } else { Probe::Ready })
     }
 
     async fn act(&self, cx: &Context) -> Result<()> {
-        Daemon::of_request(cx, &self.0.node)?.take_over(cx, self).await
+        Daemon::of_request(cx, &self.0.node)?.take_over(cx, self).await?;
+        durability::apply(cx, required(&self.0.node, "node")?, self.0.durability.as_ref()).await
     }
 
     async fn verify(&self, cx: &Context) -> Result<Output> {

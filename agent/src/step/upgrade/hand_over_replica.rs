@@ -16,6 +16,7 @@ use crate::patroni::{Daemon, MemberView, Role};
 use crate::pg::ctl::{self, StopMode};
 use crate::pg::sql;
 use crate::step::{Probe, Step};
+use crate::upgrade::durability;
 
 /// See [`HandOverReplica`].
 pub struct HandOverReplicaStep(pub HandOverReplica);
@@ -43,7 +44,8 @@ impl Role for HandOverReplicaStep {
 #[async_trait]
 impl Step for HandOverReplicaStep {
     async fn probe(&self, cx: &Context) -> Result<Probe> {
-        let managed = Daemon::of_request(cx, &self.0.node)?.has_it_already(self).await?;
+        let managed = Daemon::of_request(cx, &self.0.node)?.has_it_already(self).await?
+            && durability::is_applied(cx, required(&self.0.node, "node")?, None).await?;
         Ok(if managed { Probe::Done(Output::default()) } else { Probe::Ready })
     }
 
@@ -55,7 +57,8 @@ impl Step for HandOverReplicaStep {
             let node = required(&self.0.node, "node")?;
             ctl::manager(&Node { patroni: None, ..node.clone() }).stop(StopMode::Fast).await?;
         }
-        daemon.take_over(cx, self).await
+        daemon.take_over(cx, self).await?;
+        durability::apply(cx, required(&self.0.node, "node")?, None).await
     }
 
     async fn verify(&self, cx: &Context) -> Result<Output> {

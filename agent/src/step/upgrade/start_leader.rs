@@ -19,7 +19,7 @@ use crate::pg::ctl::{self, ServerState, StopMode};
 use crate::pg::{marker, sql};
 use crate::step::{Probe, Step};
 use crate::upgrade::marker::{Marker, Stage};
-use crate::upgrade::moved;
+use crate::upgrade::{durability, moved};
 
 /// See [`StartLeader`].
 pub struct StartLeaderStep(pub StartLeader);
@@ -59,6 +59,7 @@ impl Step for StartLeaderStep {
         if let Some(moved) = &self.0.moved {
             moved::write(cx, node, moved).await?;
         }
+        durability::write(cx, node, self.0.durability.as_ref())?;
         if let Some(scheduler) = schedulers::configured_in(node).await? {
             return Err(StepError::new(
                 Code::SchedulerConfigured,
@@ -82,7 +83,7 @@ impl Step for StartLeaderStep {
         fence::close_databases(node, &cx.operation).await
     }
 
-    async fn verify(&self, _cx: &Context) -> Result<Output> {
+    async fn verify(&self, cx: &Context) -> Result<Output> {
         let node = required(&self.0.node, "node")?;
         let context = || format!("could not check the upgraded node {}", node.name);
         let session = sql::connect_running(node).await?;
@@ -92,6 +93,7 @@ impl Step for StartLeaderStep {
                         pg_catalog.current_setting('server_version_num')::int / 10000 AS major,
                         pg_catalog.current_setting('data_directory') AS data_directory,
                         pg_catalog.current_setting('archive_mode') AS archive_mode,
+                        pg_catalog.current_setting('archive_command') AS archive_command,
                         pg_catalog.current_setting('max_logical_replication_workers') AS workers,
                         (SELECT pg_catalog.array_agg(datname::text) FROM pg_catalog.pg_database WHERE datallowconn) AS databases",
                 &[],
@@ -118,7 +120,13 @@ impl Step for StartLeaderStep {
             row.try_get("archive_mode").with_context(context)?,
             row.try_get("workers").with_context(context)?,
         );
-        if self.0.moved.is_some() && (archives != "off" || workers == "0") {
+        let has_archive = self.0.durability.as_ref().is_some_and(|wanted| !wanted.archive.is_empty());
+        // A server that was started outside of pgleap has the old cluster's command.
+        let own_archive = has_archive && {
+            let command: String = row.try_get("archive_command").with_context(context)?;
+            cx.config.archive.iter().any(|archive| archive.command == command)
+        };
+        if self.0.moved.is_some() && (archives != "off" && !own_archive || workers == "0") {
             return Err(StepError::new(
                 Code::NotPromoted,
                 format!("node {} is running without the settings that a subscriber needs", node.name),

@@ -25,7 +25,7 @@ use crate::pg::standby::{self, Goal, Receiver};
 use crate::pg::upstream::{self, Identity};
 use crate::pg::{control, marker, primary_limits, settings};
 use crate::step::{Probe, Step};
-use crate::upgrade::moved;
+use crate::upgrade::{durability, moved};
 
 /// See [`StartReplica`].
 pub struct StartReplicaStep(pub StartReplica);
@@ -127,6 +127,7 @@ impl Step for StartReplicaStep {
             if let Some(moved) = &self.0.moved {
                 moved::write(cx, node, moved).await?;
             }
+            durability::write(cx, node, self.0.durability.as_ref())?;
             standby::write_upstream(node, upstream, &self.0.slot)?;
             // If Patroni has restarted the primary, its limits may be higher than in this configuration,
             // which is older.

@@ -1,7 +1,7 @@
 //! WAL archiving: nothing new writes into the old cluster's archive.
 //!
 //! pgleap starts new servers with `archive_mode` off. A server that Patroni starts has Patroni's settings
-//! instead.
+//! instead. An archive that the fleet file declares overrides both.
 
 use std::collections::HashMap;
 
@@ -20,6 +20,9 @@ pub(super) const CHECK: Check = Check {
 
 fn run(view: &View<'_>) -> Verdict {
     let server = view.leader_server()?;
+    if !view.cluster.new.archive.is_empty() {
+        return declared(view, server);
+    }
     let mode = setting(server, "archive_mode");
     if mode.is_empty() || is_off(mode) {
         return Some(Vec::new());
@@ -70,9 +73,41 @@ fn run(view: &View<'_>) -> Verdict {
         Problem::note(
             subject,
             format!("archive_mode is {mode}; the new cluster starts with archiving off and has no archive"),
-            "Set up a separate archive for the new cluster (another prefix or stanza), and take a base backup there once it has caught up.",
+            "Declare a separate archive (another prefix or stanza) in [cluster.new], and take a base backup there once it has caught up.",
         )
     }])
+}
+
+/// Checks the archive that the fleet file names.
+fn declared(view: &View<'_>, old: &ServerFacts) -> Verdict {
+    let name = &view.cluster.new.archive;
+    let mut problems = Vec::new();
+    for node in &view.new {
+        let subject = format!("node {} on {}", node.spec.name, node.spec.host);
+        let host = view.facts.replies.get(&node.spec.host)?.host.as_ref()?;
+        match host.archives.get(name) {
+            None => problems.push(Problem::error(
+                subject,
+                format!("archive \"{name}\" is not defined on this host"),
+                "Add an [[archive]] with this name to agent.toml, and restart the agent.",
+            )),
+            Some(command) if command.trim() == setting(old, "archive_command").trim() => {
+                let message = format!("archive \"{name}\" has the archive_command of the old cluster");
+                let hint = "Use another stanza, server or prefix in agent.toml, and restart the agent.";
+                problems.push(Problem::error(subject, message, hint).with_code(Code::SharedWalArchive));
+            }
+            Some(_) => {}
+        }
+    }
+    if problems.is_empty() {
+        let note = Problem::note(
+            format!("cluster {}", view.cluster.name),
+            format!("the new cluster writes to archive \"{name}\" from its first start"),
+            "Create that archive once the new primary runs, and take a base backup. Until the archive exists, the new primary retains its WAL.",
+        );
+        problems.push(note.with_code(Code::NewWalArchive));
+    }
+    Some(problems)
 }
 
 /// Knows the spellings of PostgreSQL and YAML.
@@ -115,6 +150,20 @@ mod tests {
         case.set(0, "archive_mode", "on");
         case.expect("archiving", Note, "has no archive");
         healthy().expect_none("archiving");
+    }
+
+    #[test]
+    fn declared_archive_is_defined_on_every_host_and_not_shared() {
+        let mut case = archives(&[("archive_mode", "on")], &[]);
+        case.cluster.new.archive = "own".into();
+        for host in case.cluster.agents().into_keys() {
+            case.host(&host).archives.insert("own".into(), "push18 %p".into());
+        }
+        case.expect_code("archiving", Code::NewWalArchive);
+        case.host("db4").archives.insert("own".into(), "push %p".into());
+        case.expect_code("archiving", Code::SharedWalArchive);
+        case.host("db4").archives.clear();
+        case.expect("archiving", Error, "not defined");
     }
 
     /// The old cluster archives, and each new node's Patroni has these settings: `first` in the primary's

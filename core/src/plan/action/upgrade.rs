@@ -73,11 +73,15 @@ pub(in crate::plan) fn fence_node(draft: &Draft<'_>, node: &NewNodeSpec) -> Acti
 }
 
 pub(in crate::plan) fn start_leader(draft: &Draft<'_>, node: &NewNodeSpec) -> Action {
-    of(Kind::StartLeader(StartLeader { node: Some(draft.cluster.new_node(node)), moved: draft.moved() }))
+    of(Kind::StartLeader(StartLeader {
+        node: Some(draft.cluster.new_node(node)),
+        moved: draft.moved(),
+        durability: Some(draft.durability_at_start()),
+    }))
 }
 
 pub(in crate::plan) fn hand_over(draft: &Draft<'_>, _: &NewNodeSpec) -> Action {
-    of(Kind::HandOver(HandOver { node: Some(draft.managed_primary()) }))
+    of(Kind::HandOver(HandOver { node: Some(draft.managed_primary()), durability: Some(draft.durability()) }))
 }
 
 pub(in crate::plan) fn protect_from_new_patroni(draft: &Draft<'_>, _: &NewNodeSpec) -> Action {
@@ -114,6 +118,7 @@ pub(in crate::plan) fn start_replica(draft: &Draft<'_>, node: &NewNodeSpec) -> A
         slot: draft.permanent_slot(node),
         verified: false,
         moved: draft.moved(),
+        durability: Some(draft.durability_at_start()),
     }))
 }
 

@@ -8,7 +8,7 @@ use super::seed::{self, pg_upgrade};
 use super::{start_server, stop_server};
 use crate::fleet::NewNodeSpec;
 use pgleap_common::quote::{conninfo, ident, literal, sh};
-use pgleap_common::statements;
+use pgleap_common::{statements, synchronous};
 
 /// The command in the pg_upgrade manual ("Upgrade streaming replication and log-shipping standby servers").
 /// Here the standby pulls; in the manual the primary pushes.
@@ -83,7 +83,22 @@ pub(in crate::plan) fn start_leader(draft: &Draft<'_>, node: &NewNodeSpec) -> Ve
     let new = draft.cluster.new_node(node);
     let close = |db: &&DatabaseFacts| statements::close_database(&db.name, draft.operation);
     let closed: Vec<String> = draft.connectable.iter().flat_map(close).collect();
-    vec![start_server(&new, ""), psql(&new, "postgres", &closed)]
+    [durability(draft), vec![start_server(&new, ""), psql(&new, "postgres", &closed)]].concat()
+}
+
+fn durability(draft: &Draft<'_>) -> Vec<String> {
+    let (wanted, mut lines) = (draft.durability_at_start(), Vec::new());
+    if wanted.synchronous_standbys > 0 {
+        let names = synchronous::any_of(wanted.synchronous_standbys, &wanted.nodes);
+        lines.push(format!("# on every new node: synchronous_standby_names = '{names}'"));
+    }
+    if !wanted.archive.is_empty() {
+        lines.push(format!(
+            "# on every new node: archive_mode = on, with the command of archive {:?}",
+            wanted.archive
+        ));
+    }
+    lines
 }
 
 pub(in crate::plan) fn hand_over(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<String> {
@@ -92,6 +107,11 @@ pub(in crate::plan) fn hand_over(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<S
     commands.push(format!(
         "curl -s -X POST -d '{{}}' {restart}   # so that Patroni has started the server itself"
     ));
+    let standbys = draft.cluster.new.synchronous_standbys;
+    if standbys > 0 {
+        commands
+            .push(format!("# dynamic configuration: synchronous_mode on, synchronous_node_count {standbys}"));
+    }
     commands
 }
 

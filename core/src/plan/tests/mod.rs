@@ -3,6 +3,7 @@
 
 mod bindings;
 mod documentation;
+mod durability;
 mod moves;
 mod plans;
 mod seeds;
