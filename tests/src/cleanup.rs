@@ -77,6 +77,7 @@ impl Scenario {
     }
 
     async fn made_by_pgleap(&self, server: &Server) -> Result<Vec<String>> {
+        wait_for_slot_sync(server).await?;
         let sql = "SELECT string_agg(what, ',') FROM (SELECT pubname::text FROM pg_publication UNION ALL SELECT nspname FROM pg_namespace \
              UNION ALL SELECT subname FROM pg_subscription UNION ALL SELECT evtname FROM pg_event_trigger \
              UNION ALL SELECT rolname FROM pg_roles UNION ALL SELECT unnest(setconfig) FROM pg_db_role_setting \
@@ -133,6 +134,7 @@ impl Scenario {
 /// Checks that no slot, standby, role, setting or file of a server is named after pgleap or one of its
 /// operations.
 async fn has_no_name_of_pgleap(server: &Server) -> Result<()> {
+    wait_for_slot_sync(server).await?;
     let sql = "SELECT string_agg(what, ', ') FROM (
         SELECT 'slot ' || slot_name FROM pg_replication_slots WHERE slot_name LIKE 'pgleap%'
         UNION ALL SELECT 'standby ' || application_name FROM pg_stat_replication WHERE application_name LIKE 'pgleap%'
@@ -149,4 +151,16 @@ async fn has_no_name_of_pgleap(server: &Server) -> Result<()> {
     }
     ensure!(left.is_empty(), "left on {}: {}", server.name, left.join(", "));
     Ok(())
+}
+
+/// Waits until a standby has dropped its copies of pgleap's slots. Its slot sync worker sleeps for up to 30 s, and
+/// a reload wakes it.
+async fn wait_for_slot_sync(server: &Server) -> Result<()> {
+    let sql = "SELECT CASE WHEN count(*) > 0 THEN pg_reload_conf() END FROM pg_replication_slots s \
+        WHERE pg_is_in_recovery() AND slot_name LIKE 'pgleap%' AND to_jsonb(s) ->> 'synced' = 'true'";
+    let what = format!("{} to drop its synchronized slots", server.name);
+    eventually(&what, Duration::from_secs(40), || async {
+        Ok(server.value("postgres", sql).await?.is_none().then_some(()))
+    })
+    .await
 }

@@ -130,7 +130,13 @@ SELECT pid, usename::text, coalesce(client_addr::text, ''), coalesce(application
        greatest(extract(epoch FROM clock_timestamp() - backend_start) * 1000, 0)::bigint
 FROM pg_catalog.pg_stat_activity a JOIN pg_catalog.pg_roles r ON r.oid = a.usesysid
 WHERE backend_type = 'client backend' AND application_name <> 'pgleap' AND application_name NOT LIKE 'Patroni%'
-  AND NOT (r.rolsuper AND client_addr IS NULL) ORDER BY pid";
+  AND NOT (r.rolsuper AND client_addr IS NULL)
+  -- The slot sync worker of a standby is not a client.
+  AND NOT EXISTS (SELECT FROM pg_catalog.pg_stat_activity w
+                  WHERE w.backend_type = 'walsender' AND w.datid IS NULL AND w.usesysid = a.usesysid
+                    AND w.client_addr IS NOT DISTINCT FROM a.client_addr
+                    AND (a.application_name = w.application_name OR a.application_name LIKE '%slotsync worker'))
+ORDER BY pid";
 
 fn client(row: &Row) -> SessionFacts {
     SessionFacts {

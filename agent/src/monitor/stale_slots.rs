@@ -67,13 +67,18 @@ pub(super) async fn watch(monitored: std::sync::Arc<MonitoredNode>) {
     }
 }
 
-/// Drops the stale forward slots on a node that the plan does not name as primary, and returns their names.
+/// Drops the stale slots on a node that the plan does not name as primary, and returns their names.
 /// `ended` means that none of the slots will be used again.
 pub(crate) async fn drop_stale(node: &Node, cluster: &Cluster, ended: bool) -> Result<Vec<String>> {
     let session = sql::connect_any(node).await?;
     let in_recovery = sql::in_recovery(&session).await?;
     let mut dropped = Vec::new();
-    for name in cluster.databases.iter().map(|database| &database.forward_slot) {
+    let names: Vec<&String> = cluster
+        .databases
+        .iter()
+        .flat_map(|database| [&database.forward_slot, &database.reverse_slot])
+        .collect();
+    for name in names {
         let found = slots::find(&session, name).await?;
         if found.is_some_and(|slot| is_stale(&slot, in_recovery, ended)) {
             slots::drop(&session, name).await?;

@@ -10,6 +10,7 @@ use pgleap_proto::step::Durability;
 use serde_json::{Value, json};
 
 use super::altered_settings::reload;
+use super::slot_sync;
 use crate::context::Context;
 use crate::error::{Result, StepError, WithContext};
 use crate::patroni::{cycles, rest};
@@ -86,12 +87,22 @@ pub async fn apply(cx: &Context, node: &Node, wanted: Option<&Durability>) -> Re
 async fn changes(cx: &Context, node: &Node, wanted: Option<&Durability>) -> Result<Changes> {
     let mut changes = Changes::default();
     let session = sql::connect_any(node).await?;
-    let Some(patroni) = &node.patroni else { return Ok(changes) };
+    let missing =
+        if slot_sync::database(wanted).is_some() { slot_sync::missing(&session).await? } else { Vec::new() };
+    let Some(patroni) = &node.patroni else {
+        changes.statements.extend(missing.iter().map(|name| format!("ALTER SYSTEM SET {name} = on")));
+        return Ok(changes);
+    };
     let rest = rest(&cx.config, patroni)?;
     let dynamic: Value =
         rest.get("/config").await.with_context(|| "could not read Patroni's dynamic configuration")?;
     let standbys = wanted.map_or(0, |wanted| wanted.synchronous_standbys);
     changes.patch = synchronous_patch(&dynamic, standbys);
+    for name in missing {
+        if dynamic["postgresql"]["parameters"][name].is_null() {
+            changes.patch["postgresql"]["parameters"][name] = json!("on");
+        }
+    }
     if standbys > 0 || is_synchronous(&dynamic) {
         let row = session.query_one(HAS_EMPTY_OVERRIDE, &[]).await;
         if row.with_context(|| "could not read pg_file_settings")?.get::<_, bool>(0) {

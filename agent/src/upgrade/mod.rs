@@ -23,5 +23,6 @@ pub mod sample_rows;
 pub mod scratch;
 pub mod settings;
 pub mod settings_table;
+pub mod slot_sync;
 pub mod socket_dir;
 pub mod tablespaces;

@@ -15,9 +15,9 @@ use crate::error::Result;
 use crate::pg::settings::configured;
 use crate::pg::{auto_conf, standby};
 
-/// Settings for the old cluster's recovery, archive and standbys. PostgreSQL knows the last two only
+/// Settings for the old cluster's recovery, archive and standbys. PostgreSQL knows the last one only
 /// since 17.
-const OLD_CLUSTER_SETTINGS: [(&str, &str, u32); 8] = [
+const OLD_CLUSTER_SETTINGS: [(&str, &str, u32); 7] = [
     ("restore_command", "", 0),
     ("archive_cleanup_command", "", 0),
     ("recovery_end_command", "", 0),
@@ -25,7 +25,6 @@ const OLD_CLUSTER_SETTINGS: [(&str, &str, u32); 8] = [
     ("synchronous_standby_names", "", 0),
     ("external_pid_file", "", 0),
     ("synchronized_standby_slots", "", 17),
-    ("sync_replication_slots", "off", 17),
 ];
 
 /// The settings that determine the forced ones.

@@ -91,7 +91,7 @@ async fn move_within_major_continues_in_seed_directories() {
     }
 }
 
-/// Starts the stopped nodes with a synchronous standby and an archive.
+/// Starts the stopped nodes with a synchronous standby, an archive and slot synchronization.
 async fn start_with_durability(world: &World, leader: Kind, replica: Kind) {
     let (Kind::StartLeader(mut leader), Kind::StartReplica(mut replica)) = (leader, replica) else {
         unreachable!()
@@ -101,15 +101,20 @@ async fn start_with_durability(world: &World, leader: Kind, replica: Kind) {
         synchronous_standbys: 1,
         nodes: vec!["n1".into(), "n2".into()],
         archive: "own".into(),
+        slot_sync_database: "postgres".into(),
     });
     replica.durability.clone_from(&leader.durability);
     world.twice("start-n1", Kind::StartLeader(leader)).await;
     // Steps write before the standby runs.
     world.sql(n1, "app", &["INSERT INTO t VALUES (-2, 'alone')"]).await;
+    let slot = "SELECT pg_create_logical_replication_slot('back', 'pgoutput', failover => true)";
+    world.sql(n1, "app", &[slot]).await;
     world.twice("start-n2", Kind::StartReplica(replica)).await;
     for node in [n1, n2] {
         assert_eq!(world.value(node, "app", "SHOW archive_command").await, "test -f %p");
     }
     let quorum = "SELECT (count(*) = 1)::text FROM pg_stat_replication WHERE sync_state = 'quorum'";
     world.eventually("n2 is synchronous", n1, quorum).await;
+    let synced = "SELECT (count(*) = 1)::text FROM pg_replication_slots WHERE synced";
+    world.eventually("n2 has a copy of the slot", n2, synced).await;
 }

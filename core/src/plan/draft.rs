@@ -142,7 +142,22 @@ impl Draft<'_> {
             synchronous_standbys: new.synchronous_standbys,
             nodes: new.nodes.iter().map(|node| node.name.clone()).collect(),
             archive: new.archive.clone(),
+            slot_sync_database: self.slot_sync_database().unwrap_or_default().to_owned(),
         }
+    }
+
+    /// Whether the slots for reverse replication are failover slots.
+    pub fn has_reverse_failover_slots(&self) -> bool {
+        self.cluster.new.version >= FAILOVER_SLOTS
+    }
+
+    /// The database in which the new standbys synchronize those slots. None: they do not.
+    pub fn slot_sync_database(&self) -> Option<&str> {
+        if !self.has_reverse_failover_slots() || self.cluster.new_replicas().is_empty() {
+            return None;
+        }
+        let postgres = self.slots.iter().find(|slot| slot.database == "postgres");
+        postgres.or(self.slots.first()).map(|slot| slot.database.as_str())
     }
 
     /// The part that is set when pgleap starts a new node. Patroni, if there is one, sets the rest.

@@ -152,6 +152,7 @@ fn by_patroni(row: &Row) -> bool {
 #[tokio::test(flavor = "multi_thread")]
 async fn steps_and_undos_are_idempotent() -> Result<()> {
     let mut options = FleetOptions { coordinator: false, ..FleetOptions::default() };
+    disable_slot_sync(&mut options);
     options.old.tablespaces = vec![TABLESPACE.to_owned()];
     options.traffic =
         Some(TrafficOptions { pooler_hosts: vec!["p1".into()], processes: 1, ..Default::default() });
@@ -189,6 +190,7 @@ async fn patroni_steps_are_idempotent() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn steps_are_idempotent_with_new_cluster_under_patroni() -> Result<()> {
     let mut options = FleetOptions { coordinator: false, ..FleetOptions::default() };
+    disable_slot_sync(&mut options);
     options.new_patroni = Some(PatroniOptions { unix_socket: true, ..PatroniOptions::default() }.for_new());
     let mut fleet = Fleet::make(options).await?;
     schema::make(fleet.old.primary(), None, 100).await?;
@@ -213,4 +215,9 @@ async fn steps_are_idempotent_when_patroni_makes_the_seed() -> Result<()> {
     twice(&fleet, plan, by_patroni).await?;
     fleet.passed();
     Ok(())
+}
+
+/// Standbys would create and drop their copies of slots at any time, and not within a step.
+fn disable_slot_sync(options: &mut FleetOptions) {
+    options.old.settings.push(("hot_standby_feedback".into(), "off".into()));
 }

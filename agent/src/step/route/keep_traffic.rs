@@ -40,7 +40,7 @@ impl KeepTrafficStep {
 
     /// Drops slots that a failover has left. The undo of another step drops the primary's slots.
     async fn drop_stale_slots(&self, cx: &Context, node: &Node) -> Result<()> {
-        if self.0.leader || self.0.side() != Side::Old {
+        if self.0.leader {
             return Ok(());
         }
         let cluster = required(&self.0.cluster, "cluster")?;

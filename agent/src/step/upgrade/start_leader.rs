@@ -79,6 +79,7 @@ impl Step for StartLeaderStep {
             Marker::own(data_dir, &cx.operation)?.advance(data_dir, Stage::Started)?;
         }
         ctl::manager(node).start(&[]).await?;
+        durability::apply(cx, node, self.0.durability.as_ref()).await?;
         // The fence's second lock is in the catalogs, so it needs a running server.
         fence::close_databases(node, &cx.operation).await
     }

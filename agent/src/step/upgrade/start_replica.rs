@@ -25,7 +25,7 @@ use crate::pg::standby::{self, Goal, Receiver};
 use crate::pg::upstream::{self, Identity};
 use crate::pg::{control, marker, primary_limits, settings};
 use crate::step::{Probe, Step};
-use crate::upgrade::{durability, moved};
+use crate::upgrade::{durability, moved, slot_sync};
 
 /// See [`StartReplica`].
 pub struct StartReplicaStep(pub StartReplica);
@@ -112,7 +112,8 @@ impl Step for StartReplicaStep {
         let Ok(session) = sql::connect_any(node).await else { return Ok(Probe::Ready) };
         let receiver = standby::receiver(&self.check_identity(session).await?).await?;
         let caught_up = Goal::all_of(&primary, primary.timeline).reached(&receiver);
-        Ok(if caught_up { Probe::Done(output(&receiver)) } else { Probe::Ready })
+        let done = caught_up && durability::is_applied(cx, node, self.0.durability.as_ref()).await?;
+        Ok(if done { Probe::Done(output(&receiver)) } else { Probe::Ready })
     }
 
     async fn act(&self, cx: &Context) -> Result<()> {
@@ -129,6 +130,9 @@ impl Step for StartReplicaStep {
             }
             durability::write(cx, node, self.0.durability.as_ref())?;
             standby::write_upstream(node, upstream, &self.0.slot)?;
+            if let Some(database) = slot_sync::database(self.0.durability.as_ref()) {
+                slot_sync::write_conninfo(cx, node, upstream, database).await?;
+            }
             // If Patroni has restarted the primary, its limits may be higher than in this configuration,
             // which is older.
             let missing = primary_limits::missing_for(node, upstream).await?;
@@ -139,7 +143,8 @@ impl Step for StartReplicaStep {
         }
         let primary = self.identify().await?;
         let goal = Goal::all_of(&primary, primary.timeline);
-        standby::wait_for(cx, node, upstream, goal, &log).await.map(|_| ())
+        standby::wait_for(cx, node, upstream, goal, &log).await?;
+        durability::apply(cx, node, self.0.durability.as_ref()).await
     }
 
     async fn verify(&self, _cx: &Context) -> Result<Output> {

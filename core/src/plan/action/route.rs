@@ -23,7 +23,7 @@ pub(in crate::plan) fn reverse_slots(draft: &Draft<'_>, node: &NewNodeSpec) -> A
         node: Some(draft.cluster.served_node(node)),
         slots: draft.reverse_slots.clone(),
         timeout_ms: draft.cluster.options.slot_timeout_ms,
-        failover: false,
+        failover: draft.has_reverse_failover_slots(),
     }))
 }
 

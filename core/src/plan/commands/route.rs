@@ -52,8 +52,9 @@ pub(in crate::plan) fn publish(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<Str
 
 pub(in crate::plan) fn create_slots(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<String> {
     let new = draft.cluster.new_node(node);
-    let make =
-        |slot: &DatabaseSlot| psql(&new, &slot.database, &[statements::create_slot(&slot.slot, false)]);
+    let make = |slot: &DatabaseSlot| {
+        psql(&new, &slot.database, &[statements::create_slot(&slot.slot, draft.has_reverse_failover_slots())])
+    };
     let mut commands: Vec<String> = draft.reverse_slots.iter().map(make).collect();
     commands.push(psql(&new, "postgres", &[statements::END_SLOTS.to_owned()]));
     commands

@@ -98,6 +98,11 @@ fn durability(draft: &Draft<'_>) -> Vec<String> {
             wanted.archive
         ));
     }
+    if draft.slot_sync_database().is_some() {
+        lines.push(
+            "# on every new node, unless set: hot_standby_feedback = on, sync_replication_slots = on".into(),
+        );
+    }
     lines
 }
 
@@ -169,7 +174,10 @@ pub(in crate::plan) fn start_replica(draft: &Draft<'_>, node: &NewNodeSpec) -> V
     let new = draft.cluster.new_node(node);
     vec![
         format!("touch {}", sh(&format!("{}/standby.signal", new.data_dir))),
-        format!("# primary_conninfo = '{}'", conninfo(&draft.cluster.reach_new(draft.new_leader), None, "")),
+        format!(
+            "# primary_conninfo = '{}'",
+            conninfo(&draft.cluster.reach_new(draft.new_leader), draft.slot_sync_database(), "")
+        ),
         format!("# primary_slot_name = '{}'", draft.permanent_slot(node)),
         start_server(&new, ""),
     ]

@@ -23,3 +23,21 @@ fn patroni_manages_the_synchronous_standbys_of_its_cluster() {
         }
     }
 }
+
+#[test]
+fn reverse_slots_are_synchronized_from_17_on() {
+    for (version, expected) in [(16, false), (17, true)] {
+        let mut case = testing::healthy();
+        case.cluster.new.version = version;
+        for step in &plan(&case).steps {
+            let found = match &step.action.kind {
+                Some(Kind::CreateSlots(create)) if step.id.starts_with("route.") => create.failover,
+                Some(Kind::StartReplica(start)) => {
+                    !start.durability.as_ref().unwrap().slot_sync_database.is_empty()
+                }
+                _ => continue,
+            };
+            assert_eq!(found, expected, "{} of {version}", step.id);
+        }
+    }
+}
