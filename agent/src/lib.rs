@@ -6,6 +6,7 @@
 
 pub mod config;
 pub mod context;
+pub mod continuity;
 pub mod definitions;
 pub mod error;
 pub mod fence;

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use pgleap_common::quote::{ident, sh};
-use pgleap_common::statements::ddl::{COMPARE, HAZARD, RESYNC};
+use pgleap_common::statements::ddl::{COMPARE, GAP, HAZARD, RESYNC, SLOT};
 use pgleap_common::units::count;
 use pgleap_proto::fleet::{Blocker, FollowerProblem};
 use pgleap_proto::node::Node;
@@ -59,6 +59,8 @@ pub enum Kind {
     Comparing,
     /// An object will stop replication, or make it write other rows, when it is used.
     Hazard,
+    /// Transactions may be missing, so all tables are being compared and repaired.
+    Gap,
 }
 
 /// One replication problem in one database.
@@ -106,13 +108,16 @@ impl Kind {
             Kind::Setting => "setting",
             Kind::Comparing => "comparing",
             Kind::Hazard => "hazard",
+            Kind::Gap => "gap",
         }
     }
 
     /// The value of `--accept`. None: the problem blocks nothing, or the switchover would fail anyway.
     fn accepted_as(self) -> Option<&'static str> {
         match self {
-            Kind::Failing | Kind::Disabled | Kind::Setting | Kind::Comparing | Kind::Hazard => None,
+            Kind::Failing | Kind::Disabled | Kind::Setting | Kind::Comparing | Kind::Hazard | Kind::Gap => {
+                None
+            }
             Kind::Slow => Some(LAG),
             Kind::Conflicts => Some(CONFLICTS),
             Kind::Ddl | Kind::DdlRunning => Some(DDL),
@@ -172,7 +177,10 @@ pub fn time_to_apply(traffic: &TrafficSpec) -> Duration {
 /// All problems, by database. `max_age`: how old the newest applied write may be.
 pub fn problems(follower: Follower<'_>, observation: &ObserveReply, max_age: Duration) -> Vec<Problem> {
     let applied = observation.apply.iter().flat_map(|state| of_database(follower, state, max_age));
-    applied.chain(observation.ddl.iter().map(|left| left_ddl(follower, left))).collect()
+    let has_gap =
+        |database: &String| observation.ddl.iter().any(|left| left.tag == GAP && left.database == *database);
+    let left = observation.ddl.iter().filter(|left| left.tag != COMPARE || !has_gap(&left.database));
+    applied.chain(left.map(|left| left_ddl(follower, left))).collect()
 }
 
 fn left_ddl(follower: Follower<'_>, left: &LeftDdl) -> Problem {
@@ -185,6 +193,23 @@ fn left_ddl(follower: Follower<'_>, left: &LeftDdl) -> Problem {
     let (kind, code, message, hint) = if tag == HAZARD {
         let hint = format!("On the {writer} cluster: {}.", reason.trim_end_matches('.'));
         (Kind::Hazard, Code::ReplicationHazard, format!("hazard to replication: {object}"), hint)
+    } else if tag == GAP {
+        let message = format!("replication to {name} has a gap, so its tables are being compared: {object}");
+        let hint = format!(
+            "{} If DDL ran during the gap, fix what \"pgleap diff {}\" shows.",
+            wait(),
+            follower.cluster
+        );
+        (Kind::Gap, Code::ReplicationGap, message, hint)
+    } else if tag == SLOT {
+        let message =
+            format!("idle slot \"{object}\" on {name} was dropped or invalidated, and has been recreated");
+        let hint = format!(
+            "Check idle_replication_slot_timeout and max_slot_wal_keep_size. To rule out local writes in the \
+             meantime, run \"pgleap validate {}\".",
+            follower.cluster
+        );
+        (Kind::Hazard, Code::IdleSlotRecreated, message, hint)
     } else if tag == COMPARE {
         let message = format!("table {object} was rewritten, and its rows are being compared");
         (Kind::Comparing, Code::ResyncInProgress, message, wait())

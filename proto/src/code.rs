@@ -264,6 +264,8 @@ codes! {
     TableResyncFailed = 3113,
     ReplicationHazard = 3114,
     StateUnknown = 3115,
+    ReplicationGap = 3116,
+    IdleSlotRecreated = 3117,
     // Failover
     SubscriberAhead = 3201,
     FailoverSlotMissing = 3202,
@@ -272,6 +274,7 @@ codes! {
     PlanWithoutFailover = 3205,
     PoolerNotRedirected = 3206,
     FormerSlotsRemain = 3207,
+    FailoverNotRepairable = 3208,
     // Refused switchovers
     DataNotReplicated = 4001,
     ReplicationUnhealthy = 4002,

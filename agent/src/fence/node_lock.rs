@@ -13,9 +13,18 @@ static LOCKS: LazyLock<Mutex<HashMap<String, Lock>>> = LazyLock::new(Mutex::defa
 
 /// Waits until no other task holds the node's lock.
 pub(crate) async fn hold(node: &Node) -> OwnedMutexGuard<()> {
+    acquire(node.data_dir.clone()).await
+}
+
+/// A second lock, for repositioning the node's subscriptions. That waits for another host, which a fence must not.
+pub(crate) async fn hold_subscriptions(node: &Node) -> OwnedMutexGuard<()> {
+    acquire(format!("subscriptions of {}", node.data_dir)).await
+}
+
+async fn acquire(key: String) -> OwnedMutexGuard<()> {
     let lock = {
         let mut locks = LOCKS.lock().unwrap_or_else(PoisonError::into_inner);
-        locks.entry(node.data_dir.clone()).or_default().clone()
+        locks.entry(key).or_default().clone()
     };
     lock.lock_owned().await
 }

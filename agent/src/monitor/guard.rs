@@ -2,8 +2,8 @@
 //! authentication files are not replicated, so the standby has only one of its primary's two locks, the one
 //! in the databases. Its own agent fences it while the other cluster is known to accept writes.
 //!
-//! The agent does not ask the coordinator, which may be unreachable at that moment. It lifts only fences
-//! that it has set itself, once their node is a standby again. Only the coordinator fences and opens
+//! The agent does not ask the coordinator, which may be unreachable at that moment. It lifts the fence
+//! once the node is a standby again. Only the coordinator fences and opens
 //! the planned primaries.
 
 use std::path::Path;
@@ -77,7 +77,9 @@ async fn perform(
     let node = monitored.record.node.clone().unwrap_or_default();
     let _held = hold(&node).await;
     // The undo of the record opens the node under the same lock. After that the node must not be fenced.
-    if records::load::<KeepTraffic>(&config.state_dir, operation, &node.name)?.is_none() {
+    if records::load::<KeepTraffic>(&config.state_dir, operation, &node.name)?
+        .is_none_or(|record| record.leader)
+    {
         return Ok(());
     }
     match action {
@@ -96,7 +98,21 @@ async fn perform(
             }
             fence::prepare(config, &node, operation, &[]).await?.ensure(TERMINATE_TIMEOUT).await.map(drop)
         }
-        Action::Lift => open(&config.state_dir, &node, operation).await.map(drop),
+        Action::Lift => {
+            // pg_rewind and base backups copy the primary's fence. On a primary's host the file may be shared.
+            let primaries = monitored
+                .record
+                .cluster
+                .iter()
+                .flat_map(|cluster| [&cluster.old_leader, &cluster.new_leader]);
+            if primaries
+                .filter_map(|leader| leader.as_ref()?.node.as_ref())
+                .all(|primary| primary.host != node.host)
+            {
+                records::save(&config.state_dir, operation, &node.name, &Guarded {})?;
+            }
+            open(&config.state_dir, &node, operation).await.map(drop)
+        }
     }
 }
 

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use pgleap_common::statements::ddl::GAP;
 use pgleap_common::tls::TlsIdentity;
 use pgleap_proto::node::Node;
 use pgleap_proto::side::Side;
@@ -32,7 +33,10 @@ pub(super) async fn watch(monitored: Arc<MonitoredNode>, tls: TlsIdentity) {
     loop {
         match read(&monitored).await {
             Ok(found) => {
-                let next = found.iter().find(|left| left.reason.is_empty() && !is_task(left)).cloned();
+                let next = found
+                    .iter()
+                    .find(|left| left.reason.is_empty() && !is_task(left) && left.tag != GAP)
+                    .cloned();
                 while running.try_join_next().is_some() {}
                 if let Some(next) = next.filter(|_| running.is_empty()) {
                     let (monitored, tls, node, schema) =
@@ -70,7 +74,7 @@ pub(super) async fn read(monitored: &MonitoredNode) -> Result<Vec<LeftDdl>> {
         }
         let sql = format!(
             "SELECT id::text, tag, coalesce(settings ->> 'table', facts ->> 'object', ''), outcome FROM {table} \
-             WHERE {IS_LEFT} ORDER BY outcome <> 'pending', at LIMIT {MAX_STATEMENTS}"
+             WHERE {IS_LEFT} ORDER BY tag <> '{GAP}', outcome <> 'pending', tag = 'COMPARE', at LIMIT {MAX_STATEMENTS}"
         );
         let rows = match session.query(&sql, &[]).await {
             Ok(rows) => rows,

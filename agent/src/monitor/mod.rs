@@ -18,6 +18,7 @@
 mod apply;
 mod clock;
 mod ddl_upkeep;
+mod gaps;
 mod globals;
 pub(crate) mod guard;
 mod health;
@@ -28,6 +29,7 @@ mod left_ddl;
 mod markers;
 mod metrics;
 mod nodes;
+mod own_slots;
 mod primaries;
 pub mod reads;
 pub mod resync;
@@ -96,6 +98,7 @@ impl Monitor {
             nodes.node(operation, node).map(|node| node.last_local_rows()).unwrap_or_default()
         };
         tokio::spawn(wal.clone().run(local_writes, ended.clone()));
+        tokio::spawn(crate::continuity::run(config.state_dir.clone(), ended.clone()));
         Ok(Arc::new(Monitor { config, monitors, wal, _ended: ended.drop_guard() }))
     }
 
@@ -153,6 +156,7 @@ impl Monitor {
             }
             reply.ddl = monitored.left_ddl();
         }
+        reply.adopts_failovers = true;
         reply.comparisons = record::latest(&self.config.state_dir, &request.operation);
         reply.wal = self.wal.last_observed(&request.operation, &node.name);
         if request.cluster.is_some() {

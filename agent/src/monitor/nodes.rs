@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
-use pgleap_common::statements::ddl::HAZARD;
+use pgleap_common::statements::ddl::{HAZARD, SLOT};
 use pgleap_common::tls::TlsIdentity;
 use pgleap_proto::node::Node;
 use pgleap_proto::side::Side;
-use pgleap_proto::step::KeepTraffic;
+use pgleap_proto::step::{DatabaseSlot, KeepTraffic};
 use pgleap_proto::traffic::{Cluster, LeftDdl, SlotAt, StrayRows};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -23,7 +23,7 @@ use super::reads::balancer;
 use super::reads::bounds::Bounds;
 use super::sampler::{Sample, Sampler};
 use super::stale_slots;
-use super::{ddl_upkeep, globals, left_ddl, resync};
+use super::{ddl_upkeep, gaps, globals, left_ddl, own_slots, resync};
 use crate::config::AgentConfig;
 use crate::error::Result;
 use crate::fence::hold;
@@ -123,7 +123,7 @@ impl MonitoredNode {
     /// Remembers the hazards of one database.
     pub(super) fn found_hazards(&self, database: &str, hazards: Vec<Hazard>) {
         let mut known = self.hazards.lock().unwrap_or_else(PoisonError::into_inner);
-        known.retain(|hazard| hazard.database != database);
+        known.retain(|hazard| hazard.database != database || hazard.tag == SLOT);
         known.extend(hazards.into_iter().map(|Hazard { message, fix }| LeftDdl {
             database: database.to_owned(),
             tag: HAZARD.to_owned(),
@@ -132,6 +132,16 @@ impl MonitoredNode {
             only_told: true,
             ..LeftDdl::default()
         }));
+    }
+
+    /// Remembers that an idle slot was missing or invalid.
+    pub(super) fn recreated_slot(&self, DatabaseSlot { database, slot, .. }: DatabaseSlot) {
+        let notice =
+            LeftDdl { database, tag: SLOT.to_owned(), object: slot, only_told: true, ..LeftDdl::default() };
+        let mut known = self.hazards.lock().unwrap_or_else(PoisonError::into_inner);
+        if !known.contains(&notice) {
+            known.push(notice);
+        }
     }
 
     /// The remembered DDL, changes of roles and settings, and hazards.
@@ -265,32 +275,25 @@ impl NodeMonitors {
 
     fn begin(&self, operation: &str, monitored: &Arc<MonitoredNode>, token: &CancellationToken) {
         let primaries = self.primaries(operation, monitored);
-        let (task, ended) = (monitored.clone(), token.clone());
-        tokio::spawn(async move { ended.run_until_cancelled(watch(task, primaries)).await });
+        let (node, config, tls) = (|| monitored.clone(), || self.config.clone(), || self.tls.clone());
+        spawn(token, watch(node(), primaries));
         if monitored.record.leader {
-            let (task, ended) = (monitored.clone(), token.clone());
-            tokio::spawn(async move { ended.run_until_cancelled(maintain_primary(task)).await });
-            let (task, ended) = (left_ddl::watch(monitored.clone(), self.tls.clone()), token.clone());
-            tokio::spawn(async move { ended.run_until_cancelled(task).await });
-            let (task, ended) =
-                (globals::watch(monitored.clone(), self.config.clone(), self.tls.clone()), token.clone());
-            tokio::spawn(async move { ended.run_until_cancelled(task).await });
-            let (task, ended) =
-                (ddl_upkeep::watch(monitored.clone(), self.config.clone(), self.tls.clone()), token.clone());
-            tokio::spawn(async move { ended.run_until_cancelled(task).await });
-            let (task, ended) =
-                (resync::watch(monitored.clone(), self.config.clone(), self.tls.clone()), token.clone());
-            tokio::spawn(async move { ended.run_until_cancelled(task).await });
+            spawn(token, maintain_primary(node()));
+            spawn(token, left_ddl::watch(node(), tls()));
+            spawn(token, globals::watch(node(), config(), tls()));
+            spawn(token, ddl_upkeep::watch(node(), config(), tls()));
+            spawn(token, resync::watch(node(), config(), tls()));
+            spawn(token, gaps::watch(node(), config(), tls()));
+            spawn(token, own_slots::watch(node(), config()));
         } else {
-            let guarding = guard(monitored.clone(), operation.to_owned(), self.config.clone());
-            let ended = token.clone();
-            tokio::spawn(async move { ended.run_until_cancelled(guarding).await });
-        }
-        if monitored.side == Side::Old && !monitored.record.leader {
-            let (task, ended) = (monitored.clone(), token.clone());
-            tokio::spawn(async move { ended.run_until_cancelled(stale_slots::watch(task)).await });
+            spawn(token, guard(node(), operation.to_owned(), config()));
+            spawn(token, stale_slots::watch(node()));
         }
     }
+}
+
+fn spawn(until: &CancellationToken, task: impl Future<Output = ()> + Send + 'static) {
+    tokio::spawn(until.clone().run_until_cancelled_owned(task));
 }
 
 /// Takes samples of the node, one after the other.

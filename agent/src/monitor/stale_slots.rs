@@ -8,10 +8,12 @@
 use std::path::Path;
 use std::time::Duration;
 
+use pgleap_common::statements::trailing_slot;
 use pgleap_proto::node::Node;
-use pgleap_proto::traffic::Cluster;
+use pgleap_proto::step::KeepTraffic;
 
 use super::nodes::MonitoredNode;
+use crate::continuity::own_slots;
 use crate::error::{Code, Result};
 use crate::pg::slots::{self, Slot};
 use crate::pg::sql;
@@ -26,23 +28,21 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// that, the operation may still use them.
 fn is_stale(slot: &Slot, in_recovery: bool, ended: bool) -> bool {
     let ours = slot.logical && slot.plugin == "pgoutput";
-    // PostgreSQL has no copies before version 17. The former primary may become the primary again, and then
-    // continues with its slots.
-    ours && if in_recovery { slot.failover && !slot.synced } else { ended }
+    ours && if in_recovery { !slot.synced } else { ended }
 }
 
 /// Drops stale slots on one node for as long as the agent watches the node.
 pub(super) async fn watch(monitored: std::sync::Arc<MonitoredNode>) {
     let node = monitored.record.node.clone().unwrap_or_default();
-    let cluster = monitored.record.cluster.clone().unwrap_or_default();
     let mut last_logged = String::new();
     loop {
         // The sample shows whether there is anything to drop.
-        let has_stale = monitored.sample().and_then(|sample| sample.server.ok()).is_some_and(|server| {
-            server.in_recovery && server.slots.iter().any(|slot| slot.failover && !slot.synced)
-        });
+        let has_stale = monitored
+            .sample()
+            .and_then(|sample| sample.server.ok())
+            .is_some_and(|server| server.in_recovery && server.slots.iter().any(|slot| !slot.synced));
         if has_stale {
-            let problem = match drop_stale(&node, &cluster, false).await {
+            let problem = match drop_stale(&node, &monitored.record, false).await {
                 Ok(dropped) => {
                     tracing::warn!(
                         node = node.name,
@@ -69,16 +69,11 @@ pub(super) async fn watch(monitored: std::sync::Arc<MonitoredNode>) {
 
 /// Drops the stale slots on a node that the plan does not name as primary, and returns their names.
 /// `ended` means that none of the slots will be used again.
-pub(crate) async fn drop_stale(node: &Node, cluster: &Cluster, ended: bool) -> Result<Vec<String>> {
+pub(crate) async fn drop_stale(node: &Node, record: &KeepTraffic, ended: bool) -> Result<Vec<String>> {
     let session = sql::connect_any(node).await?;
     let in_recovery = sql::in_recovery(&session).await?;
     let mut dropped = Vec::new();
-    let names: Vec<&String> = cluster
-        .databases
-        .iter()
-        .flat_map(|database| [&database.forward_slot, &database.reverse_slot])
-        .collect();
-    for name in names {
+    for name in &names(record) {
         let found = slots::find(&session, name).await?;
         if found.is_some_and(|slot| is_stale(&slot, in_recovery, ended)) {
             slots::drop(&session, name).await?;
@@ -88,11 +83,16 @@ pub(crate) async fn drop_stale(node: &Node, cluster: &Cluster, ended: bool) -> R
     Ok(dropped)
 }
 
-/// Whether the data directory of a stopped server contains one of the forward slots. The directory does not
+/// Whether the data directory of a stopped server contains one of the slots. The directory does not
 /// show whether a slot is a copy.
-pub(crate) fn lie_in(data_dir: &Path, cluster: &Cluster) -> bool {
+pub(crate) fn lie_in(data_dir: &Path, record: &KeepTraffic) -> bool {
     let directory = data_dir.join("pg_replslot");
-    cluster.databases.iter().any(|database| directory.join(&database.forward_slot).exists())
+    names(record).iter().any(|name| directory.join(name).exists())
+}
+
+/// Each trailing slot comes first, because a sample shows only the other one.
+fn names(record: &KeepTraffic) -> Vec<String> {
+    own_slots::of(record).into_iter().flat_map(|own| [trailing_slot(&own.slot), own.slot]).collect()
 }
 
 #[cfg(test)]
@@ -120,7 +120,7 @@ mod tests {
             !is_stale(&slot(true, true), true, false) && !is_stale(&slot(true, true), true, true),
             "a copy"
         );
-        assert!(!is_stale(&slot(false, false), true, false), "before 17 it may become primary again");
+        assert!(is_stale(&slot(false, false), true, false), "before 17, or a trailing slot");
         assert!(!is_stale(&slot(true, false), false, false), "it is a primary");
         assert!(is_stale(&slot(true, true), false, true), "it is a primary, and the operation is undone");
         assert!(!is_stale(&Slot { plugin: "wal2json".into(), ..slot(true, false) }, true, true), "another's");

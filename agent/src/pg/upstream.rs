@@ -1,5 +1,5 @@
 //! Queries a server on another host with the node's own `psql`. So libpq's password file, TLS and authentication
-//! are exactly those that replication will use. It only reads.
+//! are exactly those that replication will use.
 
 use pgleap_proto::Lsn;
 use pgleap_proto::node::{Conninfo, Node};
@@ -75,6 +75,24 @@ pub async fn query<T: DeserializeOwned>(
     })
 }
 
+/// Runs SQL and commands of the replication protocol in one database, up to the first error.
+pub async fn replication_commands(
+    node: &Node,
+    upstream: &Conninfo,
+    database: &str,
+    commands: &[String],
+) -> Result<()> {
+    let target = format!(
+        "{} replication='database' connect_timeout='10'",
+        conninfo(upstream, Some(database), "pgleap")
+    );
+    let psql =
+        program(node, "psql").env("PGOPTIONS", "-c search_path= -c statement_timeout=0 -c lock_timeout=0");
+    let psql = psql.args(["-XAtqw", "-v", "ON_ERROR_STOP=1", "-d", &target]);
+    let ran = psql.args(commands.iter().flat_map(|command| ["-c".to_owned(), command.clone()])).run().await;
+    ran.map(drop).map_err(|e| unreachable(node, upstream, &format!("in database \"{database}\""), e))
+}
+
 /// The first rows of a table, within about `bytes`, as text. Unlike a query, `COPY` of a table involves neither the
 /// planner nor casts, so it runs no function of the table's owner. Row-level security would, and is an error.
 pub async fn first_rows(
@@ -125,7 +143,7 @@ pub async fn check_leads(node: &Node, upstream: &Conninfo, database: &str) -> Re
         return Ok(());
     }
     Err(StepError::new(Code::PublisherIsStandby, format!("{} has become a standby", place(upstream)))
-        .with_detail("The old cluster has failed over.")
+        .with_detail("Its cluster has failed over.")
         .with_hint(
             "Retry. This succeeds if the new primary has the slots (failover slots, PostgreSQL 17 or later), or if \
              the former primary has been promoted again. Otherwise cancel the operation and start it again.",

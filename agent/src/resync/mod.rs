@@ -42,6 +42,14 @@ impl Resync<'_> {
     /// Resynchronizes the tables that `params.tables` names, or continues with that, and compares them. A
     /// pattern that matches no table fails before anything changes.
     pub async fn run(&self) -> Result<ValidatedOutput> {
+        let (named, databases) = (self.begin().await?, self.connect().await?);
+        let is_named = |task: &Task| named.contains(&(task.database.clone(), task.table.clone()));
+        let copied = self.copy(&databases, is_named).await?;
+        self.compare(&databases, copied, true).await
+    }
+
+    /// Creates the tasks for the tables that `params.tables` names. Returns the database and name of each.
+    pub async fn begin(&self) -> Result<BTreeSet<(String, String)>> {
         let databases = self.connect().await?;
         if databases.len() < self.params.slots.len() {
             return Err(StepError::new(
@@ -59,7 +67,8 @@ impl Resync<'_> {
                 let outlines: Vec<Outline> = serde_json::from_str(&text)
                     .with_context(|| "could not parse the publisher's table list")?;
                 found.extend((!outlines.is_empty()).then_some((tasks, text)));
-                let name = |Outline { name: (schema, table) }| (&tasks.database, format!("{schema}.{table}"));
+                let name =
+                    |Outline { name: (schema, table) }| (tasks.database.clone(), format!("{schema}.{table}"));
                 named.extend(outlines.into_iter().map(name));
             }
             if found.len() == before {
@@ -73,9 +82,7 @@ impl Resync<'_> {
         for (tasks, outlines) in found {
             tasks.begin(&outlines).await?;
         }
-        let is_named = |task: &Task| named.contains(&(&task.database, task.table.clone()));
-        let copied = self.copy(&databases, is_named).await?;
-        self.compare(&databases, copied, true).await
+        Ok(named)
     }
 
     /// Returns when no table is stale or being copied.

@@ -1,7 +1,7 @@
 //! Finds DDL of the source that has arrived on the target and has not run there. The monitor lists such
 //! statements every few seconds, which misses the last ones before the fence.
 
-use pgleap_common::statements::ddl::{COMPARE, RESYNC};
+use pgleap_common::statements::ddl::{COMPARE, GAP, RESYNC};
 use tokio_postgres::Statement;
 
 use super::STATUS_HINT;
@@ -14,8 +14,9 @@ use crate::upgrade::altered_settings::NOTICE_PREFIX;
 /// The condition for rows of the table `ddl`. A switchover applies settings itself.
 pub(crate) const IS_LEFT: &str = "outcome <> 'done' AND (tag, outcome) <> ('ALTER SYSTEM', 'later')";
 
-/// The condition for rows that stand for a table without all its rows, triggers and keys.
-pub(crate) const IS_INCOMPLETE: &str = "tag = 'RESYNC' AND facts ->> 'step' IN ('stale', 'copying')";
+/// The condition for rows that stand for a gap, or for a table without all its rows, triggers and keys.
+pub(crate) const IS_INCOMPLETE: &str =
+    "(tag = 'GAP' OR tag = 'RESYNC' AND facts ->> 'step' IN ('stale', 'copying'))";
 
 /// The prepared query of one database. None: the operation does not replicate DDL.
 pub(super) struct LeftDdl(Option<Statement>);
@@ -46,7 +47,11 @@ impl LeftDdl {
     /// Refuses if there is such a statement.
     pub async fn refuse(&self, view: &View, database: &Database, accepted: bool) -> Result<()> {
         let Some(tag) = self.first(database, accepted).await? else { return Ok(()) };
-        let tag = if tag == RESYNC { "a change of a table that is being resynchronized" } else { &tag };
+        let tag = match tag.as_str() {
+            RESYNC => "a change of a table that is being resynchronized",
+            GAP => "a transaction within a gap in replication",
+            tag => tag,
+        };
         Err(StepError::new(
             Code::DdlNotReplicated,
             format!(

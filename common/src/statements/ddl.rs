@@ -16,13 +16,17 @@ pub const PLACEHOLDER_ROLE: &str = "pgleap: placeholder for a role of the publis
 pub const RESYNC: &str = "RESYNC";
 /// The tag of a row that stands for the comparison of a rewritten table.
 pub const COMPARE: &str = "COMPARE";
+/// The tag of a row that stands for a gap in replication.
+pub const GAP: &str = "GAP";
+/// The tag with which an agent reports an idle slot that it has recreated.
+pub const SLOT: &str = "SLOT";
 /// The tag with which an agent reports an object that endangers replication.
 pub const HAZARD: &str = "HAZARD";
 
 const BASE: &str = include_str!("ddl/base.sql");
 const MIGRATE: &str = include_str!("ddl/migrate.sql");
 /// Functions refer to those of later scripts.
-const SCRIPTS: [&str; 18] = [
+const SCRIPTS: [&str; 19] = [
     "SET LOCAL check_function_bodies = off; SET LOCAL standard_conforming_strings = on;\n",
     include_str!("ddl/state.sql"),
     include_str!("ddl/text.sql"),
@@ -39,6 +43,7 @@ const SCRIPTS: [&str; 18] = [
     include_str!("ddl/definition.sql"),
     include_str!("ddl/resync.sql"),
     include_str!("ddl/resync_publisher.sql"),
+    include_str!("ddl/continuity.sql"),
     include_str!("ddl/install.sql"),
     include_str!("ddl/privileges.sql"),
 ];

@@ -5,7 +5,10 @@
 pub mod ddl;
 pub mod identity;
 
-use crate::quote::{ident, literal};
+use pgleap_proto::node::Conninfo;
+use pgleap_proto::step::DatabaseSlot;
+
+use crate::quote::{conninfo, ident, literal};
 
 /// The comment of the marker's schema, which identifies it as pgleap's.
 pub const MARKER_COMMENT: &str = "Made by pgleap: how far one side of an upgrade has followed the other.";
@@ -41,12 +44,30 @@ pub fn create_slot(name: &str, failover: bool) -> String {
     )
 }
 
+/// The slot that trails this one, so that the publisher can send recent transactions again.
+pub fn trailing_slot(slot: &str) -> String {
+    format!("{slot}_t")
+}
+
+/// The link to the password file of the subscription that uses this slot, relative to the data directory.
+/// PostgreSQL removes files of such names when it starts.
+pub fn permit(slot: &str) -> String {
+    format!("base/pgsql_tmp/pgsql_tmp_{slot}")
+}
+
+/// How a subscription connects. The connection has the subscription's name, so that the publisher's
+/// `synchronous_standby_names` cannot match it by accident.
+pub fn subscription_conninfo(publisher: &Conninfo, slot: &DatabaseSlot, name: &str) -> String {
+    let passfile = if publisher.passfile.is_empty() { String::new() } else { permit(&slot.slot) };
+    conninfo(&Conninfo { passfile, ..publisher.clone() }, Some(&slot.database), name)
+}
+
 /// Writes a record after all slots. Recovery can stop before this record even on an idle server. The
 /// message is transactional, so that its commit is flushed. A non-transactional message may stay in the WAL
 /// buffers.
 pub const END_SLOTS: &str = "SELECT pg_logical_emit_message(true, 'pgleap', 'slots')::text";
 
-/// Creates the marker table, with one row for each cluster. Idempotent.
+/// Creates the marker table, with a marker and a count of heartbeats for each cluster. Idempotent.
 pub fn create_marker(schema: &str) -> Vec<String> {
     let schema = ident(schema);
     vec![
@@ -56,7 +77,8 @@ pub fn create_marker(schema: &str) -> Vec<String> {
             "CREATE TABLE IF NOT EXISTS {schema}.marker (side text PRIMARY KEY, at timestamptz NOT NULL, mark bigint NOT NULL)"
         ),
         format!(
-            "INSERT INTO {schema}.marker VALUES ('old', now(), 0), ('new', now(), 0) ON CONFLICT DO NOTHING"
+            "INSERT INTO {schema}.marker VALUES ('old', now(), 0), ('new', now(), 0), ('old, heartbeats', now(), 0), \
+             ('new, heartbeats', now(), 0) ON CONFLICT DO NOTHING"
         ),
     ]
 }
@@ -67,9 +89,10 @@ pub fn create_marker(schema: &str) -> Vec<String> {
 /// too old.
 pub fn beat(schema: &str, side: &str) -> String {
     format!(
-        "UPDATE {}.marker SET at = pg_catalog.clock_timestamp() WHERE side = {}",
+        "UPDATE {0}.marker SET at = pg_catalog.clock_timestamp(), mark = mark + (side = {2})::int WHERE side IN ({1}, {2})",
         ident(schema),
-        literal(side)
+        literal(side),
+        literal(&format!("{side}, heartbeats"))
     )
 }
 

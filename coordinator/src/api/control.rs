@@ -76,7 +76,7 @@ impl Api {
         Ok(carried.into_iter().map(present).collect())
     }
 
-    /// Returns the command to continue a stopped operation with another primary, if the old cluster has failed
+    /// Returns the command to continue a stopped operation with another primary, if a cluster has failed
     /// over meanwhile. None: it has not.
     async fn adopt_failover(
         &self,
@@ -90,16 +90,15 @@ impl Api {
             return Ok(None);
         }
         let operation = find(&state, name)?;
-        let Some(topology) = operation.plan.traffic_topology().filter(|_| operation.may_be_redirected())
-        else {
+        let is_stopped = matches!(operation.status, Lifecycle::Stopped(_));
+        let may_continue = operation.may_be_redirected() || is_stopped && operation.may_adopt();
+        let Some(topology) = operation.plan.traffic_topology().filter(|_| may_continue) else {
             return Ok(None);
         };
         let by = peer.to_string();
         let observations = observe_all_nodes(&self.raft, &self.agents, &by, &operation.id, &topology).await;
-        if !observations.has_failed_over(operation) {
-            return Ok(None);
-        }
-        match observations.failover_verdict(operation) {
+        let Some(verdict) = observations.failover_verdict(operation, false) else { return Ok(None) };
+        match verdict {
             FailoverVerdict::Continues(_, command) => Ok(Some(command)),
             FailoverVerdict::Lost(error) => Err(precondition(
                 error
@@ -112,7 +111,7 @@ impl Api {
             )),
             FailoverVerdict::Unclear(error) => Err(precondition(
                 error
-                    .context("could not verify the new primary after a failover of the old cluster")
+                    .context("could not verify the primaries after a failover")
                     .with_detail(UNCHANGED)
                     .with_hint("Fix the cause, and retry."),
             )),

@@ -54,6 +54,9 @@ pub(super) fn desired_tasks(
                 .jobs
                 .extend(topology.filter(|topology| !topology.balancers.is_empty()).map(|_| TaskKind::Reads));
         }
+        _ if operation.may_adopt() || operation.may_be_redirected() => {
+            desired_tasks.jobs.extend(operation.plan.traffic_topology().map(|_| TaskKind::Watch));
+        }
         _ => {}
     }
     // WAL also piles up while the operation is stopped.

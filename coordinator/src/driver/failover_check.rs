@@ -1,5 +1,5 @@
-//! Decides whether an operation can continue after its old cluster failed over. The coordinator observes
-//! every node again, and [`pgleap_core::plan::survival`] evaluates. The caller proposes the resulting command.
+//! Decides whether an operation can continue after a failover. The coordinator observes
+//! every node again, and [`pgleap_core::plan`] evaluates. The caller proposes the resulting command.
 
 use std::sync::Arc;
 
@@ -11,13 +11,15 @@ use pgleap_proto::traffic::{ObserveReply, ObserveRequest};
 use super::agent_handshake::Handshake;
 use super::agents::Agents;
 use crate::raft::Raft;
-use pgleap_core::plan::{NodeReport, OnHost, Side, Survival, TrafficTopology, redirect, survival};
-use pgleap_core::state::{Command, Operation};
+use pgleap_core::plan::{
+    Adoption, NodeReport, OnHost, Side, Survival, TrafficTopology, primary, redirect, survival,
+};
+use pgleap_core::state::{Command, Operation, StepState};
 
-/// Whether an operation can continue after a failover of its old cluster.
+/// Whether an operation can continue after a failover.
 #[derive(Debug)]
 pub enum FailoverVerdict {
-    /// It continues with this node as the primary of the old cluster. The command records that.
+    /// It continues with the primaries that the text names. The command records that.
     Continues(String, Command),
     /// Not known yet; with the reason.
     Unclear(Diagnostic),
@@ -30,22 +32,28 @@ pub enum FailoverVerdict {
 pub struct Observations(Vec<(Side, OnHost<Node>, ObserveReply)>);
 
 impl Observations {
-    /// Whether the old cluster has failed over: its primary is another node than in the plan, or the primary
-    /// is on another timeline than the log knows.
-    pub fn has_failed_over(&self, operation: &Operation) -> bool {
-        let Some(topology) = operation.plan.traffic_topology() else { return false };
-        let known = operation.old_timeline();
-        self.0.iter().any(|(side, at, reply)| {
-            let leads = *side == Side::Old && reply.running && !reply.in_recovery;
-            leads && (at.what.name != topology.old.what.name || known > 0 && reply.timeline != known)
-        })
-    }
-
-    /// Whether `operation` can continue, according to these observations.
-    pub fn failover_verdict(&self, operation: &Operation) -> FailoverVerdict {
+    /// Whether `operation` can continue. `None`: there is no failover after which it could. See [`Adoption`] for
+    /// `was_equal`.
+    pub fn failover_verdict(&self, operation: &Operation, was_equal: bool) -> Option<FailoverVerdict> {
+        let topology = operation.plan.traffic_topology()?;
         let seen: Vec<NodeReport<'_>> =
             self.0.iter().map(|(side, at, reply)| NodeReport { side: *side, at, reply }).collect();
-        match survival(&operation.plan, operation.old_timeline(), &seen) {
+        let failed_over =
+            |side| seen.iter().any(|node| node.side == side && has_changed_role(operation, &topology, node));
+        let [old, new] = [Side::Old, Side::New].map(failed_over);
+        if operation.may_adopt() && seen.iter().all(|node| node.reply.adopts_failovers) {
+            let verdict =
+                || adopt(operation, &topology, &seen, was_equal).unwrap_or_else(FailoverVerdict::Unclear);
+            return (old || new).then(verdict);
+        }
+        let may_survive =
+            operation.traffic.writer == Side::Old && operation.plan.may_survive() && !operation.has_adopted();
+        (old && !new && may_survive).then(|| Self::before_ready(operation, &seen))
+    }
+
+    /// Until the operation is ready for switchover, and with older agents, nothing can be repaired.
+    fn before_ready(operation: &Operation, seen: &[NodeReport<'_>]) -> FailoverVerdict {
+        match survival(&operation.plan, operation.timeline(Side::Old), seen) {
             Survival::Unclear(why) => FailoverVerdict::Unclear(why),
             Survival::Lost(why) => FailoverVerdict::Lost(why),
             Survival::Survives { to, timeline, evidence } => match redirect(&operation.plan, &to) {
@@ -64,6 +72,46 @@ impl Observations {
             },
         }
     }
+}
+
+/// Whether a node has another role than in the plan, or is a primary on another timeline than the log knows.
+pub(super) fn has_changed_role(
+    operation: &Operation,
+    topology: &TrafficTopology,
+    node: &NodeReport<'_>,
+) -> bool {
+    let is_planned = topology.leader(node.side).what.name == node.at.what.name;
+    let known = operation.timeline(node.side);
+    node.reply.running
+        && (is_planned == node.reply.in_recovery || is_planned && known > 0 && node.reply.timeline != known)
+}
+
+fn adopt(
+    operation: &Operation,
+    topology: &TrafficTopology,
+    seen: &[NodeReport<'_>],
+    was_equal: bool,
+) -> Result<FailoverVerdict, Diagnostic> {
+    let find = |side| primary(topology, side, operation.timeline(side), seen);
+    let writer = operation.traffic.writer;
+    let adoption = Adoption { old: find(Side::Old)?, new: find(Side::New)?, writer, was_equal };
+    let done = |step: &str| operation.steps.get(step).is_some_and(|record| record.state == StepState::Done);
+    let plan = Arc::new(adoption.plan(&operation.plan, topology, done).map_err(Diagnostic::unspecified)?);
+    let changes = [(Side::Old, &adoption.old), (Side::New, &adoption.new)].into_iter();
+    let changes = changes.filter(|(side, primary)| primary.timeline != operation.timeline(*side)).map(
+        |(side, primary)| {
+            format!(
+                "node \"{}\" is the primary of the {side} cluster, on timeline {}",
+                primary.node, primary.timeline
+            )
+        },
+    );
+    let reason = changes.collect::<Vec<_>>().join("; ");
+    let (operation, timelines) = (operation.id.clone(), [adoption.old.timeline, adoption.new.timeline]);
+    Ok(FailoverVerdict::Continues(
+        reason.clone(),
+        Command::FailoverAdopted { operation, plan, writer, timelines, reason },
+    ))
 }
 
 /// Asks every node for its state now.

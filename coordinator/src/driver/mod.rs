@@ -70,6 +70,7 @@ pub(crate) use wal_watch::guarded_nodes;
 use crate::raft::{Raft, View};
 use admit::AdmissionTask;
 use desired_tasks::{TaskKind, desired_tasks, is_watching};
+use pgleap_core::plan::Plan;
 use pgleap_core::state::{Operation, Rollout, State, StepToRun};
 use reads::ReadsTask;
 use step::StepTask;
@@ -108,6 +109,8 @@ pub struct Driver {
 struct Known {
     /// None: evaluate the operation again, whether it changed or not.
     seen: Option<Arc<Operation>>,
+    /// The plan with which the running tasks were started. A failover replaces it.
+    plan: Option<Arc<Plan>>,
     running: BTreeMap<TaskKind, AbortHandle>,
     last_start: BTreeMap<TaskKind, Instant>,
     /// When the window opens that some of its steps wait for. None: no step waits for one.
@@ -253,8 +256,10 @@ impl Driver {
         self.live.traffic(&operation.id, |traffic| traffic.freshness.monitor(period, Instant::now()));
         known.seen = Some(operation.clone());
         known.opens = desired_tasks.opens;
+        let is_same_plan =
+            known.plan.replace(operation.plan.clone()).is_none_or(|plan| Arc::ptr_eq(&plan, &operation.plan));
         known.running.retain(|job, task| {
-            let keep = desired_tasks.jobs.contains(job) || is_watching(operation, job);
+            let keep = is_same_plan && (desired_tasks.jobs.contains(job) || is_watching(operation, job));
             if !keep {
                 task.abort();
             }

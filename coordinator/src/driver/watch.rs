@@ -1,10 +1,8 @@
-//! While an operation is ready for switchover: monitors that both primaries are still the ones that the
-//! operation knows, and that only the write owner's primary accepts connections.
+//! From the time that an operation is ready for switchover: monitors that both primaries are still the ones that
+//! the operation knows, and that only the write owner's primary accepts connections.
 //!
-//! The operation stops if a cluster failed over, or if a fence was removed or restored. The operator then
-//! decides what can continue and what must be redone. The fences are repaired before the operation stops.
-//! One failover is survived: if the old cluster failed over to a node that has every slot and lacks no data,
-//! the operation continues with that node.
+//! After a failover the operation continues with the promoted node, or stops if that cannot be verified. It also
+//! stops if a fence was removed or restored, after the fence is repaired. A stopped operation is still observed.
 //!
 //! If an agent is unreachable, the status shows that, and nothing stops.
 
@@ -19,13 +17,13 @@ use pgleap_proto::{Code, Diagnostic, Lsn};
 use tonic::Response;
 
 use super::agent_handshake::RecordWhen;
-use super::failover_check::{FailoverVerdict, observe_all_nodes};
+use super::failover_check::{FailoverVerdict, has_changed_role, observe_all_nodes};
 use super::local_writes;
 use super::offers;
 use super::reads::token;
 use super::task::TaskContext;
 use crate::explain::{explain_status, no_response};
-use pgleap_core::plan::{OnHost, Side, TrafficTopology};
+use pgleap_core::plan::{NodeReport, OnHost, Side, TrafficTopology};
 use pgleap_core::state::{Command, Operation, Status};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -49,9 +47,9 @@ pub(super) struct WatchTask {
 enum Disturbance {
     /// Its cluster failed over. The message says what was observed.
     FailedOver(Diagnostic),
-    /// The old cluster failed over to this node, and the operation can continue with it.
+    /// A cluster failed over, and the operation can continue with the primaries that the text names.
     Survived(String),
-    /// The old cluster failed over, and it is not known yet whether the operation can continue.
+    /// A cluster failed over, and it is not known yet whether the operation can continue.
     Unclear(Diagnostic),
     /// It is the subscriber, and accepts connections.
     Open(Diagnostic),
@@ -94,7 +92,7 @@ struct Observation<'n> {
 }
 
 impl WatchTask {
-    /// Runs until the operation's status changes; the driver aborts it then.
+    /// Runs until the operation's status changes.
     pub(super) async fn run(self) {
         // Run both concurrently, so that an unreachable agent delays only the handshakes.
         let watch = async { tokio::join!(self.watch(), self.greet_all()) };
@@ -122,18 +120,35 @@ impl WatchTask {
     async fn watch(&self) {
         let mut first: BTreeMap<String, (u64, u32)> = BTreeMap::new();
         let (mut suspicion, mut evidence, mut seen): (Option<Disturbance>, _, _) = (None, Vec::new(), 0);
-        let mut half_open = BTreeSet::new();
+        let (mut half_open, mut was_equal) = (BTreeSet::new(), false);
+        let since = self.context.known().map(|known| known.status_since);
         loop {
-            let known = self.context.known().filter(|known| known.status == Status::Ready);
+            let known = self.context.known().filter(|known| Some(known.status_since) == since);
             let Some(known) = known.filter(|_| self.context.leads()) else { return };
             let writer = known.traffic.writer;
             let observations =
                 join_all(self.topology.nodes.iter().map(|(side, at)| self.observation(*side, at))).await;
             let observations: Vec<Observation<'_>> = observations.into_iter().flatten().collect();
+            // The agent reports its comparisons even if the server is down.
+            if let Some(subscriber) =
+                observations.iter().find(|node| node.at == self.topology.leader(writer.other()))
+            {
+                was_equal = subscriber
+                    .reply
+                    .comparisons
+                    .iter()
+                    .all(|one| one.unresolved.unwrap_or(one.differing) == 0);
+            }
+            if known.status != Status::Ready {
+                self.continue_after_failover(&known, &observations, was_equal).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
+                continue;
+            }
             half_open = self.open_databases(writer, &observations, &half_open).await;
-            let timeline = if known.plan.may_survive() { known.old_timeline() } else { 0 };
             let disturbances = observations.iter().filter_map(|Observation { side, at, reply }| {
                 let leader = self.topology.leader(*side).what.name == at.what.name;
+                let is_logged = reply.adopts_failovers || *side == Side::Old && known.plan.may_survive();
+                let timeline = if is_logged { known.timeline(*side) } else { 0 };
                 let local_writes = || {
                     let cluster = service::cluster_of(&self.context.operation);
                     local_writes::written(cluster, (*side, writer), &at.what, reply).filter(|_| leader)
@@ -144,7 +159,7 @@ impl WatchTask {
                     })
                     .map(|wrong| (*side, wrong))
             });
-            let (wrong, redirect) = self.choose_disturbance(&known, disturbances.collect()).await;
+            let (wrong, redirect) = self.choose_disturbance(&known, disturbances.collect(), was_equal).await;
             if wrong
                 .as_ref()
                 .is_some_and(|wrong| suspicion.as_ref().is_some_and(|before| wrong.is_same(before)))
@@ -183,30 +198,53 @@ impl WatchTask {
         }
     }
 
-    /// Picks the problem to report. If the old cluster failed over and the operation can continue, also
+    async fn verdict(&self, known: &Operation, was_equal: bool) -> Option<FailoverVerdict> {
+        let TaskContext { raft, agents, by, operation, .. } = &self.context;
+        observe_all_nodes(raft, agents, by, operation, &self.topology)
+            .await
+            .failover_verdict(known, was_equal)
+    }
+
+    /// Continues an operation that is not ready for switchover after a failover, unless it has stopped for
+    /// something that the operator has to review.
+    async fn continue_after_failover(
+        &self,
+        known: &Operation,
+        observations: &[Observation<'_>],
+        was_equal: bool,
+    ) {
+        let needs_review =
+            matches!(&known.status, Status::Stopped(stop) if !stop.failover && stop.step.is_none());
+        let has_changed = |Observation { side, at, reply }: &Observation<'_>| {
+            has_changed_role(known, &self.topology, &NodeReport { side: *side, at, reply })
+        };
+        if !needs_review
+            && observations.iter().any(has_changed)
+            && let Some(FailoverVerdict::Continues(_, command)) = self.verdict(known, was_equal).await
+        {
+            // If the log rejects it, the next poll decides again.
+            let _ = self.context.raft.propose(&self.context.by, None, command).await;
+        }
+    }
+
+    /// Picks the problem to report. If a cluster failed over and the operation can continue, also
     /// returns the command for that.
     async fn choose_disturbance(
         &self,
         known: &Operation,
         disturbances: Vec<(Side, Disturbance)>,
+        was_equal: bool,
     ) -> (Option<Disturbance>, Option<Command>) {
-        let survivable = known.traffic.writer == Side::Old && known.plan.may_survive();
-        let failed = disturbances.iter().find_map(|(side, wrong)| match wrong {
-            Disturbance::FailedOver(error) if survivable && *side == Side::Old => Some(error.message.clone()),
+        let failed = disturbances.iter().find_map(|(_, wrong)| match wrong {
+            Disturbance::FailedOver(error) => Some(error.message.clone()),
             _ => None,
         });
-        // If the new cluster failed over as well, the operation cannot survive.
-        let both = disturbances
-            .iter()
-            .any(|(side, wrong)| *side == Side::New && matches!(wrong, Disturbance::FailedOver(..)));
-        let Some(what) = failed.filter(|_| !both) else {
+        let verdict = if failed.is_some() { self.verdict(known, was_equal).await } else { None };
+        let Some((what, verdict)) = failed.zip(verdict) else {
             return (disturbances.into_iter().next().map(|(_, wrong)| wrong), None);
         };
-        let (raft, agents) = (&self.context.raft, &self.context.agents);
-        match observe_all_nodes(raft, agents, &self.context.by, &self.context.operation, &self.topology)
-            .await
-            .failover_verdict(known)
-        {
+        let writer = known.traffic.writer;
+        match verdict {
             FailoverVerdict::Continues(to, command) => (Some(Disturbance::Survived(to)), Some(command)),
             FailoverVerdict::Lost(why) => {
                 let code = if why.is(Code::SubscriberAhead) {
@@ -214,16 +252,17 @@ impl WatchTask {
                 } else {
                     Code::FailoverNotAdopted
                 };
-                let error = not_survived(Diagnostic::new(code, what), "The operation cannot continue", why);
+                let error =
+                    not_survived(Diagnostic::new(code, what), "The operation cannot continue", why, writer);
                 (Some(Disturbance::FailedOver(error)), None)
             }
             FailoverVerdict::Unclear(why) => {
                 // Until that is known, report any other problem first.
                 let other = disturbances.into_iter().map(|(_, wrong)| wrong);
                 let other = other.into_iter().find(|wrong| !matches!(wrong, Disturbance::FailedOver(..)));
-                let unknown =
-                    "It is unknown whether the primary has everything that the new cluster has applied";
-                let error = not_survived(Diagnostic::new(Code::FailoverUnverified, what), unknown, why);
+                let unknown = "The operation cannot continue yet";
+                let error =
+                    not_survived(Diagnostic::new(Code::FailoverUnverified, what), unknown, why, writer);
                 (Some(other.unwrap_or(Disturbance::Unclear(error))), None)
             }
         }
@@ -328,17 +367,17 @@ impl WatchTask {
     }
 }
 
-/// Adds to the report of a failover why the operation does not continue with the old cluster's new primary.
-fn not_survived(failover: Diagnostic, verdict: &str, why: Diagnostic) -> Diagnostic {
+/// Adds to the report of a failover why the operation does not continue with the promoted node.
+fn not_survived(failover: Diagnostic, verdict: &str, why: Diagnostic, writer: Side) -> Diagnostic {
     failover
         .with_detail(format!("{verdict}: {}.", why.message))
         .with_detail(why.detail)
-        .with_hint(recovery_hint(Side::Old))
+        .with_hint(recovery_hint(writer))
         .with_hint(why.hint)
 }
 
 /// Finds out what is wrong with a node. `first` keeps the system identifier and timeline of each primary as
-/// first seen. `known` is the old primary's timeline according to the log, or 0.
+/// first seen. `known` is the primary's timeline according to the log, or 0.
 fn disturbance(
     (side, writer): (Side, Side),
     node: &str,
@@ -357,7 +396,7 @@ fn disturbance(
         (false, true) => return None,
         (true, false) => {
             let now = (seen.system_identifier, seen.timeline);
-            let known = if side == Side::Old && known > 0 { known } else { seen.timeline };
+            let known = if known > 0 { known } else { seen.timeline };
             let before = *first.entry(node.to_owned()).or_insert((seen.system_identifier, known));
             if before == now {
                 return wrong_fence(side, writer, node, seen);

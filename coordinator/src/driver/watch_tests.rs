@@ -62,8 +62,6 @@ fn timeline_change_before_the_first_poll_is_noticed() {
     assert!(
         matches!(poll(1), Some(Disturbance::FailedOver(error)) if error.message.contains("was on timeline 1"))
     );
-    let new = disturbance((Side::New, Side::Old), "n1", (true, 1), &seen(false, 2), &mut BTreeMap::new());
-    assert_eq!(new, None, "the known timeline is that of the old cluster");
 }
 
 #[test]

@@ -59,6 +59,15 @@ impl Draft<'_> {
         Conninfo { target_session_attrs: primary.to_owned(), ..self.cluster.reach_old(self.old_leader) }
     }
 
+    /// As [`Draft::publisher`], for reverse replication. The libpq of version 13 cannot ask for a primary.
+    pub fn reverse_publisher(&self, node: &NewNodeSpec) -> Conninfo {
+        let is_needed = self.cluster.new.version >= FAILOVER_SLOTS && self.cluster.old.version >= 14;
+        Conninfo {
+            target_session_attrs: if is_needed { "primary" } else { "" }.to_owned(),
+            ..self.cluster.reach_back(node)
+        }
+    }
+
     pub fn leader_seed(&self) -> Node {
         self.cluster.seed(self.new_leader)
     }

@@ -1,11 +1,12 @@
 //! Builds a plan from the fleet file and the facts, without I/O, clock or randomness. A plan never changes,
-//! with one exception: it gets another old primary if the old cluster fails over and the operation survives.
-//! `survival` decides whether it does, and `redirect` changes the plan.
+//! with one exception: `redirect` gives it another primary after a failover. `survival` decides about that
+//! until the operation is ready for switchover, and `adoption` from then on.
 //!
 //! [`table`] alone defines the steps and their order. The other modules fill it in: `action` for agents,
 //! `commands` for users, and `bind` with values that only earlier steps can determine.
 
 mod action;
+mod adoption;
 mod bind;
 mod build;
 mod commands;
@@ -20,6 +21,7 @@ pub mod table;
 mod traffic;
 pub mod types;
 
+pub use adoption::{Adoption, Primary, primary};
 pub use bind::{BindError, bind, for_finish};
 pub use build::{PlanError, build};
 pub use present::present;

@@ -1,28 +1,33 @@
-//! Replaces the old primary in a plan after a failover of the old cluster. Only references to the primary
+//! Replaces the primary of a cluster in a plan after a failover. Only references to the primary
 //! change. Databases, slots, collations and jobs stay as they were at the start. So does everything that
 //! belongs to a server rather than its role: physical slots, and the node that a seed was cloned from.
 
 use pgleap_common::quote::{conninfo_value, sh};
 use pgleap_proto::node::{Conninfo, Node};
 use pgleap_proto::step::action::Kind;
-use pgleap_proto::step::{HaltStandby, StopLeader};
+use pgleap_proto::step::{CatchUp, HaltStandby, StopLeader, Validate};
 use pgleap_proto::traffic::{Cluster, Leader};
 
 use super::quote::psql;
 use super::table::rows;
 use super::traffic::{OnHost, Side};
-use super::types::{Finish, Plan, PlannedStep};
+use super::types::{Plan, PlannedStep};
 
 /// Returns the plan with the old node `to` as its old primary.
 pub fn redirect(plan: &Plan, to: &str) -> Result<Plan, String> {
+    replace_primary(plan, Side::Old, to)
+}
+
+pub(super) fn replace_primary(plan: &Plan, side: Side, to: &str) -> Result<Plan, String> {
     let topology = plan
         .traffic_topology()
         .ok_or("the plan was created by an earlier release of pgleap that does not support switchovers")?;
-    let mut old = topology.nodes.iter().filter(|(side, _)| *side == Side::Old).map(|(_, at)| at);
-    let to = old.find(|at| at.what.name == to).ok_or_else(|| format!("the plan has no old node \"{to}\""))?;
+    let mut nodes = topology.nodes.iter().filter(|(of, _)| *of == side).map(|(_, at)| at);
+    let to =
+        nodes.find(|at| at.what.name == to).ok_or_else(|| format!("the plan has no {side} node \"{to}\""))?;
     let mut plan = plan.clone();
-    if to.what.name != topology.old.what.name {
-        let swap = Swap { from: &topology.old, to, new: &topology.new.what };
+    if to.what.name != topology.leader(side).what.name {
+        let swap = Swap { side, from: topology.leader(side), to, other: &topology.leader(side.other()).what };
         plan.steps.iter_mut().for_each(|step| swap.step(step));
     }
     Ok(plan)
@@ -31,8 +36,9 @@ pub fn redirect(plan: &Plan, to: &str) -> Result<Plan, String> {
 struct Swap<'a> {
     from: &'a OnHost<Node>,
     to: &'a OnHost<Node>,
-    /// The new primary.
-    new: &'a Node,
+    side: Side,
+    /// The other cluster's primary.
+    other: &'a Node,
 }
 
 impl Swap<'_> {
@@ -49,6 +55,13 @@ impl Swap<'_> {
                     self.publisher(&mut subscribe.publisher);
                 }
             }
+            Some(Kind::FenceNode(fence)) => runs_on_primary = self.node(&mut fence.node),
+            Some(Kind::EnableSubscriptions(enable)) => runs_on_primary = self.node(&mut enable.node),
+            Some(Kind::CatchUp(CatchUp { node, .. }) | Kind::Validate(Validate { node, .. }))
+                if self.side == Side::New =>
+            {
+                runs_on_primary = self.node(node);
+            }
             Some(Kind::CatchUp(catch_up)) => {
                 self.publisher(&mut catch_up.publisher);
                 self.node(&mut catch_up.publisher_node);
@@ -60,16 +73,16 @@ impl Swap<'_> {
             }
             Some(Kind::KeepTraffic(keep)) => {
                 self.cluster(&mut keep.cluster);
-                if keep.side == Side::Old.message() {
+                if keep.side == self.side.message() {
                     keep.leader = keep.node.as_ref().is_some_and(|node| node.name == self.to.what.name);
                 }
                 return;
             }
             Some(Kind::StagePooler(stage)) => {
-                stage.old_leader = Some(self.leader());
+                self.leader([&mut stage.old_leader, &mut stage.new_leader]);
                 return;
             }
-            _ if step.finish == Finish::StopOld => return self.retire(step),
+            _ if step.finish.ends() == Some(self.side) => return self.retire(step),
             _ => return,
         }
         if runs_on_primary {
@@ -98,13 +111,14 @@ impl Swap<'_> {
         }
     }
 
-    fn leader(&self) -> Leader {
-        Leader { node: Some(self.to.what.clone()), agent: self.to.agent.clone() }
+    fn leader(&self, [old, new]: [&mut Option<Leader>; 2]) {
+        let leader = if self.side == Side::Old { old } else { new };
+        *leader = Some(Leader { node: Some(self.to.what.clone()), agent: self.to.agent.clone() });
     }
 
     fn cluster(&self, cluster: &mut Option<Cluster>) {
         if let Some(cluster) = cluster {
-            cluster.old_leader = Some(self.leader());
+            self.leader([&mut cluster.old_leader, &mut cluster.new_leader]);
         }
     }
 
@@ -123,27 +137,28 @@ impl Swap<'_> {
         });
     }
 
-    /// Updates the displayed texts. They contain the primary's name only where the table has `{old}`.
+    /// Updates the displayed texts. They contain the primary's name only where the table has its placeholder.
     fn texts(&self, step: &mut PlannedStep) {
         let name = step.id.split('/').next().unwrap_or_default();
+        let placeholder = if self.side == Side::Old { "{old}" } else { "{node}" };
         let is_row = |row: &&super::table::Row| format!("{}.{}", row.phase, row.name) == name;
         let (from, to) = (&self.from.what.name, &self.to.what.name);
-        if rows().filter(is_row).any(|row| row.title.contains("{old}")) {
+        if rows().filter(is_row).any(|row| row.title.contains(placeholder)) {
             step.title = renamed(&step.title, from, to);
         }
-        let waits = |row: &super::table::Row| row.waits_for.is_some_and(|text| text.contains("{old}"));
+        let waits = |row: &super::table::Row| row.waits_for.is_some_and(|text| text.contains(placeholder));
         if rows().filter(is_row).any(waits) {
             step.waits_for = step.waits_for.as_ref().map(|text| renamed(text, from, to));
         }
     }
 
-    /// Updates the displayed commands. If all nodes have the same paths, commands for the new primary's socket
-    /// look the same as those for the old primary's. In that case none of them needs a change.
+    /// Updates the displayed commands. If all nodes have the same paths, commands for both primaries' sockets
+    /// look the same. In that case none of them needs a change.
     fn commands(&self, step: &mut PlannedStep) {
         let (from, to) = (&self.from.what, &self.to.what);
         let socket = |node: &Node| psql(node, "", &[]).trim_end_matches("''").to_owned();
         let (here, there) = (socket(from), socket(to));
-        let ambiguous = [&here, &there].contains(&&socket(self.new));
+        let ambiguous = [&here, &there].contains(&&socket(self.other));
         let reach = |node: &Node| format!("host={} port={} ", conninfo_value(&node.address), node.port);
         let rest = |node: &Node| node.patroni.as_ref().map(|patroni| sh(&format!("{}/config", patroni.rest)));
         for command in &mut step.commands {

@@ -227,6 +227,7 @@ impl State {
             | Command::SwitchoverServed { .. }
             | Command::SwitchoverDone { .. }
             | Command::Disturbed { .. }
+            | Command::FailoverAdopted { .. }
             | Command::Redirected { .. }
             | Command::Admit { .. }
             | Command::NotReady { .. }

@@ -257,6 +257,19 @@ pub enum Command {
         #[serde(flatten, with = "as_reason")]
         reason: Reason,
     },
+    /// Either cluster failed over after the operation became ready for switchover, and the operation continues.
+    FailoverAdopted {
+        /// Operation id.
+        operation: String,
+        /// The same plan with the present primaries.
+        plan: Arc<Plan>,
+        /// The write owner for which the plan was changed.
+        writer: Side,
+        /// Timelines of the old and the new cluster's primary.
+        timelines: [u32; 2],
+        /// What happened, in one sentence.
+        reason: String,
+    },
     /// Queue these operations. Each is planned when its turn comes.
     Queue {
         /// In the order in which they are to begin.
@@ -405,6 +418,7 @@ impl Command {
             {
                 5
             }
+            Command::FailoverAdopted { .. } => 8,
             Command::Web { .. } | Command::Notified { .. } => 6,
             Command::Redirected { .. } => 4,
             _ => 3,

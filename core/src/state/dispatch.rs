@@ -60,6 +60,7 @@ impl State {
             | Command::SlotsReleased { operation, .. }
             | Command::Finish { operation, .. }
             | Command::Disturbed { operation, .. }
+            | Command::FailoverAdopted { operation, .. }
             | Command::Redirected { operation, .. } => self.apply_to(operation, entry, &envelope.command),
             Command::AgentSeen { host, known, seen, remembers } => {
                 self.agent_seen(entry, host, known.as_ref(), seen, *remembers)

@@ -4,6 +4,7 @@
 
 pub mod abandon;
 mod admission;
+mod adopted;
 pub mod audit;
 pub mod command;
 mod dispatch;

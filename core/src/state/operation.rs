@@ -280,14 +280,18 @@ impl Operation {
                 || self.steps.get(&step.id).is_some_and(|record| record.state == StepState::Done)
         });
         let old = self.traffic.writer == Side::Old && self.place.queue.is_none();
-        stopped && promoted && old && self.plan.may_survive()
+        stopped && promoted && old && !self.has_adopted() && self.plan.may_survive()
     }
 
-    /// Timeline of the old primary: as of the redirection of the plan to it, or else as of the creation of the
+    /// Timeline of a cluster's primary: as of the redirection of the plan to it, or else as of the creation of the
     /// slots. 0: unknown.
-    pub fn old_timeline(&self) -> u32 {
+    pub fn timeline(&self, side: Side) -> u32 {
+        let (phase, redirected) = match side {
+            Side::Old => (Phase::Convert, self.traffic.timeline),
+            Side::New => (Phase::Route, self.traffic.new_timeline),
+        };
         let made = || {
-            let steps = self.plan.steps.iter().filter(|step| step.phase == Phase::Convert);
+            let steps = self.plan.steps.iter().filter(|step| step.phase == phase);
             let outputs = steps.filter_map(|step| self.steps.get(&step.id)?.output.as_ref()?.kind.as_ref());
             let mut reported = outputs.filter_map(|kind| match kind {
                 output::Kind::Slots(slots) => Some(slots.timeline),
@@ -295,7 +299,7 @@ impl Operation {
             });
             reported.next().unwrap_or_default()
         };
-        if self.traffic.timeline > 0 { self.traffic.timeline } else { made() }
+        if redirected > 0 { redirected } else { made() }
     }
 
     /// The phase of the first step that is not done. The phase of the last step if all are done or the

@@ -27,10 +27,10 @@ fn must_run_again(step: &PlannedStep) -> bool {
 }
 
 impl Operation {
-    /// Whether the operation does not wait for a step that runs again. This applies to old standbys: they only
+    /// Whether the operation does not wait for a step that runs again. This applies to standbys: they only
     /// have to learn the new primary. The host of such a node may be the one whose loss caused the failover.
     pub fn may_be_late(&self, step: &PlannedStep) -> bool {
-        let follows = matches!(&step.action.kind, Some(Kind::KeepTraffic(keep)) if !keep.leader && keep.side == Side::Old.message());
+        let follows = matches!(&step.action.kind, Some(Kind::KeepTraffic(keep)) if !keep.leader && (self.has_adopted() || keep.side == Side::Old.message()));
         let again = |record: &StepRecord| record.state == StepState::Pending && record.touched_at.is_some();
         follows && self.steps.get(&step.id).is_some_and(again)
     }

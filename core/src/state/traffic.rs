@@ -34,6 +34,8 @@ pub struct Traffic {
     pub finish: Option<FinishOrder>,
     /// Timeline of the old primary to which the plan was redirected. 0: it never was.
     pub timeline: u32,
+    /// Timeline of the new primary when a failover was last adopted. 0: none was.
+    pub new_timeline: u32,
 }
 
 /// Orders the calls that move traffic, as fencing tokens order the calls for steps.

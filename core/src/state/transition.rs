@@ -7,7 +7,6 @@ use pgleap_proto::{Code, Diagnostic};
 
 use super::Position;
 use super::Reply;
-use super::abandon;
 use super::command::{Command, Outcome, Verb};
 use super::events::Event;
 use super::identity::{self, IdentityMismatch};
@@ -20,6 +19,7 @@ use super::rejection::Rejection;
 use super::revert_decision;
 use super::switchover::{self, rejected, wrong_state};
 use super::traffic::Side;
+use super::{abandon, adopted};
 
 /// The position of the log entry, when it was proposed, and by whom.
 #[derive(Debug, Clone, Copy)]
@@ -129,6 +129,15 @@ pub(super) fn apply(
             note_error(operation, entry, "", "disturbed", reason, &[]);
             enter(operation, entry, Status::Stopped(stop));
             Reply::Accepted
+        }
+        (_, C::FailoverAdopted { plan, writer, timelines, reason, .. }) if operation.may_adopt() => {
+            adopted::adopted(operation, entry, plan, (*writer, *timelines, reason))?
+        }
+        // The steps after a failover may wait for a host forever, and `cancel` is not possible.
+        (Status::Running, C::Finish { decommission, .. })
+            if operation.has_adopted() && operation.traffic.writer == Side::New =>
+        {
+            switchover::finish(operation, entry, *decommission)?
         }
         (Status::Switching, C::Cancel { .. }) => switchover::abort(operation, entry)?,
         (Status::Switching, C::SwitchoverStarted { .. }) => switchover::started(operation, entry)?,
@@ -247,7 +256,8 @@ fn finish(
                 let finishing = operation.status == Status::Finishing;
                 let (reason, evidence) = (message.clone(), evidence.clone());
                 let step = Some(step.to_owned());
-                let stop = Stop { step, reason, evidence, cancelling, finishing, failover: false };
+                let failover = operation.status == Status::Running && operation.has_adopted();
+                let stop = Stop { step, reason, evidence, cancelling, finishing, failover };
                 enter(operation, entry, Status::Stopped(stop));
             }
         }
@@ -384,8 +394,8 @@ fn illegal(operation: &Operation, command: &Command) -> Rejection {
              cannot complete without it.",
         ),
         (_, C::Retry { .. }) => error("only a stopped operation can be retried"),
-        (_, C::Redirected { .. }) => error(
-            "only an operation that is stopped or ready for switchover can adopt another old primary",
+        (_, C::Redirected { .. } | C::FailoverAdopted { .. }) => error(
+            "only an operation that is stopped or ready for switchover can adopt another primary",
         ),
         (_, C::StepStarted { step, .. }) => error(&format!("cannot start step \"{step}\"")),
         (Status::Switching, C::BeginSwitchover { .. }) => {

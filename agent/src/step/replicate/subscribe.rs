@@ -4,7 +4,10 @@
 //!
 //! If a subscription exists already and connects to another publisher, the step redirects it to this one, and
 //! it continues from its own origin. That is all that is needed after the old cluster has failed over to a
-//! node that has its slots.
+//! node that has its slots. Once the operation has been ready for switchover, [`crate::continuity`] handles any
+//! failover instead.
+
+use std::time::Duration;
 
 use async_trait::async_trait;
 use pgleap_common::statements;
@@ -15,11 +18,14 @@ use pgleap_proto::step::{DatabaseSlot, Output, Subscribe};
 
 use crate::context::Context;
 use crate::error::{Code, Result, StepError, WithCode, WithContext};
-use crate::fence;
 use crate::pg::sql::{self, Session, ident, literal};
 use crate::pg::subscriptions::{self, Subscription};
-use crate::pg::{conninfo, relations, subscription_owner, upstream};
+use crate::pg::{relations, subscription_owner, upstream};
 use crate::step::{Probe, Step};
+use crate::{continuity, fence};
+
+/// How long clients may take to leave a promoted subscriber.
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// See [`Subscribe`].
 pub struct SubscribeStep(pub Subscribe);
@@ -82,9 +88,7 @@ impl SubscribeStep {
 
     /// The connection string by which the subscription in a database reaches the publisher.
     fn conninfo(&self, slot: &DatabaseSlot) -> Result<String> {
-        // The connection has the subscription's name, so that the publisher's synchronous_standby_names
-        // cannot match it by accident.
-        Ok(conninfo(self.publisher()?, Some(&slot.database), &self.0.subscription))
+        Ok(statements::subscription_conninfo(self.publisher()?, slot, &self.0.subscription))
     }
 
     async fn missing(&self) -> Result<Vec<&DatabaseSlot>> {
@@ -194,7 +198,10 @@ impl Step for SubscribeStep {
     async fn probe(&self, cx: &Context) -> Result<Probe> {
         self.target()?;
         self.check_primary().await?;
-        if self.missing().await?.is_empty() {
+        if self.0.failover.is_some() {
+            return Ok(Probe::Ready);
+        }
+        if self.missing().await?.is_empty() && continuity::is_attached(cx, &self.0)? {
             return Ok(Probe::Done(self.verify(cx).await?));
         }
         upstream::identify(self.node()?, self.publisher()?).await?;
@@ -202,6 +209,16 @@ impl Step for SubscribeStep {
     }
 
     async fn act(&self, cx: &Context) -> Result<()> {
+        if let Some(failover) = &self.0.failover {
+            if failover.subscribes && failover.promoted {
+                let (node, logins) = (self.node()?, std::slice::from_ref(&failover.login));
+                let _held = fence::hold(node).await;
+                let fence = fence::prepare(&cx.config, node, &cx.operation, logins).await?;
+                fence.ensure(DISCONNECT_TIMEOUT).await?;
+                fence.persist_guard()?;
+            }
+            return continuity::after_failover(cx, &self.0, failover).await;
+        }
         let publisher = upstream::identify(self.node()?, self.publisher()?).await?;
         if let Some(slot) = self.0.slots.first() {
             upstream::check_leads(self.node()?, self.publisher()?, &slot.database).await?;
@@ -224,11 +241,15 @@ impl Step for SubscribeStep {
             self.subscribe(cx, slot, publisher.version_num / 10_000).await?;
         }
         cx.report.progress(total, total, "databases", "");
-        Ok(())
+        continuity::begin(cx, &self.0).await
     }
 
     async fn verify(&self, _cx: &Context) -> Result<Output> {
         let node = self.node()?;
+        if self.0.failover.is_some() {
+            // The origins have moved on, and tables may be in repair. The monitor reports both.
+            return self.check_primary().await.map(|()| Output::default());
+        }
         let missing = self.missing().await?;
         if let Some(slot) = missing.first() {
             return Err(StepError::new(
@@ -259,6 +280,8 @@ impl Step for SubscribeStep {
 
     async fn undo(&self, cx: &Context) -> Result<()> {
         let node = self.node()?;
+        let _held = fence::hold_subscriptions(node).await;
+        continuity::detach(&cx.config.state_dir, &cx.operation, node)?;
         if crate::step::is_gone(cx, node).await? {
             return Ok(());
         }

@@ -1,24 +1,27 @@
 //! `keep_traffic`: records that the agent has to watch a node while traffic can be moved.
 //!
-//! The step changes only this record. [`crate::monitor`] starts when it finds the record, and stops when an
+//! [`crate::monitor`] starts when it finds the record, and stops when an
 //! undo has removed it.
 //!
 //! The undo does more. If the node's cluster remains, it unfences a standby that was fenced because it had
-//! been promoted. On an old node that the plan does not name as primary, it drops the forward slots that a
+//! been promoted. On a node that the plan does not name as primary, it drops the slots that a
 //! failover has left. At the end of an operation it removes the ownership file from a data directory that
 //! remains.
 
 use std::path::Path;
 
 use async_trait::async_trait;
+use pgleap_common::statements::trailing_slot;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{KeepTraffic, Output};
-use pgleap_proto::traffic::{Side, SideDatabase};
+use pgleap_proto::traffic::Side;
 
 use crate::context::Context;
+use crate::continuity::{self, own_slots};
 use crate::error::required;
 use crate::error::{Code, Result, StepError, WithContext};
-use crate::fence::hold;
+use crate::fence::{hold, hold_subscriptions};
+use crate::globals;
 use crate::monitor::guard::open;
 use crate::monitor::stale_slots;
 use crate::pg::ctl::{self, ServerState};
@@ -43,15 +46,14 @@ impl KeepTrafficStep {
         if self.0.leader {
             return Ok(());
         }
-        let cluster = required(&self.0.cluster, "cluster")?;
         if ctl::manager(node).state().await? == ServerState::Stopped {
-            if !stale_slots::lie_in(Path::new(&node.data_dir), cluster) {
+            if !stale_slots::lie_in(Path::new(&node.data_dir), &self.0) {
                 return Ok(());
             }
             // Fails with a hint if the stopped server remains after the operation.
             return crate::step::is_gone(cx, node).await.map(drop);
         }
-        for slot in stale_slots::drop_stale(node, cluster, true).await? {
+        for slot in stale_slots::drop_stale(node, &self.0, true).await? {
             cx.report.log(
                 "pgleap",
                 format!(
@@ -63,22 +65,37 @@ impl KeepTrafficStep {
         Ok(())
     }
 
-    /// The slots that a standby of the old cluster owns once a failover promotes it. No step creates them
-    /// there. The slots of a primary belong to the step that created them.
-    fn inherited(&self) -> Result<Vec<OwnSlot>> {
-        if self.0.leader || self.0.side() != Side::Old {
-            return Ok(Vec::new());
+    /// The slots that no step creates on this node: trailing slots, and those that a standby owns once a failover
+    /// promotes it.
+    fn inherited(&self) -> Vec<OwnSlot> {
+        let own: Vec<OwnSlot> = own_slots::of(&self.0).iter().map(OwnSlot::from).collect();
+        let trailing = own.iter().map(|slot| OwnSlot { name: trailing_slot(&slot.name), ..slot.clone() });
+        trailing
+            .filter(|_| self.0.trailing_slots)
+            .chain(own.iter().filter(|_| !self.0.leader).cloned())
+            .collect()
+    }
+
+    /// If the node was the primary before a failover, ends what the agent did for it as such. The guard lifts
+    /// its fence once it is a standby.
+    async fn demote(&self, cx: &Context) -> Result<()> {
+        let (state_dir, node) = (&cx.config.state_dir, self.node()?);
+        let recorded = records::load::<KeepTraffic>(state_dir, &cx.operation, &node.name)?;
+        if self.0.leader {
+            return Ok(());
         }
-        let databases = &required(&self.0.cluster, "cluster")?.databases;
-        let slot =
-            |one: &SideDatabase| OwnSlot { name: one.forward_slot.clone(), database: one.database.clone() };
-        Ok(databases.iter().map(slot).collect())
+        if recorded.is_some_and(|recorded| recorded.leader) {
+            globals::forget_node(state_dir, &cx.operation, node)?;
+            records::save(state_dir, &cx.operation, &node.name, &Guarded {})?;
+        }
+        let _held = hold_subscriptions(node).await;
+        continuity::detach(state_dir, &cx.operation, node)
     }
 
     fn is_recorded(&self, cx: &Context) -> Result<bool> {
         let node = self.node()?;
         let recorded = records::load::<KeepTraffic>(&cx.config.state_dir, &cx.operation, &node.name)?;
-        let inherited = self.inherited()?;
+        let inherited = self.inherited();
         let guarded = inherited.is_empty() || wal_guard::remembers(cx, node, &inherited)?;
         Ok(recorded.as_ref() == Some(&self.0) && guarded)
     }
@@ -98,11 +115,19 @@ impl Step for KeepTrafficStep {
     }
 
     async fn act(&self, cx: &Context) -> Result<()> {
-        let inherited = self.inherited()?;
+        let inherited = self.inherited();
         if !inherited.is_empty() {
             wal_guard::remember(cx, self.node()?, &inherited)?;
         }
-        records::save(&cx.config.state_dir, &cx.operation, &self.node()?.name, &self.0)
+        self.demote(cx).await?;
+        records::save(&cx.config.state_dir, &cx.operation, &self.node()?.name, &self.0)?;
+        // The slots are in place when the operation becomes ready. After an error, the monitor keeps trying.
+        if self.0.leader
+            && let Err(error) = own_slots::maintain(&cx.config.state_dir, &self.0).await
+        {
+            cx.report.log("pgleap", error.to_string());
+        }
+        Ok(())
     }
 
     async fn verify(&self, cx: &Context) -> Result<Output> {
@@ -122,10 +147,11 @@ impl Step for KeepTrafficStep {
 
     async fn undo(&self, cx: &Context) -> Result<()> {
         let node = self.node()?;
+        self.demote(cx).await?;
         // Locks out the guard, which may be about to fence the node.
         let _held = hold(node).await;
         self.drop_stale_slots(cx, node).await?;
-        wal_guard::forget(cx, node, &self.inherited()?)?;
+        wal_guard::forget(cx, node, &self.inherited())?;
         records::remove::<KeepTraffic>(&cx.config.state_dir, &cx.operation, &node.name)?;
         // Other hosts check until the end whether the primary accepts writes, so they keep their access.
         if !self.0.leader {

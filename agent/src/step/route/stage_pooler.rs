@@ -1,8 +1,8 @@
 //! `stage_pooler`: checks whether a pooler can be moved, and saves a copy of its present configuration.
 //! Clients notice nothing.
 //!
-//! If the old cluster has failed over, the step runs again for its new primary. It then waits until the
-//! operator has pointed the pooler to that primary, as after any failover, and saves that configuration.
+//! After a failover the step runs again, and points entries that name a former primary to the present one. If
+//! the operation has not been ready for switchover yet, it waits until the operator has done that.
 //!
 //! The undo points the pooler to the primary of the cluster that stays (the old one in a cancel). It restores
 //! the saved bytes if only pgleap has changed the files, and then removes the copy. If the pooler does not
@@ -24,6 +24,9 @@ pub struct StagePoolerStep(pub StagePooler);
 #[async_trait]
 impl Step for StagePoolerStep {
     async fn probe(&self, cx: &Context) -> Result<Probe> {
+        if self.0.writer() != Side::Unspecified {
+            return Ok(Probe::Ready);
+        }
         let name = self.name()?;
         let Some(excluded) = ExcludedEntries::load(&cx.config.state_dir, &cx.operation, name)? else {
             return Ok(Probe::Ready);
@@ -52,6 +55,9 @@ impl Step for StagePoolerStep {
     }
 
     async fn act(&self, cx: &Context) -> Result<()> {
+        if self.0.writer() != Side::Unspecified {
+            return self.follow_failover(cx).await;
+        }
         let ends = self.ends(Side::New)?;
         let name = self.name()?;
         let mut driver = self.driver(cx)?;
@@ -98,9 +104,30 @@ impl Step for StagePoolerStep {
         }
         let mut driver = self.driver(cx)?;
         let stays = if self.0.stays() == Side::New { Side::New } else { Side::Old };
-        let resumed = driver.resume(&self.ends(stays)?, &[]).await?;
+        self.point(cx, driver.as_mut(), &self.ends(stays)?).await?;
+        PauseLease::remove(state_dir, &cx.operation, name)?;
+        driver.forget().await?;
+        ExcludedEntries::remove(state_dir, &cx.operation, name)
+    }
+}
+
+impl StagePoolerStep {
+    async fn follow_failover(&self, cx: &Context) -> Result<()> {
+        let Ends { to, endpoints: [_, has_endpoint], .. } = self.ends(self.0.writer())?;
+        // A proxy or a virtual address follows the primary by itself.
+        for former in self.0.former_primaries.iter().filter(|_| !has_endpoint) {
+            let ends =
+                Ends { from: former.clone(), to: to.clone(), leader: former.clone(), endpoints: [false; 2] };
+            self.point(cx, self.driver(cx)?.as_mut(), &ends).await?;
+        }
+        Ok(())
+    }
+
+    async fn point(&self, cx: &Context, driver: &mut dyn Driver, ends: &Ends) -> Result<()> {
+        let name = self.name()?;
+        let resumed = driver.resume(ends, &[]).await?;
         if resumed.absent == Some(Absent::Silent) {
-            // The pooler is not checked again after the undo, and it would continue with the configuration
+            // The pooler is not checked again after the step, and it would continue with the configuration
             // that it had read before.
             return Err(StepError::new(
                 Code::RoutingNotRestored,
@@ -114,13 +141,9 @@ impl Step for StagePoolerStep {
         for note in resumed.notes {
             cx.report.log("pgleap", format!("pooler {name}: {note}"));
         }
-        PauseLease::remove(state_dir, &cx.operation, name)?;
-        driver.forget().await?;
-        ExcludedEntries::remove(state_dir, &cx.operation, name)
+        Ok(())
     }
-}
 
-impl StagePoolerStep {
     fn name(&self) -> Result<&str> {
         Ok(&required(&self.0.pooler, "pooler")?.name)
     }

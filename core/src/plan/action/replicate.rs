@@ -15,6 +15,7 @@ pub(in crate::plan) fn subscribe(draft: &Draft<'_>, node: &NewNodeSpec) -> Actio
         subscription: draft.tag.to_owned(),
         slots: draft.slots.clone(),
         target_lsn: 0,
+        failover: None,
     }))
 }
 

@@ -30,11 +30,12 @@ pub(in crate::plan) fn reverse_slots(draft: &Draft<'_>, node: &NewNodeSpec) -> A
 pub(in crate::plan) fn reverse_subscribe(draft: &Draft<'_>, node: &NewNodeSpec) -> Action {
     of(Kind::Subscribe(Subscribe {
         node: Some(draft.old_leader_node()),
-        publisher: Some(draft.cluster.reach_back(node)),
+        publisher: Some(draft.reverse_publisher(node)),
         publication: draft.reverse_tag(),
         subscription: draft.reverse_tag(),
         slots: draft.reverse_slots.clone(),
         target_lsn: 0,
+        failover: None,
     }))
 }
 
@@ -51,6 +52,7 @@ pub(in crate::plan) fn monitor_new(draft: &Draft<'_>, node: &NewNodeSpec) -> Act
 fn keep_traffic(draft: &Draft<'_>, node: Node, side: Side, leader: bool) -> KeepTraffic {
     KeepTraffic {
         stays: 0,
+        trailing_slots: true,
         node: Some(node),
         side: side.message(),
         leader,

@@ -51,7 +51,7 @@ fn subscribe(
     let one = |slot: &DatabaseSlot| {
         let subscription = Subscription {
             name,
-            conninfo: &conninfo(publisher, Some(&slot.database), name),
+            conninfo: &statements::subscription_conninfo(publisher, slot, name),
             publication: name,
             slot: &slot.slot,
             major: node.major,
@@ -66,7 +66,13 @@ fn subscribe(
             &["BEGIN".into(), subscription.create(), follow, own, advance, "COMMIT".into()],
         )
     };
-    std::iter::once(psql(node, "postgres", &role)).chain(slots.iter().map(one)).collect()
+    let permits = (!publisher.passfile.is_empty()).then(|| {
+        format!(
+            "# after every start of the server, each passfile above is created as a link to {}",
+            sh(&publisher.passfile)
+        )
+    });
+    std::iter::once(psql(node, "postgres", &role)).chain(slots.iter().map(one)).chain(permits).collect()
 }
 
 fn start_server(node: &Node, options: &str) -> String {

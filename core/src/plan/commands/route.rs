@@ -61,7 +61,7 @@ pub(in crate::plan) fn create_slots(draft: &Draft<'_>, node: &NewNodeSpec) -> Ve
 }
 
 pub(in crate::plan) fn subscribe(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<String> {
-    let (old, publisher) = (draft.old_leader_node(), draft.cluster.reach_back(node));
+    let (old, publisher) = (draft.old_leader_node(), draft.reverse_publisher(node));
     let major = draft.cluster.new.version;
     super::subscribe(&old, &publisher, major, &draft.reverse_slots, &draft.reverse_tag())
 }

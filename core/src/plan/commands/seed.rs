@@ -4,6 +4,7 @@ use super::super::draft::Draft;
 use super::super::quote::{program, psql};
 use super::start_server;
 use crate::fleet::NewNodeSpec;
+use crate::plan::action::with_trailing_slots;
 use pgleap_common::quote::{conninfo, literal, sh};
 use pgleap_proto::node::SeedPatroni;
 use pgleap_proto::step::DatabaseSlot;
@@ -14,7 +15,7 @@ pub(in crate::plan) fn protect_from_patroni(draft: &Draft<'_>, node: &NewNodeSpe
 
 pub(super) fn protect(rest: &str, physical: Vec<String>, logical: &[DatabaseSlot]) -> Vec<String> {
     let physical = physical.into_iter().map(|slot| serde_json::json!({"name": slot, "type": "physical"}));
-    let logical = logical.iter().map(|slot| {
+    let logical = with_trailing_slots(logical).map(|slot| {
         serde_json::json!({"name": slot.slot, "type": "logical", "database": slot.database, "plugin": "pgoutput"})
     });
     let ignored: Vec<serde_json::Value> = physical.chain(logical).collect();

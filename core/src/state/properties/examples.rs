@@ -336,7 +336,7 @@ fn steps_that_name_the_primary_are_redone_after_a_failover() {
     assert_eq!((&operation.status, operation.traffic.reads), (&Status::Running, 0));
     assert!(operation.traffic.token > token, "what is on its way to a balancer is void");
     assert_eq!(
-        (operation.old_timeline(), operation.plan.traffic_topology().unwrap().old.what.name.as_str()),
+        (operation.timeline(Side::Old), operation.plan.traffic_topology().unwrap().old.what.name.as_str()),
         (7, "old-1")
     );
     let open = operation.steps.iter().filter(|(_, record)| record.state == StepState::Pending);

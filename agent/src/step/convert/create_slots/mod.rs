@@ -308,6 +308,7 @@ impl Step for CreateSlotsStep {
         // whatever its role.
         let server = sql::connect_any(node).await?;
         for wanted in &self.0.slots {
+            slots::drop(&server, &statements::trailing_slot(&wanted.slot)).await?;
             let Some(slot) = slots::find(&server, &wanted.slot).await? else { continue };
             // A standby's copy disappears with the primary's slot, and cannot be dropped before.
             if slot.synced && sql::in_recovery(&server).await? {

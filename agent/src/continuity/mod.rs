@@ -1,0 +1,94 @@
+//! Makes sure that a subscription receives every transaction, or that the gap is recorded.
+//!
+//! PostgreSQL silently skips whatever a slot has confirmed, no matter to whom. So a subscription can log in only
+//! with a [permit](permit), which no restarted, promoted or restored server has until its agent has compared the
+//! positions. `docs/design/failover.md` explains the design.
+//!
+//! | file | job |
+//! | --- | --- |
+//! | `decide.rs` | where a subscription continues, and whether that leaves a gap; no I/O |
+//! | `attach.rs` | applies that decision after a restart or a failover |
+//! | `permit.rs` | the file without which a subscription cannot log in |
+//! | `publisher.rs` | the subscriber's statements on the publisher's slots |
+//! | `trail.rs` | advances the trailing slots to what the subscriber's standbys have |
+//! | `own_slots.rs` | creates and drops the trailing and idle slots of a primary on this host |
+
+mod attach;
+mod decide;
+pub mod own_slots;
+mod permit;
+mod publisher;
+mod trail;
+
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use pgleap_proto::node::Node;
+use pgleap_proto::step::Subscribe;
+use serde::{Deserialize, Serialize};
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+
+pub use attach::{after_failover, begin, is_attached};
+
+use crate::error::{Result, required};
+use crate::state::records::{self, Record};
+
+/// Interval between two checks of the permits.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The subscriptions of a node that the plan names as primary.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+struct Attachment {
+    request: Subscribe,
+    /// The node's timeline when it last got its permits.
+    timeline: u32,
+}
+
+impl Record for Attachment {
+    const DIRECTORY: &'static str = "subscriptions";
+}
+
+/// Withdraws the permits of a node that is no longer its cluster's primary, or leaves the operation.
+pub fn detach(state_dir: &Path, operation: &str, node: &Node) -> Result<()> {
+    if let Some(Attachment { request, .. }) = records::load(state_dir, operation, &node.name)? {
+        request.slots.iter().try_for_each(|slot| permit::withdraw(node, &slot.slot))?;
+    }
+    records::remove::<Attachment>(state_dir, operation, &node.name)
+}
+
+/// Looks after the subscriptions of all operations on this host.
+pub async fn run(state_dir: PathBuf, ended: CancellationToken) {
+    let mut tasks: HashMap<(String, String), JoinHandle<_>> = HashMap::new();
+    while ended.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_some() {
+        tasks.retain(|_, task| !task.is_finished());
+        for key in records::list::<Attachment>(&state_dir) {
+            tasks.entry(key).or_insert_with_key(|key| {
+                tokio::spawn(
+                    ended.clone().run_until_cancelled_owned(maintain(state_dir.clone(), key.clone())),
+                )
+            });
+        }
+    }
+}
+
+async fn maintain(state_dir: PathBuf, (operation, name): (String, String)) {
+    let (mut trail, mut last_logged) = (trail::Trail::default(), String::new());
+    while let Some(record) = records::load::<Attachment>(&state_dir, &operation, &name).transpose() {
+        let round = async {
+            let record = record?;
+            let node = required(&record.request.node, "node")?;
+            if record.request.slots.iter().all(|slot| permit::exists(node, &slot.slot)) {
+                return trail.advance(&record).await;
+            }
+            attach::after_restart(&state_dir, &operation, &record).await
+        };
+        let problem = round.await.err().map(|error| error.to_string()).unwrap_or_default();
+        if problem != last_logged && !problem.is_empty() {
+            tracing::warn!(operation, node = name, reason = problem, "could not maintain the subscriptions");
+        }
+        last_logged = problem;
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}

@@ -1,0 +1,44 @@
+//! The permit of a subscription: a link to the password file, in the directory that PostgreSQL empties at every
+//! start and that backups leave out.
+
+use std::io::ErrorKind;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, chown, symlink};
+use std::path::{Path, PathBuf};
+
+use pgleap_common::statements;
+use pgleap_proto::node::{Conninfo, Node};
+
+use crate::error::{Result, WithContext};
+
+fn path(node: &Node, slot: &str) -> PathBuf {
+    Path::new(&node.data_dir).join(statements::permit(slot))
+}
+
+pub(super) fn exists(node: &Node, slot: &str) -> bool {
+    path(node, slot).is_symlink()
+}
+
+/// Without a password file, the link only shows that the server has not restarted.
+pub(super) fn grant(node: &Node, slot: &str, publisher: &Conninfo) -> Result<()> {
+    let link = path(node, slot);
+    let create = || {
+        if let Some(directory) = link.parent().filter(|directory| !directory.exists()) {
+            let owner = std::fs::metadata(&node.data_dir)?;
+            std::fs::DirBuilder::new().mode(owner.mode() & 0o777).create(directory)?;
+            chown(directory, Some(owner.uid()), None)?;
+        }
+        symlink(if publisher.passfile.is_empty() { "/dev/null" } else { &publisher.passfile }, &link)
+    };
+    if exists(node, slot) {
+        return Ok(());
+    }
+    create().with_context(|| format!("could not create symbolic link \"{}\"", link.display()))
+}
+
+pub(super) fn withdraw(node: &Node, slot: &str) -> Result<()> {
+    let link = path(node, slot);
+    match std::fs::remove_file(&link) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        removed => removed.with_context(|| format!("could not remove file \"{}\"", link.display())),
+    }
+}

@@ -1,0 +1,150 @@
+//! Reads and moves the publisher's slots of one database, with the subscription's own login. The `REPLICATION`
+//! attribute is enough for that, and the publisher's agent need not be running.
+
+use std::time::Duration;
+
+use pgleap_common::statements::{self, trailing_slot};
+use pgleap_proto::Lsn;
+use pgleap_proto::node::{Conninfo, Node};
+use pgleap_proto::step::{DatabaseSlot, Subscribe};
+use serde::Deserialize;
+
+use crate::error::{Code, Result, StepError, required};
+use crate::pg::sql::{ident, literal};
+use crate::pg::upstream;
+use crate::wait::Wait;
+
+/// How long a slot may stay in use after its walsender was terminated.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A usable slot.
+#[derive(Debug, Clone, Copy, Deserialize)]
+pub(super) struct Slot {
+    pub confirmed: u64,
+    pub active: bool,
+    /// It was synchronized from a former primary.
+    pub synced: bool,
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct Slots {
+    pub main: Option<Slot>,
+    pub trailing: Option<Slot>,
+    /// The server has failover slots.
+    pub failover: bool,
+}
+
+pub(super) struct Publisher<'a> {
+    subscriber: &'a Node,
+    login: &'a Conninfo,
+    slot: &'a DatabaseSlot,
+}
+
+impl<'a> Publisher<'a> {
+    pub fn of(request: &'a Subscribe, slot: &'a DatabaseSlot) -> Result<Publisher<'a>> {
+        let (subscriber, login) =
+            (required(&request.node, "node")?, required(&request.publisher, "publisher")?);
+        Ok(Publisher { subscriber, login, slot })
+    }
+
+    pub async fn slots(&self) -> Result<Slots> {
+        let slot = |name: &str| {
+            format!(
+                "(SELECT json_build_object('confirmed', confirmed_flush_lsn - '0/0', 'active', active, 'synced', \
+                 to_jsonb(s) @> '{{\"synced\": true}}') FROM {})",
+                usable(name)
+            )
+        };
+        let sql = format!(
+            "SELECT json_build_object('main', {}, 'trailing', {}, 'failover', current_setting('server_version_num')::int >= 170000)",
+            slot(&self.slot.slot),
+            slot(&trailing_slot(&self.slot.slot))
+        );
+        upstream::check_leads(self.subscriber, self.login, &self.slot.database).await?;
+        upstream::query(self.subscriber, self.login, &self.slot.database, &sql).await
+    }
+
+    /// Whether the publisher, which has just accepted the login, rejects it without the password file.
+    pub async fn needs_password_file(&self) -> bool {
+        let without = Conninfo { passfile: "/nonexistent".to_owned(), ..self.login.clone() };
+        !self.login.passfile.is_empty()
+            && upstream::query::<u8>(self.subscriber, &without, &self.slot.database, "SELECT 1")
+                .await
+                .is_err()
+    }
+
+    /// Replaces the slot with a copy of the trailing slot at `origin`.
+    pub async fn rewind(&self, origin: Lsn, failover: bool) -> Result<()> {
+        let name = &self.slot.slot;
+        let copy = format!(
+            "SELECT pg_copy_logical_replication_slot({}, {})",
+            literal(&trailing_slot(name)),
+            literal(name)
+        );
+        let mut commands = vec![drop_slot(name), copy, advance(name, origin)];
+        // A copy does not inherit the option.
+        commands.extend(failover.then(|| format!("ALTER_REPLICATION_SLOT {} (FAILOVER true)", ident(name))));
+        self.run(&commands).await
+    }
+
+    /// Replaces the slot with a new one. This waits for the transactions that are open on the publisher.
+    pub async fn create(&self, failover: bool) -> Result<()> {
+        let name = &self.slot.slot;
+        self.run(&[drop_slot(name), drop_slot(&trailing_slot(name)), statements::create_slot(name, failover)])
+            .await
+    }
+
+    pub async fn advance_trailing(&self, to: Lsn) -> Result<()> {
+        let sql = advance(&trailing_slot(&self.slot.slot), to);
+        upstream::query::<u8>(self.subscriber, self.login, &self.slot.database, &sql).await.map(drop)
+    }
+
+    /// The walsender of a host that is gone may still hold the slot.
+    pub async fn release(&self) -> Result<()> {
+        let sql = format!(
+            "SELECT count(pg_terminate_backend(active_pid)) FROM pg_replication_slots WHERE slot_name = {}",
+            literal(&self.slot.slot)
+        );
+        let wait = Wait::of(RELEASE_TIMEOUT);
+        while upstream::query::<u8>(self.subscriber, self.login, &self.slot.database, &sql).await? > 0 {
+            if !wait.again().await {
+                return Err(self.in_use());
+            }
+        }
+        Ok(())
+    }
+
+    pub fn in_use(&self) -> StepError {
+        StepError::new(
+            Code::SlotInUse,
+            format!("replication slot \"{}\" is in use by another server", self.slot.slot),
+        )
+        .with_hint("Find it in pg_stat_replication on the publisher, and stop it.")
+    }
+
+    async fn run(&self, commands: &[String]) -> Result<()> {
+        upstream::replication_commands(self.subscriber, self.login, &self.slot.database, commands).await
+    }
+}
+
+fn usable(name: &str) -> String {
+    format!(
+        "pg_replication_slots s WHERE slot_name = {} AND NOT temporary AND confirmed_flush_lsn IS NOT NULL \
+         AND wal_status IN ('reserved', 'extended') AND to_jsonb(s) ->> 'invalidation_reason' IS NULL",
+        literal(name)
+    )
+}
+
+fn advance(name: &str, to: Lsn) -> String {
+    format!(
+        "SELECT count(pg_replication_slot_advance(slot_name, '{to}')) FROM {} AND confirmed_flush_lsn < '{to}'",
+        usable(name)
+    )
+}
+
+fn drop_slot(name: &str) -> String {
+    format!(
+        "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = {}",
+        literal(name)
+    )
+}

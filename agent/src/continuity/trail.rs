@@ -1,0 +1,78 @@
+//! Advances the publisher's trailing slots to positions that every standby of the subscriber has received.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use pgleap_proto::Lsn;
+use tokio::time::Instant;
+
+use super::Attachment;
+use super::publisher::Publisher;
+use crate::error::{Result, WithContext, required};
+use crate::pg::sql;
+use crate::switchover::pause_window;
+
+/// Interval between two rounds, and so the least time by which the slots trail. Each round connects to every
+/// database of the publisher.
+const ADVANCE_INTERVAL: Duration = Duration::from_secs(15);
+/// How long a standby that lags or is down holds the slots back. They retain WAL on the publisher meanwhile.
+const STANDBY_TIMEOUT: Duration = Duration::from_secs(300);
+
+const ORIGINS: &str = "SELECT subslotname::text, remote_lsn::text AS lsn FROM pg_subscription s \
+    JOIN pg_replication_origin_status ON external_id = 'pg_' || s.oid WHERE subname::text = $1 AND subenabled";
+/// A standby that is disconnected is known by its slot.
+const WAL: &str = "SELECT pg_current_wal_insert_lsn()::text AS written, least(pg_current_wal_flush_lsn(), \
+    (SELECT min(flush_lsn) FROM pg_stat_replication JOIN pg_stat_activity USING (pid) WHERE datid IS NULL), \
+    (SELECT min(restart_lsn) FROM pg_replication_slots WHERE slot_type = 'physical'))::text AS received";
+
+/// The subscriptions' positions at one moment.
+struct Candidate {
+    of: Attachment,
+    at: Instant,
+    /// By slot.
+    origins: HashMap<String, Lsn>,
+    /// The subscriber's own WAL position after them.
+    written: Lsn,
+}
+
+#[derive(Default)]
+pub(super) struct Trail {
+    last_round: Option<Instant>,
+    candidate: Option<Candidate>,
+}
+
+impl Trail {
+    pub async fn advance(&mut self, record: &Attachment) -> Result<()> {
+        let (request, node) = (&record.request, required(&record.request.node, "node")?);
+        if self.last_round.is_some_and(|at| at.elapsed() < ADVANCE_INTERVAL) || pause_window::is_active(node)
+        {
+            return Ok(());
+        }
+        self.last_round = Some(Instant::now());
+        let (session, context) = (sql::connect_any(node).await?, || "could not read the replication origins");
+        let rows = session.query(ORIGINS, &[&request.subscription]).await.with_context(context)?;
+        let origins = rows.iter().map(|row| Ok((row.get(0), sql::lsn(row, "lsn")?)));
+        let origins: HashMap<String, Lsn> = origins.collect::<Result<_>>()?;
+        let wal = session.query_one(WAL, &[]).await.with_context(context)?;
+        let received = sql::lsn(&wal, "received")?;
+        // Positions from before a failover or a switchover mean nothing now.
+        self.candidate.take_if(|earlier| earlier.of != *record || origins.is_empty());
+        let safe = self
+            .candidate
+            .take_if(|earlier| earlier.written <= received || earlier.at.elapsed() > STANDBY_TIMEOUT);
+        let written = sql::lsn(&wal, "written")?;
+        self.candidate.get_or_insert_with(|| Candidate {
+            of: record.clone(),
+            at: Instant::now(),
+            origins,
+            written,
+        });
+        let mut outcome = Ok(());
+        for slot in request.slots.iter().take_while(|_| !pause_window::is_active(node)) {
+            if let Some(origin) = safe.as_ref().and_then(|safe| safe.origins.get(&slot.slot)) {
+                outcome = outcome.and(Publisher::of(request, slot)?.advance_trailing(*origin).await);
+            }
+        }
+        outcome
+    }
+}

@@ -1,0 +1,49 @@
+-- Gaps in replication. docs/design/failover.md explains them.
+--
+-- A gap is a row of table ddl with tag GAP that only the subscriber has. While it is pending, no switchover is possible.
+
+-- Has every table compared. Those that differ are resynchronized, and so are those whose copy is in progress.
+CREATE FUNCTION {schema}.record_gap(reason text) RETURNS void LANGUAGE plpgsql {settings} SET session_replication_role = origin AS $$
+BEGIN
+  -- Waits for a concurrent `close_gap`.
+  PERFORM FROM {schema}.ddl WHERE outcome <> 'done' AND tag = 'GAP' FOR UPDATE;
+  IF NOT FOUND THEN INSERT INTO {schema}.ddl (tag, settings, facts, outcome) VALUES ('GAP', '{}', jsonb_build_object('object', reason), 'pending'); END IF;
+  PERFORM {schema}.make_stale(relation) FROM {schema}.tasks() WHERE is_pending AND step IN ('stale', 'copying');
+  UPDATE {schema}.ddl SET outcome = 'done' WHERE outcome <> 'done' AND facts ->> 'step' = 'comparing';
+  -- As `set_task` does, which would take quadratic time.
+  INSERT INTO {schema}.ddl (tag, settings, facts, outcome)
+  SELECT 'COMPARE', jsonb_build_object('table', id::regclass::text), jsonb_build_object('relation', id, 'step', 'comparing', 'token', gen_random_uuid(),
+    'since', pg_current_wal_insert_lsn()), 'pending'
+  FROM (SELECT c.oid FROM pg_subscription_rel JOIN pg_class c ON c.oid = srrelid JOIN pg_namespace n ON n.oid = c.relnamespace
+    WHERE srsubid = (SELECT {schema}.subscription()) AND {schema}.is_replicated(n.nspname) EXCEPT SELECT relation FROM {schema}.tasks()) AS subscribed(id);
+END $$;
+
+-- Ends the gap if no task is left, and then returns the tables that were resynchronized.
+CREATE FUNCTION {schema}.close_gap() RETURNS text[] LANGUAGE plpgsql {settings} SET synchronous_commit = local AS $$
+DECLARE gap record;
+BEGIN
+  SELECT id, at INTO gap FROM {schema}.ddl WHERE outcome <> 'done' AND tag = 'GAP' FOR UPDATE SKIP LOCKED;
+  IF NOT FOUND OR EXISTS (SELECT FROM {schema}.tasks()) THEN RETURN NULL; END IF;
+  UPDATE {schema}.ddl SET outcome = 'done' WHERE id = gap.id;
+  -- The comparisons have covered the conflicts that the server has counted.
+  IF current_setting('server_version_num')::int >= 180000 THEN PERFORM pg_stat_reset_subscription_stats({schema}.subscription()); END IF;
+  RETURN ARRAY(SELECT DISTINCT settings ->> 'table' FROM {schema}.ddl WHERE tag = 'RESYNC' AND at >= gap.at AND facts ->> 'relation' IS NOT NULL);
+END $$;
+
+-- Whether to resynchronize this table, given as `schema.table`, on which the apply worker has failed.
+CREATE FUNCTION {schema}.needs_resync_after_gap(name text) RETURNS boolean LANGUAGE sql {settings} AS $$
+  SELECT {schema}.resyncs_automatically() AND EXISTS (SELECT FROM {schema}.ddl WHERE outcome <> 'done' AND tag = 'GAP')
+    AND NOT EXISTS (SELECT FROM {schema}.tasks() AS t JOIN pg_class c ON c.oid = t.relation JOIN pg_namespace n ON n.oid = c.relnamespace
+      WHERE t.tag = 'RESYNC' AND n.nspname || '.' || c.relname = name)
+$$;
+
+-- The publisher counts its heartbeats, so a skipped or repeated one shows.
+CREATE FUNCTION {schema}.note_missed_heartbeat() RETURNS trigger LANGUAGE plpgsql {settings} AS $$
+BEGIN
+  PERFORM {schema}.record_gap(format('heartbeat %s arrived after heartbeat %s', NEW.mark, OLD.mark));
+  RETURN NULL;
+END $$;
+
+CREATE TRIGGER note_missed_heartbeat AFTER UPDATE ON {schema}.marker FOR EACH ROW
+  WHEN (NEW.side IN ('old, heartbeats', 'new, heartbeats') AND NEW.mark <> OLD.mark + 1) EXECUTE FUNCTION {schema}.note_missed_heartbeat();
+ALTER TABLE {schema}.marker ENABLE REPLICA TRIGGER note_missed_heartbeat;
