@@ -60,7 +60,7 @@ const PORTABLE: &str = "SET quote_all_identifiers = on";
 /// The settings that change the meaning of a statement. The subscriber replays it with the publisher's values.
 const REPLAYED_SETTINGS: &str = "search_path TimeZone DateStyle IntervalStyle standard_conforming_strings array_nulls \
     transform_null_equals row_security extra_float_digits bytea_output xmloption lc_monetary lc_numeric lc_time default_text_search_config \
-    default_tablespace default_table_access_method default_toast_compression";
+    default_tablespace default_table_access_method";
 
 /// The statements that need preparation before they run.
 const START_TAGS: &str =
