@@ -2,7 +2,7 @@ CARGO ?= cargo
 export CARGO
 
 # The profiles of .config/nextest.toml. Each has a target test-NAME.
-GROUPS := quick ci upgrades clients faults crashes switchovers partitions patroni seeds versions releases harness
+GROUPS := quick ci upgrades clients faults crashes switchovers partitions patroni failovers seeds versions releases harness
 
 help:
 	@echo 'make setup             install what the demo and `make test` need (Debian 12, as root or with sudo)'

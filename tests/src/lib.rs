@@ -19,6 +19,7 @@ pub mod by_hand_switchover;
 pub mod cleanup;
 pub mod collations;
 pub mod crashes;
+pub mod failovers;
 pub mod faults;
 pub mod harness;
 pub mod hosts;

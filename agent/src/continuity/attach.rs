@@ -9,7 +9,7 @@ use pgleap_proto::Lsn;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{DatabaseSlot, Failover, Subscribe};
 
-use super::decide::{Positions, SlotAction, Subscriber, decide};
+use super::decide::{Gap, Positions, SlotAction, Subscriber, decide};
 use super::publisher::{Publisher, Slots};
 use super::{Attachment, permit};
 use crate::context::Context;
@@ -65,7 +65,7 @@ pub(super) async fn after_restart(state_dir: &Path, operation: &str, record: &At
         if !database.needs_permit().await? {
             // The worker is running, so its slot cannot be moved.
             if timeline != record.timeline {
-                database.record_gap(&super::decide::Gap::Unchecked.to_string()).await?;
+                database.record_gap(&Gap::Unchecked.to_string()).await?;
             }
         } else if slots.main.is_some_and(|slot| slot.active) {
             // Another node may be the primary by now.
@@ -154,10 +154,7 @@ impl<'a> Database<'a> {
     async fn connect(request: &'a Subscribe, slot: &'a DatabaseSlot) -> Result<Database<'a>> {
         let node = required(&request.node, "node")?;
         let (session, publisher) = (sql::connect(node, &slot.database).await?, Publisher::of(request, slot)?);
-        let database = Database { node, name: &request.subscription, slot, session, publisher };
-        // A promoted node may have no synchronous standby yet.
-        database.execute("SET synchronous_commit = local").await?;
-        Ok(database)
+        Ok(Database { node, name: &request.subscription, slot, session, publisher })
     }
 
     fn context(&self) -> String {

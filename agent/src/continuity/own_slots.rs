@@ -12,7 +12,7 @@ use crate::fence;
 use crate::pg::slots::{self, Slot};
 use crate::pg::sql::{self, literal};
 use crate::state::records;
-use crate::wal_guard::GuardedSlots;
+use crate::wal_guard;
 
 /// Slots that stay free for table synchronization, new standbys and backups.
 const SPARE_SLOTS: i64 = 3;
@@ -39,11 +39,11 @@ pub async fn maintain(state_dir: &Path, record: &KeepTraffic) -> Result<Vec<Data
     let _held = fence::hold(node).await;
     // The undo removes the record under the same lock.
     let is_current = records::load(state_dir, &cluster.operation, &node.name)?.as_ref() == Some(record);
-    let guarded: Option<GuardedSlots> = records::load(state_dir, &cluster.operation, &node.name)?;
+    let is_released = wal_guard::has_released(state_dir, &cluster.operation, &node.name)?;
     let subscription = if record.side() == Side::Old { &cluster.reverse_tag } else { &cluster.tag };
     let context = || format!("could not maintain the replication slots of node {}", node.name);
     let server = session.query_one(SERVER, &[subscription]).await.with_context(context)?;
-    if !is_current || server.get("standby") || guarded.is_some_and(|guarded| guarded.released.is_some()) {
+    if !is_current || server.get("standby") || is_released {
         return Ok(Vec::new());
     }
     let subscribes: bool = server.get("subscribes");

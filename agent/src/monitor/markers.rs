@@ -87,7 +87,7 @@ impl Markers {
             Some(Database { newest: Some(reading), .. }) if now_us() - reading.at_us <= STALE_US => {
                 let table = reading.incomplete.as_ref()?;
                 Some(format!(
-                    "table {table} in database \"{database}\" is being resynchronized on node {}",
+                    "{table} in database \"{database}\" is being resynchronized on node {}",
                     node.name
                 ))
             }
@@ -120,7 +120,7 @@ async fn read(kept: &mut Option<Session>, node: &Node, database: &str, tag: &str
     let mut incomplete: Option<String> = None;
     if rows.first().is_some_and(|row| row.get(2)) {
         let statement = format!(
-            "SELECT settings ->> 'table' FROM {schema}.ddl WHERE outcome <> 'done' AND {IS_INCOMPLETE} LIMIT 1"
+            "SELECT coalesce('table ' || (settings ->> 'table'), 'a gap') FROM {schema}.ddl WHERE outcome <> 'done' AND {IS_INCOMPLETE} LIMIT 1"
         );
         incomplete = session.query_opt(&statement, &[]).await.with_context(context)?.map(|row| row.get(0));
     }

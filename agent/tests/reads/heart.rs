@@ -57,6 +57,7 @@ async fn leader_writes_heartbeat_until_it_is_fenced() {
     };
     let keep = Kind::KeepTraffic(KeepTraffic {
         stays: 0,
+        trailing_slots: false,
         node: Some(node.clone()),
         side: wire::Side::Old.into(),
         leader: true,

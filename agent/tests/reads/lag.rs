@@ -106,6 +106,7 @@ async fn replica_lag_includes_logical_and_physical_replication() {
     let keep = |node: &Cluster, side: wire::Side, leader| {
         Kind::KeepTraffic(KeepTraffic {
             stays: 0,
+            trailing_slots: false,
             node: Some(node.node.clone()),
             side: side.into(),
             leader,

@@ -36,6 +36,9 @@ pub(super) fn add(status: &mut OperationStatus, operation: &Operation, now: &Tra
         status.next = next(cluster, writer, released);
     }
     status.problems.extend(found);
-    status.wal =
-        Some(WalStatus { kept_for: retained_for(writer, kept).to_string(), kept: Some(kept.clone()), age_seconds: None });
+    status.wal = Some(WalStatus {
+        kept_for: retained_for(writer, kept).to_string(),
+        kept: Some(kept.clone()),
+        age_seconds: None,
+    });
 }

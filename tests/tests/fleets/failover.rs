@@ -2,7 +2,7 @@
 //! would do. Covers both clusters before and after a switchover, and the old cluster during one.
 //!
 //! Verifies that:
-//! - the operation stops, and reports the reason and the next command;
+//! - the operation continues with the promoted node, also if the former primary's agent is gone;
 //! - a failover of the subscriber does not affect clients of the publisher;
 //! - a promoted standby of the subscriber is fenced automatically;
 //! - pgleap's objects are removed from whichever node is the primary by then;
@@ -12,14 +12,13 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use pgleap_proto::fleet::OperationStatus;
 use pgleap_tests::harness::failpoints::COORDINATOR;
 use pgleap_tests::harness::{Server, eventually};
 use pgleap_tests::ledger::{self, Record};
 use pgleap_tests::scenario::{LIMIT, Scenario};
 use pgleap_tests::switching::{self, Side, accepts_writes};
 
-/// Longest time until a failover stops the operation.
+/// Longest time until a promoted node is fenced.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
 async fn ready_under_load() -> Result<Scenario> {
@@ -40,16 +39,22 @@ async fn fail_over(scenario: &Scenario, side: Side) -> Result<Server> {
     Ok(nodes[1].clone())
 }
 
-/// Waits until the operation stops because of the failover. Checks that the status names the promoted server
-/// and proposes the command `next`.
-async fn stops_after_failover(scenario: &Scenario, promoted: &Server, next: &str) -> Result<OperationStatus> {
-    let status = scenario
-        .fleet
-        .wait_stopped("the operation to stop because of the failover", DETECTION_TIMEOUT)
-        .await?;
-    ensure!(status.reason.contains(&promoted.name), "{} is not named: {}", promoted.name, status.reason);
-    ensure!(status.next.contains(next), "next is {:?}: {}", status.next, status.reason);
-    Ok(status)
+/// Waits until the operation has adopted the failover, and switches writes to the other cluster and back. The
+/// balancer's only server of `side` is the primary by then, and serves no reads.
+async fn survives(scenario: &mut Scenario, side: Side, writer: Side) -> Result<()> {
+    scenario.until_adopted(side).await?;
+    scenario.poolers_point_to(writer).await?;
+    scenario.until_repaired(writer).await?;
+    let accept = format!("{},reads", switching::ACCEPT_WATCHED);
+    for from in [writer, writer.other()] {
+        scenario.fleet.pgleap_ok(&[switching::verb(from), &scenario.fleet.name, "--accept", &accept]).await?;
+        ensure!(
+            scenario.open_sides().await == [from.other()],
+            "{:?} accept writes",
+            scenario.open_sides().await
+        );
+    }
+    Ok(())
 }
 
 /// Stops the load, and waits until the standby has replayed all of it, so that a failover loses nothing.
@@ -82,21 +87,19 @@ async fn restart_as_standby(scenario: &Scenario, former: &Server, leader: &Serve
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn old_cluster_failover_before_switchover_stops_operation() -> Result<()> {
+async fn old_cluster_failover_before_switchover_is_survived() -> Result<()> {
     let mut scenario = ready_under_load().await?;
     let name = scenario.fleet.name.clone();
     let records = stop_load_and_replay(&mut scenario, Side::Old).await?;
     let promoted = fail_over(&scenario, Side::Old).await?;
-    stops_after_failover(&scenario, &promoted, "pgleap cancel").await?;
+    survives(&mut scenario, Side::Old, Side::Old).await?;
     require_writable(&scenario, &promoted).await?;
-    let ran = scenario.try_switch(Side::Old).await?;
-    ensure!(ran.code != 0, "a switchover began after a failover: {}", ran.text());
 
     // Dropping the former primary's slots requires its server. The error suggests starting it or abandoning its host.
     scenario.fleet.pgleap_ok(&["cancel", &name, "--yes"]).await?;
     let stopped = scenario.fleet.wait_stopped("the cancel to stop", LIMIT).await?;
     ensure!(stopped.reason.contains("pgleap abandon"), "{}", stopped.reason);
-    let former = scenario.fleet.old.nodes[0].clone();
+    let former = scenario.fleet.old.nodes[1].clone();
     restart_as_standby(&scenario, &former, &promoted).await?;
     scenario.fleet.pgleap_ok(&["retry", &name]).await?;
     scenario.fleet.wait_for("the end of the cancel", LIMIT, |s| s.state == "cancelled").await?;
@@ -115,7 +118,7 @@ async fn old_cluster_failover_before_switchover_stops_operation() -> Result<()> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn old_cluster_failover_during_switchover_stops_operation() -> Result<()> {
+async fn old_cluster_failover_during_switchover_is_survived() -> Result<()> {
     const FENCED: &str = "switchover.fenced";
     let mut scenario = ready_under_load().await?;
     scenario.fleet.hold(COORDINATOR, FENCED)?;
@@ -130,7 +133,7 @@ async fn old_cluster_failover_during_switchover_stops_operation() -> Result<()> 
     scenario.fleet.release(COORDINATOR, FENCED)?;
     let ran = command.end(switching::SWITCHOVER_TIMEOUT).await?;
     ensure!(ran.code != 0, "the switchover succeeded without its source: {}", ran.text());
-    stops_after_failover(&scenario, &promoted, "pgleap cancel").await?;
+    survives(&mut scenario, Side::Old, Side::Old).await?;
     require_writable(&scenario, &promoted).await?;
     scenario.wait_until_fenced(scenario.fleet.new_leader(), DETECTION_TIMEOUT).await?;
     scenario.stop_load().await?;
@@ -139,19 +142,18 @@ async fn old_cluster_failover_during_switchover_stops_operation() -> Result<()> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn new_cluster_failover_before_switchover_stops_operation() -> Result<()> {
+async fn new_cluster_failover_before_switchover_is_survived() -> Result<()> {
     let mut scenario = Scenario::begin(switching::options(&[])).await?;
     let before = scenario.old_cluster().await?;
     scenario.prepare_for_switchover().await?;
     scenario.load(ledger::Options::light(100.0)).await?;
     scenario.write_more(100).await?;
+    // That agent has the schemas as of the conversion.
+    let former = scenario.fleet.new[0].name.clone();
+    scenario.fleet.kill_agent(&former);
     let promoted = fail_over(&scenario, Side::New).await?;
-    let status = stops_after_failover(&scenario, &promoted, "pgleap cancel").await?;
-    ensure!(
-        status.evidence.iter().any(|line| line.contains(&promoted.name) && line.contains("slot pgleap_")),
-        "{:?}",
-        status.evidence
-    );
+    survives(&mut scenario, Side::New, Side::Old).await?;
+    scenario.fleet.start_agent(&former).await?;
     scenario.wait_until_fenced(&promoted, DETECTION_TIMEOUT).await?;
     scenario.write_more(100).await?;
     scenario.cancel().await?;
@@ -167,19 +169,19 @@ async fn new_cluster_failover_before_switchover_stops_operation() -> Result<()> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn old_cluster_failover_after_switchover_stops_operation() -> Result<()> {
+async fn old_cluster_failover_after_switchover_is_survived() -> Result<()> {
     let mut scenario = ready_under_load().await?;
     let name = scenario.fleet.name.clone();
     scenario.switch().await?;
     scenario.write_more(100).await?;
+    // The primary's host is permanently lost.
+    let former = scenario.fleet.old.nodes[0].name.clone();
+    scenario.fleet.kill_agent(&former);
     let promoted = fail_over(&scenario, Side::Old).await?;
-    stops_after_failover(&scenario, &promoted, "pgleap finish").await?;
+    survives(&mut scenario, Side::Old, Side::New).await?;
     scenario.wait_until_fenced(&promoted, DETECTION_TIMEOUT).await?;
     scenario.write_more(100).await?;
 
-    // Its host is permanently lost.
-    let former = scenario.fleet.old.nodes[0].name.clone();
-    scenario.fleet.kill_agent(&former);
     let early = scenario.fleet.pgleap(&["abandon", &name, &former, "--yes"]).await?;
     ensure!(early.code != 0, "abandon succeeded before cancel or finish: {}", early.text());
     scenario.fleet.pgleap_ok(&["finish", &name, "--yes", "--no-wait"]).await?;
@@ -190,7 +192,7 @@ async fn old_cluster_failover_after_switchover_stops_operation() -> Result<()> {
     let left = scenario.fleet.events().await?;
     let left =
         left.iter().find(|event| event.kind == "abandoned").context("no event lists the abandoned steps")?;
-    ensure!(left.message.contains("create_slots"), "{}", left.message);
+    ensure!(left.message.contains("keep_traffic"), "{}", left.message);
     let records = scenario.stop_load().await?;
     for server in &scenario.fleet.new {
         scenario.is_clean(server).await?;
@@ -205,21 +207,21 @@ async fn old_cluster_failover_after_switchover_stops_operation() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn new_cluster_failover_after_switchover_stops_operation() -> Result<()> {
+async fn new_cluster_failover_after_switchover_is_survived() -> Result<()> {
     let mut scenario = ready_under_load().await?;
     let name = scenario.fleet.name.clone();
     scenario.switch().await?;
     scenario.write_more(100).await?;
     let records = stop_load_and_replay(&mut scenario, Side::New).await?;
     let promoted = fail_over(&scenario, Side::New).await?;
-    stops_after_failover(&scenario, &promoted, "pgleap finish").await?;
+    survives(&mut scenario, Side::New, Side::New).await?;
     require_writable(&scenario, &promoted).await?;
     let cancel = scenario.fleet.pgleap(&["cancel", &name, "--yes"]).await?;
     ensure!(cancel.code != 0, "the new cluster's writes would be lost: {}", cancel.text());
     scenario.fleet.pgleap_ok(&["finish", &name, "--yes", "--no-wait"]).await?;
     let stopped = scenario.fleet.wait_stopped("the finish to stop", LIMIT).await?;
     ensure!(stopped.reason.contains("pgleap abandon"), "{}", stopped.reason);
-    let former = scenario.fleet.new[0].name.clone();
+    let former = scenario.fleet.new[1].name.clone();
     scenario.fleet.pgleap_ok(&["abandon", &name, &former, "--yes"]).await?;
     scenario.fleet.wait_for("the end", LIMIT, |s| s.state == "finished").await?;
     scenario.is_clean(&promoted).await?;

@@ -6,14 +6,11 @@
 //! - poolers follow the primary automatically, before a switchover and after a rollback;
 //! - with synchronized slots, the operation continues automatically after a Patroni switchover or a primary crash;
 //! - a former primary that returns as a standby has only synchronized slots;
-//! - every acknowledged transaction is on every server in the end;
-//! - a promoted standby that lacks changes which the new cluster has applied is not adopted.
+//! - every acknowledged transaction is on every server in the end.
 
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 use pgleap_tests::harness::patroni::{Hba, PatroniOptions};
 use pgleap_tests::harness::{Server, eventually};
 use pgleap_tests::ledger;
@@ -26,10 +23,15 @@ const FAILOVER_TIMEOUT: Duration = Duration::from_secs(90);
 
 const SLOTS: &str = "SELECT count(*) FROM pg_replication_slots WHERE slot_name LIKE 'pgleap%' AND slot_type = 'logical' AND NOT temporary";
 
-fn options(members: usize, wait_for_standbys: bool) -> Options {
+fn options(members: usize) -> Options {
     let mut options = patroni_fleets::options(
         members,
-        PatroniOptions { hba: Hba::Dynamic, password: true, wait_for_standbys, ..PatroniOptions::default() },
+        PatroniOptions {
+            hba: Hba::Dynamic,
+            password: true,
+            wait_for_standbys: true,
+            ..PatroniOptions::default()
+        },
     );
     if let Some(traffic) = &mut options.fleet.traffic {
         traffic.behind_haproxy.clone_from(&traffic.pooler_hosts);
@@ -99,7 +101,7 @@ async fn continues_with(scenario: &Scenario, leader: &Server, times: usize) -> R
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ready_operation_survives_failovers_of_old_cluster() -> Result<()> {
-    let mut scenario = Scenario::begin(options(3, true)).await?;
+    let mut scenario = Scenario::begin(options(3)).await?;
     let light = ledger::Options::light(40.0);
     scenario.load(light.clone()).await?;
     scenario.prepare_for_switchover().await?;
@@ -146,8 +148,8 @@ async fn ready_operation_survives_failovers_of_old_cluster() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn retry_continues_after_failover_during_upgrade() -> Result<()> {
-    let mut scenario = Scenario::begin(options(2, true)).await?;
+async fn operation_continues_after_failover_during_upgrade() -> Result<()> {
+    let mut scenario = Scenario::begin(options(2)).await?;
     let name = scenario.fleet.name.clone();
     scenario.load(ledger::Options::light(40.0)).await?;
     // Hold the last step of the phase: the new cluster is replicating, but has not caught up.
@@ -160,13 +162,6 @@ async fn retry_continues_after_failover_during_upgrade() -> Result<()> {
     let leader = wait_for_promotion(&mut scenario).await?;
     scenario.patroni_mut(Side::Old)?.wait_healthy().await?;
     scenario.fleet.release(&failpoint.process, &failpoint.name)?;
-    let stopped = scenario
-        .fleet
-        .wait_for("the failover to be reported", LIMIT, |status| status.state == "stopped")
-        .await?;
-    println!("stopped: {}; {}", stopped.reason, stopped.next);
-
-    scenario.fleet.pgleap_ok(&["retry", &name]).await?;
     continues_with(&scenario, &leader, 1).await?;
     standbys_have_copies(&scenario).await?;
     scenario.write_more(50).await?;
@@ -193,52 +188,4 @@ async fn nothing_is_left(node: &Server) -> Result<()> {
         Ok(Some(()))
     })
     .await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn promoted_replica_that_lags_behind_new_cluster_stops_operation() -> Result<()> {
-    let mut scenario = Scenario::begin(options(2, false)).await?;
-    let name = scenario.fleet.name.clone();
-    scenario.prepare_for_switchover().await?;
-    standbys_have_copies(&scenario).await?;
-
-    // From now on, writes reach the new cluster but not the standby.
-    let nodes = scenario.fleet.old.nodes.clone();
-    let receiver = nodes[1]
-        .value("postgres", "SELECT pid FROM pg_stat_wal_receiver")
-        .await?
-        .context("it does not stream")?;
-    let receiver = Pid::from_raw(receiver.parse()?);
-    kill(receiver, Signal::SIGSTOP)?;
-    let database = scenario.databases[0].clone();
-    let insert = "INSERT INTO load.marks VALUES (gen_random_uuid()) RETURNING id";
-    let mark = nodes[0].value(&database, insert).await?.unwrap_or_default();
-    let query = format!("SELECT 1 FROM load.marks WHERE id = '{mark}'");
-    eventually("the row on the new primary", FAILOVER_TIMEOUT, || {
-        scenario.fleet.new_leader().value(&database, &query)
-    })
-    .await?;
-    scenario.patroni_mut(Side::Old)?.kill(0);
-    nodes[0].kill().await?;
-    // The WAL in its socket buffer is lost with it.
-    kill(receiver, Signal::SIGKILL)?;
-    let leader = wait_for_promotion(&mut scenario).await?;
-    ensure!(leader.value(&database, &query).await?.is_none(), "the standby had the row");
-
-    let status = scenario.fleet.wait_stopped("the failover to be reported", DETECTION_TIMEOUT).await?;
-    ensure!(status.code == "PGL-3201", "{}: {}", status.code, status.reason);
-    let retried = scenario.fleet.pgleap(&["retry", &name]).await?;
-    ensure!(retried.code != 0 && retried.stderr.contains("PGL-3201"), "{}", retried.text());
-
-    // The former primary's WAL has diverged, so Patroni has to recreate it. The cancel must leave nothing on any node,
-    // including the promoted one.
-    std::fs::remove_dir_all(&nodes[0].data_dir)?;
-    scenario.start_member(0)?;
-    scenario.patroni_mut(Side::Old)?.wait_healthy().await?;
-    scenario.cancel().await?;
-    for node in &scenario.fleet.old.nodes {
-        nothing_is_left(node).await?;
-    }
-    scenario.fleet.passed();
-    Ok(())
 }

@@ -3,7 +3,7 @@
 //!
 //! Verifies that:
 //! - pgleap does not obstruct Patroni;
-//! - the operation stops, and reports the reason and the next command;
+//! - until it is ready for switchover, the operation stops, and reports the reason and the next command;
 //! - `cancel` removes the new nodes, and everything of pgleap from the old nodes and Patroni's configuration;
 //! - the same fleet can be upgraded afterwards;
 //! - after the switchover, clients are not affected and the promoted node is fenced.
@@ -15,8 +15,8 @@ use pgleap_tests::patroni_fleets::{self, DETECTION_TIMEOUT};
 use pgleap_tests::scenario::{LIMIT, Options, Scenario};
 use pgleap_tests::switching::Side;
 
-/// The phases that change hosts, in order.
-const PHASES: [&str; 5] = ["seed", "convert", "upgrade", "replicate", "route"];
+/// The phases that need the old primary, in order.
+const PHASES: [&str; 4] = ["seed", "convert", "upgrade", "replicate"];
 
 fn options() -> Options {
     let patroni = PatroniOptions { hba: Hba::Dynamic, ..PatroniOptions::steady() };
@@ -71,13 +71,19 @@ async fn patroni_switchover_of_old_cluster_stops_operation_in_every_phase() -> R
         println!("{phase}: {why}");
     }
 
-    scenario.prepare_for_switchover().await?;
-    scenario.switch().await?;
+    // After the last step has started, the operation becomes ready and then adopts the failover.
+    scenario.omit_balancer().await?;
+    let failpoint = scenario.fleet.hold_phase("route").await?;
+    scenario.start().await?;
+    scenario.fleet.held(&failpoint.process, &failpoint.name, LIMIT).await?;
     switch_over(&mut scenario, 0, 1).await?;
-    let stopped = scenario.fleet.wait_stopped("the failover to be reported", DETECTION_TIMEOUT).await?;
-    println!("after the switchover: {}", stopped.reason);
-    ensure!(stopped.next.contains("pgleap finish"), "{stopped:?}");
-    scenario.wait_until_fenced(&scenario.fleet.old.nodes[1], DETECTION_TIMEOUT).await?;
+    scenario.fleet.release(&failpoint.process, &failpoint.name)?;
+    scenario.until_adopted(Side::Old).await?;
+    scenario.until_repaired(Side::Old).await?;
+    scenario.switch().await?;
+    switch_over(&mut scenario, 1, 0).await?;
+    scenario.until_adopted(Side::Old).await?;
+    scenario.wait_until_fenced(scenario.leader(Side::Old), DETECTION_TIMEOUT).await?;
     ensure!(scenario.open_sides().await == [Side::New], "{:?} accept writes", scenario.open_sides().await);
     scenario.finish().await?;
     scenario.nothing_is_left(Side::New).await?;

@@ -100,9 +100,7 @@ async fn clients_behind_endpoint_follow_failover_of_new_cluster() -> Result<()> 
     healthy(&mut scenario).await?;
     scenario.switch().await?;
     scenario.patroni_mut(Side::New)?.switch_over(0, 1).await?;
-    let stopped =
-        scenario.fleet.wait_stopped("the failover to be reported", patroni_fleets::DETECTION_TIMEOUT).await?;
-    ensure!(stopped.code == "PGL-3005" && stopped.scope == "ledger18", "{stopped:?}");
+    scenario.until_adopted(Side::New).await?;
     for config in scenario.fleet.pooled(&scenario.databases[0]) {
         eventually("clients to be served", LIMIT, || async {
             Ok(switching::accepts_writes(&config).await.then_some(()))
@@ -113,7 +111,7 @@ async fn clients_behind_endpoint_follow_failover_of_new_cluster() -> Result<()> 
     scenario.finish().await?;
     scenario.write_more(50).await?;
     let records = scenario.stop_load().await?;
-    scenario.prove_on(&[&scenario.fleet.new[1]], &records).await?;
+    scenario.prove_on(&[scenario.leader(Side::New)], &records).await?;
     scenario.fleet.passed();
     Ok(())
 }

@@ -193,6 +193,7 @@ async fn commit_record_at_slot_lsn_is_applied_exactly_once() -> Result<()> {
         subscription: PREFIX.into(),
         slots: made.clone(),
         target_lsn: target,
+        failover: None,
     };
     steps.act("n1", "subscribe", Kind::Subscribe(subscribe)).await?;
     let enable = EnableSubscriptions {
