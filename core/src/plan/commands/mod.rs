@@ -10,7 +10,7 @@ pub(super) mod route;
 pub(super) mod seed;
 pub(super) mod upgrade;
 
-use pgleap_common::quote::{conninfo, sh};
+use pgleap_common::quote::sh;
 use pgleap_common::statements::{self, Subscription, identity};
 use pgleap_proto::node::{Conninfo, Node};
 use pgleap_proto::step::DatabaseSlot;
