@@ -3,7 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::invariants::{cancel_restores, commands_kept, members_agree, snapshot_is_replay, waves_in_order};
+use pgleap_proto::Code;
+
+use super::invariants::{
+    cancel_restores, commands_kept, continuity, members_agree, snapshot_is_replay, waves_in_order,
+};
 use super::sim::Sim;
 use super::world::cluster_of;
 use crate::raft::simulated::{Applied, Simulated};
@@ -136,6 +140,7 @@ impl Ledger {
         if result.is_ok() {
             self.note_issued(sim, &envelope.command, result.as_ref().ok());
             self.note_rollout(sim, &before, &envelope.command);
+            note_continuity(sim, &envelope.command);
         }
         self.note_changes(sim, &before);
         self.retain_state();
@@ -219,6 +224,7 @@ impl Ledger {
             Command::StartOperation { id, .. } => format!("StartOperation {id}"),
             // The plan contains a random object prefix, so leave it out.
             Command::Admit { operation, .. } => format!("Admit {operation}"),
+            Command::FailoverAdopted { reason, .. } => format!("FailoverAdopted: {reason}"),
             Command::ApplyFleet { generation, .. } => format!("ApplyFleet {generation}"),
             other => format!("{other:?}"),
         };
@@ -242,6 +248,25 @@ impl Ledger {
             Status::Cancelled => Side::Old,
             _ => operation.traffic.writer,
         })
+    }
+}
+
+/// Checks decisions for continuity, and counts the commands that follow failovers.
+fn note_continuity(sim: &Sim, command: &Command) {
+    match command {
+        Command::FailoverAdopted { .. } => sim.trace.count("failovers adopted"),
+        Command::SwitchoverFailed { reason, .. } if reason.diagnostic().is(Code::ReplicationGap) => {
+            sim.trace.count("attempts refused for a gap");
+        }
+        Command::Decide { operation, .. } => {
+            let mut world = sim.world.lock().unwrap();
+            let replication = &world.of(operation).replication;
+            sim.check("no switchover without continuity", continuity::check(replication));
+            if replication.was_repaired {
+                sim.trace.count("switchovers after a gap");
+            }
+        }
+        _ => {}
     }
 }
 

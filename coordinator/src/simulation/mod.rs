@@ -11,6 +11,7 @@
 //! | --- | --- | --- |
 //! | `one_writer.rs` | at most one cluster accepts clients; replication never runs in both directions | at every change of a cluster |
 //! | `nothing_lost.rs` | the cluster that accepts a write has every row acknowledged before | at every write |
+//! | `continuity.rs` | no switchover is decided while a failover has left replication interrupted or rows different | at every decision |
 //! | `pooler_follows_writer.rs` | a pooler resumes with the write owner | at every resume |
 //! | `tokens_from_log.rs` | agents receive only fencing tokens that the log issued, each issued once | when an agent accepts one |
 //! | `one_runner.rs` | one run of a step at a time; steps run in the plan's order and are undone in reverse | when a step starts |
@@ -29,6 +30,7 @@
 //! | `network.rs`, `link.rs` | the network between coordinators; real clients and services over a simulated connection to agents |
 //! | `agent/`, `world.rs`, `fleet.rs` | the model of agents; the actual state of the clusters, and their fleet file |
 //! | `operators.rs`, `chaos.rs`, `run.rs` | operators' commands; fault injection; one seed from start to end |
+//! | `failovers.rs` | failovers of the clusters and gaps in replication, in the seeds from [`FIRST_FAILOVER_SEED`] on |
 //! | `ledger.rs` | the committed log, replayed once |
 //!
 //! `make simulate SEEDS=n FIRST=k` runs n seeds from k on. For a failing seed it prints the command that
@@ -40,6 +42,7 @@ mod agent;
 mod chaos;
 mod coordinator;
 mod disk;
+mod failovers;
 mod fleet;
 mod invariants;
 mod ledger;
@@ -58,6 +61,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use profile::FIRST_FAILOVER_SEED;
 use run::Report;
 
 /// The number of seeds that run by default, starting at 1.
@@ -115,6 +119,20 @@ const REQUIRED_EVENTS: &[&str] = &[
     "switchovers decided",
     "transfers",
     "attempts failed",
+];
+
+/// This number of seeds with failovers must have all of [`FAILOVER_EVENTS`].
+const FAILOVER_SEEDS: u64 = 4;
+const FAILOVER_EVENTS: &[&str] = &[
+    "old cluster failovers",
+    "new cluster failovers",
+    "publisher failovers",
+    "subscriber failovers",
+    "failovers adopted",
+    "failovers without a gap",
+    "gaps",
+    "attempts refused for a gap",
+    "switchovers after a gap",
 ];
 
 fn number(variable: &str, default: u64) -> u64 {
@@ -189,6 +207,11 @@ fn further_seeds() {
     check_seeds(DEFAULT_SEEDS + 1, DEFAULT_SEEDS);
 }
 
+#[test]
+fn no_switchover_is_decided_without_continuity() {
+    check_seeds(FIRST_FAILOVER_SEED, FAILOVER_SEEDS);
+}
+
 fn check_seeds(first: u64, seeds: u64) {
     let began = Instant::now();
     let reports = run_all(first, seeds);
@@ -196,8 +219,13 @@ fn check_seeds(first: u64, seeds: u64) {
     let broken: Vec<&Report> = reports.iter().filter(|report| report.broken.is_some()).collect();
     let named: Vec<u64> = broken.iter().map(|report| report.seed).collect();
     assert!(broken.is_empty(), "{} of {seeds} seeds break an invariant: {named:?}", broken.len());
-    if seeds >= FULL_COVERAGE_SEEDS {
-        let missing: Vec<&&str> = REQUIRED_EVENTS
+    let (enough, required) = if first < FIRST_FAILOVER_SEED {
+        (FULL_COVERAGE_SEEDS, REQUIRED_EVENTS)
+    } else {
+        (FAILOVER_SEEDS, FAILOVER_EVENTS)
+    };
+    if seeds >= enough {
+        let missing: Vec<&&str> = required
             .iter()
             .filter(|kind| !reports.iter().any(|report| report.counts.contains_key(**kind)))
             .collect();
@@ -207,7 +235,7 @@ fn check_seeds(first: u64, seeds: u64) {
 
 #[test]
 fn a_seed_replays_exactly() {
-    for seed in [1001, 1002, 1003] {
+    for seed in [1001, 1002, 1003, FIRST_FAILOVER_SEED] {
         assert_eq!(run::seed(seed, false), run::seed(seed, false), "seed {seed}");
     }
 }

@@ -102,6 +102,7 @@ impl Operator {
             match self.read_operation().await {
                 None => self.begin().await,
                 Some(operation) => match self.choose_command(&operation) {
+                    Some(Command::Cancel { .. } | Command::Finish { .. }) if self.sim.profile.failovers => {}
                     Some(command) => drop(self.submit(command).await),
                     None if operation.status == Status::Cancelled => self.operation = None,
                     None => {}

@@ -6,6 +6,9 @@ use std::time::Duration;
 use rand::Rng;
 use rand::rngs::StdRng;
 
+/// The seeds from this one on have failovers.
+pub(super) const FIRST_FAILOVER_SEED: u64 = 1_000_000;
+
 /// Drawn once for each run.
 #[derive(Debug, Clone)]
 pub(super) struct Profile {
@@ -44,10 +47,12 @@ pub(super) struct Profile {
     pub(super) longest_step: u64,
     /// The average time between two decisions of an operator, in milliseconds.
     pub(super) think_time: u64,
+    /// Clusters fail over, and operators end no operation during the faults.
+    pub(super) failovers: bool,
 }
 
 /// How often each kind of fault is drawn.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct Weights {
     pub(super) crash_coordinator: u32,
     pub(super) fail_disk: u32,
@@ -109,6 +114,33 @@ impl Profile {
             imaging,
             longest_step: [50, 500, 3_000][rng.random_range(0..3)],
             think_time: rng.random_range(1_000..8_000),
+            failovers: false,
+        }
+    }
+
+    /// One cluster that is ready early and fails over repeatedly, with few other faults.
+    pub(super) fn with_failovers(rng: &mut StdRng) -> Profile {
+        Profile {
+            members: 3,
+            grows: false,
+            clusters: 1,
+            rollout: false,
+            fault_phase: Duration::from_secs(300),
+            fault_interval: Duration::from_secs(25),
+            weights: Weights {
+                crash_coordinator: 1,
+                crash_agent: 1,
+                cut: 1,
+                transfer: 1,
+                ..Weights::default()
+            },
+            loss: 0.001,
+            slowest: 400,
+            failing_calls: 0.01,
+            longest_step: 50,
+            think_time: 4_000,
+            failovers: true,
+            ..Profile::draw(rng)
         }
     }
 }

@@ -8,6 +8,7 @@ use futures::future::join_all;
 use tokio::time::{sleep, timeout};
 
 use super::chaos;
+use super::failovers;
 use super::invariants::heals;
 use super::members;
 use super::operators::Operator;
@@ -79,6 +80,9 @@ async fn simulate(sim: &Shared) {
     chaos::repair(sim);
     tokio::spawn(clients(sim.clone()));
     tokio::spawn(chaos::inject_faults(sim.clone()));
+    if sim.profile.failovers {
+        tokio::spawn(failovers::inject(sim.clone()));
+    }
     let operators = async {
         let working = Operator::roll_out(sim).await.into_iter().map(|mut operator| async move {
             operator.work().await;
@@ -100,6 +104,7 @@ async fn simulate(sim: &Shared) {
     if members.is_err() {
         return sim.check("everything heals", Err("the membership changes did not complete".to_owned()));
     }
+    failovers::wait_for_continuity(sim).await;
     let concluded =
         join_all(operators.into_iter().map(|mut operator| async move { operator.conclude().await }));
     match timeout(HEAL_TIMEOUT, concluded).await {

@@ -18,7 +18,7 @@ use super::coordinator::Coordinator;
 use super::fleet;
 use super::ledger::Ledger;
 use super::network::Network;
-use super::profile::Profile;
+use super::profile::{FIRST_FAILOVER_SEED, Profile};
 use super::trace::Trace;
 use super::world::World;
 
@@ -48,7 +48,11 @@ pub(super) struct Sim {
 impl Sim {
     pub(super) fn new(seed: u64, print: bool) -> Sim {
         let mut rng = StdRng::seed_from_u64(seed);
-        let profile = Profile::draw(&mut rng);
+        let profile = if seed < FIRST_FAILOVER_SEED {
+            Profile::draw(&mut rng)
+        } else {
+            Profile::with_failovers(&mut rng)
+        };
         let fleet = fleet::text(profile.clusters, profile.at_once);
         let world = World::new(&fleet::spec(&fleet));
         let hosts = world.hosts().into_iter().map(|name| (name.clone(), Host::new(&name))).collect();

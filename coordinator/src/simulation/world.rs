@@ -1,6 +1,6 @@
 //! The actual state of the simulated clusters: which of the old and the new cluster accepts clients, where
-//! poolers point, the effects of steps, and the rows on each side. Only agents change it, every change is
-//! checked, and it is independent of the log.
+//! poolers point, the effects of steps, and the rows on each side. Only agents and failovers change it, every
+//! change is checked, and it is independent of the log.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,6 +8,7 @@ use std::sync::Arc;
 use pgleap_proto::agent::InspectReply;
 use pgleap_proto::step::action::Kind;
 
+use super::failovers::Replication;
 use super::invariants::{nothing_lost, one_runner, one_writer};
 use super::sim::Sim;
 use pgleap_core::check::testing::{self, Case};
@@ -40,6 +41,19 @@ pub(super) struct SideState {
     pub(super) applying: bool,
     /// How many rows it holds. They are always a prefix of all rows.
     pub(super) row_count: u64,
+    /// The row count of the promoted node at each failover.
+    pub(super) forks: Vec<u64>,
+}
+
+impl SideState {
+    pub(super) fn timeline(&self) -> u32 {
+        self.forks.len() as u32 + 1
+    }
+
+    /// Whether this name of one of its two nodes, or of the node's host, is the primary's. They take turns.
+    pub(super) fn is_primary(&self, name: &str) -> bool {
+        name.ends_with(['0', '1'][self.forks.len() % 2])
+    }
 }
 
 /// A pooler.
@@ -54,6 +68,7 @@ pub(super) struct Cluster {
     case: Case,
     pub(super) old: SideState,
     pub(super) new: SideState,
+    pub(super) replication: Replication,
     pub(super) poolers: BTreeMap<String, PoolerState>,
     /// How many rows clients know to be committed.
     pub(super) rows: u64,
@@ -97,6 +112,7 @@ impl Cluster {
             case: testing::of(cluster.clone()),
             old: SideState { open: true, ..SideState::default() },
             new: SideState::default(),
+            replication: Replication::default(),
             poolers,
             rows: 0,
             effects: BTreeMap::new(),
@@ -175,6 +191,10 @@ impl Cluster {
 
     /// Each subscriber receives some of its missing rows.
     pub(super) fn replicate(&mut self) {
+        if self.replication.interrupted_at.is_some() {
+            return;
+        }
+        self.replication.repair();
         let (rows, old, new) = (self.rows, self.old.applying, self.new.applying);
         for (side, _) in [(Side::Old, old), (Side::New, new)].into_iter().filter(|(_, applying)| *applying) {
             let side = self.side(side);

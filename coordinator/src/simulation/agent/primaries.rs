@@ -95,6 +95,13 @@ impl Call {
         self.world(|_, cluster| cluster.side(side).clone())
     }
 
+    fn check_primary(&self, side: Side) -> Result<(), Diagnostic> {
+        if self.side(side).is_primary(&self.agent.host) {
+            return Ok(());
+        }
+        Err(Diagnostic::new(Code::NodeIsStandby, format!("the {side} primary has become a standby")))
+    }
+
     /// Takes some time, and may fail.
     async fn work(&self) -> Result<(), Diagnostic> {
         let sim = self.sim();
@@ -111,6 +118,7 @@ impl Call {
         *held = None;
         let side = side_of(request.side);
         self.work().await?;
+        self.check_primary(side)?;
         if !self.side(side).open {
             return Err(Diagnostic::new(
                 Code::SourceAlreadyFenced,
@@ -126,6 +134,7 @@ impl Call {
         *held = None;
         let side = side_of(request.side);
         self.work().await?;
+        self.check_primary(side)?;
         if !self.side(side).applying {
             let message = format!("the subscriptions of the {side} primary are disabled");
             return Err(Diagnostic::new(Code::AttemptSubscriptionDisabled, message));
@@ -178,6 +187,9 @@ impl Call {
             self.world(|_, cluster| cluster.replicate());
         }
         self.work().await?;
+        if self.world(|_, cluster| cluster.replication.has_recorded_gap()) {
+            return Err(Diagnostic::new(Code::DdlNotReplicated, "replication has a gap"));
+        }
         self.world(|sim, cluster| cluster.enable_subscriptions(sim, target.side, false));
         let at = SlotAt { database: "app".to_owned(), slot: "slot".to_owned(), lsn: request.lsn };
         Ok(SettleReply { positions: vec![at], ..SettleReply::default() })

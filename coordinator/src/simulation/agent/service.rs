@@ -1,8 +1,9 @@
 //! The model as the backend of the fake agent.
 
+use pgleap_common::statements::ddl::GAP;
 use pgleap_proto::Diagnostic;
 use pgleap_proto::agent::{AgentIdentity, InspectReply, InspectRequest, StepEvent, StepRequest};
-use pgleap_proto::traffic::{FencingToken, ObserveReply, ObserveRequest};
+use pgleap_proto::traffic::{FencingToken, Fork, LeftDdl, ObserveReply, ObserveRequest};
 use tonic::{Request, Status};
 
 use super::AgentModel;
@@ -68,8 +69,13 @@ impl Backend for AgentModel {
         let world = sim.world.lock().unwrap();
         let cluster = &world.clusters[cluster_of(&operation)];
         let state = if node.contains("-new-") { &cluster.new } else { &cluster.old };
+        let has_gap = state.is_primary(&node) && state.applying && cluster.replication.has_recorded_gap();
         Ok(ObserveReply {
-            in_recovery: !node.ends_with("-0"),
+            in_recovery: !state.is_primary(&node),
+            timeline: state.timeline(),
+            forks: state.forks.iter().zip(1..).map(|(&lsn, parent)| Fork { parent, lsn }).collect(),
+            adopts_failovers: sim.profile.failovers,
+            ddl: Vec::from_iter(has_gap.then(|| LeftDdl { tag: GAP.into(), ..LeftDdl::default() })),
             fenced: !state.open,
             lag_bytes: (cluster.rows - state.row_count) as i64,
             ..healthy

@@ -5,7 +5,8 @@ use std::sync::{Arc, Mutex};
 
 use pgleap_proto::Diagnostic;
 use pgleap_proto::agent::{Finished, StepRequest};
-use pgleap_proto::step::Action;
+use pgleap_proto::step::action::Kind;
+use pgleap_proto::step::{Action, Failover, Subscribe};
 use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -16,7 +17,7 @@ use crate::simulation::sim::Shared;
 use crate::simulation::world::Effect;
 use crate::testing::service::stale_token;
 use crate::testing::steps::{blocked, done, failed, token_of};
-use pgleap_core::state::Verb;
+use pgleap_core::state::{Side, Verb};
 
 /// A step that is running.
 pub(super) struct Run {
@@ -171,6 +172,11 @@ impl AgentModel {
 
     async fn do_step(&self, operation: &str, step: &str, action: Option<Action>) -> Finished {
         let sim = self.sim();
+        if let Some(Action { kind: Some(Kind::Subscribe(subscribe)) }) = &action
+            && let Some(failover) = &subscribe.failover
+        {
+            return self.resubscribe(operation, subscribe, failover);
+        }
         let effect = sim.world.lock().unwrap().of(operation).effect(operation, step);
         if effect == Effect::Complete {
             return done(action.as_ref(), true);
@@ -199,6 +205,24 @@ impl AgentModel {
             // The machine crashed under the job, or an undo from another incarnation killed the job.
             _ => failed("the simulated program was killed", vec![]),
         }
+    }
+
+    /// Connects the existing subscriptions to the other cluster's primary after a failover.
+    fn resubscribe(&self, operation: &str, subscribe: &Subscribe, failover: &Failover) -> Finished {
+        let sim = self.sim();
+        let mut world = sim.world.lock().unwrap();
+        let cluster = world.of(operation);
+        let side =
+            if subscribe.node.as_ref().unwrap().name.contains("-new-") { Side::New } else { Side::Old };
+        let publisher = &subscribe.publisher.as_ref().unwrap().host;
+        if !cluster.side(side).is_primary(&self.host) || !cluster.side(side.other()).is_primary(publisher) {
+            return failed("the node or its publisher has become a standby", vec![]);
+        }
+        if failover.subscribes {
+            cluster.replication.resume(&sim, failover);
+            cluster.enable_subscriptions(&sim, side, true);
+        }
+        done(None, false)
     }
 
     async fn undo_step(&self, operation: &str, step: &str) -> Finished {

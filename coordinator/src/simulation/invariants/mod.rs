@@ -3,6 +3,7 @@
 
 pub(super) mod cancel_restores;
 pub(super) mod commands_kept;
+pub(super) mod continuity;
 pub(super) mod heals;
 pub(super) mod members_agree;
 pub(super) mod no_panics;

@@ -1,0 +1,12 @@
+//! No switchover is decided without continuity: replication has resumed since the latest failover, and the rows
+//! that it skipped, or that the publisher lost, are repaired.
+
+use crate::simulation::failovers::Replication;
+
+/// Checked when the log accepts a decision.
+pub(in crate::simulation) fn check(replication: &Replication) -> Result<(), String> {
+    if replication.interrupted_at.is_some() || replication.differs {
+        return Err(format!("replication has not recovered from a failover: {replication:?}"));
+    }
+    Ok(())
+}
