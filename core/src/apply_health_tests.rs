@@ -146,3 +146,17 @@ fn resync_command_is_quoted_for_a_shell() {
         assert!(hint.contains(&format!("\"pgleap resync shop --database shop --tables {table}\"")), "{hint}");
     }
 }
+
+#[test]
+fn gap_cannot_be_accepted_and_hides_the_comparisons_of_its_database() {
+    let ddl = [("shop", COMPARE), ("shop", GAP), ("blog", COMPARE), ("blog", SLOT)]
+        .map(|(database, tag)| LeftDdl { database: database.into(), tag: tag.into(), ..LeftDdl::default() });
+    let (node, observation) = (Node::default(), ObserveReply { ddl: ddl.into(), ..ObserveReply::default() });
+    let found = problems(Follower { cluster: "shop", side: Side::New, node: &node }, &observation, MAX_AGE);
+    let [gap, comparison, slot] = found.as_slice() else { panic!("{found:?}") };
+    assert_eq!((gap.kind, gap.code), (Kind::Gap, Code::ReplicationGap));
+    assert!(gap.certain && gap.needs_attention() && gap.blocker().accept.is_empty());
+    assert!(!gap.is_accepted(&[CONFLICTS, DDL, LAG, "gap"].map(String::from)));
+    assert_eq!((comparison.kind, comparison.database.as_str()), (Kind::Comparing, "blog"));
+    assert!(slot.code == Code::IdleSlotRecreated && slot.is_accepted(&[]));
+}

@@ -15,6 +15,8 @@
 
 mod checks;
 mod examples;
+mod failovers;
+mod format_5;
 mod play;
 mod tries;
 

@@ -1,6 +1,7 @@
 //! Tests of plans, with a file for each subject. This file has the clusters from which they are built, and
 //! helpers that most tests need.
 
+mod adoptions;
 mod bindings;
 mod documentation;
 mod durability;
