@@ -159,8 +159,6 @@ async fn until(
 #[tokio::test]
 async fn unreachable_agent_shows_in_status_and_metrics_until_it_returns() {
     let fixture = Fixture::movable().await;
-    fixture.agents[1].demote();
-    fixture.agents[3].demote();
     let serving = fixture.serve().await;
     let mut client = fixture.client(&serving, Role::Operator).await;
     client.apply_fleet(fixture.apply()).await.unwrap();

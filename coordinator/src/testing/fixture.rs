@@ -54,7 +54,14 @@ impl Fixture {
         let fleet = pgleap_core::fleet::parse(&toml, "test").unwrap();
         let case = of(fleet.cluster("ledger").unwrap().clone());
         for (n, agent) in agents.iter().enumerate() {
-            if let Some(reply) = case.facts.replies.get(&format!("db{}", n + 1)) {
+            let host = format!("db{}", n + 1);
+            // The first node of each cluster is its primary.
+            if case.cluster.old.nodes[1..].iter().any(|node| node.host == host)
+                || case.cluster.new.nodes[1..].iter().any(|node| node.host == host)
+            {
+                agent.demote();
+            }
+            if let Some(reply) = case.facts.replies.get(&host) {
                 agent.inspected(reply.clone());
             }
         }
