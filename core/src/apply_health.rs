@@ -204,11 +204,7 @@ fn left_ddl(follower: Follower<'_>, left: &LeftDdl) -> Problem {
     } else if tag == SLOT {
         let message =
             format!("idle slot \"{object}\" on {name} was dropped or invalidated, and has been recreated");
-        let hint = format!(
-            "Check idle_replication_slot_timeout and max_slot_wal_keep_size. To rule out local writes in the \
-             meantime, run \"pgleap validate {}\".",
-            follower.cluster
-        );
+        let hint = "Check idle_replication_slot_timeout and max_slot_wal_keep_size.".to_owned();
         (Kind::Hazard, Code::IdleSlotRecreated, message, hint)
     } else if tag == COMPARE {
         let message = format!("table {object} was rewritten, and its rows are being compared");

@@ -97,9 +97,10 @@ impl Scenario {
         .await
     }
 
-    /// Returns the names of pgleap's slots on the leader of a cluster.
+    /// Returns the names of pgleap's slots on the leader of a cluster. A trailing slot counts only if it is alone.
     pub async fn pgleap_slots(&self, side: Side) -> Result<String> {
-        let sql = "SELECT string_agg(slot_name, ' ' ORDER BY slot_name) FROM pg_replication_slots WHERE slot_name LIKE 'pgleap%' AND NOT temporary";
+        let sql = "SELECT string_agg(slot_name, ' ' ORDER BY slot_name) FROM pg_replication_slots WHERE slot_name LIKE 'pgleap%' AND NOT temporary \
+            AND slot_name NOT IN (SELECT slot_name || '_t' FROM pg_replication_slots)";
         Ok(self.leader(side).value("postgres", sql).await?.unwrap_or_default())
     }
 

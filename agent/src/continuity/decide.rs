@@ -58,15 +58,15 @@ pub(super) fn decide(at: Positions) -> Decision {
     // The same positions mean other transactions on the publisher's new timeline.
     let origin = at.fork.map_or(at.origin, |fork| fork.min(at.origin));
     let reaches_back = |slot: Option<Lsn>| slot.is_some_and(|confirmed| confirmed <= origin);
-    let (slot, gap) = if reaches_back(at.slot) {
+    let (slot, gap) = if reaches_back(at.slot) || at.slot.is_some() && at.subscriber == Subscriber::Same {
+        // A slot is also confirmed past WAL without published changes.
         (SlotAction::Keep, None)
     } else if at.fork.is_none() && reaches_back(at.trailing) {
         (SlotAction::Rewind, None)
     } else if at.fork.is_some() && at.slot.is_none() {
         (SlotAction::Create, Some(Gap::NoSlot))
     } else {
-        // A slot is also confirmed past WAL without published changes. One that was dropped without a failover
-        // stays dropped: that may have saved the disk.
+        // A slot that was dropped without a failover stays dropped: that may have saved the disk.
         (SlotAction::Keep, (at.subscriber != Subscriber::Same).then_some(Gap::NotRetained))
     };
     let ahead = (origin < at.origin).then_some(Gap::Ahead);
@@ -86,7 +86,7 @@ mod tests {
         for (subscriber, [fork, slot, trailing], expected) in [
             (Same, [0, 50, 40], (50, Keep, None)),
             (Same, [0, 60, 0], (50, Keep, None)),
-            (Same, [0, 60, 40], (50, Rewind, None)),
+            (Same, [0, 60, 40], (50, Keep, None)),
             (Same, [0, 0, 0], (50, Keep, None)),
             (Promoted, [0, 50, 0], (50, Keep, None)),
             (Promoted, [0, 51, 50], (50, Rewind, None)),

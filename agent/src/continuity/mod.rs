@@ -25,7 +25,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use pgleap_proto::node::Node;
-use pgleap_proto::step::Subscribe;
+use pgleap_proto::step::{Subscribe, Validate};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -56,6 +56,16 @@ pub fn detach(state_dir: &Path, operation: &str, node: &Node) -> Result<()> {
         request.slots.iter().try_for_each(|slot| permit::withdraw(node, &slot.slot))?;
     }
     records::remove::<Attachment>(state_dir, operation, &node.name)
+}
+
+/// Whether the subscriptions connect to this request's publisher. After a failover they are redirected before the
+/// monitor is, which must not compare with the former publisher meanwhile.
+pub fn is_publisher(state_dir: &Path, operation: &str, params: &Validate) -> bool {
+    let (Some(node), Some(publisher)) = (&params.node, &params.publisher_node) else { return false };
+    records::load::<Attachment>(state_dir, operation, &node.name).is_ok_and(|record| {
+        let redirected = record.and_then(|record| record.request.failover.and(record.request.publisher));
+        redirected.is_none_or(|to| to.host == publisher.address && to.port == publisher.port)
+    })
 }
 
 /// Looks after the subscriptions of all operations on this host.

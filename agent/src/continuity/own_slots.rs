@@ -32,8 +32,13 @@ pub fn of(record: &KeepTraffic) -> Vec<DatabaseSlot> {
     slots.collect()
 }
 
-/// Creates and drops slots as needed. Returns the idle slots that it has created.
-pub async fn maintain(state_dir: &Path, record: &KeepTraffic) -> Result<Vec<DatabaseSlot>> {
+/// Creates and drops slots as needed. Returns the idle slots that it has created. If they `should_exist`, the tables
+/// are compared, because only those slots would have shown local writes.
+pub async fn maintain(
+    state_dir: &Path,
+    record: &KeepTraffic,
+    should_exist: bool,
+) -> Result<Vec<DatabaseSlot>> {
     let (node, cluster) = (required(&record.node, "node")?, required(&record.cluster, "cluster")?);
     let session = sql::connect_any(node).await?;
     let _held = fence::hold(node).await;
@@ -63,6 +68,13 @@ pub async fn maintain(state_dir: &Path, record: &KeepTraffic) -> Result<Vec<Data
             slots::drop(&session, &name).await?;
         }
         let create = if subscribes && main.is_none() {
+            if should_exist {
+                let gap = format!(
+                    "SELECT {}.record_gap('an idle slot was lost, so local writes are unknown')",
+                    sql::ident(&cluster.tag)
+                );
+                sql::connect(node, &own.database).await?.batch_execute(&gap).await.with_context(context)?;
+            }
             slots::drop(&session, &own.slot).await?;
             created.push(own.clone());
             statements::create_slot(&own.slot, node.major >= 17)

@@ -25,7 +25,10 @@ pub(super) fn grant(node: &Node, slot: &str, publisher: &Conninfo) -> Result<()>
         if let Some(directory) = link.parent().filter(|directory| !directory.exists()) {
             let owner = std::fs::metadata(&node.data_dir)?;
             std::fs::DirBuilder::new().mode(owner.mode() & 0o777).create(directory)?;
-            chown(directory, Some(owner.uid()), None)?;
+            // The systemd unit forbids the call, even if it changes nothing.
+            if std::fs::metadata(directory)?.uid() != owner.uid() {
+                chown(directory, Some(owner.uid()), None)?;
+            }
         }
         symlink(if publisher.passfile.is_empty() { "/dev/null" } else { &publisher.passfile }, &link)
     };

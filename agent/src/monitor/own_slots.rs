@@ -19,7 +19,7 @@ pub(super) async fn watch(monitored: Arc<MonitoredNode>, config: Arc<AgentConfig
         if pause_window::is_active(&node) || !monitored.last_local_rows().is_empty() {
             continue;
         }
-        match own_slots::maintain(&config.state_dir, &monitored.record).await {
+        match own_slots::maintain(&config.state_dir, &monitored.record, true).await {
             Ok(created) => {
                 last_logged.clear();
                 for slot in created {

@@ -38,7 +38,10 @@ pub(super) async fn watch(monitored: Arc<MonitoredNode>, config: Arc<AgentConfig
             is_task(one) && one.reason.is_empty() && one.database == slot.database
         };
         params.slots.retain(|slot| left.iter().any(|one| has_task(one, slot)));
-        if !params.slots.is_empty() && !pause_window::is_active(&node) {
+        if !params.slots.is_empty()
+            && !pause_window::is_active(&node)
+            && crate::continuity::is_publisher(&config.state_dir, operation, &params)
+        {
             return params;
         }
     };

@@ -23,7 +23,7 @@ async fn with_locked_marker() -> (Cluster, sql::Session) {
         server.sql("postgres", &format!("CREATE DATABASE {database}"));
         server.sql(
             database,
-            "CREATE SCHEMA t; CREATE TABLE t.marker AS SELECT 'old'::text AS side, now() AS at; \
+            "CREATE SCHEMA t; CREATE TABLE t.marker AS SELECT 'old'::text AS side, now() AS at, 0::bigint AS mark; \
              CREATE SUBSCRIPTION t CONNECTION 'dbname=unused' PUBLICATION t WITH (connect = false)",
         );
     }

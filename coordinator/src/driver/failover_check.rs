@@ -4,9 +4,9 @@
 use std::sync::Arc;
 
 use futures::future::join_all;
-use pgleap_proto::Diagnostic;
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{ObserveReply, ObserveRequest};
+use pgleap_proto::{Code, Diagnostic};
 
 use super::agent_handshake::Handshake;
 use super::agents::Agents;
@@ -94,6 +94,17 @@ fn adopt(
 ) -> Result<FailoverVerdict, Diagnostic> {
     let find = |side| primary(topology, side, operation.timeline(side), seen);
     let writer = operation.traffic.writer;
+    let promoted = find(writer)?.node;
+    if seen.iter().any(|node| node.at.what.name == promoted && !node.reply.following.is_empty()) {
+        let message = format!("{promoted} was promoted before it had received the latest switchover");
+        let detail = format!(
+            "The {} cluster may have the only copy of some rows; recover them first.",
+            writer.other()
+        );
+        return Ok(FailoverVerdict::Lost(
+            Diagnostic::new(Code::FailoverNotRepairable, message).with_detail(detail),
+        ));
+    }
     let adoption = Adoption { old: find(Side::Old)?, new: find(Side::New)?, writer, was_equal };
     let done = |step: &str| operation.steps.get(step).is_some_and(|record| record.state == StepState::Done);
     let plan = Arc::new(adoption.plan(&operation.plan, topology, done).map_err(Diagnostic::unspecified)?);

@@ -33,7 +33,11 @@ impl StepTask {
 
     /// Whether the step is the first of its phase, and no agent works on it.
     fn begins_its_phase(&self) -> bool {
-        let Some(operation) = self.context.known().filter(|_| self.verb == Verb::Do) else { return false };
+        let Some(operation) =
+            self.context.known().filter(|known| self.verb == Verb::Do && !known.has_adopted())
+        else {
+            return false;
+        };
         let first = operation.plan.steps.iter().find(|step| step.phase == self.step.phase);
         let state = operation.steps.get(&self.step.id).map(|record| &record.state);
         first.is_some_and(|first| first.id == self.step.id)

@@ -11,7 +11,7 @@ use pgleap_proto::step::action::Kind;
 use pgleap_proto::traffic::{ObserveReply, ObserveRequest};
 
 use super::step::StepTask;
-use pgleap_core::plan::{OnHost, PlannedStep, Side, catalogs};
+use pgleap_core::plan::{OnHost, Phase, PlannedStep, Side, catalogs};
 use pgleap_core::state::Verb;
 
 /// The primary. None: there is none, or more than one.
@@ -51,7 +51,8 @@ impl StepTask {
         if self.verb != Verb::Undo || !create.failover {
             return None;
         }
-        let at = self.leader_instead(Side::Old).await?;
+        let at =
+            self.leader_instead(if planned.phase == Phase::Route { Side::New } else { Side::Old }).await?;
         let mut step = planned.clone();
         step.action.kind = Some(Kind::CreateSlots(CreateSlots { node: Some(at.what), ..create.clone() }));
         (step.host, step.agent) = (at.host, at.agent);

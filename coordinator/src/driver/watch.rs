@@ -213,8 +213,12 @@ impl WatchTask {
         observations: &[Observation<'_>],
         was_equal: bool,
     ) {
-        let needs_review =
-            matches!(&known.status, Status::Stopped(stop) if !stop.failover && stop.step.is_none());
+        // After a stop for two primaries, the right one may only be restarting.
+        let is_running = |side| {
+            observations.iter().any(|node| node.at == self.topology.leader(side) && node.reply.running)
+        };
+        let is_unambiguous = is_running(Side::Old) && is_running(Side::New);
+        let needs_review = matches!(&known.status, Status::Stopped(stop) if stop.step.is_none() && !(stop.failover && is_unambiguous));
         let has_changed = |Observation { side, at, reply }: &Observation<'_>| {
             has_changed_role(known, &self.topology, &NodeReport { side: *side, at, reply })
         };

@@ -39,7 +39,10 @@ pub(super) fn adopted(
     (writer, timelines, reason): (Side, [u32; 2], &str),
 ) -> Result<Reply, Rejection> {
     let known = [Side::Old, Side::New].map(|side| operation.timeline(side));
-    if writer != operation.traffic.writer || timelines == known || timelines.contains(&0) {
+    if writer != operation.traffic.writer
+        || timelines == known
+        || timelines.iter().zip(known).any(|(now, known)| *now < known.max(1))
+    {
         return Err(wrong_state(operation, "it has changed since the failover was observed"));
     }
     if plan.tag != operation.plan.tag
@@ -48,6 +51,16 @@ pub(super) fn adopted(
         return Err(Rejection::BadPlan(
             "it differs from the operation's plan in more than the primaries".into(),
         ));
+    }
+    // An agent joins a step that is running, and would report the former request as done.
+    let is_running = |id: &str| {
+        operation.steps.get(id).is_some_and(|record| matches!(record.state, StepState::Started(_)))
+    };
+    let mut steps = operation.plan.steps.iter().zip(&plan.steps);
+    if let Some((step, _)) = steps
+        .find(|(before, now)| before.host == now.host && is_running(&now.id) && !operation.may_be_late(now))
+    {
+        return Err(wrong_state(operation, &format!("step \"{}\" is in progress", step.id)));
     }
     for step in plan.steps.iter().filter(|step| !operation.abandoned.contains(&step.host)) {
         if matches!(step.action.kind, Some(Kind::Subscribe(_) | Kind::KeepTraffic(_) | Kind::StagePooler(_)))

@@ -31,7 +31,11 @@ impl Operation {
     /// have to learn the new primary. The host of such a node may be the one whose loss caused the failover.
     pub fn may_be_late(&self, step: &PlannedStep) -> bool {
         let follows = matches!(&step.action.kind, Some(Kind::KeepTraffic(keep)) if !keep.leader && (self.has_adopted() || keep.side == Side::Old.message()));
-        let again = |record: &StepRecord| record.state == StepState::Pending && record.touched_at.is_some();
+        let again = |record: &StepRecord| match record.state {
+            StepState::Pending => record.touched_at.is_some(),
+            StepState::Started(_) => self.has_adopted(),
+            _ => false,
+        };
         follows && self.steps.get(&step.id).is_some_and(again)
     }
 }

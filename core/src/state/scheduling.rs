@@ -72,11 +72,13 @@ impl Operation {
         self.has_hosts() && self.place.gate_since.is_none()
     }
 
-    /// Whether a hold keeps this step from starting. A started step continues.
+    /// Whether a hold keeps this step from starting. A started step continues, and so do those after a failover.
     pub fn is_held_back(&self, step: &PlannedStep) -> bool {
         let in_progress =
             self.steps.get(&step.id).is_some_and(|record| matches!(record.state, StepState::Started(_)));
-        !in_progress && self.place.hold.as_ref().is_some_and(|hold| hold.keeps(step.phase))
+        !in_progress
+            && !self.has_adopted()
+            && self.place.hold.as_ref().is_some_and(|hold| hold.keeps(step.phase))
     }
 
     /// Whether a step of this phase was ever started.

@@ -9,7 +9,7 @@ use super::State;
 
 /// The highest version of snapshots that this program reads.
 const SNAPSHOT_VERSION: u32 = 5;
-/// What it writes while no rehearsal is active.
+/// What it writes while no active operation is a rehearsal or has adopted a failover.
 const WITHOUT_REHEARSALS: u32 = 4;
 /// What it writes while no plan has shared hosts either, so that older releases can read it.
 const WITHOUT_SHARED_HOSTS: u32 = 3;
@@ -51,7 +51,7 @@ impl State {
     /// Writes the whole state to `to`.
     pub fn write_snapshot(&self, to: impl Write) -> Result<(), serde_json::Error> {
         let shares = self.active().any(|operation| !operation.plan.shared_hosts.is_empty());
-        let version = if self.active().any(|operation| operation.rehearsal) {
+        let version = if self.active().any(|operation| operation.rehearsal || operation.has_adopted()) {
             SNAPSHOT_VERSION
         } else if shares {
             WITHOUT_REHEARSALS

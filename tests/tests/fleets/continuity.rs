@@ -104,6 +104,8 @@ async fn invalidated_idle_slots_are_reported_and_recreated() -> Result<()> {
     }
     scenario.fleet.start_agent(&new.name).await?;
     until_reported(&scenario, Code::IdleSlotRecreated).await?;
+    ensure!(scenario.gaps(Side::New).await?.len() == 1, "the tables are not compared");
+    scenario.until_repaired(Side::Old).await?;
     scenario.switch().await?;
     let row = new.insert_mark(&database).await?;
     scenario.switch().await?;

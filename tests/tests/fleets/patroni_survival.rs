@@ -110,6 +110,8 @@ async fn crash_subscriber(scenario: &mut Scenario, side: Side) -> Result<Vec<Rec
     standby.value(&database, &row).await?.context("the row was not sent again")?;
     let gaps = scenario.gaps(side).await?;
     ensure!(gaps.is_empty(), "{gaps:?}");
+    // Patroni looks for divergence only in a read-write session with the primary, which the fence does not allow.
+    scenario.patroni(side)?.members[0].send("POST", "/reinitialize", &json!({"force": true})).await?;
     Ok(Vec::new())
 }
 

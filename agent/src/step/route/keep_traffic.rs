@@ -120,10 +120,12 @@ impl Step for KeepTrafficStep {
             wal_guard::remember(cx, self.node()?, &inherited)?;
         }
         self.demote(cx).await?;
+        let before = records::load::<KeepTraffic>(&cx.config.state_dir, &cx.operation, &self.node()?.name)?;
+        let was_primary = before.is_some_and(|before| before.leader);
         records::save(&cx.config.state_dir, &cx.operation, &self.node()?.name, &self.0)?;
         // The slots are in place when the operation becomes ready. After an error, the monitor keeps trying.
         if self.0.leader
-            && let Err(error) = own_slots::maintain(&cx.config.state_dir, &self.0).await
+            && let Err(error) = own_slots::maintain(&cx.config.state_dir, &self.0, was_primary).await
         {
             cx.report.log("pgleap", error.to_string());
         }

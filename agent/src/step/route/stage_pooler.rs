@@ -104,6 +104,9 @@ impl Step for StagePoolerStep {
         }
         let mut driver = self.driver(cx)?;
         let stays = if self.0.stays() == Side::New { Side::New } else { Side::Old };
+        if self.0.writer() == stays {
+            self.follow_failover(cx).await?;
+        }
         self.point(cx, driver.as_mut(), &self.ends(stays)?).await?;
         PauseLease::remove(state_dir, &cx.operation, name)?;
         driver.forget().await?;

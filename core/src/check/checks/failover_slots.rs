@@ -1,5 +1,5 @@
 //! Whether the operation would survive a failover of the old cluster. Since 17 standbys keep copies of the
-//! slots if they are set up for it. Before 17 the operation has to start again after a failover.
+//! slots if they are set up for it. Without them, a failover leaves a gap.
 
 use pgleap_proto::agent::ServerFacts;
 
@@ -10,7 +10,7 @@ use crate::check::OldView;
 pub(super) const CHECK: Check = Check {
     name: "failover-slots",
     verifies: "The operation would survive a failover of the old cluster.",
-    why: "After a failover of the old cluster, the operation can continue only if the promoted node has copies of the logical slots and all changes that the new cluster has applied.",
+    why: "After a failover of the old cluster, the operation can continue without a repair only if the promoted node has copies of the logical slots and all changes that the new cluster has applied.",
     hint: "On PostgreSQL 17 or later, enable slot synchronization on the standbys and set synchronized_standby_slots. On earlier versions, avoid planned failovers during the operation.",
     run,
 };
@@ -30,7 +30,7 @@ fn run(view: &View<'_>) -> Verdict {
         return Some(vec![Problem::note(
             format!("cluster {}", view.cluster.name),
             format!(
-                "logical slots do not survive a failover before PostgreSQL {FAILOVER_SLOTS}: if the old cluster fails over, the operation must be cancelled and started again"
+                "logical slots do not survive a failover before PostgreSQL {FAILOVER_SLOTS}: if the old cluster fails over, all tables are compared and those that differ are copied again; until the operation is ready for switchover, it must start over"
             ),
             "Avoid planned failovers of the old cluster during the operation.",
         )]);
@@ -60,7 +60,7 @@ fn standby(node: &OldView<'_>, server: &ServerFacts) -> Option<Problem> {
         Problem::warning(
             subject(node),
             format!(
-                "the standby does not synchronize slots ({}): if it is promoted, the operation must start over",
+                "the standby does not synchronize slots ({}): if it is promoted, tables must be copied again, or the operation must start over",
                 missing.join(", ")
             ),
             "Change these settings and reload, or accept the risk. Under Patroni, set sync_replication_slots and hot_standby_feedback in the dynamic configuration; Patroni sets the others.",
@@ -87,7 +87,7 @@ fn ahead(
         Problem::note(
             subject(leader),
             format!(
-                "synchronized_standby_slots does not include {}: after a failover, the new cluster may be ahead of the promoted node, and the operation must then start over",
+                "synchronized_standby_slots does not include {}: after a failover, the new cluster may be ahead of the promoted node, and tables must then be copied again, or the operation must start over",
                 missing.join(", ")
             ),
             "On each node, list the slots of the other standbys that can be promoted (under Patroni, in each member's own file). While one of them is down, replication to the new cluster waits for it.",

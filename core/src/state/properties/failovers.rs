@@ -83,12 +83,14 @@ fn steps_that_name_a_primary_run_again_and_standbys_may_be_late() {
 }
 
 #[test]
-fn second_failover_discards_the_runs_for_the_first() {
+fn second_failover_waits_for_the_runs_for_the_first() {
     let mut gate = failed_over(Side::Old);
     let attempt = gate.start_step("route.subscribe", Verb::Do);
     run(&mut gate, "replicate.subscribe", failed("the node has become a standby"));
-    gate.apply(5, failover(&gate, "new-0", 3)).unwrap();
-    assert_rejected(&mut gate, end_step("c-1", "route.subscribe", attempt, done()));
+    let second = failover(&gate, "new-0", 3);
+    assert_rejected(&mut gate, second.clone());
+    gate.end_step("route.subscribe", attempt, done());
+    gate.apply(5, second).unwrap();
     run_to_rest(&mut gate.0, "c-1");
     assert_eq!(gate.operation().status, Status::Ready);
 }
