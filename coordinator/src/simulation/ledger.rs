@@ -158,7 +158,7 @@ impl Ledger {
         let (operation, step) = match command {
             Command::StepStarted { operation, step, verb } => (operation, Some((step.clone(), *verb))),
             Command::SwitchoverStarted { operation } | Command::TakeToken { operation } => (operation, None),
-            Command::SetReads { operation, .. } => {
+            Command::SetReads { operation, .. } | Command::FailoverAdopted { operation, .. } => {
                 let token = self.state.operations[operation].traffic.token;
                 let issued = Issued { term: token.term, step: None };
                 self.issued.insert((operation.clone(), token.attempt), issued);
