@@ -47,7 +47,12 @@ impl KeepTrafficStep {
             return Ok(());
         }
         if ctl::manager(node).state().await? == ServerState::Stopped {
-            if !stale_slots::lie_in(Path::new(&node.data_dir), &self.0) {
+            // A new standby drops its synchronized slots when it starts. Only a former primary has its own.
+            let was_primary =
+                records::load::<Guarded>(&cx.config.state_dir, &cx.operation, &node.name)?.is_some();
+            if self.0.side() == Side::New && !was_primary
+                || !stale_slots::lie_in(Path::new(&node.data_dir), &self.0)
+            {
                 return Ok(());
             }
             // Fails with a hint if the stopped server remains after the operation.
