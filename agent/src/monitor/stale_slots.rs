@@ -36,11 +36,14 @@ pub(super) async fn watch(monitored: std::sync::Arc<MonitoredNode>) {
     let node = monitored.record.node.clone().unwrap_or_default();
     let mut last_logged = String::new();
     loop {
-        // The sample shows whether there is anything to drop.
-        let has_stale = monitored
-            .sample()
-            .and_then(|sample| sample.server.ok())
-            .is_some_and(|server| server.in_recovery && server.slots.iter().any(|slot| !slot.synced));
+        // A sample does not show trailing slots, and something else may have dropped the others.
+        let directory = Path::new(&node.data_dir).join("pg_replslot");
+        let has_trailing = own_slots::of(&monitored.record)
+            .iter()
+            .any(|own| directory.join(trailing_slot(&own.slot)).exists());
+        let has_stale = monitored.sample().and_then(|sample| sample.server.ok()).is_some_and(|server| {
+            server.in_recovery && (has_trailing || server.slots.iter().any(|slot| !slot.synced))
+        });
         if has_stale {
             let problem = match drop_stale(&node, &monitored.record, false).await {
                 Ok(dropped) => {
@@ -90,7 +93,6 @@ pub(crate) fn lie_in(data_dir: &Path, record: &KeepTraffic) -> bool {
     names(record).iter().any(|name| directory.join(name).exists())
 }
 
-/// Each trailing slot comes first, because a sample shows only the other one.
 fn names(record: &KeepTraffic) -> Vec<String> {
     own_slots::of(record).into_iter().flat_map(|own| [trailing_slot(&own.slot), own.slot]).collect()
 }
