@@ -64,13 +64,14 @@ impl<'a> Publisher<'a> {
         upstream::query(self.subscriber, self.login, &self.slot.database, &sql).await
     }
 
-    /// Whether the publisher, which has just accepted the login, rejects it without the password file.
+    /// Whether the publisher is known to ask for a password. Other failures prove nothing. libpq has no error
+    /// codes for them, and programs run in the C locale.
     pub async fn needs_password_file(&self) -> bool {
         let without = Conninfo { passfile: "/nonexistent".to_owned(), ..self.login.clone() };
         !self.login.passfile.is_empty()
             && upstream::query::<u8>(self.subscriber, &without, &self.slot.database, "SELECT 1")
                 .await
-                .is_err()
+                .is_err_and(|error| error.evidence.iter().any(|line| line.contains("no password supplied")))
     }
 
     /// Replaces the slot with a copy of the trailing slot at `origin`.

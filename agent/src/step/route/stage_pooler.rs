@@ -117,7 +117,7 @@ impl Step for StagePoolerStep {
 impl StagePoolerStep {
     async fn follow_failover(&self, cx: &Context) -> Result<()> {
         let Ends { to, endpoints: [_, has_endpoint], .. } = self.ends(self.0.writer())?;
-        // A proxy or a virtual address follows the primary by itself.
+        // A proxy or a virtual address follows the primary automatically.
         for former in self.0.former_primaries.iter().filter(|_| !has_endpoint) {
             let ends =
                 Ends { from: former.clone(), to: to.clone(), leader: former.clone(), endpoints: [false; 2] };
