@@ -13,6 +13,7 @@ use pgleap_agent::error::{Code, Diagnostic};
 use pgleap_agent::run::{RunError, Runner, Watch};
 use pgleap_agent::state::journal::{Journal, JournalError, State};
 use pgleap_proto::agent::{Finished, Verb, finished::Outcome};
+use pgleap_proto::step::action::Kind;
 use support::until;
 
 fn runner(state_dir: &Path, world: &Arc<World>) -> Arc<Runner> {
@@ -157,6 +158,23 @@ async fn second_caller_joins_step_and_lost_caller_does_not_stop_it() {
     assert!(!already(&outcome(same).await));
     assert!(!already(&outcome(newer).await));
     assert_eq!(world.calls(), ["probe", "act", "verify"]);
+}
+
+#[tokio::test]
+async fn changed_action_restarts_running_step() {
+    let directory = tempfile::tempdir().unwrap();
+    let world = World::new(Behaviour::Hold);
+    let runner = runner(directory.path(), &world);
+    let before = runner.run(request("s", 1, 1, Verb::Do)).await.unwrap();
+    until("the step acts", || world.calls().contains(&"act")).await;
+    let mut changed = request("s", 1, 2, Verb::Do);
+    changed.action.as_mut().unwrap().kind = Some(Kind::CatchUp(Default::default()));
+    let after = runner.run(changed).await.unwrap();
+    assert!(failure(outcome(before).await).is(Code::StepInterrupted));
+    until("the step acts again", || world.calls().len() == 4).await;
+    world.release();
+    assert!(!already(&outcome(after).await));
+    assert_eq!(world.calls(), ["probe", "act", "probe", "act", "verify"]);
 }
 
 #[tokio::test]

@@ -75,16 +75,20 @@ impl Scenario {
         self.nodes_mut(writer.other())[1].until("postgres", &sql).await.map(drop)
     }
 
-    /// Waits until the operation is ready for switchover with the second node of a cluster as its primary, and
-    /// moves that node to the front.
-    pub async fn until_adopted(&mut self, side: Side) -> Result<()> {
+    /// Waits until the operation has the second node of a cluster as its primary, and moves that node to the front.
+    pub async fn until_redirected(&mut self, side: Side) -> Result<()> {
         self.nodes_mut(side).swap(0, 1);
         let primary = format!("node \"{}\"", self.leader(side).name);
         let adopted = eventually("the failover to be adopted", TIMEOUT, || async {
             let last = self.fleet.events().await?.into_iter().rfind(|event| event.kind == "redirected");
             Ok(last.filter(|event| event.message.starts_with(&primary)))
         });
-        self.explain(adopted.await).await?;
+        self.explain(adopted.await).await.map(drop)
+    }
+
+    /// As [`Scenario::until_redirected`], and then waits until the operation is ready for switchover.
+    pub async fn until_adopted(&mut self, side: Side) -> Result<()> {
+        self.until_redirected(side).await?;
         self.fleet
             .wait_for("the operation to be ready", TIMEOUT, |status| status.state == "waiting")
             .await

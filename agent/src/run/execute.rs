@@ -92,7 +92,7 @@ pub(super) async fn monitor(
         let _ = failpoint::reach_of(failpoint::step_failpoint(undo, 4), &cx.step).await;
     }
     let interrupted = || {
-        let message = format!("step {} was interrupted in order to be undone", cx.step);
+        let message = format!("step {} was interrupted in order to be undone or restarted", cx.step);
         failed(StepError::new(Code::StepInterrupted, message))
     };
     sender.send_replace(Some(outcome.unwrap_or_else(interrupted)));
@@ -112,10 +112,9 @@ fn panicked(cx: &Context, error: JoinError) -> Finished {
     )
 }
 
-/// Cancels a run so that its undo can start. When this returns, only the run's jobs are still active, and the
-/// undo stops them.
+/// Cancels a run so that the next one can start. When this returns, only the run's jobs are still active.
 async fn cancel(run: Run) {
-    run.report.log("pgleap", "interrupting the step in order to undo it");
+    run.report.log("pgleap", "interrupting the step in order to undo or restart it");
     interrupt(run).await;
 }
 

@@ -4,8 +4,9 @@
 //! and a caller that requests the same step again joins it. Runs of *different* steps are concurrent, even on
 //! one data directory: the coordinator orders the steps, and the agent does not check that order.
 //!
-//! An undo of a step cancels the step's run at its next await. It cannot cancel work in `spawn_blocking`, so
-//! such work must be short or read-only. Long work belongs into jobs, which the undo stops.
+//! An undo of a step cancels the step's run at its next await, and so does another action for it after a
+//! failover. Work in `spawn_blocking` cannot be cancelled, so it must be short or read-only. Long work belongs
+//! into jobs, which the undo stops.
 
 mod execute;
 
@@ -87,8 +88,8 @@ pub struct Watch {
 
 type Key = (String, String);
 
-#[derive(Clone, Copy)]
 struct RunOptions {
+    action: Option<Action>,
     undo: bool,
     finishing: bool,
     guard: Option<WalGuard>,
@@ -114,6 +115,7 @@ struct Registry {
 
 /// A run in progress.
 struct Run {
+    action: Option<Action>,
     undo: bool,
     report: Reporter,
     finished: watch::Receiver<Option<Finished>>,
@@ -164,7 +166,7 @@ impl Runner {
         let invalid = |what: &str| RunError::invalid(format!("the request for step {step} {what}"));
         let token = token.ok_or_else(|| invalid("has no fencing token"))?;
         let undo = is_undo(verb).ok_or_else(|| invalid("specifies neither do nor undo"))?;
-        let implementation = action.and_then(|action| (self.steps)(action)).ok_or_else(|| {
+        let implementation = action.clone().and_then(|action| (self.steps)(action)).ok_or_else(|| {
             let message = format!("this agent does not support the action of step {step}");
             RunError::Invalid(
                 Diagnostic::new(Code::IncompatibleRequest, message)
@@ -191,10 +193,11 @@ impl Runner {
             return Ok(Watch::ended(*outcome));
         }
         // No await from here on: a caller that disconnects must not leave half a change in the registry.
-        if let Some(run) = registry.runs.get(&key).filter(|run| run.undo == undo) {
+        let is_same = |run: &&Run| run.undo == undo && (undo || run.action == action);
+        if let Some(run) = registry.runs.get(&key).filter(is_same) {
             return Ok(run.watch());
         }
-        let options = RunOptions { undo, finishing, guard };
+        let options = RunOptions { action, undo, finishing, guard };
         Ok(self.start(&mut registry, key, token, options, implementation))
     }
 
@@ -214,7 +217,7 @@ impl Runner {
         if let Some(run) = registry.runs.get(&key) {
             return Ok(run.watch());
         }
-        let options = RunOptions { undo: false, finishing: false, guard: None };
+        let options = RunOptions { action: None, undo: false, finishing: false, guard: None };
         Ok(self.start(&mut registry, key, FencingToken::default(), options, step))
     }
 
@@ -269,7 +272,7 @@ impl Runner {
         registry: &mut Registry,
         key: Key,
         token: FencingToken,
-        RunOptions { undo, finishing, guard }: RunOptions,
+        RunOptions { action, undo, finishing, guard }: RunOptions,
         step: Box<dyn Step>,
     ) -> Watch {
         registry.last_id += 1;
@@ -294,7 +297,7 @@ impl Runner {
         let monitor =
             tokio::spawn(execute::monitor(self.clone(), cx, (id, undo), task, sender).instrument(span))
                 .abort_handle();
-        let run = Run { undo, report, finished, id, step: abort, ended, monitor, in_flight };
+        let run = Run { action, undo, report, finished, id, step: abort, ended, monitor, in_flight };
         let watch = run.watch();
         registry.runs.insert(key, run);
         watch

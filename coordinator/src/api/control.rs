@@ -91,7 +91,7 @@ impl Api {
         }
         let operation = find(&state, name)?;
         let is_stopped = matches!(operation.status, Lifecycle::Stopped(_));
-        let may_continue = operation.may_be_redirected() || is_stopped && operation.may_adopt();
+        let may_continue = is_stopped && operation.may_adopt();
         let Some(topology) = operation.plan.traffic_topology().filter(|_| may_continue) else {
             return Ok(None);
         };

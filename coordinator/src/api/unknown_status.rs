@@ -129,6 +129,8 @@ fn missing_facts<'t>(
             topology.balancers.iter().map(|at| (Fact::Reads, at.what.name.as_str(), at.host.as_str())),
         );
     }
+    let has_primary = |host: &str| topology.old.host == host || topology.new.host == host;
+    required.retain(|(_, _, host)| !operation.abandoned.contains(*host) || has_primary(host));
     let missing = required.into_iter().filter_map(|(fact, name, host)| {
         Some(Missing {
             fact,

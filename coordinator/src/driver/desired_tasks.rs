@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 
 use super::wal_watch::guarded_nodes;
-use pgleap_core::state::{Operation, State, Status, StepState, StepToRun, Verb, runnable};
+use pgleap_core::state::{Operation, Readiness, State, Status, StepState, StepToRun, Verb, runnable};
 
 /// What a task does.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -17,6 +17,8 @@ pub(super) enum TaskKind {
     Reads,
     /// Monitor whether both primaries are still the ones that the operation knows.
     Watch,
+    /// The same before the operation is first ready for switchover.
+    EarlyWatch,
     /// Monitor the disk space that the operation's slots use.
     Wal,
 }
@@ -54,8 +56,12 @@ pub(super) fn desired_tasks(
                 .jobs
                 .extend(topology.filter(|topology| !topology.balancers.is_empty()).map(|_| TaskKind::Reads));
         }
-        _ if operation.may_adopt() || operation.may_be_redirected() => {
-            desired_tasks.jobs.extend(operation.plan.traffic_topology().map(|_| TaskKind::Watch));
+        _ if operation.may_adopt() => {
+            let watch = match operation.readiness() {
+                Readiness::NotYet => TaskKind::EarlyWatch,
+                Readiness::Reached => TaskKind::Watch,
+            };
+            desired_tasks.jobs.extend(operation.plan.traffic_topology().map(|_| watch));
         }
         _ => {}
     }

@@ -12,9 +12,10 @@ use super::agent_handshake::Handshake;
 use super::agents::Agents;
 use crate::raft::Raft;
 use pgleap_core::plan::{
-    Adoption, NodeReport, OnHost, Side, Survival, TrafficTopology, primary, redirect, survival,
+    Adoption, NodeReport, OnHost, Primary, Side, Survival, TrafficTopology, only_primary, primary, redirect,
+    survival,
 };
-use pgleap_core::state::{Command, Operation, StepState};
+use pgleap_core::state::{Command, Operation, Readiness, Status, StepState};
 
 /// Whether an operation can continue after a failover.
 #[derive(Debug)]
@@ -46,13 +47,16 @@ impl Observations {
                 || adopt(operation, &topology, &seen, was_equal).unwrap_or_else(FailoverVerdict::Unclear);
             return (old || new).then(verdict);
         }
-        let may_survive =
-            operation.traffic.writer == Side::Old && operation.plan.may_survive() && !operation.has_adopted();
-        (old && !new && may_survive).then(|| Self::before_ready(operation, &seen))
+        let may_survive = operation.traffic.writer == Side::Old
+            && operation.plan.may_survive()
+            && !operation.has_adopted()
+            && operation.traffic.adopted.is_none();
+        (old && !new && may_survive && operation.status != Status::Running)
+            .then(|| Self::with_older_agents(operation, &seen))
     }
 
-    /// Until the operation is ready for switchover, and with older agents, nothing can be repaired.
-    fn before_ready(operation: &Operation, seen: &[NodeReport<'_>]) -> FailoverVerdict {
+    /// Agents of earlier releases cannot repair a gap.
+    fn with_older_agents(operation: &Operation, seen: &[NodeReport<'_>]) -> FailoverVerdict {
         match survival(&operation.plan, operation.timeline(Side::Old), seen) {
             Survival::Unclear(why) => FailoverVerdict::Unclear(why),
             Survival::Lost(why) => FailoverVerdict::Lost(why),
@@ -83,6 +87,7 @@ pub(super) fn has_changed_role(
     let is_planned = topology.leader(node.side).what.name == node.at.what.name;
     let known = operation.timeline(node.side);
     node.reply.running
+        && operation.may_fail_over(node.side)
         && (is_planned == node.reply.in_recovery || is_planned && known > 0 && node.reply.timeline != known)
 }
 
@@ -92,7 +97,11 @@ fn adopt(
     seen: &[NodeReport<'_>],
     was_equal: bool,
 ) -> Result<FailoverVerdict, Diagnostic> {
-    let find = |side| primary(topology, side, operation.timeline(side), seen);
+    let readiness = operation.readiness();
+    let find = |side| match (side, readiness) {
+        (Side::New, Readiness::NotYet) => early_new_primary(operation, topology, seen),
+        _ => primary(topology, side, operation.timeline(side), seen),
+    };
     let writer = operation.traffic.writer;
     let promoted = find(writer)?.node;
     if seen.iter().any(|node| node.at.what.name == promoted && !node.reply.following.is_empty()) {
@@ -107,7 +116,19 @@ fn adopt(
     }
     let adoption = Adoption { old: find(Side::Old)?, new: find(Side::New)?, writer, was_equal };
     let done = |step: &str| operation.steps.get(step).is_some_and(|record| record.state == StepState::Done);
-    let plan = Arc::new(adoption.plan(&operation.plan, topology, done).map_err(Diagnostic::unspecified)?);
+    let plan = match readiness {
+        Readiness::NotYet => adoption.early_plan(&operation.plan, topology, done),
+        Readiness::Reached => adoption.plan(&operation.plan, topology, done),
+    };
+    let plan = Arc::new(plan.map_err(Diagnostic::unspecified)?);
+    let is_primary =
+        |node: &&NodeReport<'_>| [&adoption.old.node, &adoption.new.node].contains(&&node.at.what.name);
+    if let Some(node) =
+        seen.iter().filter(is_primary).find(|node| operation.abandoned.contains(&node.at.host))
+    {
+        let message = format!("primary {} is on the abandoned host \"{}\"", node.at.what.name, node.at.host);
+        return Err(Diagnostic::new(Code::FailoverUnverified, message));
+    }
     let changes = [(Side::Old, &adoption.old), (Side::New, &adoption.new)].into_iter();
     let changes = changes.filter(|(side, primary)| primary.timeline != operation.timeline(*side)).map(
         |(side, primary)| {
@@ -121,8 +142,26 @@ fn adopt(
     let (operation, timelines) = (operation.id.clone(), [adoption.old.timeline, adoption.new.timeline]);
     Ok(FailoverVerdict::Continues(
         reason.clone(),
-        Command::FailoverAdopted { operation, plan, writer, timelines, reason },
+        Command::FailoverAdopted { operation, plan, writer, timelines, readiness: Some(readiness), reason },
     ))
+}
+
+/// The new cluster's primary while nothing replicates from it, so that its fork does not matter.
+fn early_new_primary(
+    operation: &Operation,
+    topology: &TrafficTopology,
+    seen: &[NodeReport<'_>],
+) -> Result<Primary, Diagnostic> {
+    if operation.may_fail_over(Side::New) {
+        let NodeReport { at, reply, .. } = only_primary(Side::New, seen)?;
+        return Ok(Primary { node: at.what.name.clone(), timeline: reply.timeline, fork: None });
+    }
+    // Only a reply shows that its agent can handle the failover.
+    if !seen.iter().any(|node| *node.at == topology.new) {
+        let message = format!("the agent on host \"{}\" is unreachable", topology.new.host);
+        return Err(Diagnostic::new(Code::FailoverUnverified, message));
+    }
+    Ok(Primary { node: topology.new.what.name.clone(), timeline: 0, fork: None })
 }
 
 /// Asks every node for its state now.

@@ -18,6 +18,7 @@ mod apply_check;
 mod backoff;
 mod copy_rows;
 mod desired_tasks;
+mod early_watch;
 mod errors;
 mod event_log;
 mod facts;
@@ -324,6 +325,7 @@ impl Driver {
                 let topology = known.plan.traffic_topology()?;
                 Box::pin(ReadsTask { context, news: self.news.clone(), topology }.run())
             }
+            TaskKind::EarlyWatch => Box::pin(early_watch::run(context, known.plan.traffic_topology()?)),
             TaskKind::Watch => {
                 let topology = known.plan.traffic_topology()?;
                 Box::pin(WatchTask { context, topology }.run())

@@ -80,7 +80,7 @@ fn failure(outage: Outage) -> Failed {
 }
 
 /// The step that has started the new primary's server for this phase, and that server. None: it need not run,
-/// Patroni runs it, or writes may have moved, so that a repeated start would fence it.
+/// Patroni runs it, its cluster has failed over, or writes may have moved, so that a repeated start would fence it.
 fn starter(operation: &Operation, phase: Phase) -> Option<(&PlannedStep, &Node)> {
     let steps = &operation.plan.steps;
     let handed_over = steps.iter().any(|step| matches!(step.action.kind, Some(Kind::HandOver(_))));
@@ -95,5 +95,8 @@ fn starter(operation: &Operation, phase: Phase) -> Option<(&PlannedStep, &Node)>
     })?;
     let started = operation.steps.get(&step.id)?.state == StepState::Done;
     let unmoved = operation.traffic.count == 0 && operation.traffic.switchover.is_none();
-    (started && unmoved && operation.is_upgrading()).then_some((step, node.as_ref()?))
+    let topology = operation.plan.traffic_topology();
+    let is_primary =
+        topology.is_none_or(|topology| node.as_ref().is_some_and(|node| node.name == topology.new.what.name));
+    (started && unmoved && is_primary && operation.is_upgrading()).then_some((step, node.as_ref()?))
 }

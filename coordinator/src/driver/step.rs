@@ -313,11 +313,13 @@ impl StepTask {
             Verb::Do if self.is_finishing() => unreachable_code(cause),
             Verb::Do => Code::StepAgentUnreachable,
         };
-        let hint = match self.verb {
-            Verb::Undo => {
-                format!("If the host is permanently lost, run \"pgleap abandon {operation} {host}\".")
-            }
-            Verb::Do => String::new(),
+        let is_optional =
+            matches!(self.step.action.kind, Some(Kind::StagePooler(_) | Kind::StageBalancer(_)))
+                && self.context.known().is_some_and(|known| known.traffic.adopted.is_some());
+        let hint = if self.verb == Verb::Undo || is_optional {
+            format!("If the host is permanently lost, run \"pgleap abandon {operation} {host}\".")
+        } else {
+            String::new()
         };
         self.context.live.waits(operation, &self.step.id, |since: Timestamp| {
             let message = format!(

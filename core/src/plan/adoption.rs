@@ -1,6 +1,5 @@
-//! Decides from the agents' reports which nodes are the primaries after a failover, and gives them to the plan of
-//! an operation that has been ready for switchover. Whether transactions are missing is for the subscriber's agent
-//! to find out, once it has stopped the apply workers.
+//! Decides from the agents' reports which nodes are the primaries after a failover, and gives them to the plan.
+//! Whether transactions are missing is for the subscriber's agent to find out, once it has stopped the apply workers.
 
 use pgleap_proto::step::Failover;
 use pgleap_proto::step::action::Kind;
@@ -26,6 +25,18 @@ fn unverified(message: String) -> Diagnostic {
     Diagnostic::new(Code::FailoverUnverified, message)
 }
 
+/// The only node of a cluster that runs as a primary.
+pub fn only_primary<'a>(side: Side, observed: &[NodeReport<'a>]) -> Result<NodeReport<'a>, Diagnostic> {
+    let is_primary = |node: &&NodeReport<'_>| node.reply.running && !node.reply.in_recovery;
+    let primaries: Vec<&NodeReport<'_>> =
+        observed.iter().filter(|node| node.side == side).filter(is_primary).collect();
+    match primaries[..] {
+        [primary] => Ok(primary.clone()),
+        [] => Err(unverified(format!("the {side} cluster has no reachable primary"))),
+        [..] => Err(unverified(format!("the {side} cluster has more than one primary"))),
+    }
+}
+
 /// Finds the primary of a cluster. `timeline` is the last known one of the plan's primary.
 pub fn primary(
     topology: &TrafficTopology,
@@ -33,15 +44,8 @@ pub fn primary(
     timeline: u32,
     observed: &[NodeReport<'_>],
 ) -> Result<Primary, Diagnostic> {
-    let is_primary = |node: &&NodeReport<'_>| node.reply.running && !node.reply.in_recovery;
-    let primaries: Vec<&NodeReport<'_>> =
-        observed.iter().filter(|node| node.side == side).filter(is_primary).collect();
-    let (name, reply) = match primaries[..] {
-        [primary] => (&primary.at.what.name, primary.reply),
-        [] => return Err(unverified(format!("the {side} cluster has no reachable primary"))),
-        [..] => return Err(unverified(format!("the {side} cluster has more than one primary"))),
-    };
-    let former = &topology.leader(side).what.name;
+    let NodeReport { at, reply, .. } = only_primary(side, observed)?;
+    let (name, former) = (&at.what.name, &topology.leader(side).what.name);
     // Neither a clone nor pg_rewind preserves the slots that a server has created itself.
     let has_own_slots = reply.slots.iter().any(|slot| !slot.synced);
     if name == former && (reply.timeline == timeline || has_own_slots) {
@@ -79,6 +83,61 @@ impl Adoption {
         if side == Side::Old { &self.old } else { &self.new }
     }
 
+    fn is_promoted(&self, topology: &TrafficTopology, side: Side) -> bool {
+        topology.leader(side).what.name != self.of(side).node
+    }
+
+    fn with_primaries(&self, plan: &Plan) -> Result<Plan, String> {
+        replace_primary(&replace_primary(plan, Side::Old, &self.old.node)?, Side::New, &self.new.node)
+    }
+
+    /// What the subscriptions of `side` have to know, including what is left to do for an `earlier` failover.
+    fn failover(&self, topology: &TrafficTopology, side: Side, earlier: Option<Failover>) -> Failover {
+        let (earlier, is_promoted) = (earlier.unwrap_or_default(), self.is_promoted(topology, side));
+        let forks = self.of(side.other()).fork.into_iter().chain([earlier.fork_lsn]);
+        let login = if side == Side::Old { &topology.cluster.new_login } else { &topology.cluster.old_login };
+        Failover {
+            subscribes: side != self.writer,
+            promoted: earlier.promoted || is_promoted,
+            fork_lsn: forks.filter(|lsn| *lsn > 0).min().unwrap_or(0),
+            compare: earlier.compare || is_promoted && !self.was_equal,
+            login: login.clone(),
+            create: false,
+        }
+    }
+
+    /// As [`Adoption::plan`], for an operation that has not been ready for switchover. It validates the rows and
+    /// prepares reverse replication anew, and has not taken over the poolers.
+    pub fn early_plan(
+        &self,
+        before: &Plan,
+        topology: &TrafficTopology,
+        done: impl Fn(&str) -> bool,
+    ) -> Result<Plan, String> {
+        let (mut plan, mut reverse) = (self.with_primaries(before)?, Vec::new());
+        for step in &mut plan.steps {
+            match &mut step.action.kind {
+                Some(Kind::Subscribe(_)) if step.phase == Phase::Route => reverse.push(step.id.clone()),
+                Some(Kind::Subscribe(subscribe)) => {
+                    let earlier = subscribe.failover.take().filter(|_| !done(&step.id));
+                    let failover = self.failover(topology, Side::New, earlier);
+                    subscribe.failover = Some(Failover { create: true, compare: false, ..failover });
+                }
+                // The monitors drop the former primary's slots, and guard the promoted one's disk.
+                Some(Kind::KeepTraffic(keep)) => match Side::of_message(keep.side) {
+                    Some(side) if !self.is_promoted(topology, side) => {}
+                    Some(Side::New) if keep.leader => step.after.clone_from(&reverse),
+                    _ => step.after.clear(),
+                },
+                Some(Kind::StagePooler(stage)) if self.is_promoted(topology, Side::Old) => {
+                    stage.former_primaries = vec![topology.old.what.clone()];
+                }
+                _ => {}
+            }
+        }
+        Ok(plan)
+    }
+
     /// The plan with these primaries. A step that is not `done` also keeps its work for an earlier failover.
     pub fn plan(
         &self,
@@ -86,28 +145,15 @@ impl Adoption {
         topology: &TrafficTopology,
         done: impl Fn(&str) -> bool,
     ) -> Result<Plan, String> {
-        let plan = replace_primary(before, Side::Old, &self.old.node)?;
-        let mut plan = replace_primary(&plan, Side::New, &self.new.node)?;
-        let is_promoted = |side| topology.leader(side).what.name != self.of(side).node;
+        let mut plan = self.with_primaries(before)?;
+        let is_promoted = |side| self.is_promoted(topology, side);
         let mut resubscribe = Vec::new();
         for step in &mut plan.steps {
             match &mut step.action.kind {
                 Some(Kind::Subscribe(subscribe)) => {
                     let side = if step.phase == Phase::Route { Side::Old } else { Side::New };
-                    let earlier = subscribe.failover.take().filter(|_| !done(&step.id)).unwrap_or_default();
-                    let forks = self.of(side.other()).fork.into_iter().chain([earlier.fork_lsn]);
-                    let login = if side == Side::Old {
-                        &topology.cluster.new_login
-                    } else {
-                        &topology.cluster.old_login
-                    };
-                    subscribe.failover = Some(Failover {
-                        subscribes: side != self.writer,
-                        promoted: earlier.promoted || is_promoted(side),
-                        fork_lsn: forks.filter(|lsn| *lsn > 0).min().unwrap_or(0),
-                        compare: earlier.compare || is_promoted(side) && !self.was_equal,
-                        login: login.clone(),
-                    });
+                    let earlier = subscribe.failover.take().filter(|_| !done(&step.id));
+                    subscribe.failover = Some(self.failover(topology, side, earlier));
                     resubscribe.extend((side != self.writer).then(|| step.id.clone()));
                 }
                 // Clients and health checks do not wait for the subscriber.

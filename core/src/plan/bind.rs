@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use pgleap_proto::node::ControlData;
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::output::Kind as OutputKind;
-use pgleap_proto::step::{Action, DatabaseSlot, Output, StoppedOutput};
+use pgleap_proto::step::{Action, DatabaseSlot, Output, StoppedOutput, Subscribe};
 use pgleap_proto::{Code, Diagnostic};
 
 use super::table::{Each, Row};
@@ -70,6 +70,10 @@ pub fn bind(
             subscribe.target_lsn = sources.target_lsn()?;
             subscribe.slots = sources.slots()?;
         }
+        // Step `subscribe` has enabled them, and their workers may fail until `catch_up` has repaired a gap.
+        Some(Kind::EnableSubscriptions(enable)) if plan.steps.iter().any(follows_early_failover) => {
+            enable.slots.clear()
+        }
         Some(Kind::EnableSubscriptions(enable)) => {
             enable.target_lsn = sources.target_lsn()?;
             enable.slots = sources.slots()?;
@@ -79,6 +83,10 @@ pub fn bind(
         _ => {}
     }
     Ok(action)
+}
+
+fn follows_early_failover(step: &PlannedStep) -> bool {
+    matches!(&step.action.kind, Some(Kind::Subscribe(Subscribe { failover: Some(failover), .. })) if failover.create)
 }
 
 /// Adapts an action that `finish` undoes, so that the cluster that is kept continues to be served.

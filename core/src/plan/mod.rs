@@ -21,7 +21,7 @@ pub mod table;
 mod traffic;
 pub mod types;
 
-pub use adoption::{Adoption, Primary, primary};
+pub use adoption::{Adoption, Primary, only_primary, primary};
 pub use bind::{BindError, bind, for_finish};
 pub use build::{PlanError, build};
 pub use present::present;

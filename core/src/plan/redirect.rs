@@ -56,6 +56,15 @@ impl Swap<'_> {
                 }
             }
             Some(Kind::FenceNode(fence)) => runs_on_primary = self.node(&mut fence.node),
+            Some(Kind::UpdateExtensions(update)) if self.side == Side::New => {
+                runs_on_primary = self.node(&mut update.node)
+            }
+            Some(Kind::RefreshCollations(refresh)) if self.side == Side::New => {
+                runs_on_primary = self.node(&mut refresh.node)
+            }
+            Some(Kind::Analyze(analyze)) if self.side == Side::New => {
+                runs_on_primary = self.node(&mut analyze.node)
+            }
             Some(Kind::EnableSubscriptions(enable)) => runs_on_primary = self.node(&mut enable.node),
             Some(Kind::CatchUp(CatchUp { node, .. }) | Kind::Validate(Validate { node, .. }))
                 if self.side == Side::New =>

@@ -1,12 +1,15 @@
 //! Decides from the agents' reports whether an operation survives a failover of the old cluster. It does if
 //! the current primary has every slot that the new cluster replicates from, and lacks nothing that the new
 //! cluster has applied. An unknown fact never counts as favorable.
+//!
+//! This applies only while an agent of an earlier release takes part, which cannot repair a gap.
 
 use pgleap_proto::node::Node;
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::traffic::{ObserveReply, SlotState};
 use pgleap_proto::{Code, Diagnostic, Lsn};
 
+use super::adoption::only_primary;
 use super::traffic::{OnHost, Side, TrafficTopology};
 use super::types::{Phase, Plan};
 
@@ -76,14 +79,7 @@ fn evaluate(
     timeline: u32,
     observed: &[NodeReport<'_>],
 ) -> Result<Survival, Survival> {
-    let is_primary = |observed: &&NodeReport<'_>| observed.reply.running && !observed.reply.in_recovery;
-    let primaries: Vec<&NodeReport<'_>> =
-        observed.iter().filter(|observed| observed.side == Side::Old).filter(is_primary).collect();
-    let primary = match primaries[..] {
-        [primary] => primary,
-        [] => return unverified("the old cluster has no reachable primary"),
-        [..] => return unverified("the old cluster has more than one primary"),
-    };
+    let primary = &only_primary(Side::Old, observed).map_err(Survival::Unclear)?;
     let name = primary.at.what.name.clone();
     let former = &topology.old.what.name;
     let slots = slots(topology, primary)?;

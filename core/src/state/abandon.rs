@@ -20,6 +20,11 @@ impl Operation {
         if self.traffic.finish.is_some() { self.traffic.writer } else { Side::Old }
     }
 
+    /// Whether the operation continues after a failover without this step, because its host is abandoned.
+    pub(super) fn skips(&self, step: &PlannedStep) -> bool {
+        self.traffic.adopted.is_some() && self.abandoned.contains(&step.host)
+    }
+
     /// Whether a started step is not undone, because its host is abandoned.
     pub(super) fn is_abandoned(&self, step: &PlannedStep) -> bool {
         self.abandoned.contains(&step.host)
@@ -57,7 +62,7 @@ pub(super) fn abandon(
 
 /// Abandons a host while both clusters exist. A switchover that cannot complete continues without the host;
 /// the driver checks whether to revert its decision. Outside a switchover only hosts of poolers and balancers
-/// can be abandoned, because a switchover is possible without those, but not without a node.
+/// can be abandoned, because a switchover is possible without those. After a failover they may also have a standby.
 pub(super) fn abandon_in_service(
     operation: &mut Operation,
     entry: EntryContext<'_>,
@@ -72,6 +77,7 @@ pub(super) fn abandon_in_service(
         || topology.balancers.iter().any(|at| at.host == host);
     let stage = operation.traffic.switchover.as_ref().map(|switchover| switchover.stage);
     match stage {
+        None if operation.traffic.adopted.is_some() && serves && !leads(Side::Old) && !leads(Side::New) => {}
         None if topology.nodes.iter().any(|(_, at)| at.host == host) => {
             let why = Diagnostic::new(Code::HostStillNeeded, format!("host \"{host}\" has one of its nodes"))
                 .with_hint("The host can be abandoned once the operation is being cancelled or finished.");

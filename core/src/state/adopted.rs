@@ -1,5 +1,4 @@
-//! Continues an operation that has been ready for switchover with other primaries. [`crate::plan::Adoption`] has
-//! changed its plan.
+//! Continues an operation with other primaries. [`crate::plan::Adoption`] has changed its plan.
 
 use std::sync::Arc;
 
@@ -9,39 +8,89 @@ use super::Reply;
 use super::operation::{Operation, Status, StepState};
 use super::rejection::Rejection;
 use super::switchover::{new_token, wrong_state};
+use super::traffic::Readiness;
 use super::transition::{EntryContext, enter, note};
-use crate::plan::{Plan, Side};
+use crate::plan::{Phase, Plan, PlannedStep, Side};
 
 impl Operation {
-    /// Whether the operation has continued after a failover while it was ready for switchover.
+    /// Whether the operation has adopted a failover, and has been ready for switchover.
     pub fn has_adopted(&self) -> bool {
-        self.traffic.new_timeline > 0
+        self.traffic
+            .adopted
+            .map_or(self.traffic.new_timeline > 0, |readiness| readiness == Readiness::Reached)
+    }
+
+    /// Whether the operation has ever been ready for switchover.
+    pub fn readiness(&self) -> Readiness {
+        let is_ready = matches!(self.status, Status::Ready | Status::Switching) || self.traffic.count > 0;
+        if is_ready || self.has_adopted() || self.all_done() { Readiness::Reached } else { Readiness::NotYet }
     }
 
     /// Whether the operation can continue with other primaries now.
     pub fn may_adopt(&self) -> bool {
         match self.status {
             Status::Ready => true,
-            Status::Running => self.has_adopted(),
-            Status::Stopped(_) => {
-                self.is_upgrading() && self.place.queue.is_none() && (self.has_adopted() || self.all_done())
+            Status::Running | Status::Stopped(_) => {
+                self.is_upgrading() && self.place.queue.is_none() && self.is_converted()
             }
             _ => false,
         }
     }
+
+    /// Whether the new cluster is promoted, and so no longer depends on the node that it was cloned from.
+    fn is_converted(&self) -> bool {
+        self.has_done(|kind| matches!(kind, Kind::RecoverTo(_)))
+    }
+
+    /// Whether a cluster can fail over. The new one can once all of its nodes run the new version.
+    pub fn may_fail_over(&self, side: Side) -> bool {
+        side == Side::Old
+            || self.has_done(|kind| {
+                matches!(kind, Kind::StartLeader(_) | Kind::HandOver(_) | Kind::DropPhysicalSlot(_))
+            })
+    }
+
+    fn has_done(&self, all: impl Fn(&Kind) -> bool) -> bool {
+        self.plan.steps.iter().all(|step| !step.action.kind.as_ref().is_some_and(&all) || self.is_done(step))
+    }
+
+    /// Whether a step runs again if the operation adopts the plan that contains it.
+    pub fn repeats(&self, step: &PlannedStep) -> bool {
+        let has_changed = self.plan.step(&step.id).is_some_and(|before| before.action != step.action);
+        match &step.action.kind {
+            Some(Kind::Subscribe(_) | Kind::KeepTraffic(_) | Kind::StagePooler(_)) => true,
+            _ if self.readiness() == Readiness::Reached => false,
+            // A standby may have been promoted before it received their results.
+            Some(
+                Kind::FenceNode(_)
+                | Kind::UpdateExtensions(_)
+                | Kind::RefreshCollations(_)
+                | Kind::Analyze(_),
+            ) => has_changed,
+            _ => matches!(step.phase, Phase::Replicate | Phase::Route),
+        }
+    }
+
+    /// Whether a step restores what a failover has interrupted, so that no hold or window delays it.
+    pub(super) fn is_urgent(&self, step: &PlannedStep) -> bool {
+        let is_touched = || self.steps.get(&step.id).is_some_and(|record| record.touched_at.is_some());
+        self.has_adopted() || self.traffic.adopted.is_some() && is_touched()
+    }
 }
 
-/// Replaces the plan, and has the steps run again that name a primary.
+/// Replaces the plan, and has the steps run again that depend on a primary.
 pub(super) fn adopted(
     operation: &mut Operation,
     entry: EntryContext<'_>,
-    plan: &Arc<Plan>,
+    (plan, readiness): (&Arc<Plan>, Option<Readiness>),
     (writer, timelines, reason): (Side, [u32; 2], &str),
 ) -> Result<Reply, Rejection> {
-    let known = [Side::Old, Side::New].map(|side| operation.timeline(side));
+    let sides = [Side::Old, Side::New];
+    let is_stale = |(side, now)| now < operation.timeline(side).max(operation.may_fail_over(side).into());
     if writer != operation.traffic.writer
-        || timelines == known
-        || timelines.iter().zip(known).any(|(now, known)| *now < known.max(1))
+        || readiness.unwrap_or(Readiness::Reached) != operation.readiness()
+        || timelines == sides.map(|side| operation.timeline(side))
+        || sides.into_iter().zip(timelines).any(is_stale)
     {
         return Err(wrong_state(operation, "it has changed since the failover was observed"));
     }
@@ -52,23 +101,28 @@ pub(super) fn adopted(
             "it differs from the operation's plan in more than the primaries".into(),
         ));
     }
-    // An agent joins a step that is running, and would report the former request as done.
+    // An agent of format 6 joins a step that is running, and would report the former request as done.
     let is_running = |id: &str| {
         operation.steps.get(id).is_some_and(|record| matches!(record.state, StepState::Started(_)))
     };
-    let mut steps = operation.plan.steps.iter().zip(&plan.steps);
+    let mut steps = operation.plan.steps.iter().zip(&plan.steps).filter(|_| readiness.is_none());
     if let Some((step, _)) = steps
         .find(|(before, now)| before.host == now.host && is_running(&now.id) && !operation.may_be_late(now))
     {
         return Err(wrong_state(operation, &format!("step \"{}\" is in progress", step.id)));
     }
-    for step in plan.steps.iter().filter(|step| !operation.abandoned.contains(&step.host)) {
-        if matches!(step.action.kind, Some(Kind::Subscribe(_) | Kind::KeepTraffic(_) | Kind::StagePooler(_)))
-            && let Some(record) = operation.steps.get_mut(&step.id)
-        {
+    let is_repeated =
+        |step: &&PlannedStep| operation.repeats(step) && !operation.abandoned.contains(&step.host);
+    for step in plan.steps.iter().filter(is_repeated).collect::<Vec<_>>() {
+        if let Some(record) = operation.steps.get_mut(&step.id) {
             record.state = StepState::Pending;
+            // Even if a monitor never starts, its undo has to drop the slots of a former primary.
+            if step.after.is_empty() {
+                record.touched_at.get_or_insert(entry.at);
+            }
         }
     }
+    operation.traffic.adopted = readiness;
     operation.plan = plan.clone();
     [operation.traffic.timeline, operation.traffic.new_timeline] = timelines;
     new_token(operation, entry);

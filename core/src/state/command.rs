@@ -257,7 +257,7 @@ pub enum Command {
         #[serde(flatten, with = "as_reason")]
         reason: Reason,
     },
-    /// Either cluster failed over after the operation became ready for switchover, and the operation continues.
+    /// Either cluster failed over, and the operation continues.
     FailoverAdopted {
         /// Operation id.
         operation: String,
@@ -267,6 +267,9 @@ pub enum Command {
         writer: Side,
         /// Timelines of the old and the new cluster's primary.
         timelines: [u32; 2],
+        /// The readiness for which the plan was changed. `None` in format 6.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        readiness: Option<super::Readiness>,
         /// What happened, in one sentence.
         reason: String,
     },
@@ -418,6 +421,7 @@ impl Command {
             {
                 5
             }
+            Command::FailoverAdopted { readiness: Some(_), .. } => 9,
             Command::FailoverAdopted { .. } => 8,
             Command::Web { .. } | Command::Notified { .. } => 6,
             Command::Redirected { .. } => 4,

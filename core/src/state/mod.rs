@@ -59,7 +59,7 @@ pub use rollout::{Rollout, Wave};
 pub use scheduling::Scheduling;
 pub use snapshot::RestoreError;
 pub use switchover::READS;
-pub use traffic::{Side, Stage, Traffic};
+pub use traffic::{Readiness, Side, Stage, Traffic};
 
 use crate::fleet::Policy;
 use crate::format::labelled;

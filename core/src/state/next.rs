@@ -47,7 +47,9 @@ pub fn runnable(operation: &Operation) -> Vec<StepToRun> {
             };
             let late =
                 operation.plan.steps.iter().filter(|step| operation.may_be_late(step) || in_progress(step));
-            late.map(|step| StepToRun { id: step.id.clone(), verb: Verb::Do }).collect()
+            late.filter(|step| !operation.skips(step))
+                .map(|step| StepToRun { id: step.id.clone(), verb: Verb::Do })
+                .collect()
         }
         Status::Queued | Status::Stopped(_) | Status::Switching | Status::Cancelled | Status::Finished => {
             Vec::new()
@@ -59,6 +61,7 @@ fn is_ready(operation: &Operation, step: &PlannedStep) -> bool {
     let state = |id: &str| operation.steps.get(id).map(|record| &record.state);
     let open = !matches!(state(&step.id), None | Some(StepState::Done | StepState::Undone));
     open && !operation.is_held_back(step)
+        && !operation.skips(step)
         && step.finish.ends().is_none()
         && step.after.iter().all(|id| {
             let late = || operation.plan.step(id).is_some_and(|step| operation.may_be_late(step));

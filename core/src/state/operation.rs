@@ -6,7 +6,6 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use pgleap_proto::Code;
 use pgleap_proto::states::OperationState;
-use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::{Output, output};
 use serde::{Deserialize, Serialize};
 
@@ -22,7 +21,7 @@ use crate::plan::{Finish, Phase, Plan, PlannedStep};
 pub struct Operation {
     /// `CLUSTER-xxxxxx`
     pub id: String,
-    /// What to do. It changes only if the old cluster fails over and the operation survives that: the plan
+    /// What to do. It changes only if a cluster fails over and the operation survives that: the plan
     /// then names the new primary.
     pub plan: Arc<Plan>,
     /// The operation's status.
@@ -256,7 +255,7 @@ impl Operation {
         steps.all(|step| self.is_done(step) || self.may_be_late(step))
     }
 
-    fn is_done(&self, step: &PlannedStep) -> bool {
+    pub(super) fn is_done(&self, step: &PlannedStep) -> bool {
         self.steps.get(&step.id).is_some_and(|record| record.state == StepState::Done)
     }
 
@@ -268,19 +267,6 @@ impl Operation {
             .iter()
             .filter_map(|(id, record)| Some((id.clone(), record.output.as_deref()?.clone())));
         reported.collect()
-    }
-
-    /// Whether the operation could continue now with another primary of the old cluster. For that it must have
-    /// stopped on its way forward, the new cluster must be promoted, and the slots must be able to survive a
-    /// failover.
-    pub fn may_be_redirected(&self) -> bool {
-        let stopped = matches!(self.status, Status::Stopped(_)) && self.is_upgrading();
-        let promoted = self.plan.steps.iter().all(|step| {
-            !matches!(step.action.kind, Some(Kind::RecoverTo(_)))
-                || self.steps.get(&step.id).is_some_and(|record| record.state == StepState::Done)
-        });
-        let old = self.traffic.writer == Side::Old && self.place.queue.is_none();
-        stopped && promoted && old && !self.has_adopted() && self.plan.may_survive()
     }
 
     /// Timeline of a cluster's primary: as of the redirection of the plan to it, or else as of the creation of the
@@ -299,7 +285,7 @@ impl Operation {
             });
             reported.next().unwrap_or_default()
         };
-        if redirected > 0 { redirected } else { made() }
+        redirected.max(made())
     }
 
     /// The phase of the first step that is not done. The phase of the last step if all are done or the

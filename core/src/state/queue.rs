@@ -328,7 +328,7 @@ impl State {
         if operation.status != Status::Running || step.verb != Verb::Do || self.policy().windows.is_empty() {
             return None;
         }
-        let phase = operation.plan.step(&step.id)?.phase;
+        let phase = operation.plan.step(&step.id).filter(|step| !operation.is_urgent(step))?.phase;
         let waits = phase.waits_for_window() && !operation.has_begun(phase);
         waits.then(|| self.policy().closed(&operation.plan.cluster, at))?
     }

@@ -30,13 +30,14 @@ impl Operation {
     /// Whether the operation does not wait for a step that runs again. This applies to standbys: they only
     /// have to learn the new primary. The host of such a node may be the one whose loss caused the failover.
     pub fn may_be_late(&self, step: &PlannedStep) -> bool {
-        let follows = matches!(&step.action.kind, Some(Kind::KeepTraffic(keep)) if !keep.leader && (self.has_adopted() || keep.side == Side::Old.message()));
+        let has_adopted = self.has_adopted() || self.traffic.adopted.is_some();
+        let follows = matches!(&step.action.kind, Some(Kind::KeepTraffic(keep)) if !keep.leader && (has_adopted || keep.side == Side::Old.message()));
         let again = |record: &StepRecord| match record.state {
             StepState::Pending => record.touched_at.is_some(),
-            StepState::Started(_) => self.has_adopted(),
+            StepState::Started(_) => has_adopted,
             _ => false,
         };
-        follows && self.steps.get(&step.id).is_some_and(again)
+        follows && self.steps.get(&step.id).is_some_and(again) || self.skips(step)
     }
 }
 

@@ -77,13 +77,15 @@ impl Operation {
         let in_progress =
             self.steps.get(&step.id).is_some_and(|record| matches!(record.state, StepState::Started(_)));
         !in_progress
-            && !self.has_adopted()
+            && !self.is_urgent(step)
             && self.place.hold.as_ref().is_some_and(|hold| hold.keeps(step.phase))
     }
 
     /// Whether a step of this phase was ever started.
     pub fn has_begun(&self, phase: Phase) -> bool {
-        let steps = self.plan.steps.iter().filter(|step| step.phase == phase);
+        // After a failover, monitors may start ahead of their phase.
+        let is_monitor = |step: &PlannedStep| matches!(step.action.kind, Some(action::Kind::KeepTraffic(_)));
+        let steps = self.plan.steps.iter().filter(|step| step.phase == phase && !is_monitor(step));
         steps.filter_map(|step| self.steps.get(&step.id)).any(|record| record.touched_at.is_some())
     }
 

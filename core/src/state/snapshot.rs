@@ -8,8 +8,10 @@ use serde::{Deserialize, Serialize};
 use super::State;
 
 /// The highest version of snapshots that this program reads.
-const SNAPSHOT_VERSION: u32 = 5;
-/// What it writes while no active operation is a rehearsal or has adopted a failover.
+const SNAPSHOT_VERSION: u32 = 6;
+/// What it writes while no active operation has adopted a failover, except in format 6.
+const WITHOUT_FAILOVERS: u32 = 5;
+/// What it writes while no active operation is a rehearsal either.
 const WITHOUT_REHEARSALS: u32 = 4;
 /// What it writes while no plan has shared hosts either, so that older releases can read it.
 const WITHOUT_SHARED_HOSTS: u32 = 3;
@@ -51,8 +53,10 @@ impl State {
     /// Writes the whole state to `to`.
     pub fn write_snapshot(&self, to: impl Write) -> Result<(), serde_json::Error> {
         let shares = self.active().any(|operation| !operation.plan.shared_hosts.is_empty());
-        let version = if self.active().any(|operation| operation.rehearsal || operation.has_adopted()) {
+        let version = if self.active().any(|operation| operation.traffic.adopted.is_some()) {
             SNAPSHOT_VERSION
+        } else if self.active().any(|operation| operation.rehearsal || operation.has_adopted()) {
+            WITHOUT_FAILOVERS
         } else if shares {
             WITHOUT_REHEARSALS
         } else {

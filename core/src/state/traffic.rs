@@ -34,8 +34,21 @@ pub struct Traffic {
     pub finish: Option<FinishOrder>,
     /// Timeline of the old primary to which the plan was redirected. 0: it never was.
     pub timeline: u32,
-    /// Timeline of the new primary when a failover was last adopted. 0: none was.
+    /// Timeline of the new primary when a failover was last adopted. 0: none was, or it was not known yet.
     pub new_timeline: u32,
+    /// How far the operation has come, once it has adopted a failover. Format 6 does not record that.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub adopted: Option<Readiness>,
+}
+
+/// Whether an operation has ever been ready for switchover. That decides how it continues after a failover.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Readiness {
+    /// It has not.
+    NotYet,
+    /// It has, so traffic may have moved.
+    Reached,
 }
 
 /// Orders the calls that move traffic, as fencing tokens order the calls for steps.

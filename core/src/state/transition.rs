@@ -18,7 +18,7 @@ use super::rehearsal;
 use super::rejection::Rejection;
 use super::revert_decision;
 use super::switchover::{self, rejected, wrong_state};
-use super::traffic::Side;
+use super::traffic::{Readiness, Side};
 use super::{abandon, adopted};
 
 /// The position of the log entry, when it was proposed, and by whom.
@@ -82,6 +82,10 @@ pub(super) fn apply(
         {
             abandon::abandon_in_service(operation, entry, host)?
         }
+        // A pooler may have been lost together with the former primary.
+        (Status::Running, C::Abandon { host, .. }) if operation.traffic.adopted.is_some() => {
+            abandon::abandon_in_service(operation, entry, host)?
+        }
         (Status::Ready, C::SetReads { percent: 1.., .. } | C::BeginSwitchover { to: Side::New, .. })
             if operation.rehearsal =>
         {
@@ -130,8 +134,10 @@ pub(super) fn apply(
             enter(operation, entry, Status::Stopped(stop));
             Reply::Accepted
         }
-        (_, C::FailoverAdopted { plan, writer, timelines, reason, .. }) if operation.may_adopt() => {
-            adopted::adopted(operation, entry, plan, (*writer, *timelines, reason))?
+        (_, C::FailoverAdopted { plan, writer, timelines, readiness, reason, .. })
+            if operation.may_adopt() =>
+        {
+            adopted::adopted(operation, entry, (plan, *readiness), (*writer, *timelines, reason))?
         }
         // The steps after a failover may wait for a host forever, and `cancel` is not possible.
         (Status::Running, C::Finish { decommission, .. })
@@ -288,6 +294,7 @@ fn block(
 fn settle(operation: &mut Operation, entry: EntryContext<'_>) {
     if operation.status == Status::Running && operation.all_done() {
         operation.place.gate_since = Some(entry.at);
+        operation.traffic.adopted = operation.traffic.adopted.and(Some(Readiness::Reached));
         enter(operation, entry, Status::Ready);
         let message = if operation.rehearsal {
             "every step of the rehearsal is done"
@@ -394,9 +401,7 @@ fn illegal(operation: &Operation, command: &Command) -> Rejection {
              cannot complete without it.",
         ),
         (_, C::Retry { .. }) => error("only a stopped operation can be retried"),
-        (_, C::Redirected { .. } | C::FailoverAdopted { .. }) => error(
-            "only an operation that is stopped or ready for switchover can adopt another primary",
-        ),
+        (_, C::Redirected { .. } | C::FailoverAdopted { .. }) => error("cannot adopt another primary now"),
         (_, C::StepStarted { step, .. }) => error(&format!("cannot start step \"{step}\"")),
         (Status::Switching, C::BeginSwitchover { .. }) => {
             Diagnostic::new(Code::AlreadySwitched, "a switchover is already in progress")

@@ -28,6 +28,7 @@ mod clients;
 mod continuity;
 mod crash_matrix;
 mod ddl;
+mod early_failover;
 mod failover;
 mod failover_slots;
 mod follower_health;

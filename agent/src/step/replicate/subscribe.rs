@@ -2,10 +2,8 @@
 //! to exactly the LSN at which the new primary was promoted. So no subscription ever exists that would start
 //! elsewhere.
 //!
-//! If a subscription exists already and connects to another publisher, the step redirects it to this one, and
-//! it continues from its own origin. That is all that is needed after the old cluster has failed over to a
-//! node that has its slots. Once the operation has been ready for switchover, [`crate::continuity`] handles any
-//! failover instead.
+//! If a subscription exists already and connects to another publisher, the step redirects it to this one. If the
+//! request describes a failover, [`crate::continuity`] decides where the subscription continues.
 
 use std::time::Duration;
 
@@ -96,6 +94,7 @@ impl SubscribeStep {
         for slot in &self.0.slots {
             let session = sql::connect(self.node()?, &slot.database).await?;
             match self.subscription(&session, slot).await? {
+                Some(found) if self.0.failover.is_some() && found.origin.is_valid() => {}
                 Some(found) if self.is_at_target(&found)? => {
                     let current = subscriptions::conninfo(&session, &self.0.subscription).await?;
                     if current != Some(self.conninfo(slot)?) {
@@ -147,6 +146,31 @@ impl SubscribeStep {
         Ok(())
     }
 
+    async fn subscribe_all(&self, cx: &Context, missing: Vec<&DatabaseSlot>) -> Result<()> {
+        let publisher = upstream::identify(self.node()?, self.publisher()?).await?;
+        if let Some(slot) = self.0.slots.first() {
+            upstream::check_leads(self.node()?, self.publisher()?, &slot.database).await?;
+        }
+        let forgotten =
+            subscriptions::forget_nameless_origins(&sql::connect_any(self.node()?).await?).await?;
+        if forgotten > 0 {
+            cx.report.log(
+                "pgleap",
+                format!(
+                    "removed the progress of {}",
+                    count(forgotten, "unnamed replication origin", "unnamed replication origins")
+                ),
+            );
+        }
+        let total = missing.len() as u64;
+        for (done, slot) in missing.into_iter().enumerate() {
+            cx.report.progress(done as u64, total, "databases", format!("subscribing \"{}\"", slot.database));
+            self.subscribe(cx, slot, publisher.version_num / 10_000).await?;
+        }
+        cx.report.progress(total, total, "databases", "");
+        Ok(())
+    }
+
     async fn subscribe(&self, cx: &Context, slot: &DatabaseSlot, publisher_major: u32) -> Result<()> {
         let node = self.node()?;
         let session = sql::connect(node, &slot.database).await?;
@@ -156,7 +180,7 @@ impl SubscribeStep {
         session.batch_execute(prepare).await.with_context(|| "could not set timeouts")?;
         let create = match self.subscription(&session, slot).await? {
             Some(found) if self.is_at_target(&found)? => return self.redirect(cx, &session, slot).await,
-            Some(_) => String::new(),
+            Some(_) => self.redirect(cx, &session, slot).await.map(|()| String::new())?,
             None => {
                 let subscription = statements::Subscription {
                     name: &self.0.subscription,
@@ -217,30 +241,12 @@ impl Step for SubscribeStep {
                 fence.ensure(DISCONNECT_TIMEOUT).await?;
                 fence.persist_guard()?;
             }
+            if failover.create {
+                self.subscribe_all(cx, self.missing().await?).await?;
+            }
             return continuity::after_failover(cx, &self.0, failover).await;
         }
-        let publisher = upstream::identify(self.node()?, self.publisher()?).await?;
-        if let Some(slot) = self.0.slots.first() {
-            upstream::check_leads(self.node()?, self.publisher()?, &slot.database).await?;
-        }
-        let forgotten =
-            subscriptions::forget_nameless_origins(&sql::connect_any(self.node()?).await?).await?;
-        if forgotten > 0 {
-            cx.report.log(
-                "pgleap",
-                format!(
-                    "removed the progress of {}",
-                    count(forgotten, "unnamed replication origin", "unnamed replication origins")
-                ),
-            );
-        }
-        let missing = self.missing().await?;
-        let total = missing.len() as u64;
-        for (done, slot) in missing.into_iter().enumerate() {
-            cx.report.progress(done as u64, total, "databases", format!("subscribing \"{}\"", slot.database));
-            self.subscribe(cx, slot, publisher.version_num / 10_000).await?;
-        }
-        cx.report.progress(total, total, "databases", "");
+        self.subscribe_all(cx, self.missing().await?).await?;
         continuity::begin(cx, &self.0).await
     }
 

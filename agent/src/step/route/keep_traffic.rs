@@ -120,10 +120,9 @@ impl Step for KeepTrafficStep {
     }
 
     async fn act(&self, cx: &Context) -> Result<()> {
-        let inherited = self.inherited();
-        if !inherited.is_empty() {
-            wal_guard::remember(cx, self.node()?, &inherited)?;
-        }
+        // A node may have been promoted before this step first ran.
+        let own = own_slots::of(&self.0).iter().map(OwnSlot::from).collect();
+        wal_guard::remember(cx, self.node()?, &[own, self.inherited()].concat())?;
         self.demote(cx).await?;
         let before = records::load::<KeepTraffic>(&cx.config.state_dir, &cx.operation, &self.node()?.name)?;
         let was_primary = before.is_some_and(|before| before.leader);

@@ -28,11 +28,12 @@ impl Step for StagePoolerStep {
             return Ok(Probe::Ready);
         }
         let name = self.name()?;
-        let Some(excluded) = ExcludedEntries::load(&cx.config.state_dir, &cx.operation, name)? else {
+        let excluded = ExcludedEntries::load(&cx.config.state_dir, &cx.operation, name)?;
+        if excluded.is_none() && self.0.former_primaries.is_empty() {
             return Ok(Probe::Ready);
-        };
+        }
         let ends = self.ends(Side::New)?;
-        if excluded.is_of(&ends.from) {
+        if excluded.is_some_and(|excluded| excluded.is_of(&ends.from)) {
             return Ok(Probe::Done(Output::default()));
         }
         if self.driver(cx)?.aliases(&ends).await?.is_empty() {

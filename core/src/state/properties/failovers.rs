@@ -1,8 +1,9 @@
-//! Histories with a failover after the operation became ready for switchover.
+//! Histories with a failover.
 
 use super::*;
 use crate::plan::tests::move_plan_on_17;
 use crate::plan::{Adoption, Primary};
+use crate::state::Readiness;
 
 fn ready(writer: Side) -> Gate {
     let mut gate = Gate(started(move_plan_on_17().steps));
@@ -28,6 +29,7 @@ fn failover(gate: &Gate, to: &str, timeline: u32) -> Command {
         plan,
         writer,
         timelines: [1, timeline],
+        readiness: Some(Readiness::Reached),
         reason: to.into(),
     }
 }
@@ -83,16 +85,110 @@ fn steps_that_name_a_primary_run_again_and_standbys_may_be_late() {
 }
 
 #[test]
-fn second_failover_waits_for_the_runs_for_the_first() {
+fn second_failover_restarts_running_steps() {
     let mut gate = failed_over(Side::Old);
+    gate.start_step("route.subscribe", Verb::Do);
+    gate.apply(5, failover(&gate, "new-0", 3)).unwrap();
+    assert_eq!(gate.operation().steps["route.subscribe"].state, StepState::Pending);
+    run_to_rest(&mut gate.0, "c-1");
+    assert_eq!(gate.operation().status, Status::Ready);
+}
+
+#[test]
+fn entries_and_snapshots_of_format_6_keep_their_meaning() {
+    let in_format_6 = |command| {
+        let entry = String::from_utf8(envelope(5, command).encode().unwrap()).unwrap();
+        let entry = entry.replace(r#""readiness":"reached","#, "").replace(r#","create":false"#, "");
+        let command = Envelope::decode(entry.as_bytes()).unwrap().command;
+        assert_eq!(command.version(), 8);
+        command
+    };
+    let mut gate = ready(Side::Old);
+    gate.apply(5, in_format_6(failover(&gate, "new-1", 2))).unwrap();
     let attempt = gate.start_step("route.subscribe", Verb::Do);
-    run(&mut gate, "replicate.subscribe", failed("the node has become a standby"));
-    let second = failover(&gate, "new-0", 3);
+    let snapshot = gate.0.snapshot().unwrap();
+    assert!(snapshot.starts_with(br#"{"version":5,"#));
+    let mut gate = Gate(State::restore(&snapshot).unwrap());
+    let second = in_format_6(failover(&gate, "new-0", 3));
     assert_rejected(&mut gate, second.clone());
     gate.end_step("route.subscribe", attempt, done());
     gate.apply(5, second).unwrap();
+    gate.apply(5, failover(&gate, "new-1", 4)).unwrap();
     run_to_rest(&mut gate.0, "c-1");
     assert_eq!(gate.operation().status, Status::Ready);
+}
+
+#[test]
+fn lost_pooler_host_can_be_abandoned_after_a_failover() {
+    const LOST: &str = "route.stage_pooler/pool-0";
+    let mut gate = failed_over(Side::New);
+    while let Some(id) = next_steps(&gate).into_iter().find(|id| id != LOST) {
+        run(&mut gate, &id, done());
+    }
+    assert_eq!(gate.operation().status, Status::Running);
+    let [primary, pooler] = ["route.subscribe", LOST].map(|id| Command::Abandon {
+        operation: "c-1".into(),
+        host: gate.operation().plan.step(id).unwrap().host.clone(),
+    });
+    assert_rejected(&mut gate, primary);
+    gate.apply(5, pooler).unwrap();
+    assert_eq!((&gate.operation().status, next_steps(&gate)), (&Status::Ready, Vec::new()));
+}
+
+/// The command for a failover of `side` to its second node, before the operation is ready for switchover.
+fn early_failover(operation: &Operation, side: Side) -> Command {
+    let [old, new] = [Side::Old, Side::New].map(|of| Primary {
+        node: format!("{of}-{}", u8::from(of == side)),
+        timeline: if of == side { 2 } else { operation.may_fail_over(of).into() },
+        fork: (of == side).then_some(200),
+    });
+    let (timelines, writer, before) = ([old.timeline, new.timeline], Side::Old, &operation.plan);
+    let adoption = Adoption { old, new, writer, was_equal: false };
+    let plan = Arc::new(adoption.early_plan(before, &before.traffic_topology().unwrap(), |_| false).unwrap());
+    let readiness = Some(Readiness::NotYet);
+    Command::FailoverAdopted {
+        operation: "c-1".into(),
+        plan,
+        writer,
+        timelines,
+        readiness,
+        reason: String::new(),
+    }
+}
+
+#[test]
+fn failover_during_any_step_after_the_conversion_needs_nothing_from_the_former_primary() {
+    let (mut upgrade, mut is_converted) = (Gate(started(move_plan_on_17().steps)), false);
+    while let Some(current) = next_steps(&upgrade).first() {
+        let attempt = upgrade.start_step(current, Verb::Do);
+        for side in [Side::Old, Side::New].into_iter().filter(|side| upgrade.operation().may_fail_over(*side))
+        {
+            let (mut gate, command) = (Gate(upgrade.0.clone()), early_failover(upgrade.operation(), side));
+            assert_eq!(gate.apply(5, command).is_ok(), is_converted, "{side} at {current}");
+            if !is_converted {
+                continue;
+            }
+            assert_rejected(&mut gate, finish());
+            let lost = upgrade.operation().plan.traffic_topology().unwrap().leader(side).host.clone();
+            let (plan, mut ran) = (gate.operation().plan.clone(), Vec::new());
+            while let Some(id) = next_steps(&gate).into_iter().find(|id| plan.step(id).unwrap().host != lost)
+            {
+                run(&mut gate, &id, done());
+                ran.push(id);
+            }
+            assert_eq!(gate.operation().status, Status::Ready, "{side} at {current}");
+            assert_eq!(next_steps(&gate), [format!("route.keep_traffic/{side}-0")]);
+            let mut expected = vec!["replicate.subscribe", "replicate.validate", "route.create_slots"];
+            if side == Side::New {
+                expected.splice(..0, ["upgrade.fence_node", "upgrade.refresh_collations"]);
+            }
+            ran.retain(|id| expected.contains(&id.as_str()));
+            assert_eq!(ran, expected, "{side} at {current}");
+        }
+        upgrade.end_step(current, attempt, done());
+        is_converted |= current == "convert.recover_to";
+    }
+    assert!(is_converted && upgrade.operation().may_fail_over(Side::New));
 }
 
 #[test]

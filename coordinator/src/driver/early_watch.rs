@@ -1,0 +1,66 @@
+//! From the conversion until an operation is first ready for switchover: adopts a failover of either cluster. It
+//! never stops the operation, because the steps report what they cannot do.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures::future::join_all;
+use pgleap_core::plan::{NodeReport, TrafficTopology};
+use pgleap_core::state::{Command, Operation, Status};
+use pgleap_proto::traffic::ObserveRequest;
+
+use super::failover_check::{FailoverVerdict, has_changed_role, observe_all_nodes};
+use super::task::TaskContext;
+
+/// No monitor runs yet, so each poll opens a session with every node.
+const POLL_INTERVAL: Duration = Duration::from_secs(3);
+
+/// Runs until the driver aborts it.
+pub(super) async fn run(context: TaskContext, topology: TrafficTopology) {
+    let TaskContext { raft, agents, by, operation, .. } = &context;
+    // Nodes that ran as primaries beside the plan's. That the latter stops responding does not make them right.
+    let mut rivals = BTreeSet::new();
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let Some(known) = context.known().filter(|_| context.leads()) else { return };
+        let nodes = || topology.nodes.iter().filter(|(side, _)| known.may_fail_over(*side));
+        let replies = join_all(nodes().map(|(_, at)| {
+            let (operation, node) = (operation.clone(), Some(at.what.clone()));
+            context.handshake().observe(at, ObserveRequest { operation, node, ..ObserveRequest::default() })
+        }))
+        .await;
+        let seen = nodes().zip(&replies).filter_map(|((side, at), reply)| {
+            Some(NodeReport { side: *side, at, reply: reply.as_ref().filter(|reply| reply.running)? })
+        });
+        let seen: Vec<NodeReport<'_>> = seen.collect();
+        for planned in seen.iter().filter(|node| node.at == topology.leader(node.side)) {
+            for other in seen.iter().filter(|node| node.side == planned.side && node.at != planned.at) {
+                if planned.reply.in_recovery || other.reply.in_recovery {
+                    rivals.remove(&other.at.what.name);
+                } else {
+                    rivals.insert(other.at.what.name.clone());
+                }
+            }
+        }
+        if seen.iter().all(|node| !rivals.contains(&node.at.what.name))
+            && seen.iter().any(|node| has_changed_role(&known, &topology, node))
+            && let Some(FailoverVerdict::Continues(_, command)) =
+                observe_all_nodes(raft, agents, by, operation, &topology)
+                    .await
+                    .failover_verdict(&known, false)
+            && !needs_review(&known, &command)
+        {
+            // If the log rejects it, the next poll decides again.
+            let _ = raft.propose(by, None, command).await;
+        }
+    }
+}
+
+/// Whether the operation has stopped for something that the failover does not explain. `pgleap retry` adopts it then.
+fn needs_review(operation: &Operation, command: &Command) -> bool {
+    let Status::Stopped(stop) = &operation.status else { return false };
+    stop.step.as_ref().is_none_or(|id| match command {
+        Command::FailoverAdopted { plan, .. } => !plan.step(id).is_some_and(|step| operation.repeats(step)),
+        _ => false,
+    })
+}
