@@ -98,6 +98,8 @@ pub fn is_half_open(side: Side, writer: Side, observation: &ObserveReply) -> boo
         && !observation.in_recovery
         && observation.open
         && observation.fenced
+        // A promoted standby that still subscribes lacks the switchover, and possibly acknowledged rows.
+        && observation.following.is_empty()
 }
 
 /// `cluster` with this node as the primary of `side`.
@@ -112,6 +114,14 @@ pub fn led_by(cluster: &Cluster, side: Side, at: &OnHost<Node>) -> Cluster {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn standby_that_lacks_the_switchover_is_not_opened() {
+        let promoted = ObserveReply { running: true, open: true, fenced: true, ..ObserveReply::default() };
+        assert!(is_half_open(Side::New, Side::New, &promoted));
+        let lagging = ObserveReply { following: vec!["app".into()], ..promoted };
+        assert!(!is_half_open(Side::New, Side::New, &lagging));
+    }
 
     #[test]
     fn local_writes_are_reported_with_the_commands_to_run() {
