@@ -10,6 +10,7 @@
 //! | `confirm_lockout.rs`, `unlogged.rs` | Seal, on the source: the last call before the decision |
 //! | `open.rs`, `reverse_replication.rs` | Lead and Follow, after the decision |
 //! | `abort.rs` | Abort: puts a primary from any state into the one that fits the write owner |
+//! | `after_failover.rs` | what is left of Abort and Follow when a failover is adopted |
 //! | `blockers.rs`, `leadership.rs` | replies to coordinators and to agents of other hosts |
 //! | `slots.rs`, `local_writes.rs` | between switchovers: advance idle slots, unless the subscriber has local writes |
 //! | `reconcile/` | copies rows that were inserted on the subscriber to the publisher |
@@ -24,6 +25,7 @@
 //! applied.
 
 mod abort;
+mod after_failover;
 mod blockers;
 mod catch_up;
 mod confirm_lockout;
@@ -67,6 +69,7 @@ use pgleap_proto::traffic::{
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
+pub(crate) use after_failover::restore_subscription;
 pub(crate) use leadership::leadership;
 pub use memory::Memory;
 pub(crate) use reconcile::read as offered_rows;

@@ -215,27 +215,32 @@ async fn check_fenced(view: &View, session: &Session) -> Result<()> {
 }
 
 /// The row of the marker table that holds the position of this cluster's last seal.
-fn sealed_row(view: &View) -> String {
-    format!("{}, sealed", view.row())
+fn sealed_row(side: &str) -> String {
+    format!("{side}, sealed")
 }
 
 /// Records in every database the position that Seal has proved to be on the other cluster.
 pub(super) async fn record_sealed(view: &View, sessions: &Sessions, sealed: Lsn) -> Result<()> {
+    let each =
+        sessions.0.iter().map(|one| record_sealed_in(&one.session, &view.cluster.tag, view.row(), sealed));
+    try_join_all(each).await.map(drop)
+}
+
+pub(super) async fn record_sealed_in(session: &Session, schema: &str, side: &str, sealed: Lsn) -> Result<()> {
     let sql = format!(
         "INSERT INTO {}.marker VALUES ($1, clock_timestamp(), $2) \
          ON CONFLICT (side) DO UPDATE SET at = excluded.at, mark = excluded.mark",
-        ident(&view.cluster.tag)
+        ident(schema)
     );
-    let (row, position) = (sealed_row(view), sealed.0.cast_signed());
-    let record = async |database: &Database| database.session.execute(&sql, &[&row, &position]).await;
-    let recorded = try_join_all(sessions.0.iter().map(record)).await;
+    let (row, position) = (sealed_row(side), sealed.0.cast_signed());
+    let recorded = session.execute(&sql, &[&row, &position]).await;
     recorded.map(drop).with_context(|| "could not record the position of the switchover")
 }
 
 /// Moves a slot past the rows that the other cluster is known to have, if it is still before them. That
 /// happens after a crash of the server, because a slot's position is written to disk only by a checkpoint.
 pub(super) async fn skip_delivered(view: &View, database: &Database) -> Result<Option<SlotAt>> {
-    let sealed = marker_position(view, database, &sealed_row(view)).await?;
+    let sealed = marker_position(view, database, &sealed_row(view.row())).await?;
     let delivered = sealed.max(reconcile::replicated_back(view, database).await?);
     if find(view, database).await?.confirmed >= delivered {
         return Ok(None);

@@ -13,7 +13,7 @@ use super::agents::Agents;
 use crate::raft::Raft;
 use pgleap_core::plan::{
     Adoption, NodeReport, OnHost, Primary, Side, Survival, TrafficTopology, only_primary, primary, redirect,
-    survival,
+    survival, switchover_positions,
 };
 use pgleap_core::state::{Command, Operation, Readiness, Status, StepState};
 
@@ -33,12 +33,15 @@ pub enum FailoverVerdict {
 pub struct Observations(Vec<(Side, OnHost<Node>, ObserveReply)>);
 
 impl Observations {
+    pub(super) fn reports(&self) -> Vec<NodeReport<'_>> {
+        self.0.iter().map(|(side, at, reply)| NodeReport { side: *side, at, reply }).collect()
+    }
+
     /// Whether `operation` can continue. `None`: there is no failover after which it could. See [`Adoption`] for
     /// `was_equal`.
     pub fn failover_verdict(&self, operation: &Operation, was_equal: bool) -> Option<FailoverVerdict> {
         let topology = operation.plan.traffic_topology()?;
-        let seen: Vec<NodeReport<'_>> =
-            self.0.iter().map(|(side, at, reply)| NodeReport { side: *side, at, reply }).collect();
+        let seen = self.reports();
         let failed_over =
             |side| seen.iter().any(|node| node.side == side && has_changed_role(operation, &topology, node));
         let [old, new] = [Side::Old, Side::New].map(failed_over);
@@ -103,22 +106,18 @@ fn adopt(
         _ => primary(topology, side, operation.timeline(side), seen),
     };
     let writer = operation.traffic.writer;
-    let promoted = find(writer)?.node;
-    if seen.iter().any(|node| node.at.what.name == promoted && !node.reply.following.is_empty()) {
-        let message = format!("{promoted} was promoted before it had received the latest switchover");
-        let detail = format!(
-            "The {} cluster may have the only copy of some rows; recover them first.",
-            writer.other()
-        );
-        return Ok(FailoverVerdict::Lost(
-            Diagnostic::new(Code::FailoverNotRepairable, message).with_detail(detail),
-        ));
-    }
+    let start = &operation.traffic.positions;
+    let positions = match switchover_positions(start, &find(writer)?, &find(writer.other())?, seen) {
+        Ok(positions) => (operation.traffic.count == 0 || !start.is_empty()).then_some(positions),
+        Err(why) => return Ok(FailoverVerdict::Lost(why)),
+    };
     let adoption = Adoption { old: find(Side::Old)?, new: find(Side::New)?, writer, was_equal };
     let done = |step: &str| operation.steps.get(step).is_some_and(|record| record.state == StepState::Done);
     let plan = match readiness {
         Readiness::NotYet => adoption.early_plan(&operation.plan, topology, done),
-        Readiness::Reached => adoption.plan(&operation.plan, topology, done),
+        Readiness::Reached => adoption
+            .plan(&operation.plan, topology, done)
+            .map(|plan| plan.with_switchover_positions(positions.as_ref())),
     };
     let plan = Arc::new(plan.map_err(Diagnostic::unspecified)?);
     let is_primary =

@@ -128,6 +128,8 @@ const FAILOVER_EVENTS: &[&str] = &[
     "new cluster failovers",
     "publisher failovers",
     "subscriber failovers",
+    "failovers before a decision",
+    "failovers after a decision",
     "failovers adopted",
     "failovers without a gap",
     "gaps",

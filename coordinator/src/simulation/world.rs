@@ -43,6 +43,10 @@ pub(super) struct SideState {
     pub(super) row_count: u64,
     /// The row count of the promoted node at each failover.
     pub(super) forks: Vec<u64>,
+    /// The promoted node has read-only databases, but its client authentication file is open.
+    pub(super) is_half_open: bool,
+    /// The former primary cannot abort an attempt.
+    pub(super) is_former_lost: bool,
 }
 
 impl SideState {
@@ -165,6 +169,7 @@ impl Cluster {
     pub(super) fn open(&mut self, sim: &Sim, side: Side, open: bool) {
         sim.note(format_args!("the {side} side: open {open}"));
         self.side(side).open = open;
+        self.side(side).is_half_open = false;
         self.check_one_writer(sim);
     }
 

@@ -102,7 +102,7 @@ impl Adoption {
             fork_lsn: forks.filter(|lsn| *lsn > 0).min().unwrap_or(0),
             compare: earlier.compare || is_promoted && !self.was_equal,
             login: login.clone(),
-            create: false,
+            ..Failover::default()
         }
     }
 

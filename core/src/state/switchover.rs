@@ -330,8 +330,9 @@ fn end(operation: &mut Operation, entry: EntryContext<'_>, measured: Option<(Opt
     let Some(switchover) = operation.traffic.switchover.take() else { return };
     let decided = measured.is_some();
     let (pause_us, timings) = measured.unwrap_or_default();
-    let Switchover { to, tries, by, reason, evidence, reads_before, mut waits, .. } = switchover;
+    let Switchover { to, tries, by, reason, evidence, reads_before, mut waits, positions, .. } = switchover;
     if decided {
+        operation.traffic.positions = positions;
         waits.push(pause_us);
     }
     // The sum is known only if the time of every attempt is known.

@@ -30,6 +30,9 @@ pub struct Traffic {
     pub earlier: Vec<Arc<LastSwitchover>>,
     /// Number of decisions so far.
     pub count: u64,
+    /// The positions of the latest completed switchover. Empty: there was none, or they are unknown.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub positions: Vec<SlotAt>,
     /// The operator's order to finish. None: the operation has not been finished.
     pub finish: Option<FinishOrder>,
     /// Timeline of the old primary to which the plan was redirected. 0: it never was.

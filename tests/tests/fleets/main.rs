@@ -70,6 +70,7 @@ mod snapshot;
 mod stopped_leader;
 mod strays;
 mod switchover;
+mod switchover_failovers;
 mod switchover_faults;
 mod upgrade_15_18;
 mod version;

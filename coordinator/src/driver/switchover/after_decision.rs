@@ -1,14 +1,17 @@
 //! What follows the decision. Every call is idempotent, and the leading coordinator repeats it until it
-//! succeeds.
+//! succeeds or its cluster has failed over.
 
 use std::pin::pin;
 use std::time::Duration;
 
 use pgleap_proto::Code;
+use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{FollowReply, FollowRequest, LeadReply, LeadRequest};
 use tokio::time::Instant;
 
+use super::super::local_writes::led_by;
 use super::{Attempt, Measured, Superseded, reach};
+use pgleap_core::plan::OnHost;
 use pgleap_core::state::Command;
 
 /// How long the poolers may take before reverse replication starts without waiting for them.
@@ -21,26 +24,27 @@ const POOLER_HEAD_START: Duration = Duration::from_millis(100);
 /// How long reverse replication may take to start before the log records that clients are served without it.
 const REVERSE_GRACE_PERIOD: Duration = Duration::from_secs(3);
 
+/// The node of the target cluster that accepts clients.
+pub(super) enum Opened {
+    Planned,
+    Promoted,
+}
+
 impl Attempt<'_> {
     /// Opens the target to clients. The log records that before any pooler sends clients there.
-    pub(super) async fn open_target(&self, measured: &mut Measured) -> Result<(), Superseded> {
-        let to = self.switchover.to;
-        let (name, began) = (format!("the {to} primary"), Instant::now());
-        let request = LeadRequest {
-            token: Some(self.token.clone()),
-            cluster: Some(self.topology.cluster.clone()),
-            side: to.message(),
+    pub(super) async fn open_target(&self, measured: &mut Measured) -> Result<Opened, Superseded> {
+        let (target, began) = ([self.switchover.to], Instant::now());
+        let opened = tokio::select! {
+            biased;
+            opened = self.open(self.topology.leader(self.switchover.to)) => opened?,
+            promoted = self.wait_for_failover(&target) => {
+                // Recorded first, because reverting the decision checks only the plan's primary.
+                self.record_opened().await?;
+                self.open(&promoted).await?;
+                return Ok(Opened::Promoted);
+            }
         };
-        let opened = self.call_until_done(
-            self.topology.leader(to),
-            &name,
-            (Code::TargetStillFenced, "accept writes"),
-            |mut client| {
-                let request = request.clone();
-                async move { client.lead(request).await }
-            },
-        );
-        let opened = match opened.await? {
+        let opened = match opened {
             Some(opened) => opened,
             // The target had accepted connections before its host was abandoned. There is nothing left to open; the
             // rest of the switchover can finish.
@@ -52,7 +56,23 @@ impl Attempt<'_> {
         measured.add("lead", began);
         measured.extend("lead", opened.timings);
         reach("switchover.led").await?;
-        self.record_opened().await
+        self.record_opened().await?;
+        Ok(Opened::Planned)
+    }
+
+    async fn open(&self, at: &OnHost<Node>) -> Result<Option<LeadReply>, Superseded> {
+        let to = self.switchover.to;
+        let request = LeadRequest {
+            token: Some(self.token.clone()),
+            cluster: Some(led_by(&self.topology.cluster, to, at)),
+            side: to.message(),
+        };
+        let name = format!("the {to} primary");
+        self.call_until_done(at, &name, (Code::TargetStillFenced, "accept writes"), |mut client| {
+            let request = request.clone();
+            async move { client.lead(request).await }
+        })
+        .await
     }
 
     /// Resumes clients on the target, and starts reverse replication. Returns how long clients waited, in
@@ -118,7 +138,13 @@ impl Attempt<'_> {
             let request = request.clone();
             async move { client.follow(request).await }
         });
-        let followed = followed.await?.unwrap_or_default();
+        let both = [from, from.other()];
+        let followed = tokio::select! {
+            biased;
+            followed = followed => followed?.unwrap_or_default(),
+            // Adopting the failover starts reverse replication.
+            _ = self.wait_for_failover(&both) => FollowReply::default(),
+        };
         reach("switchover.followed").await?;
         Ok(followed)
     }

@@ -12,6 +12,7 @@ mod after_decision;
 mod before_decision;
 mod calls;
 mod dry_run;
+mod failed_over;
 mod long_transactions;
 mod lost_target;
 mod prepare;
@@ -38,6 +39,7 @@ use pgleap_core::plan::{OnHost, TrafficTopology};
 use pgleap_core::state::traffic::{FencingToken, Switchover};
 use pgleap_core::state::{Command, Operation, Reply, Stage, Status};
 
+use after_decision::Opened;
 pub(crate) use dry_run::{DryRun, dry_run};
 use turns::Turn;
 pub(super) use turns::Turns;
@@ -178,8 +180,12 @@ impl Attempt<'_> {
         if let Some(evidence) = self.target_is_lost().await {
             return Ok(self.revert_decision(evidence).await?);
         }
-        self.open_target(&mut measured).await?;
-        let pause_us = self.resume_poolers_and_reverse_replication(&mut measured).await?;
+        let pause_us = match self.open_target(&mut measured).await? {
+            Opened::Planned => self.resume_poolers_and_reverse_replication(&mut measured).await?,
+            // Adopting the failover repoints the poolers and starts reverse replication. Clients wait until then,
+            // so their wait is unknown.
+            Opened::Promoted => self.resume_poolers(self.switchover.to).await.map(|_| None)?,
+        };
         Ok(self.record_done(pause_us, measured).await?)
     }
 

@@ -1,5 +1,5 @@
 //! Returns clients to the source after the log has permanently ruled the decision out. It does not wait for
-//! abandoned hosts.
+//! abandoned hosts, or for a primary that its cluster has replaced.
 
 use futures::future::join_all;
 use pgleap_proto::Code;
@@ -45,12 +45,16 @@ impl Attempt<'_> {
             (Code::AbortSourceFenced, "accept connections again")
         };
         let name = format!("the {side} primary");
-        self.call_until_done(self.topology.leader(side), &name, goal, |mut client| {
+        let aborted = self.call_until_done(self.topology.leader(side), &name, goal, |mut client| {
             let request = request.clone();
             async move { client.abort(request).await }
-        })
-        .await
-        .map(drop)
+        });
+        let own = [side];
+        tokio::select! {
+            biased;
+            aborted = aborted => aborted.map(drop),
+            _ = self.wait_for_failover(&own) => Ok(()),
+        }
     }
 
     /// Points every pooler to the primary of `side` and resumes clients. Repeats each call until it succeeds.

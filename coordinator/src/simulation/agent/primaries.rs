@@ -160,6 +160,7 @@ impl Call {
             self.sim().hosts[&self.agent.host].take_image(&self.sim());
         }
         let fenced = self.work().await;
+        self.check_primary(side).inspect_err(|_| self.agent.forget_fence(&self.operation))?;
         self.world(|sim, cluster| cluster.open(sim, side, fenced.is_err()));
         if let Err(why) = fenced {
             self.agent.forget_fence(&self.operation);
@@ -187,10 +188,12 @@ impl Call {
             self.world(|_, cluster| cluster.replicate());
         }
         self.work().await?;
+        self.check_primary(target.side)?;
         if self.world(|_, cluster| cluster.replication.has_recorded_gap()) {
             return Err(Diagnostic::new(Code::DdlNotReplicated, "replication has a gap"));
         }
         self.world(|sim, cluster| cluster.enable_subscriptions(sim, target.side, false));
+        self.world(|_, cluster| cluster.replication.marker = cluster.side(target.side).row_count);
         let at = SlotAt { database: "app".to_owned(), slot: "slot".to_owned(), lsn: request.lsn };
         Ok(SettleReply { positions: vec![at], ..SettleReply::default() })
     }
@@ -203,6 +206,7 @@ impl Call {
             return Err(expired("the publisher was not fenced in this attempt"));
         };
         self.work().await?;
+        self.check_primary(source.side)?;
         if rows != request.lsn || self.side(source.side).open {
             return Err(Diagnostic::new(
                 Code::WritesBehindFence,
@@ -224,6 +228,7 @@ impl Call {
         *held = None;
         let side = side_of(request.side);
         self.work().await?;
+        self.check_primary(side)?;
         self.world(|sim, cluster| {
             cluster.enable_subscriptions(sim, side, false);
             cluster.open(sim, side, true);
@@ -236,6 +241,7 @@ impl Call {
         *held = None;
         let side = side_of(request.side);
         self.work().await?;
+        self.check_primary(side)?;
         let state = self.side(side);
         if state.open {
             return Err(Diagnostic::new(
@@ -256,7 +262,11 @@ impl Call {
         (*source, *target) = (None, None);
         let (side, writer) = (side_of(request.side), side_of(request.writer));
         self.work().await?;
-        if side == writer {
+        if let Err(error) = self.check_primary(side) {
+            if self.side(side).is_former_lost {
+                return Err(error);
+            }
+        } else if side == writer {
             self.world(|sim, cluster| {
                 cluster.enable_subscriptions(sim, side, false);
                 cluster.open(sim, side, true);
@@ -284,7 +294,9 @@ impl AgentModel {
         let record = self.journal(|journal| journal.fences.get(&operation).cloned());
         let Some(record) = record.filter(|record| record.token == token && !record.sealed) else { return };
         sim.count("fences lifted by agents", format_args!("{}: lifts its fence", self.host));
-        call.world(|sim, cluster| cluster.open(sim, record.side, true));
+        if call.check_primary(record.side).is_ok() {
+            call.world(|sim, cluster| cluster.open(sim, record.side, true));
+        }
         self.forget_fence(&operation);
         if held.as_ref().is_some_and(|source| source.token == token) {
             *held = None;

@@ -3,11 +3,12 @@
 use pgleap_common::statements::ddl::GAP;
 use pgleap_proto::Diagnostic;
 use pgleap_proto::agent::{AgentIdentity, InspectReply, InspectRequest, StepEvent, StepRequest};
-use pgleap_proto::traffic::{FencingToken, Fork, LeftDdl, ObserveReply, ObserveRequest};
+use pgleap_proto::traffic::{FencingToken, Fork, LeftDdl, ObserveReply, ObserveRequest, SlotAt};
 use tonic::{Request, Status};
 
 use super::AgentModel;
 use super::primaries::Call;
+use crate::simulation::failovers;
 use crate::simulation::invariants::tokens_from_log;
 use crate::simulation::world::cluster_of;
 use crate::testing::service::{Backend, PendingOutcome, SwitchoverCall, log_event, stale_token};
@@ -77,6 +78,12 @@ impl Backend for AgentModel {
             adopts_failovers: sim.profile.failovers,
             ddl: Vec::from_iter(has_gap.then(|| LeftDdl { tag: GAP.into(), ..LeftDdl::default() })),
             fenced: !state.open,
+            open: state.is_half_open,
+            origins: vec![SlotAt {
+                database: "app".into(),
+                lsn: cluster.replication.marker,
+                ..SlotAt::default()
+            }],
             lag_bytes: (cluster.rows - state.row_count) as i64,
             ..healthy
         })
@@ -101,6 +108,10 @@ impl AgentModel {
 
 impl Call {
     async fn dispatch(self, mut call: SwitchoverCall) -> Result<SwitchoverCall, Diagnostic> {
+        use SwitchoverCall::{Follow, Lead, Seal, Settle};
+        if matches!(call, Settle(..) | Seal(..) | Lead(..) | Follow(..)) {
+            failovers::inject_during_attempt(&self.agent.sim());
+        }
         match &mut call {
             SwitchoverCall::ArmPooler(request, _) => self.arm_pooler(request.clone()).await?,
             SwitchoverCall::Pause(request, reply) => *reply = self.pause(request).await?,

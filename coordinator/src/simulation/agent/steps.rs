@@ -219,6 +219,11 @@ impl AgentModel {
             return failed("the node or its publisher has become a standby", vec![]);
         }
         if failover.subscribes {
+            let is_stopped = cluster.replication.marker > 0 && !cluster.side(side).applying;
+            if is_stopped && failover.switchover.is_none() {
+                return failed("an attempt has stopped the subscriptions", vec![]);
+            }
+            cluster.side(side).is_half_open = false;
             cluster.replication.resume(&sim, failover);
             cluster.enable_subscriptions(&sim, side, true);
         }

@@ -3,7 +3,7 @@
 
 use crate::simulation::failovers::Replication;
 
-/// Checked when the log accepts a decision.
+/// Checked when the log accepts a decision, unless the failover came after the target had caught up.
 pub(in crate::simulation) fn check(replication: &Replication) -> Result<(), String> {
     if replication.interrupted_at.is_some() || replication.differs {
         return Err(format!("replication has not recovered from a failover: {replication:?}"));
