@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use pgleap_common::statements::{self, trailing_slot};
+use pgleap_common::statements::{self, SPARE_SLOTS, trailing_slot};
 use pgleap_proto::step::{DatabaseSlot, KeepTraffic};
 use pgleap_proto::traffic::Side;
 
@@ -13,9 +13,6 @@ use crate::pg::slots::{self, Slot};
 use crate::pg::sql::{self, literal};
 use crate::state::records;
 use crate::wal_guard;
-
-/// Slots that stay free for table synchronization, new standbys and backups.
-const SPARE_SLOTS: i64 = 3;
 
 /// `max_trail` bounds the WAL that trailing slots retain if nothing advances them.
 const SERVER: &str = "SELECT pg_is_in_recovery() AS standby, \

@@ -12,12 +12,16 @@ const UNREACHABLE_MESSAGES: [&str; 6] =
     ["timeout", "timed out", "no route", "unreachable", "could not translate", "not known"];
 
 pub(super) async fn facts(node: &Node, target: &Conninfo) -> ReachFacts {
-    let sql = format!("{} connect_timeout=10", pg::conninfo(target, Some("postgres"), "pgleap"));
+    let to_database =
+        |login: &Conninfo| format!("{} connect_timeout=10", pg::conninfo(login, Some("postgres"), "pgleap"));
+    let sql = to_database(target);
     let replication = format!("{} replication=true connect_timeout=10", pg::conninfo(target, None, "pgleap"));
     let (sql, replication) = tokio::join!(
         try_statement(node, &sql, "SELECT 1"),
         try_statement(node, &replication, "IDENTIFY_SYSTEM")
     );
+    let without_password = to_database(&Conninfo { passfile: "/nonexistent".to_owned(), ..target.clone() });
+    let passwordless = sql.is_none() && try_statement(node, &without_password, "SELECT 1").await.is_none();
     let text = |error: &Option<StepError>| error.as_ref().map(ToString::to_string).unwrap_or_default();
     let replication_error = text(&replication);
     let lowercase = replication_error.to_lowercase();
@@ -25,6 +29,7 @@ pub(super) async fn facts(node: &Node, target: &Conninfo) -> ReachFacts {
         target: Some(target.clone()),
         sql_error: text(&sql),
         replication_error,
+        passwordless,
         sql_diagnostic: sql.map(|error| error.diagnostic),
         replication_diagnostic: replication.map(|error| error.diagnostic),
         unreachable: Some(UNREACHABLE_MESSAGES.iter().any(|message| lowercase.contains(message))),

@@ -44,6 +44,9 @@ pub fn create_slot(name: &str, failover: bool) -> String {
     )
 }
 
+/// Trailing slots leave this many slots free for table synchronization, new standbys and backups.
+pub const SPARE_SLOTS: i64 = 3;
+
 /// The slot that trails this one, so that the publisher can send recent transactions again.
 pub fn trailing_slot(slot: &str) -> String {
     format!("{slot}_t")

@@ -85,6 +85,7 @@ fn reach(cluster: &SwarmCluster, target: &Conninfo) -> ReachFacts {
         sql_diagnostic: error.clone(),
         replication_diagnostic: error,
         unreachable: Some(false),
+        passwordless: false,
     }
 }
 

@@ -1,48 +1,147 @@
-//! Whether the operation would survive a failover of the old cluster. Since 17 standbys keep copies of the
-//! slots if they are set up for it. Without them, a failover leaves a gap.
+//! What it takes to survive a failover of either cluster without a gap, and what a gap costs. A promoted publisher
+//! needs synchronized slots (17 and later). A promoted subscriber needs trailing slots, and a login that depends
+//! on the password file.
 
+use pgleap_common::statements::SPARE_SLOTS;
+use pgleap_common::units::bytes;
 use pgleap_proto::agent::ServerFacts;
 
-use super::{Check, Problem, Verdict, View, setting};
+use super::{Check, Problem, Verdict, View, databases, few, number, setting};
 use crate::check::FAILOVER_SLOTS;
 use crate::check::OldView;
 
 pub(super) const CHECK: Check = Check {
     name: "failover-slots",
-    verifies: "The operation would survive a failover of the old cluster.",
-    why: "After a failover of the old cluster, the operation can continue without a repair only if the promoted node has copies of the logical slots and all changes that the new cluster has applied.",
-    hint: "On PostgreSQL 17 or later, enable slot synchronization on the standbys and set synchronized_standby_slots. On earlier versions, avoid planned failovers during the operation.",
+    verifies: "Neither a failover nor a restored backup would leave a gap in replication.",
+    why: "The operation survives a failover of either cluster once step convert.recover_to has completed. If that leaves a gap, no switchover is possible until all tables are compared and those that differ are resynchronized.",
+    hint: "Use password authentication with passfile, and leave room in max_replication_slots. On PostgreSQL 17 or later, enable slot synchronization on the standbys and set synchronized_standby_slots. On earlier versions, avoid planned failovers of the cluster that accepts writes.",
     run,
 };
 
+/// Patroni's `max_replication_slots` if the dynamic configuration has none.
+const PATRONI_SLOTS: i64 = 10;
+
 fn run(view: &View<'_>) -> Verdict {
-    let (leader, server) = (view.leader()?, view.leader_server()?);
+    let (leader, server, databases) = (view.leader()?, view.leader_server()?, databases(view)?);
+    let cost = format!(
+        "all tables are compared (the databases have {}), and those that differ are resynchronized",
+        bytes(databases.iter().map(|database| database.size_bytes).sum())
+    );
     let standbys: Vec<(&OldView<'_>, &ServerFacts)> = view
         .old
         .iter()
         .filter(|node| node.spec != leader.spec)
         .filter_map(|node| Some((node, node.server().filter(|server| server.in_recovery)?)))
         .collect();
-    if standbys.is_empty() {
-        return Some(Vec::new());
-    }
-    if view.cluster.old.version < FAILOVER_SLOTS {
-        return Some(vec![Problem::note(
+    let without_failover_slots = |side: &str| {
+        Problem::note(
             format!("cluster {}", view.cluster.name),
             format!(
-                "logical slots do not survive a failover before PostgreSQL {FAILOVER_SLOTS}: if the old cluster fails over, all tables are compared and those that differ are copied again; until the operation is ready for switchover, it must start over"
+                "logical slots do not survive a failover before PostgreSQL {FAILOVER_SLOTS}: if the {side} cluster fails over while it accepts writes, {cost}"
             ),
-            "Avoid planned failovers of the old cluster during the operation.",
-        )]);
+            format!(
+                "No setting is required, and the repair is automatic, but no switchover is possible during it. Avoid planned failovers of the {side} cluster while it accepts writes."
+            ),
+        )
+    };
+    let (mut problems, count) = (logins(view, &cost), databases.len() as i64);
+    if !standbys.is_empty() {
+        if view.cluster.old.version < FAILOVER_SLOTS {
+            problems.push(without_failover_slots("old"));
+        } else {
+            problems.extend(standbys.iter().filter_map(|(node, server)| standby(node, server, &cost)));
+            problems.extend(ahead(leader, server, &standbys, &cost));
+        }
+        problems.extend(new_trailing_slots(view, count, &cost));
     }
-    let mut problems: Vec<Problem> =
-        standbys.iter().flat_map(|(node, server)| standby(node, server)).collect();
-    problems.extend(ahead(leader, server, &standbys));
+    if view.new.len() > 1 {
+        if view.cluster.new.version < FAILOVER_SLOTS {
+            problems.push(without_failover_slots("new"));
+        }
+        problems.extend(old_trailing_slots(leader, count, &cost));
+    }
     Some(problems)
 }
 
+/// Logins that work on any copy of the subscriber. The new primary is not running yet, so only the fleet file
+/// says something about the login for reverse replication.
+fn logins(view: &View<'_>, cost: &str) -> Vec<Problem> {
+    let cluster = view.cluster;
+    let warning = |cause: String, hint: String| {
+        let message = format!(
+            "{cause}: a restored backup or clone of the subscriber can consume the slots; after that, or after a failover of the subscriber, {cost}"
+        );
+        Problem::warning(format!("cluster {}", cluster.name), message, hint)
+    };
+    let mut problems = Vec::new();
+    let logins = [
+        ("cluster.old.replication", &cluster.old.replication),
+        ("cluster.new.replication", &cluster.new.replication),
+    ];
+    let keys: Vec<&str> =
+        logins.iter().filter(|(_, login)| login.passfile.is_empty()).map(|(key, _)| *key).collect();
+    if !keys.is_empty() {
+        problems.push(warning(
+            format!("no passfile is set in {}", keys.join(" and ")),
+            "Put the role's password in a password file on every database host, and set passfile in the fleet file, even if it is libpq's default.".to_owned(),
+        ));
+    }
+    let trusted = view
+        .new
+        .iter()
+        .filter(|node| node.seed.is_some_and(|seed| seed.reach.iter().any(|reach| reach.passwordless)));
+    let hosts: Vec<&str> = trusted.map(|node| node.spec.host.as_str()).collect();
+    if !hosts.is_empty() {
+        problems.push(warning(
+            format!("role \"{}\" can log in from {} without a password", cluster.old.replication.user, few(&hosts)),
+            "Give the role a password, and add it to the password file. Then require scram-sha-256 for the role's connections to databases in pg_hba.conf of both clusters, and reload. To keep checking client certificates, add clientcert=verify-full.".to_owned(),
+        ));
+    }
+    problems
+}
+
+fn old_trailing_slots(leader: &OldView<'_>, databases: i64, cost: &str) -> Option<Problem> {
+    let server = leader.server()?;
+    let most = number(server, "max_replication_slots")?;
+    let needed = server.slots.len() as i64 + 2 * databases + SPARE_SLOTS;
+    (most < needed).then(|| {
+        Problem::warning(
+            subject(leader),
+            format!("max_replication_slots = {most} leaves no room for trailing slots: if the new cluster fails over before a switchover, {cost}"),
+            format!("Set max_replication_slots to at least {needed} on the old nodes, which requires a restart, or drop unused slots."),
+        )
+    })
+}
+
+fn new_trailing_slots(view: &View<'_>, databases: i64, cost: &str) -> Option<Problem> {
+    let (most, place) = match &view.new.first()?.node?.patroni_to_come {
+        // The agent could not read the file, which another check reports.
+        Some(patroni) if patroni.member.is_empty() => return None,
+        Some(patroni) => (
+            patroni
+                .parameters
+                .get("max_replication_slots")
+                .map_or(Some(PATRONI_SLOTS), |value| value.parse().ok())?,
+            format!("in bootstrap.dcs.postgresql.parameters in {}", patroni.config),
+        ),
+        // The agent raises the inherited value to this (`upgrade/settings.rs`).
+        None => (
+            number(view.leader_server()?, "max_replication_slots")?.max(2 * databases + 10),
+            "on the old nodes, from which the new ones inherit it. This requires a restart".to_owned(),
+        ),
+    };
+    let needed = view.new.len() as i64 - 1 + 2 * databases + SPARE_SLOTS;
+    (most < needed).then(|| {
+        Problem::warning(
+            format!("cluster {}", view.cluster.name),
+            format!("max_replication_slots = {most} on the new cluster leaves no room for trailing slots: if the old cluster fails over after a switchover, {cost}"),
+            format!("Set max_replication_slots to at least {needed} {place}."),
+        )
+    })
+}
+
 /// The settings that keep a standby from copying slots (`slotsync.c`, `ValidateSlotSyncParams`).
-fn standby(node: &OldView<'_>, server: &ServerFacts) -> Option<Problem> {
+fn standby(node: &OldView<'_>, server: &ServerFacts, cost: &str) -> Option<Problem> {
     let mut missing = Vec::new();
     if setting(server, "sync_replication_slots") != "on" {
         missing.push("sync_replication_slots is off");
@@ -60,7 +159,7 @@ fn standby(node: &OldView<'_>, server: &ServerFacts) -> Option<Problem> {
         Problem::warning(
             subject(node),
             format!(
-                "the standby does not synchronize slots ({}): if it is promoted, tables must be copied again, or the operation must start over",
+                "the standby does not synchronize slots ({}): if it is promoted, {cost}",
                 missing.join(", ")
             ),
             "Change these settings and reload, or accept the risk. Under Patroni, set sync_replication_slots and hot_standby_feedback in the dynamic configuration; Patroni sets the others.",
@@ -74,6 +173,7 @@ fn ahead(
     leader: &OldView<'_>,
     server: &ServerFacts,
     standbys: &[(&OldView<'_>, &ServerFacts)],
+    cost: &str,
 ) -> Option<Problem> {
     let named = setting(server, "synchronized_standby_slots");
     let named: Vec<&str> = named.split(',').map(|name| name.trim().trim_matches('"')).collect();
@@ -87,7 +187,7 @@ fn ahead(
         Problem::note(
             subject(leader),
             format!(
-                "synchronized_standby_slots does not include {}: after a failover, the new cluster may be ahead of the promoted node, and tables must then be copied again, or the operation must start over",
+                "synchronized_standby_slots does not include {}: after a failover, the new cluster may be ahead of the promoted node, in which case {cost}",
                 missing.join(", ")
             ),
             "On each node, list the slots of the other standbys that can be promoted (under Patroni, in each member's own file). While one of them is down, replication to the new cluster waits for it.",
@@ -153,6 +253,49 @@ mod tests {
         healthy().expect("failover-slots", Note, "before PostgreSQL 17");
         let mut case = healthy();
         case.cluster.old.nodes.truncate(1);
+        case.expect_none("failover-slots");
+    }
+
+    #[test]
+    fn states_the_cost_for_each_publisher_before_17() {
+        let cost = format!("all tables are compared (the databases have {})", super::bytes(2 << 30));
+        let mut case = healthy();
+        case.expect(
+            "failover-slots",
+            Note,
+            &format!("old cluster fails over while it accepts writes, {cost}"),
+        );
+        case.cluster.old.nodes.truncate(1);
+        case.cluster.new.version = 16;
+        case.expect(
+            "failover-slots",
+            Note,
+            &format!("new cluster fails over while it accepts writes, {cost}"),
+        );
+    }
+
+    #[test]
+    fn reports_logins_that_need_no_password_file() {
+        let mut case = ready();
+        case.cluster.new.replication.passfile.clear();
+        case.expect("failover-slots", Warning, "no passfile is set in cluster.new.replication: a restored");
+        let mut case = ready();
+        case.seed(1).reach[0].passwordless = true;
+        case.expect("failover-slots", Warning, "can log in from db4 without a password");
+    }
+
+    #[test]
+    fn reports_how_many_slots_each_cluster_needs() {
+        let mut case = ready();
+        case.set(0, "max_replication_slots", "6");
+        case.expect("failover-slots", Warning, "at least 7 on the old nodes");
+        case.set(0, "max_replication_slots", "7");
+        case.expect_none("failover-slots");
+
+        let mut case = ready().handed_to_patroni();
+        case.patroni_to_come(0).parameters.insert("max_replication_slots".into(), "7".into());
+        case.expect("failover-slots", Warning, "at least 8 in bootstrap.dcs");
+        case.patroni_to_come(0).parameters.insert("max_replication_slots".into(), "8".into());
         case.expect_none("failover-slots");
     }
 }

@@ -51,7 +51,29 @@ fn run(view: &View<'_>) -> Verdict {
             ));
         }
     }
+    problems.extend(new_idle_timeouts(view));
     Some(problems)
+}
+
+/// What Patroni will set on the new nodes. Otherwise they inherit the setting from the old ones.
+fn new_idle_timeouts(view: &View<'_>) -> Vec<Problem> {
+    const NAME: &str = "idle_replication_slot_timeout";
+    // Only the first member's file creates the dynamic configuration.
+    let first = view.new.first().and_then(|node| node.node?.patroni_to_come.as_ref());
+    let dynamic = first.and_then(|first| Some((first.parameters.get(NAME)?, &first.config)));
+    let found = view.new.iter().filter_map(|node| {
+        let member = node.node?.patroni_to_come.as_ref()?;
+        let (value, file) = member.own_parameters.get(NAME).map(|value| (value, &member.config)).or(dynamic)?;
+        // The value may have a unit.
+        value.contains(|digit: char| ('1'..='9').contains(&digit)).then(|| {
+            Problem::warning(
+                format!("node {} on {}", node.spec.name, node.spec.host),
+                format!("Patroni would set {NAME} = {value}, which invalidates the slots for a rollback if the agent or replication stops for that long"),
+                format!("Set it to 0 in {file} until the upgrade is finished."),
+            )
+        })
+    });
+    found.collect()
 }
 
 #[cfg(test)]
@@ -80,5 +102,15 @@ mod tests {
         let mut case = healthy();
         case.cluster.guard.release_free = FreeSpace::Percent(0);
         case.expect("wal-retention", Warning, "release_free is 0, and max_slot_wal_keep_size is -1");
+    }
+
+    #[test]
+    fn reports_the_idle_timeout_of_the_new_cluster() {
+        let (mut case, name) = (healthy().handed_to_patroni(), "idle_replication_slot_timeout");
+        case.patroni_to_come(0).parameters.insert(name.into(), "1h".into());
+        case.patroni_to_come(0).own_parameters.insert(name.into(), "0s".into());
+        case.expect("wal-retention", Warning, "on db4: Patroni would set idle_replication_slot_timeout = 1h");
+        case.patroni_to_come(0).parameters.insert(name.into(), "0".into());
+        case.expect_none("wal-retention");
     }
 }
