@@ -12,7 +12,7 @@ mod support;
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use fake::caller::{self, Greeted};
@@ -237,7 +237,7 @@ async fn slots_are_dropped_before_they_fill_the_disk() {
         node: Some(node.clone()),
         slots: vec![slot],
         timeout_ms: 60_000,
-        failover: false,
+        ..CreateSlots::default()
     });
     assert_eq!(agent.step(OPERATION, Verb::Do, 1, &physical("n1")).await, None);
     assert_eq!(agent.step(OPERATION, Verb::Do, 2, &logical).await, None);
@@ -334,4 +334,50 @@ async fn idle_slots_are_dropped_before_they_fill_the_disk_of_the_subscriber() {
         released.is_some_and(|released| released.subscriber)
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn trailing_slot_exists_while_its_slot_is_read_and_the_disk_has_room() {
+    if !may_mount() {
+        return;
+    }
+    let server = server();
+    let disk = SmallDisk::under(&server);
+    let agent = Agent::start().await;
+    let (main, both) = ("pgleap_aaaaaa_5", "pgleap_aaaaaa_5 pgleap_aaaaaa_5_t");
+    server.sql("postgres", "CREATE PUBLICATION p");
+    let create = Kind::CreateSlots(CreateSlots {
+        node: Some(server.node.clone()),
+        slots: vec![DatabaseSlot { database: "postgres".into(), slot: main.into(), lsn: 0 }],
+        timeout_ms: 60_000,
+        failover: false,
+        trailing_slots: true,
+    });
+    assert_eq!(agent.step(OPERATION, Verb::Do, 1, &create).await, None);
+    // It exits when its slot is dropped or the server stops.
+    let mut reader = server
+        .command("pg_recvlogical")
+        .args(["-d", "postgres", "-S", main, "--start", "--no-loop", "-F", "0", "-f", "-"])
+        .args(["-o", "proto_version=1", "-o", "publication_names=p"])
+        .stdout(Stdio::null())
+        .spawn()
+        .unwrap();
+    eventually("the trailing slot is created", async || slots(&server) == both).await;
+
+    // This leaves less than hold_free.
+    let filler = disk.0.path().join("filler");
+    std::fs::write(&filler, vec![0_u8; usize::try_from(disk.free() - (MB << 20) * 2 / 5).unwrap()]).unwrap();
+    eventually("the agent reports why it does not recreate the slot", async || {
+        let kept = agent.kept(&server.node).await;
+        kept.is_some_and(|kept| kept.trailing_failure.contains("hold_free") && kept.released.is_none())
+    })
+    .await;
+    assert_eq!(slots(&server), main);
+    std::fs::remove_file(&filler).unwrap();
+    eventually("the trailing slot is recreated", async || slots(&server) == both).await;
+
+    assert_eq!(agent.step(OPERATION, Verb::Undo, 2, &create).await, None);
+    assert_eq!(slots(&server), "");
+    reader.wait().unwrap();
+    eventually("nothing is guarded any more", async || agent.kept(&server.node).await.is_none()).await;
 }

@@ -11,7 +11,8 @@
 //! | `permit.rs` | the file without which a subscription cannot log in |
 //! | `publisher.rs` | the subscriber's statements on the publisher's slots |
 //! | `trail.rs` | advances the trailing slots to what the subscriber's standbys have |
-//! | `own_slots.rs` | creates and drops the trailing and idle slots of a primary on this host |
+//! | `own_slots.rs` | recreates the idle slots of a subscriber on this host |
+//! | `trailing_slots.rs` | creates and drops the trailing slots of a publisher on this host |
 
 mod attach;
 mod decide;
@@ -19,6 +20,7 @@ pub mod own_slots;
 mod permit;
 mod publisher;
 mod trail;
+pub mod trailing_slots;
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};

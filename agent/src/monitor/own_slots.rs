@@ -1,4 +1,4 @@
-//! On each primary: keeps its trailing or idle slots in place.
+//! On each primary: keeps its idle slots in place while it is the subscriber.
 
 use std::sync::Arc;
 use std::time::Duration;

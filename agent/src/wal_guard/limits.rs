@@ -4,6 +4,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use pgleap_common::statements::trailed_slot;
 use pgleap_proto::traffic::{Room, WalGuard};
 
 use crate::host::mounts::Space;
@@ -55,6 +56,12 @@ pub struct SlotState {
     pub gain: u64,
 }
 
+impl SlotState {
+    fn is_trailing(&self) -> bool {
+        !self.database.is_empty() && trailed_slot(&self.name).is_some()
+    }
+}
+
 /// The last limit that this much free space passes.
 pub fn level(guard: &WalGuard, space: Space) -> Level {
     let passes = |room: &Option<Room>| {
@@ -71,6 +78,16 @@ pub fn level(guard: &WalGuard, space: Space) -> Level {
     limits.into_iter().find(|(_, room)| passes(room)).map_or(Level::Fine, |(level, _)| level)
 }
 
+/// The trailing slots to drop. The operation continues without them, so they are dropped one limit earlier.
+pub fn trailing_to_drop<'s>(guard: &WalGuard, space: Space, slots: &'s [SlotState]) -> Vec<&'s SlotState> {
+    slots.iter().filter(|slot| slot.is_trailing() && level(guard, space) >= Level::Hold).collect()
+}
+
+/// Whether trailing slots could use a quarter of the free space without being dropped again.
+pub fn has_room_for_trailing(guard: &WalGuard, space: Space) -> bool {
+    level(guard, Space { free: space.free - space.free / 4, ..space }) < Level::Hold
+}
+
 /// The slots to drop. `switching`: a switchover needs them. `segment`: size of a WAL file. `recorded`: slots
 /// whose release is recorded, and which a crash may have left.
 pub fn to_release<'s>(
@@ -85,7 +102,9 @@ pub fn to_release<'s>(
     }
     let min_gain = (space.free / MIN_GAIN_DIVISOR).max(segment);
     let passed = level(guard, space) == Level::Release;
-    let is_dropped = |slot: &SlotState| recorded.contains(&slot.name) || passed && slot.gain >= min_gain;
+    let is_dropped = |slot: &SlotState| {
+        recorded.contains(&slot.name) || passed && !slot.is_trailing() && slot.gain >= min_gain
+    };
     // The subscriber needs the logical slots of all databases together.
     let logical = slots.iter().any(|slot| !slot.database.is_empty() && is_dropped(slot));
     slots.iter().filter(|slot| is_dropped(slot) || logical && !slot.database.is_empty()).collect()
@@ -225,5 +244,29 @@ mod tests {
         assert!(estimator.points.len() < 130, "{}", estimator.points.len());
         // Another server starts a new series.
         assert_eq!(estimator.rate(at(1010), (5, 5), 1000), Rate::default());
+    }
+
+    #[test]
+    fn trailing_slots_are_dropped_first_and_alone() {
+        let slots = [("app", "app", 0), ("app_t", "app", 40 * GB), ("node_t", "", 0)].map(
+            |(name, database, gain)| SlotState {
+                name: name.into(),
+                database: database.into(),
+                kept: gain,
+                gain,
+            },
+        );
+        for (free, dropped, created) in
+            [(14, false, true), (11, false, false), (10, true, false), (1, true, false)]
+        {
+            let space = Space { free: free * GB, size: 100 * GB };
+            assert_eq!(
+                trailing_to_drop(&guard(), space, &slots),
+                Vec::from_iter(dropped.then_some(&slots[1])),
+                "{free}"
+            );
+            assert_eq!(has_room_for_trailing(&guard(), space), created, "{free}");
+            assert!(to_release(&guard(), (space, false), &slots, SEGMENT, &[]).is_empty(), "{free}");
+        }
     }
 }

@@ -9,7 +9,7 @@
 //! undo of the step removes the name again. From the record alone the agent decides when to drop the slots,
 //! so it also does that while no coordinator runs. It drops only slots that the record names, and none that a
 //! switchover needs. The subscriber is guarded too: a local write keeps its idle slots from advancing, while
-//! replication continues to write WAL.
+//! replication continues to write WAL. Trailing slots are dropped first, which does not end the operation.
 
 mod limits;
 mod monitor;
@@ -18,6 +18,7 @@ mod reading;
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
+use pgleap_common::statements::trailing_slot;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::DatabaseSlot;
 use pgleap_proto::traffic::{ReleasedSlots, WalGuard};
@@ -45,6 +46,15 @@ pub struct GuardedSlots {
     pub released: Option<ReleasedSlots>,
 }
 
+impl GuardedSlots {
+    /// Whether trailing slots may be created. They have a bound of their own, which suffices on a host where the
+    /// disk cannot be measured.
+    pub async fn has_room_for_trailing(&self) -> bool {
+        let space = mounts::space(&reading::wal_directory(&self.node)).await;
+        space.ok().is_none_or(|space| limits::has_room_for_trailing(&self.guard, space))
+    }
+}
+
 impl Record for GuardedSlots {
     const DIRECTORY: &'static str = "wal_guards";
 }
@@ -63,6 +73,11 @@ impl OwnSlot {
     /// A physical slot.
     pub fn physical(name: &str) -> OwnSlot {
         OwnSlot { name: name.to_owned(), database: String::new() }
+    }
+
+    /// The slot that trails this one.
+    pub fn trailing(slot: &DatabaseSlot) -> OwnSlot {
+        OwnSlot { name: trailing_slot(&slot.slot), database: slot.database.clone() }
     }
 }
 

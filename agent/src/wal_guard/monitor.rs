@@ -6,13 +6,15 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use pgleap_proto::traffic::{KeptSlot, KeptWal, ReleasedSlots, StrayRows};
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::limits::{RateEstimator, SlotState, level, to_release};
+use super::limits::{Level, RateEstimator, SlotState, level, to_release, trailing_to_drop};
 use super::reading::{Reading, Role, read, role, wal_directory};
 use super::{GuardedSlots, change};
 use crate::config::AgentConfig;
+use crate::continuity::trailing_slots;
 use crate::error::{Code, Result};
 use crate::fence::hold;
 use crate::host::mounts::{self, Space};
@@ -69,7 +71,12 @@ impl WalGuards {
                 let local_writes = local_writes.clone();
                 tasks.entry(key).or_insert_with(|| {
                     tokio::spawn(async move {
-                        let _ = ended.run_until_cancelled(guards.watch(&of, local_writes)).await;
+                        let (report, failure) = watch::channel(String::new());
+                        tokio::select! {
+                            () = ended.cancelled() => {}
+                            () = guards.watch(&of, local_writes, failure) => {}
+                            () = trailing_slots::watch(&guards.config.state_dir, &of.0, &of.1, report) => {}
+                        }
                     })
                 });
             }
@@ -78,7 +85,12 @@ impl WalGuards {
     }
 
     /// Watches one node as long as it has a record.
-    async fn watch(&self, key: &Key, local_writes: impl Fn(&str, &str) -> Vec<StrayRows>) {
+    async fn watch(
+        &self,
+        key: &Key,
+        local_writes: impl Fn(&str, &str) -> Vec<StrayRows>,
+        trailing_failure: watch::Receiver<String>,
+    ) {
         let state_dir = &self.config.state_dir;
         let (mut session, mut estimator, started) = (None, RateEstimator::default(), Instant::now());
         let mut logged = String::new();
@@ -87,7 +99,8 @@ impl WalGuards {
                 Ok(None) => break,
                 Ok(Some(record)) => {
                     let observation = observe(&mut session, &record).await;
-                    let retained = describe(&record, &observation, &mut estimator, started.elapsed());
+                    let mut retained = describe(&record, &observation, &mut estimator, started.elapsed());
+                    retained.trailing_failure.clone_from(&trailing_failure.borrow());
                     self.observed
                         .lock()
                         .unwrap_or_else(PoisonError::into_inner)
@@ -193,6 +206,14 @@ async fn release(
     let started = record.released.as_ref().map_or(&[][..], |released| &released.slots);
     let switching = reading.role == Role::Switching;
     let to_drop = to_release(&record.guard, (space, switching), &reading.slots, reading.segment, started);
+    let trailing = trailing_to_drop(&record.guard, space, &reading.slots);
+    if !switching && !trailing.is_empty() {
+        let dropped = drop_trailing(key, record, space, &trailing).await;
+        // The next round shows whether that was enough. A failure must not delay the release.
+        if dropped.is_ok() || to_drop.is_empty() {
+            return dropped;
+        }
+    }
     if to_drop.is_empty() {
         return Ok(());
     }
@@ -229,6 +250,23 @@ async fn release(
     drop(session.batch_execute("CHECKPOINT").await);
     if recorded.is_err() {
         record_release(state_dir, key, &to_drop, space, local_writes)?;
+    }
+    Ok(())
+}
+
+async fn drop_trailing(
+    (operation, node): &Key,
+    record: &GuardedSlots,
+    space: Space,
+    slots: &[&SlotState],
+) -> Result<()> {
+    let session = sql::connect_any(&record.node).await?;
+    for slot in slots {
+        drop_own(&session, slot).await?;
+    }
+    tracing::warn!(operation, node, free = space.free, "dropped the trailing slots to save disk space");
+    if level(&record.guard, space) == Level::Release {
+        drop(session.batch_execute("CHECKPOINT").await);
     }
     Ok(())
 }

@@ -52,6 +52,11 @@ pub fn trailing_slot(slot: &str) -> String {
     format!("{slot}_t")
 }
 
+/// The inverse of [`trailing_slot`]. `None`: this logical slot of an operation is not a trailing slot.
+pub fn trailed_slot(slot: &str) -> Option<&str> {
+    slot.strip_suffix("_t")
+}
+
 /// The link to the password file of the subscription that uses this slot, relative to the data directory.
 /// PostgreSQL removes files of such names when it starts.
 pub fn permit(slot: &str) -> String {

@@ -149,7 +149,7 @@ async fn commit_record_at_slot_lsn_is_applied_exactly_once() -> Result<()> {
     steps.act("o1", "publish", Kind::Publish(publish)).await?;
     steps.act("n1", "halt", Kind::HaltStandby(HaltStandby { node: Some(seed.clone()) })).await?;
 
-    let wanted = CreateSlots { node: Some(old.clone()), slots, timeout_ms: 60_000, failover: false };
+    let wanted = CreateSlots { node: Some(old.clone()), slots, timeout_ms: 60_000, ..CreateSlots::default() };
     let mut attempts = 0;
     let (made, commit) = loop {
         attempts += 1;

@@ -11,13 +11,12 @@
 use std::path::Path;
 
 use async_trait::async_trait;
-use pgleap_common::statements::trailing_slot;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{KeepTraffic, Output};
 use pgleap_proto::traffic::Side;
 
 use crate::context::Context;
-use crate::continuity::{self, own_slots};
+use crate::continuity::{self, own_slots, trailing_slots};
 use crate::error::required;
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::fence::{hold, hold_subscriptions};
@@ -73,12 +72,9 @@ impl KeepTrafficStep {
     /// The slots that no step creates on this node: trailing slots, and those that a standby owns once a failover
     /// promotes it.
     fn inherited(&self) -> Vec<OwnSlot> {
-        let own: Vec<OwnSlot> = own_slots::of(&self.0).iter().map(OwnSlot::from).collect();
-        let trailing = own.iter().map(|slot| OwnSlot { name: trailing_slot(&slot.name), ..slot.clone() });
-        trailing
-            .filter(|_| self.0.trailing_slots)
-            .chain(own.iter().filter(|_| !self.0.leader).cloned())
-            .collect()
+        let own = own_slots::of(&self.0);
+        let trailing = own.iter().filter(|_| self.0.trailing_slots).map(OwnSlot::trailing);
+        trailing.chain(own.iter().filter(|_| !self.0.leader).map(OwnSlot::from)).collect()
     }
 
     /// If the node was the primary before a failover, ends what the agent did for it as such. The guard lifts
@@ -128,10 +124,13 @@ impl Step for KeepTrafficStep {
         let was_primary = before.is_some_and(|before| before.leader);
         records::save(&cx.config.state_dir, &cx.operation, &self.node()?.name, &self.0)?;
         // The slots are in place when the operation becomes ready. After an error, the monitor keeps trying.
-        if self.0.leader
-            && let Err(error) = own_slots::maintain(&cx.config.state_dir, &self.0, was_primary).await
-        {
-            cx.report.log("pgleap", error.to_string());
+        if self.0.leader {
+            let trailing =
+                trailing_slots::maintain(&cx.config.state_dir, &cx.operation, &self.node()?.name).await;
+            let idle = own_slots::maintain(&cx.config.state_dir, &self.0, was_primary).await;
+            if let Err(error) = idle.and(trailing) {
+                cx.report.log("pgleap", error.to_string());
+            }
         }
         Ok(())
     }

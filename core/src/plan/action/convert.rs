@@ -44,6 +44,7 @@ pub(in crate::plan) fn create_slots(draft: &Draft<'_>, _: &NewNodeSpec) -> Actio
         timeout_ms: draft.cluster.options.slot_timeout_ms,
         // PostgreSQL before 17 has no failover slots.
         failover: draft.cluster.old.version >= FAILOVER_SLOTS,
+        trailing_slots: !draft.cluster.new_replicas().is_empty(),
     }))
 }
 

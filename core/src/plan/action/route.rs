@@ -24,6 +24,8 @@ pub(in crate::plan) fn reverse_slots(draft: &Draft<'_>, node: &NewNodeSpec) -> A
         slots: draft.reverse_slots.clone(),
         timeout_ms: draft.cluster.options.slot_timeout_ms,
         failover: draft.has_reverse_failover_slots(),
+        // Nothing reads these slots before keep_traffic.
+        trailing_slots: false,
     }))
 }
 

@@ -51,9 +51,10 @@ impl CreateSlotsStep {
         crate::error::required(&self.0.node, "node")
     }
 
-    /// The slots, as the WAL guard records them.
+    /// The slots, as the WAL guard records them. The agent creates the trailing slots that the record names.
     fn own(&self) -> Vec<OwnSlot> {
-        self.0.slots.iter().map(OwnSlot::from).collect()
+        let trailing = self.0.slots.iter().filter(|_| self.0.trailing_slots).map(OwnSlot::trailing);
+        self.0.slots.iter().map(OwnSlot::from).chain(trailing).collect()
     }
 
     async fn primary(&self) -> Result<Session> {
@@ -307,6 +308,8 @@ impl Step for CreateSlotsStep {
         // Also works on a former primary that is a standby since a failover: slots belong to the server,
         // whatever its role.
         let server = sql::connect_any(node).await?;
+        // Trailing slots are created under the same lock.
+        let _held = crate::fence::hold(node).await;
         for wanted in &self.0.slots {
             slots::drop(&server, &statements::trailing_slot(&wanted.slot)).await?;
             let Some(slot) = slots::find(&server, &wanted.slot).await? else { continue };

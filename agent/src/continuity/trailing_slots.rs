@@ -1,0 +1,117 @@
+//! Creates and drops the trailing slots of a node on this host. The WAL guard's record names them, so none is
+//! created without being guarded.
+
+use std::path::Path;
+use std::time::Duration;
+
+use pgleap_common::statements::{SPARE_SLOTS, trailed_slot};
+use pgleap_proto::step::KeepTraffic;
+use tokio::sync::watch::Sender;
+
+use super::own_slots;
+use crate::error::{Code, Result, StepError, WithContext};
+use crate::fence;
+use crate::pg::slots::{self, Slot};
+use crate::pg::sql::{self, literal};
+use crate::state::records;
+use crate::switchover::pause_window;
+use crate::wal_guard::{GuardedSlots, OwnSlot};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+
+/// `max_trail` bounds the WAL that trailing slots retain if nothing advances them.
+const SERVER: &str = "SELECT pg_is_in_recovery() AS standby, \
+    current_setting('max_replication_slots')::int - (SELECT count(*) FROM pg_replication_slots) AS free, \
+    greatest(pg_size_bytes(current_setting('max_wal_size')), pg_size_bytes('1 GB')) AS max_trail";
+
+/// Maintains the slots until the future is dropped. `failure` has the error of the latest round, if any.
+pub async fn watch(state_dir: &Path, operation: &str, node: &str, failure: Sender<String>) {
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let reason = maintain(state_dir, operation, node)
+            .await
+            .err()
+            .map(|error| error.to_string())
+            .unwrap_or_default();
+        if failure.send_replace(reason.clone()) != reason && !reason.is_empty() {
+            tracing::warn!(operation, node, reason, "could not maintain the trailing slots");
+        }
+    }
+}
+
+/// Drops the trailing slots that are of no use, and copies the slots that are being read and have none.
+pub async fn maintain(state_dir: &Path, operation: &str, name: &str) -> Result<()> {
+    let load = || records::load::<GuardedSlots>(state_dir, operation, name);
+    let Some(record) = load()?.filter(|record| record.released.is_none()) else { return Ok(()) };
+    let wanted: Vec<(&OwnSlot, &str)> = record
+        .slots
+        .iter()
+        .filter(|slot| !slot.database.is_empty())
+        .filter_map(|slot| Some((slot, trailed_slot(&slot.name)?)))
+        .collect();
+    // Before keep_traffic, only the publisher has such a record. Afterwards `stale_slots` cleans up the standbys.
+    let (node, traffic) = (&record.node, records::load::<KeepTraffic>(state_dir, operation, name)?);
+    if wanted.is_empty()
+        || traffic.as_ref().is_some_and(|traffic| !traffic.leader)
+        || pause_window::is_active(node)
+    {
+        return Ok(());
+    }
+    let (session, has_room) = (sql::connect_any(node).await?, record.has_room_for_trailing().await);
+    let _held = fence::hold(node).await;
+    // An undo and the guard change the record under the same lock.
+    if load()?.as_ref() != Some(&record) {
+        return Ok(());
+    }
+    let server = session.query_one(SERVER, &[]).await.with_context(|| "could not count replication slots")?;
+    let subscribes = match &traffic {
+        Some(traffic) => own_slots::subscribes(&session, traffic).await?,
+        None => false,
+    };
+    let publishes = !subscribes && !server.get::<_, bool>("standby");
+    let max_trail = server.get::<_, i64>("max_trail").unsigned_abs();
+    let (all, mut missing) = (slots::logical(&session).await?, Vec::new());
+    let find = |name: &str| all.iter().find(|slot| slot.name == name);
+    for (own, original) in wanted {
+        let main = find(original).filter(|slot| publishes && !slot.is_lost());
+        if let Some(trailing) = find(&own.name) {
+            let is_near = |main: &Slot| main.confirmed.0.saturating_sub(trailing.confirmed.0) <= max_trail;
+            let is_useful = !trailing.is_lost() && main.is_some_and(is_near);
+            // The slot is also missing for a moment while the subscriber rewinds it.
+            if !is_useful && !is_being_rewound(&session, own).await? {
+                slots::drop(&session, &own.name).await?;
+            }
+        } else if main.is_some_and(|main| main.active_pid.is_some() && main.confirmed.is_valid()) {
+            missing.push((own, original));
+        }
+    }
+    let available = server.get::<_, i64>("free") - SPARE_SLOTS;
+    let shortage = missing.len() as i64 - available;
+    for (created, (own, original)) in missing.into_iter().enumerate() {
+        if !has_room {
+            return Err(StepError::new(
+                Code::WalDiskLow,
+                "free space on the WAL disk is near or below hold_free",
+            ));
+        }
+        if created as i64 >= available {
+            return Err(StepError::new(
+                Code::TooFewSlots,
+                format!("max_replication_slots is too low by {shortage}"),
+            ));
+        }
+        let copy = format!(
+            "SET statement_timeout = '20s'; SELECT pg_copy_logical_replication_slot({}, {})",
+            literal(original),
+            literal(&own.name)
+        );
+        let copied = sql::connect(node, &own.database).await?.batch_execute(&copy).await;
+        copied.with_context(|| format!("could not create replication slot \"{}\"", own.name))?;
+    }
+    Ok(())
+}
+
+async fn is_being_rewound(session: &sql::Session, slot: &OwnSlot) -> Result<bool> {
+    let sql = "SELECT FROM pg_stat_activity WHERE backend_type = 'walsender' AND application_name = 'pgleap' AND datname::text = $1";
+    Ok(session.execute(sql, &[&slot.database]).await.with_context(|| "could not read pg_stat_activity")? > 0)
+}
