@@ -61,6 +61,8 @@ pub enum Kind {
     Hazard,
     /// Transactions may be missing, so all tables are being compared and repaired.
     Gap,
+    /// The slot from which the other cluster would replicate after a switchover is missing.
+    NoIdleSlot,
 }
 
 /// One replication problem in one database.
@@ -109,15 +111,20 @@ impl Kind {
             Kind::Comparing => "comparing",
             Kind::Hazard => "hazard",
             Kind::Gap => "gap",
+            Kind::NoIdleSlot => "no-idle-slot",
         }
     }
 
     /// The value of `--accept`. None: the problem blocks nothing, or the switchover would fail anyway.
     fn accepted_as(self) -> Option<&'static str> {
         match self {
-            Kind::Failing | Kind::Disabled | Kind::Setting | Kind::Comparing | Kind::Hazard | Kind::Gap => {
-                None
-            }
+            Kind::Failing
+            | Kind::Disabled
+            | Kind::Setting
+            | Kind::Comparing
+            | Kind::Hazard
+            | Kind::Gap
+            | Kind::NoIdleSlot => None,
             Kind::Slow => Some(LAG),
             Kind::Conflicts => Some(CONFLICTS),
             Kind::Ddl | Kind::DdlRunning => Some(DDL),
@@ -180,7 +187,28 @@ pub fn problems(follower: Follower<'_>, observation: &ObserveReply, max_age: Dur
     let has_gap =
         |database: &String| observation.ddl.iter().any(|left| left.tag == GAP && left.database == *database);
     let left = observation.ddl.iter().filter(|left| left.tag != COMPARE || !has_gap(&left.database));
-    applied.chain(left.map(|left| left_ddl(follower, left))).collect()
+    let slots = observation
+        .without_idle_slot
+        .iter()
+        .map(|database| no_idle_slot(follower, database, &observation.idle_slot_failure));
+    applied.chain(slots).chain(left.map(|left| left_ddl(follower, left))).collect()
+}
+
+fn no_idle_slot(follower: Follower<'_>, database: &str, failure: &str) -> Problem {
+    Problem {
+        kind: Kind::NoIdleSlot,
+        code: Code::IdleSlotMissing,
+        certain: !failure.is_empty(),
+        database: database.to_owned(),
+        table: String::new(),
+        message: format!(
+            "database \"{database}\": {} has no usable idle slot, so the {} cluster could not replicate from it",
+            follower.node.name,
+            follower.side.other()
+        ),
+        evidence: failure.lines().map(str::to_owned).collect(),
+        hint: "Fix the cause. The agent then recreates the slot.".to_owned(),
+    }
 }
 
 fn left_ddl(follower: Follower<'_>, left: &LeftDdl) -> Problem {

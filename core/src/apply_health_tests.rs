@@ -36,6 +36,24 @@ fn unknown_state_is_no_problem() {
 }
 
 #[test]
+fn missing_idle_slot_needs_attention_and_blocks_a_switchover() {
+    let node = Node::default();
+    for (failure, certain) in [("", false), ("all replication slots are in use", true)] {
+        let observation = ObserveReply {
+            without_idle_slot: vec!["shop".into()],
+            idle_slot_failure: failure.into(),
+            ..ObserveReply::default()
+        };
+        let found =
+            problems(Follower { cluster: "shop", side: Side::New, node: &node }, &observation, MAX_AGE);
+        let [problem] = found.as_slice() else { panic!("{found:?}") };
+        assert_eq!((problem.code, problem.certain), (Code::IdleSlotMissing, certain));
+        assert_eq!(problem.evidence.concat(), failure);
+        assert!(problem.needs_attention() && !problem.is_accepted(&[CONFLICTS, DDL, LAG].map(String::from)));
+    }
+}
+
+#[test]
 fn failing_worker_is_reported_with_the_server_error() {
     let missing =
         "ERROR: logical replication target relation \"public.coupon\" is missing replicated column: \"note\"";

@@ -266,6 +266,8 @@ codes! {
     StateUnknown = 3115,
     ReplicationGap = 3116,
     IdleSlotRecreated = 3117,
+    IdleSlotMissing = 3120,
+    FailoverUnprotected = 3121,
     // Failover
     SubscriberAhead = 3201,
     FailoverSlotMissing = 3202,

@@ -155,6 +155,7 @@ impl Monitor {
                 left_ddl::read(&monitored).await?;
             }
             reply.ddl = monitored.left_ddl();
+            own_slots::report(&monitored, &mut reply);
         }
         reply.adopts_failovers = true;
         reply.comparisons = record::latest(&self.config.state_dir, &request.operation);

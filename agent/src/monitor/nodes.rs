@@ -59,6 +59,8 @@ pub struct MonitoredNode {
     ddl: Mutex<Vec<LeftDdl>>,
     globals: Mutex<Vec<LeftDdl>>,
     hazards: Mutex<Vec<LeftDdl>>,
+    /// Why missing idle slots are not recreated. Empty: no reason is known.
+    pub(super) idle_slot_failure: Mutex<String>,
     /// Those of the heartbeat, by database.
     sessions: Mutex<HashMap<String, Weak<sql::Session>>>,
 }
@@ -250,6 +252,7 @@ impl NodeMonitors {
                     ddl: Mutex::default(),
                     globals: Mutex::default(),
                     hazards: Mutex::default(),
+                    idle_slot_failure: Mutex::default(),
                     sessions: Mutex::default(),
                 });
                 let token = ended.child_token();

@@ -11,6 +11,7 @@ mod diff;
 mod error;
 mod events;
 mod evidence;
+mod failover_status;
 mod fleet;
 mod fleet_status;
 mod follower_status;

@@ -18,7 +18,7 @@ use super::blockers::Source;
 use super::error::{find, refused};
 use super::over::over;
 use super::unknown_status::{self, Times};
-use super::{Api, fleet_status, follower_status, forecast, traffic_status, wal_status};
+use super::{Api, failover_status, fleet_status, follower_status, forecast, traffic_status, wal_status};
 use crate::driver::{LiveStatus, TrafficNow};
 use crate::raft::View;
 use pgleap_core::codes::{Occasion, shown, specific};
@@ -110,6 +110,7 @@ impl Api {
             };
             follower_status::add(&mut status, operation, &traffic);
             wal_status::add(&mut status, operation, &traffic);
+            failover_status::add(&mut status, operation, &traffic);
             let is_pending = unknown_status::add(&mut status, operation, &traffic.freshness, times);
             let about = (self.live.status(&operation.id, ""), now);
             fleet_status::place(&mut status, &view.state, operation, &admission, about);

@@ -160,7 +160,13 @@ async fn applications_deploy_from_start_to_finish() -> Result<()> {
     scenario.write_more(200).await?;
     let compared = eventually("the table that the last migration rewrote to be compared", LIMIT, || async {
         let status = scenario.fleet.status(&scenario.fleet.name).await?.context("no status")?;
-        Ok(status.problems.iter().all(|problem| problem.kind != "comparing").then_some(status))
+        // The new standbys may also still be synchronizing the slots.
+        let transient = ["comparing", "failover"];
+        Ok(status
+            .problems
+            .iter()
+            .all(|problem| !transient.contains(&problem.kind.as_str()))
+            .then_some(status))
     });
     let status = compared.await?;
     ensure!(
