@@ -13,12 +13,16 @@
 //! | `trail.rs` | advances the trailing slots to what the subscriber's standbys have |
 //! | `own_slots.rs` | recreates the idle slots of a subscriber on this host |
 //! | `trailing_slots.rs` | creates and drops the trailing slots of a publisher on this host |
+//! | `skips.rs` | finds the intervals in which a slot or an origin may have been moved |
+//! | `commits.rs` | checks that every transaction of such an interval was applied |
 
 mod attach;
+mod commits;
 mod decide;
 pub mod own_slots;
 mod permit;
 mod publisher;
+pub mod skips;
 mod trail;
 pub mod trailing_slots;
 
@@ -57,7 +61,8 @@ pub fn detach(state_dir: &Path, operation: &str, node: &Node) -> Result<()> {
     if let Some(Attachment { request, .. }) = records::load(state_dir, operation, &node.name)? {
         request.slots.iter().try_for_each(|slot| permit::withdraw(node, &slot.slot))?;
     }
-    records::remove::<Attachment>(state_dir, operation, &node.name)
+    records::remove::<Attachment>(state_dir, operation, &node.name)?;
+    skips::forget(state_dir, operation, node)
 }
 
 /// Whether the subscriptions connect to this request's publisher. After a failover they are redirected before the
@@ -92,7 +97,7 @@ async fn maintain(state_dir: PathBuf, (operation, name): (String, String)) {
             let record = record?;
             let node = required(&record.request.node, "node")?;
             if record.request.slots.iter().all(|slot| permit::exists(node, &slot.slot)) {
-                return trail.advance(&record).await;
+                return trail.advance(&state_dir, &operation, &record).await;
             }
             attach::after_restart(&state_dir, &operation, &record).await
         };

@@ -1,17 +1,21 @@
-//! Advances the publisher's trailing slots to positions that every standby of the subscriber has received.
+//! Advances the publisher's trailing slots to positions that every standby of the subscriber has received, and that
+//! have been checked for skipped transactions.
 
 use std::collections::HashMap;
+use std::path::Path;
 use std::time::Duration;
 
 use pgleap_proto::Lsn;
 use tokio::time::Instant;
 
-use super::Attachment;
 use super::publisher::Publisher;
+use super::{Attachment, skips};
 use crate::error::{Result, WithContext, required};
 use crate::pg::sql;
 use crate::switchover::pause_window;
 
+/// Interval between two checks for skipped transactions.
+const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// Interval between two rounds, and so the least time by which the slots trail. Each round connects to every
 /// database of the publisher.
 const ADVANCE_INTERVAL: Duration = Duration::from_secs(15);
@@ -37,13 +41,19 @@ struct Candidate {
 
 #[derive(Default)]
 pub(super) struct Trail {
+    last_check: Option<Instant>,
     last_round: Option<Instant>,
     candidate: Option<Candidate>,
 }
 
 impl Trail {
-    pub async fn advance(&mut self, record: &Attachment) -> Result<()> {
+    pub async fn advance(&mut self, state_dir: &Path, operation: &str, record: &Attachment) -> Result<()> {
         let (request, node) = (&record.request, required(&record.request.node, "node")?);
+        if self.last_check.is_some_and(|at| at.elapsed() < CHECK_INTERVAL) || pause_window::is_active(node) {
+            return Ok(());
+        }
+        self.last_check = Some(Instant::now());
+        skips::check(state_dir, operation, node).await?;
         if self.last_round.is_some_and(|at| at.elapsed() < ADVANCE_INTERVAL) || pause_window::is_active(node)
         {
             return Ok(());

@@ -2,17 +2,19 @@
 //! subscriptions. It also finds the position after all replicated changes, where reverse replication starts.
 
 use std::convert::Infallible;
+use std::path::Path;
 use std::time::Duration;
 
 use futures::future::{join, try_join, try_join_all, try_join3};
 use pgleap_proto::Lsn;
 use pgleap_proto::traffic::{SettleReply, SettleRequest};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::prepare::{Target, confirmed};
 use super::sessions::{Watch, make_durable};
 use super::workers::{self, Workers};
 use super::{globals, own_subscriptions, quorum, sequences, slots};
+use crate::continuity::skips;
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::ctl::{self, ServerState};
 use crate::wait::Wait;
@@ -21,7 +23,7 @@ use crate::wait::Wait;
 /// target wakes its apply workers.
 const NUDGE_INTERVAL: Duration = Duration::from_millis(50);
 
-pub(super) async fn run(target: &Target, request: SettleRequest) -> Result<SettleReply> {
+pub(super) async fn run(state_dir: &Path, target: &Target, request: SettleRequest) -> Result<SettleReply> {
     let mut watch = Watch::start();
     let limit = Wait::quick(Duration::from_millis(request.timeout_ms));
     let held = crate::fence::hold(target.view.node()).await;
@@ -41,6 +43,9 @@ pub(super) async fn run(target: &Target, request: SettleRequest) -> Result<Settl
     let (applied, running, server) =
         try_join3(make_durable(session, "settled"), workers::running(view, session), ctl::state(view.node()))
             .await?;
+    if !target.checked_workers.iter().all(|worker| worker.is_some_and(|pid| running.contains(&pid))) {
+        refuse_skips(state_dir, target, limit).await?;
+    }
     let woken = matches!(server, ServerState::Running { pid } if workers::wake(pid, &running));
     let stop = async {
         wait_for_confirmation(target, Lsn(request.lsn), woken, limit.restarted()).await?;
@@ -109,6 +114,19 @@ async fn follow_to_mark(target: &Target, request: &SettleRequest, limit: Wait) -
         }
     });
     try_join_all(wait).await.map(drop)
+}
+
+/// A worker has restarted since the preparation, perhaps at a later position.
+async fn refuse_skips(state_dir: &Path, target: &Target, limit: Wait) -> Result<()> {
+    let check = skips::check(state_dir, &target.token.operation, target.view.node());
+    timeout(limit.left(), check).await.map_err(|_| {
+        StepError::timeout(Code::PauseLimitExceeded, "could not check a restarted apply worker in time")
+    })??;
+    // A concurrent check may have recorded the gap.
+    for (database, left_ddl) in target.sessions.0.iter().zip(&target.left_ddl) {
+        left_ddl.refuse(&target.view, database, true).await?;
+    }
+    Ok(())
 }
 
 /// From PostgreSQL 16 on, a walsender misses a flush that happens between its last check and its sleep

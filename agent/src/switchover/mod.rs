@@ -325,7 +325,7 @@ impl SwitchoverService {
             match call.target().await?.as_ref() {
                 Some(target) if target.token == call.token => {
                     pause_window::extend(target.view.node());
-                    catch_up::run(target, request).await
+                    catch_up::run(&call.config.state_dir, target, request).await
                 }
                 other => call.not_prepared("subscriber", other.map(|target| &target.token)),
             }

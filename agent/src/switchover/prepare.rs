@@ -27,6 +27,7 @@ use super::{
     Call, RETRY_HINT, own_subscriptions, quorum, refresh_sequences, running_transactions, slots, standbys,
     tables,
 };
+use crate::continuity::skips;
 use crate::definitions;
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::fence::{self, Fence, schedulers};
@@ -68,6 +69,8 @@ pub(super) struct Target {
     pub fence: Fence,
     pub writers: Vec<Writer>,
     pub left_ddl: Vec<LeftDdl>,
+    /// The apply workers at the last check for skipped transactions.
+    pub checked_workers: Vec<Option<i32>>,
     /// The sequences as the source has listed them.
     pub sequences: Vec<SequenceState>,
     pub marks: Vec<Statement>,
@@ -326,6 +329,7 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
         )
         .await?,
         legacy_settings: None,
+        checked_workers: Vec::new(),
         view,
         sessions,
         fence,
@@ -339,6 +343,8 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
     // Reading the schema loads the server, so clients should not wait meanwhile.
     let _ = timeout(SCHEMA_SNAPSHOT_TIMEOUT, kept).await;
     wait_for_lag(&mut target, request.max_lag_bytes, request.wait_ms).await?;
+    target.checked_workers =
+        skips::check(&call.config.state_dir, &call.token.operation, target.view.node()).await?;
     running_transactions::note_before(target.view.node(), target.sessions.any()?).await?;
     let home = target.sessions.any()?;
     if Mode::of(home, &tag).await? == Mode::Table {

@@ -9,6 +9,7 @@ use pgleap_proto::traffic::{FollowReply, FollowRequest};
 use super::sessions::{Sessions, Watch};
 use super::view::View;
 use super::{Call, own_subscriptions, slots};
+use crate::continuity::skips;
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::fence::Content;
 use crate::wait::Wait;
@@ -41,6 +42,7 @@ pub(super) async fn run(call: &Call, request: FollowRequest) -> Result<FollowRep
     if let Some(record) = sealed.filter(|record| record.node == *view.node()) {
         slots::record_sealed(&view, &sessions, Lsn(record.lsn)).await?;
     }
+    skips::forget(&call.config.state_dir, &call.token.operation, view.node())?;
     own_subscriptions::start_at(&view, &sessions, &request.positions).await?;
     watch.lap("enabled");
     // From here on the coordinators' log records that this cluster is fenced, so the agent's record is

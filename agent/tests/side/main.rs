@@ -25,6 +25,7 @@ mod quorum;
 mod replay;
 mod resync;
 mod sequences;
+mod skips;
 mod steps;
 #[path = "../support/mod.rs"]
 mod support;

@@ -10,6 +10,7 @@ use pgleap_proto::node::Node;
 use pgleap_proto::step::{DatabaseSlot, EnableSubscriptions, Output};
 
 use crate::context::Context;
+use crate::continuity::skips;
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::server_log::ServerLog;
 use crate::pg::sql::{self, Session};
@@ -121,6 +122,9 @@ impl Step for EnableSubscriptionsStep {
         for slot in &self.0.slots {
             let (session, found) = self.subscription(slot).await?;
             if !found.enabled {
+                if found.origin == Lsn(self.0.target_lsn) {
+                    skips::check_start(cx, self.node()?, slot, found.origin).await?;
+                }
                 self.set(&session, true).await?;
             }
         }

@@ -1,0 +1,73 @@
+//! Compares the transactions that the publisher decodes for an interval with the subscriber's commit records, each of
+//! which has the position of its transaction on the publisher.
+
+use std::collections::HashSet;
+
+use pgleap_common::statements::{PUBLISHABLE, schema_of, trailing_slot};
+use pgleap_proto::Lsn;
+use pgleap_proto::step::DatabaseSlot;
+
+use super::Attachment;
+use crate::error::{Result, WithContext, required};
+use crate::pg::sql::{self, Session, ident, literal};
+use crate::pg::{program, upstream};
+
+/// The first transaction that ends after `from` and up to `to`, and has no commit record after `wal` on the subscriber.
+pub(super) async fn first_missing(
+    of: &Attachment,
+    slot: &DatabaseSlot,
+    session: &Session,
+    (from, to): (Lsn, Lsn),
+    wal: Lsn,
+) -> Result<Option<Lsn>> {
+    let (node, login) = (required(&of.request.node, "node")?, required(&of.request.publisher, "publisher")?);
+    // The worker ignores a table until its resynchronization is complete.
+    let ignored = format!(
+        "SELECT ARRAY(SELECT nspname || '.' || relname FROM ({PUBLISHABLE}) AS t \
+         WHERE NOT EXISTS (SELECT FROM pg_subscription_rel JOIN pg_subscription s ON s.oid = srsubid WHERE subname::text = $1 \
+           AND srrelid = t.oid AND srsubstate = 'r' AND coalesce(srsublsn <= '{from}', true)))::text"
+    );
+    let row = session.query_one(&ignored, &[&of.request.subscription]).await;
+    let row = row.with_context(|| "could not list the subscribed tables")?;
+    let (trailing, ignored) = (literal(&trailing_slot(&slot.slot)), literal(row.get::<_, &str>(0)));
+    let (publication, schema) =
+        (literal(&ident(&of.request.publication)), literal(schema_of(&of.request.subscription)));
+    // The messages of pgoutput are Commit (67), Insert (73), Update (85), Delete (68) and Truncate (84). Of the changes
+    // in pgleap's schema only DDL counts; others may write nothing. No value fails to convert to SQL_ASCII.
+    let decode = format!(
+        "SET client_encoding = 'SQL_ASCII'; WITH messages AS (SELECT m.xid, m.lsn, get_byte(data, 0) AS kind, \
+           ('x' || encode(substring(data FROM CASE get_byte(data, 0) WHEN 84 THEN 7 ELSE 2 END FOR 4), 'hex'))::bit(32)::bigint AS relation \
+           FROM pg_copy_logical_replication_slot({trailing}, ('pgleap_' || pg_backend_pid() || '_check')::name, true) AS c, \
+             pg_replication_slot_advance(c.slot_name, greatest(c.lsn, '{from}')) AS a, \
+             pg_logical_slot_peek_binary_changes(a.slot_name, '{to}', NULL, 'proto_version', '1', 'publication_names', {publication}) AS m), \
+         commits AS (SELECT max(lsn) FILTER (WHERE kind = 67) AS lsn FROM messages \
+           LEFT JOIN pg_class c ON c.oid = relation::oid LEFT JOIN pg_namespace n ON n.oid = relnamespace GROUP BY xid::text \
+           HAVING bool_or(CASE WHEN nspname = {schema} THEN relname = 'ddl' AND kind = 73 \
+             WHEN c.oid IS NOT NULL THEN kind IN (73, 85, 68, 84) AND nspname || '.' || relname <> ALL ({ignored}::text[]) END)) \
+         SELECT to_json(ARRAY(SELECT lsn - '0/0' FROM commits WHERE lsn > '{from}' AND lsn <= '{to}' ORDER BY 1))"
+    );
+    let published: Vec<u64> = upstream::query(node, login, &slot.database, &decode).await?;
+    if published.is_empty() {
+        return Ok(None);
+    }
+    // pg_waldump fails if the range has no complete record.
+    let write = "SELECT pg_logical_emit_message(true, 'pgleap', 'check')";
+    session.batch_execute(write).await.with_context(|| "could not flush the WAL")?;
+    let end = session.query_one("SELECT pg_current_wal_flush_lsn()::text AS lsn", &[]).await;
+    let end = sql::lsn(&end.with_context(|| "could not read the WAL position")?, "lsn")?;
+    let waldump = program(node, "pg_waldump").arg("--rmgr=Transaction").args([
+        format!("--path={}/pg_wal", node.data_dir),
+        format!("--timeline={}", of.timeline),
+        format!("--start={wal}"),
+        format!("--end={end}"),
+    ]);
+    let printed = waldump.run().await?.stdout;
+    let applied: HashSet<Lsn> = printed.lines().filter_map(origin_of_commit).collect();
+    Ok(published.into_iter().map(Lsn).find(|lsn| !applied.contains(lsn)))
+}
+
+/// Reads a line such as `… desc: COMMIT …; origin: node 1, lsn 0/1A2B3C8, at …`.
+fn origin_of_commit(line: &str) -> Option<Lsn> {
+    let origin = line.split_once("desc: COMMIT ")?.1.split_once("origin: node ")?.1;
+    origin.split_once("lsn ")?.1.split_once(',')?.0.parse().ok()
+}

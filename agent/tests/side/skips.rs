@@ -1,0 +1,163 @@
+//! Transactions that are skipped while no heartbeat is written.
+
+use pgleap_agent::continuity::{self, skips};
+use pgleap_agent::error::{Code, Result};
+use pgleap_common::statements::{advance_origin, set_subscription};
+use pgleap_proto::Lsn;
+use pgleap_proto::node::Conninfo;
+use pgleap_proto::step::action::Kind;
+use pgleap_proto::step::{DatabaseSlot, EnableSubscriptions, Subscribe};
+use pgleap_proto::traffic::Side;
+
+use crate::pair::{OPERATION, Pair, SCHEMA, TAG, other, server_with};
+use crate::scenario;
+
+const INSERT: &str = "INSERT INTO t (v) VALUES ('row')";
+
+async fn pair() -> Pair {
+    let server = |name: &str, major: u32| server_with(name, major, "wal_retrieve_retry_interval = 100ms");
+    Pair::over(server("old", 15), server("new", 18), &["app"], SCHEMA).await
+}
+
+/// One direction of replication, with a trailing slot.
+struct Stream<'a> {
+    pair: &'a Pair,
+    source: Side,
+    name: String,
+    slots: Vec<DatabaseSlot>,
+}
+
+impl<'a> Stream<'a> {
+    async fn attach(pair: &'a Pair, source: Side) -> Stream<'a> {
+        let name = if source == Side::Old { TAG.to_owned() } else { format!("{TAG}_r") };
+        let slots = vec![DatabaseSlot { database: "app".into(), slot: format!("{name}_0"), lsn: 0 }];
+        let port = pair.server(source).node.port;
+        let request = Subscribe {
+            node: Some(pair.server(other(source)).node.clone()),
+            publisher: Some(Conninfo {
+                host: "127.0.0.1".into(),
+                port,
+                user: "follower".into(),
+                ..Conninfo::default()
+            }),
+            publication: name.clone(),
+            subscription: name.clone(),
+            slots: slots.clone(),
+            ..Subscribe::default()
+        };
+        continuity::begin(&pair.place.context(), &request).await.unwrap();
+        pair.server(source)
+            .sql("app", &format!("SELECT pg_copy_logical_replication_slot('{name}_0', '{name}_0_t')"));
+        let stream = Stream { pair, source, name, slots };
+        stream.resume();
+        stream.check().await.unwrap();
+        stream
+    }
+
+    fn on_publisher(&self, sql: &str) -> String {
+        self.pair.server(self.source).sql("app", sql).trim().to_owned()
+    }
+
+    fn on_subscriber(&self, sql: &str) -> String {
+        let sql = format!("SET transaction_read_only = off; SET pgleap.local = on; {sql}");
+        self.pair.server(other(self.source)).sql("app", &sql).trim().to_owned()
+    }
+
+    fn stop(&self) {
+        self.on_subscriber(&set_subscription(&self.name, false));
+        self.pair.server(other(self.source)).until("app", "SELECT count(pid) = 0 FROM pg_stat_subscription");
+        self.pair.server(self.source).until("app", "SELECT NOT bool_or(active) FROM pg_replication_slots");
+    }
+
+    /// Waits until a new row has arrived.
+    fn resume(&self) {
+        self.on_subscriber(&set_subscription(&self.name, true));
+        let id = self.on_publisher(&format!("{INSERT} RETURNING id"));
+        self.pair.server(other(self.source)).until("app", &format!("SELECT true FROM t WHERE id = {id}"));
+    }
+
+    fn stop_and_skip_a_row(&self) {
+        self.stop();
+        self.on_publisher(INSERT);
+        self.on_publisher(&format!(
+            "SELECT pg_replication_slot_advance('{}_0', pg_current_wal_lsn())",
+            self.name
+        ));
+    }
+
+    async fn check(&self) -> Result<()> {
+        let node = &self.pair.server(other(self.source)).node;
+        skips::check(&self.pair.place.config.state_dir, OPERATION, node).await.map(drop)
+    }
+
+    /// Asserts that a gap is recorded, and removes it.
+    fn take_gap(&self) {
+        let sql = format!(
+            "SELECT count(*) FROM {TAG}.ddl WHERE tag = 'GAP'; DELETE FROM {TAG}.ddl WHERE outcome = 'pending'"
+        );
+        assert_eq!(self.on_subscriber(&sql), "1");
+    }
+}
+
+#[test]
+fn moved_slot_or_origin_prevents_the_switchover() {
+    scenario("skips::moved_slot_or_origin_prevents_the_switchover", async || {
+        let pair = pair().await;
+        let stream = Stream::attach(&pair, Side::Old).await;
+        stream.stop();
+        stream.on_publisher(INSERT);
+        stream.on_subscriber(&advance_origin(TAG, &stream.on_publisher("SELECT pg_current_wal_lsn()")));
+        stream.resume();
+        let error = pair.arm(&pair.token(), Side::Old).await.unwrap_err();
+        assert!(error.is(Code::ReplicationGap), "{error}");
+        stream.take_gap();
+
+        let token = pair.token();
+        pair.arm(&token, Side::Old).await.unwrap();
+        stream.stop_and_skip_a_row();
+        stream.resume();
+        let fenced = pair.fence(&token, 60_000).await.unwrap();
+        let error = pair.settle(&token, &fenced).await.unwrap_err();
+        assert!(error.is(Code::ReplicationGap), "{error}");
+        stream.take_gap();
+    });
+}
+
+#[test]
+fn restarts_and_switchovers_are_not_gaps() {
+    scenario("skips::restarts_and_switchovers_are_not_gaps", async || {
+        let pair = pair().await;
+        for source in [Side::Old, Side::New] {
+            let stream = Stream::attach(&pair, source).await;
+            stream.stop();
+            for sql in [INSERT, "ANALYZE t", "CREATE INDEX ON t (v)", "DELETE FROM t", "TRUNCATE identity"] {
+                stream.on_publisher(sql);
+            }
+            stream.resume();
+            stream.check().await.unwrap();
+            pair.switch(source).await;
+        }
+        // The first trailing slot still has the transactions that the old cluster applied as the subscriber.
+        pair.arm(&pair.token(), Side::Old).await.unwrap();
+    });
+}
+
+#[test]
+fn slot_that_moved_before_the_start_is_a_gap() {
+    scenario("skips::slot_that_moved_before_the_start_is_a_gap", async || {
+        let pair = pair().await;
+        let stream = Stream::attach(&pair, Side::Old).await;
+        stream.stop_and_skip_a_row();
+        stream.on_publisher(INSERT);
+        let origin: Lsn =
+            stream.on_subscriber("SELECT remote_lsn FROM pg_replication_origin_status").parse().unwrap();
+        let enable = EnableSubscriptions {
+            node: Some(pair.new.node.clone()),
+            subscription: TAG.into(),
+            slots: stream.slots.clone(),
+            target_lsn: origin.0,
+        };
+        pair.place.step(Kind::EnableSubscriptions(enable)).await.unwrap();
+        stream.take_gap();
+    });
+}
