@@ -10,7 +10,7 @@ use pgleap_proto::step::Durability;
 use serde_json::{Value, json};
 
 use super::altered_settings::reload;
-use super::slot_sync;
+use super::{node_settings, slot_sync};
 use crate::context::Context;
 use crate::error::{Result, StepError, WithContext};
 use crate::patroni::{cycles, rest};
@@ -93,6 +93,7 @@ async fn changes(cx: &Context, node: &Node, wanted: Option<&Durability>) -> Resu
         changes.statements.extend(missing.iter().map(|name| format!("ALTER SYSTEM SET {name} = on")));
         return Ok(changes);
     };
+    changes.statements = node_settings::resets(&session, node).await?;
     let rest = rest(&cx.config, patroni)?;
     let dynamic: Value =
         rest.get("/config").await.with_context(|| "could not read Patroni's dynamic configuration")?;

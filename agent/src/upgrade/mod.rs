@@ -16,6 +16,7 @@ pub mod initdb;
 pub mod marker;
 pub mod moved;
 pub mod new_dir;
+pub mod node_settings;
 pub mod old_control;
 pub mod pg_upgrade;
 pub mod restore_errors;

@@ -14,6 +14,7 @@ mod ddl_privileges;
 mod ddl_text;
 mod definitions;
 mod dumps;
+mod failover;
 mod fence;
 mod globals;
 mod jobs;

@@ -30,10 +30,6 @@ async fn survives((side, writer): (Side, Side)) -> Result<()> {
     let mut scenario = Scenario::begin(options).await?;
     scenario.omit_balancer().await?;
     scenario.prepare_for_switchover().await?;
-    // Each node has its own socket directory here, and a reinitialized one would inherit the primary's.
-    for node in &scenario.fleet.new {
-        node.execute("postgres", "ALTER SYSTEM RESET unix_socket_directories").await?;
-    }
     // Without this, Patroni restarts a primary that has crashed.
     scenario.patroni(side)?.members[0].send("PATCH", "/config", &json!({"primary_start_timeout": 0})).await?;
     scenario.load(ledger::Options::light(20.0)).await?;
