@@ -13,6 +13,7 @@
 
 mod apply;
 pub(crate) mod children;
+pub mod early_guard;
 mod file;
 pub(crate) mod memberships;
 mod node_lock;

@@ -96,6 +96,10 @@ async fn perform(
                 let name = if monitored.side == Side::Old { &cluster.reverse_tag } else { &cluster.tag };
                 subscription_owner::bring_over(&node, &sql::connect_any(&node).await?, name).await?;
             }
+            // A step may have been faster, and its fence admits the other cluster's subscriptions.
+            if fence::is_fenced(&node).await? {
+                return Ok(());
+            }
             fence::prepare(config, &node, operation, &[]).await?.ensure(TERMINATE_TIMEOUT).await.map(drop)
         }
         Action::Lift => {

@@ -18,6 +18,7 @@
 mod apply;
 mod clock;
 mod ddl_upkeep;
+mod fences;
 mod gaps;
 mod globals;
 pub(crate) mod guard;
@@ -93,6 +94,7 @@ impl Monitor {
             tokio::spawn(reads::agent_check::serve(listen(address)?, monitors.clone(), ended.clone()));
         }
         tokio::spawn(monitors.clone().run(ended.clone()));
+        fences::spawn(&config, &ended);
         let nodes = monitors.clone();
         let local_writes = move |operation: &str, node: &str| {
             nodes.node(operation, node).map(|node| node.last_local_rows()).unwrap_or_default()

@@ -1,9 +1,16 @@
 //! What the subscriber's nodes need for a failover within their cluster.
 
+use pgleap_agent::fence::{self, early_guard};
 use pgleap_agent::pg::{sql, standby};
+use pgleap_agent::step;
 use pgleap_agent::upgrade::node_settings;
+use pgleap_proto::node::Conninfo;
+use pgleap_proto::step::action::Kind;
+use pgleap_proto::step::{Action, Moved, StartReplica};
 
-use crate::pair::server;
+use crate::client::{connect, is_kept_out};
+use crate::pair::{OPERATION, Scratch, fence_node, server};
+use crate::postgres::Cluster;
 use crate::scenario;
 
 #[test]
@@ -25,5 +32,56 @@ fn only_node_settings_that_patroni_provides_are_reset() {
             server.sql("postgres", statement);
         }
         assert!(resets_with("--cluster_name=scope").await.is_empty());
+    });
+}
+
+const IS_STREAMING: &str = "SELECT EXISTS (SELECT FROM pg_stat_wal_receiver WHERE status = 'streaming')";
+
+fn start_replica(primary: &Cluster, standby: &Cluster) -> Action {
+    let upstream = Conninfo {
+        host: "127.0.0.1".into(),
+        port: primary.node.port,
+        user: "follower".into(),
+        ..Conninfo::default()
+    };
+    let start = StartReplica {
+        node: Some(standby.node.clone()),
+        upstream: Some(upstream),
+        moved: Some(Moved { databases: 1 }),
+        ..StartReplica::default()
+    };
+    Action { kind: Some(Kind::StartReplica(start)) }
+}
+
+#[test]
+fn fence_follows_a_failover_before_the_nodes_are_monitored() {
+    scenario("failover::fence_follows_a_failover_before_the_nodes_are_monitored", async || {
+        let place = Scratch::new();
+        let is_fenced = async |server: &Cluster| {
+            early_guard::check(&place.config, OPERATION, &server.node.name).await.unwrap();
+            is_kept_out(&server.node).await
+        };
+        let one = server("one", 15);
+        place.step(fence_node(&one.node, "follower")).await.unwrap();
+        let two = one.replica("two");
+        step::of(start_replica(&one, &two)).unwrap().act(&place.context()).await.unwrap();
+        assert!(!is_fenced(&two).await, "the copy of the fence is lifted");
+        let client = connect(&two.node, "app").await.unwrap();
+
+        one.become_standby();
+        assert!(is_fenced(&one).await, "it may be promoted again");
+        two.sql("postgres", "SELECT pg_promote()");
+        assert!(is_fenced(&two).await);
+        assert!(client.batch_execute("SELECT 1").await.is_err());
+        place.step(fence_node(&two.node, "follower")).await.unwrap();
+
+        let upstream = format!("host=127.0.0.1 port={} user=follower", two.node.port);
+        one.sql("postgres", &format!("ALTER SYSTEM SET primary_conninfo = '{upstream}'"));
+        one.become_standby();
+        one.until("postgres", IS_STREAMING);
+        assert!(!is_fenced(&one).await && fence::is_fenced(&two.node).await.unwrap());
+
+        place.undo(fence_node(&two.node, "follower")).await;
+        assert!(!is_fenced(&two).await);
     });
 }

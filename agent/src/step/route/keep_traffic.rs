@@ -19,7 +19,7 @@ use crate::context::Context;
 use crate::continuity::{self, own_slots, trailing_slots};
 use crate::error::required;
 use crate::error::{Code, Result, StepError, WithContext};
-use crate::fence::{hold, hold_subscriptions};
+use crate::fence::{early_guard, hold, hold_subscriptions};
 use crate::globals;
 use crate::monitor::guard::open;
 use crate::monitor::stale_slots;
@@ -78,13 +78,14 @@ impl KeepTrafficStep {
     }
 
     /// If the node was the primary before a failover, ends what the agent did for it as such. The guard lifts
-    /// its fence once it is a standby.
+    /// its fence once it is a standby. The early guard ends for every node.
     async fn demote(&self, cx: &Context) -> Result<()> {
         let (state_dir, node) = (&cx.config.state_dir, self.node()?);
         let recorded = records::load::<KeepTraffic>(state_dir, &cx.operation, &node.name)?;
         if self.0.leader {
-            return Ok(());
+            return early_guard::stop(state_dir, &cx.operation, node).await;
         }
+        early_guard::hand_over(state_dir, &cx.operation, node).await?;
         if recorded.is_some_and(|recorded| recorded.leader) {
             globals::forget_node(state_dir, &cx.operation, node)?;
             records::save(state_dir, &cx.operation, &node.name, &Guarded {})?;

@@ -1,4 +1,5 @@
 //! Fences the new primary, from before its first start until it accepts writes. See [`crate::fence`].
+//! After a failover the step runs again on the promoted node, which the agent may be fencing at the same time.
 
 use std::path::Path;
 use std::time::Duration;
@@ -9,6 +10,7 @@ use pgleap_proto::step::{FenceNode, Output};
 
 use crate::context::Context;
 use crate::error::{Code, Result, StepError};
+use crate::fence::early_guard::{self, Role};
 use crate::fence::{self, Fence};
 use crate::step::{Probe, Step};
 
@@ -40,7 +42,11 @@ impl Step for FenceNodeStep {
     }
 
     async fn act(&self, cx: &Context) -> Result<()> {
+        let node = self.node()?;
+        let _held = fence::hold(node).await;
         let fence = self.fence(cx).await?;
+        let logins = std::slice::from_ref(&self.0.login);
+        early_guard::start(&cx.config.state_dir, &cx.operation, node, Role::Primary, logins)?;
         let applied = fence.ensure(DISCONNECT_TIMEOUT).await?;
         // Patroni starts in a later step and overwrites the file, possibly after a restart of this agent.
         fence.persist_guard()?;
@@ -52,6 +58,7 @@ impl Step for FenceNodeStep {
 
     async fn verify(&self, cx: &Context) -> Result<Output> {
         let node = self.node()?;
+        let _held = fence::hold(node).await;
         if self.fence(cx).await?.lacks_persistent_guard()? {
             return Err(StepError::new(
                 Code::FenceIneffective,
@@ -70,6 +77,8 @@ impl Step for FenceNodeStep {
 
     async fn undo(&self, cx: &Context) -> Result<()> {
         let node = self.node()?;
+        early_guard::stop(&cx.config.state_dir, &cx.operation, node).await?;
+        let _held = fence::hold(node).await;
         // The fence disappeared with the directory.
         if !Path::new(&node.data_dir).join("PG_VERSION").exists() {
             return Ok(());

@@ -14,7 +14,7 @@ use pgleap_proto::step::{Output, StartLeader};
 use crate::context::Context;
 use crate::error::required;
 use crate::error::{Code, Result, StepError, WithContext};
-use crate::fence::{self, schedulers};
+use crate::fence::{self, early_guard, schedulers};
 use crate::pg::ctl::{self, ServerState, StopMode};
 use crate::pg::{marker, sql};
 use crate::step::{Probe, Step};
@@ -154,6 +154,7 @@ impl Step for StartLeaderStep {
 
     async fn undo(&self, cx: &Context) -> Result<()> {
         let node = required(&self.0.node, "node")?;
+        early_guard::stop(&cx.config.state_dir, &cx.operation, node).await?;
         // In a move this includes an adopted node: it was promoted, and a second writable primary must not
         // run without its fence.
         if self.0.moved.is_some() || marker::made_by_operation(cx, Path::new(&node.data_dir))? {

@@ -18,6 +18,7 @@ use crate::context::Context;
 use crate::error::required;
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::fence;
+use crate::fence::early_guard::{self, Role};
 use crate::pg::ctl::{self, ServerState, StopMode};
 use crate::pg::server_log::ServerLog;
 use crate::pg::sql::{self, Session};
@@ -41,6 +42,12 @@ impl StartReplicaStep {
 
     async fn identify(&self) -> Result<Identity> {
         upstream::identify(self.node()?, self.upstream()?).await
+    }
+
+    async fn guard_as(&self, cx: &Context, role: Role) -> Result<()> {
+        let node = self.node()?;
+        let _held = fence::hold(node).await;
+        early_guard::start(&cx.config.state_dir, &cx.operation, node, role, &[])
     }
 
     /// Returns the session if its server is the standby and has the right major.
@@ -118,6 +125,7 @@ impl Step for StartReplicaStep {
 
     async fn act(&self, cx: &Context) -> Result<()> {
         let (node, upstream) = (self.node()?, self.upstream()?);
+        self.guard_as(cx, Role::Standby).await?;
         let server = ctl::manager(node);
         let log = ServerLog::from_now(node);
         if server.state().await? == ServerState::Stopped {
@@ -165,6 +173,7 @@ impl Step for StartReplicaStep {
 
     async fn undo(&self, cx: &Context) -> Result<()> {
         let node = self.node()?;
+        early_guard::stop(&cx.config.state_dir, &cx.operation, node).await?;
         if self.0.moved.is_some() || marker::made_by_operation(cx, Path::new(&node.data_dir))? {
             ctl::manager(node).stop(StopMode::Fast).await?;
         }
