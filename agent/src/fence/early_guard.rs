@@ -24,6 +24,8 @@ const TERMINATE_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) enum Role {
     /// A fenced primary.
     Primary,
+    /// A standby that has never caught up.
+    Starting,
     Standby,
 }
 

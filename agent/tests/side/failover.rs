@@ -2,7 +2,7 @@
 
 use pgleap_agent::fence::{self, early_guard};
 use pgleap_agent::pg::{sql, standby};
-use pgleap_agent::step;
+use pgleap_agent::step::{self, Probe};
 use pgleap_agent::upgrade::node_settings;
 use pgleap_proto::node::Conninfo;
 use pgleap_proto::step::action::Kind;
@@ -83,5 +83,26 @@ fn fence_follows_a_failover_before_the_nodes_are_monitored() {
 
         place.undo(fence_node(&two.node, "follower")).await;
         assert!(!is_fenced(&two).await);
+    });
+}
+
+#[test]
+fn started_standby_stays_done_while_it_lags() {
+    scenario("failover::started_standby_stays_done_while_it_lags", async || {
+        let place = Scratch::new();
+        let one = server("one", 15);
+        let two = one.replica("two");
+        two.until("postgres", IS_STREAMING);
+        let lag = || {
+            two.sql("postgres", "SELECT pg_wal_replay_pause()");
+            one.sql("app", "CREATE TABLE t (); DROP TABLE t");
+        };
+        let (step, cx) = (step::of(start_replica(&one, &two)).unwrap(), place.context());
+        lag();
+        assert!(matches!(step.probe(&cx).await.unwrap(), Probe::Ready), "it has never caught up");
+        two.sql("postgres", "SELECT pg_wal_replay_resume()");
+        step.act(&cx).await.unwrap();
+        lag();
+        assert!(matches!(step.probe(&cx).await.unwrap(), Probe::Done(_)));
     });
 }

@@ -118,14 +118,16 @@ impl Step for StartReplicaStep {
         // and finds errors in the log.
         let Ok(session) = sql::connect_any(node).await else { return Ok(Probe::Ready) };
         let receiver = standby::receiver(&self.check_identity(session).await?).await?;
-        let caught_up = Goal::all_of(&primary, primary.timeline).reached(&receiver);
+        // Even an idle primary writes WAL, so its current position cannot show that the standby has caught up once.
+        let caught_up = early_guard::role(&cx.config.state_dir, &cx.operation, node)? == Some(Role::Standby)
+            && Goal { lsn: Lsn::INVALID, timeline: primary.timeline }.reached(&receiver);
         let done = caught_up && durability::is_applied(cx, node, self.0.durability.as_ref()).await?;
         Ok(if done { Probe::Done(output(&receiver)) } else { Probe::Ready })
     }
 
     async fn act(&self, cx: &Context) -> Result<()> {
         let (node, upstream) = (self.node()?, self.upstream()?);
-        self.guard_as(cx, Role::Standby).await?;
+        self.guard_as(cx, Role::Starting).await?;
         let server = ctl::manager(node);
         let log = ServerLog::from_now(node);
         if server.state().await? == ServerState::Stopped {
@@ -152,6 +154,7 @@ impl Step for StartReplicaStep {
         let primary = self.identify().await?;
         let goal = Goal::all_of(&primary, primary.timeline);
         standby::wait_for(cx, node, upstream, goal, &log).await?;
+        self.guard_as(cx, Role::Standby).await?;
         durability::apply(cx, node, self.0.durability.as_ref()).await
     }
 
