@@ -7,6 +7,7 @@
 //! process that may stay.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use pgleap_common::units::count;
@@ -70,7 +71,7 @@ impl Activity {
     /// Whether the process may continue while the node is fenced.
     pub(crate) fn may_stay(&self, kept: &AllowedClients, all: &BTreeMap<i32, Activity>) -> bool {
         match self.kind.as_str() {
-            "client backend" => self.is_agent(kept) || self.is_own_patroni(kept),
+            "client backend" => self.is_agent(kept) || self.is_own_patroni(kept) || self.is_rewind(kept),
             // A physical walsender names no database, and cannot run statements.
             "walsender" => {
                 !self.is_logging_in() && (self.database.is_empty() || kept.logins.contains(&self.user))
@@ -90,6 +91,12 @@ impl Activity {
             && self.user.is_empty()
             && self.database.is_empty()
             && !self.has_xid
+    }
+
+    /// An interrupted `pg_rewind` leaves its target unusable.
+    fn is_rewind(&self, kept: &AllowedClients) -> bool {
+        kept.rewind.exempts(&self.user, &self.database)
+            && self.address.parse::<IpAddr>().is_ok_and(|address| kept.rewind.addresses.contains(&address))
     }
 
     fn is_agent(&self, kept: &AllowedClients) -> bool {

@@ -42,8 +42,12 @@ pub async fn remember(state_dir: &Path, operation: &str, node: &Node, session: &
 
 /// The answers of a running server.
 pub(super) async fn of_running(session: &Session, rules: &str, kept: &AllowedClients) -> Result<Answers> {
-    let roles: Vec<String> =
-        std::iter::once(&kept.superuser).chain(&kept.logins).chain(&kept.patroni.users).cloned().collect();
+    let roles: Vec<String> = std::iter::once(&kept.superuser)
+        .chain(&kept.logins)
+        .chain(&kept.patroni.users)
+        .chain(&kept.rewind.roles)
+        .cloned()
+        .collect();
     resolve(session, &roles, &hba::questions(rules, kept.major)).await
 }
 

@@ -9,7 +9,7 @@
 //!
 //! [`prepare`] decides beforehand what the file will contain. [`Fence::apply`] activates the file and
 //! terminates every older session. [`lift`] restores the original, byte for byte. [`rewritten`] handles a
-//! Patroni that overwrites a fence.
+//! Patroni that overwrites a fence, and [`rewind`] one that has to rewind another member.
 
 mod apply;
 pub(crate) mod children;
@@ -19,6 +19,7 @@ pub(crate) mod memberships;
 mod node_lock;
 mod own_patroni;
 mod read_only;
+pub mod rewind;
 mod rewritten;
 pub(crate) mod schedulers;
 
@@ -33,16 +34,17 @@ pub(crate) use children::{Activity, activity};
 pub use file::{Content, HbaFile};
 pub(crate) use node_lock::{hold, hold_subscriptions};
 pub use read_only::Databases;
-pub(crate) use rewritten::resume;
+pub(crate) use rewritten::{GuardRecord, resume};
 pub use schedulers::Scheduler;
 
 use crate::config::AgentConfig;
 use crate::error::{Code, Result, StepError, WithCode, WithContext};
 use crate::host::processes::{self, Bystanders};
 use crate::pg::ctl::{self, ServerState};
-use crate::pg::hba::{self, AllowedClients};
+use crate::pg::hba::{self, AllowedClients, Rewind};
 use crate::pg::settings::configured;
 use crate::pg::sql::{self, Session};
+use crate::state::records;
 
 /// Whether a node is fenced.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -182,6 +184,17 @@ pub struct Applied {
 /// Decides how to restrict the node's file, and changes nothing. `logins` are the roles of subscriptions,
 /// which the fence admits.
 pub async fn prepare(config: &AgentConfig, node: &Node, operation: &str, logins: &[String]) -> Result<Fence> {
+    prepare_with(config, node, operation, logins, None).await
+}
+
+/// Without `rewind`, the new fence admits the same rewind as the fence that is in place.
+async fn prepare_with(
+    config: &AgentConfig,
+    node: &Node,
+    operation: &str,
+    logins: &[String],
+    rewind: Option<Rewind>,
+) -> Result<Fence> {
     let session = match ctl::state(node).await? {
         ServerState::Stopped => None,
         ServerState::Running { .. } => Some(sql::connect_any(node).await?),
@@ -204,7 +217,15 @@ pub async fn prepare(config: &AgentConfig, node: &Node, operation: &str, logins:
     logins.sort_unstable();
     logins.dedup();
     let patroni = own_patroni::find(config, node, session.as_ref()).await?;
-    let kept = AllowedClients { superuser: node.superuser.clone(), logins, patroni, major: node.major };
+    let rewind = match rewind {
+        Some(rewind) => rewind,
+        None if patroni.users.is_empty() || file.content()? == Content::Open => Rewind::default(),
+        None => records::load::<GuardRecord>(&config.state_dir, operation, &node.name)?
+            .map(|record| record.rewind)
+            .unwrap_or_default(),
+    };
+    let kept =
+        AllowedClients { superuser: node.superuser.clone(), logins, patroni, rewind, major: node.major };
     let answers = match &session {
         Some(session) => memberships::of_running(session, &rules, &kept).await?,
         None => memberships::of_stopped(&config.state_dir, operation, node, &rules)?,
@@ -267,7 +288,8 @@ impl Fence {
         };
         let notes = self.put()?;
         // Both locks come before any session is terminated, so that they bind every later session.
-        try_join(apply::reload(session), read_only::close(session, &self.operation)).await?;
+        try_join(apply::reload(session), read_only::close(session, &self.operation, &self.kept.rewind))
+            .await?;
         let terminated = children::evict(session, self.bystanders.children(pid)?, &self.kept, limit).await?;
         Ok(Applied { terminated, notes })
     }
@@ -335,7 +357,7 @@ pub async fn with_both_locks(node: &Node, operation: &str) -> Result<State> {
 
 /// Closes the databases of a running server whose file is fenced already, after its first start.
 pub async fn close_databases(node: &Node, operation: &str) -> Result<()> {
-    read_only::close(&sql::connect_running(node).await?, operation).await
+    read_only::close(&sql::connect_running(node).await?, operation, &Rewind::default()).await
 }
 
 /// Opens the databases of a running node whose file lets clients in. They are still closed if the server was

@@ -13,11 +13,12 @@
 //! workers run as a role that the setting does not bind ([`crate::pg::subscription_owner`]), because triggers
 //! that they fire may write.
 
-use pgleap_common::quote::ident;
+use pgleap_common::quote::{ident, literal};
 use pgleap_common::statements::{CLOSED_FOR as MARK, READ_ONLY as LOCK, close_database, set_of_database};
 use tokio_postgres::Row;
 
 use crate::error::{Result, WithContext};
+use crate::pg::hba::Rewind;
 use crate::pg::sql::Session;
 
 /// Keeps the value that the database's owner had set for the lock's setting.
@@ -28,7 +29,10 @@ const LOCK_TIMEOUT: &str = "2s";
 
 /// Settings of every database that accepts connections. A database that was only partly dropped has a
 /// connection limit of -2 and accepts none.
-const SETTINGS: &str = "SELECT d.datname::text, coalesce(s.setconfig, '{}'), pg_is_in_recovery() FROM pg_database d \
+const SETTINGS: &str = "SELECT d.datname::text, coalesce(s.setconfig, '{}'), pg_is_in_recovery(), \
+      ARRAY(SELECT pg_get_userbyid(r.setrole)::text FROM pg_db_role_setting r, unnest(r.setconfig) AS entry \
+        WHERE r.setdatabase = d.oid AND r.setrole <> 0 AND starts_with(entry, 'pgleap.closed=')) \
+    FROM pg_database d \
     LEFT JOIN pg_db_role_setting s ON s.setdatabase = d.oid AND s.setrole = 0 \
     WHERE d.datallowconn AND d.datconnlimit <> -2 ORDER BY 1";
 
@@ -37,6 +41,8 @@ const SETTINGS: &str = "SELECT d.datname::text, coalesce(s.setconfig, '{}'), pg_
 struct Database {
     name: String,
     settings: Vec<String>,
+    /// The roles that pgleap has exempted from the lock for a rewind. Their settings have the mark, too.
+    exempt: Vec<String>,
 }
 
 impl Database {
@@ -73,13 +79,32 @@ impl Database {
         found + &close_database(&self.name, operation).join(";") + ";"
     }
 
+    /// Statements after which exactly the roles of this rewind are exempt.
+    fn exempt_only(&self, rewind: &Rewind, operation: &str) -> String {
+        let alter = |role: &str| format!("ALTER ROLE {} IN DATABASE {}", ident(role), ident(&self.name));
+        let mut statements = String::new();
+        for role in self.exempt.iter().filter(|role| !rewind.exempts(role, &self.name)) {
+            statements.push_str(&format!("{0} RESET {LOCK};{0} RESET {MARK};", alter(role)));
+        }
+        for role in &rewind.roles {
+            if rewind.exempts(role, &self.name) && !self.exempt.contains(role) {
+                statements.push_str(&format!(
+                    "{0} SET {LOCK} = off;{0} SET {MARK} = {1};",
+                    alter(role),
+                    literal(operation)
+                ));
+            }
+        }
+        statements
+    }
+
     /// Statements that open the database; empty unless this operation has closed it.
     fn open(&self, operation: &str) -> String {
         if self.closed_for() != Some(operation) {
             return String::new();
         }
         let lock = self.get(SAVED_VALUE).map_or_else(|| self.reset(LOCK), |found| self.set(LOCK, found));
-        lock + &self.reset(SAVED_VALUE) + &self.reset(MARK)
+        lock + &self.reset(SAVED_VALUE) + &self.reset(MARK) + &self.exempt_only(&Rewind::default(), operation)
     }
 }
 
@@ -111,13 +136,14 @@ pub(super) async fn read(session: &Session) -> Result<Databases> {
 }
 
 fn database(row: &Row) -> Database {
-    Database { name: row.get(0), settings: row.get(1) }
+    Database { name: row.get(0), settings: row.get(1), exempt: row.get(3) }
 }
 
 /// Closes every database of a primary for this operation, in one transaction. Existing sessions are not bound
 /// by that. A standby receives the lock from its primary.
-pub(super) async fn close(session: &Session, operation: &str) -> Result<()> {
-    alter(session, |database| database.close(operation), "could not make the databases read-only").await
+pub(super) async fn close(session: &Session, operation: &str, rewind: &Rewind) -> Result<()> {
+    let close = |database: &Database| database.close(operation) + &database.exempt_only(rewind, operation);
+    alter(session, close, "could not make the databases read-only").await
 }
 
 /// Restores the earlier settings of every database that this operation has closed.
@@ -143,7 +169,11 @@ mod tests {
     use super::*;
 
     fn database(settings: &[&str]) -> Database {
-        Database { name: "app".into(), settings: settings.iter().map(|&setting| setting.into()).collect() }
+        Database {
+            name: "app".into(),
+            settings: settings.iter().map(|&setting| setting.into()).collect(),
+            exempt: Vec::new(),
+        }
     }
 
     #[test]

@@ -34,6 +34,7 @@ use crate::error::{Code, Result, WithContext};
 use crate::host::processes;
 use crate::patroni::is_written_by_patroni;
 use crate::pg::ctl::{self, ServerState};
+use crate::pg::hba::Rewind;
 use crate::pg::sql;
 use crate::state::records::{self, Record};
 
@@ -46,9 +47,11 @@ const TERMINATE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A record of a guarded fence, for the next start of the agent.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-struct GuardRecord {
-    node: Node,
-    logins: Vec<String>,
+pub(crate) struct GuardRecord {
+    pub(super) node: Node,
+    pub(super) logins: Vec<String>,
+    #[serde(default)]
+    pub(super) rewind: Rewind,
 }
 
 impl Record for GuardRecord {
@@ -151,7 +154,7 @@ where
 }
 
 async fn resume_one(config: &AgentConfig, operation: &str, name: &str) -> Result<()> {
-    let Some(GuardRecord { node, logins }) = records::load(&config.state_dir, operation, name)? else {
+    let Some(GuardRecord { node, logins, .. }) = records::load(&config.state_dir, operation, name)? else {
         return Ok(());
     };
     let _held = crate::fence::hold(&node).await;
@@ -258,7 +261,7 @@ impl Watch {
             state_dir,
             operation,
             &node.name,
-            &GuardRecord { node: node.clone(), logins: kept.logins.clone() },
+            &GuardRecord { node: node.clone(), logins: kept.logins.clone(), rewind: kept.rewind.clone() },
         )
     }
 

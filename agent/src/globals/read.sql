@@ -43,7 +43,8 @@ FROM pg_db_role_setting s CROSS JOIN unnest(s.setconfig) AS entry CROSS JOIN spl
 LEFT JOIN roles r ON r.oid = s.setrole LEFT JOIN databases d ON d.oid = s.setdatabase
 WHERE (s.setrole = 0 OR r.oid IS NOT NULL) AND (s.setdatabase = 0 OR d.oid IS NOT NULL)
   AND name NOT IN ('pgleap.closed', 'pgleap.found') AND entry <> 'wal_sender_timeout=1441min'
-  AND NOT (s.setrole = 0 AND s.setdatabase <> 0 AND name = 'default_transaction_read_only')
+  AND NOT (s.setdatabase <> 0 AND name = 'default_transaction_read_only'
+    AND (s.setrole = 0 OR EXISTS (SELECT FROM unnest(s.setconfig) AS mark WHERE starts_with(mark, 'pgleap.closed='))))
 
 UNION ALL
 SELECT json_build_object('DatabaseOwner', datname), json_build_object('Role', pg_get_userbyid(datdba)), NULL FROM databases

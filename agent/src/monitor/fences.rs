@@ -12,9 +12,11 @@ use tokio_util::sync::CancellationToken;
 use crate::config::AgentConfig;
 use crate::error::Result;
 use crate::fence::early_guard::{self, NewNode};
+use crate::fence::{GuardRecord, rewind};
 use crate::state::records::{self, Record};
 
 const PROMOTION_INTERVAL: Duration = Duration::from_millis(250);
+const REWIND_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Takes the names of an operation and a node.
 type Check = for<'a> fn(&'a AgentConfig, &'a str, &'a str) -> BoxFuture<'a, Result<()>>;
@@ -22,6 +24,8 @@ type Check = for<'a> fn(&'a AgentConfig, &'a str, &'a str) -> BoxFuture<'a, Resu
 pub(super) fn spawn(config: &Arc<AgentConfig>, ended: &CancellationToken) {
     let check: Check = |config, operation, node| Box::pin(early_guard::check(config, operation, node));
     tokio::spawn(poll::<NewNode>(config.clone(), PROMOTION_INTERVAL, check, ended.clone()));
+    let check: Check = |config, operation, node| Box::pin(rewind::check(config, operation, node));
+    tokio::spawn(poll::<GuardRecord>(config.clone(), REWIND_INTERVAL, check, ended.clone()));
 }
 
 /// Checks each node for as long as it has a record of this kind.

@@ -1,14 +1,14 @@
 //! What the subscriber's nodes need for a failover within their cluster.
 
-use pgleap_agent::fence::{self, early_guard};
+use pgleap_agent::fence::{self, early_guard, rewind};
 use pgleap_agent::pg::{sql, standby};
 use pgleap_agent::step::{self, Probe};
 use pgleap_agent::upgrade::node_settings;
-use pgleap_proto::node::Conninfo;
+use pgleap_proto::node::{Conninfo, Node, Patroni};
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::{Action, Moved, StartReplica};
 
-use crate::client::{connect, is_kept_out};
+use crate::client::{connect, connect_as, is_kept_out};
 use crate::pair::{OPERATION, Scratch, fence_node, server};
 use crate::postgres::Cluster;
 use crate::scenario;
@@ -104,5 +104,49 @@ fn started_standby_stays_done_while_it_lags() {
         step.act(&cx).await.unwrap();
         lag();
         assert!(matches!(step.probe(&cx).await.unwrap(), Probe::Done(_)));
+    });
+}
+
+/// Whether a role gets the kind of session that Patroni asks for.
+fn is_read_write(server: &Cluster, user: &str, database: &str) -> bool {
+    let target = format!("host=127.0.0.1 user={user} dbname={database} target_session_attrs=read-write");
+    server.command("psql").args(["-X", "-d", &target, "-c", "SELECT"]).output().unwrap().status.success()
+}
+
+#[test]
+fn fence_admits_a_rewind_only_where_no_table_is_writable() {
+    scenario("failover::fence_admits_a_rewind_only_where_no_table_is_writable", async || {
+        let place = Scratch::new();
+        let server = server("one", 15);
+        let node = Node { patroni: Some(Patroni::default()), ..server.node.clone() };
+        let member = || vec![std::net::IpAddr::from([127, 0, 0, 1])];
+        let admit = |addresses| rewind::admit(&place.config, OPERATION, &node, addresses);
+        let session = sql::connect_any(&node).await.unwrap();
+        place.step(fence_node(&node, "")).await.unwrap();
+        assert!(!is_read_write(&server, "postgres", "postgres"));
+
+        admit(member()).await.unwrap();
+        assert!(is_read_write(&server, "postgres", "postgres") && !is_read_write(&server, "postgres", "app"));
+        assert!(is_kept_out(&node).await && fence::is_fenced(&node).await.unwrap());
+        // The coordinator adopts the failover during the rewind.
+        let rewinding = connect_as(&node, "postgres", "postgres").await.unwrap();
+        place.step(fence_node(&node, "follower")).await.unwrap();
+        rewinding.batch_execute("SELECT").await.unwrap();
+        admit(Vec::new()).await.unwrap();
+        assert!(rewinding.batch_execute("SELECT").await.is_err());
+
+        session.batch_execute("CREATE TABLE public.t (v int)").await.unwrap();
+        assert!(admit(member()).await.is_err() && !is_read_write(&server, "postgres", "postgres"));
+        let grant = "GRANT EXECUTE ON FUNCTION pg_ls_dir(text, boolean, boolean), \
+                     pg_read_binary_file(text, bigint, bigint, boolean) TO other";
+        session.batch_execute(grant).await.unwrap();
+        admit(member()).await.unwrap();
+        assert!(
+            is_read_write(&server, "other", "postgres") && !is_read_write(&server, "postgres", "postgres")
+        );
+        assert!(connect_as(&node, "other", "app").await.is_err());
+
+        place.undo(fence_node(&node, "follower")).await;
+        assert_eq!(server.sql("postgres", "SELECT count(*) FROM pg_db_role_setting").trim(), "0");
     });
 }

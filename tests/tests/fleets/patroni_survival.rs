@@ -30,8 +30,9 @@ async fn survives((side, writer): (Side, Side)) -> Result<()> {
     let mut scenario = Scenario::begin(options).await?;
     scenario.omit_balancer().await?;
     scenario.prepare_for_switchover().await?;
-    // Without this, Patroni restarts a primary that has crashed.
-    scenario.patroni(side)?.members[0].send("PATCH", "/config", &json!({"primary_start_timeout": 0})).await?;
+    // Without the timeout, Patroni restarts a primary that has crashed.
+    let config = json!({"primary_start_timeout": 0, "postgresql": {"use_pg_rewind": side != writer}});
+    scenario.patroni(side)?.members[0].send("PATCH", "/config", &config).await?;
     scenario.load(ledger::Options::light(20.0)).await?;
     if writer == Side::New {
         scenario.switch().await?;
@@ -110,8 +111,10 @@ async fn crash_subscriber(scenario: &mut Scenario, side: Side) -> Result<Vec<Rec
     standby.value(&database, &row).await?.context("the row was not sent again")?;
     let gaps = scenario.gaps(side).await?;
     ensure!(gaps.is_empty(), "{gaps:?}");
-    // Patroni looks for divergence only in a read-write session with the primary, which the fence does not allow.
-    scenario.patroni(side)?.members[0].send("POST", "/reinitialize", &json!({"force": true})).await?;
+    let former = scenario.nodes_mut(side)[1].clone();
+    former.until(&database, &publisher.insert_mark(&database).await?).await?;
+    let label = std::fs::read_to_string(former.data_dir.join("backup_label.old"))?;
+    ensure!(label.contains("pg_rewind"), "the former primary was not rewound: {label}");
     Ok(Vec::new())
 }
 

@@ -7,6 +7,7 @@ mod first_match;
 mod included;
 mod own_patroni;
 mod ranges;
+mod rewind;
 mod tokens;
 
 use std::collections::BTreeMap;
@@ -18,6 +19,7 @@ use crate::error::{Code, Diagnostic};
 pub use first_match::method;
 pub use included::{beside, expanded};
 pub use own_patroni::OwnPatroni;
+pub use rewind::Rewind;
 
 /// The clients to accept, besides physical standbys.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -29,6 +31,8 @@ pub struct AllowedClients {
     pub logins: Vec<String>,
     /// The Patroni of the server's own host.
     pub patroni: OwnPatroni,
+    /// The Patroni of members that may need a rewind.
+    pub rewind: Rewind,
     /// Major version: names that begin with `/` are regular expressions from 16 on.
     pub major: u32,
 }
@@ -232,6 +236,7 @@ pub fn narrowed(original: &str, kept: &AllowedClients, answers: &Answers) -> Res
     if let Some((role, _)) = kept.logins.iter().zip(&logins).find(|(_, entry)| !entry.open) {
         return Err(Refused::NoLogin(role.clone()));
     }
+    out.push_str(&kept.rewind.lines(original, kept.major, answers)?);
     over_tcp.pop().map_or(Ok(out), |role| Err(unknown.unwrap_or(Refused::NoPatroni(role))))
 }
 
