@@ -67,11 +67,11 @@ fn run(view: &View<'_>) -> Verdict {
 /// says something about the login for reverse replication.
 fn logins(view: &View<'_>, cost: &str) -> Vec<Problem> {
     let cluster = view.cluster;
-    let warning = |cause: String, hint: String| {
+    let note = |cause: String, hint: String| {
         let message = format!(
             "{cause}: a restored backup or clone of the subscriber can consume the slots; after that, or after a failover of the subscriber, {cost}"
         );
-        Problem::warning(format!("cluster {}", cluster.name), message, hint)
+        Problem::note(format!("cluster {}", cluster.name), message, hint)
     };
     let mut problems = Vec::new();
     let logins = [
@@ -81,7 +81,7 @@ fn logins(view: &View<'_>, cost: &str) -> Vec<Problem> {
     let keys: Vec<&str> =
         logins.iter().filter(|(_, login)| login.passfile.is_empty()).map(|(key, _)| *key).collect();
     if !keys.is_empty() {
-        problems.push(warning(
+        problems.push(note(
             format!("no passfile is set in {}", keys.join(" and ")),
             "Put the role's password in a password file on every database host, and set passfile in the fleet file, even if it is libpq's default.".to_owned(),
         ));
@@ -92,7 +92,7 @@ fn logins(view: &View<'_>, cost: &str) -> Vec<Problem> {
         .filter(|node| node.seed.is_some_and(|seed| seed.reach.iter().any(|reach| reach.passwordless)));
     let hosts: Vec<&str> = trusted.map(|node| node.spec.host.as_str()).collect();
     if !hosts.is_empty() {
-        problems.push(warning(
+        problems.push(note(
             format!("role \"{}\" can log in from {} without a password", cluster.old.replication.user, few(&hosts)),
             "Give the role a password, and add it to the password file. Then require scram-sha-256 for the role's connections to databases in pg_hba.conf of both clusters, and reload. To keep checking client certificates, add clientcert=verify-full.".to_owned(),
         ));
@@ -105,7 +105,7 @@ fn old_trailing_slots(leader: &OldView<'_>, databases: i64, cost: &str) -> Optio
     let most = number(server, "max_replication_slots")?;
     let needed = server.slots.len() as i64 + 2 * databases + SPARE_SLOTS;
     (most < needed).then(|| {
-        Problem::warning(
+        Problem::note(
             subject(leader),
             format!("max_replication_slots = {most} leaves no room for trailing slots: if the new cluster fails over before a switchover, {cost}"),
             format!("Set max_replication_slots to at least {needed} on the old nodes, which requires a restart, or drop unused slots."),
@@ -132,7 +132,7 @@ fn new_trailing_slots(view: &View<'_>, databases: i64, cost: &str) -> Option<Pro
     };
     let needed = view.new.len() as i64 - 1 + 2 * databases + SPARE_SLOTS;
     (most < needed).then(|| {
-        Problem::warning(
+        Problem::note(
             format!("cluster {}", view.cluster.name),
             format!("max_replication_slots = {most} on the new cluster leaves no room for trailing slots: if the old cluster fails over after a switchover, {cost}"),
             format!("Set max_replication_slots to at least {needed} {place}."),
@@ -278,23 +278,23 @@ mod tests {
     fn reports_logins_that_need_no_password_file() {
         let mut case = ready();
         case.cluster.new.replication.passfile.clear();
-        case.expect("failover-slots", Warning, "no passfile is set in cluster.new.replication: a restored");
+        case.expect("failover-slots", Note, "no passfile is set in cluster.new.replication: a restored");
         let mut case = ready();
         case.seed(1).reach[0].passwordless = true;
-        case.expect("failover-slots", Warning, "can log in from db4 without a password");
+        case.expect("failover-slots", Note, "can log in from db4 without a password");
     }
 
     #[test]
     fn reports_how_many_slots_each_cluster_needs() {
         let mut case = ready();
         case.set(0, "max_replication_slots", "6");
-        case.expect("failover-slots", Warning, "at least 7 on the old nodes");
+        case.expect("failover-slots", Note, "at least 7 on the old nodes");
         case.set(0, "max_replication_slots", "7");
         case.expect_none("failover-slots");
 
         let mut case = ready().handed_to_patroni();
         case.patroni_to_come(0).parameters.insert("max_replication_slots".into(), "7".into());
-        case.expect("failover-slots", Warning, "at least 8 in bootstrap.dcs");
+        case.expect("failover-slots", Note, "at least 8 in bootstrap.dcs");
         case.patroni_to_come(0).parameters.insert("max_replication_slots".into(), "8".into());
         case.expect_none("failover-slots");
     }
