@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use pgleap_common::quote::{ident, sh};
-use pgleap_common::statements::ddl::{COMPARE, GAP, HAZARD, RESYNC, SLOT};
+use pgleap_common::statements::ddl::{COMPARE, GAP, HAZARD, LOST, REPAIRED, RESYNC, SLOT};
 use pgleap_common::units::count;
 use pgleap_proto::fleet::{Blocker, FollowerProblem};
 use pgleap_proto::node::Node;
@@ -223,12 +223,19 @@ fn left_ddl(follower: Follower<'_>, left: &LeftDdl) -> Problem {
         (Kind::Hazard, Code::ReplicationHazard, format!("hazard to replication: {object}"), hint)
     } else if tag == GAP {
         let message = format!("replication to {name} has a gap, so its tables are being compared: {object}");
+        (Kind::Gap, Code::ReplicationGap, message, wait())
+    } else if tag == REPAIRED {
+        let message = format!("a gap in replication to {name} was repaired: {reason}");
+        (Kind::Hazard, Code::GapRepaired, message, "No action is needed.".to_owned())
+    } else if reason == LOST {
+        let table = format!("{}.ddl", ident(schema));
+        let message = format!("{what} reached {name}, but the {writer} cluster lost it in a failover");
         let hint = format!(
-            "{} If DDL ran during the gap, fix what \"pgleap diff {}\" shows.",
-            wait(),
-            follower.cluster
+            "On {name}, in database \"{database}\", after {WRITABLE}: read the statement (SELECT statement FROM \
+             {table} WHERE id = '{id}'), undo it unless the {writer} cluster has run it again, and then run: \
+             UPDATE {table} SET outcome = 'done' WHERE id = '{id}';"
         );
-        (Kind::Gap, Code::ReplicationGap, message, hint)
+        (Kind::Ddl, Code::DdlLostInFailover, message, hint)
     } else if tag == SLOT {
         let message =
             format!("idle slot \"{object}\" on {name} was dropped or invalidated, and has been recreated");

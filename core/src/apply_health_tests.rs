@@ -178,3 +178,19 @@ fn gap_cannot_be_accepted_and_hides_the_comparisons_of_its_database() {
     assert_eq!((comparison.kind, comparison.database.as_str()), (Kind::Comparing, "blog"));
     assert!(slot.code == Code::IdleSlotRecreated && slot.is_accepted(&[]));
 }
+
+#[test]
+fn lost_ddl_blocks_a_switchover_and_a_repaired_gap_does_not() {
+    let ddl = [("CREATE VIEW", LOST), (REPAIRED, "resynchronized public.t")].map(|(tag, reason)| LeftDdl {
+        tag: tag.into(),
+        reason: reason.into(),
+        ..LeftDdl::default()
+    });
+    let (node, observation) = (Node::default(), ObserveReply { ddl: ddl.into(), ..ObserveReply::default() });
+    let found = problems(Follower { cluster: "shop", side: Side::New, node: &node }, &observation, MAX_AGE);
+    let [lost, repaired] = found.as_slice() else { panic!("{found:?}") };
+    assert_eq!((lost.code, repaired.code), (Code::DdlLostInFailover, Code::GapRepaired));
+    assert!(lost.certain && lost.needs_attention() && !lost.is_accepted(&[]));
+    assert!(repaired.certain && !repaired.needs_attention() && repaired.is_accepted(&[]));
+    assert!(repaired.message.ends_with("public.t"), "{}", repaired.message);
+}

@@ -266,6 +266,8 @@ codes! {
     StateUnknown = 3115,
     ReplicationGap = 3116,
     IdleSlotRecreated = 3117,
+    GapRepaired = 3118,
+    DdlLostInFailover = 3119,
     IdleSlotMissing = 3120,
     FailoverUnprotected = 3121,
     // Failover

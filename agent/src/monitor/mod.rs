@@ -15,8 +15,8 @@
 //! The agent never decides who accepts writes. The coordinator sets and lifts the fences of the primaries,
 //! and these show the writer.
 
-mod apply;
-mod clock;
+pub(crate) mod apply;
+pub(crate) mod clock;
 mod ddl_upkeep;
 mod fences;
 mod gaps;

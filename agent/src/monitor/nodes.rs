@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
-use pgleap_common::statements::ddl::{HAZARD, SLOT};
+use pgleap_common::statements::ddl::{HAZARD, REPAIRED, SLOT};
 use pgleap_common::tls::TlsIdentity;
 use pgleap_proto::node::Node;
 use pgleap_proto::side::Side;
@@ -125,7 +125,7 @@ impl MonitoredNode {
     /// Remembers the hazards of one database.
     pub(super) fn found_hazards(&self, database: &str, hazards: Vec<Hazard>) {
         let mut known = self.hazards.lock().unwrap_or_else(PoisonError::into_inner);
-        known.retain(|hazard| hazard.database != database || hazard.tag == SLOT);
+        known.retain(|hazard| hazard.database != database || hazard.tag != HAZARD);
         known.extend(hazards.into_iter().map(|Hazard { message, fix }| LeftDdl {
             database: database.to_owned(),
             tag: HAZARD.to_owned(),
@@ -144,6 +144,19 @@ impl MonitoredNode {
         if !known.contains(&notice) {
             known.push(notice);
         }
+    }
+
+    /// Remembers what the latest repair of a gap in one database has done.
+    pub(super) fn repaired_gap(&self, database: String, reason: String) {
+        let mut known = self.hazards.lock().unwrap_or_else(PoisonError::into_inner);
+        known.retain(|notice| notice.database != database || notice.tag != REPAIRED);
+        known.push(LeftDdl {
+            database,
+            tag: REPAIRED.to_owned(),
+            reason,
+            only_told: true,
+            ..LeftDdl::default()
+        });
     }
 
     /// The remembered DDL, changes of roles and settings, and hazards.

@@ -2,10 +2,11 @@
 //! subscriber's database, so any number of callers may drive it, and each may be interrupted.
 //! `docs/design/ddl.md` explains the design.
 
+pub mod gap;
 pub mod publisher;
 mod tasks;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use pgleap_common::statements::schema_of;
@@ -184,11 +185,15 @@ impl Resync<'_> {
         let mut params = self.params.clone();
         params.slots.retain(|slot| due.iter().any(|task| task.database == slot.database));
         let scope = Scope { tables: due.iter().map(|task| task.table.clone()).collect(), sample_percent: 0 };
-        let progress = Progress::begin(&self.compare.config.state_dir, self.compare.operation, scope);
+        let mut progress = Progress::begin(&self.compare.config.state_dir, self.compare.operation, scope);
+        progress.with_gap = gap::with_gap(databases).await?;
         let output =
             self.compare.rows(&params, if requested { progress } else { progress.in_background() }).await?;
         for tasks in databases {
-            for task in due.iter().filter(|task| task.database == tasks.database) {
+            // A table that was renamed meanwhile may not have been compared, so it keeps its task.
+            let names: BTreeMap<String, String> =
+                tasks.due().await?.into_iter().map(|task| (task.token, task.table)).collect();
+            for task in due.iter().filter(|task| names.get(&task.token) == Some(&task.table)) {
                 let mut differing = output.differing.iter();
                 tasks
                     .done(task, differing.any(|one| one.database == task.database && one.table == task.table))

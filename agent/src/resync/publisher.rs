@@ -12,7 +12,7 @@ use crate::pg::sql::{self, ident};
 const IS_OURS: &str = "SELECT EXISTS (SELECT FROM pg_namespace n JOIN pg_roles r ON r.oid = n.nspowner JOIN pg_proc p ON p.pronamespace = n.oid \
     WHERE n.nspname::text = $1 AND r.rolsuper AND p.proname = 'send_definition' AND p.proowner = r.oid)";
 
-/// Calls one of the functions of `resync_publisher.sql`.
+/// Calls one of the functions of `resync_publisher.sql`, or `missed_ddl`.
 pub async fn answer(node: &Node, request: &ResyncRequest) -> Result<ResyncReply> {
     let ResyncRequest { database, schema, call, .. } = request;
     let context =
@@ -29,6 +29,7 @@ pub async fn answer(node: &Node, request: &ResyncRequest) -> Result<ResyncReply>
         Call::FindTables(pattern) => ("find_tables($1)", pattern),
         Call::SendDefinition(request) => ("send_definition($1::text::jsonb)", request),
         Call::DropSlot(slot) => ("drop_sync_slots($1)", slot),
+        Call::MissedDdl(request) => ("missed_ddl($1::text::jsonb)", request),
     };
     let row = session.query_one(&format!("SELECT {}.{function}::text", ident(schema)), &[argument]).await;
     Ok(ResyncReply { outlines: row.with_context(context)?.get::<_, Option<String>>(0).unwrap_or_default() })

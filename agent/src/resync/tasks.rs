@@ -1,6 +1,8 @@
 //! The tasks of one database of the subscriber. `resync.sql` decides what is due; this module calls it.
 
+use pgleap_common::statements::ddl::GAP;
 use pgleap_proto::node::Node;
+use tokio_postgres::types::{FromSqlOwned, ToSql};
 
 use crate::error::{Result, StepError, WithContext};
 use crate::pg::ddl::{self, Installed};
@@ -85,6 +87,29 @@ impl Tasks {
     pub async fn done(&self, task: &Task, differs: bool) -> Result<()> {
         let sql = format!("SELECT {}.task_done($1, $2)", self.schema);
         self.session.execute(&sql, &[&task.token, &differs]).await.map(drop).with_context(|| self.context())
+    }
+
+    pub async fn has_gap(&self) -> Result<bool> {
+        let sql = format!("SELECT FROM {}.ddl WHERE outcome <> 'done' AND tag = '{GAP}'", self.schema);
+        Ok(self.session.execute(&sql, &[]).await.with_context(|| self.context())? > 0)
+    }
+
+    pub async fn has_function(&self, name: &str) -> Result<bool> {
+        let name = format!("{}.{name}", self.schema);
+        let row = self.session.query_one("SELECT to_regproc($1) IS NOT NULL", &[&name]).await;
+        Ok(row.with_context(|| self.context())?.get(0))
+    }
+
+    /// The result of a call of one of the operation's functions.
+    pub async fn select<T: FromSqlOwned>(&self, call: &str, arguments: &[&(dyn ToSql + Sync)]) -> Result<T> {
+        let sql = format!("SELECT {}.{call}", self.schema);
+        Ok(self.session.query_one(&sql, arguments).await.with_context(|| self.context())?.get(0))
+    }
+
+    /// Passes JSON to one of the operation's functions.
+    pub async fn pass(&self, function: &str, json: &str) -> Result<()> {
+        let sql = format!("SELECT {}.{function}($1::text::jsonb)", self.schema);
+        self.session.execute(&sql, &[&json]).await.map(drop).with_context(|| self.context())
     }
 
     fn context(&self) -> String {

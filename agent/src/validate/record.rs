@@ -76,6 +76,8 @@ pub struct Progress {
     place: Option<(PathBuf, String)>,
     /// Whether it was not requested by a user. It then preserves the record of an interrupted comparison.
     pub is_background: bool,
+    /// Databases with a gap in replication. Differences in their tables of extensions count like any other.
+    pub with_gap: Vec<String>,
     state: Mutex<(Unfinished, Option<Instant>)>,
 }
 
@@ -114,7 +116,7 @@ impl Progress {
 
     fn of(state_dir: &Path, operation: &str, unfinished: Unfinished) -> Progress {
         let place = Some((state_dir.to_owned(), operation.to_owned()));
-        Progress { place, is_background: false, state: Mutex::new((unfinished, Some(Instant::now()))) }
+        Progress { place, state: Mutex::new((unfinished, Some(Instant::now()))), ..Progress::default() }
     }
 
     /// What the comparison covers.

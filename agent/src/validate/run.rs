@@ -85,10 +85,11 @@ impl Comparison {
         Ok(tally.output())
     }
 
-    /// Refuses a pattern that no table matches, before anything is compared.
+    /// Refuses a user's pattern that no table matches, before anything is compared. In the background, a table that
+    /// only the subscriber has is a difference, and must not hold up the others.
     async fn check_scope(&self) -> Result<()> {
         let scope = self.progress.scope();
-        if scope.tables.is_empty() {
+        if scope.tables.is_empty() || self.progress.is_background {
             return Ok(());
         }
         let mut tables = Vec::new();
@@ -111,6 +112,7 @@ impl Comparison {
         let mut done: BTreeMap<String, Option<StepError>> =
             earlier.into_iter().map(|name| (name, None)).collect();
         let mut extensions = BTreeMap::new();
+        let has_gap = self.progress.with_gap.iter().any(|name| name == database);
         let mut listed = self.list(database).await?;
         for _ in 0..MAX_LISTINGS {
             let name = |pair: &Pair| format!("{}.{}", pair.schema, pair.table);
@@ -137,6 +139,15 @@ impl Comparison {
             self.applied.reached(database, Lsn(now)).await?;
             let again = self.list(database).await?;
             listed.differences.retain(|difference| again.differences.contains(difference));
+            if has_gap {
+                // The rows of the tables that this DDL has changed are not compared yet.
+                let mut late = again.pairs;
+                late.retain(|pair| !done.contains_key(&format!("{}.{}", pair.schema, pair.table)));
+                tally.expect(late.len(), late.iter().map(|pair| self.rows_to_compare(pair)).sum());
+                for (name, error) in self.tables(database, (late, again.row_text), tally).await? {
+                    tally.differs(database, &name, 0, Some(format!("could not be compared: {error}")));
+                }
+            }
         }
         // The last lists count, because a table may have appeared or disappeared on both clusters meanwhile.
         let there: BTreeSet<String> =
@@ -158,6 +169,9 @@ impl Comparison {
                 }
                 _ => {}
             }
+        }
+        if has_gap {
+            return Ok(());
         }
         for (name, extension) in extensions {
             let why = format!(

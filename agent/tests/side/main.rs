@@ -16,6 +16,7 @@ mod definitions;
 mod dumps;
 mod failover;
 mod fence;
+mod gaps;
 mod globals;
 mod jobs;
 mod migrations;

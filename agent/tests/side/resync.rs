@@ -39,7 +39,7 @@ async fn with<T>(pair: &Pair, subscriber: Side, tables: &[&str], work: impl Asyn
 }
 
 /// As `pgleap resync`.
-async fn resync(pair: &Pair, subscriber: Side, tables: &[&str]) -> Result<ValidatedOutput> {
+pub async fn resync(pair: &Pair, subscriber: Side, tables: &[&str]) -> Result<ValidatedOutput> {
     with(pair, subscriber, tables, async |resync| resync.run().await).await
 }
 
@@ -52,7 +52,7 @@ async fn finish(pair: &Pair, subscriber: Side) {
     .await;
 }
 
-fn resync_automatically(pair: &Pair) {
+pub fn resync_automatically(pair: &Pair) {
     let function = format!("{TAG}.resyncs_automatically() RETURNS boolean LANGUAGE sql AS 'SELECT true'");
     for side in [Side::Old, Side::New] {
         run_locally(

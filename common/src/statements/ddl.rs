@@ -18,6 +18,10 @@ pub const RESYNC: &str = "RESYNC";
 pub const COMPARE: &str = "COMPARE";
 /// The tag of a row that stands for a gap in replication.
 pub const GAP: &str = "GAP";
+/// The tag with which an agent reports a gap that it has repaired.
+pub const REPAIRED: &str = "REPAIRED";
+/// The outcome of a statement that the subscriber has received, and the publisher no longer has.
+pub const LOST: &str = "failed: the publisher lost it in a failover";
 /// The tag with which an agent reports an idle slot that it has recreated.
 pub const SLOT: &str = "SLOT";
 /// The tag with which an agent reports an object that endangers replication.
@@ -26,7 +30,7 @@ pub const HAZARD: &str = "HAZARD";
 const BASE: &str = include_str!("ddl/base.sql");
 const MIGRATE: &str = include_str!("ddl/migrate.sql");
 /// Functions refer to those of later scripts.
-const SCRIPTS: [&str; 19] = [
+const SCRIPTS: [&str; 20] = [
     "SET LOCAL check_function_bodies = off; SET LOCAL standard_conforming_strings = on;\n",
     include_str!("ddl/state.sql"),
     include_str!("ddl/text.sql"),
@@ -44,6 +48,7 @@ const SCRIPTS: [&str; 19] = [
     include_str!("ddl/resync.sql"),
     include_str!("ddl/resync_publisher.sql"),
     include_str!("ddl/continuity.sql"),
+    include_str!("ddl/gap_ddl.sql"),
     include_str!("ddl/install.sql"),
     include_str!("ddl/privileges.sql"),
 ];
@@ -127,6 +132,7 @@ fn fill(mut script: String, schema: &str, subscriptions: [&str; 2]) -> String {
         .replace("{unusable}", identity::UNUSABLE)
         .replace("{later}", &MAX_INLINE_BYTES.to_string())
         .replace("{placeholder_role}", &list(&[PLACEHOLDER_ROLE]))
+        .replace("{lost}", &list(&[LOST]))
         .replace("{schema_name}", &list(&[schema]))
         .replace("{schema}", &ident(schema))
         .replace("{subscriptions}", &list(&subscriptions))
@@ -238,7 +244,7 @@ mod tests {
             true,
         );
         let migration = migrate("pgleap_ab12cd", ["pgleap_ab12cd", "pgleap_ab12cd_r"]);
-        let keys = "schema subscriptions logins policy later on_ settings replayed start_ name} identifier unusable placeholder auto_ list_ lock publishable portable";
+        let keys = "schema subscriptions logins policy later on_ settings replayed start_ name} identifier unusable placeholder auto_ list_ lock lost publishable portable";
         for key in keys.split(' ').map(|key| format!("{{{key}")) {
             assert!(!script.contains(&key) && !migration.contains(&key), "{key}");
         }

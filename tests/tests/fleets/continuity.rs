@@ -82,6 +82,7 @@ async fn skipped_transactions_block_the_switchover_until_they_are_repaired() -> 
     ensure!(ran.code != 0 && ran.text().contains(&Code::ReplicationGap.to_string()), "{}", ran.text());
     drop((reader, subscriber));
     scenario.until_repaired(Side::Old).await?;
+    until_reported(&scenario, Code::GapRepaired).await?;
     scenario.switch().await?;
     new.value(database, &row).await?.context("the skipped row is missing")?;
     scenario.fleet.passed();

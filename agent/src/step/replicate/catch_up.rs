@@ -1,6 +1,6 @@
 //! Waits until the new cluster has caught up with the old primary's current WAL position, the mark. Every
 //! slot has to be active and confirmed past the mark. Every published table has to be subscribed and ready,
-//! because any other table receives no changes, and the lag does not show that.
+//! because any other table receives no changes, and the lag does not show that. No gap may be open.
 
 use std::time::Duration;
 
@@ -62,14 +62,9 @@ impl CatchUpStep {
         })
     }
 
-    /// Copies the tables whose DDL could not be replayed. No monitor runs yet that would do so.
-    async fn finish_copies(&self, cx: &Context) -> Result<()> {
+    fn replication(&self) -> Validate {
         let CatchUp { node, publisher_node, publisher_agent, subscription, slots, .. } = self.0.clone();
-        let params =
-            Validate { node, publisher_node, publisher_agent, subscription, slots, ..Validate::default() };
-        let compare =
-            Compare { config: &cx.config, tls: &cx.tls, operation: &cx.operation, report: &cx.report };
-        Resync { compare, params: &params }.copy_all().await
+        Validate { node, publisher_node, publisher_agent, subscription, slots, ..Validate::default() }
     }
 
     /// Returns the number of subscribed tables. Fails unless they are exactly the published ones and all
@@ -172,7 +167,7 @@ impl CatchUpStep {
         let mark = Lsn(first.current_lsn);
         cx.report.log("pgleap", format!("waiting until every slot is confirmed past {mark}"));
         let from = slowest_slot(&self.0.slots, &first.slots)?;
-        let failures = self.failures().await?;
+        let (params, mut failures) = (self.replication(), self.failures().await?);
         let (mut missing_worker, mut launcher) = (Wait::of(NO_WORKER_TIMEOUT), Launcher::woken());
         loop {
             let now = self.positions(&mut peer, false).await?;
@@ -181,6 +176,12 @@ impl CatchUpStep {
             let start = Lsn(from.confirmed_lsn);
             let done = Lsn(slowest.confirmed_lsn).since(start).min(mark.since(start));
             cx.report.progress(done, mark.since(start), "bytes", message);
+            // Apply errors are expected during a gap, and its repair deals with them.
+            if resync(cx, &params).repair_gaps().await? {
+                failures = self.failures().await?;
+                missing_worker.restart();
+                continue;
+            }
             if now.slots.iter().all(|slot| slot.active && Lsn(slot.confirmed_lsn) >= mark) {
                 return Ok(mark);
             }
@@ -213,6 +214,12 @@ impl CatchUpStep {
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     }
+}
+
+/// Repairs gaps, and copies the tables whose DDL could not be replayed. No monitor runs yet that would do so.
+fn resync<'a>(cx: &'a Context, params: &'a Validate) -> Resync<'a> {
+    let compare = Compare { config: &cx.config, tls: &cx.tls, operation: &cx.operation, report: &cx.report };
+    Resync { compare, params }
 }
 
 /// Returns the slot with the lowest confirmed position. Fails if a slot is missing or has lost its WAL.
@@ -257,7 +264,7 @@ impl Step for CatchUpStep {
     async fn verify(&self, cx: &Context) -> Result<Output> {
         // A second mark proves that replication continues. It costs only what was written meanwhile.
         let mark = self.pass_mark(cx).await?;
-        self.finish_copies(cx).await?;
+        resync(cx, &self.replication()).copy_all().await?;
         let relations = self.check_relations().await?;
         let caught_up = CaughtUpOutput { mark_lsn: mark.0, relations };
         Ok(Output { kind: Some(output::Kind::CaughtUp(caught_up)) })

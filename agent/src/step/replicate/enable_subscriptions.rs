@@ -15,6 +15,7 @@ use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::server_log::ServerLog;
 use crate::pg::sql::{self, Session};
 use crate::pg::subscriptions::{self, Launcher, Subscription};
+use crate::resync::gap;
 use crate::step::{Probe, Step};
 use crate::wait::Wait;
 
@@ -77,7 +78,11 @@ impl EnableSubscriptionsStep {
         let mut idle = Vec::new();
         for slot in &self.0.slots {
             let (_, found) = self.subscription(slot).await?;
-            if !found.enabled || found.worker.is_none() || !found.received.is_valid() {
+            let receives = found.worker.is_some() && found.received.is_valid();
+            // After a gap, the worker may fail until the step `catch_up` has repaired it.
+            if !(found.enabled
+                && (receives || gap::is_open(self.node()?, &slot.database, &self.0.subscription).await?))
+            {
                 idle.push((slot, found));
             }
         }

@@ -55,7 +55,9 @@ impl Step for ValidateStep {
         let (new, old) = self.nodes()?;
         let (state_dir, operation) = (&cx.config.state_dir, cx.operation.as_str());
         let compare = Compare { config: &cx.config, tls: &cx.tls, operation, report: &cx.report };
-        Resync { compare, params: &self.params }.copy_all().await?;
+        let resync = Resync { compare, params: &self.params };
+        resync.repair_gaps().await?;
+        resync.copy_all().await?;
         // An interrupted comparison is never resumed, because rows may have been repaired since.
         let progress = Progress::begin(state_dir, operation, Scope::default());
         let output = compare.rows(&self.params, progress).await?;

@@ -97,7 +97,7 @@ EXCEPTION WHEN OTHERS THEN
   RAISE;
 END $$;
 
--- The trigger of table ddl, which fires for apply workers alone.
+-- The trigger of table ddl, which fires only for apply workers and `replay_missed`.
 CREATE OR REPLACE FUNCTION {schema}.apply() RETURNS trigger LANGUAGE plpgsql {settings} SET check_function_bodies = off SET pgleap.applying = 'on' AS $$
 DECLARE
   -- Going on without one of these would lose or change rows.
@@ -106,6 +106,7 @@ DECLARE
   by_hand text := format('apply the change manually, then run: INSERT INTO {schema}.by_hand VALUES (''%s''). Replication then resumes.', NEW.id)
     || coalesce(' Or resynchronize table ' || (NEW.facts #>> '{outlines,0,name,0}') || '.' || (NEW.facts #>> '{outlines,0,name,1}') || ': pgleap resync.', '');
 BEGIN
+  IF NOT {schema}.admit(NEW) THEN RETURN NULL; END IF;
   -- For the rows that may follow.
   PERFORM set_config('pgleap.keep_readers', CASE WHEN NEW.facts -> 'keep_readers' = 'true' THEN 'on' ELSE 'off' END, true),
     set_config('pgleap.search_path', coalesce(NEW.settings ->> 'search_path', ''), true);

@@ -22,7 +22,8 @@ $$;
 CREATE FUNCTION {schema}.send(tag text, statement text, settings jsonb, facts jsonb, problem text, role name DEFAULT current_user) RETURNS void
 LANGUAGE plpgsql SET session_replication_role = origin AS $$
 BEGIN
-  INSERT INTO {schema}.ddl (role, tag, statement, settings, facts, problem) VALUES (role, tag, statement, settings, jsonb_strip_nulls(facts), problem);
+  INSERT INTO {schema}.ddl (role, tag, statement, settings, facts, problem)
+  VALUES (role, tag, statement, settings, jsonb_strip_nulls(facts) || jsonb_build_object('lsn', pg_current_wal_insert_lsn()), problem);
   IF problem IS NOT NULL THEN
     RAISE WARNING USING MESSAGE = format('pgleap: %s is not replicated to the other cluster of the upgrade: %s', tag, problem),
       HINT = 'Run it on that cluster as well. It is listed in "pgleap status".';

@@ -13,6 +13,8 @@ BEGIN
     PERFORM {schema}.list_all_tables() FROM pg_publication WHERE oid = {schema}.publication() AND puballtables;
     PERFORM {schema}.add_equality(ARRAY(SELECT oid FROM pg_class WHERE relreplident = 'f'));
     PERFORM {schema}.report_unpublished();
+    -- A subscriber's own statements have been sent, or were never meant to be. A later gap must not deliver them.
+    UPDATE {schema}.ddl SET facts = facts - 'lsn' WHERE outcome IS NULL AND facts ? 'lsn' AND {schema}.is_subscriber();
     RETURN NULL;
   END IF;
   PERFORM {schema}.send_changed_owners(), {schema}.send_clustered_indexes(), {schema}.drop_equality();

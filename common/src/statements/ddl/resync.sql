@@ -300,10 +300,13 @@ BEGIN
     UPDATE {schema}.ddl SET facts = facts || '{"asked": true}' WHERE id = task.id;
   ELSIF differs AND task.tag = 'RESYNC' THEN
     PERFORM {schema}.fail_task(task.id, 'its rows differ after the copy');
-  ELSIF differs AND {schema}.resyncs_automatically() THEN
-    PERFORM {schema}.make_stale(task.relation);
-  ELSE
+  ELSIF NOT differs OR {schema}.is_of_updated_extension(task.relation) OR NOT {schema}.resyncs_automatically() AND {schema}.gap() IS NULL THEN
     -- The agent's record of a difference refuses a switchover.
     UPDATE {schema}.ddl SET outcome = 'done' WHERE id = task.id;
+  ELSIF {schema}.resyncs_automatically() THEN
+    PERFORM {schema}.make_stale(task.relation);
+  ELSE
+    PERFORM {schema}.set_task(task.relation, 'RESYNC', 'comparing'),
+      {schema}.fail_task(task.id, 'it differs after a gap in replication, and automatic resynchronization is disabled');
   END IF;
 END $$;

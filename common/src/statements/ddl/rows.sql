@@ -109,7 +109,8 @@ BEGIN
   ELSE
     DROP VIEW pg_temp.pgleap_rows;
     PERFORM {schema}.restore_checks(relation, {schema}.recall('checks'));
-    UPDATE {schema}.ddl SET outcome = 'done' WHERE outcome <> 'done' AND tag = 'INSERT' AND settings ->> 'table' = relation::regclass::text;
+    UPDATE {schema}.ddl SET outcome = 'done' WHERE outcome <> 'done' AND CASE WHEN facts -> 'needs_rows' = 'true'
+      THEN to_regclass(facts ->> 'object') = relation ELSE tag = 'INSERT' AND settings ->> 'table' = relation::regclass::text END;
   END IF;
   NEW.present := NULL;
   RETURN NEW;
