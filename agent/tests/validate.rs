@@ -520,7 +520,12 @@ async fn validate_step_reads_old_leader_through_its_agent() {
     assert_eq!(step.probe(&context).await.unwrap(), Probe::Ready);
     let offer = |reader: &str, database: &str| {
         let databases = vec![database.to_owned()];
-        let offer = NodeOffer { reader: reader.into(), node: node(&replication.old, "db1"), databases };
+        let offer = NodeOffer {
+            reader: reader.into(),
+            schemas: false,
+            node: node(&replication.old, "db1"),
+            databases,
+        };
         readers::offer(directory.path(), "shop-0a1b2c", &[offer]).unwrap();
     };
     for (reader, database, refusal) in [

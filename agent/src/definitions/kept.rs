@@ -19,17 +19,17 @@ use crate::state::records::{self, Record};
 
 /// One schema snapshot.
 #[derive(Debug, Serialize, Deserialize)]
-struct SchemaSnapshot(Vec<(Object, Vec<Part>)>);
+pub(super) struct SchemaSnapshot(Vec<(Object, Vec<Part>)>);
 
 impl Record for SchemaSnapshot {
     const DIRECTORY: &'static str = "definitions";
 }
 
 /// Two switchover attempts may save the same record at the same time.
-static SAVING: Mutex<()> = Mutex::const_new(());
+pub(super) static SAVING: Mutex<()> = Mutex::const_new(());
 
 /// The name of a record. Both primaries may be on one host, and each takes over at its own time.
-fn name(state: State, node: &Node) -> String {
+pub(super) fn name(state: State, node: &Node) -> String {
     match state {
         State::OldAtConversion => "old-at-conversion".to_owned(),
         State::NewAtConversion => "new-at-conversion".to_owned(),
@@ -81,7 +81,9 @@ async fn save_snapshot(state_dir: &Path, operation: &str, node: &Node, state: St
 
 /// Files of large databases have tens of megabytes, so they are written and read beside the runtime's
 /// threads.
-async fn off_runtime<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+pub(super) async fn off_runtime<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T> + Send + 'static,
+) -> Result<T> {
     let done = tokio::task::spawn_blocking(work).await;
     done.map_err(|error| StepError::unspecified(format!("the agent is shutting down: {error}")))?
 }

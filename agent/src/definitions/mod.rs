@@ -6,6 +6,7 @@
 //! with `pgleap_`, replica identities that it replaced, and the settings by which it closes databases. What
 //! belongs to an extension is left out, too: the extension's version stands for it.
 
+pub mod copies;
 mod kept;
 mod plain;
 mod queries;

@@ -35,6 +35,7 @@ mod primaries;
 pub mod reads;
 pub mod resync;
 mod sampler;
+mod schema_copies;
 pub(crate) mod stale_slots;
 
 use std::net::SocketAddr;

@@ -23,7 +23,7 @@ use super::reads::balancer;
 use super::reads::bounds::Bounds;
 use super::sampler::{Sample, Sampler};
 use super::stale_slots;
-use super::{ddl_upkeep, gaps, globals, left_ddl, own_slots, resync};
+use super::{ddl_upkeep, gaps, globals, left_ddl, own_slots, resync, schema_copies};
 use crate::config::AgentConfig;
 use crate::error::Result;
 use crate::fence::hold;
@@ -304,6 +304,7 @@ impl NodeMonitors {
         } else {
             spawn(token, guard(node(), operation.to_owned(), config()));
             spawn(token, stale_slots::watch(node()));
+            spawn(token, schema_copies::watch(node(), config(), tls()));
         }
     }
 }

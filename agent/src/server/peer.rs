@@ -7,8 +7,8 @@ use pgleap_proto::agent::peer_server::Peer as PeerMethods;
 use pgleap_proto::agent::{
     GlobalsReply, GlobalsRequest, HashRowsReply, HashRowsRequest, LeadershipReply, LeadershipRequest,
     ManifestEntry, ManifestRequest, OfferedRowsReply, OfferedRowsRequest, ResyncReply, ResyncRequest,
-    RsyncFrame, SlotPositionsReply, SlotPositionsRequest, TablesReply, TablesRequest, UserMappingsReply,
-    UserMappingsRequest,
+    RsyncFrame, SchemaSnapshotReply, SchemaSnapshotRequest, SlotPositionsReply, SlotPositionsRequest,
+    TablesReply, TablesRequest, UserMappingsReply, UserMappingsRequest,
 };
 use tonic::{Request, Response, Status, Streaming};
 
@@ -82,6 +82,14 @@ impl PeerMethods for PeerService {
     ) -> Result<Response<UserMappingsReply>, Status> {
         let peer = agent(&request, "read user mappings")?;
         rows::user_mappings(&self.host, &peer, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn schema_snapshot(
+        &self,
+        request: Request<SchemaSnapshotRequest>,
+    ) -> Result<Response<SchemaSnapshotReply>, Status> {
+        let peer = agent(&request, "read schema snapshots")?;
+        rows::schema_snapshot(&self.host, &peer, request.into_inner()).await.map(Response::new)
     }
 
     async fn resync(&self, request: Request<ResyncRequest>) -> Result<Response<ResyncReply>, Status> {

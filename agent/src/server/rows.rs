@@ -4,8 +4,8 @@
 use pgleap_common::tls::Peer;
 use pgleap_proto::agent::{
     GlobalsReply, GlobalsRequest, HashRowsReply, HashRowsRequest, LeadershipReply, LeadershipRequest,
-    ResyncReply, ResyncRequest, SlotPositionsReply, SlotPositionsRequest, TablesReply, TablesRequest,
-    UserMappingsReply, UserMappingsRequest,
+    ResyncReply, ResyncRequest, SchemaSnapshotReply, SchemaSnapshotRequest, SlotPositionsReply,
+    SlotPositionsRequest, TablesReply, TablesRequest, UserMappingsReply, UserMappingsRequest,
 };
 use pgleap_proto::node::Node;
 use tonic::Status;
@@ -89,6 +89,20 @@ pub(super) async fn user_mappings(
 pub(super) async fn resync(host: &Host, peer: &Peer, request: ResyncRequest) -> Result<ResyncReply, Status> {
     let node = offered_secrets(host, peer, request.node.as_ref(), |database| *database == request.database)?;
     crate::resync::publisher::answer(&node, &request).await.map_err(failed)
+}
+
+/// A part of a schema snapshot. It needs an explicit offer, because definitions may contain secrets.
+pub(super) async fn schema_snapshot(
+    host: &Host,
+    peer: &Peer,
+    request: SchemaSnapshotRequest,
+) -> Result<SchemaSnapshotReply, Status> {
+    let (state_dir, node) =
+        (&host.config.state_dir, request.node.as_ref().map_or("", |node| node.name.as_str()));
+    if !readers::offers_schemas(state_dir, &request.operation, &peer.name, node).map_err(failed)? {
+        return Err(not_offered(&format!("the schema of node {node}"), peer));
+    }
+    crate::definitions::copies::answer(state_dir, request).await.map_err(failed)
 }
 
 /// The tables of one database that validation compares.

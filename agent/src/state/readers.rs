@@ -35,6 +35,9 @@ pub struct Offered {
     /// Databases whose tables, rows and slots may be read. Without any, only requests about the server
     /// itself are allowed.
     pub databases: Vec<String>,
+    /// Whether its schema snapshots may be read.
+    #[serde(default)]
+    pub schemas: bool,
 }
 
 /// Calls and steps read, change and write records at the same time, so each change holds this lock.
@@ -53,7 +56,10 @@ pub fn offer(state_dir: &Path, operation: &str, offers: &[NodeOffer]) -> Result<
                 new.insert(records::load(state_dir, operation, &offer.reader)?.unwrap_or_default())
             }
         };
-        reader.nodes.insert(node.name.clone(), Offered { node, databases: offer.databases.clone() });
+        reader.nodes.insert(
+            node.name.clone(),
+            Offered { node, databases: offer.databases.clone(), schemas: offer.schemas },
+        );
     }
     for (name, reader) in readers {
         if records::load(state_dir, operation, name)?.as_ref() != Some(&reader) {
@@ -97,6 +103,12 @@ pub fn find(state_dir: &Path, reader: &str, node: &str) -> Result<Option<Offered
     Ok(None)
 }
 
+/// Whether this operation has offered the schema snapshots of a node to this reader.
+pub fn offers_schemas(state_dir: &Path, operation: &str, reader: &str, node: &str) -> Result<bool> {
+    let known: Option<Reader> = records::load(state_dir, operation, reader)?;
+    Ok(known.is_some_and(|known| known.nodes.get(node).is_some_and(|offered| offered.schemas)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -104,6 +116,7 @@ mod tests {
     fn offer_of(reader: &str, node: &str, databases: &[&str]) -> NodeOffer {
         NodeOffer {
             reader: reader.into(),
+            schemas: false,
             node: Some(Node { name: node.into(), port: 5432, ..Node::default() }),
             databases: databases.iter().map(|&database| database.into()).collect(),
         }

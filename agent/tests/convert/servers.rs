@@ -79,7 +79,7 @@ impl Servers {
             ..AgentConfig::clone(&self.context("serve").config)
         };
         let databases = databases.iter().map(|&database| database.into()).collect();
-        let offer = NodeOffer { reader: "here".into(), node: Some(node.clone()), databases };
+        let offer = NodeOffer { reader: "here".into(), schemas: false, node: Some(node.clone()), databases };
         let ready = server::prepare(config).unwrap();
         readers::offer(&self.path("served"), "c-000001", &[offer]).unwrap();
         let server = server::Server::bind(ready, Arc::new(|_| None)).unwrap();

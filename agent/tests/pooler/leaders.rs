@@ -10,8 +10,8 @@ use pgleap_proto::agent::peer_server::{Peer, PeerServer};
 use pgleap_proto::agent::{
     GlobalsReply, GlobalsRequest, HashRowsReply, HashRowsRequest, LeadershipReply, LeadershipRequest,
     ManifestEntry, ManifestRequest, OfferedRowsReply, OfferedRowsRequest, ResyncReply, ResyncRequest,
-    RsyncFrame, SlotPositionsReply, SlotPositionsRequest, TablesReply, TablesRequest, UserMappingsReply,
-    UserMappingsRequest,
+    RsyncFrame, SchemaSnapshotReply, SchemaSnapshotRequest, SlotPositionsReply, SlotPositionsRequest,
+    TablesReply, TablesRequest, UserMappingsReply, UserMappingsRequest,
 };
 use tonic::{Request, Response, Status, Streaming};
 
@@ -92,6 +92,13 @@ impl Peer for Leaders {
         &self,
         _: Request<UserMappingsRequest>,
     ) -> Result<Response<UserMappingsReply>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
+    async fn schema_snapshot(
+        &self,
+        _: Request<SchemaSnapshotRequest>,
+    ) -> Result<Response<SchemaSnapshotReply>, Status> {
         Err(Status::unimplemented(""))
     }
 

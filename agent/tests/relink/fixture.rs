@@ -17,8 +17,8 @@ use pgleap_proto::agent::peer_server::{Peer, PeerServer};
 use pgleap_proto::agent::{
     FencingToken, GlobalsReply, GlobalsRequest, HashRowsReply, HashRowsRequest, LeadershipReply,
     LeadershipRequest, ManifestEntry, ManifestRequest, OfferedRowsReply, OfferedRowsRequest, ResyncReply,
-    ResyncRequest, RsyncFrame, SlotPositionsReply, SlotPositionsRequest, TablesReply, TablesRequest,
-    UserMappingsReply, UserMappingsRequest,
+    ResyncRequest, RsyncFrame, SchemaSnapshotReply, SchemaSnapshotRequest, SlotPositionsReply,
+    SlotPositionsRequest, TablesReply, TablesRequest, UserMappingsReply, UserMappingsRequest,
 };
 use pgleap_proto::node::{Node, TablespaceMap};
 use pgleap_proto::step::{OfferFiles, Relink, VerifyRelink};
@@ -102,6 +102,13 @@ impl Peer for Service {
         &self,
         _: Request<UserMappingsRequest>,
     ) -> Result<Response<UserMappingsReply>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
+    async fn schema_snapshot(
+        &self,
+        _: Request<SchemaSnapshotRequest>,
+    ) -> Result<Response<SchemaSnapshotReply>, Status> {
         Err(Status::unimplemented(""))
     }
 

@@ -1,11 +1,13 @@
 //! What `pgleap diff` finds on two real primaries: changes of the application, maintenance, and maintenance
 //! that prevents a rollback.
 
-use pgleap_agent::definitions;
+use pgleap_agent::definitions::{self, copies::Copies};
+use pgleap_agent::peer_client;
+use pgleap_agent::state::readers;
 use pgleap_core::definitions::{Earlier, Objects, States};
 use pgleap_core::plan::Side as Writer;
 use pgleap_proto::agent::definitions_request::State;
-use pgleap_proto::agent::{DefinitionsRequest, ObjectName};
+use pgleap_proto::agent::{DefinitionsRequest, NodeOffer, ObjectName};
 
 use crate::pair::{OPERATION, Pair};
 use crate::postgres::Cluster;
@@ -211,4 +213,39 @@ fn comments_on_parts_of_a_table_and_the_access_method_of_a_partitioned_one_are_c
             assert!(matches!(&found[..], [one] if one.contains("table public.parted")), "{found:?}");
         },
     );
+}
+
+#[test]
+fn standby_copies_the_snapshots_that_are_offered_to_it() {
+    scenario("definitions::standby_copies_the_snapshots_that_are_offered_to_it", async || {
+        let pair = Pair::new(15, 18).await;
+        // The other node lends its name to the standby.
+        let (primary, standby, served) = (&pair.new.node, &pair.old.node, pair.place.served());
+        let mut on_primary = pair.place.context();
+        std::sync::Arc::make_mut(&mut on_primary.config).state_dir.clone_from(&served);
+        definitions::keep(&on_primary, primary, State::OldAtConversion).await;
+        let copies =
+            Copies { state_dir: &pair.place.config.state_dir, operation: OPERATION, primary, standby };
+        let agent = &pair.cluster.new_leader.as_ref().unwrap().agent;
+        let mut peer = peer_client::connect(agent, "here", &pair.place.tls).await.unwrap();
+        let error = copies.update(&mut peer, "").await.unwrap_err();
+        assert!(error.message.contains("is not offered"), "{error}");
+
+        let offer = NodeOffer {
+            reader: "here".into(),
+            node: Some(primary.clone()),
+            databases: Vec::new(),
+            schemas: true,
+        };
+        readers::offer(&served, OPERATION, &[offer]).unwrap();
+        let mut known = String::new();
+        for view in ["public.earlier", "public.later"] {
+            pair.new.sql("app", &format!("{HERE} CREATE VIEW {view} AS SELECT 1"));
+            definitions::keep(&on_primary, primary, State::AtTakeover).await;
+            known = copies.update(&mut peer, &known).await.unwrap();
+            let copied = read(&pair, &pair.old, State::AtTakeover, &[]).await;
+            assert!(copied.keys().any(|object| object.name == view), "{view}");
+        }
+        assert!(!read(&pair, &pair.old, State::OldAtConversion, &[]).await.is_empty());
+    });
 }

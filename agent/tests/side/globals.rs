@@ -396,7 +396,8 @@ fn secrets_are_only_for_a_host_to_which_databases_are_offered() {
     scenario("globals::secrets_are_only_for_a_host_to_which_databases_are_offered", async || {
         let pair = Pair::new(15, 18).await;
         let node = Some(pair.old.node.clone());
-        let offer = NodeOffer { reader: "here".into(), node: node.clone(), databases: Vec::new() };
+        let offer =
+            NodeOffer { reader: "here".into(), schemas: false, node: node.clone(), databases: Vec::new() };
         readers::offer(&pair.place.served(), OPERATION, &[offer]).unwrap();
         let agent = &pair.cluster.old_leader.as_ref().unwrap().agent;
         let mut peer = peer_client::connect(agent, "here", &pair.place.tls).await.unwrap();

@@ -118,6 +118,7 @@ impl Scratch {
         let config = AgentConfig { state_dir: self.served(), ..AgentConfig::clone(&self.config) };
         let offer = |server: &Cluster| NodeOffer {
             reader: "here".into(),
+            schemas: false,
             node: Some(server.node.clone()),
             databases: databases.iter().map(|&name| name.to_owned()).collect(),
         };

@@ -30,7 +30,7 @@ const MAX_REPLY_BYTES: usize = 12 * 1024 * 1024;
 
 /// Why the differences have no reasons.
 const NOT_RECORDED: &str = "the agents have no record of the schemas at the conversion or the latest switchover: \
-    an older pgleap started this operation, or the primary is on another host now";
+    an older pgleap started this operation, or a cluster failed over before the record was copied";
 
 /// The result of a comparison.
 #[derive(Debug, Clone)]
@@ -62,6 +62,8 @@ impl NotCompared {
 struct Source<'a> {
     at: &'a OnHost<Node>,
     time: Time,
+    /// Is asked if `at` has no record of that time.
+    fallback: Option<&'a OnHost<Node>>,
 }
 
 impl Api {
@@ -109,16 +111,16 @@ impl Api {
         topology: &TrafficTopology,
     ) -> Result<Compared, NotCompared> {
         let (writer, old_major) = (operation.traffic.writer, operation.plan.old_major);
-        // Both records of the conversion are on the host where the seed was upgraded.
-        let seed = &seed_of(operation).unwrap_or_else(|| topology.new.clone());
+        // Both records of the conversion were made on the seed's host. The standbys of a primary copy its records.
+        let seed = seed_of(operation).filter(|seed| seed.host != topology.new.host);
         let mut sources = vec![
-            Source { at: &topology.old, time: Time::Now },
-            Source { at: &topology.new, time: Time::Now },
-            Source { at: seed, time: Time::OldAtConversion },
-            Source { at: seed, time: Time::NewAtConversion },
+            Source { at: &topology.old, time: Time::Now, fallback: None },
+            Source { at: &topology.new, time: Time::Now, fallback: None },
+            Source { at: &topology.new, time: Time::OldAtConversion, fallback: seed.as_ref() },
+            Source { at: &topology.new, time: Time::NewAtConversion, fallback: seed.as_ref() },
         ];
         if operation.traffic.count > 0 {
-            sources.push(Source { at: topology.leader(writer), time: Time::AtTakeover });
+            sources.push(Source { at: topology.leader(writer), time: Time::AtTakeover, fallback: None });
         }
         let databases: Vec<String> =
             topology.cluster.databases.iter().map(|database| database.database.clone()).collect();
@@ -150,7 +152,7 @@ impl Api {
         request: &DefinitionsRequest,
         old_major: u32,
     ) -> Result<States, NotCompared> {
-        let all = sources.iter().map(|source| self.read_one(source, request.clone()));
+        let all = sources.iter().map(|source| self.read_any(source, request.clone()));
         let mut all = futures::future::try_join_all(all).await?.into_iter();
         let mut next = || all.next().flatten();
         let (old, new) = (next().unwrap_or_default(), next().unwrap_or_default());
@@ -159,6 +161,19 @@ impl Api {
         let is_known = sources.len() == 4 || takeover.is_some();
         let earlier = at_conversion.filter(|_| is_known).map(|(old, new)| Earlier { old, new, takeover });
         Ok(States { old, new, earlier, old_major })
+    }
+
+    async fn read_any(
+        &self,
+        source: &Source<'_>,
+        request: DefinitionsRequest,
+    ) -> Result<Option<Objects>, NotCompared> {
+        match (self.read_one(source, request.clone()).await?, source.fallback) {
+            (None, Some(at)) => {
+                self.read_one(&Source { at, time: source.time, fallback: None }, request).await
+            }
+            (found, _) => Ok(found),
+        }
     }
 
     async fn read_one(

@@ -26,12 +26,13 @@ pub(super) fn of_step(step: &PlannedStep, action: &Action) -> Option<OnHost<Vec<
     };
     let host = node.as_ref()?.host.clone();
     let databases = slots.iter().map(|slot| slot.database.clone()).collect();
-    let offer = NodeOffer { reader: step.host.clone(), node: node.clone(), databases };
+    let offer = NodeOffer { reader: step.host.clone(), schemas: false, node: node.clone(), databases };
     Some(OnHost { host, agent: agent.clone(), what: vec![offer] })
 }
 
 /// The offers needed while a switchover is possible. Each primary's agent may read the databases of the other
-/// primary. Agents of all hosts may ask each primary whether it accepts writes.
+/// primary. Agents of all hosts may ask each primary whether it accepts writes, and those of its
+/// standbys may copy its schema snapshots.
 pub(super) fn of_traffic(topology: &TrafficTopology) -> [OnHost<Vec<NodeOffer>>; 2] {
     let nodes = topology.nodes.iter().map(|(_, at)| at.host.clone());
     let poolers = topology.poolers.iter().map(|at| at.host.clone());
@@ -46,6 +47,7 @@ pub(super) fn of_traffic(topology: &TrafficTopology) -> [OnHost<Vec<NodeOffer>>;
             reader: reader.clone(),
             node: node.clone(),
             databases: if reader == other { databases.clone() } else { Vec::new() },
+            schemas: topology.nodes.iter().any(|(of, at)| *of == side && at.host == *reader),
         });
         OnHost { host: leader.host.clone(), agent: leader.agent.clone(), what: offers.collect() }
     })

@@ -159,7 +159,7 @@ async fn read_access_is_granted_once_before_it_is_needed() {
     let again = PlannedStep { id: "s.b".into(), after: vec!["s.a".into()], ..step.clone() };
     coordinator.begin(vec![slots, step, again]).await;
     coordinator.until_ready().await;
-    let offer = NodeOffer { reader: "h1".into(), node, databases: vec!["app".into()] };
+    let offer = NodeOffer { reader: "h1".into(), schemas: false, node, databases: vec!["app".into()] };
     let expected = OfferRequest { operation: OP.into(), offers: vec![offer] };
     assert_eq!(fixture.second.offers(), [expected], "once, for both steps");
     assert!(fixture.first.offers().is_empty());
