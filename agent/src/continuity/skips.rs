@@ -20,7 +20,7 @@ use crate::pg::sql::{self, Session, ident};
 use crate::state::records::{self, Record};
 
 /// An interval counts as a gap after this many failures to read it from servers that respond.
-const MAX_FAILURES: u8 = 3;
+const MAX_FAILURES: u8 = 10;
 
 /// The origins are flushed, so that a crash cannot set them back.
 const ORIGINS: &str = "SELECT subslotname::text, subenabled, s.oid, wal::text, \

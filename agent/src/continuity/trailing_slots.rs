@@ -5,12 +5,14 @@ use std::path::Path;
 use std::time::Duration;
 
 use pgleap_common::statements::{SPARE_SLOTS, trailed_slot};
+use pgleap_proto::side::Side;
 use pgleap_proto::step::KeepTraffic;
 use tokio::sync::watch::Sender;
 
 use super::own_slots;
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::fence;
+use crate::monitor::heartbeat::HeartbeatWriter;
 use crate::pg::slots::{self, Slot};
 use crate::pg::sql::{self, literal};
 use crate::state::records;
@@ -72,6 +74,17 @@ pub async fn maintain(state_dir: &Path, operation: &str, name: &str) -> Result<(
     let max_trail = server.get::<_, i64>("max_trail").unsigned_abs();
     let (all, mut missing) = (slots::logical(&session).await?, Vec::new());
     let find = |name: &str| all.iter().find(|slot| slot.name == name);
+    if traffic.is_none() && publishes {
+        // Without heartbeats, a quiet database's origin would never reach its trailing slot.
+        for (own, original) in wanted.iter().filter(|(own, _)| find(&own.name).is_some()) {
+            let tag = original.rsplit_once('_').unwrap_or_default().0;
+            let database = std::slice::from_ref(&own.database);
+            let written = HeartbeatWriter::default().write_heartbeat(node, tag, Side::Old, database).await;
+            if let Some(Err(error)) = written.first() {
+                tracing::warn!(operation, reason = %error, "could not write a heartbeat");
+            }
+        }
+    }
     for (own, original) in wanted {
         let main = find(original).filter(|slot| publishes && !slot.is_lost());
         if let Some(trailing) = find(&own.name) {

@@ -19,6 +19,7 @@ use crate::pg::ctl::{self, ServerState};
 use crate::pg::hba::Rewind;
 use crate::pg::sql::{self, Session};
 use crate::state::records;
+use crate::switchover::pause_window;
 
 /// Timeout for terminating the sessions that are no longer admitted.
 const TERMINATE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -87,11 +88,15 @@ pub(crate) async fn check(config: &AgentConfig, operation: &str, name: &str) -> 
     let Some(hosts) = behind else { return Ok(()) };
     let mut addresses = Vec::new();
     for host in hosts {
-        let found = tokio::net::lookup_host((host.clone(), 0_u16)).await;
-        addresses.extend(found.with_context(|| format!("could not resolve \"{host}\""))?.map(|at| at.ip()));
+        let found = tokio::net::lookup_host((host, 0_u16)).await;
+        // The name of a lost host may be gone.
+        addresses.extend(found.into_iter().flatten().map(|at| at.ip()));
     }
     addresses.sort_unstable();
     addresses.dedup();
+    if pause_window::is_active(&node) {
+        return Ok(());
+    }
     admit(config, operation, &node, addresses).await
 }
 

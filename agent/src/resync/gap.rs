@@ -24,6 +24,8 @@ use crate::wait::Wait;
 
 /// A step fails if an apply worker has been failing for this long, and the repair could do nothing about it.
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
+/// Each poll connects to every database.
+const GAP_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// The most tables that a message names.
 const MAX_NAMED_TABLES: usize = 20;
 
@@ -114,6 +116,16 @@ impl Resync<'_> {
             failed = resync.keep_comparing() => failed,
         };
         outcome.map(|()| true).map_err(|error| error.context("could not repair a gap in replication"))
+    }
+
+    /// Waits until a database has an open gap.
+    pub async fn until_gap(&self) -> Result<()> {
+        loop {
+            sleep(GAP_POLL_INTERVAL).await;
+            if !with_gap(&self.connect().await?).await?.is_empty() {
+                return Ok(());
+            }
+        }
     }
 
     async fn keep_copying(&self) -> Result<()> {

@@ -105,6 +105,7 @@ impl Agent for AgentService {
                 let removals = [
                     readers::forget(state_dir, operation),
                     crate::globals::forget(state_dir, operation),
+                    crate::switchover::forget(state_dir, operation),
                     evidence::forget(state_dir, operation),
                     halt_standby::forget(state_dir, operation),
                     definitions::forget(state_dir, operation),

@@ -48,6 +48,17 @@ impl Record {
     }
 }
 
+const DIRECTORY: &str = "fences";
+
+/// Removes the record of an operation that is over. One remains if an attempt has ended without this host.
+pub(crate) fn forget(state_dir: &Path, operation: &str) -> Result<()> {
+    let path = state_dir.join(DIRECTORY).join(format!("{operation}.json"));
+    if !path.exists() {
+        return Ok(());
+    }
+    durable::remove(&path).with_context(|| format!("could not remove file \"{}\"", path.display()))
+}
+
 /// The directory of all records, and the notes in memory that go with them.
 #[derive(Debug, Clone)]
 pub(super) struct Records {
@@ -57,7 +68,7 @@ pub(super) struct Records {
 
 impl Records {
     pub fn below(state_dir: &Path, memory: Memory) -> Records {
-        Records { directory: state_dir.join("fences"), memory }
+        Records { directory: state_dir.join(DIRECTORY), memory }
     }
 
     /// Whether this agent may lift the recorded fence: it is unsealed, and the record does not come from an

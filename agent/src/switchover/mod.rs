@@ -71,6 +71,7 @@ use tokio::time::Instant;
 
 pub(crate) use after_failover::restore_subscription;
 pub(crate) use leadership::leadership;
+pub(crate) use lockout_record::forget;
 pub use memory::Memory;
 pub(crate) use reconcile::read as offered_rows;
 pub use slots::{Idle, advance_idle};

@@ -13,13 +13,16 @@ use super::failover_check::{FailoverVerdict, has_changed_role, observe_all_nodes
 use super::task::TaskContext;
 
 /// No monitor runs yet, so each poll opens a session with every node.
-const POLL_INTERVAL: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// How many polls in a row must find a failover.
+const CONFIRMATIONS: u32 = 3;
 
 /// Runs until the driver aborts it.
 pub(super) async fn run(context: TaskContext, topology: TrafficTopology) {
     let TaskContext { raft, agents, by, operation, .. } = &context;
     // Nodes that ran as primaries beside the plan's. That the latter stops responding does not make them right.
     let mut rivals = BTreeSet::new();
+    let mut polls = 0;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let Some(known) = context.known().filter(|_| context.leads()) else { return };
@@ -42,8 +45,10 @@ pub(super) async fn run(context: TaskContext, topology: TrafficTopology) {
                 }
             }
         }
-        if seen.iter().all(|node| !rivals.contains(&node.at.what.name))
-            && seen.iter().any(|node| has_changed_role(&known, &topology, node))
+        let has_failed_over = seen.iter().all(|node| !rivals.contains(&node.at.what.name))
+            && seen.iter().any(|node| has_changed_role(&known, &topology, node));
+        polls = if has_failed_over { polls + 1 } else { 0 };
+        if polls >= CONFIRMATIONS
             && let Some(FailoverVerdict::Continues(_, command)) =
                 observe_all_nodes(raft, agents, by, operation, &topology)
                     .await

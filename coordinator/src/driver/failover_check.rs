@@ -45,7 +45,8 @@ impl Observations {
         let failed_over =
             |side| seen.iter().any(|node| node.side == side && has_changed_role(operation, &topology, node));
         let [old, new] = [Side::Old, Side::New].map(failed_over);
-        if operation.may_adopt() && seen.iter().all(|node| node.reply.adopts_failovers) {
+        let can_repair = operation.readiness() == Readiness::Reached || operation.plan.repairs_gaps();
+        if operation.may_adopt() && can_repair && seen.iter().all(|node| node.reply.adopts_failovers) {
             let verdict =
                 || adopt(operation, &topology, &seen, was_equal).unwrap_or_else(FailoverVerdict::Unclear);
             return (old || new).then(verdict);
@@ -58,7 +59,7 @@ impl Observations {
             .then(|| Self::with_older_agents(operation, &seen))
     }
 
-    /// Agents of earlier releases cannot repair a gap.
+    /// Agents and operations of earlier releases cannot repair a gap.
     fn with_older_agents(operation: &Operation, seen: &[NodeReport<'_>]) -> FailoverVerdict {
         match survival(&operation.plan, operation.timeline(Side::Old), seen) {
             Survival::Unclear(why) => FailoverVerdict::Unclear(why),

@@ -70,7 +70,7 @@ pub fn bind(
             subscribe.target_lsn = sources.target_lsn()?;
             subscribe.slots = sources.slots()?;
         }
-        // Step `subscribe` has enabled them, and their workers may fail until `catch_up` has repaired a gap.
+        // Step `subscribe` has enabled them, possibly at a position before the target.
         Some(Kind::EnableSubscriptions(enable)) if plan.steps.iter().any(follows_early_failover) => {
             enable.slots.clear()
         }

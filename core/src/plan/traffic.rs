@@ -78,6 +78,14 @@ impl Plan {
         })
     }
 
+    /// Whether gaps in replication can be repaired from the conversion on. Operations of earlier releases get the
+    /// functions for that only once they are ready for switchover, if at all.
+    pub fn repairs_gaps(&self) -> bool {
+        self.steps
+            .iter()
+            .any(|step| matches!(&step.action.kind, Some(Kind::KeepTraffic(keep)) if keep.trailing_slots))
+    }
+
     /// The cluster whose catalogs an action changes, if any.
     pub fn side_of_catalogs(&self, action: &Action) -> Option<Side> {
         let node = catalogs(&mut action.clone())?.name.clone();

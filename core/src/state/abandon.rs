@@ -12,7 +12,7 @@ use super::rejection::Rejection;
 use super::switchover::{plan_too_old, rejected};
 use super::traffic::{Side, Stage};
 use super::transition::{EntryContext, enter, note};
-use crate::plan::PlannedStep;
+use crate::plan::{Phase, PlannedStep};
 
 impl Operation {
     /// The cluster that remains in the end, as far as that is decided.
@@ -76,8 +76,10 @@ pub(super) fn abandon_in_service(
     let serves = topology.poolers.iter().any(|at| at.host == host)
         || topology.balancers.iter().any(|at| at.host == host);
     let stage = operation.traffic.switchover.as_ref().map(|switchover| switchover.stage);
+    let mut setup = operation.plan.steps.iter().filter(|step| step.host == host && step.phase < Phase::Route);
+    let is_dispensable = operation.traffic.adopted.is_some() && setup.all(|step| operation.is_done(step));
     match stage {
-        None if operation.traffic.adopted.is_some() && serves && !leads(Side::Old) && !leads(Side::New) => {}
+        None if is_dispensable && serves && !leads(Side::Old) && !leads(Side::New) => {}
         None if topology.nodes.iter().any(|(_, at)| at.host == host) => {
             let why = Diagnostic::new(Code::HostStillNeeded, format!("host \"{host}\" has one of its nodes"))
                 .with_hint("The host can be abandoned once the operation is being cancelled or finished.");

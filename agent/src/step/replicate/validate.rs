@@ -56,11 +56,16 @@ impl Step for ValidateStep {
         let (state_dir, operation) = (&cx.config.state_dir, cx.operation.as_str());
         let compare = Compare { config: &cx.config, tls: &cx.tls, operation, report: &cx.report };
         let resync = Resync { compare, params: &self.params };
-        resync.repair_gaps().await?;
-        resync.copy_all().await?;
-        // An interrupted comparison is never resumed, because rows may have been repaired since.
-        let progress = Progress::begin(state_dir, operation, Scope::default());
-        let output = compare.rows(&self.params, progress).await?;
+        let output = loop {
+            resync.repair_gaps().await?;
+            resync.copy_all().await?;
+            // An interrupted comparison is never resumed, because rows may have been repaired since.
+            let progress = Progress::begin(state_dir, operation, Scope::default());
+            tokio::select! {
+                output = compare.rows(&self.params, progress) => break output?,
+                opened = resync.until_gap() => opened?,
+            }
+        };
         check_equal(&output, &cx.operation, &old.name, &new.name)?;
         *self.result.lock().unwrap_or_else(PoisonError::into_inner) = Some(output);
         Ok(())

@@ -122,6 +122,10 @@ impl Step for KeepTrafficStep {
         wal_guard::remember(cx, self.node()?, &[own, self.inherited()].concat())?;
         self.demote(cx).await?;
         let before = records::load::<KeepTraffic>(&cx.config.state_dir, &cx.operation, &self.node()?.name)?;
+        if before.is_none() && self.0.leader && self.0.side() == Side::Old && self.0.trailing_slots {
+            // After a failover, the record from the conversion is on another host.
+            globals::record_first_state(&cx.config.state_dir, &cx.operation, self.node()?).await?;
+        }
         let was_primary = before.is_some_and(|before| before.leader);
         records::save(&cx.config.state_dir, &cx.operation, &self.node()?.name, &self.0)?;
         // The slots are in place when the operation becomes ready. After an error, the monitor keeps trying.

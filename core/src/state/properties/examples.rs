@@ -397,7 +397,7 @@ fn redirect_to_another_primary_is_accepted_only_where_it_is_safe() {
     let (step, other) = ("replicate.subscribe", "route.keep_traffic/old-0");
     gate.apply(5, redirected(&plan, "old-1")).unwrap();
     let (first, second) = (gate.start_step(step, Verb::Do), gate.start_step(other, Verb::Do));
-    assert!(refused(&mut gate, redirected(&plan, "old-2")).contains("stopped or ready"));
+    assert!(refused(&mut gate, redirected(&plan, "old-2")).contains("cannot adopt"));
     gate.end_step(step, first, failed("old-1 is a standby"));
     assert!(refused(&mut gate, redirected(&plan, "old-2")).contains("is in progress"));
     gate.end_step(other, second, failed("old-1 is a standby"));
