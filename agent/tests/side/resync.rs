@@ -17,7 +17,11 @@ use crate::scenario;
 /// Workers that start while the new cluster is fenced need the owner that the step `subscribe` gives a
 /// subscription.
 pub async fn pair() -> Pair {
-    let pair = Pair::new(15, 18).await;
+    with_subscription_owner(Pair::new(15, 18).await)
+}
+
+/// Lets a restarted apply worker write behind the fence, as the step `subscribe` does.
+pub fn with_subscription_owner(pair: Pair) -> Pair {
     run_locally(
         &pair,
         Side::New,

@@ -10,13 +10,14 @@ use pgleap_proto::step::{DatabaseSlot, EnableSubscriptions, Subscribe};
 use pgleap_proto::traffic::Side;
 
 use crate::pair::{OPERATION, Pair, SCHEMA, TAG, other, server_with};
+use crate::resync::with_subscription_owner;
 use crate::scenario;
 
 const INSERT: &str = "INSERT INTO t (v) VALUES ('row')";
 
 async fn pair() -> Pair {
     let server = |name: &str, major: u32| server_with(name, major, "wal_retrieve_retry_interval = 100ms");
-    Pair::over(server("old", 15), server("new", 18), &["app"], SCHEMA).await
+    with_subscription_owner(Pair::over(server("old", 15), server("new", 18), &["app"], SCHEMA).await)
 }
 
 /// One direction of replication, with a trailing slot.

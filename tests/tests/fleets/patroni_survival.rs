@@ -9,6 +9,7 @@
 //! - `finish` leaves nothing behind.
 
 use anyhow::{Context, Result, ensure};
+use pgleap_proto::fleet::DiffReply;
 use pgleap_tests::harness::patroni::{Hba, PatroniOptions};
 use pgleap_tests::ledger::{self, Record};
 use pgleap_tests::patroni_fleets;
@@ -64,6 +65,9 @@ async fn survives((side, writer): (Side, Side)) -> Result<()> {
     }
     scenario.prove_both_sides(writer, &records).await?;
     scenario.fleet.pgleap_ok(&["validate", &scenario.fleet.name]).await?;
+    let diff: DiffReply =
+        serde_json::from_str(&scenario.fleet.pgleap_ok(&["diff", &scenario.fleet.name, "--json"]).await?)?;
+    ensure!(diff.unexplained.is_empty(), "{}", diff.unexplained);
     scenario.finish().await?;
     scenario.nothing_is_left(writer).await?;
     scenario.fleet.passed();
