@@ -93,7 +93,6 @@ pub async fn after_failover(cx: &Context, request: &Subscribe, failover: &Failov
     let mut databases = Vec::new();
     for slot in &request.slots {
         let database = Database::connect(request, slot).await?;
-        crate::switchover::restore_subscription(&database.session, database.name, slot, failover).await?;
         database.check_direction(failover.subscribes).await?;
         databases.push(database);
     }

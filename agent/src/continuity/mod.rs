@@ -12,7 +12,6 @@
 //! | `publisher.rs` | the subscriber's statements on the publisher's slots |
 //! | `trail.rs` | advances the trailing slots to what the subscriber's standbys have |
 //! | `own_slots.rs` | recreates the idle slots of a subscriber on this host |
-//! | `trailing_slots.rs` | creates and drops the trailing slots of a publisher on this host |
 //! | `skips.rs` | finds the intervals in which a slot or an origin may have been moved |
 //! | `commits.rs` | checks that every transaction of such an interval was applied |
 
@@ -24,7 +23,6 @@ mod permit;
 mod publisher;
 pub mod skips;
 mod trail;
-pub mod trailing_slots;
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};

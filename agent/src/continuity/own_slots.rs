@@ -9,9 +9,9 @@ use pgleap_proto::traffic::Side;
 use crate::error::{Result, WithContext, required};
 use crate::fence;
 use crate::pg::slots;
-use crate::pg::sql::{self, Session};
+use crate::pg::sql;
 use crate::state::records;
-use crate::wal_guard;
+use crate::wal_guard::{self, trailing_slots::subscribes};
 
 /// The slots from which the other cluster replicates, on the cluster of this record's node.
 pub fn of(record: &KeepTraffic) -> Vec<DatabaseSlot> {
@@ -20,15 +20,6 @@ pub fn of(record: &KeepTraffic) -> Vec<DatabaseSlot> {
         DatabaseSlot { database: one.database.clone(), slot: slot.clone(), lsn: 0 }
     });
     slots.collect()
-}
-
-/// Whether the node is a primary that replicates every database from the other cluster.
-pub(super) async fn subscribes(session: &Session, record: &KeepTraffic) -> Result<bool> {
-    let cluster = required(&record.cluster, "cluster")?;
-    let subscription = if record.side() == Side::Old { &cluster.reverse_tag } else { &cluster.tag };
-    let sql = "SELECT bool_and(subenabled) IS TRUE AND NOT pg_is_in_recovery() FROM pg_subscription WHERE subname::text = $1";
-    let row = session.query_one(sql, &[subscription]).await;
-    Ok(row.with_context(|| "could not read the subscriptions")?.get(0))
 }
 
 /// Creates the idle slots that are missing or invalid, and returns them. If they `should_exist`, the tables

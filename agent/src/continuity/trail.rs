@@ -11,8 +11,8 @@ use tokio::time::Instant;
 use super::publisher::Publisher;
 use super::{Attachment, skips};
 use crate::error::{Result, WithContext, required};
+use crate::fence::pause_window;
 use crate::pg::sql;
-use crate::switchover::pause_window;
 
 /// Interval between two checks for skipped transactions.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);

@@ -18,6 +18,7 @@ mod file;
 pub(crate) mod memberships;
 mod node_lock;
 mod own_patroni;
+pub(crate) mod pause_window;
 mod read_only;
 pub mod rewind;
 mod rewritten;

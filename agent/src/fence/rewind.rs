@@ -13,13 +13,13 @@ use serde::Deserialize;
 use super::{GuardRecord, apply, children, hold, read_only};
 use crate::config::AgentConfig;
 use crate::error::{Result, StepError, WithContext};
+use crate::fence::pause_window;
 use crate::host::processes;
 use crate::patroni;
 use crate::pg::ctl::{self, ServerState};
 use crate::pg::hba::Rewind;
 use crate::pg::sql::{self, Session};
 use crate::state::records;
-use crate::switchover::pause_window;
 
 /// Timeout for terminating the sessions that are no longer admitted.
 const TERMINATE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -1,6 +1,7 @@
 //! The operating system: files, mounts, addresses, processes and external programs.
 
 pub(crate) mod addresses;
+pub(crate) mod clock;
 pub mod durable;
 pub mod jobs;
 pub mod mounts;

@@ -15,11 +15,11 @@ use super::nodes::MonitoredNode;
 use crate::config::AgentConfig;
 use crate::error::{Result, StepError, WithContext};
 use crate::fence;
+use crate::fence::pause_window;
 use crate::globals;
 use crate::pg::ddl::{self, Installed};
 use crate::pg::hazards;
 use crate::pg::sql::{self, Session};
-use crate::switchover::pause_window;
 use crate::wait::Wait;
 
 /// Interval between two rounds. Each round connects to every database.

@@ -11,9 +11,9 @@ use tokio::time::Instant;
 use super::nodes::MonitoredNode;
 use crate::config::AgentConfig;
 use crate::error::{Result, required};
+use crate::fence::pause_window;
 use crate::globals::{self, Mode, Problem, Report, Subscriber, legacy};
 use crate::pg::sql;
-use crate::switchover::pause_window;
 
 /// Time between two pulls.
 const PULL_INTERVAL: Duration = Duration::from_secs(1);

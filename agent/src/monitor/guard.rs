@@ -14,7 +14,6 @@ use pgleap_proto::node::Node;
 use pgleap_proto::side::Side;
 use pgleap_proto::step::KeepTraffic;
 
-use super::clock::now_us;
 use super::nodes::MonitoredNode;
 use super::primaries::STALE_US;
 use super::sampler::Sample;
@@ -22,6 +21,7 @@ use crate::config::AgentConfig;
 use crate::error::Result;
 use crate::fence;
 use crate::fence::hold;
+use crate::host::clock::now_us;
 use crate::pg::{sql, subscription_owner};
 use crate::state::records::{self, Guarded};
 

@@ -7,10 +7,10 @@ use pgleap_proto::node::Node;
 use pgleap_proto::side::Side;
 use pgleap_proto::traffic::Cluster;
 
-use super::clock::now_us;
 use super::in_flight::InFlight;
 use super::primaries::{Primaries, STALE_US};
 use crate::error::{Result, WithContext};
+use crate::host::clock::now_us;
 use crate::pg::sql::{self, Session};
 use crate::switchover::left_ddl::IS_INCOMPLETE;
 

@@ -5,9 +5,9 @@ use std::time::UNIX_EPOCH;
 use pgleap_common::metrics::Page;
 use pgleap_common::tls::TlsIdentity;
 
-use super::clock::now_us;
 use super::nodes::{MonitoredNode, NodeMonitors};
 use super::primaries::STALE_US;
+use crate::host::clock::now_us;
 use crate::wal_guard::WalGuards;
 
 pub(super) fn page(tls: &TlsIdentity, nodes: &NodeMonitors, wal: &WalGuards) -> Page {

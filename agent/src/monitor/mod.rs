@@ -15,8 +15,6 @@
 //! The agent never decides who accepts writes. The coordinator sets and lifts the fences of the primaries,
 //! and these show the writer.
 
-pub(crate) mod apply;
-pub(crate) mod clock;
 mod ddl_upkeep;
 mod fences;
 mod gaps;
@@ -52,6 +50,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::config::AgentConfig;
 use crate::error::{Code, Result, StepError};
+use crate::host::clock;
 use crate::pg::history;
 use crate::state::fencing_tokens::FencingToken;
 use crate::validate::record;

@@ -14,7 +14,6 @@ use pgleap_proto::traffic::{Cluster, LeftDdl, SlotAt, StrayRows};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::apply::ApplyWatch;
 use super::guard::guard;
 use super::health::NodeView;
 use super::heartbeat::{HeartbeatWriter, PrimaryState};
@@ -27,6 +26,7 @@ use super::{ddl_upkeep, gaps, globals, left_ddl, own_slots, resync, schema_copie
 use crate::config::AgentConfig;
 use crate::error::Result;
 use crate::fence::hold;
+use crate::pg::apply::ApplyWatch;
 use crate::pg::hazards::Hazard;
 use crate::pg::sql;
 use crate::pg::subscriptions::{self, Launcher};
@@ -389,7 +389,7 @@ async fn maintain_primary(monitored: Arc<MonitoredNode>) {
             }
             Ok(PrimaryState::Fenced)
                 if advanced.is_none_or(|at| at.elapsed() >= SLOT_ADVANCE_INTERVAL)
-                    && !crate::switchover::pause_window::is_active(&node) =>
+                    && !crate::fence::pause_window::is_active(&node) =>
             {
                 let moved = crate::switchover::advance_idle(&cluster, &node, monitored.side.into()).await;
                 let moved = moved.map(|idle| monitored.set_local_writes(idle.local_rows));

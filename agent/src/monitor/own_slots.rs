@@ -9,7 +9,7 @@ use super::nodes::MonitoredNode;
 use crate::config::AgentConfig;
 use crate::continuity::own_slots;
 use crate::error::Code;
-use crate::switchover::pause_window;
+use crate::fence::pause_window;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 

@@ -18,11 +18,11 @@ use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::transport::Channel;
 
-use super::clock::now_us;
 use super::in_flight::InFlight;
 use super::lag::{Trail, Writer};
 use crate::config::AgentConfig;
 use crate::error::{Result, StepError};
+use crate::host::clock::now_us;
 use crate::peer_client;
 
 /// An observation that is older than this counts as missing.

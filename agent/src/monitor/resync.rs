@@ -12,9 +12,9 @@ use pgleap_proto::traffic::{Cluster, LeftDdl};
 use super::nodes::MonitoredNode;
 use crate::config::AgentConfig;
 use crate::error::Result;
+use crate::fence::pause_window;
 use crate::report::Reporter;
 use crate::resync::Resync;
-use crate::switchover::pause_window;
 use crate::validate::request::{Compare, in_background};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -9,13 +9,13 @@ use pgleap_proto::side::Side;
 use pgleap_proto::step::KeepTraffic;
 use pgleap_proto::traffic::{ApplyState, SideDatabase, SlotAt, SlotState};
 
-use super::apply::ApplyWatch;
-use super::clock::now_us;
 use super::lag::{self, DatabaseProgress, Lag, NodeProgress};
 use super::markers::Markers;
 use super::primaries::Primaries;
 use crate::error::{Result, WithContext};
 use crate::fence::Scheduler;
+use crate::host::clock::now_us;
+use crate::pg::apply::ApplyWatch;
 use crate::pg::sql::{self, Session};
 
 /// A node at one moment.

@@ -1,5 +1,6 @@
 //! PostgreSQL on this host: control data, start and stop, configuration files, SQL over the local socket.
 
+pub(crate) mod apply;
 pub mod as_owner;
 pub mod auto_conf;
 pub mod collations;

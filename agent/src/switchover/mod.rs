@@ -15,7 +15,6 @@
 //! | `slots.rs`, `local_writes.rs` | between switchovers: advance idle slots, unless the subscriber has local writes |
 //! | `reconcile/` | copies rows that were inserted on the subscriber to the publisher |
 //! | `own_subscriptions.rs`, `workers.rs` | stop and start a cluster's subscriptions; terminate their workers |
-//! | `pause_window.rs` | defers the maintenance of a primary while clients wait |
 //! | `quorum.rs` | waits for the target's synchronous standbys |
 //! | `standbys.rs` | waits for the standbys without which the server does not advance a slot |
 //!
@@ -38,7 +37,6 @@ mod lockout_record;
 mod memory;
 mod open;
 mod own_subscriptions;
-pub(crate) mod pause_window;
 mod prepare;
 mod quorum;
 mod reconcile;
@@ -81,6 +79,7 @@ use prepare::{Source, Target};
 
 use crate::config::AgentConfig;
 use crate::error::{Code, Result, StepError};
+use crate::fence::pause_window;
 use crate::state::fencing_tokens::FencingToken;
 use crate::validate::request::cancel_for_switchover;
 

@@ -14,6 +14,7 @@
 mod limits;
 mod monitor;
 mod reading;
+pub mod trailing_slots;
 
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};

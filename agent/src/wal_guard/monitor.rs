@@ -12,9 +12,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::limits::{Level, RateEstimator, SlotState, level, to_release, trailing_to_drop};
 use super::reading::{Reading, Role, read, role, wal_directory};
+use super::trailing_slots;
 use super::{GuardedSlots, change};
 use crate::config::AgentConfig;
-use crate::continuity::trailing_slots;
 use crate::error::{Code, Result};
 use crate::fence::hold;
 use crate::host::mounts::{self, Space};

@@ -7,8 +7,8 @@ use pgleap_proto::node::Node;
 use super::OwnSlot;
 use super::limits::SlotState;
 use crate::error::{Result, WithContext};
+use crate::fence::pause_window;
 use crate::pg::sql::{self, Session};
-use crate::switchover::pause_window;
 
 /// The server needs the WAL after the oldest of these positions whether the operation has slots or not: the
 /// last checkpoint, other slots, and `wal_keep_size` before the end.

@@ -21,10 +21,10 @@ use pgleap_common::http_server;
 use pgleap_common::metrics::Page;
 use pgleap_proto::bounds::{MAX_HEALTH_CONNECTIONS, MAX_HEALTH_CONNECTIONS_OF_ONE};
 
-use super::super::clock::now_us;
 use super::super::health::{HealthCheck, Verdict, evaluate};
 use super::super::nodes::{MonitoredNode, NodeMonitors};
 use super::bounds::Bounds;
+use crate::host::clock::now_us;
 
 /// Answers until it is cancelled.
 pub async fn serve(

@@ -20,7 +20,7 @@ use crate::pg::sql::{self, Session, ident, literal};
 use crate::pg::subscriptions::{self, Subscription};
 use crate::pg::{relations, subscription_owner, upstream};
 use crate::step::{Probe, Step};
-use crate::{continuity, fence};
+use crate::{continuity, fence, switchover};
 
 /// How long clients may take to leave a promoted subscriber.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -243,6 +243,11 @@ impl Step for SubscribeStep {
             }
             if failover.create {
                 self.subscribe_all(cx, self.missing().await?).await?;
+            }
+            for slot in &self.0.slots {
+                let _held = fence::hold_subscriptions(self.node()?).await;
+                let session = sql::connect(self.node()?, &slot.database).await?;
+                switchover::restore_subscription(&session, &self.0.subscription, slot, failover).await?;
             }
             return continuity::after_failover(cx, &self.0, failover).await;
         }

@@ -16,7 +16,7 @@ use pgleap_proto::step::{KeepTraffic, Output};
 use pgleap_proto::traffic::Side;
 
 use crate::context::Context;
-use crate::continuity::{self, own_slots, trailing_slots};
+use crate::continuity::{self, own_slots};
 use crate::error::required;
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::fence::{early_guard, hold, hold_subscriptions};
@@ -30,7 +30,7 @@ use crate::state::records::{self, Guarded};
 use crate::step::convert::clean_promoted::RECORD;
 use crate::step::{Probe, Step};
 use crate::upgrade::config_file;
-use crate::wal_guard::{self, OwnSlot};
+use crate::wal_guard::{self, OwnSlot, trailing_slots};
 
 /// See [`KeepTraffic`].
 pub struct KeepTrafficStep(pub KeepTraffic);

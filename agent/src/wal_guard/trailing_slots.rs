@@ -4,20 +4,18 @@
 use std::path::Path;
 use std::time::Duration;
 
-use pgleap_common::statements::{SPARE_SLOTS, trailed_slot};
-use pgleap_proto::side::Side;
+use pgleap_common::statements::{SPARE_SLOTS, beat, trailed_slot};
 use pgleap_proto::step::KeepTraffic;
+use pgleap_proto::traffic::Side;
 use tokio::sync::watch::Sender;
 
-use super::own_slots;
-use crate::error::{Code, Result, StepError, WithContext};
+use super::{GuardedSlots, OwnSlot};
+use crate::error::{Code, Result, StepError, WithContext, required};
 use crate::fence;
-use crate::monitor::heartbeat::HeartbeatWriter;
+use crate::fence::pause_window;
 use crate::pg::slots::{self, Slot};
 use crate::pg::sql::{self, literal};
 use crate::state::records;
-use crate::switchover::pause_window;
-use crate::wal_guard::{GuardedSlots, OwnSlot};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -67,7 +65,7 @@ pub async fn maintain(state_dir: &Path, operation: &str, name: &str) -> Result<(
     }
     let server = session.query_one(SERVER, &[]).await.with_context(|| "could not count replication slots")?;
     let subscribes = match &traffic {
-        Some(traffic) => own_slots::subscribes(&session, traffic).await?,
+        Some(traffic) => subscribes(&session, traffic).await?,
         None => false,
     };
     let publishes = !subscribes && !server.get::<_, bool>("standby");
@@ -78,9 +76,8 @@ pub async fn maintain(state_dir: &Path, operation: &str, name: &str) -> Result<(
         // Without heartbeats, a quiet database's origin would never reach its trailing slot.
         for (own, original) in wanted.iter().filter(|(own, _)| find(&own.name).is_some()) {
             let tag = original.rsplit_once('_').unwrap_or_default().0;
-            let database = std::slice::from_ref(&own.database);
-            let written = HeartbeatWriter::default().write_heartbeat(node, tag, Side::Old, database).await;
-            if let Some(Err(error)) = written.first() {
+            let sql = format!("SET statement_timeout = '1s'; {}", beat(tag, "old"));
+            if let Err(error) = sql::connect(node, &own.database).await?.batch_execute(&sql).await {
                 tracing::warn!(operation, reason = %error, "could not write a heartbeat");
             }
         }
@@ -122,6 +119,15 @@ pub async fn maintain(state_dir: &Path, operation: &str, name: &str) -> Result<(
         copied.with_context(|| format!("could not create replication slot \"{}\"", own.name))?;
     }
     Ok(())
+}
+
+/// Whether the node is a primary that replicates every database from the other cluster.
+pub(crate) async fn subscribes(session: &sql::Session, record: &KeepTraffic) -> Result<bool> {
+    let cluster = required(&record.cluster, "cluster")?;
+    let subscription = if record.side() == Side::Old { &cluster.reverse_tag } else { &cluster.tag };
+    let sql = "SELECT bool_and(subenabled) IS TRUE AND NOT pg_is_in_recovery() FROM pg_subscription WHERE subname::text = $1";
+    let row = session.query_one(sql, &[subscription]).await;
+    Ok(row.with_context(|| "could not read the subscriptions")?.get(0))
 }
 
 async fn is_being_rewound(session: &sql::Session, slot: &OwnSlot) -> Result<bool> {

@@ -16,7 +16,7 @@ const DEFER_DURATION: Duration = Duration::from_secs(2);
 static DEFERRED_UNTIL: Mutex<BTreeMap<String, Instant>> = Mutex::new(BTreeMap::new());
 
 /// Clients wait for this node, or will in a moment.
-pub(super) fn extend(node: &Node) {
+pub(crate) fn extend(node: &Node) {
     DEFERRED_UNTIL
         .lock()
         .unwrap_or_else(PoisonError::into_inner)
