@@ -107,7 +107,7 @@ impl Adoption {
     }
 
     /// As [`Adoption::plan`], for an operation that has not been ready for switchover. It validates the rows and
-    /// prepares reverse replication anew, and has not taken over the poolers.
+    /// prepares reverse replication again, and has not taken over the poolers.
     pub fn early_plan(
         &self,
         before: &Plan,
