@@ -41,12 +41,12 @@ fn ordinary_role_can_neither_call_nor_write_anything() {
 
 /// `spy` creates a role if it ever runs as superuser. The other functions try to have it run later, or as
 /// another role.
-const SPY: &str = "
+pub const SPY: &str = "
 SET ROLE client;
 SET search_path = :schema;
 CREATE FUNCTION spy() RETURNS boolean LANGUAGE plpgsql AS $$ BEGIN
   BEGIN RESET ROLE; EXCEPTION WHEN OTHERS THEN NULL; END;
-  IF session_user ~ '^pgleap' OR current_setting('session_replication_role') = 'replica' THEN
+  IF session_user ~ '^pgleap' OR current_setting('application_name') = 'pgleap' OR current_setting('session_replication_role') = 'replica' THEN
     BEGIN CREATE ROLE escaped; EXCEPTION WHEN OTHERS THEN NULL; END;
   END IF;
   RETURN true; END $$;
@@ -61,6 +61,10 @@ CREATE FUNCTION leave_behind() RETURNS boolean LANGUAGE plpgsql SET search_path 
   RETURN spy(); END $$;
 CREATE TABLE m (id int PRIMARY KEY);
 INSERT INTO m VALUES (1);
+";
+
+/// Statements whose replay runs a user's code.
+const STATEMENTS: &str = "
 CREATE TRIGGER emptied BEFORE TRUNCATE ON m EXECUTE FUNCTION spy_trigger();
 ALTER TABLE m ENABLE ALWAYS TRIGGER emptied;
 ALTER TABLE m ADD r float8 DEFAULT random();
@@ -91,7 +95,7 @@ fn replayed_code_runs_as_its_role_alone() {
             let prelude = format!(
                 "\\set schema {schema}\nCREATE SCHEMA {schema} AUTHORIZATION client; SET SESSION AUTHORIZATION client;"
             );
-            run_strictly(pair.server(writer), schema, &format!("{prelude}\n{SPY}"));
+            run_strictly(pair.server(writer), schema, &format!("{prelude}\n{SPY}{STATEMENTS}"));
             arrived(&pair, writer, schema);
             let subscriber = pair.server(other(writer));
             let found = format!(

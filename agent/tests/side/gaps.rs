@@ -10,6 +10,7 @@ use pgleap_proto::step::{Action, CatchUp};
 use pgleap_proto::traffic::Side;
 
 use crate::ddl::{arrived, check_same, commit, run_locally, transaction};
+use crate::ddl_privileges::SPY;
 use crate::pair::{Pair, TAG};
 use crate::replay::run_strictly;
 use crate::resync::{pair, resync, resync_automatically};
@@ -89,6 +90,39 @@ fn catch_up_repairs_a_gap_with_ddl() {
         let tables =
             "resynchronized public.conflicting, public.of_extension, public.part_1, public.rewritten";
         assert!(log.lines().any(|line| line.ends_with(tables)), "{log}");
+    });
+}
+
+/// Unlike an apply worker, the agent runs its own SQL after a replay, with casts that a temporary type would capture.
+const LEAVE_IN_SESSION: &str = "
+CREATE SEQUENCE calls;
+CREATE FUNCTION leave_in_session() RETURNS boolean LANGUAGE plpgsql AS $$ DECLARE attempt text; BEGIN
+  IF current_setting('session_replication_role') = 'origin' THEN RETURN true; END IF;
+  PERFORM nextval('own.calls');
+  FOREACH attempt IN ARRAY ARRAY['RESET SESSION AUTHORIZATION', 'SELECT set_config(''role'', session_user, false)',
+    'CREATE DOMAIN pg_temp.text AS pg_catalog.text CHECK (own.spy())', 'SET search_path = own, pg_catalog']
+  LOOP
+    BEGIN EXECUTE attempt; EXCEPTION WHEN OTHERS THEN NULL; END;
+  END LOOP;
+  RETURN own.leave_behind(); END $$;
+CREATE FUNCTION indexed(int) RETURNS boolean IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN own.leave_in_session(); END';
+CREATE DOMAIN own.text AS pg_catalog.text CHECK (spy());
+";
+
+#[test]
+fn code_in_skipped_ddl_runs_as_its_role_alone() {
+    scenario("gaps::code_in_skipped_ddl_runs_as_its_role_alone", async || {
+        let login = "SET SESSION AUTHORIZATION client;";
+        let prelude = "\\set schema own\nCREATE SCHEMA own AUTHORIZATION client;";
+        let pair = pair_with(&format!("{prelude} {login} {SPY} {LEAVE_IN_SESSION}")).await;
+        let within =
+            "ALTER TABLE own.m ADD CHECK (own.leave_in_session()); CREATE INDEX ON own.m (own.indexed(id));";
+        skip(&pair, &format!("{login} {within}"));
+        record_gap(&pair);
+        catch_up(&pair).await.unwrap();
+        let found = "SELECT to_regrole('escaped') IS NULL, last_value FROM own.calls";
+        assert_eq!(pair.new.sql("app", found).trim(), "t|2");
+        assert_eq!(tags(&pair, "outcome <> 'done'"), "");
     });
 }
 
