@@ -25,15 +25,19 @@ use crate::state::records;
 const TERMINATE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The rewind users, recognized by the privileges that `pg_rewind` needs, or else Patroni's superusers (`$1`). Omits
-/// those that can write to an application's table here, or have their own value for the lock's setting.
+/// those that can write to an application's table or view here, also after `SET ROLE`, or have their own value for the
+/// lock's setting. A superuser's views do not count, because the tables behind them do. Neither do `SECURITY DEFINER`
+/// functions: poolers and monitoring install them here, and the catalogs do not show whether they write.
 const ROLES: &str = "WITH dedicated AS (SELECT oid FROM pg_roles WHERE rolcanlogin AND NOT rolsuper \
       AND has_function_privilege(oid, 'pg_read_binary_file(text, bigint, bigint, boolean)', 'EXECUTE') \
       AND has_function_privilege(oid, 'pg_ls_dir(text, boolean, boolean)', 'EXECUTE')) \
     SELECT rolname::text FROM pg_roles r \
     WHERE (r.oid IN (TABLE dedicated) OR rolname::text = ANY ($1) AND NOT EXISTS (TABLE dedicated)) \
       AND NOT EXISTS (SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
-        WHERE c.relkind IN ('r', 'p') AND n.nspname !~ '^(pg_|pgleap_[0-9a-f]{6}|information_schema$)' \
-          AND (has_any_column_privilege(r.oid, c.oid, 'INSERT, UPDATE') OR has_table_privilege(r.oid, c.oid, 'DELETE, TRUNCATE')) \
+          JOIN pg_roles a ON a.oid = r.oid OR NOT r.rolsuper AND pg_has_role(r.oid, a.oid, 'MEMBER') \
+        WHERE (c.relkind IN ('r', 'p') OR c.relkind = 'v' AND NOT r.rolsuper) \
+          AND n.nspname !~ '^(pg_|pgleap_[0-9a-f]{6}|information_schema$)' \
+          AND (has_any_column_privilege(a.oid, c.oid, 'INSERT, UPDATE') OR has_table_privilege(a.oid, c.oid, 'DELETE, TRUNCATE')) \
           AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype = 'e')) \
       AND NOT EXISTS (SELECT FROM pg_db_role_setting s JOIN pg_database d ON d.oid = s.setdatabase \
         WHERE s.setrole = r.oid AND d.datname = current_database() \
@@ -144,7 +148,7 @@ pub async fn admit(config: &AgentConfig, operation: &str, node: &Node, addresses
     }
     if is_needed && is_closed {
         return Err(StepError::unspecified(format!("cannot let Patroni rewind members from node {}", node.name))
-            .with_detail("In database \"postgres\", its role can write to tables or has its own default_transaction_read_only.")
+            .with_detail("In database \"postgres\", its role can write to tables or views, or has its own default_transaction_read_only.")
             .with_hint("Configure a rewind user in Patroni, or run \"patronictl reinit\" for a member that has diverged."));
     }
     Ok(())

@@ -125,6 +125,7 @@ fn fence_admits_a_rewind_only_where_no_table_is_writable() {
         place.step(fence_node(&node, "")).await.unwrap();
         assert!(!is_read_write(&server, "postgres", "postgres"));
 
+        session.batch_execute("CREATE VIEW public.monitoring AS SELECT 1").await.unwrap();
         admit(member()).await.unwrap();
         assert!(is_read_write(&server, "postgres", "postgres") && !is_read_write(&server, "postgres", "app"));
         assert!(is_kept_out(&node).await && fence::is_fenced(&node).await.unwrap());
@@ -145,6 +146,17 @@ fn fence_admits_a_rewind_only_where_no_table_is_writable() {
             is_read_write(&server, "other", "postgres") && !is_read_write(&server, "postgres", "postgres")
         );
         assert!(connect_as(&node, "other", "app").await.is_err());
+
+        let indirect = "CREATE VIEW public.v AS TABLE public.t; GRANT INSERT ON public.t TO client; \
+                        ALTER ROLE other NOINHERIT";
+        session.batch_execute(indirect).await.unwrap();
+        for privilege in ["UPDATE (v) ON public.t", "INSERT ON public.v", "client"] {
+            session.batch_execute(&format!("GRANT {privilege} TO other")).await.unwrap();
+            assert!(admit(member()).await.is_err(), "{privilege}");
+            assert!(!is_read_write(&server, "other", "postgres"), "{privilege}");
+            session.batch_execute(&format!("REVOKE {privilege} FROM other")).await.unwrap();
+            admit(member()).await.unwrap();
+        }
 
         place.undo(fence_node(&node, "follower")).await;
         assert_eq!(server.sql("postgres", "SELECT count(*) FROM pg_db_role_setting").trim(), "0");
