@@ -1,11 +1,11 @@
 //! Adds to the status which failovers would leave a gap because slots are missing. A gap is repaired automatically,
-//! so this neither needs attention nor blocks a switchover.
+//! so this neither needs attention nor blocks a switchover. An early failover that cannot be adopted needs attention.
 
 use pgleap_core::plan::Side;
-use pgleap_core::state::Operation;
-use pgleap_proto::Code;
+use pgleap_core::state::{Operation, Readiness};
 use pgleap_proto::fleet::{FollowerProblem, OperationStatus};
 use pgleap_proto::traffic::{ObserveReply, SlotState};
+use pgleap_proto::{Code, Diagnostic};
 
 use crate::driver::TrafficNow;
 
@@ -17,6 +17,31 @@ pub(super) fn add(status: &mut OperationStatus, operation: &Operation, now: &Tra
     let nodes: Vec<(Side, &str)> =
         topology.nodes.iter().map(|(side, at)| (*side, at.what.name.as_str())).collect();
     status.problems.extend(problems(writer, &topology.leader(writer).what.name, &nodes, now));
+    if let Some(error) = now.adoption_error.as_ref().filter(|_| operation.readiness() == Readiness::NotYet) {
+        add_adoption_error(status, error.clone());
+    }
+}
+
+fn add_adoption_error(status: &mut OperationStatus, error: Diagnostic) {
+    let mut error = error.or_code(Code::FailoverNotAdopted).context("cannot continue after a failover");
+    if error.hint.is_empty() {
+        error =
+            error.with_hint("Make sure that each cluster has one primary, and that its agent is running.");
+    }
+    status.needs_attention = true;
+    status.problems.push(FollowerProblem {
+        kind: "failover".to_owned(),
+        code: error.code.clone(),
+        message: error.message.clone(),
+        evidence: error.detail.lines().map(str::to_owned).collect(),
+        cure: error.hint.clone(),
+        needs_attention: true,
+        ..FollowerProblem::default()
+    });
+    if status.reason.is_empty() {
+        status.reason = error.to_string();
+        status.diagnostic = Some(error);
+    }
 }
 
 fn problems(writer: Side, primary: &str, nodes: &[(Side, &str)], now: &TrafficNow) -> Vec<FollowerProblem> {

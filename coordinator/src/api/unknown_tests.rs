@@ -14,7 +14,7 @@ use tonic::transport::Channel;
 use super::*;
 use crate::api::tests::{named, start};
 use crate::driver::TrafficNow;
-use crate::testing::fixture::Fixture;
+use crate::testing::fixture::{Fixture, held_up};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -188,5 +188,32 @@ async fn unreachable_agent_shows_in_status_and_metrics_until_it_returns() {
 
     fixture.agents[0].fails_observations(None);
     until(&mut client, is_healthy).await;
+    serving.stop().await;
+}
+
+#[tokio::test]
+async fn early_failover_that_cannot_be_adopted_shows_its_reason() {
+    let fixture = Fixture::movable().await;
+    for agent in &fixture.agents {
+        agent.adopts_failovers();
+    }
+    let _go = held_up(&fixture, 3, "replicate.validate");
+    let serving = fixture.serve().await;
+    let mut client = fixture.client(&serving, Role::Operator).await;
+    client.apply_fleet(fixture.apply()).await.unwrap();
+    client.start(start("s-1")).await.unwrap();
+    until(&mut client, |status| status.phase == "replicate").await;
+
+    fixture.agents[0].demote();
+    let reply = until(&mut client, |status| status.needs_attention).await;
+    let status = &reply.operations[0];
+    assert!(!status.idle && status.reason.contains("old cluster has no reachable primary"), "{status:#?}");
+    assert_eq!(status.problems[0].code, Code::FailoverUnverified.to_string());
+
+    fixture.agents[1].promote();
+    fixture.agents[0].promote();
+    until(&mut client, |status| status.reason.contains("both ran as primaries")).await;
+    fixture.agents[1].demote();
+    until(&mut client, |status| !status.needs_attention && status.problems.is_empty()).await;
     serving.stop().await;
 }

@@ -1,5 +1,5 @@
 //! From the conversion until an operation is first ready for switchover: adopts a failover of either cluster. It
-//! never stops the operation, because the steps report what they cannot do.
+//! never stops the operation, so that it can still adopt the failover later. The status shows what prevents that.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,6 +8,7 @@ use futures::future::join_all;
 use pgleap_core::plan::{NodeReport, TrafficTopology};
 use pgleap_core::state::{Command, Operation, Status};
 use pgleap_proto::traffic::ObserveRequest;
+use pgleap_proto::{Code, Diagnostic};
 
 use super::failover_check::{FailoverVerdict, has_changed_role, observe_all_nodes};
 use super::task::TaskContext;
@@ -19,10 +20,11 @@ const CONFIRMATIONS: u32 = 3;
 
 /// Runs until the driver aborts it.
 pub(super) async fn run(context: TaskContext, topology: TrafficTopology) {
-    let TaskContext { raft, agents, by, operation, .. } = &context;
+    let TaskContext { live, operation, .. } = &context;
+    live.traffic(operation, |now| now.adoption_error = None);
     // Nodes that ran as primaries beside the plan's. That the latter stops responding does not make them right.
     let mut rivals = BTreeSet::new();
-    let mut polls = 0;
+    let (mut polls, mut failed_before) = (0, false);
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let Some(known) = context.known().filter(|_| context.leads()) else { return };
@@ -45,20 +47,49 @@ pub(super) async fn run(context: TaskContext, topology: TrafficTopology) {
                 }
             }
         }
-        let has_failed_over = seen.iter().all(|node| !rivals.contains(&node.at.what.name))
-            && seen.iter().any(|node| has_changed_role(&known, &topology, node));
+        let rival = seen.iter().find(|node| rivals.contains(&node.at.what.name));
+        let has_failed_over =
+            rival.is_none() && seen.iter().any(|node| has_changed_role(&known, &topology, node));
         polls = if has_failed_over { polls + 1 } else { 0 };
-        if polls >= CONFIRMATIONS
-            && let Some(FailoverVerdict::Continues(_, command)) =
-                observe_all_nodes(raft, agents, by, operation, &topology)
-                    .await
-                    .failover_verdict(&known, false)
-            && !needs_review(&known, &command)
-        {
-            // If the log rejects it, the next poll decides again.
-            let _ = raft.propose(by, None, command).await;
-        }
+        let error = if polls >= CONFIRMATIONS {
+            adopt(&context, &known, &topology).await.err()
+        } else {
+            rival.map(|node| second_primary(&topology, node))
+        };
+        // A single poll may have met a change of roles or of the operation.
+        let is_confirmed = std::mem::replace(&mut failed_before, error.is_some());
+        live.traffic(operation, |now| now.adoption_error = error.filter(|_| is_confirmed));
     }
+}
+
+async fn adopt(
+    context: &TaskContext,
+    known: &Operation,
+    topology: &TrafficTopology,
+) -> Result<(), Diagnostic> {
+    let TaskContext { raft, agents, by, operation, .. } = context;
+    let observations = observe_all_nodes(raft, agents, by, operation, topology).await;
+    let error = |message: &str| Diagnostic::new(Code::FailoverNotAdopted, message);
+    let hint = "Make the former primary the primary again, or cancel the operation and start again.";
+    match observations.failover_verdict(known, false) {
+        Some(FailoverVerdict::Continues(_, command)) if needs_review(known, &command) => {
+            Err(error("the operation has stopped for another reason").with_hint("Fix that, and retry."))
+        }
+        Some(FailoverVerdict::Continues(_, command)) => {
+            raft.propose(by, None, command).await.map(drop).map_err(|rejected| rejected.diagnostic())
+        }
+        Some(FailoverVerdict::Unclear(why)) => Err(why),
+        Some(FailoverVerdict::Lost(why)) => Err(why.with_hint(hint)),
+        None => Err(error("an agent does not respond, or an agent or the plan is of an earlier release")
+            .with_hint(hint)),
+    }
+}
+
+fn second_primary(topology: &TrafficTopology, rival: &NodeReport<'_>) -> Diagnostic {
+    let (name, planned) = (&rival.at.what.name, &topology.leader(rival.side).what.name);
+    let message =
+        format!("nodes \"{planned}\" and \"{name}\" both ran as primaries of the {} cluster", rival.side);
+    Diagnostic::new(Code::FailoverUnverified, message).with_hint("Run both nodes, one of them as a standby.")
 }
 
 /// Whether the operation has stopped for something that the failover does not explain. `pgleap retry` adopts it then.

@@ -71,6 +71,8 @@ pub struct TrafficNow {
     pub nodes: BTreeMap<String, Result<ObserveReply, String>>,
     /// The WAL that the operation's slots retain, by node.
     pub wal: BTreeMap<String, KeptWal>,
+    /// Why a failover is not adopted. Maintained only until the operation is first ready for switchover.
+    pub adoption_error: Option<Diagnostic>,
     /// How old all of this is.
     pub freshness: Freshness,
 }

@@ -73,6 +73,16 @@ impl FakeAgent {
         self.traffic().observed.lock().unwrap().in_recovery = true;
     }
 
+    /// Makes every server of this host report that it is a primary.
+    pub fn promote(&self) {
+        self.traffic().observed.lock().unwrap().in_recovery = false;
+    }
+
+    /// Makes this agent report that it can continue after any failover.
+    pub fn adopts_failovers(&self) {
+        self.traffic().observed.lock().unwrap().adopts_failovers = true;
+    }
+
     /// Makes every server of this host report that it accepts clients.
     pub fn let_in(&self) {
         self.traffic().observed.lock().unwrap().open = true;
@@ -111,9 +121,20 @@ impl FakeAgent {
 
 impl TrafficScript {
     pub(super) fn observe(&self, healthy: ObserveReply) -> ObserveReply {
-        let ObserveReply { in_recovery, open, fenced, writer, wal, apply, comparisons, .. } =
-            self.observed.lock().unwrap().clone();
-        ObserveReply { in_recovery, open, fenced, writer, wal, apply, comparisons, ..healthy }
+        let ObserveReply {
+            in_recovery, open, fenced, writer, wal, apply, comparisons, adopts_failovers, ..
+        } = self.observed.lock().unwrap().clone();
+        ObserveReply {
+            in_recovery,
+            open,
+            fenced,
+            writer,
+            wal,
+            apply,
+            comparisons,
+            adopts_failovers,
+            ..healthy
+        }
     }
 
     pub(super) async fn handle(
