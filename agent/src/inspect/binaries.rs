@@ -9,8 +9,8 @@ use pgleap_proto::node::Node;
 
 use crate::pg;
 
-/// Programs that the steps start, on one node or another.
-const NEEDED: [&str; 13] = [
+/// Programs that the agent starts, on one node or another.
+const NEEDED: [&str; 14] = [
     "initdb",
     "pg_basebackup",
     "pg_config",
@@ -21,6 +21,7 @@ const NEEDED: [&str; 13] = [
     "pg_resetwal",
     "pg_restore",
     "pg_upgrade",
+    "pg_waldump",
     "postgres",
     "psql",
     "vacuumdb",
@@ -125,7 +126,14 @@ fn stems(directory: &Path, extension: &str) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::{icu_version, version_num, versions};
+    use super::{Node, facts, icu_version, version_num, versions};
+
+    #[tokio::test]
+    async fn reports_a_missing_pg_waldump() {
+        let empty = tempfile::tempdir().unwrap();
+        let node = Node { bin_dir: empty.path().display().to_string(), ..Node::default() };
+        assert!(facts(&node).await.missing.iter().any(|name| name == "pg_waldump"));
+    }
 
     #[test]
     fn reads_which_icu_is_needed() {
