@@ -73,7 +73,9 @@ pub async fn maintain(state_dir: &Path, operation: &str, name: &str) -> Result<(
     let (all, mut missing) = (slots::logical(&session).await?, Vec::new());
     let find = |name: &str| all.iter().find(|slot| slot.name == name);
     if traffic.is_none() && publishes {
-        // Without heartbeats, a quiet database's origin would never reach its trailing slot.
+        // Without heartbeats, a quiet database's origin would never reach its trailing slot. A failed one hides
+        // no gap: its count is rolled back, the restart check needs only the trailing slot, and a promoted
+        // subscriber whose origin is before both slots records a gap.
         for (own, original) in wanted.iter().filter(|(own, _)| find(&own.name).is_some()) {
             let tag = original.rsplit_once('_').unwrap_or_default().0;
             let sql = format!("SET statement_timeout = '1s'; {}", beat(tag, "old"));
