@@ -258,6 +258,9 @@ fn note_continuity(sim: &Sim, command: &Command) {
         Command::SwitchoverFailed { reason, .. } if reason.diagnostic().is(Code::ReplicationGap) => {
             sim.trace.count("attempts refused for a gap");
         }
+        Command::SwitchoverStarted { operation } => {
+            sim.world.lock().unwrap().of(operation).replication.was_caught_up = false;
+        }
         Command::Decide { operation, .. } => {
             let mut world = sim.world.lock().unwrap();
             let replication = &world.of(operation).replication;
