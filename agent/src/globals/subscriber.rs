@@ -9,6 +9,7 @@ use pgleap_common::tls::TlsIdentity;
 use pgleap_proto::node::Node;
 use pgleap_proto::side::Side;
 use pgleap_proto::traffic::Cluster;
+use tokio_postgres::error::SqlState;
 
 use super::base::{self, Initial, Progress};
 use super::link::Link;
@@ -24,6 +25,16 @@ use crate::patroni;
 use crate::pg::sql::{self, Session, ident};
 use crate::state::records;
 use crate::upgrade::altered_settings::{self, Outcome};
+
+/// How a statement fails if replayed DDL creates or renames the same role at the same time. "tuple concurrently
+/// updated" is an internal error.
+const CONFLICTS: [SqlState; 5] = [
+    SqlState::UNIQUE_VIOLATION,
+    SqlState::DUPLICATE_OBJECT,
+    SqlState::LOCK_NOT_AVAILABLE,
+    SqlState::T_R_DEADLOCK_DETECTED,
+    SqlState::INTERNAL_ERROR,
+];
 
 /// When a merge runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,7 +54,7 @@ pub struct Report {
     pub problems: Vec<Problem>,
     /// Whether a change has failed or waits, or a role is left to drop.
     pub unfinished: bool,
-    /// Whether a rename waits for replication.
+    /// Whether a change waits for replication or for a concurrent transaction.
     pub waiting: bool,
     /// Identifies the publisher's state.
     pub digest: String,
@@ -153,13 +164,14 @@ impl Subscriber {
             &publisher,
             self.node.major,
         ));
-        let mut merging = Merging { subscriber: self, pass, publisher, own, progress, problems };
+        let mut merging =
+            Merging { subscriber: self, pass, publisher, own, progress, problems, has_conflict: false };
         let postponed = merging.rename().await?;
         merging.apply(postponed).await?;
         let has_leftovers = merging.drop_leftovers().await?;
 
-        let Merging { own, mut progress, problems, .. } = merging;
-        let waiting = progress.waiting.is_some();
+        let Merging { own, mut progress, problems, has_conflict, .. } = merging;
+        let waiting = has_conflict || progress.waiting.is_some();
         progress.unfinished = waiting || has_leftovers || problems.iter().any(|problem| problem.blocks);
         progress.digest = reply.digest;
         // If this node becomes the publisher, what it has received is not sent back. This record comes first,
@@ -206,6 +218,7 @@ struct Merging<'s> {
     own: Snapshot,
     progress: Progress,
     problems: Vec<Problem>,
+    has_conflict: bool,
 }
 
 impl Merging<'_> {
@@ -214,10 +227,15 @@ impl Merging<'_> {
         Ok(())
     }
 
-    /// Runs statements in one transaction. If the server refuses, that is a problem of `key`.
+    /// Runs statements in one transaction. If the server refuses, that is a problem of `key`. A conflict
+    /// blocks a switchover only in the last pass, because the next merge normally succeeds.
     async fn run(&mut self, key: &Key, statements: &str) -> Result<bool> {
         let Err(error) = self.subscriber.session.batch_execute(statements).await else { return Ok(true) };
         match error.as_db_error() {
+            Some(refusal) if self.pass != Pass::Last && CONFLICTS.contains(refusal.code()) => {
+                self.has_conflict = true;
+                self.problems.push(Problem::notice(key, format!("will be retried: {}", refusal.message())));
+            }
             Some(refusal) => self.problems.push(Problem::new(key, format!("failed: {}", refusal.message()))),
             None => return Err(error).with_context(|| "could not apply the changes of roles and settings"),
         }

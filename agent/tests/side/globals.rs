@@ -1,5 +1,6 @@
 //! Roles, settings and database privileges are replicated from agent to agent, in both directions.
 
+use pgleap_agent::error::Code;
 use pgleap_agent::globals::{self, Problem, Subscriber};
 use pgleap_agent::monitor::Monitor;
 use pgleap_agent::peer_client;
@@ -110,6 +111,40 @@ fn changes_until_the_last_moment_count_when_the_other_cluster_opens() {
             assert_same(&pair, &password("client"));
             pair.follow(&token, source, &settled.positions).await.unwrap();
         }
+    });
+}
+
+#[test]
+fn conflict_with_replayed_ddl_blocks_only_the_last_merge() {
+    scenario("globals::conflict_with_replayed_ddl_blocks_only_the_last_merge", async || {
+        let pair = Pair::new(15, 18).await;
+        let create_on_both = |role: &str| {
+            let replay = transaction(&pair.new, NASTY, &format!("SELECT {TAG}.have_role('{role}')"));
+            pair.new.until("app", &format!("{IN_TRANSACTION} AND backend_xid IS NOT NULL"));
+            pair.old.sql("app", &format!("CREATE ROLE {role} LOGIN PASSWORD 'for an hour'"));
+            replay
+        };
+
+        // The replay commits as soon as the merge waits for it.
+        let mut replay = create_on_both("leased");
+        let until_blocking = "DO $$ BEGIN WHILE NOT EXISTS (SELECT FROM pg_locks WHERE NOT granted) \
+            LOOP PERFORM pg_sleep(0.005); END LOOP; END $$; COMMIT;\n";
+        std::io::Write::write_all(replay.stdin.as_mut().unwrap(), until_blocking.as_bytes()).unwrap();
+        let problems = replicate(&pair, Side::New).await;
+        assert!(matches!(&problems[..], [problem] if !problem.blocks), "{problems:?}");
+        replay.kill().unwrap();
+        replay.wait().unwrap();
+        pair.new.sql("app", "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE query ^@ 'DO $$ BEGIN WHILE'");
+        assert_eq!(replicate(&pair, Side::New).await, []);
+        assert_same(&pair, &password("leased"));
+
+        let token = pair.token();
+        pair.arm(&token, Side::Old).await.unwrap();
+        let replay = create_on_both("locked");
+        let fenced = pair.fence(&token, 60_000).await.unwrap();
+        let error = pair.settle_with(&token, &fenced, true).await.unwrap_err();
+        assert!(error.is(Code::DdlNotReplicated) && error.message.contains("locked"), "{error}");
+        commit(replay);
     });
 }
 

@@ -142,7 +142,7 @@ async fn applications_deploy_from_start_to_finish() -> Result<()> {
     for (round, writer) in [Side::Old, Side::New, Side::Old].into_iter().enumerate() {
         let (from, to) = (scenario.leader(writer), scenario.leader(writer.other()));
         let script = migrations::script(&mut random, 150);
-        let what = || format!("PGLEAP_DDL_SEED={seed}, switchover {round}:\n{script}");
+        let what = || format!("PGLEAP_DDL_SEED={seed}, switchover {round}");
         run_nightly_jobs(&scenario, writer, round + 1).await.with_context(|| format!("night {round}"))?;
         run(&scenario, writer, &script).await?;
         equal(&scenario, writer).await.with_context(what)?;
