@@ -163,6 +163,10 @@ async fn check_no_clients(source: &Source) -> Result<()> {
                 || row.comes_as_own_patroni(source.fence.kept()))
             && !row.has_xid
     };
+    // The subscriber's agent reads and advances the slots with the subscription's login, which the fence admits.
+    let other_agent = |row: &fence::Activity| {
+        row.application == "pgleap" && source.fence.kept().logins.contains(&row.user) && !row.has_xid
+    };
     let idle_worker = |row: &fence::Activity| {
         !matches!(row.kind.as_str(), "client backend" | "walsender" | "parallel worker")
             && !row.has_xid
@@ -171,6 +175,7 @@ async fn check_no_clients(source: &Source) -> Result<()> {
     let left = |row: &&fence::Activity| {
         !row.may_stay(source.fence.kept(), &all)
             && !operator(row)
+            && !other_agent(row)
             // It has to pass the fence, which has terminated every older session.
             && !row.is_logging_in()
             && !idle_worker(row)

@@ -9,6 +9,7 @@ use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::{DatabaseSlot, EnableSubscriptions, Subscribe};
 use pgleap_proto::traffic::Side;
 
+use crate::client::connect_as;
 use crate::pair::{OPERATION, Pair, SCHEMA, TAG, other, server_with};
 use crate::resync::with_subscription_owner;
 use crate::scenario;
@@ -160,5 +161,26 @@ fn slot_that_moved_before_the_start_is_a_gap() {
         };
         pair.place.step(Kind::EnableSubscriptions(enable)).await.unwrap();
         stream.take_gap();
+    });
+}
+
+#[test]
+fn session_of_a_background_check_does_not_abort_the_switchover() {
+    scenario("skips::session_of_a_background_check_does_not_abort_the_switchover", async || {
+        let pair = pair().await;
+        let token = pair.token();
+        pair.arm(&token, Side::Old).await.unwrap();
+        let fenced = pair.fence(&token, 60_000).await.unwrap();
+        pair.settle(&token, &fenced).await.unwrap();
+        let session = connect_as(&pair.old.node, "follower", "app").await.unwrap();
+        for other in
+            ["SET application_name = job", "SET application_name = pgleap; BEGIN; SELECT txid_current()"]
+        {
+            session.batch_execute(other).await.unwrap();
+            let error = pair.seal(&token, fenced.lsn).await.unwrap_err();
+            assert!(error.is(Code::SessionsNotTerminated), "{error}");
+        }
+        session.batch_execute("COMMIT").await.unwrap();
+        pair.seal(&token, fenced.lsn).await.unwrap();
     });
 }
