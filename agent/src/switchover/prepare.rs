@@ -343,8 +343,7 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
     // Reading the schema loads the server, so clients should not wait meanwhile.
     let _ = timeout(SCHEMA_SNAPSHOT_TIMEOUT, kept).await;
     wait_for_lag(&mut target, request.max_lag_bytes, request.wait_ms).await?;
-    target.checked_workers =
-        skips::check(&call.config.state_dir, &call.token.operation, target.view.node()).await?;
+    target.checked_workers = check_for_skips(call, &target.view).await?;
     running_transactions::note_before(target.view.node(), target.sessions.any()?).await?;
     let home = target.sessions.any()?;
     if Mode::of(home, &tag).await? == Mode::Table {
@@ -362,6 +361,19 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
         takes_positions: true,
     };
     Ok((target, reply))
+}
+
+/// Waits briefly for workers that are about to start, because they would otherwise be checked during the pause.
+async fn check_for_skips(call: &Call, view: &View) -> Result<Vec<Option<i32>>> {
+    /// Above the default `wal_retrieve_retry_interval`.
+    const WORKER_START_TIMEOUT: Duration = Duration::from_secs(6);
+    let wait = Wait::of(WORKER_START_TIMEOUT);
+    loop {
+        let workers = skips::check(&call.config.state_dir, &call.token.operation, view.node()).await?;
+        if workers.iter().all(Option::is_some) || !wait.again().await {
+            return Ok(workers);
+        }
+    }
 }
 
 /// Resumes the subscriptions that an earlier attempt has stopped; they have no slot name. A subscription that
