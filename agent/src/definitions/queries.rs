@@ -124,7 +124,8 @@ WHERE x.oid NOT IN (SELECT conindid FROM pg_constraint WHERE contype IN ('p', 'u
         aspects: &["definition", "enabled", "comment"],
         sql: "SELECT r.kind, r.nspname, r.relname, '', 'trigger', t.tgname::text,
   regexp_replace(pg_get_triggerdef(t.oid), '^.*? (BEFORE|AFTER|INSTEAD OF) ', '\\1 '),
-  CASE t.tgenabled WHEN 'D' THEN 'DISABLED' WHEN 'R' THEN 'ENABLE REPLICA' WHEN 'A' THEN 'ENABLE ALWAYS' END,
+  CASE coalesce((SELECT label FROM pg_seclabel WHERE objoid = t.oid AND classoid = t.tableoid AND provider = 'pgleap'), t.tgenabled::text)
+    WHEN 'D' THEN 'DISABLED' WHEN 'R' THEN 'ENABLE REPLICA' WHEN 'A' THEN 'ENABLE ALWAYS' END,
   'COMMENT ' || quote_literal(obj_description(t.oid, 'pg_trigger'))
 FROM r JOIN pg_trigger t ON t.tgrelid = r.oid WHERE NOT t.tgisinternal AND t.tgparentid = 0 ORDER BY t.tgname",
     },

@@ -38,3 +38,18 @@ pub async fn maintain(session: &Session, schema: &str, is_publisher: bool) -> Re
     let row = session.query_one(&ddl::maintain(schema, is_publisher), &[]).await;
     Ok(row.with_context(|| "could not publish new tables and changed owners")?.get(0))
 }
+
+/// Whether the database has triggers that [`mute_triggers`] would change.
+pub async fn has_triggers_to_mute(session: &Session) -> Result<bool> {
+    let sql = "SELECT EXISTS (SELECT FROM pg_seclabel WHERE provider = 'pgleap')";
+    Ok(session.fetch_one(sql, &[]).await.with_context(|| "could not list the muted triggers")?.get(0))
+}
+
+/// See [`ddl::mute_triggers`].
+pub async fn mute_triggers(session: &Session, schema: &str, is_muted: bool) -> Result<()> {
+    if !has_triggers_to_mute(session).await? {
+        return Ok(());
+    }
+    let changed = session.batch_execute(&ddl::mute_triggers(schema, is_muted)).await;
+    changed.with_context(|| "could not change the modes of ALWAYS and REPLICA triggers")
+}

@@ -50,6 +50,12 @@ pub async fn find(session: &Session, major: u32) -> Result<Vec<Hazard>> {
             "a trigger fires again when its row is replicated",
             "if it writes to tables, ALTER TABLE … ENABLE TRIGGER, then validate these tables",
         ),
+        (
+            true,
+            MUTED_TRIGGERS,
+            "a trigger would fire again when its row is replicated, so the subscriber has muted it",
+            "no action is needed, because a switchover restores the trigger's mode",
+        ),
     ];
     let mut hazards = Vec::new();
     for (_, query, effect, fix) in kinds.into_iter().filter(|(applies, ..)| *applies) {
@@ -199,3 +205,8 @@ pub const REPLICA_TRIGGERS: &str = "\
 SELECT format('%I.%I.%I', n.nspname, c.relname, t.tgname) FROM pg_catalog.pg_trigger t
 JOIN pg_catalog.pg_class c ON c.oid = t.tgrelid JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
 WHERE NOT t.tgisinternal AND t.tgenabled IN ('R', 'A') ORDER BY 1";
+
+/// Triggers whose mode on the subscriber differs for that reason (`triggers.sql`).
+const MUTED_TRIGGERS: &str = "\
+SELECT format('%s.%I', t.tgrelid::regclass, t.tgname) FROM pg_catalog.pg_seclabel l
+JOIN pg_catalog.pg_trigger t ON (t.tableoid, t.oid) = (l.classoid, l.objoid) WHERE l.provider = 'pgleap' ORDER BY 1";

@@ -69,6 +69,9 @@ async fn open_armed(armed: &Target) -> Result<Vec<String>> {
     // Clients should not see the old settings, but writes do not wait for a setting.
     let (stopped, settings) = tokio::join!(stopped, timeout(SETTINGS_TIMEOUT, settings));
     stopped?;
+    let muted = armed.sessions.0.iter().zip(&armed.has_muted_triggers).filter(|(_, muted)| **muted);
+    let muted: Vec<_> = muted.map(|(database, _)| database).collect();
+    own_subscriptions::mute_triggers(&armed.view, &muted, false).await?;
     match settings {
         Ok(Err(error)) => {
             tracing::warn!(reason = %error, "ALTER SYSTEM changes will be applied with a short delay")

@@ -15,6 +15,7 @@ use super::sessions::{Database, Sessions};
 use super::view::View;
 use super::workers::{self, STOP_TIMEOUT, Workers};
 use crate::error::{Code, Result, StepError, WithContext};
+use crate::pg::ddl;
 use crate::pg::sql::{Session, ident, literal};
 use crate::pg::subscriptions::{self, Launcher, Subscription};
 use crate::wait::Wait;
@@ -73,11 +74,19 @@ pub(super) async fn disable(view: &View, session: &Session) -> Result<()> {
         .with_context(|| format!("could not disable subscription \"{name}\" on node {}", view.node().name))
 }
 
-/// As [`disable`], and waits until all workers have exited.
+/// As [`disable`], then waits until all workers have exited, and restores the muted triggers.
 pub(super) async fn stop(view: &View, sessions: &Sessions) -> Result<()> {
     sessions.limit_any(STOP_TIMEOUT).await?;
     disable(view, sessions.any()?).await?;
-    workers::end(view, sessions.any()?, Workers::All, Wait::quick(STOP_TIMEOUT)).await
+    workers::end(view, sessions.any()?, Workers::All, Wait::quick(STOP_TIMEOUT)).await?;
+    mute_triggers(view, &Vec::from_iter(&sessions.0), false).await
+}
+
+/// See [`statements::ddl::mute_triggers`].
+pub(super) async fn mute_triggers(view: &View, databases: &[&Database], is_muted: bool) -> Result<()> {
+    let each =
+        databases.iter().map(|database| ddl::mute_triggers(&database.session, &view.cluster.tag, is_muted));
+    try_join_all(each).await.map(drop)
 }
 
 /// Runs the statement of [`disable`] for no subscription.
@@ -212,6 +221,7 @@ async fn enable_in_one_transaction(view: &View, databases: &[&Database]) -> Resu
 
 /// Enables the subscriptions of these databases as close together as possible.
 async fn enable(view: &View, databases: &[&Database]) -> Result<()> {
+    mute_triggers(view, databases, true).await?;
     if view.node().major <= 15 {
         return enable_in_one_transaction(view, databases).await;
     }

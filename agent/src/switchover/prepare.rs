@@ -69,6 +69,8 @@ pub(super) struct Target {
     pub fence: Fence,
     pub writers: Vec<Writer>,
     pub left_ddl: Vec<LeftDdl>,
+    /// Whether each database has muted triggers.
+    pub has_muted_triggers: Vec<bool>,
     /// The apply workers at the last check for skipped transactions.
     pub checked_workers: Vec<Option<i32>>,
     /// The sequences as the source has listed them.
@@ -329,6 +331,7 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
         )
         .await?,
         legacy_settings: None,
+        has_muted_triggers: Vec::new(),
         checked_workers: Vec::new(),
         view,
         sessions,
@@ -343,6 +346,8 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
     // Reading the schema loads the server, so clients should not wait meanwhile.
     let _ = timeout(SCHEMA_SNAPSHOT_TIMEOUT, kept).await;
     wait_for_lag(&mut target, request.max_lag_bytes, request.wait_ms).await?;
+    let muted = target.sessions.0.iter().map(|database| ddl::has_triggers_to_mute(&database.session));
+    target.has_muted_triggers = try_join_all(muted).await?;
     target.checked_workers = check_for_skips(call, &target.view).await?;
     running_transactions::note_before(target.view.node(), target.sessions.any()?).await?;
     let home = target.sessions.any()?;

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use pgleap_common::statements::identity;
+use pgleap_common::statements::{ddl, identity};
 use pgleap_proto::node::Conninfo;
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::{DatabaseSlot, Publish, Subscribe};
@@ -79,7 +79,9 @@ fn rows(pair: &Pair, side: Side) -> String {
 
 pub fn check_same(pair: &Pair, writer: Side, what: &str) {
     arrived(pair, writer, what);
+    run_locally(pair, other(writer), &ddl::mute_triggers(TAG, false));
     let differing = difference(&definitions(pair, writer), &definitions(pair, other(writer)));
+    run_locally(pair, other(writer), &ddl::mute_triggers(TAG, true));
     assert!(differing.is_empty(), "{what}: {differing:#?}");
     assert_eq!(rows(pair, writer), rows(pair, other(writer)), "{what}");
     let left = format!(

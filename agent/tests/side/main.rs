@@ -32,6 +32,7 @@ mod steps;
 #[path = "../support/mod.rs"]
 mod support;
 mod switch;
+mod triggers;
 
 use std::path::PathBuf;
 use std::time::Duration;

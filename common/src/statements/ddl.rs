@@ -30,7 +30,7 @@ pub const HAZARD: &str = "HAZARD";
 const BASE: &str = include_str!("ddl/base.sql");
 const MIGRATE: &str = include_str!("ddl/migrate.sql");
 /// Functions refer to those of later scripts.
-const SCRIPTS: [&str; 20] = [
+const SCRIPTS: [&str; 21] = [
     "SET LOCAL check_function_bodies = off; SET LOCAL standard_conforming_strings = on;\n",
     include_str!("ddl/state.sql"),
     include_str!("ddl/text.sql"),
@@ -40,6 +40,7 @@ const SCRIPTS: [&str; 20] = [
     include_str!("ddl/rows.sql"),
     include_str!("ddl/owners.sql"),
     include_str!("ddl/obstacles.sql"),
+    include_str!("ddl/triggers.sql"),
     include_str!("ddl/extensions.sql"),
     include_str!("ddl/capture.sql"),
     include_str!("ddl/sandbox.sql"),
@@ -195,6 +196,12 @@ pub fn maintain(schema: &str, is_publisher: bool) -> String {
     format!("SELECT {}.maintain({is_publisher})", ident(schema))
 }
 
+/// Keeps the triggers that replicated DDL has set to `ALWAYS` or `REPLICA` from firing for replicated rows, or
+/// restores their modes.
+pub fn mute_triggers(schema: &str, is_muted: bool) -> String {
+    format!("SELECT {}.mute_triggers({is_muted})", ident(schema))
+}
+
 /// Makes the publication list its tables, and adds those that it lacks. Only before its slots exist.
 pub fn list_all_tables(schema: &str) -> String {
     format!("SELECT {}.list_all_tables()", ident(schema))
@@ -215,9 +222,9 @@ pub fn restore_timeouts(schema: &str) -> String {
 }
 
 /// Removes what is outside the schema: triggers, and the slots and privileges of unfinished resynchronizations.
-/// Run it before the schema is dropped.
+/// Restores muted triggers. Run it before the schema is dropped.
 pub fn clean_up(schema: &str) -> String {
-    format!("SELECT {0}.end_resyncs(), {0}.unwatch_truncates()", ident(schema))
+    format!("SELECT {0}.end_resyncs(), {0}.unwatch_truncates(), {0}.forget_triggers()", ident(schema))
 }
 
 /// Records changes of roles and other global objects on `side`, the publisher.

@@ -136,6 +136,7 @@ BEGIN
     NEW.outcome := 'later';
   ELSE
     PERFORM {schema}.have_role(key, value::oid) FROM jsonb_each_text(NEW.facts -> 'roles');
+    PERFORM {schema}.mute_triggers(false) WHERE NEW.tag ~ ' (TABLE|TRIGGER)$';
     BEGIN
       IF NEW.facts ? 'named' AND EXISTS (SELECT FROM {schema}.ddl WHERE outcome <> 'done' AND outcome = 'later' AND NEW.facts -> 'named' ? (facts ->> 'object')) THEN
         RAISE undefined_object USING MESSAGE = 'it drops that object';
@@ -166,6 +167,7 @@ BEGIN
         NEW.outcome := 'failed: ' || SQLERRM;
       END IF;
     END;
+    PERFORM {schema}.mute_triggers(true);
   END IF;
   PERFORM {schema}.after_replay(NEW.facts);
   IF NEW.facts ? 'tables' THEN PERFORM {schema}.follow(NEW.facts -> 'tables'); END IF;

@@ -79,6 +79,10 @@ BEGIN
       UNION ALL SELECT FROM pg_inherits WHERE inhrelid = ANY (relations)) THEN
     PERFORM {schema}.watch_truncates();
   END IF;
+  IF tag ~ ' (TABLE|TRIGGER)$' THEN
+    PERFORM {schema}.note_changed_triggers(relations, span, current_setting('pgleap.applying', true) IS NOT DISTINCT FROM 'on'
+      OR current_setting('pgleap.local', true) IS DISTINCT FROM 'on' AND NOT {schema}.is_subscriber());
+  END IF;
   IF tag = 'COMMENT' AND objects <> '[]' THEN facts := jsonb_build_object('comment', {schema}.changed_comment()); END IF;
   IF current_setting('pgleap.applying', true) = 'on' THEN
     PERFORM {schema}.remember('replay', facts || jsonb_build_object('objects', objects, 'dropped', dropped -> 'keys'));

@@ -211,6 +211,7 @@ DECLARE
   wanted jsonb[] := '{}';
   one record;
 BEGIN
+  PERFORM {schema}.mute_triggers(false);
   IF before_copy THEN PERFORM {schema}.drop_misshapen(definitions); END IF;
   FOR definition IN SELECT * FROM jsonb_array_elements(definitions) LOOP
     id := {schema}.relation(definition -> 'name');
@@ -245,6 +246,8 @@ BEGIN
     END LOOP;
   END LOOP;
   PERFORM {schema}.renew_identity(t) FROM unnest({schema}.logged(ids)) AS t;
+  PERFORM {schema}.note_triggers(ARRAY(SELECT oid FROM pg_trigger WHERE tgrelid = ANY (ids)), true);
+  PERFORM {schema}.mute_triggers(true);
   DELETE FROM {schema}.local_changes WHERE key IN (SELECT p.key FROM unnest(ids) AS t, {schema}.describe('pg_class'::regclass, t) AS p);
 END $$;
 ALTER FUNCTION {schema}.establish SET pgleap.local = 'internal' SET client_min_messages = error;

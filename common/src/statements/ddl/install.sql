@@ -9,6 +9,8 @@ BEGIN
       AND NOT EXISTS (SELECT FROM pg_stat_activity a WHERE a.pid = s.pid AND a.state = 'active' AND a.query_start <= s.at) END FOR UPDATE SKIP LOCKED));
   -- Also on the subscriber, which needs the triggers as soon as it becomes the publisher.
   PERFORM {schema}.watch_truncates();
+  -- A switchover does this itself, unless the trigger arrived in its last moment or a failover interrupted it.
+  PERFORM {schema}.mute_triggers(NOT is_publisher) WHERE is_publisher <> {schema}.is_subscriber();
   IF NOT is_publisher THEN
     PERFORM {schema}.list_all_tables() FROM pg_publication WHERE oid = {schema}.publication() AND puballtables;
     PERFORM {schema}.add_equality(ARRAY(SELECT oid FROM pg_class WHERE relreplident = 'f'));

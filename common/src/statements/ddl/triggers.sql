@@ -1,0 +1,41 @@
+-- A trigger that replicated DDL sets to ENABLE ALWAYS or ENABLE REPLICA must not fire for replicated rows, because what
+-- it wrote on the publisher is replicated too. While a cluster subscribes, such a trigger is muted: it is an ordinary or
+-- a disabled trigger, which is the same for ordinary sessions.
+--
+-- Its real mode is kept in pg_seclabel. That row is dropped with the trigger, and is neither dumped nor replicated.
+
+-- Notes the modes of these triggers. Those that were changed on one cluster only are meant to fire there.
+CREATE FUNCTION {schema}.note_triggers(triggers oid[], is_replicated boolean) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  DELETE FROM pg_seclabel WHERE objoid = ANY (triggers) AND classoid = 'pg_trigger'::regclass AND provider = 'pgleap';
+  INSERT INTO pg_seclabel SELECT oid, tableoid, 0, 'pgleap', tgenabled::text FROM pg_trigger
+  WHERE is_replicated AND oid = ANY (triggers) AND tgenabled IN ('A', 'R') AND tgname <> 'repack_trigger' AND tgfoid <> '{schema}.announce_truncate'::regproc;
+END $$;
+
+-- The same for the triggers that the present statement has changed, on these relations or their partitions.
+CREATE FUNCTION {schema}.note_changed_triggers(relations oid[], span bigint[], is_replicated boolean) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE roots oid[] := ARRAY(SELECT DISTINCT tgrelid FROM pg_trigger t WHERE tgrelid = ANY (relations) AND {schema}.is_written(xmin, cmin, span)
+  AND (tgenabled IN ('A', 'R') OR EXISTS (SELECT FROM pg_seclabel WHERE objoid = t.oid AND classoid = t.tableoid)));
+BEGIN
+  IF roots = '{}' THEN RETURN; END IF;
+  PERFORM {schema}.note_triggers(ARRAY(SELECT t.oid FROM unnest(roots) AS root JOIN pg_trigger t ON tgrelid = ANY ({schema}.with_descendants(root))
+    WHERE {schema}.is_written(t.xmin, t.cmin, span)), is_replicated);
+END $$;
+
+CREATE FUNCTION {schema}.mute_triggers(is_muted boolean) RETURNS void LANGUAGE plpgsql {settings} AS $$
+DECLARE tables oid[];
+BEGIN
+  IF NOT EXISTS (SELECT FROM pg_seclabel WHERE provider = 'pgleap') THEN RETURN; END IF;
+  WITH changed AS (UPDATE pg_trigger t SET tgenabled = wanted
+    FROM pg_seclabel, CAST(CASE WHEN NOT is_muted THEN label WHEN label = 'A' THEN 'O' ELSE 'D' END AS "char") AS wanted
+    WHERE provider = 'pgleap' AND classoid = 'pg_trigger'::regclass AND t.oid = objoid AND tgenabled <> wanted RETURNING tgrelid)
+  SELECT array_agg(tgrelid) INTO tables FROM changed;
+  PERFORM {schema}.invalidate(tables) WHERE tables IS NOT NULL;
+END $$;
+
+-- Before the schema is dropped.
+CREATE FUNCTION {schema}.forget_triggers() RETURNS void LANGUAGE plpgsql {settings} AS $$
+BEGIN
+  PERFORM {schema}.mute_triggers(false);
+  DELETE FROM pg_seclabel WHERE provider = 'pgleap' AND classoid = 'pg_trigger'::regclass;
+END $$;
