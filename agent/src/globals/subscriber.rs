@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use futures::future::try_join;
 use pgleap_common::statements::ddl::PLACEHOLDER_ROLE;
@@ -35,6 +36,9 @@ const CONFLICTS: [SqlState; 5] = [
     SqlState::T_R_DEADLOCK_DETECTED,
     SqlState::INTERNAL_ERROR,
 ];
+
+/// After this many merges in a row with a conflict, it counts as a failure.
+const MAX_CONFLICTING_MERGES: u32 = 3;
 
 /// When a merge runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,6 +75,8 @@ pub struct Subscriber {
     logins: BTreeSet<String>,
     session: Session,
     link: Link,
+    /// How many merges in a row have had a conflict.
+    conflicting_merges: AtomicU32,
 }
 
 impl Subscriber {
@@ -99,6 +105,7 @@ impl Subscriber {
             logins,
             session,
             link,
+            conflicting_merges: AtomicU32::new(0),
         })
     }
 
@@ -171,6 +178,9 @@ impl Subscriber {
         let has_leftovers = merging.drop_leftovers().await?;
 
         let Merging { own, mut progress, problems, has_conflict, .. } = merging;
+        let before = self.conflicting_merges.load(Ordering::Relaxed);
+        self.conflicting_merges
+            .store(if has_conflict { before.saturating_add(1) } else { 0 }, Ordering::Relaxed);
         let waiting = has_conflict || progress.waiting.is_some();
         progress.unfinished = waiting || has_leftovers || problems.iter().any(|problem| problem.blocks);
         progress.digest = reply.digest;
@@ -228,13 +238,16 @@ impl Merging<'_> {
     }
 
     /// Runs statements in one transaction. If the server refuses, that is a problem of `key`. A conflict
-    /// blocks a switchover only in the last pass, because the next merge normally succeeds.
+    /// blocks a switchover only in the last pass or if it persists, because the next merge normally succeeds.
     async fn run(&mut self, key: &Key, statements: &str) -> Result<bool> {
         let Err(error) = self.subscriber.session.batch_execute(statements).await else { return Ok(true) };
         match error.as_db_error() {
             Some(refusal) if self.pass != Pass::Last && CONFLICTS.contains(refusal.code()) => {
                 self.has_conflict = true;
-                self.problems.push(Problem::notice(key, format!("will be retried: {}", refusal.message())));
+                let persists =
+                    self.subscriber.conflicting_merges.load(Ordering::Relaxed) >= MAX_CONFLICTING_MERGES;
+                let notice = Problem::notice(key, format!("will be retried: {}", refusal.message()));
+                self.problems.push(Problem { blocks: persists, ..notice });
             }
             Some(refusal) => self.problems.push(Problem::new(key, format!("failed: {}", refusal.message()))),
             None => return Err(error).with_context(|| "could not apply the changes of roles and settings"),

@@ -148,6 +148,26 @@ fn conflict_with_replayed_ddl_blocks_only_the_last_merge() {
     });
 }
 
+#[test]
+fn conflict_that_persists_blocks_a_switchover_before_its_pause() {
+    scenario("globals::conflict_that_persists_blocks_a_switchover_before_its_pause", async || {
+        let pair = Pair::new(15, 18).await;
+        let replay = transaction(&pair.new, NASTY, &format!("SELECT {TAG}.have_role('locked')"));
+        pair.new.until("app", &format!("{IN_TRANSACTION} AND backend_xid IS NOT NULL"));
+        pair.old.sql("app", "CREATE ROLE locked");
+        let home = sql::connect(&pair.new.node, "app").await.unwrap();
+        let side = pgleap_agent::monitor::side(Side::New.into()).unwrap();
+        let subscriber =
+            Subscriber::connect(&pair.place.config, &pair.cluster, side, &pair.place.tls).await.unwrap();
+        for blocks in [false, false, false, true] {
+            let problems = subscriber.replicate(&home).await.unwrap().problems;
+            assert!(matches!(&problems[..], [problem] if problem.blocks == blocks), "{problems:?}");
+        }
+        commit(replay);
+        assert_eq!(subscriber.replicate(&home).await.unwrap().problems, []);
+    });
+}
+
 /// Each database has a subscription of its own, and roles belong to all of them.
 #[test]
 fn roles_are_replicated_beside_the_ddl_of_all_databases() {
