@@ -1,8 +1,8 @@
 //! Adds to the status which failovers would leave a gap because slots are missing. A gap is repaired automatically,
-//! so this neither needs attention nor blocks a switchover. An early failover that cannot be adopted needs attention.
+//! so this neither needs attention nor blocks a switchover. A failover that cannot be adopted needs attention.
 
 use pgleap_core::plan::Side;
-use pgleap_core::state::{Operation, Readiness};
+use pgleap_core::state::Operation;
 use pgleap_proto::fleet::{FollowerProblem, OperationStatus};
 use pgleap_proto::traffic::{ObserveReply, SlotState};
 use pgleap_proto::{Code, Diagnostic};
@@ -17,7 +17,7 @@ pub(super) fn add(status: &mut OperationStatus, operation: &Operation, now: &Tra
     let nodes: Vec<(Side, &str)> =
         topology.nodes.iter().map(|(side, at)| (*side, at.what.name.as_str())).collect();
     status.problems.extend(problems(writer, &topology.leader(writer).what.name, &nodes, now));
-    if let Some(error) = now.adoption_error.as_ref().filter(|_| operation.readiness() == Readiness::NotYet) {
+    if let Some((_, error)) = now.adoption_error.as_ref().filter(|(at, _)| *at == operation.status_since) {
         add_adoption_error(status, error.clone());
     }
 }

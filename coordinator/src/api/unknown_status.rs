@@ -29,11 +29,15 @@ struct Missing<'t> {
     unknown: Unknown,
 }
 
-/// Whether all nodes should be running and replicating: the operation is ready for switchover, or stopped then.
+/// Whether all nodes should be running and replicating: the operation is ready for switchover, has stopped then, or
+/// repeats steps after a failover.
 pub(super) fn is_monitored(operation: &Operation) -> bool {
     match operation.status {
         Lifecycle::Ready => true,
-        Lifecycle::Stopped(_) => operation.is_upgrading() && operation.all_done(),
+        Lifecycle::Running => operation.has_adopted(),
+        Lifecycle::Stopped(_) => {
+            operation.is_upgrading() && (operation.all_done() || operation.has_adopted())
+        }
         _ => false,
     }
 }

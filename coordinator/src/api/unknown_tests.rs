@@ -141,6 +141,18 @@ fn stopped_operation_reports_unknown_nodes_and_keeps_its_next_command() {
     assert_eq!((before.reason, before.next), (after.reason, after.next));
 }
 
+#[test]
+fn unknown_nodes_are_reported_while_steps_are_repeated_after_a_failover() {
+    let mut case = Monitored::new();
+    case.operation.status = Lifecycle::Running;
+    case.poll(1, &Ok(healthy()));
+    case.poll(MAX_FACT_AGE.as_secs(), &Err("no response".to_owned()));
+    assert!(!case.status(HOUR).needs_attention, "the new nodes need not run during the upgrade");
+    case.operation.traffic.adopted = Some(pgleap_core::state::Readiness::Reached);
+    let status = case.status(HOUR);
+    assert!(status.needs_attention && status.problems.len() == 1, "{status:#?}");
+}
+
 async fn until(
     client: &mut FleetClient<Channel>,
     condition: impl Fn(&OperationStatus) -> bool,

@@ -10,7 +10,7 @@ use pgleap_core::state::{Command, Operation, Status};
 use pgleap_proto::traffic::ObserveRequest;
 use pgleap_proto::{Code, Diagnostic};
 
-use super::failover_check::{FailoverVerdict, has_changed_role, observe_all_nodes};
+use super::failover_check::{AdoptionReport, FailoverVerdict, has_changed_role, observe_all_nodes};
 use super::task::TaskContext;
 
 /// No monitor runs yet, so each poll opens a session with every node.
@@ -20,11 +20,10 @@ const CONFIRMATIONS: u32 = 3;
 
 /// Runs until the driver aborts it.
 pub(super) async fn run(context: TaskContext, topology: TrafficTopology) {
-    let TaskContext { live, operation, .. } = &context;
-    live.traffic(operation, |now| now.adoption_error = None);
+    let operation = &context.operation;
     // Nodes that ran as primaries beside the plan's. That the latter stops responding does not make them right.
     let mut rivals = BTreeSet::new();
-    let (mut polls, mut failed_before) = (0, false);
+    let (mut polls, mut report) = (0, AdoptionReport::new(&context));
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let Some(known) = context.known().filter(|_| context.leads()) else { return };
@@ -56,9 +55,7 @@ pub(super) async fn run(context: TaskContext, topology: TrafficTopology) {
         } else {
             rival.map(|node| second_primary(&topology, node))
         };
-        // A single poll may have met a change of roles or of the operation.
-        let is_confirmed = std::mem::replace(&mut failed_before, error.is_some());
-        live.traffic(operation, |now| now.adoption_error = error.filter(|_| is_confirmed));
+        report.record(&known, error);
     }
 }
 

@@ -10,6 +10,7 @@ use pgleap_proto::{Code, Diagnostic};
 
 use super::agent_handshake::Handshake;
 use super::agents::Agents;
+use super::task::TaskContext;
 use crate::raft::Raft;
 use pgleap_core::plan::{
     Adoption, NodeReport, OnHost, Primary, Side, Survival, TrafficTopology, only_primary, primary, redirect,
@@ -26,6 +27,27 @@ pub enum FailoverVerdict {
     Unclear(Diagnostic),
     /// It cannot continue; with the reason.
     Lost(Diagnostic),
+}
+
+/// Shows in the status why a failover is not adopted, once two polls in a row have failed. A single one may have met
+/// a change of roles or of the operation.
+pub(super) struct AdoptionReport<'c> {
+    context: &'c TaskContext,
+    has_failed: bool,
+}
+
+impl<'c> AdoptionReport<'c> {
+    pub(super) fn new(context: &'c TaskContext) -> Self {
+        context.live.traffic(&context.operation, |now| now.adoption_error = None);
+        AdoptionReport { context, has_failed: false }
+    }
+
+    /// Takes the result of one poll.
+    pub(super) fn record(&mut self, operation: &Operation, error: Option<Diagnostic>) {
+        let is_confirmed = std::mem::replace(&mut self.has_failed, error.is_some());
+        let error = error.filter(|_| is_confirmed).map(|error| (operation.status_since, error));
+        self.context.live.traffic(&operation.id, |now| now.adoption_error = error);
+    }
 }
 
 /// The state of every node of an operation, as just observed. Nodes whose agent is unreachable are missing.

@@ -71,8 +71,9 @@ pub struct TrafficNow {
     pub nodes: BTreeMap<String, Result<ObserveReply, String>>,
     /// The WAL that the operation's slots retain, by node.
     pub wal: BTreeMap<String, KeptWal>,
-    /// Why a failover is not adopted. Maintained only until the operation is first ready for switchover.
-    pub adoption_error: Option<Diagnostic>,
+    /// Why a failover is not adopted, with the operation's `status_since` at the time. An operation that is ready
+    /// for switchover stops instead.
+    pub adoption_error: Option<(Timestamp, Diagnostic)>,
     /// How old all of this is.
     pub freshness: Freshness,
 }

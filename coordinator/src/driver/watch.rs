@@ -17,7 +17,7 @@ use pgleap_proto::{Code, Diagnostic, Lsn};
 use tonic::Response;
 
 use super::agent_handshake::RecordWhen;
-use super::failover_check::{FailoverVerdict, has_changed_role, observe_all_nodes};
+use super::failover_check::{AdoptionReport, FailoverVerdict, has_changed_role, observe_all_nodes};
 use super::local_writes;
 use super::offers;
 use super::reads::token;
@@ -122,6 +122,7 @@ impl WatchTask {
         let (mut suspicion, mut evidence, mut seen): (Option<Disturbance>, _, _) = (None, Vec::new(), 0);
         let (mut half_open, mut was_equal) = (BTreeSet::new(), false);
         let since = self.context.known().map(|known| known.status_since);
+        let mut report = AdoptionReport::new(&self.context);
         loop {
             let known = self.context.known().filter(|known| Some(known.status_since) == since);
             let Some(known) = known.filter(|_| self.context.leads()) else { return };
@@ -140,7 +141,8 @@ impl WatchTask {
                     .all(|one| one.unresolved.unwrap_or(one.differing) == 0);
             }
             if known.status != Status::Ready {
-                self.continue_after_failover(&known, &observations, was_equal).await;
+                let outcome = self.continue_after_failover(&known, &observations, was_equal).await;
+                report.record(&known, outcome.err());
                 tokio::time::sleep(POLL_INTERVAL).await;
                 continue;
             }
@@ -212,7 +214,7 @@ impl WatchTask {
         known: &Operation,
         observations: &[Observation<'_>],
         was_equal: bool,
-    ) {
+    ) -> Result<(), Diagnostic> {
         // After a stop for two primaries, the right one may only be restarting.
         let is_running = |side| {
             observations.iter().any(|node| node.at == self.topology.leader(side) && node.reply.running)
@@ -222,12 +224,17 @@ impl WatchTask {
         let has_changed = |Observation { side, at, reply }: &Observation<'_>| {
             has_changed_role(known, &self.topology, &NodeReport { side: *side, at, reply })
         };
-        if !needs_review
-            && observations.iter().any(has_changed)
-            && let Some(FailoverVerdict::Continues(_, command)) = self.verdict(known, was_equal).await
-        {
-            // If the log rejects it, the next poll decides again.
-            let _ = self.context.raft.propose(&self.context.by, None, command).await;
+        if needs_review || !observations.iter().any(has_changed) {
+            return Ok(());
+        }
+        match self.verdict(known, was_equal).await {
+            Some(FailoverVerdict::Continues(_, command)) => {
+                let adopted = self.context.raft.propose(&self.context.by, None, command).await;
+                adopted.map(drop).map_err(|rejected| rejected.diagnostic())
+            }
+            Some(FailoverVerdict::Unclear(why)) => Err(why),
+            Some(FailoverVerdict::Lost(why)) => Err(why.with_hint(recovery_hint(known.traffic.writer))),
+            None => Ok(()),
         }
     }
 
