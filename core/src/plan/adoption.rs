@@ -107,7 +107,7 @@ impl Adoption {
     }
 
     /// As [`Adoption::plan`], for an operation that has not been ready for switchover. It validates the rows and
-    /// prepares reverse replication again, and has not taken over the poolers.
+    /// prepares reverse replication and the poolers again.
     pub fn early_plan(
         &self,
         before: &Plan,
@@ -130,7 +130,8 @@ impl Adoption {
                     _ => step.after.clear(),
                 },
                 Some(Kind::StagePooler(stage)) if self.is_promoted(topology, Side::Old) => {
-                    stage.former_primaries = vec![topology.old.what.clone()];
+                    stage.former_primaries.retain(|node| node.name != self.old.node);
+                    stage.former_primaries.push(topology.old.what.clone());
                 }
                 _ => {}
             }

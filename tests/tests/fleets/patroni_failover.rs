@@ -1,9 +1,10 @@
-//! Patroni changes the old cluster's primary in every phase of an upgrade, and after the switchover. The old major
-//! version has no failover slots.
+//! Patroni changes the old cluster's primary at the end of three phases of an upgrade, and after the switchover. The
+//! old major version has no failover slots.
 //!
 //! Verifies that:
 //! - pgleap does not obstruct Patroni;
-//! - until it is ready for switchover, the operation stops, and reports the reason and the next command;
+//! - until the conversion is complete, the operation stops, and reports the reason and the next command;
+//! - later, it continues with the promoted node, and the poolers follow;
 //! - `cancel` removes the new nodes, and everything of pgleap from the old nodes and Patroni's configuration;
 //! - the same fleet can be upgraded afterwards;
 //! - after the switchover, clients are not affected and the promoted node is fenced.
@@ -14,9 +15,6 @@ use pgleap_tests::harness::patroni::{Hba, PatroniOptions};
 use pgleap_tests::patroni_fleets::{self, DETECTION_TIMEOUT};
 use pgleap_tests::scenario::{LIMIT, Options, Scenario};
 use pgleap_tests::switching::Side;
-
-/// The phases that need the old primary, in order.
-const PHASES: [&str; 4] = ["seed", "convert", "upgrade", "replicate"];
 
 fn options() -> Options {
     let patroni = PatroniOptions { hba: Hba::Dynamic, ..PatroniOptions::steady() };
@@ -36,16 +34,23 @@ async fn is_clean(scenario: &Scenario) -> Result<()> {
     Ok(())
 }
 
-/// Starts an operation, changes the old primary in this phase, and cancels. Returns why the operation stopped.
-async fn fail_over_in_phase(scenario: &mut Scenario, phase: &str) -> Result<String> {
+/// Starts an operation, changes the old primary before the last step of this phase, and cancels.
+async fn fail_over_in_phase(scenario: &mut Scenario, phase: &str, survives: bool) -> Result<()> {
     let before = scenario.patroni(Side::Old)?.dynamic().await?;
     let failpoint = scenario.fleet.hold_phase(phase).await?;
     scenario.start().await?;
     scenario.fleet.held(&failpoint.process, &failpoint.name, LIMIT).await?;
     switch_over(scenario, 0, 1).await?;
-    scenario.fleet.release(&failpoint.process, &failpoint.name)?;
-    let stopped = scenario.fleet.wait_stopped("the failover to be reported", DETECTION_TIMEOUT).await?;
-    ensure!(!stopped.reason.is_empty() && !stopped.next.is_empty(), "{stopped:?}");
+    if survives {
+        scenario.until_redirected(Side::Old).await?;
+        scenario.nodes_mut(Side::Old).swap(0, 1);
+        scenario.fleet.pgleap_ok(&["hold", &scenario.fleet.name]).await?;
+        scenario.fleet.release(&failpoint.process, &failpoint.name)?;
+    } else {
+        scenario.fleet.release(&failpoint.process, &failpoint.name)?;
+        let stopped = scenario.fleet.wait_stopped("the failover to be reported", DETECTION_TIMEOUT).await?;
+        ensure!(!stopped.reason.is_empty() && !stopped.next.is_empty(), "{stopped:?}");
+    }
 
     scenario.cancel().await?;
     is_clean(scenario).await?;
@@ -58,27 +63,27 @@ async fn fail_over_in_phase(scenario: &mut Scenario, phase: &str) -> Result<Stri
         Ok(Some(()))
     })
     .await?;
-    switch_over(scenario, 1, 0).await?;
-    Ok(stopped.reason)
+    switch_over(scenario, 1, 0).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn patroni_switchover_of_old_cluster_stops_operation_in_every_phase() -> Result<()> {
+async fn old_cluster_switches_over_before_and_after_the_conversion() -> Result<()> {
     let mut scenario = Scenario::begin(options()).await?;
-    for phase in PHASES {
-        let why =
-            fail_over_in_phase(&mut scenario, phase).await.with_context(|| format!("in phase {phase}"))?;
-        println!("{phase}: {why}");
+    for (phase, survives) in [("seed", false), ("convert", true)] {
+        fail_over_in_phase(&mut scenario, phase, survives)
+            .await
+            .with_context(|| format!("in phase {phase}"))?;
     }
 
-    // After the last step has started, the operation becomes ready and then adopts the failover.
     scenario.omit_balancer().await?;
-    let failpoint = scenario.fleet.hold_phase("route").await?;
+    let failpoint = scenario.fleet.hold_phase("replicate").await?;
     scenario.start().await?;
     scenario.fleet.held(&failpoint.process, &failpoint.name, LIMIT).await?;
     switch_over(&mut scenario, 0, 1).await?;
+    scenario.until_redirected(Side::Old).await?;
     scenario.fleet.release(&failpoint.process, &failpoint.name)?;
-    scenario.until_adopted(Side::Old).await?;
+    scenario.fleet.wait_done(LIMIT).await?;
+    scenario.poolers_point_to(Side::Old).await?;
     scenario.until_repaired(Side::Old).await?;
     scenario.switch().await?;
     switch_over(&mut scenario, 1, 0).await?;

@@ -130,7 +130,8 @@ echo "$to {WRITES}" >{:?} && kill -HUP {}
 
     scenario.patroni_mut(Side::New)?.switch_over(0, 1).await?;
     poolers_reach(&scenario, Side::New, 1).await?;
-    scenario.fleet.wait_stopped("the failover to be reported", DETECTION_TIMEOUT).await?;
+    scenario.until_adopted(Side::New).await?;
+    scenario.until_repaired(Side::New).await?;
     scenario.finish().await?;
     poolers_reach(&scenario, Side::New, 1).await?;
     scenario.fleet.passed();

@@ -2,13 +2,14 @@
 //! Clients notice nothing.
 //!
 //! After a failover the step runs again, and points entries that name a former primary to the present one. If
-//! the operation has not been ready for switchover yet, it waits until the operator has done that.
+//! the request names none, as with agents of earlier releases, it waits until the operator has done that.
 //!
 //! The undo points the pooler to the primary of the cluster that stays (the old one in a cancel). It restores
 //! the saved bytes if only pgleap has changed the files, and then removes the copy. If the pooler does not
 //! run, the undo works on the files alone.
 
 use async_trait::async_trait;
+use pgleap_proto::node::Node;
 use pgleap_proto::step::{Output, StagePooler};
 use pgleap_proto::traffic::Side;
 
@@ -36,6 +37,11 @@ impl Step for StagePoolerStep {
         if excluded.is_some_and(|excluded| excluded.is_of(&ends.from)) {
             return Ok(Probe::Done(Output::default()));
         }
+        for from in self.redirections(Side::Old)? {
+            if !self.driver(cx)?.aliases(&from).await?.is_empty() {
+                return Ok(Probe::Ready);
+            }
+        }
         if self.driver(cx)?.aliases(&ends).await?.is_empty() {
             return Ok(Probe::Blocked(
                 StepError::new(
@@ -57,12 +63,14 @@ impl Step for StagePoolerStep {
 
     async fn act(&self, cx: &Context) -> Result<()> {
         if self.0.writer() != Side::Unspecified {
-            return self.follow_failover(cx).await;
+            return self.follow_failover(cx, self.0.writer()).await;
         }
+        self.follow_failover(cx, Side::Old).await?;
         let ends = self.ends(Side::New)?;
         let name = self.name()?;
         let mut driver = self.driver(cx)?;
-        if ExcludedEntries::load(&cx.config.state_dir, &cx.operation, name)?.is_some() {
+        let is_staged = ExcludedEntries::load(&cx.config.state_dir, &cx.operation, name)?.is_some();
+        if is_staged || !self.0.former_primaries.is_empty() {
             // The saved configuration points to a former primary, so a cancel must not restore it.
             driver.forget().await?;
         }
@@ -106,7 +114,7 @@ impl Step for StagePoolerStep {
         let mut driver = self.driver(cx)?;
         let stays = if self.0.stays() == Side::New { Side::New } else { Side::Old };
         if self.0.writer() == stays {
-            self.follow_failover(cx).await?;
+            self.follow_failover(cx, stays).await?;
         }
         self.point(cx, driver.as_mut(), &self.ends(stays)?).await?;
         PauseLease::remove(state_dir, &cx.operation, name)?;
@@ -116,12 +124,22 @@ impl Step for StagePoolerStep {
 }
 
 impl StagePoolerStep {
-    async fn follow_failover(&self, cx: &Context) -> Result<()> {
-        let Ends { to, endpoints: [_, has_endpoint], .. } = self.ends(self.0.writer())?;
+    /// From each former primary of the cluster that accepts writes to its present one.
+    fn redirections(&self, writer: Side) -> Result<Vec<Ends>> {
+        let Ends { to, endpoints: [_, has_endpoint], .. } = self.ends(writer)?;
         // A proxy or a virtual address follows the primary automatically.
-        for former in self.0.former_primaries.iter().filter(|_| !has_endpoint) {
-            let ends =
-                Ends { from: former.clone(), to: to.clone(), leader: former.clone(), endpoints: [false; 2] };
+        let former = self.0.former_primaries.iter().filter(|_| !has_endpoint);
+        let ends = |from: &Node| Ends {
+            from: from.clone(),
+            to: to.clone(),
+            leader: from.clone(),
+            endpoints: [false; 2],
+        };
+        Ok(former.map(ends).collect())
+    }
+
+    async fn follow_failover(&self, cx: &Context, writer: Side) -> Result<()> {
+        for ends in self.redirections(writer)? {
             self.point(cx, self.driver(cx)?.as_mut(), &ends).await?;
         }
         Ok(())
