@@ -276,3 +276,9 @@ CREATE TABLE m (id int PRIMARY KEY, amount numeric(10, 2));
 SET pgleap.script = '(';
 ALTER TABLE m ALTER amount TYPE numeric(10, 4);
 INSERT INTO m VALUES (1, 1.2345);
+
+-- case: mapping_dropped_before_its_options_arrive
+CREATE FOREIGN DATA WRAPPER :schema;
+CREATE SERVER :schema FOREIGN DATA WRAPPER :schema;
+CREATE USER MAPPING FOR client SERVER :schema OPTIONS (password 'secret');
+DROP USER MAPPING FOR client SERVER :schema;

@@ -138,7 +138,7 @@ BEGIN
     PERFORM {schema}.have_role(key, value::oid) FROM jsonb_each_text(NEW.facts -> 'roles');
     PERFORM {schema}.mute_triggers(false) WHERE NEW.tag ~ ' (TABLE|TRIGGER)$';
     BEGIN
-      IF NEW.facts ? 'named' AND EXISTS (SELECT FROM {schema}.ddl WHERE outcome <> 'done' AND outcome = 'later' AND NEW.facts -> 'named' ? (facts ->> 'object')) THEN
+      IF NEW.facts ? 'named' AND NEW.tag <> 'DROP USER MAPPING' AND EXISTS (SELECT FROM {schema}.ddl WHERE outcome <> 'done' AND outcome = 'later' AND NEW.facts -> 'named' ? (facts ->> 'object')) THEN
         RAISE undefined_object USING MESSAGE = 'it drops that object';
       ELSIF NEW.tag = 'REASSIGN OWNED' THEN
         PERFORM {schema}.set_owners(NEW.facts);
