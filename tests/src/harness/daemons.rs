@@ -63,6 +63,13 @@ impl Fleet {
         Ok(())
     }
 
+    /// Appends a section to the configuration of a host's agent, and restarts the agent.
+    pub async fn add_to_agent(&mut self, host: &str, section: &str) -> Result<()> {
+        let config = self.base.join(host).join("agent.toml");
+        std::fs::write(&config, std::fs::read_to_string(&config)? + section)?;
+        self.restart_agent(host).await
+    }
+
     /// Sends a signal to the agent of a host, mostly SIGSTOP or SIGCONT.
     pub fn signal_agent(&self, host: &str, signal: Signal) -> Result<()> {
         let process = self.agents.get(host).and_then(|agent| agent.process.as_ref());

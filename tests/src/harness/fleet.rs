@@ -275,6 +275,7 @@ impl Fleet {
         let hosts = self.agents.iter();
         let major = |version: &str| version.split('-').next().unwrap_or_default().parse();
         Ok(FleetFile {
+            new_settings: Vec::new(),
             hosts: hosts.map(|(name, agent)| (name.clone(), agent.endpoint())).collect(),
             cluster: self.name.clone(),
             old_version: major(&options.old.version)?,

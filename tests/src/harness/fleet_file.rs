@@ -109,6 +109,8 @@ pub struct FleetFile {
     pub old: Vec<NodeEntry>,
     /// Nodes of the new cluster, the primary first.
     pub new: Vec<NodeEntry>,
+    /// More lines of `[cluster.new]`.
+    pub new_settings: Vec<(String, String)>,
     /// Lines of `[cluster.options]`.
     pub options: Vec<(String, String)>,
     /// Poolers of the cluster.
@@ -164,6 +166,9 @@ impl FleetFile {
         let upgraded = self.old_version != self.new_version;
         if upgraded {
             writeln!(out, "old_bin_dir = {}", quoted(&self.seed_bin_dir))?;
+        }
+        for (key, value) in &self.new_settings {
+            writeln!(out, "{key} = {value}")?;
         }
         writeln!(out)?;
         if let Some(scope) = &self.new_scope {

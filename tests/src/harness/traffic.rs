@@ -109,11 +109,9 @@ impl Fleet {
 
     /// Gives a host's agent a hook that runs this script, and applies the fleet file with that hook.
     pub async fn apply_with_hook(&mut self, host: &str, script: &str) -> Result<()> {
-        let (program, config) = (self.base.join(host).join("hook"), self.base.join(host).join("agent.toml"));
+        let program = self.base.join(host).join("hook");
         self.base.user.write(&program, script, 0o755)?;
-        let hook = format!("[[hook]]\nname = \"name\"\nexec = [{program:?}]\n");
-        std::fs::write(&config, std::fs::read_to_string(&config)? + &hook)?;
-        self.restart_agent(host).await?;
+        self.add_to_agent(host, &format!("[[hook]]\nname = \"name\"\nexec = [{program:?}]\n")).await?;
         self.apply_with_pooler("name", host, "hook = { name = \"name\" }").await
     }
 

@@ -46,7 +46,7 @@ async fn survives((side, step): (Side, &str)) -> Result<()> {
         primary.until("postgres", sql).await?;
     }
     // Without this, Patroni restarts a primary that has crashed.
-    scenario.patroni(side)?.members[0].send("PATCH", "/config", &json!({"primary_start_timeout": 0})).await?;
+    scenario.patroni(side)?.configure(&json!({"primary_start_timeout": 0})).await?;
     let publisher = scenario.leader(Side::Old).clone();
     let unreplicated = async {
         let row = publisher.insert_mark(&database).await?;

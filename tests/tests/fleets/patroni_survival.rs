@@ -4,12 +4,14 @@
 //! Verifies that:
 //! - the operation continues without a command, and the poolers follow the publisher;
 //! - a promoted subscriber gets what it lacks from the trailing slots, and no table is copied;
-//! - a subscriber that is ahead of the promoted publisher, or has missed transactions, is repaired;
+//! - a subscriber that is ahead of the promoted publisher, or has missed transactions, is repaired, and the
+//!   status names the tables;
 //! - writes can be switched in both directions afterwards, and no acknowledged transaction is missing;
 //! - `finish` leaves nothing behind.
 
 use anyhow::{Context, Result, ensure};
-use pgleap_proto::fleet::DiffReply;
+use pgleap_proto::fleet::{DiffReply, OperationStatus};
+use pgleap_tests::failovers::TIMEOUT;
 use pgleap_tests::harness::patroni::{Hba, PatroniOptions};
 use pgleap_tests::ledger::{self, Record};
 use pgleap_tests::patroni_fleets;
@@ -33,7 +35,7 @@ async fn survives((side, writer): (Side, Side)) -> Result<()> {
     scenario.prepare_for_switchover().await?;
     // Without the timeout, Patroni restarts a primary that has crashed.
     let config = json!({"primary_start_timeout": 0, "postgresql": {"use_pg_rewind": side != writer}});
-    scenario.patroni(side)?.members[0].send("PATCH", "/config", &config).await?;
+    scenario.patroni(side)?.configure(&config).await?;
     scenario.load(ledger::Options::light(20.0)).await?;
     if writer == Side::New {
         scenario.switch().await?;
@@ -122,14 +124,17 @@ async fn crash_subscriber(scenario: &mut Scenario, side: Side) -> Result<Vec<Rec
     Ok(Vec::new())
 }
 
-/// The ledger pauses meanwhile, because commits that reach no standby are lost with or without pgleap.
+/// Commits that reach no standby are lost with or without pgleap. The load that runs meanwhile therefore has a record
+/// of its own, and of its rows it is only verified that both clusters agree.
 async fn crash_publisher(scenario: &mut Scenario, side: Side) -> Result<Vec<Record>> {
     until_protected(scenario, side, side).await?;
     let records = scenario.stop_load().await?;
     let (subscriber, database) = (scenario.leader(side.other()).clone(), scenario.databases[0].clone());
     let [primary, standby] = [0, 1].map(|index| scenario.nodes_mut(side)[index].clone());
     standby.catch_up(&primary).await?;
+    scenario.load(ledger::Options { first_worker: 100, ..ledger::Options::light(20.0) }).await?;
     let applied = async {
+        scenario.write_more(20).await?;
         let rows = [primary.insert_mark(&database).await?, primary.insert_mark(&database).await?];
         Ok((subscriber.until(&database, &rows[1]).await?, rows))
     };
@@ -141,8 +146,13 @@ async fn crash_publisher(scenario: &mut Scenario, side: Side) -> Result<Vec<Reco
     standby.execute(&database, &format!("INSERT INTO load.marks VALUES ('{key}')")).await?;
     scenario.poolers_point_to(side).await?;
     scenario.poolers_admit_clients().await?;
+    scenario.stop_load().await?;
     scenario.load(ledger::Options { first_worker: 50, ..ledger::Options::light(20.0) }).await?;
     scenario.until_repaired(side).await?;
+    let names_table = |status: &OperationStatus| {
+        status.problems.iter().any(|one| one.code == "PGL-3118" && one.message.contains("load.marks"))
+    };
+    scenario.fleet.wait_for("the repaired table to be named", TIMEOUT, names_table).await?;
     ensure!(
         subscriber.value(&database, &lost).await?.is_none(),
         "the subscriber has a row that the publisher lost"

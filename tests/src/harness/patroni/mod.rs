@@ -126,7 +126,7 @@ impl Patroni {
         initdb: &[String],
     ) -> Result<Patroni> {
         let etcd = Arc::new(Etcd::start(base)?);
-        let mut patroni = Patroni::configure(base, options, servers, settings, initdb, etcd)?;
+        let mut patroni = Patroni::write_files(base, options, servers, settings, initdb, etcd)?;
         patroni.start(base, 0)?;
         patroni.wait_for_leader(0).await?;
         for index in 1..patroni.members.len() {
@@ -136,7 +136,7 @@ impl Patroni {
         Ok(patroni)
     }
 
-    fn configure(
+    fn write_files(
         base: &Base,
         options: PatroniOptions,
         servers: &[Server],
@@ -174,7 +174,7 @@ impl Patroni {
         settings: &[(String, String)],
         etcd: Arc<Etcd>,
     ) -> Result<Patroni> {
-        let mut patroni = Patroni::configure(base, options, servers, settings, &[], etcd)?;
+        let mut patroni = Patroni::write_files(base, options, servers, settings, &[], etcd)?;
         for member in &mut patroni.members {
             let log = base.join("log").join(format!("patroni-{}.log", member.server.name));
             let directory = member.config.parent().context("a path without a parent")?;
@@ -239,6 +239,20 @@ impl Patroni {
     /// Returns Patroni's dynamic configuration.
     pub async fn dynamic(&self) -> Result<Value> {
         self.members[0].ask("/config").await
+    }
+
+    /// Changes Patroni's dynamic configuration.
+    pub async fn configure(&self, patch: &Value) -> Result<()> {
+        self.members[0].send("PATCH", "/config", patch).await.map(drop)
+    }
+
+    /// Waits until Patroni has recorded a synchronous standby. In synchronous mode, it promotes no other.
+    pub async fn wait_for_synchronous_standby(&self) -> Result<()> {
+        eventually("Patroni to have a synchronous standby", MEMBER_TIMEOUT, || async {
+            let roles = roles(&self.members[0].ask("/cluster").await?);
+            Ok(roles.iter().any(|(_, role, _)| role == "sync_standby").then_some(()))
+        })
+        .await
     }
 
     /// Returns the index of the leading member, as reported by the first member that responds.
