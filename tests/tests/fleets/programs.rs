@@ -10,7 +10,7 @@ use pgleap_tests::harness::postgres::{APP, PASSWORD};
 use pgleap_tests::harness::{Server, eventually};
 use pgleap_tests::scenario::Scenario;
 use pgleap_tests::switching::Side;
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 use tokio::task::JoinHandle;
 
 /// Four threads take a pooled connection for each row, until standard input is closed.
@@ -99,7 +99,7 @@ impl Switchovers {
 pub struct Client {
     name: String,
     over: watch::Sender<bool>,
-    run: JoinHandle<Result<Vec<Span>>>,
+    run: Mutex<JoinHandle<Result<Vec<Span>>>>,
 }
 
 impl Client {
@@ -107,7 +107,7 @@ impl Client {
     pub async fn end(self, leader: &Server, switchovers: &Switchovers) -> Result<String> {
         let Client { name, over, run } = self;
         over.send_replace(true);
-        let transactions = run.await?.with_context(|| name.clone())?;
+        let transactions = run.into_inner().await?.with_context(|| name.clone())?;
         let (count, rows) = (transactions.len(), rows(leader, &name).await?);
         ensure!(rows == count, "{name}: {rows} rows of {count} transactions");
         let [during, otherwise] = switchovers.longest(&transactions).map(|longest| longest.as_millis());
@@ -176,7 +176,7 @@ pub fn pgbench(
         ensure!(logged.len() == processed, "pgbench has logged {} of {processed} transactions", logged.len());
         Ok(logged)
     });
-    Ok(Client { name: name.to_owned(), over, run })
+    Ok(Client { name: name.to_owned(), over, run: run.into() })
 }
 
 /// Reads the transactions from pgbench's logs. Each starts at its scheduled time, so it includes the schedule lag.
@@ -241,7 +241,7 @@ fn python(
         };
         stdout.lines().map(transaction).collect()
     });
-    Ok(Client { name: name.to_owned(), over, run })
+    Ok(Client { name: name.to_owned(), over, run: run.into() })
 }
 
 /// Switches over, rolls back and switches over again while these clients write, and returns their summaries. `first`
@@ -270,12 +270,16 @@ pub async fn switch_with_clients(
 
 /// Waits until each client has written more rows on a primary.
 pub async fn wait_for_writes(leader: &Server, clients: &[&Client]) -> Result<()> {
-    for Client { name, .. } in clients {
+    for Client { name, run, .. } in clients {
         let wanted = rows(leader, name).await? + 50;
-        eventually(&format!("{name} to continue"), Duration::from_secs(60), || async {
+        let (what, mut run) = (format!("{name} to continue"), run.lock().await);
+        let continues = eventually(&what, Duration::from_secs(60), || async {
             Ok((rows(leader, name).await? >= wanted).then_some(()))
-        })
-        .await?;
+        });
+        tokio::select! {
+            continued = continues => continued?,
+            ended = &mut *run => bail!("{name} has exited: {:?}", ended?.err()),
+        }
     }
     Ok(())
 }
