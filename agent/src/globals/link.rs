@@ -5,7 +5,8 @@ use std::time::Duration;
 use pgleap_common::tls::TlsIdentity;
 use pgleap_proto::agent::peer_client::PeerClient;
 use pgleap_proto::agent::{
-    GlobalsReply, GlobalsRequest, SlotPositionsRequest, UserMapping, UserMappingsRequest,
+    Counters, GlobalsReply, GlobalsRequest, SlotPositionsReply, SlotPositionsRequest, UserMapping,
+    UserMappingsRequest,
 };
 use pgleap_proto::node::Node;
 use pgleap_proto::side::Side;
@@ -60,14 +61,22 @@ impl Link {
 
     /// The publisher's WAL position, and the position that all slots of the subscriber have confirmed.
     pub async fn positions(&self) -> Result<(u64, u64)> {
+        let reply = self.slot_positions().await?;
+        Ok((reply.current_lsn, reply.slots.iter().map(|slot| slot.confirmed_lsn).min().unwrap_or(0)))
+    }
+
+    /// `None`: the publisher has become a standby, or its agent is of an earlier release.
+    pub async fn counters(&self) -> Result<Option<Counters>> {
+        Ok(self.slot_positions().await?.counters)
+    }
+
+    async fn slot_positions(&self) -> Result<SlotPositionsReply> {
         let request = SlotPositionsRequest {
             node: Some(self.publisher.clone()),
             slots: self.slots.clone(),
             nudge: false,
         };
-        let reply =
-            self.call("could not read the slot positions", self.peer.clone().slot_positions(request)).await?;
-        Ok((reply.current_lsn, reply.slots.iter().map(|slot| slot.confirmed_lsn).min().unwrap_or(0)))
+        self.call("could not read the slot positions", self.peer.clone().slot_positions(request)).await
     }
 
     fn request(&self, known_digest: &str, known_initial_id: &str) -> GlobalsRequest {

@@ -7,6 +7,7 @@
 //!                                                       ├▶ sampler ▶ lag ▶ health ▶ http, agent_check, Observe
 //!                                                       ├▶ heartbeat, or idle slots, of a primary
 //!                                                       ├▶ globals: replicates roles and settings
+//!                                                       ├▶ counters: keeps transaction IDs and OIDs ahead
 //!                                                       ├▶ guard: fences a standby that was promoted
 //!                                                       └▶ stale_slots: drops the slots of a former primary
 //! step stage_balancer, RouteReads ──▶ balancers/OP/NAME.json ──▶ nodes ▶ balancer ▶ weights ▶ HAProxy
@@ -15,6 +16,7 @@
 //! The agent never decides who accepts writes. The coordinator sets and lifts the fences of the primaries,
 //! and these show the writer.
 
+mod counters;
 mod ddl_upkeep;
 mod fences;
 mod gaps;

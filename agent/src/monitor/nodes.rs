@@ -22,7 +22,7 @@ use super::reads::balancer;
 use super::reads::bounds::Bounds;
 use super::sampler::{Sample, Sampler};
 use super::stale_slots;
-use super::{ddl_upkeep, gaps, globals, left_ddl, own_slots, resync, schema_copies};
+use super::{counters, ddl_upkeep, gaps, globals, left_ddl, own_slots, resync, schema_copies};
 use crate::config::AgentConfig;
 use crate::error::Result;
 use crate::fence::hold;
@@ -298,6 +298,7 @@ impl NodeMonitors {
             spawn(token, left_ddl::watch(node(), tls()));
             spawn(token, globals::watch(node(), config(), tls()));
             spawn(token, ddl_upkeep::watch(node(), config(), tls()));
+            spawn(token, counters::watch(node(), tls()));
             spawn(token, resync::watch(node(), config(), tls()));
             spawn(token, gaps::watch(node(), config(), tls()));
             spawn(token, own_slots::watch(node(), config()));

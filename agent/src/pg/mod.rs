@@ -5,6 +5,7 @@ pub mod as_owner;
 pub mod auto_conf;
 pub mod collations;
 pub mod control;
+pub mod counters;
 pub mod ctl;
 pub mod ddl;
 pub mod extensions;

@@ -10,10 +10,10 @@ use pgleap_proto::Lsn;
 use pgleap_proto::traffic::{SettleReply, SettleRequest};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::prepare::{Target, confirmed};
+use super::prepare::{Confirmed, Target, confirmed};
 use super::sessions::{Watch, make_durable};
 use super::workers::{self, Workers};
-use super::{globals, own_subscriptions, quorum, sequences, slots};
+use super::{counters, globals, own_subscriptions, quorum, sequences, slots};
 use crate::continuity::skips;
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::ctl::{self, ServerState};
@@ -48,7 +48,10 @@ pub(super) async fn run(state_dir: &Path, target: &Target, request: SettleReques
     }
     let woken = matches!(server, ServerState::Running { pid } if workers::wake(pid, &running));
     let stop = async {
-        wait_for_confirmation(target, Lsn(request.lsn), woken, limit.restarted()).await?;
+        let source = wait_for_confirmation(target, Lsn(request.lsn), woken, limit.restarted()).await?;
+        if let Some(source) = source.counters {
+            counters::catch_up(target, source, limit.restarted()).await?;
+        }
         watch.lap("confirmed");
         own_subscriptions::disable(view, session).await?;
         // A worker that could still commit is a reason to abort, so it is waited for before the decision.
@@ -143,7 +146,7 @@ async fn keep_nudging(target: &Target) -> Infallible {
 
 /// Waits until the source's slots confirm that everything before `lsn` is on this cluster's disk. Workers
 /// that were `woken` mostly need no nudge.
-async fn wait_for_confirmation(target: &Target, lsn: Lsn, woken: bool, limit: Wait) -> Result<()> {
+async fn wait_for_confirmation(target: &Target, lsn: Lsn, woken: bool, limit: Wait) -> Result<Confirmed> {
     let (mut last_nudge, mut nudged) = (woken.then(Instant::now), false);
     loop {
         // When the source has something new to send, it also sends a keepalive. The worker answers with the
@@ -161,7 +164,7 @@ async fn wait_for_confirmation(target: &Target, lsn: Lsn, woken: bool, limit: Wa
         }
         let at = confirmed(target, nudge).await?;
         if at.lowest >= lsn {
-            return Ok(());
+            return Ok(at);
         }
         // The answer to a nudge mostly comes sooner than the shortest sleep ends.
         if (!nudge || limit.is_over()) && !limit.again().await {

@@ -15,6 +15,7 @@
 //! | `slots.rs`, `local_writes.rs` | between switchovers: advance idle slots, unless the subscriber has local writes |
 //! | `reconcile/` | copies rows that were inserted on the subscriber to the publisher |
 //! | `own_subscriptions.rs`, `workers.rs` | stop and start a cluster's subscriptions; terminate their workers |
+//! | `counters.rs` | keeps transaction IDs and OIDs from going backwards |
 //! | `quorum.rs` | waits for the target's synchronous standbys |
 //! | `standbys.rs` | waits for the standbys without which the server does not advance a slot |
 //!
@@ -28,6 +29,7 @@ mod after_failover;
 mod blockers;
 mod catch_up;
 mod confirm_lockout;
+mod counters;
 mod globals;
 mod leadership;
 pub(crate) mod left_ddl;

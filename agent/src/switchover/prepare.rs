@@ -7,7 +7,7 @@ use futures::future::{try_join, try_join_all};
 use pgleap_common::units::count;
 use pgleap_proto::Lsn;
 use pgleap_proto::agent::peer_client::PeerClient;
-use pgleap_proto::agent::{SlotPositionsRequest, TablesRequest};
+use pgleap_proto::agent::{Counters, SlotPositionsRequest, TablesRequest};
 use pgleap_proto::side::Side;
 use pgleap_proto::traffic::{
     ArmSourceReply, ArmSourceRequest, ArmTargetReply, ArmTargetRequest, FenceReply, SequenceState,
@@ -24,8 +24,8 @@ use super::unlogged::Unlogged;
 use super::view::{View, missing_field};
 use super::workers::{self, STOP_TIMEOUT, Workers};
 use super::{
-    Call, RETRY_HINT, own_subscriptions, quorum, refresh_sequences, running_transactions, slots, standbys,
-    tables,
+    Call, RETRY_HINT, counters, own_subscriptions, quorum, refresh_sequences, running_transactions, slots,
+    standbys, tables,
 };
 use crate::continuity::skips;
 use crate::definitions;
@@ -69,6 +69,8 @@ pub(super) struct Target {
     pub fence: Fence,
     pub writers: Vec<Writer>,
     pub left_ddl: Vec<LeftDdl>,
+    /// The counters at the end of the preparation. None: the source's agent does not report its own.
+    pub counters: Option<Counters>,
     /// Whether each database has muted triggers.
     pub has_muted_triggers: Vec<bool>,
     /// The apply workers at the last check for skipped transactions.
@@ -331,6 +333,7 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
         )
         .await?,
         legacy_settings: None,
+        counters: None,
         has_muted_triggers: Vec::new(),
         checked_workers: Vec::new(),
         view,
@@ -345,7 +348,16 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
     try_join_all(writers.map(|(database, writer)| writer.set_ahead(database, &target.sequences))).await?;
     // Reading the schema loads the server, so clients should not wait meanwhile.
     let _ = timeout(SCHEMA_SNAPSHOT_TIMEOUT, kept).await;
-    wait_for_lag(&mut target, request.max_lag_bytes, request.wait_ms).await?;
+    // Twice, because the source continues while a large deficit is made up.
+    for _ in 0..2 {
+        let source = wait_for_lag(&mut target, request.max_lag_bytes, request.wait_ms).await?;
+        let Some(source) = source.counters else { break };
+        let limit = Wait::of(Duration::from_millis(request.wait_ms));
+        target.counters = Some(counters::put_ahead(&target, source, limit).await?);
+    }
+    notes.extend(target.counters.is_none().then(|| {
+        format!("transaction IDs may go backwards, because the agent on host {host} is of an earlier release")
+    }));
     let muted = target.sessions.0.iter().map(|database| ddl::has_triggers_to_mute(&database.session));
     target.has_muted_triggers = try_join_all(muted).await?;
     target.checked_workers = check_for_skips(call, &target.view).await?;
@@ -482,7 +494,7 @@ pub(super) async fn confirmed(target: &Target, nudge: bool) -> Result<Confirmed>
         lowest = Some(lowest.map_or(at.clone(), |low| low.min(at)));
     }
     let (lowest, slot) = lowest.ok_or_else(|| StepError::unspecified("the cluster has no database"))?;
-    Ok(Confirmed { current: Lsn(reply.current_lsn), lowest, slot })
+    Ok(Confirmed { current: Lsn(reply.current_lsn), lowest, slot, counters: reply.counters })
 }
 
 /// How far behind the slowest database is.
@@ -490,16 +502,18 @@ pub(super) struct Confirmed {
     pub current: Lsn,
     pub lowest: Lsn,
     pub slot: String,
+    /// The source's counters.
+    pub counters: Option<Counters>,
 }
 
-async fn wait_for_lag(target: &mut Target, max_lag: u64, wait_ms: u64) -> Result<()> {
+async fn wait_for_lag(target: &mut Target, max_lag: u64, wait_ms: u64) -> Result<Confirmed> {
     let wait = Wait::of(Duration::from_millis(wait_ms));
     loop {
         // Without a nudge, an idle source sends nothing that could be confirmed.
         let at = confirmed(target, true).await?;
         let lag = at.current.since(at.lowest);
         if lag <= max_lag {
-            return Ok(());
+            return Ok(at);
         }
         if !wait.again().await {
             return Err(StepError::new(

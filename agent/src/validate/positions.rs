@@ -1,5 +1,5 @@
-//! Returns the WAL position of a node of this host, and the confirmed positions of its logical slots. On
-//! request it writes a tiny transactional message, so that the slots of an idle primary advance. It writes
+//! Returns the WAL position and the counters of a node of this host, and the confirmed positions of its logical
+//! slots. On request it writes a tiny transactional message, so that the slots of an idle primary advance. It writes
 //! nothing else.
 
 use futures::future::try_join;
@@ -9,7 +9,7 @@ use tokio_postgres::types::ToSql;
 
 use super::sessions;
 use crate::error::{Result, StepError, WithContext};
-use crate::pg::sql;
+use crate::pg::{counters, sql};
 
 const POSITION: &str = "SELECT pg_catalog.pg_is_in_recovery() AS in_recovery, (CASE WHEN pg_catalog.pg_is_in_recovery() \
     THEN pg_catalog.pg_last_wal_replay_lsn() ELSE pg_catalog.pg_current_wal_lsn() END)::text AS lsn";
@@ -38,7 +38,7 @@ pub async fn slot_positions(
         let of_slots: [&(dyn ToSql + Sync); 2] = [&request.slots, &databases];
         try_join(lease.fetch_one(POSITION, &[]), lease.fetch(SLOTS, &of_slots)).await.with_context(context)
     };
-    let (mut server, mut rows) = query().await?;
+    let ((mut server, mut rows), counters) = try_join(query(), counters::read(&lease)).await?;
     if request.nudge {
         if server.try_get("in_recovery").with_context(context)? {
             return Err(StepError::unspecified(format!(
@@ -63,7 +63,7 @@ pub async fn slot_positions(
             wal_status: row.try_get("wal_status").with_context(context)?,
         });
     }
-    Ok(SlotPositionsReply { current_lsn: sql::lsn(&server, "lsn")?.0, slots })
+    Ok(SlotPositionsReply { current_lsn: sql::lsn(&server, "lsn")?.0, slots, counters })
 }
 
 async fn nudge(node: &Node, database: &str) -> Result<()> {
