@@ -115,6 +115,8 @@ fn code_in_skipped_ddl_runs_as_its_role_alone() {
         let login = "SET SESSION AUTHORIZATION client;";
         let prelude = "\\set schema own\nCREATE SCHEMA own AUTHORIZATION client;";
         let pair = pair_with(&format!("{prelude} {login} {SPY} {LEAVE_IN_SESSION}")).await;
+        // As a replicated trigger it is muted, and could not try to run at commit.
+        run_locally(&pair, Side::New, "ALTER TABLE own.deferred ENABLE REPLICA TRIGGER later");
         let within =
             "ALTER TABLE own.m ADD CHECK (own.leave_in_session()); CREATE INDEX ON own.m (own.indexed(id));";
         skip(&pair, &format!("{login} {within}"));
