@@ -43,6 +43,8 @@ pub struct Paired {
     pub pairs: Vec<Pair>,
     /// (schema.table, what is wrong): differences between the lists.
     pub differences: Vec<(String, String)>,
+    /// Tables that are in neither list, because DDL on them may not have been replicated yet.
+    pub pending: Vec<String>,
     /// Notes for the operator about how tables are compared or left out.
     pub notes: Vec<String>,
     /// How both agents write a row as text before they hash it.
@@ -135,6 +137,25 @@ pub fn pair(
     }
     paired.pairs.sort_by(|a, b| b.estimated_rows.total_cmp(&a.estimated_rows));
     paired
+}
+
+/// Gives the subscriber's tables the publisher's columns where those have changed since the `earlier` listing. The
+/// subscriber may have any state in between. Its rows are still compared with all their columns.
+pub fn ignore_altered_columns(
+    earlier: &[TableFacts],
+    publisher: &[TableFacts],
+    subscriber: &mut [TableFacts],
+) {
+    let [earlier, publisher] = [earlier, publisher]
+        .map(|tables| BTreeMap::from_iter(tables.iter().map(|facts| ((&facts.schema, &facts.table), facts))));
+    for facts in subscriber {
+        let id = (&facts.schema, &facts.table);
+        if let (Some(earlier), Some(now)) = (earlier.get(&id), publisher.get(&id))
+            && !have_the_same_columns(earlier, now)
+        {
+            (facts.columns, facts.column_names) = (now.columns.clone(), now.column_names.clone());
+        }
+    }
 }
 
 /// Compares the columns by their unquoted names. An older agent sends only names as its server quotes them.

@@ -113,12 +113,12 @@ impl Comparison {
             earlier.into_iter().map(|name| (name, None)).collect();
         let mut extensions = BTreeMap::new();
         let has_gap = self.progress.with_gap.iter().any(|name| name == database);
+        let name = |pair: &Pair| format!("{}.{}", pair.schema, pair.table);
         let mut listed = self.list(database).await?;
         for _ in 0..MAX_LISTINGS {
-            let name = |pair: &Pair| format!("{}.{}", pair.schema, pair.table);
             let todo: Vec<Pair> =
                 listed.pairs.iter().filter(|pair| !done.contains_key(&name(pair))).cloned().collect();
-            if todo.is_empty() {
+            if todo.is_empty() && listed.pending.is_empty() {
                 break;
             }
             tally.expect(todo.len(), todo.iter().map(|pair| self.rows_to_compare(pair)).sum());
@@ -133,31 +133,29 @@ impl Comparison {
             done.extend(names.into_iter().map(|name| (name.clone(), failed.remove(&name))));
             listed = self.list(database).await?;
         }
-        if !listed.differences.is_empty() && self.subscription.is_some() {
-            // DDL that was just executed is replicated a moment later.
-            let now = self.publisher.slot_positions(Vec::new(), false).await?.current_lsn;
-            self.applied.reached(database, Lsn(now)).await?;
-            let again = self.list(database).await?;
-            listed.differences.retain(|difference| again.differences.contains(difference));
-            if has_gap {
-                // The rows of the tables that this DDL has changed are not compared yet.
-                let mut late = again.pairs;
-                late.retain(|pair| !done.contains_key(&format!("{}.{}", pair.schema, pair.table)));
-                tally.expect(late.len(), late.iter().map(|pair| self.rows_to_compare(pair)).sum());
-                for (name, error) in self.tables(database, (late, again.row_text), tally).await? {
-                    tally.differs(database, &name, 0, Some(format!("could not be compared: {error}")));
-                }
+        let mut late = listed.pairs.clone();
+        late.retain(|pair| !done.contains_key(&name(pair)));
+        if has_gap {
+            tally.expect(late.len(), late.iter().map(|pair| self.rows_to_compare(pair)).sum());
+            let late = (std::mem::take(&mut late), listed.row_text);
+            for (name, error) in self.tables(database, late, tally).await? {
+                tally.differs(database, &name, 0, Some(format!("could not be compared: {error}")));
             }
         }
+        let pending = listed.pending.iter().filter(|name| !done.contains_key(*name)).cloned();
+        for name in late.iter().map(name).chain(pending) {
+            tally.note(format!(
+                "{database}: {name}: not compared, because it appeared at the end of the comparison"
+            ));
+        }
         // The last lists count, because a table may have appeared or disappeared on both clusters meanwhile.
-        let there: BTreeSet<String> =
-            listed.pairs.iter().map(|p| format!("{}.{}", p.schema, p.table)).collect();
+        let there: BTreeSet<String> = listed.pairs.iter().map(name).collect();
         for (name, what) in &listed.differences {
             tally.differs(database, name, 0, Some(what.clone()));
         }
         let differ: BTreeSet<&String> = listed.differences.iter().map(|(name, _)| name).collect();
         for (name, error) in done {
-            let gone = !there.contains(&name) && !differ.contains(&name);
+            let gone = !there.contains(&name) && !differ.contains(&name) && !listed.pending.contains(&name);
             match error {
                 _ if gone => {
                     tally.demote_to_note(database, &name, "but the table was dropped in both clusters");
@@ -183,17 +181,31 @@ impl Comparison {
         Ok(())
     }
 
-    /// The tables of both clusters, paired.
+    /// The tables of both clusters, paired. A difference counts only if it outlasts the DDL that was on its way.
     async fn list(&self, database: &str) -> Result<Paired> {
+        let (first, earlier) = self.list_once(database, &[]).await?;
+        if first.differences.is_empty() || self.subscription.is_none() {
+            return Ok(first);
+        }
+        let now = self.publisher.slot_positions(Vec::new(), false).await?.current_lsn;
+        self.applied.reached(database, Lsn(now)).await?;
+        let (mut second, _) = self.list_once(database, &earlier).await?;
+        let recent = second.differences.extract_if(.., |difference| !first.differences.contains(difference));
+        second.pending = recent.map(|(name, _)| name).collect();
+        Ok(second)
+    }
+
+    /// Also returns the publisher's tables. `earlier` has those of the previous listing.
+    async fn list_once(&self, database: &str, earlier: &[TableFacts]) -> Result<(Paired, Vec<TableFacts>)> {
         let known = match &self.subscription {
             Some(name) => Some(subscription::read(&self.subscriber.node, database, name).await?),
             None => None,
         };
         let publication = known.as_ref().map_or("", |known| known.publication.as_str());
-        let (mut publisher, mut subscriber) = tokio::try_join!(
-            self.publisher.tables(database, publication),
-            self.subscriber.tables(database, "")
-        )?;
+        // In this order, the subscriber has no DDL that the publisher's list lacks.
+        let mut subscriber = self.subscriber.tables(database, "").await?;
+        let mut publisher = self.publisher.tables(database, publication).await?;
+        pairing::ignore_altered_columns(earlier, &publisher.tables, &mut subscriber.tables);
         // The tables of DDL replication hold separate state in each cluster. The schema has the name of the
         // subscription of the new cluster, to which that of the old cluster adds `_r`.
         let schema = self.subscription.as_deref().map(|name| name.strip_suffix("_r").unwrap_or(name));
@@ -229,7 +241,7 @@ impl Comparison {
         let on_subscriber = Listed { node: &self.subscriber.node.name, tables: &subscriber.tables };
         let paired =
             pairing::pair(database, on_publisher, on_subscriber, known.as_ref().map(|known| &known.tables));
-        Ok(Paired { row_text: publisher.row_text.min(subscriber.row_text), ..paired })
+        Ok((Paired { row_text: publisher.row_text.min(subscriber.row_text), ..paired }, publisher.tables))
     }
 
     /// About how many rows of a table are compared.

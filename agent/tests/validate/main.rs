@@ -1,8 +1,12 @@
 //! Validation on real PostgreSQL: no false alarm, and nothing that differs goes unseen.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::print_stderr, reason = "a test")]
 
+mod ddl;
+#[path = "../fake/mod.rs"]
 mod fake;
+#[path = "../postgres/mod.rs"]
 mod postgres;
+#[path = "../support/mod.rs"]
 mod support;
 
 use std::collections::BTreeMap;
@@ -576,9 +580,7 @@ struct Replication {
 impl Replication {
     fn start(old_bin: &std::path::Path, new_bin: &std::path::Path) -> Replication {
         let old = Cluster::start("o1", 15, old_bin, "wal_level = logical");
-        let new = Cluster::start("n1", 18, new_bin, "");
         old.sql("postgres", "CREATE DATABASE app");
-        new.sql("postgres", "CREATE DATABASE app");
         old.run("pgbench", &["-i", "-q", "-s", "2", "app"]);
         old.sql(
             "app",
@@ -586,6 +588,13 @@ impl Replication {
              CREATE TABLE noted (v text); INSERT INTO noted SELECT 'seed ' || n FROM generate_series(1, 3000) n; \
              CREATE TABLE churn (id int PRIMARY KEY, v text)",
         );
+        Replication::of(old, new_bin)
+    }
+
+    /// Gives database `app` a subscriber.
+    fn of(old: Cluster, new_bin: &std::path::Path) -> Replication {
+        let new = Cluster::start("n1", 18, new_bin, "");
+        new.sql("postgres", "CREATE DATABASE app");
         let schema = old.run("pg_dump", &["-s", "-d", "app"]);
         let schema = schema.lines().filter(|line| !line.starts_with('\\')).collect::<Vec<_>>().join("\n");
         new.sql("app", &schema);
