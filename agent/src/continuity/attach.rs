@@ -15,6 +15,7 @@ use super::{Attachment, permit};
 use crate::context::Context;
 use crate::error::{Code, Result, StepError, WithCode, WithContext, required};
 use crate::fence;
+use crate::pg::ddl;
 use crate::pg::sql::{self, Session, ident, literal};
 use crate::pg::subscriptions::{self, Subscription};
 use crate::state::records;
@@ -115,6 +116,9 @@ pub async fn after_failover(cx: &Context, request: &Subscribe, failover: &Failov
                 literal(&conninfo)
             ))
             .await?;
+    }
+    for database in &databases {
+        ddl::mute_triggers(&database.session, schema_of(&request.subscription), failover.subscribes).await?;
     }
     grant(&cx.config.state_dir, &cx.operation, &record)?;
     if failover.subscribes {

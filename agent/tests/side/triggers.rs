@@ -1,6 +1,10 @@
 //! Triggers that replicated DDL sets to ALWAYS or REPLICA have their side effects once.
 
+use pgleap_agent::step;
 use pgleap_common::statements::ddl;
+use pgleap_proto::node::Conninfo;
+use pgleap_proto::step::action::Kind;
+use pgleap_proto::step::{Action, DatabaseSlot, Failover, Subscribe, SwitchoverPositions};
 use pgleap_proto::traffic::Side;
 
 use crate::ddl::{arrived, identities, run_locally};
@@ -57,6 +61,38 @@ fn new_triggers_fire_only_on_the_publisher() {
         run_locally(&pair, Side::New, &ddl::clean_up(TAG));
         assert_eq!(pair.new.sql("app", MODES).trim(), DECLARED);
         assert_eq!(pair.new.sql("app", "TABLE pg_seclabel"), "");
+    });
+}
+
+#[test]
+fn triggers_are_muted_when_a_failover_completes_a_switchover() {
+    scenario("triggers::triggers_are_muted_when_a_failover_completes_a_switchover", async || {
+        let pair = pair().await;
+        identities(&pair);
+        pair.old.sql("app", SCHEMA);
+        arrived(&pair, Side::Old, "the schema");
+        let token = pair.token();
+        let (_, start) = pair.decide(&token, Side::Old).await.unwrap();
+        pair.lead(&token, Side::New).await.unwrap();
+        let (name, port) = (format!("{TAG}_r"), pair.new.node.port);
+        let switchover = Some(SwitchoverPositions { start, delivered: Vec::new() });
+        let subscribe = Subscribe {
+            node: Some(pair.old.node.clone()),
+            publisher: Some(Conninfo {
+                host: "127.0.0.1".into(),
+                port,
+                user: "follower".into(),
+                ..Conninfo::default()
+            }),
+            slots: vec![DatabaseSlot { database: "app".into(), slot: format!("{name}_0"), lsn: 0 }],
+            publication: name.clone(),
+            subscription: name,
+            failover: Some(Failover { subscribes: true, switchover, ..Failover::default() }),
+            ..Subscribe::default()
+        };
+        let step = step::of(Action { kind: Some(Kind::Subscribe(subscribe)) }).unwrap();
+        step.act(&pair.place.context()).await.unwrap();
+        check_once(&pair, Side::New, 10);
     });
 }
 
