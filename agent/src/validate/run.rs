@@ -9,6 +9,7 @@ use pgleap_common::statements::ddl;
 use pgleap_proto::Lsn;
 use pgleap_proto::agent::TableFacts;
 use pgleap_proto::step::ValidatedOutput;
+use tokio_postgres::error::SqlState;
 
 use super::applied::Applied;
 use super::keyed::{self, Segment};
@@ -116,6 +117,13 @@ impl Comparison {
         let name = |pair: &Pair| format!("{}.{}", pair.schema, pair.table);
         let mut listed = self.list(database).await?;
         for _ in 0..MAX_LISTINGS {
+            for name in listed.pairs.iter().map(name) {
+                if done.get(&name).and_then(Option::as_ref).is_some_and(was_altered) {
+                    done.remove(&name);
+                    self.progress.forget((database, &name));
+                    tally.forget(database, &name);
+                }
+            }
             let todo: Vec<Pair> =
                 listed.pairs.iter().filter(|pair| !done.contains_key(&name(pair))).cloned().collect();
             if todo.is_empty() && listed.pending.is_empty() {
@@ -357,6 +365,11 @@ impl Comparison {
         };
         segments.into_iter().map(unit).collect()
     }
+}
+
+/// Whether DDL has interfered with the comparison of a table, which is then repeated.
+fn was_altered(error: &StepError) -> bool {
+    error.has_sqlstate(&SqlState::UNDEFINED_COLUMN) || error.has_sqlstate(&SqlState::UNDEFINED_TABLE)
 }
 
 async fn compare(unit: Unit) -> (Unit, Result<u64, Stop>) {

@@ -84,6 +84,13 @@ impl Tally {
         self.progress(what, self.tables.load(Relaxed) == self.tables_expected.load(Relaxed));
     }
 
+    /// Discards the result of a finished table, which is compared again.
+    pub fn forget(&self, database: &str, table: &str) {
+        self.tables.fetch_sub(1, Relaxed);
+        self.tables_expected.fetch_sub(1, Relaxed);
+        self.lock().differing.remove(&(database.to_owned(), table.to_owned()));
+    }
+
     /// Counts parts that differed at first and turned out equal.
     pub fn reread(&self, parts: u64) {
         self.reread.fetch_add(parts, Relaxed);
