@@ -65,3 +65,22 @@ fn statements_are_found_in_any_string() {
         }
     });
 }
+
+#[test]
+fn work_per_statement_does_not_grow_with_the_script() {
+    scenario("ddl_text::work_per_statement_does_not_grow_with_the_script", async || {
+        let pair = crate::resync::pair().await;
+        crate::ddl::identities(&pair);
+        let [short, long] = [30, 300].map(|tables| {
+            let script: String = (0..tables)
+                .map(|n| format!("CREATE TABLE t{n} (id int PRIMARY KEY); ALTER TABLE t{n} ADD v int;"))
+                .collect();
+            let work = "SELECT sum(seq_tup_read + idx_tup_fetch) FROM pg_stat_xact_all_tables; \
+                SELECT calls FROM pg_stat_xact_user_functions WHERE funcname = 'split'";
+            let work =
+                pair.old.sql("app", &format!("BEGIN; SET track_functions = pl; {script} {work}; ROLLBACK"));
+            Vec::from_iter(work.lines().map(|number| number.parse::<u64>().unwrap()))
+        });
+        assert!(long[0] < 11 * short[0] && long[1] == 1, "rows read and splits: {short:?}, {long:?}");
+    });
+}

@@ -64,7 +64,7 @@ fn after_ddl(publication: &str) -> String {
     let marks = ident(super::schema_of(publication));
     let schema = ident(&schema(publication));
     format!(
-        "CREATE OR REPLACE FUNCTION {schema}.after_ddl() RETURNS event_trigger {FUNCTION_OPTIONS} SET client_min_messages = error SET jit = off SECURITY DEFINER AS $$
+        "CREATE OR REPLACE FUNCTION {schema}.after_ddl() RETURNS event_trigger {FUNCTION_OPTIONS} SET client_min_messages = error SET jit = off SET enable_seqscan = off SECURITY DEFINER AS $$
 DECLARE changed oid[]; t record;
 BEGIN
   IF tg_tag IN ({TABLE_TAGS}) THEN

@@ -71,8 +71,8 @@ BEGIN
       JOIN pg_class c ON c.oid = d.objid WHERE d.classid = 'pg_class'::regclass AND d.deptype = 'e' AND c.relkind = 'r' AND {schema}.is_written(d.xmin, d.cmin, span));
   ELSIF tag IN ('CREATE TABLE', 'CREATE TABLE AS', 'SELECT INTO', 'CREATE SCHEMA', 'ALTER TABLE') THEN
     -- A key that is added to a partitioned table may make its partitions publishable.
-    tables := ARRAY(SELECT oid FROM pg_class WHERE relkind = 'r' AND oid = ANY (relations
-      || CASE WHEN sources[1] ->> 'outline' ~* '^ALTER.*\mPRIMARY\M' THEN {schema}.with_descendants({schema}.target(tag)) END));
+    tables := relations || CASE WHEN sources[1] ->> 'outline' ~* '^ALTER.*\mPRIMARY\M' THEN {schema}.with_descendants({schema}.target(tag)) END;
+    tables := ARRAY(SELECT oid FROM pg_class WHERE relkind = 'r' AND oid = ANY (tables));
   END IF;
   added := {schema}.track(tables) || {schema}.track(withheld);
   IF tag IN ('CREATE TABLE', 'ALTER TABLE') AND EXISTS (SELECT FROM pg_partitioned_table WHERE partrelid = ANY (relations)

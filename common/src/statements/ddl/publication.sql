@@ -29,12 +29,12 @@ BEGIN
   RETURN ARRAY(SELECT u.oid FROM ({unusable}) AS u WHERE u.oid = ANY (tables) AND u.wanted IS NULL);
 END $$;
 
--- Those of the tables that the publication should have and lacks.
+-- Those of the tables that the publication should have and lacks. NOT EXISTS would be planned as a join with its whole list.
 CREATE FUNCTION {schema}.unlisted(tables oid[]) RETURNS oid[] LANGUAGE plpgsql STABLE AS $$
 DECLARE
   publication oid := {schema}.publication();
   missing oid[] := {schema}.logged(ARRAY(SELECT t FROM unnest(tables) AS t
-    WHERE publication IS NOT NULL AND NOT EXISTS (SELECT FROM pg_publication_rel WHERE prrelid = t AND prpubid = publication)));
+    WHERE publication IS NOT NULL AND publication NOT IN (SELECT prpubid FROM pg_publication_rel WHERE prrelid = t)));
 BEGIN
   IF missing = '{}' THEN RETURN missing; END IF;
   RETURN ARRAY(SELECT unnest(missing) EXCEPT SELECT unnest({schema}.unpublishable(missing)));
@@ -60,7 +60,7 @@ DECLARE subscription oid := {schema}.subscription();
 BEGIN
   DELETE FROM pg_subscription_rel WHERE srrelid = ANY (tables) AND srrelid <> ALL (wanted) AND srsubid = subscription;
   INSERT INTO pg_subscription_rel (srsubid, srrelid, srsubstate, srsublsn) SELECT subscription, t, 'r', NULL FROM unnest(wanted) AS t
-  WHERE subscription IS NOT NULL AND NOT EXISTS (SELECT FROM pg_subscription_rel WHERE srrelid = t AND srsubid = subscription) AND NOT {schema}.is_stale(t);
+  WHERE subscription IS NOT NULL AND subscription NOT IN (SELECT srsubid FROM pg_subscription_rel WHERE srrelid = t) AND NOT {schema}.is_stale(t);
 END $$;
 
 -- Publishes and subscribes to tables that the caller has locked. Returns those that were not published before.

@@ -139,6 +139,7 @@ DECLARE
   frame text := {schema}.frame(context);
   progress jsonb := {schema}.recall('position ' || frame);
   statements jsonb[];
+  query text;
   called text[];
   next int;
   found jsonb;
@@ -155,12 +156,14 @@ BEGIN
       WHERE pg_has_role(proowner, role, 'USAGE') OR (SELECT count(DISTINCT text) = 1 OR count(DISTINCT proowner) = 1 FROM candidates));
   END IF;
   IF progress IS NULL THEN
-    statements := {schema}.ddl_statements(CASE
+    query := CASE
       WHEN caller = '' OR caller ~ '^(unnamed portal|portal) ' THEN current_query()
       WHEN starts_with(caller, 'SQL statement "')
-        THEN (regexp_split_to_array(substr(caller, 16) || E'\nSQL ', '"\n(?:PL/|SQL |COPY |unnamed portal |portal ")'))[1] END, standard_strings);
+        THEN (regexp_split_to_array(substr(caller, 16) || E'\nSQL ', '"\n(?:PL/|SQL |COPY |unnamed portal |portal ")'))[1] END;
+    statements := {schema}.ddl_statements(query, standard_strings);
     found := statements[1];
-    IF cardinality(statements) > 1 THEN
+    -- Statements that the string rolls back fire events too, and each would split it again.
+    IF cardinality(statements) > 1 OR query ~* '\m(ROLLBACK|ABORT)\M' THEN
       -- Rows of the session's earlier queries. At a higher isolation level, this could conflict with the agent, which removes the rest.
       IF current_setting('transaction_isolation') = 'read committed' THEN
         DELETE FROM {schema}.state WHERE ctid = ANY (ARRAY(
@@ -168,7 +171,7 @@ BEGIN
       END IF;
       INSERT INTO {schema}.state (pid, key, seq, value)
       SELECT pg_backend_pid(), 'statement ' || frame, seq, value FROM unnest(statements) WITH ORDINALITY AS u(value, seq);
-      PERFORM {schema}.remember('position ' || frame, jsonb_build_array(consume::int, cardinality(statements)));
+      PERFORM {schema}.remember('position ' || frame, jsonb_build_array(consume::int, greatest(cardinality(statements), 1)));
     END IF;
   ELSE
     -- A loop may run the same string again.
