@@ -67,6 +67,9 @@ fn after_ddl(publication: &str) -> String {
         "CREATE OR REPLACE FUNCTION {schema}.after_ddl() RETURNS event_trigger {FUNCTION_OPTIONS} SET client_min_messages = error SET jit = off SET enable_seqscan = off SECURITY DEFINER AS $$
 DECLARE changed oid[]; t record;
 BEGIN
+  IF to_regproc('{marks}.is_restored') IS NOT NULL THEN
+    IF {marks}.is_restored() THEN RETURN; END IF;
+  END IF;
   IF tg_tag IN ({TABLE_TAGS}) THEN
     changed := ARRAY(WITH RECURSIVE touched AS (
       SELECT objid FROM pg_event_trigger_ddl_commands() WHERE classid = 'pg_class'::regclass AND schema_name <> 'pg_temp'

@@ -30,3 +30,14 @@ BEGIN
   UPDATE pg_trigger SET tgenabled = 'A' WHERE tgrelid = ANY (tables) AND tgname = 'refuse_write';
   PERFORM {schema}.invalidate(tables);
 END $$;
+
+-- A database owner who can read every other table can dump the database, and has to remain able to.
+DO $$
+DECLARE owner oid := (SELECT datdba FROM pg_database WHERE datname = current_database());
+BEGIN
+  IF NOT pg_has_role(owner, 10, 'USAGE') AND NOT EXISTS (SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+      WHERE relkind = 'r' AND relpersistence <> 't' AND c.oid >= 16384 AND nspname !~ '^pgleap_' AND NOT has_table_privilege(owner, c.oid, 'SELECT')
+        AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = c.tableoid AND objid = c.oid AND deptype = 'e')) THEN
+    EXECUTE format('GRANT SELECT ON ALL TABLES IN SCHEMA {schema} TO %s', coalesce(to_regrole('pg_database_owner'), owner::regrole));
+  END IF;
+END $$;
