@@ -26,15 +26,19 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Connects to the agent of `host` at `address` (`name:port` or `ip:port`), with mutual authentication.
 pub async fn connect(address: &str, host: &str, identity: &TlsIdentity) -> Result<PeerClient<Channel>> {
-    let channel = open(address, host, identity).await.map_err(|error| {
+    Ok(PeerClient::new(channel(address, host, identity).await?)
+        .max_decoding_message_size(MAX_MESSAGE_BYTES)
+        .max_encoding_message_size(MAX_MESSAGE_BYTES))
+}
+
+/// As [`connect`], for any service.
+pub async fn channel(address: &str, host: &str, identity: &TlsIdentity) -> Result<Channel> {
+    open(address, host, identity).await.map_err(|error| {
         error.with_code(Code::PeerAgentUnreachable).with_hint(format!(
             "Check that pgleap-agent is running there, that the fleet file has its address, that the network \
              allows connections from this host, and that its certificate names agent {host} and is from the same CA."
         ))
-    })?;
-    Ok(PeerClient::new(channel)
-        .max_decoding_message_size(MAX_MESSAGE_BYTES)
-        .max_encoding_message_size(MAX_MESSAGE_BYTES))
+    })
 }
 
 async fn open(address: &str, host: &str, identity: &TlsIdentity) -> Result<Channel> {

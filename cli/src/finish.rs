@@ -20,6 +20,9 @@ pub struct Finish {
     /// Major version to keep; required if writes never moved to the new cluster
     #[arg(long, value_name = "MAJOR")]
     stay_on: Option<u32>,
+    /// Finish although a slot, subscription, standby or foreign server may depend on the retired cluster
+    #[arg(long, value_delimiter = ',', value_name = "WHAT", value_parser = ["dependents"])]
+    accept: Vec<String>,
     /// Do not wait for completion
     #[arg(long)]
     no_wait: bool,
@@ -44,6 +47,7 @@ impl Finish {
             decommission: self.decommission,
             request_id: request_id(),
             stay_on: self.stay_on.unwrap_or_default(),
+            accept: self.accept,
         };
         let reply = client.finish(request).await?.into_inner();
         out.notice(&outcome);

@@ -20,7 +20,13 @@ pub struct Switchover {
     name: String,
     /// Move writes despite these findings (comma-separated); the error message names the value that you need
     ///
-    /// large-objects, unlogged-tables, materialized-views, new-databases: this data is not replicated.
+    /// large-objects, unlogged-tables: do not copy this data.
+    ///
+    /// materialized-views, new-databases: this data is not replicated.
+    ///
+    /// consumers: leave the slots of logical consumers that are down or lagging on the source.
+    ///
+    /// subscriptions: leave the subscriptions to other servers on the source.
     ///
     /// reads: no server of the target cluster can serve reads.
     ///
@@ -84,6 +90,7 @@ impl Switchover {
             request_id: request_id(),
         };
         let reply = connection.open().await?.switchover(request).await?.into_inner();
+        reply.notes.iter().for_each(|note| out.notice(&format!("note: {note}")));
         if self.no_wait {
             if out.json {
                 return Ok(out.value(&reply)?);
@@ -97,6 +104,7 @@ impl Switchover {
             out.value(&last)?;
         } else {
             out.line(&render_result(out, &last))?;
+            last.notes.iter().filter(|_| last.decided).for_each(|note| out.notice(&format!("note: {note}")));
         }
         if last.decided { Ok(()) } else { Err(Failure::Aborted) }
     }

@@ -21,8 +21,6 @@ pub const CONFLICTS: &str = "conflicts";
 pub const LAG: &str = "lag";
 /// The value of `--accept` for DDL that has not run on the subscriber.
 pub const DDL: &str = "ddl";
-/// The value of `--accept` for unlogged tables. It is not needed if they are empty on both clusters.
-pub const UNLOGGED: &str = "unlogged-tables";
 /// The value of `--accept` if commits wait for a synchronous standby on the source, and would not on the target.
 pub const NO_SYNCHRONOUS_STANDBY: &str = "no-synchronous-standby";
 /// The value of `--accept` for a target that has fewer synchronous standbys than its commits wait for.

@@ -12,6 +12,7 @@ pub mod definitions;
 pub mod fleet;
 pub mod format;
 pub mod names;
+pub mod neighbors;
 pub mod patroni;
 pub mod plan;
 pub mod state;

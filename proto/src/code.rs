@@ -298,6 +298,7 @@ codes! {
     AmbiguousAccept = 4016,
     RewritesNotCompared = 4017,
     OnlyRehearsal = 4018,
+    ConsumersDown = 4019,
     // Switchover attempts that are repeated
     PauseTimeout = 4101,
     LongTransactions = 4102,
@@ -334,6 +335,7 @@ codes! {
     SynchronizedStandbyWait = 4224,
     AttemptFailed = 4225,
     UnloggedTableNotEmpty = 4226,
+    HandoverFailed = 4227,
     // Aborting a switchover attempt
     AbortSourceFenced = 4301,
     AbortTargetNotResumed = 4302,
@@ -471,4 +473,5 @@ codes! {
     ValidationInterrupted = 8019,
     ResyncFailed = 8020,
     ResyncContinues = 8021,
+    DependentsRemain = 8022,
 }

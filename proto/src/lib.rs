@@ -6,6 +6,7 @@ pub mod caller;
 mod code;
 mod diagnostic;
 pub mod fencing_token;
+pub mod handover;
 pub mod lsn;
 mod pooler;
 pub mod side;

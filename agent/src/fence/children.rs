@@ -26,7 +26,7 @@ const SIGNAL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// `backend_type` of the server's own processes, none of which runs a statement of a client (miscinit.c,
 /// `GetBackendTypeDesc`, and the names of replication's workers).
-const SERVER_BACKEND_TYPES: [&str; 22] = [
+const SERVER_BACKEND_TYPES: [&str; 23] = [
     "archiver",
     "autovacuum launcher",
     "autovacuum worker",
@@ -47,6 +47,8 @@ const SERVER_BACKEND_TYPES: [&str; 22] = [
     "walsummarizer",
     "walwriter",
     "datachecksum launcher",
+    // It has no database and only launches jobs. The server would not restart it.
+    "pg_partman master background worker",
     // From PostgreSQL 19 on.
     "logical replication sequencesync worker",
     "syslogger",

@@ -284,6 +284,16 @@ impl Fence {
     /// be repeated. Only [`state`] reports whether a scheduler launches jobs in the server. After an error
     /// the caller has to [`lift`] the fence or retry.
     pub async fn apply(&self, session: &Session, limit: Duration) -> Result<Applied> {
+        self.apply_sparing(session, limit, &[]).await
+    }
+
+    /// As [`Fence::apply`], but these processes stay until the fence is applied again.
+    pub(crate) async fn apply_sparing(
+        &self,
+        session: &Session,
+        limit: Duration,
+        spared: &[i32],
+    ) -> Result<Applied> {
         let ServerState::Running { pid } = ctl::state(&self.node).await? else {
             return Err(StepError::new(Code::ServerDown, format!("node {} is not running", self.node.name)));
         };
@@ -291,7 +301,9 @@ impl Fence {
         // Both locks come before any session is terminated, so that they bind every later session.
         try_join(apply::reload(session), read_only::close(session, &self.operation, &self.kept.rewind))
             .await?;
-        let terminated = children::evict(session, self.bystanders.children(pid)?, &self.kept, limit).await?;
+        let mut all = self.bystanders.children(pid)?;
+        all.retain(|child| !spared.contains(&child.pid));
+        let terminated = children::evict(session, all, &self.kept, limit).await?;
         Ok(Applied { terminated, notes })
     }
 

@@ -2,7 +2,7 @@
 //! server's own socket. Neither passes the client authentication file, so a fence cannot block these jobs.
 //! The subscriber must not have a scheduler that launches jobs.
 //!
-//! This module evaluates settings, but never changes one: the operator decides whether jobs run.
+//! This module only evaluates settings. A [handover](crate::switchover::handover) changes them.
 
 use std::fmt;
 
@@ -28,6 +28,11 @@ impl fmt::Display for Scheduler {
 }
 
 impl Scheduler {
+    /// Whether a setting stops it.
+    pub(crate) fn can_be_stopped(&self) -> bool {
+        *self != OLD_CRON
+    }
+
     pub(crate) const fn library(&self) -> &'static str {
         self.library
     }
@@ -131,7 +136,7 @@ pub(crate) async fn configured_in(node: &Node) -> Result<Option<Scheduler>> {
 
 /// Whether this process runs a job.
 pub(crate) fn is_job(kind: &str, application: &str) -> bool {
-    kind == JOB || (kind == "client backend" && application == JOB)
+    kind == JOB || kind.starts_with("pg_partman dynamic") || (kind == "client backend" && application == JOB)
 }
 
 #[cfg(test)]

@@ -31,6 +31,7 @@ pub(crate) use base::{forget, forget_base, forget_node, record_copied_state, rec
 pub(crate) use link::Link;
 pub use link::peer_is_current;
 pub use problem::Problem;
+pub(crate) use read::for_changes;
 pub(crate) use subscriber::{Pass, subscribes};
 pub use subscriber::{Report, Subscriber};
 

@@ -2,19 +2,21 @@
 //! pg_upgrade.
 
 use pgleap_proto::agent::{CureFacts, DatabaseFacts, ExtensionContent, ExtensionFacts};
+use pgleap_proto::handover::MAX_UNLOGGED_BYTES;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::CollationVersion;
+use pgleap_proto::traffic::ForeignServer;
 use serde_json::Value;
 use tokio_postgres::Row;
 
 use super::refusals;
 use crate::error::{Result, WithContext};
-use crate::pg::collations;
 use crate::pg::extensions::content_of_extensions;
 use crate::pg::hazards::{
     FORCED_ROW_SECURITY, NO_REPLICA_IDENTITY, REPLICA_TRIGGERS, UNLOGGED, UNQUALIFIED_FUNCTIONS,
 };
 use crate::pg::sql::{self, Session};
+use crate::pg::{collations, large_objects, neighbors, unlogged};
 
 /// Number of names to list for each kind of problem. The last entry counts the rest.
 const MAX_LISTED: usize = 10_000;
@@ -66,8 +68,8 @@ fn from_row(row: &Row) -> DatabaseFacts {
     }
 }
 
-/// Connects to the database and adds the facts about its content.
-pub(super) async fn fill(node: &Node, facts: &mut DatabaseFacts) -> Result<()> {
+/// Connects to the database and adds the facts about its content. Returns its foreign servers.
+pub(super) async fn fill(node: &Node, facts: &mut DatabaseFacts) -> Result<Vec<ForeignServer>> {
     let session = sql::connect(node, &facts.name).await?;
     let counts = session
         .query_one(COUNTS, &[])
@@ -96,7 +98,12 @@ pub(super) async fn fill(node: &Node, facts: &mut DatabaseFacts) -> Result<()> {
     facts.refusals = refusals::find(&session, node.major).await?;
     facts.text_search_files = names(&session, TEXT_SEARCH_FILES).await?;
     facts.subscriptions = names(&session, SUBSCRIPTIONS).await?;
-    Ok(())
+    let (publications, fixes) = with_fixes(&session, ALL_TABLES_PUBLICATIONS).await?;
+    facts.all_tables_publications = publications;
+    facts.cures.extend(fixes);
+    facts.copies_large_objects = large_objects::are_within_limits(&session).await?;
+    facts.copies_unlogged_tables = unlogged::list(&session).await?.1 <= MAX_UNLOGGED_BYTES;
+    neighbors::foreign_servers(&session).await
 }
 
 async fn collations(session: &Session) -> Result<Vec<CollationVersion>> {
@@ -132,6 +139,19 @@ WHERE d.dictnamespace <> 'pg_catalog'::regnamespace
 const EVENT_TRIGGERS: &str = "SELECT evtname::text FROM pg_catalog.pg_event_trigger ORDER BY 1";
 
 const PUBLICATIONS: &str = "SELECT pubname::text FROM pg_catalog.pg_publication ORDER BY 1";
+
+/// Each with a statement that publishes the same changes of the users' present schemas or, before 15, tables.
+const ALL_TABLES_PUBLICATIONS: &str = "\
+SELECT p.pubname::text, format('CREATE PUBLICATION %I %s WITH (publish = %L, publish_via_partition_root = %s%s);',
+  left(p.pubname, 56) || '_listed', CASE WHEN current_setting('server_version_num')::int >= 150000
+    THEN (SELECT 'FOR TABLES IN SCHEMA ' || string_agg(quote_ident(nspname), ', ' ORDER BY nspname) FROM pg_namespace
+      WHERE nspname !~ '^(pg_|pgleap_|information_schema$)')
+    ELSE (SELECT 'FOR TABLE ' || string_agg(format('ONLY %I.%I', schemaname, tablename), ', ') FROM pg_publication_tables t
+      WHERE t.pubname = p.pubname AND schemaname !~ '^pgleap_') END,
+  concat_ws(', ', CASE WHEN pubinsert THEN 'insert' END, CASE WHEN pubupdate THEN 'update' END, CASE WHEN pubdelete THEN 'delete' END,
+    CASE WHEN pubtruncate THEN 'truncate' END), pubviaroot::text,
+  CASE WHEN to_jsonb(p) ->> 'pubgencols' = 's' THEN ', publish_generated_columns = stored' END), false
+FROM pg_publication p WHERE puballtables AND pubname !~ '^pgleap_' ORDER BY 1";
 
 const SUBSCRIPTIONS: &str = "\
 SELECT s.subname::text FROM pg_catalog.pg_subscription s JOIN pg_catalog.pg_database d ON d.oid = s.subdbid
@@ -209,10 +229,8 @@ pub(super) async fn names(session: &Session, statement: &str) -> Result<Vec<Stri
 /// As [`names`], for a query whose second column is the statement that fixes the first, or NULL, and whose third
 /// column is whether that statement rewrites the table.
 async fn with_fixes(session: &Session, statement: &str) -> Result<(Vec<String>, Vec<CureFacts>)> {
-    let rows = session
-        .query(statement, &[])
-        .await
-        .with_context(|| "could not list the tables without a replica identity")?;
+    let rows =
+        session.query(statement, &[]).await.with_context(|| format!("could not run query {statement}"))?;
     let mut names: Vec<String> = rows.iter().take(MAX_LISTED).map(|row| row.get(0)).collect();
     let fixes = rows.iter().take(MAX_LISTED).filter_map(|row| {
         let statement: Option<String> = row.get(1);

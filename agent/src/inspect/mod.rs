@@ -26,14 +26,14 @@ use pgleap_proto::agent::{
 };
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::pooler::Kind;
-use pgleap_proto::traffic::{Balancer, Pooler, Side};
+use pgleap_proto::traffic::{Balancer, Neighbors, Pooler, Side};
 
 use crate::config::AgentConfig;
 use crate::error::{Code, Diagnostic, Result, WithCode, WithContext};
 use crate::fence;
 use crate::host::mounts;
 use crate::monitor::reads::balancer;
-use crate::pg::{control, hba, sql};
+use crate::pg::{control, hba, neighbors, sql};
 use crate::pooler::{self, Ends, SessionPools};
 
 /// Replaces the operation's name in file names while there is no operation.
@@ -47,6 +47,14 @@ const POOLER_TIMEOUT: Duration = Duration::from_secs(20);
 pub async fn inspect(config: &Arc<AgentConfig>, request: &InspectRequest) -> InspectReply {
     if let Some(node) = &request.outage_of {
         return InspectReply { outage: outage::find(config, node).await, ..InspectReply::default() };
+    }
+    if let Some(node) = &request.neighbors_of {
+        let failed = |error: crate::error::StepError| Neighbors {
+            error: error.message.clone(),
+            ..Neighbors::default()
+        };
+        let neighbors = Some(neighbors::of_node(node).await.unwrap_or_else(failed));
+        return InspectReply { neighbors, ..InspectReply::default() };
     }
     if let Some(query) = &request.admission {
         let admission = admission::facts(config, query).await;

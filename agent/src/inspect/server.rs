@@ -6,12 +6,14 @@ use pgleap_proto::agent::{
     TablespaceFacts, TransactionFacts,
 };
 use pgleap_proto::node::Node;
+use pgleap_proto::traffic::ForeignServer;
 use tokio_postgres::Row;
 
 use super::database;
 use crate::error::redact::without_secrets;
 use crate::error::values::statement;
 use crate::error::{Result, WithContext};
+use crate::pg::neighbors;
 use crate::pg::sql::Session;
 
 /// Number of databases to read at the same time.
@@ -54,22 +56,29 @@ pub(super) async fn facts(node: &Node, session: &Session, contents: bool) -> Res
         facts.upstream_port = row.get::<_, i32>(1).unsigned_abs();
     }
     facts.databases = database::list(session).await?;
+    let mut neighbors = neighbors::of_server(session).await?;
     if contents && !facts.in_recovery {
         let inspections = facts.databases.into_iter().map(|item| with_contents(node, item));
-        facts.databases = futures::stream::iter(inspections).buffered(PARALLEL_DATABASES).collect().await;
+        let servers: Vec<_>;
+        (facts.databases, servers) =
+            futures::stream::iter(inspections).buffered(PARALLEL_DATABASES).unzip().await;
+        neighbors.foreign_servers = servers.concat();
     }
+    facts.neighbors = Some(neighbors);
     facts.size_bytes = facts.databases.iter().map(|d| d.size_bytes).sum();
     Ok(facts)
 }
 
-async fn with_contents(node: &Node, mut item: DatabaseFacts) -> DatabaseFacts {
-    if item.allow_connections
-        && let Err(error) = database::fill(node, &mut item).await
-    {
-        item.connect_error = error.to_string();
-        item.connect_diagnostic = Some(error.diagnostic);
+async fn with_contents(node: &Node, mut item: DatabaseFacts) -> (DatabaseFacts, Vec<ForeignServer>) {
+    if item.allow_connections {
+        match database::fill(node, &mut item).await {
+            Ok(servers) => return (item, servers),
+            Err(error) => {
+                (item.connect_error, item.connect_diagnostic) = (error.to_string(), Some(error.diagnostic))
+            }
+        }
     }
-    item
+    (item, Vec::new())
 }
 
 /// Those of the names that are not roles of the server.

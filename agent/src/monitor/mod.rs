@@ -22,6 +22,7 @@ mod fences;
 mod gaps;
 mod globals;
 pub(crate) mod guard;
+mod handover;
 mod health;
 pub mod heartbeat;
 mod in_flight;

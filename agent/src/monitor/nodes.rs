@@ -22,7 +22,7 @@ use super::reads::balancer;
 use super::reads::bounds::Bounds;
 use super::sampler::{Sample, Sampler};
 use super::stale_slots;
-use super::{counters, ddl_upkeep, gaps, globals, left_ddl, own_slots, resync, schema_copies};
+use super::{counters, ddl_upkeep, gaps, globals, handover, left_ddl, own_slots, resync, schema_copies};
 use crate::config::AgentConfig;
 use crate::error::Result;
 use crate::fence::hold;
@@ -293,12 +293,14 @@ impl NodeMonitors {
         let primaries = self.primaries(operation, monitored);
         let (node, config, tls) = (|| monitored.clone(), || self.config.clone(), || self.tls.clone());
         spawn(token, watch(node(), primaries));
+        spawn(token, handover::recover(node()));
         if monitored.record.leader {
             spawn(token, maintain_primary(node()));
             spawn(token, left_ddl::watch(node(), tls()));
             spawn(token, globals::watch(node(), config(), tls()));
             spawn(token, ddl_upkeep::watch(node(), config(), tls()));
             spawn(token, counters::watch(node(), tls()));
+            spawn(token, handover::prepare(node(), tls()));
             spawn(token, resync::watch(node(), config(), tls()));
             spawn(token, gaps::watch(node(), config(), tls()));
             spawn(token, own_slots::watch(node(), config()));

@@ -5,6 +5,7 @@
 //! keys. So the record is written together with the change, survives the loss of any host, and every later
 //! leader finds it.
 
+use pgleap_proto::traffic::Consumer;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
@@ -87,6 +88,22 @@ fn ignored_slots(config: &Value) -> Result<Vec<Value>> {
         .with_detail("With this value Patroni ignores no slot.")
         .with_hint("Correct it with \"patronictl edit-config\", then retry.")),
     }
+}
+
+/// Whether Patroni leaves this slot alone. It drops those that it does not know.
+pub fn keeps_logical_slot(config: &Value, slot: &Consumer) -> bool {
+    let facts = [
+        ("name", slot.slot.as_str()),
+        ("type", "logical"),
+        ("database", &slot.database),
+        ("plugin", &slot.plugin),
+    ];
+    let matches =
+        |entry: &Value| facts.iter().all(|(key, value)| entry[key].is_null() || entry[key] == *value);
+    let permanent = &config["slots"][&slot.slot];
+    config["postgresql"]["use_slots"] == false
+        || !permanent["plugin"].is_null() && matches(permanent)
+        || config["ignore_slots"].as_array().is_some_and(|entries| entries.iter().any(matches))
 }
 
 /// The patch that makes Patroni ignore these slots; `None` if it already does.
@@ -250,6 +267,29 @@ mod tests {
         assert!(config.get("ignore_slots").is_none() && rules(&config).is_none());
         assert_eq!(config[KEY][OPERATION]["pg_hba"], json!(["local all all peer"]));
         assert!(is_released(&config));
+    }
+
+    #[test]
+    fn only_permanent_and_ignored_slots_are_kept() {
+        let cdc = Consumer {
+            slot: "cdc".into(),
+            database: "app".into(),
+            plugin: "pgoutput".into(),
+            ..Consumer::default()
+        };
+        for (config, expected) in [
+            (json!({}), false),
+            (
+                json!({"ignore_slots": [{"name": "other"}, {"plugin": "wal2json"}, {"type": "physical"}]}),
+                false,
+            ),
+            (json!({"ignore_slots": [{"type": "logical", "database": "app"}]}), true),
+            (json!({"slots": {"cdc": {"database": "app", "plugin": "pgoutput"}}}), true),
+            (json!({"slots": {"cdc": {"database": "app", "plugin": "wal2json"}}}), false),
+            (json!({"postgresql": {"use_slots": false}}), true),
+        ] {
+            assert_eq!(keeps_logical_slot(&config, &cdc), expected, "{config}");
+        }
     }
 
     #[test]

@@ -15,6 +15,7 @@ mod comparison;
 mod events;
 mod facts;
 mod files;
+mod handover;
 mod peer;
 mod refusals;
 mod rows;
@@ -32,6 +33,7 @@ use pgleap_common::tls::TlsIdentity;
 use pgleap_proto::agent::agent_server::AgentServer;
 use pgleap_proto::agent::peer_server::PeerServer;
 use pgleap_proto::bounds::{self, MAX_MESSAGE_BYTES};
+use pgleap_proto::traffic::handover_source_server::HandoverSourceServer;
 use pgleap_proto::traffic::traffic_server::TrafficServer;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
@@ -136,6 +138,8 @@ impl Server {
         let agent = AgentServer::new(service)
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
+        let handover = HandoverSourceServer::new(handover::HandoverService { host: host.clone() })
+            .max_encoding_message_size(MAX_MESSAGE_BYTES);
         let peer = PeerServer::new(peer::PeerService { host })
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
@@ -147,6 +151,7 @@ impl Server {
             .initial_connection_window_size(CONNECTION_WINDOW)
             .add_service(agent)
             .add_service(traffic)
+            .add_service(handover)
             .add_service(peer);
         Ok(Server { router, listener, identity: identity.clone(), address, runner })
     }

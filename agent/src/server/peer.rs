@@ -19,7 +19,7 @@ pub(super) struct PeerService {
 }
 
 /// Accepts only agents, and returns which one calls: every offer is for a named host.
-fn agent<T>(request: &Request<T>, action: &str) -> Result<Peer, Status> {
+pub(super) fn agent<T>(request: &Request<T>, action: &str) -> Result<Peer, Status> {
     Peer::of(request)?.require(&[Role::Agent], action)
 }
 

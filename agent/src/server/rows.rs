@@ -51,7 +51,7 @@ fn offered_database(
 
 /// The offered node, for a call that returns secrets. That needs an explicit offer of a database that is
 /// `wanted`, which only the host of the other primary has.
-fn offered_secrets(
+pub(super) fn offered_secrets(
     host: &Host,
     peer: &Peer,
     node: Option<&Node>,
@@ -151,7 +151,7 @@ pub(super) async fn leadership(
 }
 
 /// Forwards an error. The caller decides whether a retry may help.
-fn failed(error: StepError) -> Status {
+pub(super) fn failed(error: StepError) -> Status {
     // Agents of released versions look for the SQLSTATE in the text to decide whether to retry.
     let suffix =
         if error.sqlstate.is_empty() { String::new() } else { format!(" (SQLSTATE {})", error.sqlstate) };

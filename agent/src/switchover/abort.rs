@@ -9,7 +9,7 @@ use pgleap_proto::traffic::{AbortReply, AbortRequest, Side};
 use super::lock_out::open_when_started;
 use super::sessions::Sessions;
 use super::view::{View, missing_field};
-use super::{Call, open, own_subscriptions};
+use super::{Call, handover, open, own_subscriptions};
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::fence::{self, Content};
 use crate::pg::ctl::{self, ServerState};
@@ -59,14 +59,20 @@ async fn check_unopened(view: &View) -> Result<()> {
 /// writes, its readers reconnect, and waiting clients continue. The coordinator stops the operation after the
 /// attempt is aborted, because this node is not the primary.
 async fn open(view: &View, running: bool) -> Result<Vec<String>> {
-    let mut notes = Vec::new();
+    let (mut notes, mut primary) = (Vec::new(), None);
     if running && is_standby(view).await? {
         notes.push(format!("node {} has become a standby and was opened as a standby", view.node().name));
     } else if running {
         open::check_primary(view).await?;
-        own_subscriptions::stop(view, &Sessions::open(view).await?).await?;
+        own_subscriptions::stop(view, primary.insert(Sessions::open(view).await?)).await?;
     }
     notes.extend(fence::lift(view.node(), &view.cluster.operation).await?);
+    // Clients must not wait for a retry.
+    if let Some(sessions) = primary
+        && let Err(error) = handover::activate(sessions.any()?).await
+    {
+        notes.push(format!("{}; the agent keeps trying", error.message));
+    }
     if !running {
         open_when_started(view.node().clone(), view.cluster.operation.clone());
     }
@@ -97,6 +103,7 @@ async fn close(call: &Call, view: &View, running: bool) -> Result<Vec<String>> {
         if let Some(scheduler) = fence::schedulers::running(sessions.any()?).await? {
             notes.push(format!("stop the scheduler on node {}: {scheduler}", view.node().name));
         }
+        handover::release(view.node(), sessions.any()?).await?;
         let resumed = own_subscriptions::resume(view, &sessions).await?.len();
         if resumed > 0 {
             let subscriptions = count(resumed, "subscription", "subscriptions");

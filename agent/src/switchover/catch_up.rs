@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::prepare::{Confirmed, Target, confirmed};
 use super::sessions::{Watch, make_durable};
 use super::workers::{self, Workers};
-use super::{counters, globals, own_subscriptions, quorum, sequences, slots};
+use super::{Call, counters, globals, handover, own_subscriptions, quorum, sequences, slots};
 use crate::continuity::skips;
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::ctl::{self, ServerState};
@@ -23,7 +23,7 @@ use crate::wait::Wait;
 /// target wakes its apply workers.
 const NUDGE_INTERVAL: Duration = Duration::from_millis(50);
 
-pub(super) async fn run(state_dir: &Path, target: &Target, request: SettleRequest) -> Result<SettleReply> {
+pub(super) async fn run(call: &Call, target: &Target, request: SettleRequest) -> Result<SettleReply> {
     let mut watch = Watch::start();
     let limit = Wait::quick(Duration::from_millis(request.timeout_ms));
     let held = crate::fence::hold(target.view.node()).await;
@@ -37,6 +37,16 @@ pub(super) async fn run(state_dir: &Path, target: &Target, request: SettleReques
     followed?;
     globals::after_mark(target, merged?, request.refuse_left_ddl).await?;
     watch.lap("mark");
+    // Before the position is read, so that a standby that has reached the position has all of it.
+    if let Some(handover) = &request.handover {
+        handover::receive(
+            &call.primary(&target.view, &target.sessions, &target.options),
+            &target.link,
+            handover,
+        )
+        .await?;
+        watch.lap("handover");
+    }
     // A worker confirms applied changes only after they are on the disk, and apply workers commit
     // asynchronously.
     let (view, sessions, session) = (&target.view, &target.sessions, target.sessions.any()?);
@@ -44,7 +54,7 @@ pub(super) async fn run(state_dir: &Path, target: &Target, request: SettleReques
         try_join3(make_durable(session, "settled"), workers::running(view, session), ctl::state(view.node()))
             .await?;
     if !target.checked_workers.iter().all(|worker| worker.is_some_and(|pid| running.contains(&pid))) {
-        refuse_skips(state_dir, target, limit).await?;
+        refuse_skips(&call.config.state_dir, target, limit).await?;
     }
     let woken = matches!(server, ServerState::Running { pid } if workers::wake(pid, &running));
     let stop = async {

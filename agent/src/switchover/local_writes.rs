@@ -1,11 +1,11 @@
 //! Finds local writes on the subscriber: rows that were written there, but not by replication. A session that
 //! made itself read-write may have written them, or something inside the server. The publisher does not have
-//! these rows. The subscriber's own slots contain them, and nothing reads these slots. Applied changes have a
-//! replication origin, and local writes have none.
+//! these rows. The subscriber's own slots contain them, and nothing reads these slots. The changes that pgleap applies
+//! have its replication origins. Local writes have none, or that of another tool.
 //!
 //! The server counts the rows, so that only totals are sent. From PostgreSQL 16 on, decoding skips changes
-//! with an origin, which costs as little as moving the slot. Before, the server decodes every applied change
-//! (about 10 µs a row).
+//! with an origin, which costs as little as moving the slot. Before, or while another tool has an origin, the
+//! server decodes every applied change (about 10 µs a row).
 
 use futures::future::try_join_all;
 use pgleap_common::units;
@@ -25,28 +25,43 @@ pub(super) const RUNBOOK_SECTION: &str = "docs/runbook.md, Local writes on the s
 /// The most tables to name in each database.
 const MAX_TABLES: i64 = 20;
 
-/// Counts changes by table, from messages of pgoutput (version 1). Insert, Update and Delete begin with the
-/// table's oid. Truncate has its first oid after a count and a byte. Origin follows the Begin of a
-/// transaction that was applied. The numbers are the codes of the messages' letters.
-const COUNT: &str = "WITH found AS MATERIALIZED (SELECT xid, lsn, get_byte(data, 0) AS kind, \
-       ('x' || encode(substring(data FROM CASE get_byte(data, 0) WHEN 84 THEN 7 ELSE 2 END FOR 4), 'hex'))::bit(32)::bigint AS relation \
-       FROM pg_logical_slot_peek_binary_changes($1::text::name, $2::text::pg_lsn, NULL, VARIADIC $3::text[]) \
-       WHERE get_byte(data, 0) IN (73, 85, 68, 84, 79)) \
-     SELECT CASE WHEN c.oid IS NULL THEN 'that was dropped' ELSE format('%I.%I', n.nspname, c.relname) END, count(*) \
+/// The query `found` with these kinds of pgoutput messages (version 1) from slot `$1` up to `$2`, and the query `applied`
+/// with the transactions that pgleap has applied. Origin (79) follows their Begin, and has the name after a position.
+macro_rules! with_changes {
+    ($columns:literal, $kinds:literal) => {
+        concat!(
+            "WITH others AS MATERIALIZED (SELECT convert_to(roname, 'UTF8') || decode('00', 'hex') AS name FROM pg_replication_origin \
+               WHERE roname !~ '^pgleap_' AND NOT EXISTS (SELECT FROM pg_subscription WHERE subname ~ '^pgleap_' AND roname || '_' ^@ ('pg_' || oid || '_'))), \
+             found AS MATERIALIZED (SELECT xid, get_byte(data, 0) AS kind, CASE get_byte(data, 0) WHEN 79 THEN substring(data FROM 10) END AS origin, ",
+            $columns,
+            " FROM pg_logical_slot_peek_binary_changes($1::text::name, $2::text::pg_lsn, NULL, VARIADIC $3::text[] \
+                 || CASE WHEN current_setting('server_version_num')::int >= 160000 AND NOT EXISTS (TABLE others) THEN '{origin, none}'::text[] END) \
+               WITH ORDINALITY AS change(lsn, xid, data, n) WHERE get_byte(data, 0) IN (79, ",
+            $kinds,
+            ")), applied AS (SELECT xid FROM found WHERE kind = 79 AND origin NOT IN (TABLE others)) "
+        )
+    };
+}
+pub(super) use with_changes;
+
+/// Counts changes by table. Insert, Update and Delete begin with the table's oid. Truncate has its first oid after a count
+/// and a byte. The numbers are the codes of the messages' letters.
+const COUNT: &str = concat!(
+    with_changes!(
+        "lsn, ('x' || encode(substring(data FROM CASE get_byte(data, 0) WHEN 84 THEN 7 ELSE 2 END FOR 4), 'hex'))::bit(32)::bigint AS relation",
+        "73, 85, 68, 84"
+    ),
+    "SELECT CASE WHEN c.oid IS NULL THEN 'that was dropped' ELSE format('%I.%I', n.nspname, c.relname) END, count(*) \
      FROM found f LEFT JOIN pg_class c ON c.oid::bigint = f.relation LEFT JOIN pg_namespace n ON n.oid = c.relnamespace \
-     WHERE f.kind <> 79 AND f.xid NOT IN (SELECT xid FROM found WHERE kind = 79) AND n.nspname::text IS DISTINCT FROM $4 \
+     WHERE f.kind <> 79 AND f.xid NOT IN (TABLE applied) AND n.nspname::text IS DISTINCT FROM $4 \
        AND NOT EXISTS (SELECT FROM jsonb_to_recordset($6::text::jsonb) AS r(relation bigint, since pg_lsn, until pg_lsn) \
          WHERE r.relation = f.relation AND f.lsn BETWEEN r.since AND r.until) \
-     GROUP BY 1 ORDER BY 2 DESC, 1 LIMIT $5";
+     GROUP BY 1 ORDER BY 2 DESC, 1 LIMIT $5"
+);
 
 /// Options that make pgoutput send what this cluster publishes.
 pub(super) fn options(view: &View) -> Vec<String> {
-    let publication = ident(view.publication());
-    let mut options = vec!["proto_version", "1", "publication_names", &publication];
-    if view.node().major >= 16 {
-        options.extend(["origin", "none"]);
-    }
-    options.into_iter().map(str::to_owned).collect()
+    ["proto_version", "1", "publication_names", &ident(view.publication())].map(str::to_owned).into()
 }
 
 /// Counts the rows in this cluster's slot of one database, up to a position.

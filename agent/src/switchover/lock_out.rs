@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::lockout_record::{Record, Records};
 use super::prepare::Source;
 use super::sessions::{Watch, check_none_prepared, make_durable};
-use super::{Call, Operation, tables};
+use super::{Call, Operation, handover, tables};
 use crate::error::{Result, StepError, WithContext};
 use crate::fence;
 use crate::globals::{self, legacy};
@@ -37,7 +37,7 @@ pub(super) async fn run(call: &Call, source: &mut Source, request: FenceRequest)
     let until_ms = until.map_or(0, |at| u64::try_from(at.as_millis()).unwrap_or(u64::MAX));
     call.records.write(&Record::new(&call.token, source.view.node(), until_ms))?;
     watch.lap("record");
-    match fenced(source, &request, &mut watch).await {
+    match fenced(call, source, &request, &mut watch).await {
         Ok(mut reply) => {
             lift_later(call.operation.clone(), call.records.clone(), call.token.clone(), deadline);
             reply.timings = watch.timings();
@@ -62,10 +62,27 @@ pub(super) async fn run(call: &Call, source: &mut Source, request: FenceRequest)
     }
 }
 
-async fn fenced(source: &Source, request: &FenceRequest, watch: &mut Watch) -> Result<FenceReply> {
+async fn fenced(
+    call: &Call,
+    source: &Source,
+    request: &FenceRequest,
+    watch: &mut Watch,
+) -> Result<FenceReply> {
     let session = source.sessions.any()?;
-    let applied = source.fence.apply(session, Duration::from_millis(request.timeout_ms)).await?;
+    let (primary, limit) = (
+        call.primary(&source.view, &source.sessions, &source.options),
+        Duration::from_millis(request.timeout_ms),
+    );
+    let mut handover = request.handover.clone().unwrap_or_default();
+    handover::stop(&primary, &mut handover).await?;
+    let consumers: Vec<i32> = handover.consumers.iter().map(|consumer| consumer.pid).collect();
+    let applied = source.fence.apply_sparing(session, limit, &consumers).await?;
     watch.lap("fence");
+    handover::drain(&primary, &mut handover).await?;
+    if !consumers.is_empty() {
+        source.fence.apply(session, limit).await?;
+    }
+    watch.lap("handover");
     pgleap_common::failpoint::reach("side.fenced").await.with_context(|| "could not fence the node")?;
     let mark = i64::try_from(source.token.attempt).with_context(|| "invalid attempt number")?;
     // No client can write, call `nextval` or run DDL here, so the order of these four does not matter.
@@ -80,7 +97,13 @@ async fn fenced(source: &Source, request: &FenceRequest, watch: &mut Watch) -> R
     for note in applied.notes {
         tracing::warn!(node = source.view.node().name, "{note}");
     }
-    let mut reply = FenceReply { lsn: lsn.0, mark, terminated: applied.terminated, ..FenceReply::default() };
+    let mut reply = FenceReply {
+        lsn: lsn.0,
+        mark,
+        terminated: applied.terminated,
+        handover: Some(handover),
+        ..FenceReply::default()
+    };
     if request.positions_only {
         let (last_values, called) = positions.into_iter().flatten().unzip();
         reply.sequence_positions = Some(SequencePositions { last_values, called });

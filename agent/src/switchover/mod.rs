@@ -15,6 +15,7 @@
 //! | `slots.rs`, `local_writes.rs` | between switchovers: advance idle slots, unless the subscriber has local writes |
 //! | `reconcile/` | copies rows that were inserted on the subscriber to the publisher |
 //! | `own_subscriptions.rs`, `workers.rs` | stop and start a cluster's subscriptions; terminate their workers |
+//! | `handover/` | moves other tools' slots, subscriptions, jobs, large objects and unlogged tables |
 //! | `counters.rs` | keeps transaction IDs and OIDs from going backwards |
 //! | `quorum.rs` | waits for the target's synchronous standbys |
 //! | `standbys.rs` | waits for the standbys without which the server does not advance a slot |
@@ -31,6 +32,7 @@ mod catch_up;
 mod confirm_lockout;
 mod counters;
 mod globals;
+pub mod handover;
 mod leadership;
 pub(crate) mod left_ddl;
 mod local_writes;
@@ -63,8 +65,8 @@ use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{
     AbortReply, AbortRequest, ArmSourceReply, ArmSourceRequest, ArmTargetReply, ArmTargetRequest,
     BlockersReply, BlockersRequest, CarryReply, CarryRequest, FenceReply, FenceRequest, FollowReply,
-    FollowRequest, LeadReply, LeadRequest, SealReply, SealRequest, SettleReply, SettleRequest, WarmUpReply,
-    WarmUpRequest,
+    FollowRequest, HandoverOptions, LeadReply, LeadRequest, SealReply, SealRequest, SettleReply,
+    SettleRequest, WarmUpReply, WarmUpRequest,
 };
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
@@ -76,8 +78,11 @@ pub use memory::Memory;
 pub(crate) use reconcile::read as offered_rows;
 pub use slots::{Idle, advance_idle};
 
+use handover::Primary;
 use lockout_record::Records;
 use prepare::{Source, Target};
+use sessions::Sessions;
+use view::View;
 
 use crate::config::AgentConfig;
 use crate::error::{Code, Result, StepError};
@@ -134,6 +139,16 @@ impl Call {
         }
         Err(StepError::new(Code::AttemptExpired, "the call has been superseded")
             .with_detail("A newer switchover attempt has started, or this one is being aborted."))
+    }
+
+    /// What the participants of the handover can use on a primary.
+    fn primary<'a>(
+        &'a self,
+        view: &'a View,
+        sessions: &'a Sessions,
+        options: &'a HandoverOptions,
+    ) -> Primary<'a> {
+        Primary { config: &self.config, view, sessions, options, mark: self.token.attempt.cast_signed() }
     }
 
     fn not_prepared<T>(&self, what: &str, under: Option<&FencingToken>) -> Result<T> {
@@ -327,7 +342,7 @@ impl SwitchoverService {
             match call.target().await?.as_ref() {
                 Some(target) if target.token == call.token => {
                     pause_window::extend(target.view.node());
-                    catch_up::run(&call.config.state_dir, target, request).await
+                    catch_up::run(&call, target, request).await
                 }
                 other => call.not_prepared("subscriber", other.map(|target| &target.token)),
             }

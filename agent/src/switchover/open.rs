@@ -11,7 +11,7 @@ use super::prepare::Target;
 use super::sessions::{Sessions, Watch};
 use super::view::View;
 use super::workers::{self, STOP_TIMEOUT, Workers};
-use super::{Call, own_subscriptions};
+use super::{Call, handover, own_subscriptions};
 use crate::error::{Result, WithContext};
 use crate::fence;
 use crate::pg::sql;
@@ -49,6 +49,10 @@ pub(super) async fn run(call: &Call, armed: Option<Target>, request: LeadRequest
         {
             tracing::warn!(reason = %error, "could not terminate the apply workers of disabled subscriptions");
         }
+        // Clients do not wait for this. The monitor repeats it after a failure, and so does `finish`.
+        if let Err(error) = complete_handover(&view, armed.as_ref()).await {
+            tracing::warn!(reason = %error, "could not complete the handover; will retry");
+        }
         sleep(SESSION_CLOSE_DELAY).await;
         drop(armed);
     });
@@ -80,6 +84,13 @@ async fn open_armed(armed: &Target) -> Result<Vec<String>> {
         Ok(Ok(())) => {}
     }
     tokio::join!(workers::defer_exit(armed.sessions.other()?), armed.fence.lift(session)).1
+}
+
+async fn complete_handover(view: &View, armed: Option<&Target>) -> Result<()> {
+    match armed {
+        Some(armed) => handover::recover(view.node(), armed.sessions.any()?).await,
+        None => handover::recover(view.node(), &sql::connect_any(view.node()).await?).await,
+    }
 }
 
 async fn terminate_workers(armed: &Target) -> Result<()> {

@@ -10,12 +10,14 @@ use pgleap_proto::agent::peer_client::PeerClient;
 use pgleap_proto::agent::{Counters, SlotPositionsRequest, TablesRequest};
 use pgleap_proto::side::Side;
 use pgleap_proto::traffic::{
-    ArmSourceReply, ArmSourceRequest, ArmTargetReply, ArmTargetRequest, FenceReply, SequenceState,
+    ArmSourceReply, ArmSourceRequest, ArmTargetReply, ArmTargetRequest, FenceReply, HandoverOptions,
+    SequenceState,
 };
 use tokio::time::{Instant, timeout};
 use tokio_postgres::Statement;
 use tonic::transport::Channel;
 
+use super::handover::{self, Link};
 use super::left_ddl::LeftDdl;
 use super::sequences::{Reader, Writer, differences};
 use super::sessions::{Database, Sessions, check_none_prepared, check_primary, flushed};
@@ -54,6 +56,7 @@ pub(super) struct Source {
     pub marks: Vec<Statement>,
     pub tables: Vec<Tables>,
     pub unlogged: Vec<Unlogged>,
+    pub options: HandoverOptions,
     /// Whether changes of roles go through the table `shared`.
     pub shares: bool,
     /// Set when the node is fenced: the time until which the fence holds unless it is sealed, and the reply
@@ -85,6 +88,9 @@ pub(super) struct Target {
     pub peer: PeerClient<Channel>,
     /// Whether the decision has to wait for synchronous standbys.
     pub needs_quorum: bool,
+    /// For the handover.
+    pub link: Link,
+    pub options: HandoverOptions,
 }
 
 pub(super) async fn source(call: &Call, request: ArmSourceRequest) -> Result<(Source, ArmSourceReply)> {
@@ -94,6 +100,16 @@ pub(super) async fn source(call: &Call, request: ArmSourceRequest) -> Result<(So
     let session = sessions.any()?;
     let place = check_primary(&view, session).await?;
     standbys::wait(&view, &sessions, flushed(session).await?).await?;
+    // Without the lock, which would stop the heartbeat while the participants wait.
+    handover::recover(node, session).await?;
+    let (handover, mut notes) = match &request.handover_options {
+        Some(options) => {
+            let (handover, notes) =
+                handover::prepare_source(&call.primary(&view, &sessions, options)).await?;
+            (Some(handover), notes)
+        }
+        None => (None, Vec::new()),
+    };
     let _held = crate::fence::hold(node).await;
     let state = fence::state_by(session).await?;
     if let Some(operation) = state.operation() {
@@ -104,7 +120,9 @@ pub(super) async fn source(call: &Call, request: ArmSourceRequest) -> Result<(So
         .with_detail("An earlier switchover attempt has not been aborted yet.")
         .with_hint("Retry the switchover after that attempt has been aborted."));
     }
-    check_no_jobs(&view, session).await?;
+    if handover.is_none() || !schedulers::running(session).await?.is_some_and(|one| one.can_be_stopped()) {
+        check_no_jobs(&view, session).await?;
+    }
     check_none_prepared(&view, session).await?;
     if let Some(at) =
         own_subscriptions::find_all(&view, &sessions).await?.iter().position(|found| found.enabled)
@@ -154,7 +172,7 @@ pub(super) async fn source(call: &Call, request: ArmSourceRequest) -> Result<(So
     let positions = try_join_all(read).await?;
     let sequences: Vec<SequenceState> =
         readers.iter().zip(&positions).flat_map(|(reader, at)| reader.states(at)).collect();
-    let notes = notes(&view, session, &fence).await?;
+    notes.extend(unfenced_clients(&view, session, &fence).await?);
     // Prepares the statements that run while clients wait, so that they run quickly then.
     fence.ready(session).await?;
     running_transactions::note_before(node, session).await?;
@@ -167,16 +185,29 @@ pub(super) async fn source(call: &Call, request: ArmSourceRequest) -> Result<(So
         system_identifier: place.system_identifier,
         notes,
         seals_slots_in_use: true,
+        handover,
         synchronous: quorum::is_configured(session).await?,
     };
-    let token = call.token.clone();
+    let (token, options) = (call.token.clone(), request.handover_options.unwrap_or_default());
     // When this node subscribes again, it starts from the other cluster's initial state.
     globals::forget_base(&call.config.state_dir, &view.cluster.operation, node)?;
     let shares = Mode::of(session, &tag).await? == Mode::Table;
     // This leaves less for the pause, and the server has planned the statement.
     legacy::share(session, &tag, view.row()).await?;
     Ok((
-        Source { token, view, sessions, fence, readers, marks, tables, unlogged, shares, fenced: None },
+        Source {
+            token,
+            view,
+            sessions,
+            fence,
+            readers,
+            marks,
+            tables,
+            unlogged,
+            options,
+            shares,
+            fenced: None,
+        },
         reply,
     ))
 }
@@ -238,7 +269,7 @@ async fn check_no_jobs(view: &View, session: &crate::pg::sql::Session) -> Result
         None => Ok(()),
         Some(row) => Err(StepError::new(
             Code::SourceSchedulerEnabled,
-            format!("a pg_cron job is still running on node {}", node.name),
+            format!("a job is still running on node {}", node.name),
         )
         .with_detail(format!("The job runs as {}.", row.describe()))
         .with_hint("Wait until the job has finished, or terminate it. Then retry the switchover.")),
@@ -246,7 +277,11 @@ async fn check_no_jobs(view: &View, session: &crate::pg::sql::Session) -> Result
 }
 
 /// Notes for the operator about clients that the fence does not block.
-async fn notes(view: &View, session: &crate::pg::sql::Session, fence: &Fence) -> Result<Vec<String>> {
+async fn unfenced_clients(
+    view: &View,
+    session: &crate::pg::sql::Session,
+    fence: &Fence,
+) -> Result<Vec<String>> {
     let mut notes = Vec::new();
     let all = fence::activity(session).await?;
     for row in all.values() {
@@ -309,6 +344,7 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
     let mut notes = fence.apply(session, TERMINATE_TIMEOUT).await?.notes;
     schedulers::refuse(node, session).await?;
     check_none_prepared(&view, session).await?;
+    handover::release(node, session).await?;
     notes.extend(resume_stopped_subscriptions(&view, &sessions).await?);
     own_subscriptions::wait_running(&view, &sessions, Wait::quick(Duration::from_millis(request.wait_ms)))
         .await?;
@@ -332,6 +368,8 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
             &call.tls,
         )
         .await?,
+        link: Link::connect(&view, &call.tls).await?,
+        options: request.handover_options.unwrap_or_default(),
         legacy_settings: None,
         counters: None,
         has_muted_triggers: Vec::new(),
@@ -370,12 +408,18 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
         target.legacy_settings = Some(rows);
     }
     target.globals.merge(home, Pass::Always).await?;
+    let mut handover = request.handover;
+    if let Some(handover) = &mut handover {
+        let primary = call.primary(&target.view, &target.sessions, &target.options);
+        notes.extend(handover::prepare_target(&primary, &target.link, handover).await?);
+    }
     slots::advance(&target.view, &target.sessions, &held).await?;
     let reply = ArmTargetReply {
         timeline: place.timeline,
         system_identifier: place.system_identifier,
         notes,
         takes_positions: true,
+        handover,
     };
     Ok((target, reply))
 }

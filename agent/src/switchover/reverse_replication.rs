@@ -8,7 +8,7 @@ use pgleap_proto::traffic::{FollowReply, FollowRequest};
 
 use super::sessions::{Sessions, Watch};
 use super::view::View;
-use super::{Call, own_subscriptions, slots};
+use super::{Call, handover, own_subscriptions, slots};
 use crate::continuity::skips;
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::fence::Content;
@@ -42,6 +42,8 @@ pub(super) async fn run(call: &Call, request: FollowRequest) -> Result<FollowRep
     if let Some(record) = sealed.filter(|record| record.node == *view.node()) {
         slots::record_sealed(&view, &sessions, Lsn(record.lsn)).await?;
     }
+    // First, or a consumer that is still connected would get the changes from both clusters.
+    handover::release(view.node(), sessions.any()?).await?;
     skips::forget(&call.config.state_dir, &call.token.operation, view.node())?;
     own_subscriptions::start_at(&view, &sessions, &request.positions).await?;
     watch.lap("enabled");

@@ -34,7 +34,18 @@ const WORKERS: &str = "SELECT w.pid FROM pg_stat_subscription w JOIN pg_subscrip
 
 /// Terminates the workers, and waits until they have exited.
 pub(super) async fn end(view: &View, session: &Session, which: Workers, limit: Wait) -> Result<()> {
-    let (name, all) = (view.subscription(), which == Workers::All);
+    end_of(view.subscription(), view, session, which, limit).await
+}
+
+/// As [`end`], for any disabled subscription.
+pub(super) async fn end_of(
+    name: &str,
+    view: &View,
+    session: &Session,
+    which: Workers,
+    limit: Wait,
+) -> Result<()> {
+    let all = which == Workers::All;
     let context =
         || format!("could not terminate the workers of subscription \"{name}\" on node {}", view.node().name);
     let mut signaled = Vec::<i32>::new();

@@ -5,10 +5,12 @@
 use pgleap_agent::error::Code;
 use pgleap_agent::fence;
 use pgleap_agent::pg::sql;
+use pgleap_agent::switchover::handover::recover;
 use pgleap_proto::traffic::Side;
 
 use crate::fence::FENCE_TIMEOUT;
-use crate::pair::{OPERATION, Pair, Scratch, server_with};
+use crate::handover::accept;
+use crate::pair::{OPERATION, Pair, Scratch, other, server_with};
 use crate::postgres::{Cluster, binaries};
 use crate::scenario;
 use crate::support::eventually;
@@ -37,16 +39,6 @@ fn launch(server: &Cluster, on: &str) {
     server.sql("app", &format!("ALTER SYSTEM SET cron.launch_active_jobs = {on}"));
     server.sql("app", "SELECT pg_reload_conf()");
     server.until("app", &format!("SELECT current_setting('cron.launch_active_jobs') = '{on}'"));
-}
-
-/// Waits until no job runs and a restarted scheduler uses the current setting.
-fn settle(server: &Cluster) {
-    let launcher = "FROM pg_stat_activity WHERE backend_type = 'pg_cron launcher'";
-    let pid = server.sql("app", &format!("SELECT max(pid) {launcher}"));
-    server.sql("app", &format!("SELECT pg_terminate_backend(pid) {launcher}"));
-    server.until("app", &format!("SELECT count(*) = 1 {launcher} AND pid <> {}", pid.trim()));
-    let job = "backend_type = 'pg_cron' OR application_name = 'pg_cron'";
-    server.until("app", &format!("SELECT count(*) = 0 FROM pg_stat_activity WHERE {job}"));
 }
 
 fn schedule(server: &Cluster, statement: &str) {
@@ -98,13 +90,33 @@ fn pg_cron_jobs_run_only_on_the_write_owner() {
         let (Some(old), Some(new)) = (with_cron("old", "off"), with_cron("new", "off")) else {
             return;
         };
-        let pair = Pair::of(old, new).await;
+        let mut pair = Pair::of(old, new).await;
+        schedule(&pair.old, "INSERT INTO t (v) VALUES (current_setting('port'))");
+        launch(&pair.old, "on");
+        let standby = pair.new.replica("standby");
+        let runs_on = |pair: &Pair, writer: Side| {
+            let (primary, fenced) = (pair.server(writer), pair.server(other(writer)));
+            let last = primary.sql("app", "SELECT coalesce(max(id), 0) FROM t");
+            let since = format!("FROM t WHERE id > {}", last.trim());
+            fenced.until("app", &format!("SELECT count(*) > 1 {since}"));
+            assert_eq!(
+                fenced.sql("app", &format!("SELECT DISTINCT v {since}")).trim(),
+                primary.node.port.to_string()
+            );
+        };
+        pair.decide(&pair.token(), Side::Old).await.unwrap();
+        for side in [Side::New, Side::Old] {
+            pair.abort(&pair.token(), side, Side::Old).await.unwrap();
+        }
+        runs_on(&pair, Side::Old);
         pair.switch(Side::Old).await;
-        // pgleap has lifted the fence; enabling jobs is up to the operator.
-        schedule(&pair.new, "INSERT INTO t (v) VALUES ('job')");
-        launch(&pair.new, "on");
-        eventually("a job's row is on the other side", async || rows(&pair.old) > 1).await;
+        runs_on(&pair, Side::New);
+        standby.until("app", "SELECT count(*) > 0 FROM pg_shseclabel WHERE provider = 'pgleap schedulers'");
+        recover(&standby.node, &sql::connect_any(&standby.node).await.unwrap()).await.unwrap();
+        standby.until("app", "SELECT current_setting('cron.launch_active_jobs') = 'on'");
 
+        // A coordinator of an earlier release leaves this to the operator.
+        pair.handover_options = None;
         let error = pair.arm_source(&pair.token(), Side::New).await.unwrap_err();
         assert!(
             error.is(Code::SourceSchedulerEnabled) && error.message.contains("cron.launch_active_jobs = off"),
@@ -114,26 +126,19 @@ fn pg_cron_jobs_run_only_on_the_write_owner() {
         session.query_one("SELECT pg_advisory_lock(7)", &[]).await.unwrap();
         schedule(
             &pair.new,
-            "INSERT INTO t (v) SELECT 'job' FROM (SELECT pg_advisory_xact_lock(7)) AS waited",
+            "INSERT INTO t (v) SELECT current_setting('port') FROM (SELECT pg_advisory_xact_lock(7)) AS waited",
         );
         let waits = "SELECT count(*) > 0 FROM pg_stat_activity WHERE backend_type = 'pg_cron' AND wait_event = 'advisory'";
         pair.new.until("app", waits);
-        launch(&pair.new, "off");
+        accept(&mut pair, &[], 100);
         let error = pair.arm_source(&pair.token(), Side::New).await.unwrap_err();
         assert!(error.is(Code::SourceSchedulerEnabled) && error.message.contains("still running"), "{error}");
         session.query_one("SELECT pg_advisory_unlock(7)", &[]).await.unwrap();
-        settle(&pair.new);
+        accept(&mut pair, &[], 30_000);
 
         // Back, with the jobs themselves, their history and its sequence.
         pair.switch(Side::New).await;
-        let before = rows(&pair.new);
-        assert_eq!(rows(&pair.old), before);
-        a_few_runs_later(&pair.new).await;
-        assert_eq!((rows(&pair.old), rows(&pair.new)), (before, before));
-        launch(&pair.old, "on");
-        eventually("a job's row is on the other side", async || rows(&pair.new) > before).await;
-        launch(&pair.old, "off");
-        settle(&pair.old);
+        runs_on(&pair, Side::Old);
 
         // Jobs are enabled on the fenced cluster: it is not safely fenced, so the switchover is refused.
         launch(&pair.new, "on");
@@ -142,5 +147,32 @@ fn pg_cron_jobs_run_only_on_the_write_owner() {
         let armed = pair.arm_source(&token, Side::Old).await.unwrap();
         let error = pair.arm_target(&token, Side::New, armed.sequences).await.unwrap_err();
         assert!(error.is(Code::TargetSchedulerEnabled) && error.message.contains("pg_cron"), "{error}");
+    });
+}
+
+#[test]
+fn pg_partman_worker_runs_only_on_the_write_owner() {
+    scenario("jobs::pg_partman_worker_runs_only_on_the_write_owner", async || {
+        let more = "shared_preload_libraries = 'pg_partman_bgw'\npg_partman_bgw.interval = 1\npg_partman_bgw.role = 'postgres'";
+        let server = |name: &str| server_with(name, 15, more);
+        let schema = "CREATE EXTENSION pg_partman";
+        let pair = crate::resync::with_subscription_owner(
+            Pair::over(server("old"), server("new"), &["app"], schema).await,
+        );
+        pair.old.sql(
+            "app",
+            "CREATE TABLE m (id bigint PRIMARY KEY) PARTITION BY RANGE (id); SELECT create_parent('public.m', 'id', 'native', '10')",
+        );
+        pair.old.sql("app", "ALTER SYSTEM SET pg_partman_bgw.dbname = 'app'");
+        pair.old.sql("app", "SELECT pg_reload_conf()");
+        for (writer, id) in [(Side::Old, 20), (Side::New, 40), (Side::Old, 60)] {
+            let fenced = pair.server(other(writer));
+            pair.server(writer).sql("app", &format!("INSERT INTO m VALUES ({id})"));
+            fenced.until("app", &format!("SELECT to_regclass('m_p{}') IS NOT NULL", id + 40));
+            assert!(fence::is_fenced(&fenced.node).await.unwrap());
+            if id < 60 {
+                pair.switch(writer).await;
+            }
+        }
     });
 }

@@ -19,6 +19,8 @@ mod failover;
 mod fence;
 mod gaps;
 mod globals;
+mod handover;
+mod handover_data;
 mod jobs;
 mod migrations;
 mod pair;

@@ -2,8 +2,8 @@
 //! old.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 
 use pgleap_agent::config::AgentConfig;
 use pgleap_agent::context::Context;
@@ -24,8 +24,8 @@ use pgleap_proto::step::{Action, CreateMarker, DdlPolicy, FenceNode};
 use pgleap_proto::traffic::{
     AbortReply, AbortRequest, ArmSourceReply, ArmSourceRequest, ArmTargetReply, ArmTargetRequest,
     BlockersReply, BlockersRequest, Cluster as Sided, FenceReply, FenceRequest, FollowReply, FollowRequest,
-    LeadRequest, Leader, SealRequest, SequenceState, SettleReply, SettleRequest, Side, SideDatabase, SlotAt,
-    WarmUpRequest,
+    Handover, HandoverOptions, LeadRequest, Leader, SealRequest, SequenceState, SettleReply, SettleRequest,
+    Side, SideDatabase, SlotAt, WarmUpRequest,
 };
 
 use crate::certificates::Authority;
@@ -206,6 +206,10 @@ pub struct Pair {
     pub new: Cluster,
     pub cluster: Sided,
     pub sides: Arc<SwitchoverService>,
+    /// None: as with a coordinator of an earlier release.
+    pub handover_options: Option<HandoverOptions>,
+    /// What the coordinator passes from one call to the next.
+    handover: Mutex<Option<Handover>>,
     attempt: AtomicU64,
 }
 
@@ -256,7 +260,17 @@ impl Pair {
             new_login: "follower".into(),
         };
         let sides = place.sides();
-        Pair { place, old, new, cluster, sides, attempt: AtomicU64::new(0) }
+        let handover_options = Some(HandoverOptions { accepted: Vec::new(), limit_ms: 30_000 });
+        Pair {
+            place,
+            old,
+            new,
+            cluster,
+            sides,
+            handover_options,
+            handover: Mutex::default(),
+            attempt: AtomicU64::new(0),
+        }
     }
 
     pub fn server(&self, side: Side) -> &Cluster {
@@ -279,8 +293,11 @@ impl Pair {
             cluster: Some(self.cluster.clone()),
             side: side.into(),
             hold_ms: 600_000,
+            handover_options: self.handover_options.clone(),
         };
-        self.sides.arm_source(token.clone(), request).await
+        let reply = self.sides.arm_source(token.clone(), request).await?;
+        self.handover.lock().unwrap().clone_from(&reply.handover);
+        Ok(reply)
     }
 
     pub async fn arm_target(
@@ -296,9 +313,13 @@ impl Pair {
             sequences,
             max_lag_bytes: 1 << 24,
             wait_ms: 30_000,
+            handover_options: self.handover_options.clone(),
+            handover: self.handover.lock().unwrap().clone(),
             ..ArmTargetRequest::default()
         };
-        self.sides.arm_target(token.clone(), request).await
+        let reply = self.sides.arm_target(token.clone(), request).await?;
+        self.handover.lock().unwrap().clone_from(&reply.handover);
+        Ok(reply)
     }
 
     pub async fn arm(&self, token: &FencingToken, source: Side) -> Result<()> {
@@ -311,7 +332,9 @@ impl Pair {
     }
 
     pub async fn fence(&self, token: &FencingToken, hold_ms: u64) -> Result<FenceReply> {
-        let request = FenceRequest { token: None, timeout_ms: 10_000, hold_ms, positions_only: true };
+        let handover = self.handover.lock().unwrap().clone();
+        let request =
+            FenceRequest { token: None, handover, timeout_ms: 10_000, hold_ms, positions_only: true };
         self.sides.fence(token.clone(), request).await
     }
 
@@ -333,6 +356,7 @@ impl Pair {
             lsn: fenced.lsn,
             sequences: fenced.sequences.clone(),
             sequence_positions: fenced.sequence_positions.clone(),
+            handover: fenced.handover.clone(),
             timeout_ms: 20_000,
         };
         self.sides.settle(token.clone(), request).await

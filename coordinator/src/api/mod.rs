@@ -7,6 +7,7 @@ mod check;
 mod comparisons;
 mod consents;
 mod control;
+mod dependents;
 mod diff;
 mod error;
 mod events;

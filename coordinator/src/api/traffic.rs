@@ -10,10 +10,10 @@ use pgleap_proto::fleet::{
 use pgleap_proto::{Code, Diagnostic};
 use tonic::Status;
 
-use super::Api;
 use super::blockers::{Source, refusal, validate_accept};
 use super::error::{UNCHANGED, find, internal, invalid, operation_of, precondition, refused};
 use super::propose::Target;
+use super::{Api, dependents};
 use crate::driver::{DryRun, dry_run};
 use pgleap_core::codes::{Occasion, shown};
 use pgleap_core::plan::{Side, TrafficTopology};
@@ -48,9 +48,10 @@ impl Api {
         let SwitchoverRequest { name, accept, request_id, .. } = request;
         validate_accept(&accept).map_err(invalid)?;
         let state = self.raft.read().await.map_err(refused)?.state;
+        let mut notes = Vec::new();
         // The request is repeated after it succeeded: return the same reply without calling the agents.
         if let Some(reply) = state.requests.get(&request_id) {
-            return Ok(SwitchoverReply { operation: operation_of(reply.clone(), &request_id)? });
+            return Ok(SwitchoverReply { operation: operation_of(reply.clone(), &request_id)?, notes });
         }
         let found = find(&state, &name)?;
         // If the log would refuse the request anyway, skip the checks and let the log give its reason.
@@ -60,7 +61,11 @@ impl Api {
             && let Some(topology) = found.plan.traffic_topology()
             && ![&topology.old, &topology.new].iter().any(|at| found.abandoned.contains(&at.host))
         {
-            let blockers = self.blockers(found, &topology, Source::Agents(&accept)).await;
+            let blockers;
+            (blockers, notes) = tokio::join!(
+                self.blockers(found, &topology, Source::Agents(&accept)),
+                self.unmoved(&topology, to)
+            );
             if let Some(error) = refusal(&found.plan.cluster, to, &blockers, &accept) {
                 return Err(precondition(error));
             }
@@ -71,7 +76,7 @@ impl Api {
                 Command::BeginSwitchover { operation, to, accepted }
             })
             .await?;
-        Ok(SwitchoverReply { operation })
+        Ok(SwitchoverReply { operation, notes })
     }
 
     /// Runs a switchover up to the pause, and aborts it.
@@ -118,6 +123,7 @@ impl Api {
         reply.reason = reason.as_ref().map(Diagnostic::to_string).unwrap_or_default();
         (reply.diagnostic, reply.evidence, reply.in_the_way, reply.notes) =
             (reason, evidence, in_the_way, notes);
+        reply.notes.extend(self.unmoved(&topology, to).await);
         reply.code = shown(Occasion::Attempt, &reply.diagnostic());
         reply.expected_ms = expected.iter().map(|part| part.us as f64 / 1000.0).reduce(|sum, ms| sum + ms);
         reply.expected_parts = expected;
@@ -129,11 +135,16 @@ impl Api {
         peer: &Peer,
         request: FinishRequest,
     ) -> Result<FinishReply, Status> {
-        let FinishRequest { name, decommission, request_id, stay_on } = request;
+        let FinishRequest { name, decommission, request_id, stay_on, accept } = request;
+        dependents::validate_accept(&accept).map_err(invalid)?;
         let state = self.raft.read().await.map_err(refused)?.state;
         // The request is repeated after it succeeded: return the same reply, whatever the operation's state.
         if state.requests.get(&request_id).is_none() {
-            stays_on(find(&state, &name)?, stay_on).map_err(precondition)?;
+            let found = find(&state, &name)?;
+            stays_on(found, stay_on).map_err(precondition)?;
+            if may_finish(found) {
+                self.check_dependents(found, &accept).await.map_err(precondition)?;
+            }
         }
         let operation = self
             .propose_for(peer, Target::Operation(&name), &request_id, |operation| Command::Finish {
@@ -176,10 +187,8 @@ fn course(topology: &TrafficTopology, operation: &Operation, to: Side) -> Vec<St
     course
 }
 
-/// Refuses `finish` if another major version would stay than the operator meant. If writes were never switched
-/// to the new cluster, `finish` abandons the upgrade, so the operator has to name the version that stays.
-fn stays_on(operation: &Operation, stay_on: u32) -> Result<(), Diagnostic> {
-    let (plan, writer) = (&operation.plan, operation.traffic.writer);
+/// Otherwise the log refuses `finish` and says why.
+fn may_finish(operation: &Operation) -> bool {
     let may_finish = match &operation.status {
         Lifecycle::Ready => true,
         Lifecycle::Stopped(stop) => stop.failover,
@@ -188,8 +197,14 @@ fn stays_on(operation: &Operation, stay_on: u32) -> Result<(), Diagnostic> {
         }
         _ => false,
     };
-    // The log refuses `finish` in this state and says why.
-    if !may_finish || operation.held().is_some() {
+    may_finish && operation.held().is_none()
+}
+
+/// Refuses `finish` if another major version would stay than the operator meant. If writes were never switched
+/// to the new cluster, `finish` abandons the upgrade, so the operator has to name the version that stays.
+fn stays_on(operation: &Operation, stay_on: u32) -> Result<(), Diagnostic> {
+    let (plan, writer) = (&operation.plan, operation.traffic.writer);
+    if !may_finish(operation) {
         return Ok(());
     }
     let (stays, goes) = match writer {

@@ -103,6 +103,7 @@ fn last(known: &pgleap_core::state::traffic::LastSwitchover) -> LastSwitchover {
         timings: known.timings.clone(),
         longest_wait_ms: known.longest_us.map(|us| us as f64 / 1000.0),
         connect_to: String::new(),
+        notes: known.notes.clone(),
     }
 }
 

@@ -224,8 +224,12 @@ async fn switchover_rollback_switchover_and_finish() {
     assert_eq!(back.traffic.as_ref().unwrap().writer, "old");
     switch(&mut client, to(Side::New, "w-4", &[])).await;
 
-    let finish =
-        FinishRequest { name: "ledger".into(), decommission: true, request_id: "f-1".into(), stay_on: 0 };
+    let finish = FinishRequest {
+        name: "ledger".into(),
+        decommission: true,
+        request_id: "f-1".into(),
+        ..FinishRequest::default()
+    };
     client.finish(finish.clone()).await.unwrap();
     client.finish(finish).await.unwrap();
     let events = events_until(&mut client, "ledger", "finished").await;

@@ -1,21 +1,21 @@
-//! Blockers of a switchover: data that logical replication does not replicate, and prepared transactions.
+//! Blockers of a switchover: what is neither replicated nor handed over, and prepared transactions.
 
 use pgleap_common::units::count;
-use pgleap_core::apply_health::UNLOGGED;
 use pgleap_core::check;
 use pgleap_core::plan::TrafficTopology;
 use pgleap_proto::agent::{DatabaseFacts, ServerFacts};
 use pgleap_proto::fleet::Blocker;
+use pgleap_proto::handover::{CONSUMERS, LARGE_OBJECTS, SUBSCRIPTIONS, UNLOGGED_TABLES};
 use pgleap_proto::{Code, Diagnostic};
 
 use super::blockers::{blocker, first_items};
 
-const LARGE_OBJECTS: &str = "large-objects";
 const MATERIALIZED_VIEWS: &str = "materialized-views";
 /// Databases created after the plan have no publication, slot and subscription.
 const NEW_DATABASES: &str = "new-databases";
 /// The values of `--accept` for this module's blockers.
-pub(super) const NAMES: [&str; 4] = [LARGE_OBJECTS, UNLOGGED, MATERIALIZED_VIEWS, NEW_DATABASES];
+pub(super) const NAMES: [&str; 6] =
+    [LARGE_OBJECTS, UNLOGGED_TABLES, MATERIALIZED_VIEWS, NEW_DATABASES, CONSUMERS, SUBSCRIPTIONS];
 
 /// The blockers for a switchover from `source` to `target`. `replicates_ddl`: refreshes of materialized views
 /// are replicated.
@@ -75,9 +75,10 @@ pub(super) fn blockers(
     });
     let total = databases().map(|database| database.unlogged_tables.len()).sum();
     let unlogged = first_items(unlogged, total);
-    let unlogged = to_blocker("unlogged tables are not replicated", Some(UNLOGGED), unlogged, &|error| {
-        error.with_detail("They will be empty or outdated on the other cluster.")
-    });
+    let unlogged =
+        to_blocker("unlogged tables are not replicated", Some(UNLOGGED_TABLES), unlogged, &|error| {
+            error.with_detail("They will be empty or outdated on the other cluster.")
+        });
 
     let views = counted(|database| database.materialized_views, "materialized view", "materialized views");
     let views =
@@ -87,8 +88,33 @@ pub(super) fn blockers(
                 .with_hint("Refresh them after the switchover.")
         });
 
-    let unlogged = unlogged.filter(|_| !unlogged_are_empty(source, target));
-    [prepared, created, large, unlogged, views.filter(|_| !replicates_ddl)].into_iter().flatten().collect()
+    let consumers = source.neighbors.iter().flat_map(|found| &found.consumers);
+    let down: Vec<String> = consumers
+        .filter(|consumer| {
+            consumer.pid == 0 && databases().any(|database| database.name == consumer.database)
+        })
+        .map(|consumer| format!("slot \"{}\" in database \"{}\"", consumer.slot, consumer.database))
+        .collect();
+    let down = to_blocker("logical consumers are not connected", Some(CONSUMERS), down, &|error| {
+        error
+            .with_code(Code::ConsumersDown)
+            .with_detail("Their slots cannot be handed over to the other cluster.")
+            .with_hint("Connect them to the current primary, or drop unused slots.")
+    });
+
+    // The target reads its own copy to compare it, so the limits apply to both clusters.
+    let both = |copies: fn(&DatabaseFacts) -> bool| {
+        target.is_some_and(|target| {
+            databases().chain(target.databases.iter().filter(is_replicated)).all(copies)
+        })
+    };
+    let large = large.filter(|_| !both(|database| database.copies_large_objects));
+    let copies_unlogged = replicates_ddl && both(|database| database.copies_unlogged_tables);
+    let unlogged = unlogged.filter(|_| !copies_unlogged && !unlogged_are_empty(source, target));
+    [prepared, created, large, unlogged, views.filter(|_| !replicates_ddl), down]
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
 /// Whether both clusters are known to have no row in any unlogged table.
@@ -133,6 +159,26 @@ mod tests {
     }
 
     #[test]
+    fn what_both_agents_can_copy_needs_no_consent() {
+        let server = |copies: bool| {
+            let app = DatabaseFacts {
+                allow_connections: true,
+                copies_large_objects: copies,
+                copies_unlogged_tables: copies,
+                ..database("app")
+            };
+            ServerFacts { databases: vec![app], ..ServerFacts::default() }
+        };
+        let accepts = |source: bool, target: bool| {
+            let found = blockers(&topology(), (&server(source), Some(&server(target))), true);
+            Vec::from_iter(found.into_iter().flat_map(|one| one.accept))
+        };
+        assert!(accepts(true, true).is_empty());
+        assert_eq!(accepts(false, true), [LARGE_OBJECTS, UNLOGGED_TABLES]);
+        assert_eq!(accepts(true, false), [LARGE_OBJECTS, UNLOGGED_TABLES]);
+    }
+
+    #[test]
     fn unlogged_tables_count_unless_both_clusters_know_them_to_be_empty() {
         let server = |unlogged_tables_are_empty| {
             let app = DatabaseFacts { allow_connections: true, unlogged_tables_are_empty, ..database("app") };
@@ -150,11 +196,11 @@ mod tests {
         let expected = |value: &str| (Code::DataNotReplicated, value.to_owned());
         assert_eq!(of_databases(vec![database("postgres")], false), []);
         let found = of_databases(vec![database("app")], false);
-        assert_eq!(summary(&found), [LARGE_OBJECTS, UNLOGGED, MATERIALIZED_VIEWS].map(expected));
+        assert_eq!(summary(&found), [LARGE_OBJECTS, UNLOGGED_TABLES, MATERIALIZED_VIEWS].map(expected));
         assert!(found[1].items[0].contains("public.cache"), "{found:?}");
         assert_eq!(
             summary(&of_databases(vec![database("app")], true)),
-            [LARGE_OBJECTS, UNLOGGED].map(expected)
+            [LARGE_OBJECTS, UNLOGGED_TABLES].map(expected)
         );
 
         let created = DatabaseFacts { allow_connections: true, ..database("created") };

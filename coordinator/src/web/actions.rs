@@ -161,8 +161,13 @@ impl Action {
                 .await
                 .map(|_| None),
             Action::Finish => {
-                let request =
-                    FinishRequest { name, decommission: false, request_id, stay_on: majors(status).0 };
+                let request = FinishRequest {
+                    name,
+                    decommission: false,
+                    request_id,
+                    stay_on: majors(status).0,
+                    accept,
+                };
                 api.finish(visitor.request(request)).await.map(|_| None)
             }
             Action::Cancel => {

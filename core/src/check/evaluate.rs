@@ -223,7 +223,7 @@ mod tests {
         findings
             .filter(|f| {
                 f.severity() != Severity::Ok
-                    && !["failover-slots", "minor-faults"].contains(&f.check.as_str())
+                    && !["failover-slots", "minor-faults", "restrictions"].contains(&f.check.as_str())
             })
             .collect()
     }

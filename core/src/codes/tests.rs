@@ -129,10 +129,11 @@ fn each_check_has_a_code() {
 }
 
 /// No step fails because of what these checks find.
-const INFORMATIONAL_CHECKS: [&str; 17] = [
+const INFORMATIONAL_CHECKS: [&str; 19] = [
     "archiving",
     "certificates",
     "collations",
+    "dependents",
     "direct-clients",
     "event-triggers",
     "failover-slots",
@@ -144,6 +145,7 @@ const INFORMATIONAL_CHECKS: [&str; 17] = [
     "pooler-logins",
     "reindex",
     "replica-triggers",
+    "restrictions",
     "sequences",
     "synchronous",
     "unlogged-tables",

@@ -330,7 +330,8 @@ fn end(operation: &mut Operation, entry: EntryContext<'_>, measured: Option<(Opt
     let Some(switchover) = operation.traffic.switchover.take() else { return };
     let decided = measured.is_some();
     let (pause_us, timings) = measured.unwrap_or_default();
-    let Switchover { to, tries, by, reason, evidence, reads_before, mut waits, positions, .. } = switchover;
+    let Switchover { notes, to, tries, by, reason, evidence, reads_before, mut waits, positions, .. } =
+        switchover;
     if decided {
         operation.traffic.positions = positions;
         waits.push(pause_us);
@@ -355,7 +356,10 @@ fn end(operation: &mut Operation, entry: EntryContext<'_>, measured: Option<(Opt
         note_error(operation, entry, "", "switchover-undone", &reason.context("switchover aborted"), &[]);
     }
     if let Some(last) = operation.traffic.last.take() {
-        operation.traffic.earlier.insert(0, LastSwitchover { evidence: Vec::new(), ..last }.into());
+        operation
+            .traffic
+            .earlier
+            .insert(0, LastSwitchover { evidence: Vec::new(), notes: Vec::new(), ..last }.into());
         operation.traffic.earlier.truncate(EARLIER_KEPT);
     }
     operation.traffic.last = Some(LastSwitchover {
@@ -369,6 +373,7 @@ fn end(operation: &mut Operation, entry: EntryContext<'_>, measured: Option<(Opt
         pause_us,
         longest_us,
         timings: timings.to_vec(),
+        notes,
     });
 }
 

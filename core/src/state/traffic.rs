@@ -194,6 +194,9 @@ pub struct LastSwitchover {
     pub longest_us: Option<u64>,
     /// The parts of the wait, as coordinator and agents measured them.
     pub timings: Vec<Timing>,
+    /// The notes of the agents.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
 }
 
 /// The operator's order to finish an operation.

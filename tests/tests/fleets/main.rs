@@ -45,6 +45,7 @@ mod ledger;
 mod many_poolers;
 mod matrix;
 mod mtls;
+mod neighbors;
 mod next_operation;
 mod other_ways;
 mod outbox;

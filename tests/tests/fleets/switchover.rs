@@ -188,14 +188,14 @@ async fn switchovers_under_load_fail_no_transaction() -> Result<()> {
     Ok(())
 }
 
-/// Large objects are not replicated, which the operator has to accept.
+/// A slot without a consumer is left behind, which the operator has to accept.
 async fn refuses_what_was_not_accepted(scenario: &Scenario) -> Result<()> {
     let (leader, database) = (scenario.leader(Side::Old), &scenario.databases[0]);
-    leader.value(database, "SELECT lo_create(4711)").await?;
+    leader.value(database, "SELECT pg_create_logical_replication_slot('unused', 'pgoutput')").await?;
     let ran = scenario.fleet.pgleap(&["switchover", &scenario.fleet.name]).await?;
-    ensure!(ran.code != 0 && ran.text().contains("--accept large-objects"), "{}: {}", ran.code, ran.text());
+    ensure!(ran.code != 0 && ran.text().contains("--accept consumers"), "{}: {}", ran.code, ran.text());
     ensure!(scenario.open_sides().await == [Side::Old], "clients were moved");
-    leader.value(database, "SELECT lo_unlink(4711)").await.map(drop)
+    leader.value(database, "SELECT pg_drop_replication_slot('unused')").await.map(drop)
 }
 
 /// Switches reads, and waits until about that share of new connections reaches the new cluster.

@@ -33,7 +33,10 @@ async fn upgrade_is_driven_in_a_browser_and_notified_once() -> Result<()> {
     options.fleet.traffic =
         Some(TrafficOptions { pooler_hosts: vec!["p1".into()], processes: 1, ..TrafficOptions::default() });
     let mut scenario = Scenario::begin(options).await?;
-    scenario.leader(Side::Old).execute("shop", "SELECT lo_create(4711)").await?;
+    // Too large to be copied, so the start and each switchover need consent.
+    let cache = "CREATE UNLOGGED TABLE cache (v text); ALTER TABLE cache ALTER v SET STORAGE PLAIN; \
+        INSERT INTO cache SELECT repeat('x', 5000) FROM generate_series(1, 9000)";
+    scenario.leader(Side::Old).execute("shop", cache).await?;
     scenario.load(ledger::Options::light(20.0)).await?;
     let receiver = declare_receivers(&scenario.fleet).await?;
     let browser = Browser::start(&scenario.fleet.base).await?;
@@ -64,7 +67,7 @@ async fn upgrade_is_driven_in_a_browser_and_notified_once() -> Result<()> {
     browser.press("Log in as operator alice").await?;
     browser.shows("writes on 15").await?;
     browser.open(&format!("{page}/finish")).await?;
-    scenario.fleet.pgleap_ok(&["switchover", "ledger", "--accept", "large-objects"]).await?;
+    scenario.fleet.pgleap_ok(&["switchover", "ledger", "--accept", "unlogged-tables"]).await?;
     browser.press("Finish on PostgreSQL 15").await?;
     browser.shows("since this page was loaded").await?;
     browser.press("Finish on PostgreSQL 18").await?;
@@ -113,12 +116,12 @@ async fn start_until_ready(fleet: &Fleet, browser: &Browser, receiver: &Receiver
 async fn switch_over_and_roll_back(scenario: &Scenario, browser: &Browser, page: &str) -> Result<()> {
     let fleet = &scenario.fleet;
     fleet.fail(COORDINATOR, "switchover.paused")?;
-    let ran = fleet.pgleap(&["switchover", "ledger", "--accept", "large-objects"]).await?;
+    let ran = fleet.pgleap(&["switchover", "ledger", "--accept", "unlogged-tables"]).await?;
     ensure!(ran.code == 6, "{}", ran.text());
     browser.shows("aborted: ").await?;
-    browser.shows("--accept large-objects").await?;
+    browser.shows("--accept unlogged-tables").await?;
 
-    submit_and_accept(browser, FORWARD, "large-objects").await?;
+    submit_and_accept(browser, FORWARD, "unlogged-tables").await?;
     browser.press(FORWARD).await?;
     browser.shows("pgleap reverse ledger").await?;
     ensure!(scenario.open_sides().await == [Side::New], "the writes have not moved");
@@ -126,7 +129,7 @@ async fn switch_over_and_roll_back(scenario: &Scenario, browser: &Browser, page:
     picture(fleet, browser, "operation", (1280, 704), "light").await?;
     picture(fleet, browser, "phone", (360, 900), "dark").await?;
 
-    submit_and_accept(browser, BACK, "large-objects").await?;
+    submit_and_accept(browser, BACK, "unlogged-tables").await?;
     browser.press("Dry run").await?;
     let shown = browser.shows("Expected: about").await?;
     ensure!(

@@ -236,6 +236,7 @@ impl Step for CreateMarkerStep {
             return Ok(());
         }
         self.check_server(true).await?;
+        crate::pg::labels::remove(&sql::connect_any(node).await?, "").await?;
         for database in sql::existing(node, &self.0.databases).await? {
             let session = self.connect(&database).await?;
             let context = || format!("could not drop schema \"{}\" in database \"{database}\"", self.0.tag);

@@ -249,6 +249,10 @@ impl Step for SubscribeStep {
                 let session = sql::connect(self.node()?, &slot.database).await?;
                 switchover::restore_subscription(&session, &self.0.subscription, slot, failover).await?;
             }
+            if failover.subscribes {
+                let _held = fence::hold(self.node()?).await;
+                switchover::handover::release(self.node()?, &sql::connect_any(self.node()?).await?).await?;
+            }
             return continuity::after_failover(cx, &self.0, failover).await;
         }
         self.subscribe_all(cx, self.missing().await?).await?;

@@ -158,6 +158,10 @@ impl Step for KeepTrafficStep {
     async fn undo(&self, cx: &Context) -> Result<()> {
         let node = self.node()?;
         self.demote(cx).await?;
+        // The monitor would do this, but it ends here. Other steps report a server that is down.
+        if let Ok(session) = sql::connect_any(node).await {
+            crate::switchover::handover::recover(node, &session).await?;
+        }
         // Locks out the guard, which may be about to fence the node.
         let _held = hold(node).await;
         self.drop_stale_slots(cx, node).await?;

@@ -102,12 +102,11 @@ const COPY: &str = "SELECT slot_name::text AS slot FROM pg_copy_logical_replicat
 const POSITION: &str =
     "SELECT confirmed_flush_lsn::text AS lsn FROM pg_replication_slots WHERE slot_name::text = $1";
 /// Messages of the kinds Relation, Insert, Update, Delete and Truncate, in their order. Leaves out
-/// transactions with a replication origin, see [`local_writes`].
-const CHANGES: &str = "WITH found AS MATERIALIZED (SELECT n, xid, data, get_byte(data, 0) AS kind \
-       FROM pg_logical_slot_peek_binary_changes($1::text::name, $2::text::pg_lsn, NULL, VARIADIC $3::text[]) \
-         WITH ORDINALITY AS change(lsn, xid, data, n) \
-       WHERE get_byte(data, 0) IN (82, 73, 85, 68, 84, 79)) \
-     SELECT data FROM found WHERE kind = 82 OR kind <> 79 AND xid NOT IN (SELECT xid FROM found WHERE kind = 79) ORDER BY n";
+/// the transactions that pgleap has applied, see [`local_writes`].
+const CHANGES: &str = concat!(
+    local_writes::with_changes!("n, data", "82, 73, 85, 68, 84"),
+    "SELECT data FROM found WHERE kind = 82 OR kind <> 79 AND xid NOT IN (TABLE applied) ORDER BY n"
+);
 
 async fn read(view: &View, database: &Database, upto: Lsn) -> Result<OfferedRowsReply> {
     let (name, session) = (&database.facts.database, &database.session);

@@ -106,10 +106,12 @@ BEGIN
   ELSIF {schema}.policy() = 'refuse' THEN
     RAISE EXCEPTION USING ERRCODE = 'PGLEA', MESSAGE = format('pgleap: %s is not allowed while this cluster is being upgraded', tag),
       HINT = 'The upgrade is configured with ddl = "refuse". Wait until it has finished, or contact its operator.';
+  ELSIF tag LIKE '% SUBSCRIPTION' OR EXISTS (SELECT FROM pg_event_trigger_ddl_commands() WHERE lower(object_type) IN ('subscription', 'large object')) THEN
+    -- A switchover hands these over.
+    RETURN;
   END IF;
   plan := {schema}.plan_replay(tag, sources, relations, dropped, rewrites, span);
   problem := CASE
-    WHEN tag LIKE '% SUBSCRIPTION' THEN 'both clusters would receive the same rows'
     WHEN {schema}.policy() = 'warn' THEN 'DDL replication is disabled (ddl = "warn")'
     WHEN plan.statements = '{}' THEN 'its text could not be identified' END;
   IF EXISTS (SELECT FROM unnest(plan.copy) AS t WHERE pg_table_size(t) > {later}) THEN

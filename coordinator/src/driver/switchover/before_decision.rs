@@ -4,16 +4,17 @@
 use std::time::Duration;
 
 use futures::future::{join_all, try_join};
+use pgleap_proto::handover::UNLOGGED_TABLES;
 use pgleap_proto::traffic::{
-    Blocker, BlockersRequest, FenceRequest, ObserveReply, ObserveRequest, PauseReply, PauseRequest, Pooler,
-    SealRequest, SequencePositions, SequenceState, SettleRequest, SlotAt, pooler,
+    Blocker, BlockersRequest, FenceRequest, Handover, ObserveReply, ObserveRequest, PauseReply, PauseRequest,
+    Pooler, SealRequest, SequencePositions, SequenceState, SettleRequest, SlotAt, pooler,
 };
 use pgleap_proto::{Code, Diagnostic};
 use tokio::time::Instant;
 
 use super::prepare::Participants;
 use super::{Attempt, Failure, Measured, Superseded, checkpoint, millis, reach};
-use pgleap_core::apply_health::{DDL, UNLOGGED};
+use pgleap_core::apply_health::DDL;
 use pgleap_core::state::Command;
 
 /// Time between `until` and `auto_resume` in [`Window`]: at least this, and a fifth of `hold`, but never more
@@ -38,6 +39,7 @@ pub(super) struct Lockout {
     lsn: u64,
     sequences: Vec<SequenceState>,
     sequence_positions: Option<SequencePositions>,
+    handover: Option<Handover>,
 }
 
 impl Attempt<'_> {
@@ -72,6 +74,7 @@ impl Attempt<'_> {
             timeout_ms: agent_timeout_ms(window.until)?,
             hold_ms: ms_until(window.auto_resume)?,
             positions_only: participants.positions_only,
+            handover: participants.handover.clone(),
         };
         let source = &participants.source;
         let mut client = source.client.clone();
@@ -84,6 +87,7 @@ impl Attempt<'_> {
             lsn: fenced.lsn,
             sequences: fenced.sequences,
             sequence_positions: fenced.sequence_positions,
+            handover: fenced.handover,
         })
     }
 
@@ -103,6 +107,7 @@ impl Attempt<'_> {
             lsn: lockout.lsn,
             sequences: lockout.sequences.clone(),
             sequence_positions: lockout.sequence_positions.clone(),
+            handover: lockout.handover.clone(),
             workers_may_linger: participants.workers_may_linger,
             refuse_left_ddl: !self.switchover.accepted.iter().any(|accepted| accepted == DDL),
             timeout_ms: agent_timeout_ms(window.until)?,
@@ -131,7 +136,12 @@ impl Attempt<'_> {
             token: Some(self.token.clone()),
             lsn: lockout.lsn,
             timeout_ms: agent_timeout_ms(window.until)?,
-            refuse_unlogged_rows: !self.switchover.accepted.iter().any(|accepted| accepted == UNLOGGED),
+            refuse_unlogged_rows: !self
+                .switchover
+                .accepted
+                .iter()
+                .any(|accepted| accepted == UNLOGGED_TABLES)
+                && lockout.handover.as_ref().is_none_or(|handover| handover.unlogged_tables.is_empty()),
         };
         let (mut client, mut other) = (source.client.clone(), target.client.clone());
         let seal = source.answer(window.until, "confirm that nothing is left to send", client.seal(request));

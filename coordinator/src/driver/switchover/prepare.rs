@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use pgleap_proto::traffic::{
-    ArmPoolerRequest, ArmSourceReply, ArmSourceRequest, ArmTargetRequest, ObserveRequest, RouteReadsRequest,
+    ArmPoolerRequest, ArmSourceReply, ArmSourceRequest, ArmTargetRequest, Handover, HandoverOptions,
+    ObserveRequest, RouteReadsRequest,
 };
 use pgleap_proto::{Code, Diagnostic};
 use tokio::time::Instant;
@@ -42,6 +43,8 @@ pub(super) struct Participants {
     pub(super) positions_only: bool,
     /// The source can be sealed while the target's apply workers exist; an older agent waits for their end.
     pub(super) workers_may_linger: bool,
+    /// What the two primaries have agreed to hand over.
+    pub(super) handover: Option<Handover>,
 }
 
 impl Attempt<'_> {
@@ -82,7 +85,14 @@ impl Attempt<'_> {
         let target = self.connect(self.topology.leader(to), format!("the {to} primary"));
         let poolers = self.poolers().map(|at| self.connect(at, format!("pooler {}", at.what.name)));
         let (source, target, poolers) = tokio::try_join!(source, target, try_join_all(poolers))?;
-        Ok(Participants { source, target, poolers, positions_only: false, workers_may_linger: false })
+        Ok(Participants {
+            source,
+            target,
+            poolers,
+            positions_only: false,
+            workers_may_linger: false,
+            handover: None,
+        })
     }
 
     /// Prepares both primaries, and returns what their agents noted.
@@ -100,6 +110,8 @@ impl Attempt<'_> {
             wait_ms: millis(LAG_TIMEOUT),
             ignore_quorum: is_accepted(NO_QUORUM),
             require_synchronous: source.synchronous && !is_accepted(NO_SYNCHRONOUS_STANDBY),
+            handover_options: Some(self.handover_options()),
+            handover: source.handover.clone(),
         };
         let mut client = participants.target.client.clone();
         let until = Instant::now() + LAG_TIMEOUT + PREPARE_TIMEOUT;
@@ -108,10 +120,20 @@ impl Attempt<'_> {
             Ok(reply) => {
                 notes.extend(participants.target.notes(reply.notes));
                 participants.positions_only = reply.takes_positions;
+                if source.handover.is_some() && reply.handover.is_none() {
+                    notes.push("no slot, subscription or job is handed over, because the target's agent is of an earlier release".into());
+                }
+                participants.handover = reply.handover;
                 Ok(notes)
             }
             Err(failure) => Err(self.retry_if_lagging(participants, failure).await),
         }
+    }
+
+    /// One participant may take a third of the longest pause. Preparing it takes as long.
+    fn handover_options(&self) -> HandoverOptions {
+        let limit_ms = self.operation.plan.traffic.hold_ms.min(millis(PREPARE_TIMEOUT)) / 3;
+        HandoverOptions { accepted: self.switchover.accepted.clone(), limit_ms }
     }
 
     /// Lets the agents of all hosts ask both primaries' agents what they need to know.
@@ -178,6 +200,7 @@ impl Attempt<'_> {
             cluster: Some(self.topology.cluster.clone()),
             side: self.switchover.to.other().message(),
             hold_ms: self.operation.plan.traffic.hold_ms,
+            handover_options: Some(self.handover_options()),
         };
         let mut client = participants.source.client.clone();
         let until = Instant::now() + PREPARE_TIMEOUT;

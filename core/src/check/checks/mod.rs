@@ -17,6 +17,7 @@ mod checksums;
 mod collations;
 mod column_types;
 mod databases;
+mod dependents;
 mod direct_clients;
 mod directories;
 mod disk_space;
@@ -56,6 +57,7 @@ mod release_sets;
 mod replica_identity;
 mod replica_lag;
 mod replica_triggers;
+mod restrictions;
 mod roles;
 mod row_security;
 mod schedulers;
@@ -131,6 +133,8 @@ pub static TABLE: &[Check] = &[
     long_transactions::CHECK,
     subscriptions::CHECK,
     other_replication::CHECK,
+    dependents::CHECK,
+    restrictions::CHECK,
     column_types::CHECK,
     pg_upgrade::CHECK,
     unlogged_tables::CHECK,

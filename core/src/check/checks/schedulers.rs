@@ -1,5 +1,5 @@
 //! Job schedulers inside the database. A fence does not block their writes. A scheduler that cannot be stopped
-//! therefore prevents the upgrade, and the operator has to stop any other one before each switchover.
+//! therefore prevents the upgrade, and a switchover moves any other one with the writes.
 
 use pgleap_proto::agent::ServerFacts;
 
@@ -15,6 +15,8 @@ pub(super) const CHECK: Check = Check {
 
 /// Extensions whose jobs are started from outside, or by a library that is not preloaded now.
 const EXTENSIONS: [&str; 4] = ["pg_cron", "pgagent", "pg_timetable", "pg_partman"];
+
+const MOVES: &str = "No action is required. A switchover stops it on one cluster and starts it on the other.";
 
 fn run(view: &View<'_>) -> Verdict {
     let server = view.leader_server()?;
@@ -58,32 +60,14 @@ fn cron(server: &ServerFacts, cluster: &str) -> Option<Problem> {
             "the preloaded pg_cron is older than 1.6, so its jobs cannot be stopped while the old cluster is the subscriber",
             "Install pg_cron 1.6 or later on every old node, or remove it from shared_preload_libraries until \"pgleap finish\". Both require a restart.",
         )),
-        _ => Some(Problem::warning(
-            cluster,
-            "pg_cron launches jobs; pgleap starts the new cluster with cron.launch_active_jobs = off",
-            "Before each switchover or rollback, run \"ALTER SYSTEM SET cron.launch_active_jobs = off; SELECT pg_reload_conf();\" on the primary that accepts writes; otherwise the switchover is refused. Afterwards, enable it on the other primary.",
-        )),
+        _ => Some(Problem::note(cluster, "pg_cron launches jobs", MOVES)),
     }
 }
 
 fn partman(server: &ServerFacts, cluster: &str) -> Option<Problem> {
-    if !preloads(server, "pg_partman_bgw") {
-        return None;
-    }
-    let what = "the preloaded library pg_partman_bgw creates and drops partitions automatically";
-    Some(if setting(server, "pg_partman_bgw.dbname").trim().is_empty() {
-        Problem::warning(
-            cluster,
-            format!("{what} once a database is configured"),
-            "Leave pg_partman_bgw.dbname empty until \"pgleap finish\".",
-        )
-    } else {
-        Problem::error(
-            cluster,
-            format!("{what}, on the subscriber too, which would stop replication"),
-            "Create all partitions that are needed until \"pgleap finish\" in advance (premake). Then run on the primary: ALTER SYSTEM SET pg_partman_bgw.dbname = ''; SELECT pg_reload_conf();",
-        )
-    })
+    let is_active =
+        preloads(server, "pg_partman_bgw") && !setting(server, "pg_partman_bgw.dbname").trim().is_empty();
+    is_active.then(|| Problem::note(cluster, "pg_partman_bgw creates and drops partitions", MOVES))
 }
 
 /// Whether the server preloads this library, in any spelling.
@@ -99,13 +83,13 @@ fn preloads(server: &ServerFacts, library: &str) -> bool {
 mod tests {
     use crate::check::testing::healthy;
     use pgleap_proto::agent::ExtensionFacts;
-    use pgleap_proto::fleet::finding::Severity::{Error, Warning};
+    use pgleap_proto::fleet::finding::Severity::{Error, Note, Warning};
 
     #[test]
     fn by_extension_or_library() {
         let mut case = healthy();
         case.set(0, "shared_preload_libraries", "pg_stat_statements, pg_partman_bgw");
-        case.expect("schedulers", Warning, "pg_partman_bgw");
+        case.expect_none("schedulers");
         let mut case = healthy();
         case.database("app")
             .extensions
@@ -119,12 +103,12 @@ mod tests {
         case.set(0, "shared_preload_libraries", "$libdir/pg_cron");
         case.expect("schedulers", Error, "older than 1.6");
         case.set(0, "cron.launch_active_jobs", "on");
-        case.expect("schedulers", Warning, "Before each switchover");
+        case.expect("schedulers", Note, "pg_cron");
         case.set(0, "cron.launch_active_jobs", "off");
         case.expect_none("schedulers");
         case.set(0, "shared_preload_libraries", "pg_partman_bgw");
         case.set(0, "pg_partman_bgw.dbname", "app");
-        case.expect("schedulers", Error, "on the subscriber too");
+        case.expect("schedulers", Note, "pg_partman_bgw");
         let mut case = healthy();
         case.database("app")
             .extensions

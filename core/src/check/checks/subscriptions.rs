@@ -5,8 +5,8 @@ use super::{Check, Problem, Verdict, View, few, in_databases};
 pub(super) const CHECK: Check = Check {
     name: "subscriptions",
     verifies: "The old cluster has no subscriptions of its own.",
-    why: "Subscriptions are copied with the cluster. They are dropped on the new primary, so that changes are not applied twice.",
-    hint: "Recreate the subscriptions on the new primary after the switchover.",
+    why: "A switchover moves each subscription to the other cluster, so its publisher has to accept connections from both.",
+    hint: "Allow the new hosts to connect to the publishers, and give them any password files and certificates that the connection strings name.",
     run,
 };
 
@@ -18,7 +18,7 @@ fn run(view: &View<'_>) -> Verdict {
             Problem::warning(
                 subject,
                 format!("the database has its own subscriptions: {}", few(names)),
-                "No action is required before the switchover: what they apply to the old cluster is replicated to the new one. After the switchover, recreate them on the new primary.",
+                CHECK.hint,
             )
         },
     )

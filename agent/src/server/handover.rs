@@ -1,0 +1,123 @@
+//! The service from which the agent of the other primary takes over what replication does not send.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use pgleap_common::tls::Peer;
+use pgleap_proto::traffic::handover_source_server::HandoverSource;
+use pgleap_proto::traffic::{
+    ConsumersReply, LargeObjectPart, LargeObjectVersionsReply, LargeObjectsRequest, RowBatch, SourceRequest,
+    SubscriptionsReply, UnloggedRowsRequest,
+};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status};
+
+use super::peer::agent;
+use super::rows::{failed, offered_secrets};
+use super::{Host, ReplyStream};
+use crate::error::{StepError, WithContext};
+use crate::pg::{large_objects, neighbors, unlogged};
+use crate::validate::sessions::{Lease, lease};
+
+pub(super) struct HandoverService {
+    pub(super) host: Arc<Host>,
+}
+
+impl HandoverService {
+    async fn session(&self, peer: Peer, source: SourceRequest) -> Result<Lease, Status> {
+        let is_wanted = |database: &String| *database == source.database;
+        let node = offered_secrets(&self.host, &peer, source.node.as_ref(), is_wanted)?;
+        lease(&node, &source.database).await.map_err(failed)
+    }
+}
+
+#[tonic::async_trait]
+impl HandoverSource for HandoverService {
+    type LargeObjectsStream = ReplyStream<LargeObjectPart>;
+    type UnloggedRowsStream = ReplyStream<RowBatch>;
+
+    async fn consumers(&self, request: Request<SourceRequest>) -> Result<Response<ConsumersReply>, Status> {
+        let session = self.session(agent(&request, "list consumers")?, request.into_inner()).await?;
+        let consumers = neighbors::consumers(&session).await.map_err(failed)?;
+        let lsn = neighbors::wal_position(&session).await.map_err(failed)?.0;
+        session.release();
+        Ok(Response::new(ConsumersReply { consumers, lsn }))
+    }
+
+    async fn subscriptions(
+        &self,
+        request: Request<SourceRequest>,
+    ) -> Result<Response<SubscriptionsReply>, Status> {
+        let session = self.session(agent(&request, "read subscriptions")?, request.into_inner()).await?;
+        let subscriptions = neighbors::definitions(&session).await.map_err(failed)?;
+        session.release();
+        Ok(Response::new(SubscriptionsReply { subscriptions }))
+    }
+
+    async fn large_object_versions(
+        &self,
+        request: Request<SourceRequest>,
+    ) -> Result<Response<LargeObjectVersionsReply>, Status> {
+        let session = self.session(agent(&request, "list large objects")?, request.into_inner()).await?;
+        let versions = large_objects::versions(&session).await.map_err(failed)?;
+        session.release();
+        Ok(Response::new(LargeObjectVersionsReply { versions }))
+    }
+
+    async fn large_objects(
+        &self,
+        request: Request<LargeObjectsRequest>,
+    ) -> Result<Response<Self::LargeObjectsStream>, Status> {
+        let peer = agent(&request, "read large objects")?;
+        let LargeObjectsRequest { source, digests } = request.into_inner();
+        let session = self.session(peer, source.unwrap_or_default()).await?;
+        let (sender, parts) = mpsc::channel(4);
+        tokio::spawn(async move {
+            if let Err(error) = send_large_objects(session, &digests, &sender).await {
+                // This fails only if the caller is gone.
+                let _ = sender.send(Err(failed(error))).await;
+            }
+        });
+        Ok(Response::new(Box::pin(ReceiverStream::new(parts))))
+    }
+
+    async fn unlogged_rows(
+        &self,
+        request: Request<UnloggedRowsRequest>,
+    ) -> Result<Response<Self::UnloggedRowsStream>, Status> {
+        let peer = agent(&request, "read unlogged tables")?;
+        let UnloggedRowsRequest { node, table, digest } = request.into_inner();
+        let table = table.unwrap_or_default();
+        let session = self.session(peer, SourceRequest { node, database: table.database.clone() }).await?;
+        let contents = unlogged::read(&session, &table).await.map_err(failed)?;
+        session.release();
+        let batches = if contents.digest == digest { Vec::new() } else { contents.batches };
+        Ok(Response::new(Box::pin(futures::stream::iter(batches.into_iter().map(Ok)))))
+    }
+}
+
+async fn send_large_objects(
+    session: Lease,
+    digests: &HashMap<u32, Vec<u8>>,
+    sender: &mpsc::Sender<Result<LargeObjectPart, Status>>,
+) -> Result<(), StepError> {
+    let context = || "could not send large objects";
+    session.batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ").await.with_context(context)?;
+    for object in large_objects::describe(&session, &Vec::from_iter(digests.keys().copied())).await? {
+        let oid = object.oid;
+        let mut last_page = (digests.get(&oid) != Some(&object.digest)).then_some(-1);
+        let header = LargeObjectPart { object: Some(object), ..LargeObjectPart::default() };
+        sender.send(Ok(header)).await.with_context(context)?;
+        while let Some(after) = last_page {
+            let part = large_objects::pages_after(&session, oid, after).await?;
+            last_page = part.page_numbers.last().copied();
+            if last_page.is_some() {
+                sender.send(Ok(part)).await.with_context(context)?;
+            }
+        }
+    }
+    session.batch_execute("COMMIT").await.with_context(context)?;
+    session.release();
+    Ok(())
+}

@@ -1,0 +1,220 @@
+//! Logical consumers: each is drained on the source, and finds its slot on the target.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use pgleap_proto::Lsn;
+use pgleap_proto::handover::CONSUMERS;
+use pgleap_proto::node::Node;
+use pgleap_proto::traffic::{Consumer, Handover};
+use serde_json::Value;
+
+use super::super::sessions::make_durable;
+use super::primary::{Link, Primary};
+use super::{Notes, Participant};
+use crate::error::{Code, Result, StepError, WithContext};
+use crate::patroni::{self, dynamic};
+use crate::pg::sql::{Session, literal};
+use crate::pg::{neighbors, slots};
+use crate::wait::Wait;
+
+/// New WAL makes a WAL sender send a keepalive, which most consumers answer with their position.
+const NUDGE_INTERVAL: Duration = Duration::from_millis(20);
+/// A consumer that the fence admits sees the source's WAL until its slot is dropped.
+const WAL_MARGIN: u64 = 1 << 20;
+/// How far the target's WAL is ahead before the pause.
+pub(super) const WAL_LEAD: u64 = 8 << 20;
+
+pub(super) struct Consumers;
+
+#[async_trait]
+impl Participant for Consumers {
+    fn name(&self) -> (&'static str, Option<&'static str>) {
+        ("logical consumers", Some(CONSUMERS))
+    }
+
+    async fn prepare_source(&self, source: &Primary<'_>, handover: &mut Handover) -> Result<Notes> {
+        let mut consumers = neighbors::consumers(source.session()?).await?;
+        consumers.retain(|consumer| source.replicates(&consumer.database));
+        let (mut notes, behind) = (Notes::new(), wait_for_confirmation(source, &consumers).await?);
+        for (slot, error) in behind {
+            notes.push(leave_behind(source, &slot, error)?);
+            consumers.retain(|consumer| consumer.slot != slot);
+        }
+        handover.consumer_lsn = neighbors::wal_position(source.session()?).await?.0;
+        handover.consumers = consumers;
+        Ok(notes)
+    }
+
+    async fn prepare_target(&self, target: &Primary<'_>, _: &Link, handover: &mut Handover) -> Result<Notes> {
+        let (node, mut notes, mut created) = (target.view.node(), Notes::new(), 0);
+        for consumer in std::mem::take(&mut handover.consumers) {
+            match check(target, &consumer, handover.consumer_lsn, &mut created).await {
+                Ok(()) => {
+                    notes.push(format!(
+                        "replication slot \"{}\" moves to node {}; its consumer has to connect to {} port {}",
+                        consumer.slot, node.name, node.address, node.port
+                    ));
+                    handover.consumers.push(consumer);
+                }
+                Err(error) => notes.push(leave_behind(target, &consumer.slot, error)?),
+            }
+        }
+        Ok(notes)
+    }
+
+    /// Finds the WAL senders that the fence has to spare.
+    async fn stop(&self, source: &Primary<'_>, handover: &mut Handover) -> Result<()> {
+        if handover.consumers.is_empty() {
+            return Ok(());
+        }
+        let now = neighbors::consumers(source.session()?).await?;
+        for consumer in &mut handover.consumers {
+            consumer.pid = now.iter().find(|now| now.slot == consumer.slot).map_or(0, |now| now.pid);
+        }
+        Ok(())
+    }
+
+    async fn drain(&self, source: &Primary<'_>, handover: &mut Handover) -> Result<()> {
+        if handover.consumers.is_empty() {
+            return Ok(());
+        }
+        if let Some((_, error)) = wait_for_confirmation(source, &handover.consumers).await?.pop() {
+            return Err(error);
+        }
+        handover.consumer_lsn = neighbors::wal_position(source.session()?).await?.0;
+        Ok(())
+    }
+
+    async fn receive(&self, target: &Primary<'_>, _: &Link, handover: &Handover) -> Result<()> {
+        if handover.consumers.is_empty() {
+            return Ok(());
+        }
+        pass_wal_position(target.session()?, Lsn(handover.consumer_lsn + WAL_MARGIN), target.limit()).await?;
+        for consumer in &handover.consumers {
+            let session = target.connect(&consumer.database).await?;
+            // An advanced slot would move back in a crash.
+            slots::drop(&session, &consumer.slot).await?;
+            create(&session, target.view.node(), consumer, false).await?;
+        }
+        Ok(())
+    }
+
+    async fn release(&self, _: &Node, session: &Session, handover: &Handover) -> Result<()> {
+        for consumer in &handover.consumers {
+            slots::drop(session, &consumer.slot).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Fails unless the operator has accepted that. Returns the note.
+fn leave_behind(primary: &Primary<'_>, slot: &str, error: StepError) -> Result<String> {
+    if !primary.accepts(CONSUMERS) {
+        return Err(error);
+    }
+    Ok(format!("replication slot \"{slot}\" is not handed over: {}", error.message))
+}
+
+/// Waits until the consumers have confirmed everything that is committed now. Returns the slots of those that do not.
+async fn wait_for_confirmation(
+    source: &Primary<'_>,
+    consumers: &[Consumer],
+) -> Result<Vec<(String, StepError)>> {
+    if consumers.is_empty() {
+        return Ok(Vec::new());
+    }
+    let (session, limit) = (source.session()?, source.limit());
+    let goal = make_durable(session, "drain").await?;
+    let behind = loop {
+        let mut behind = neighbors::consumers(session).await?;
+        behind.retain(|now| now.confirmed_lsn < goal.0 && consumers.iter().any(|one| one.slot == now.slot));
+        if limit.is_over() || behind.iter().all(|consumer| consumer.pid == 0) {
+            break behind;
+        }
+        make_durable(session, "drain").await?;
+        tokio::time::sleep(NUDGE_INTERVAL).await;
+    };
+    let error = |Consumer { slot, pid, .. }| {
+        let (problem, hint) = match pid {
+            0 => ("is not connected".to_owned(), "Start it, or drop the slot."),
+            _ => (
+                format!("did not confirm the latest changes within {} ms", source.options.limit_ms),
+                "Let it catch up, and make it confirm its position every second.",
+            ),
+        };
+        let message = format!("the consumer of replication slot \"{slot}\" {problem}");
+        (slot, StepError::timeout(Code::HandoverFailed, message).with_hint(hint))
+    };
+    Ok(behind.into_iter().map(error).collect())
+}
+
+/// Whether a slot of the subscriber only stands in for this consumer's, as a permanent slot of Patroni does.
+pub(super) fn is_placeholder(own: &Consumer, consumer: &Consumer) -> bool {
+    (&own.slot, &own.database, &own.plugin) == (&consumer.slot, &consumer.database, &consumer.plugin)
+        && own.pid == 0
+        && consumer.pid != 0
+}
+
+/// Checks that the target can create the slot, and keeps it. `created` counts the slots that it needs.
+async fn check(target: &Primary<'_>, consumer: &Consumer, lsn: u64, created: &mut usize) -> Result<()> {
+    let (node, slot) = (target.view.node(), &consumer.slot);
+    if let Some(member) = &node.patroni {
+        let config = patroni::rest(target.config, member)?.get("/config").await;
+        let config: Value = config.with_context(|| "could not read Patroni's dynamic configuration")?;
+        if !dynamic::keeps_logical_slot(&config, consumer) {
+            let message = format!("Patroni would drop replication slot \"{slot}\" on node {}", node.name);
+            let hint = format!(
+                "Add it to \"slots\" or \"ignore_slots\" with \"patronictl edit-config {}\".",
+                member.scope
+            );
+            return Err(StepError::new(Code::HandoverFailed, message).with_hint(hint));
+        }
+    }
+    let session = target.connect(&consumer.database).await?;
+    if slots::find(&session, slot).await?.is_none() {
+        slots::check_free(&session, *created + 1).await?;
+        let trial = Consumer { slot: format!("{}_trial", target.view.cluster.tag), ..consumer.clone() };
+        create(&session, node, &trial, true).await?;
+        let dropped = session.execute("SELECT pg_drop_replication_slot($1)", &[&trial.slot]).await;
+        dropped.with_context(|| "could not drop a temporary replication slot")?;
+        *created += 1;
+    } else if !neighbors::consumers(&session).await?.iter().any(|own| is_placeholder(own, consumer)) {
+        let message = format!("node {} already uses a replication slot \"{slot}\"", node.name);
+        return Err(
+            StepError::new(Code::HandoverFailed, message).with_hint("Drop the one that is not needed.")
+        );
+    }
+    pass_wal_position(&session, Lsn(lsn + WAL_LEAD), target.limit()).await
+}
+
+async fn create(session: &Session, node: &Node, consumer: &Consumer, temporary: bool) -> Result<()> {
+    let two_phase = if consumer.two_phase { ", twophase => true" } else { "" };
+    let failover =
+        if consumer.failover && node.major >= 17 && !temporary { ", failover => true" } else { "" };
+    let (slot, plugin) = (literal(&consumer.slot), literal(&consumer.plugin));
+    let sql = format!(
+        "SELECT pg_create_logical_replication_slot({slot}, {plugin}, {temporary}{two_phase}{failover})"
+    );
+    let context =
+        || format!("could not create a replication slot for \"{}\" on node {}", consumer.plugin, node.name);
+    session.batch_execute(&sql).await.with_context(context)
+}
+
+/// Switches WAL segments until the server is past a position of the other cluster. A consumer asks for changes after the
+/// position that it remembers, and would miss all before it.
+pub(super) async fn pass_wal_position(session: &Session, goal: Lsn, limit: Wait) -> Result<()> {
+    loop {
+        let own = neighbors::wal_position(session).await?;
+        if own >= goal {
+            return Ok(());
+        }
+        if limit.is_over() {
+            let message = format!("the WAL position {own} has not passed that of the publisher, {goal}");
+            return Err(StepError::timeout(Code::HandoverFailed, message)
+                .with_hint("The agent keeps advancing it; retry the switchover later."));
+        }
+        let switch = "SELECT pg_logical_emit_message(true, 'pgleap', 'switch'), pg_switch_wal()";
+        session.fetch(switch, &[]).await.with_context(|| "could not switch to the next WAL segment")?;
+    }
+}

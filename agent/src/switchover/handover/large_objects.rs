@@ -1,0 +1,164 @@
+//! Large objects: the subscriber compares them with the publisher's and copies those that differ, in the background and
+//! once more in the pause.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use async_trait::async_trait;
+use futures::future::{try_join, try_join_all};
+use pgleap_proto::handover::LARGE_OBJECTS;
+use pgleap_proto::traffic::{Handover, LargeObject, LargeObjectsRequest, SideDatabase};
+use tokio::sync::OwnedMutexGuard;
+
+use super::super::view::View;
+use super::primary::{Link, Primary};
+use super::{Notes, Participant, overwrite};
+use crate::error::{Code, Result, StepError, WithContext};
+use crate::pg::sql::Session;
+use crate::pg::{large_objects, subscriptions};
+
+/// The objects of one transaction. Each takes a lock.
+const BATCH_OBJECTS: usize = 64;
+
+/// For each object, the publisher's and the subscriber's version at which their contents were equal.
+type Verified = HashMap<u32, (i64, i64)>;
+/// The data directory and the database.
+type Place = (String, String);
+
+static VERIFIED: Mutex<BTreeMap<Place, Arc<tokio::sync::Mutex<Verified>>>> = Mutex::new(BTreeMap::new());
+
+/// Waits for the copy that is in progress in this database.
+async fn lock(view: &View, database: &str) -> OwnedMutexGuard<Verified> {
+    let place = (view.node().data_dir.clone(), database.to_owned());
+    let verified = VERIFIED.lock().unwrap_or_else(PoisonError::into_inner).entry(place).or_default().clone();
+    verified.lock_owned().await
+}
+
+pub(super) struct LargeObjects;
+
+#[async_trait]
+impl Participant for LargeObjects {
+    fn name(&self) -> (&'static str, Option<&'static str>) {
+        ("large objects", Some(LARGE_OBJECTS))
+    }
+
+    async fn prepare_source(&self, source: &Primary<'_>, handover: &mut Handover) -> Result<Notes> {
+        for database in &source.view.cluster.databases {
+            // No copy from the time when this cluster was the subscriber may continue when it subscribes again.
+            lock(source.view, &database.database).await.clear();
+        }
+        handover.copies_large_objects = !source.accepts(LARGE_OBJECTS);
+        add_databases(source, handover).await.map(|()| Notes::new())
+    }
+
+    /// A copy that is canceled keeps its progress, and the background continues it.
+    async fn prepare_target(
+        &self,
+        target: &Primary<'_>,
+        link: &Link,
+        handover: &mut Handover,
+    ) -> Result<Notes> {
+        add_databases(target, handover).await?;
+        target.in_time(self.receive(target, link, handover)).await.map(|()| Notes::new())
+    }
+
+    async fn drain(&self, source: &Primary<'_>, handover: &mut Handover) -> Result<()> {
+        add_databases(source, handover).await?;
+        for database in databases(source, handover) {
+            overwrite::allow(source.session()?, LARGE_OBJECTS, database, source.mark).await?;
+        }
+        Ok(())
+    }
+
+    async fn receive(&self, target: &Primary<'_>, link: &Link, handover: &Handover) -> Result<()> {
+        let each = databases(target, handover).into_iter().map(|database| async move {
+            copy(target.view, link, target.connect(&database.database).await?, database).await
+        });
+        try_join_all(each).await.map(drop)
+    }
+}
+
+fn databases<'a>(primary: &Primary<'a>, handover: &Handover) -> Vec<&'a SideDatabase> {
+    primary
+        .view
+        .cluster
+        .databases
+        .iter()
+        .filter(|one| handover.large_objects.contains(&one.database))
+        .collect()
+}
+
+/// Adds the databases in which this cluster has large objects.
+async fn add_databases(primary: &Primary<'_>, handover: &mut Handover) -> Result<()> {
+    if !handover.copies_large_objects {
+        return Ok(());
+    }
+    let found = try_join_all(primary.sessions.0.iter().map(|one| large_objects::exist(&one.session))).await?;
+    for (database, exist) in primary.sessions.0.iter().zip(found) {
+        if exist && !handover.large_objects.contains(&database.facts.database) {
+            handover.large_objects.push(database.facts.database.clone());
+        }
+    }
+    Ok(())
+}
+
+/// Makes the subscriber's objects equal to the publisher's. It reads only those that either has changed since the last call.
+pub(super) async fn copy(view: &View, link: &Link, session: Session, database: &SideDatabase) -> Result<()> {
+    let (name, mut verified) = (&database.database, lock(view, &database.database).await);
+    let published = async { link.reply(link.client().large_object_versions(link.request(name)).await) };
+    let (published, own) = try_join(published, large_objects::versions(&session)).await?;
+    let published = published.into_inner().versions;
+    verified.retain(|oid, (there, here)| (published.get(oid), own.get(oid)) == (Some(there), Some(here)));
+    let mut open =
+        Vec::from_iter(published.keys().chain(own.keys()).copied().filter(|oid| !verified.contains_key(oid)));
+    open.sort_unstable();
+    open.dedup();
+    if !open.is_empty() {
+        overwrite::check(view, &session, (LARGE_OBJECTS, database), own.is_empty()).await?;
+    }
+    let context = || format!("could not copy the large objects of database \"{name}\"");
+    for oids in open.chunks(BATCH_OBJECTS) {
+        // Replica mode keeps users' event triggers from firing.
+        let begin = "BEGIN; SET LOCAL synchronous_commit = off; SET LOCAL session_replication_role = replica";
+        session.batch_execute(begin).await.with_context(context)?;
+        let equal = copy_batch(link, &session, name, oids).await.map_err(|error| error.context(context()))?;
+        // Clients can write here only after the subscription was disabled.
+        if !subscriptions::find(&session, view.subscription()).await?.is_some_and(|found| found.enabled) {
+            return Err(
+                StepError::new(Code::HandoverFailed, "the subscription is disabled").context(context())
+            );
+        }
+        session.batch_execute("COMMIT").await.with_context(context)?;
+        verified.extend(equal);
+    }
+    Ok(())
+}
+
+async fn copy_batch(link: &Link, session: &Session, database: &str, oids: &[u32]) -> Result<Verified> {
+    let by_oid = |objects: Vec<LargeObject>| objects.into_iter().map(|object| (object.oid, object));
+    let mut own: HashMap<u32, LargeObject> = by_oid(large_objects::describe(session, oids).await?).collect();
+    let digest = |oid: &u32| own.get(oid).map(|object| object.digest.clone()).unwrap_or_default();
+    let digests = oids.iter().map(|oid| (*oid, digest(oid))).collect();
+    let request = LargeObjectsRequest { source: Some(link.request(database)), digests };
+    let mut parts = link.reply(link.client().large_objects(request).await)?.into_inner();
+    let (mut published, mut replaced) = (HashMap::new(), Vec::new());
+    while let Some(part) = link.reply(parts.message().await)? {
+        if let Some(object) = part.object {
+            if digest(&object.oid) != object.digest {
+                large_objects::replace(session, &object).await?;
+                replaced.push(object.oid);
+            }
+            published.insert(object.oid, object);
+        } else if let Some(oid) = replaced.last() {
+            large_objects::append(session, *oid, &part).await?;
+        }
+    }
+    let removed = Vec::from_iter(oids.iter().copied().filter(|oid| !published.contains_key(oid)));
+    large_objects::unlink(session, &removed).await?;
+    own.extend(by_oid(large_objects::describe(session, &replaced).await?));
+    let verify = |(oid, object): (u32, LargeObject)| match own.get(&oid) {
+        Some(own) if own.digest == object.digest => Ok((oid, (object.version, own.version))),
+        _ => Err(StepError::new(Code::HandoverFailed, format!("the copy of large object {oid} differs"))),
+    };
+    published.into_iter().map(verify).collect()
+}

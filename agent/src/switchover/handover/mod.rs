@@ -1,0 +1,183 @@
+//! Moves what belongs to the primary and is not replicated. `docs/design/handover.md` explains the design.
+//!
+//! Before a primary changes anything that it would have to undo, it records the handover in its catalog. It completes the
+//! handover from that record alone, so this also works after a crash or on a promoted standby.
+
+mod background;
+mod consumers;
+mod large_objects;
+mod overwrite;
+mod primary;
+mod schedulers;
+mod subscriptions;
+mod types;
+mod unlogged;
+
+use async_trait::async_trait;
+use pgleap_proto::node::Node;
+use pgleap_proto::traffic::Handover;
+
+pub use background::Background;
+pub(super) use primary::{Link, Primary};
+
+use crate::error::{Code, Result, StepError};
+use crate::fence;
+use crate::pg::labels;
+use crate::pg::sql::{self, Session};
+
+/// The key of the record.
+const PENDING: &str = "handover";
+
+/// Sentences for the operator.
+type Notes = Vec<String>;
+
+/// One kind of thing that is handed over. Each method returns immediately if the handover has nothing of its kind.
+#[async_trait]
+#[allow(unused_variables, reason = "the default methods do nothing")]
+trait Participant: Sync {
+    /// What is handed over, and the value of `--accept` that leaves it behind, if there is one.
+    fn name(&self) -> (&'static str, Option<&'static str>);
+
+    /// Lists what the source has, and checks that it can be drained in time.
+    async fn prepare_source(&self, source: &Primary<'_>, handover: &mut Handover) -> Result<Notes>;
+
+    /// Checks that the target can take it, and does what need not wait for the pause.
+    async fn prepare_target(
+        &self,
+        target: &Primary<'_>,
+        link: &Link,
+        handover: &mut Handover,
+    ) -> Result<Notes>;
+
+    /// In the pause, before the source is fenced: stops what writes there.
+    async fn stop(&self, source: &Primary<'_>, handover: &mut Handover) -> Result<()> {
+        Ok(())
+    }
+
+    /// On the fenced source, before its marker.
+    async fn drain(&self, source: &Primary<'_>, handover: &mut Handover) -> Result<()> {
+        Ok(())
+    }
+
+    /// On the target, when it has applied the marker.
+    async fn receive(&self, target: &Primary<'_>, link: &Link, handover: &Handover) -> Result<()> {
+        Ok(())
+    }
+
+    /// On the primary that accepts writes afterwards: the target's commit, or the source's rollback. Idempotent.
+    async fn activate(&self, session: &Session, handover: &Handover) -> Result<()> {
+        Ok(())
+    }
+
+    /// On the other primary: the source's commit, or the target's rollback. Idempotent.
+    async fn release(&self, node: &Node, session: &Session, handover: &Handover) -> Result<()> {
+        Ok(())
+    }
+}
+
+/// The consumers come last, so that their new slots contain nothing of the others.
+const PARTICIPANTS: [&dyn Participant; 6] = [
+    &schedulers::Schedulers,
+    &subscriptions::Subscriptions,
+    &types::Types,
+    &large_objects::LargeObjects,
+    &unlogged::UnloggedTables,
+    &consumers::Consumers,
+];
+
+/// Names the participant in its error, and the way around it.
+fn failed(participant: &dyn Participant, error: StepError) -> StepError {
+    let (name, accept) = participant.name();
+    let error = error.context(format!("could not hand over the {name}"));
+    match accept {
+        Some(accept) => error
+            .with_code(Code::HandoverFailed)
+            .with_hint(format!("Use \"--accept {accept}\" to switch over without them.")),
+        None => error,
+    }
+}
+
+pub(super) async fn prepare_source(source: &Primary<'_>) -> Result<(Handover, Notes)> {
+    let (mut handover, mut notes) = (Handover::default(), Notes::new());
+    for one in PARTICIPANTS {
+        notes.extend(one.prepare_source(source, &mut handover).await.map_err(|error| failed(one, error))?);
+    }
+    Ok((handover, notes))
+}
+
+pub(super) async fn prepare_target(
+    target: &Primary<'_>,
+    link: &Link,
+    handover: &mut Handover,
+) -> Result<Notes> {
+    let mut notes = Notes::new();
+    for one in PARTICIPANTS {
+        notes.extend(one.prepare_target(target, link, handover).await.map_err(|error| failed(one, error))?);
+    }
+    Ok(notes)
+}
+
+pub(super) async fn stop(source: &Primary<'_>, handover: &mut Handover) -> Result<()> {
+    record(source, handover).await?;
+    for one in PARTICIPANTS {
+        source.in_time(one.stop(source, handover)).await.map_err(|error| failed(one, error))?;
+    }
+    Ok(())
+}
+
+pub(super) async fn drain(source: &Primary<'_>, handover: &mut Handover) -> Result<()> {
+    for one in PARTICIPANTS {
+        source.in_time(one.drain(source, handover)).await.map_err(|error| failed(one, error))?;
+    }
+    Ok(())
+}
+
+pub(super) async fn receive(target: &Primary<'_>, link: &Link, handover: &Handover) -> Result<()> {
+    record(target, handover).await?;
+    for one in PARTICIPANTS {
+        target.in_time(one.receive(target, link, handover)).await.map_err(|error| failed(one, error))?;
+    }
+    Ok(())
+}
+
+async fn record(primary: &Primary<'_>, handover: &Handover) -> Result<()> {
+    let Handover { mut consumers, subscriptions, schedulers, .. } = handover.clone();
+    consumers.iter_mut().for_each(|consumer| consumer.command.clear());
+    let pending = Handover { consumers, subscriptions, schedulers, ..Handover::default() };
+    if pending == Handover::default() {
+        return Ok(());
+    }
+    labels::put(primary.session()?, PENDING, &pending).await
+}
+
+/// Completes a pending handover on the primary that accepts writes. The caller holds the node's lock.
+pub(super) async fn activate(session: &Session) -> Result<()> {
+    let Some(handover) = labels::get(session, PENDING).await? else { return Ok(()) };
+    let mut result = Ok(());
+    for one in PARTICIPANTS {
+        result = result.and(one.activate(session, &handover).await);
+    }
+    result?;
+    labels::remove(session, PENDING).await
+}
+
+/// Completes a pending handover on the subscriber's primary.
+pub(crate) async fn release(node: &Node, session: &Session) -> Result<()> {
+    let Some(handover) = labels::get(session, PENDING).await? else { return Ok(()) };
+    for one in PARTICIPANTS {
+        one.release(node, session, &handover).await?;
+    }
+    labels::remove(session, PENDING).await
+}
+
+/// Does on any node what no call of a coordinator does: after a crash, a failover, or a fence that has expired.
+pub async fn recover(node: &Node, session: &Session) -> Result<()> {
+    if sql::in_recovery(session).await? {
+        return schedulers::follow_primary(session).await;
+    }
+    if labels::get::<Handover>(session, PENDING).await?.is_none() {
+        return Ok(());
+    }
+    let (session, _held) = (sql::connect_any(node).await?, fence::hold(node).await);
+    if fence::state_by(&session).await?.keeps_writes_out() { Ok(()) } else { activate(&session).await }
+}

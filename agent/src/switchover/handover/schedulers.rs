@@ -1,0 +1,120 @@
+//! pg_cron and the worker of pg_partman: they launch jobs only on the cluster that accepts writes.
+
+use std::collections::HashMap;
+
+use async_trait::async_trait;
+use pgleap_proto::traffic::Handover;
+
+use super::primary::{Link, Primary};
+use super::{Notes, Participant};
+use crate::error::{Code, Result, StepError, WithContext};
+use crate::fence::{self, schedulers};
+use crate::pg::labels;
+use crate::pg::sql::{Session, literal};
+
+/// The settings that start a scheduler, each with the value that stops it.
+const SETTINGS: [(&str, &str); 2] = [("cron.launch_active_jobs", "off"), ("pg_partman_bgw.dbname", "")];
+/// The record from which standbys take these settings, so that they are right after a failover.
+const FOR_STANDBYS: &str = "schedulers";
+
+type Settings = HashMap<String, String>;
+
+pub(super) struct Schedulers;
+
+#[async_trait]
+impl Participant for Schedulers {
+    fn name(&self) -> (&'static str, Option<&'static str>) {
+        ("scheduled jobs", None)
+    }
+
+    async fn prepare_source(&self, source: &Primary<'_>, handover: &mut Handover) -> Result<Notes> {
+        handover.schedulers = current(source.session()?).await?;
+        handover.schedulers.retain(|name, value| !SETTINGS.contains(&(name, value.trim())));
+        if !handover.schedulers.is_empty() {
+            wait_for_jobs(source).await?;
+        }
+        Ok(Notes::new())
+    }
+
+    async fn prepare_target(&self, target: &Primary<'_>, _: &Link, handover: &mut Handover) -> Result<Notes> {
+        let (known, node) = (current(target.session()?).await?, &target.view.node().name);
+        let note = |name: &String| match known.contains_key(name) {
+            true => Ok(format!("scheduled jobs move to node {node} ({name})")),
+            false => Err(StepError::new(
+                Code::SourceSchedulerEnabled,
+                format!("node {node} has no setting {name}"),
+            )
+            .with_hint("Preload its library there, or stop the scheduler on the current primary.")),
+        };
+        handover.schedulers.keys().map(note).collect()
+    }
+
+    async fn stop(&self, source: &Primary<'_>, handover: &mut Handover) -> Result<()> {
+        if handover.schedulers.is_empty() {
+            return Ok(());
+        }
+        let off = SETTINGS.into_iter().filter(|(name, _)| handover.schedulers.contains_key(*name));
+        let (session, limit) = (source.session()?, source.limit());
+        set(session, &off.map(|(name, off)| (name.to_owned(), off.to_owned())).collect()).await?;
+        while let Some(scheduler) = schedulers::running(session).await? {
+            if !limit.again().await {
+                let message = format!(
+                    "node {} cannot become the subscriber because {scheduler}",
+                    source.view.node().name
+                );
+                return Err(StepError::new(Code::SourceSchedulerEnabled, message));
+            }
+        }
+        wait_for_jobs(source).await
+    }
+
+    async fn activate(&self, session: &Session, handover: &Handover) -> Result<()> {
+        if handover.schedulers.is_empty() { Ok(()) } else { set(session, &handover.schedulers).await }
+    }
+}
+
+/// The settings of the schedulers that the server has loaded.
+async fn current(session: &Session) -> Result<Settings> {
+    let sql = "SELECT name, coalesce(setting, '') FROM pg_settings WHERE name = ANY ($1)";
+    let rows = session.fetch(sql, &[&SETTINGS.map(|(name, _)| name).as_slice()]).await;
+    let rows = rows.with_context(|| "could not read the settings of the schedulers")?;
+    Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
+}
+
+async fn set(session: &Session, settings: &Settings) -> Result<()> {
+    labels::put(session, FOR_STANDBYS, settings).await?;
+    alter_system(session, settings).await
+}
+
+async fn alter_system(session: &Session, settings: &Settings) -> Result<()> {
+    for (name, value) in SETTINGS.into_iter().filter_map(|(name, _)| settings.get_key_value(name)) {
+        for sql in [&format!("ALTER SYSTEM SET {name} = {}", literal(value)), "SELECT pg_reload_conf()"] {
+            session.batch_execute(sql).await.with_context(|| format!("could not set {name}"))?;
+        }
+    }
+    Ok(())
+}
+
+/// Gives a standby the settings that the latest switchover gave its primary.
+pub(super) async fn follow_primary(session: &Session) -> Result<()> {
+    let Some(mut wanted) = labels::get::<Settings>(session, FOR_STANDBYS).await? else { return Ok(()) };
+    let own = current(session).await?;
+    wanted.retain(|name, value| own.get(name).is_some_and(|own| own != value));
+    alter_system(session, &wanted).await
+}
+
+async fn wait_for_jobs(source: &Primary<'_>) -> Result<()> {
+    let limit = source.limit();
+    loop {
+        let all = fence::activity(source.session()?).await?;
+        let Some(job) = all.values().find(|row| schedulers::is_job(&row.kind, &row.application)) else {
+            return Ok(());
+        };
+        if !limit.again().await {
+            let message = format!("a job is still running on node {}", source.view.node().name);
+            return Err(StepError::timeout(Code::SourceSchedulerEnabled, message)
+                .with_detail(format!("The job runs as {}.", job.describe()))
+                .with_hint("Wait until the job has finished, or terminate it. Then retry the switchover."));
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! What depends on one of the two clusters. A switchover names it, and `finish` refuses.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use pgleap_core::neighbors::{self, Dependent, Report};
+use pgleap_core::plan::{OnHost, Side, TrafficTopology};
+use pgleap_core::state::{Operation, Status};
+use pgleap_proto::agent::InspectRequest;
+use pgleap_proto::node::Node;
+use pgleap_proto::traffic::Neighbors;
+use pgleap_proto::{Code, Diagnostic};
+use tokio::time::{sleep, timeout};
+
+use super::Api;
+use super::blockers::first_items;
+use super::error::UNCHANGED;
+use crate::explain::{explain_status, no_response};
+
+/// The value of `finish --accept`.
+const DEPENDENTS: &str = "dependents";
+/// A switchover only reports the result, and may be an urgent rollback.
+const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(3);
+const FINISH_TIMEOUT: Duration = Duration::from_secs(15);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+
+/// `Ok(None)`: the agent is of an earlier release.
+type Inspected = Result<Option<Neighbors>, String>;
+
+impl Api {
+    /// The standbys and foreign servers that a switchover leaves pointing to its source.
+    pub(super) async fn unmoved(&self, topology: &TrafficTopology, to: Side) -> Vec<String> {
+        let all = self.inspect_cluster(topology, to.other(), SWITCHOVER_TIMEOUT).await;
+        let nodes = reports(&all);
+        let servers: Vec<_> = nodes
+            .iter()
+            .flat_map(|(_, found)| *found)
+            .flat_map(|found| found.foreign_servers.clone())
+            .collect();
+        lines(&[
+            neighbors::standbys(&nodes),
+            neighbors::foreign_servers(&servers, &nodes, &topology.leader(to).what),
+        ])
+    }
+
+    /// Refuses `finish` while something depends on the cluster that it retires.
+    pub(super) async fn check_dependents(
+        &self,
+        operation: &Operation,
+        accepted: &[String],
+    ) -> Result<(), Diagnostic> {
+        let Some(topology) = operation.plan.traffic_topology().filter(|_| accepted.is_empty()) else {
+            return Ok(());
+        };
+        let (kept, retired) = (topology.leader(operation.traffic.writer), operation.traffic.writer.other());
+        let (all, moved) = tokio::join!(
+            self.inspect_cluster(&topology, retired, FINISH_TIMEOUT),
+            self.inspect_neighbors(kept, true, FINISH_TIMEOUT)
+        );
+        let (nodes, known) = (reports(&all), moved.clone().ok().flatten().unwrap_or_default());
+        let mut found = lines(&[
+            neighbors::left_behind(&nodes, &known),
+            neighbors::standbys(&nodes),
+            neighbors::foreign_servers(&known.foreign_servers, &nodes, &kept.what),
+        ]);
+        // In any other state, a primary is known to be lost.
+        let primary = all.iter().filter(|(at, _)| at.what.name == topology.leader(retired).what.name);
+        for (at, result) in primary.chain(&[(kept, moved)]).filter(|_| operation.status == Status::Ready) {
+            let error = result.as_ref().err().filter(|_| !operation.abandoned.contains(&at.host));
+            found.extend(error.map(|error| format!("node {} could not be inspected: {error}", at.what.name)));
+        }
+        if found.is_empty() {
+            return Ok(());
+        }
+        let message = format!("cannot finish: something may still depend on the {retired} cluster");
+        let command = format!("pgleap finish {} --accept {DEPENDENTS}", operation.plan.cluster);
+        Err(Diagnostic::new(Code::DependentsRemain, message)
+            .with_detail(format!("Found:\n  {}\n{UNCHANGED}", found.join("\n  ")))
+            .with_hint(format!("Follow these hints, or accept the consequences with \"{command}\".")))
+    }
+
+    async fn inspect_cluster<'t>(
+        &self,
+        topology: &'t TrafficTopology,
+        side: Side,
+        limit: Duration,
+    ) -> Vec<(&'t OnHost<Node>, Inspected)> {
+        let inspect = |(_, at): &'t (Side, OnHost<Node>)| async move {
+            (at, self.inspect_neighbors(at, at.what.name == topology.leader(side).what.name, limit).await)
+        };
+        join_all(topology.nodes.iter().filter(|(of, _)| *of == side).map(inspect)).await
+    }
+
+    /// With `wait`, an agent may restart meanwhile.
+    async fn inspect_neighbors(&self, at: &OnHost<Node>, wait: bool, limit: Duration) -> Inspected {
+        let call = || async {
+            let mut client =
+                self.agents.client(&at.host, &at.agent).await.map_err(|error| error.to_string())?;
+            let request = InspectRequest { neighbors_of: Some(at.what.clone()), ..InspectRequest::default() };
+            client.inspect(request).await.map_err(|status| {
+                self.agents.forget(&at.host, &at.agent);
+                explain_status(&status)
+            })
+        };
+        let calls = async {
+            loop {
+                match call().await {
+                    Err(_) if wait => sleep(RETRY_DELAY).await,
+                    reply => return reply,
+                }
+            }
+        };
+        match timeout(limit, calls).await.map_err(|_| no_response(limit))??.into_inner().neighbors {
+            Some(found) if !found.error.is_empty() => Err(found.error),
+            found => Ok(found),
+        }
+    }
+}
+
+/// Rejects unknown values of `finish --accept`.
+pub(super) fn validate_accept(accepted: &[String]) -> Result<(), Diagnostic> {
+    let Some(value) = accepted.iter().find(|value| *value != DEPENDENTS) else { return Ok(()) };
+    Err(Diagnostic::new(Code::InvalidAccept, format!("invalid value \"{value}\" for --accept"))
+        .with_hint(format!("The only valid value is {DEPENDENTS}.")))
+}
+
+fn reports<'a>(all: &'a [(&OnHost<Node>, Inspected)]) -> Vec<Report<'a>> {
+    all.iter().map(|(at, found)| (&at.what, found.as_ref().ok().and_then(Option::as_ref))).collect()
+}
+
+fn lines(kinds: &[Vec<Dependent>]) -> Vec<String> {
+    first_items(kinds.iter().flatten().map(Dependent::to_string), kinds.iter().map(Vec::len).sum())
+}
