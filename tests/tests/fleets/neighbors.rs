@@ -213,9 +213,13 @@ async fn permanent_slot_moves_between_patroni_clusters() -> Result<()> {
     scenario.leader(Side::Old).execute(HUB, FEED).await?;
     let permanent = json!({"slots": {"cdc": {"type": "logical", "database": HUB, "plugin": "pgoutput"}}});
     scenario.patroni(Side::Old)?.configure(&permanent).await?;
+    // Patroni restarts a standby to give it the slot.
+    let slot = "SELECT 1 FROM pg_replication_slots WHERE slot_name = 'cdc'";
+    scenario.fleet.old.nodes[1].until(HUB, slot).await?;
+    scenario.patroni_mut(Side::Old)?.wait_healthy().await?;
     scenario.prepare_for_switchover().await?;
     scenario.patroni(Side::New)?.configure(&json!({"slots": null})).await?;
-    let (slot, mut consumers) = ("SELECT 1 FROM pg_replication_slots WHERE slot_name = 'cdc'", Vec::new());
+    let mut consumers = Vec::new();
     for (row, writer) in (1..).zip([Side::Old, Side::New, Side::Old, Side::New]) {
         scenario.leader(writer).execute(HUB, &format!("INSERT INTO feed VALUES ('<event {row}>')")).await?;
         consumers.push(run(&scenario, writer, "pg_recvlogical", RECEIVE)?);
@@ -228,6 +232,8 @@ async fn permanent_slot_moves_between_patroni_clusters() -> Result<()> {
                 "{refused}"
             );
             scenario.patroni(Side::New)?.configure(&permanent).await?;
+            scenario.fleet.new[1].until(HUB, slot).await?;
+            scenario.patroni_mut(Side::New)?.wait_healthy().await?;
         }
         scenario.leader(writer.other()).until(HUB, slot).await?;
         if row < 4 {
