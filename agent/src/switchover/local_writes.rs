@@ -1,7 +1,8 @@
 //! Finds local writes on the subscriber: rows that were written there, but not by replication. A session that
 //! made itself read-write may have written them, or something inside the server. The publisher does not have
 //! these rows. The subscriber's own slots contain them, and nothing reads these slots. The changes that pgleap applies
-//! have its replication origins. Local writes have none, or that of another tool.
+//! have its replication origins. So do the manual repairs of the runbook, with the origin `repair`. Local writes have
+//! none, or that of another tool.
 //!
 //! The server counts the rows, so that only totals are sent. From PostgreSQL 16 on, decoding skips changes
 //! with an origin, which costs as little as moving the slot. Before, or while another tool has an origin, the
@@ -31,7 +32,7 @@ macro_rules! with_changes {
     ($columns:literal, $kinds:literal) => {
         concat!(
             "WITH others AS MATERIALIZED (SELECT convert_to(roname, 'UTF8') || decode('00', 'hex') AS name FROM pg_replication_origin \
-               WHERE roname !~ '^pgleap_' AND NOT EXISTS (SELECT FROM pg_subscription WHERE subname ~ '^pgleap_' AND roname || '_' ^@ ('pg_' || oid || '_'))), \
+               WHERE roname !~ '^(pgleap_|repair$)' AND NOT EXISTS (SELECT FROM pg_subscription WHERE subname ~ '^pgleap_' AND roname || '_' ^@ ('pg_' || oid || '_'))), \
              found AS MATERIALIZED (SELECT xid, get_byte(data, 0) AS kind, CASE get_byte(data, 0) WHEN 79 THEN substring(data FROM 10) END AS origin, ",
             $columns,
             " FROM pg_logical_slot_peek_binary_changes($1::text::name, $2::text::pg_lsn, NULL, VARIADIC $3::text[] \

@@ -215,12 +215,13 @@ fn rows_with_another_origin_are_local_writes() {
         let pair = pair_with(SCHEMA).await;
         pair.old.sql("app", "INSERT INTO feed VALUES (1), (2)");
         arrived(&pair, Side::Old, "the rows");
-        run_locally(&pair, Side::New, "SELECT pg_replication_origin_create('tool')");
-        run_locally(
-            &pair,
-            Side::New,
-            "SELECT pg_replication_origin_session_setup('tool'); INSERT INTO feed VALUES (3)",
-        );
+        for (origin, rows) in [("repair", "(3), (4)"), ("tool", "(5)")] {
+            run_locally(&pair, Side::New, &format!("SELECT pg_replication_origin_create('{origin}')"));
+            let write = format!(
+                "SELECT pg_replication_origin_session_setup('{origin}'); INSERT INTO feed VALUES {rows}"
+            );
+            run_locally(&pair, Side::New, &write);
+        }
         let found = advance_idle(&pair.cluster, &pair.new.node, Side::New).await.unwrap().local_rows;
         assert_eq!(Vec::from_iter(found.iter().map(|one| one.rows)), [1]);
     });

@@ -55,12 +55,12 @@ async fn only_missing_rows_differ(scenario: &Scenario, new: &Server, database: &
     let same = fleet.pgleap_ok(&["validate", &fleet.name, "--indexes"]).await?;
     ensure!(same.contains("same  ") && same.contains("amcheck"), "{same}");
     interrupted_comparison_resumes(scenario).await?;
-    // A change with a replication origin counts as replicated, so it is not detected as a local write.
+    // A change with this replication origin counts as replicated, so it is not detected as a local write.
     let change = async |sql: &str| {
-        let origin = "SELECT pg_replication_origin_session_setup('test')";
+        let origin = "SELECT pg_replication_origin_session_setup('repair')";
         new.execute(database, &format!("SET transaction_read_only = off; {origin}; {sql}")).await
     };
-    new.execute("postgres", "SET transaction_read_only = off; SELECT pg_replication_origin_create('test')")
+    new.execute("postgres", "SET transaction_read_only = off; SELECT pg_replication_origin_create('repair')")
         .await?;
     change("DELETE FROM shop.audited WHERE id = 4711").await?;
     let differs = fleet.pgleap(&["validate", &fleet.name, "--tables", "audited"]).await?;
@@ -75,7 +75,7 @@ async fn only_missing_rows_differ(scenario: &Scenario, new: &Server, database: &
     .await?;
     change("INSERT INTO shop.audited VALUES (4711)").await?;
     fleet.pgleap_ok(&["validate", &fleet.name, "--tables", "audited"]).await?;
-    new.execute("postgres", "SET transaction_read_only = off; SELECT pg_replication_origin_drop('test')")
+    new.execute("postgres", "SET transaction_read_only = off; SELECT pg_replication_origin_drop('repair')")
         .await
 }
 
