@@ -294,7 +294,8 @@ fn writes_from_before_a_switchover_are_not_local_writes_after_a_crash() {
 #[test]
 fn slot_that_moves_back_after_follow_has_no_local_writes() {
     scenario("crash::slot_that_moves_back_after_follow_has_no_local_writes", async || {
-        let pair = Pair::new(15, 18).await;
+        let mut pair = Pair::new(15, 18).await;
+        crate::handover::accept(&mut pair, &["consumers"], 30_000);
         // First the periodic advance finds the slot behind, then a switchover does.
         for (source, advance_first) in [(Side::Old, true), (Side::New, false)] {
             let server = pair.server(source);

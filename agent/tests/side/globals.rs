@@ -280,7 +280,8 @@ fn settings_are_quoted_and_the_superuser_is_replicated_too() {
 #[test]
 fn no_secret_reaches_a_dump_a_slot_a_log_or_a_record() {
     scenario("globals::no_secret_reaches_a_dump_a_slot_a_log_or_a_record", async || {
-        let pair = Pair::new(15, 18).await;
+        let mut pair = Pair::new(15, 18).await;
+        crate::handover::accept(&mut pair, &["consumers"], 30_000);
         for server in [&pair.old, &pair.new] {
             server.sql("app", "SELECT pg_create_logical_replication_slot('cdc', 'test_decoding')");
         }
