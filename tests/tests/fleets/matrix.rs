@@ -9,7 +9,8 @@
 //!   host's version is recorded;
 //! - pg_hba.conf may name groups and include files;
 //! - a transaction that bypasses the poolers is reported and waited for;
-//! - from 17 on, another tool's failover slot on an adopted standby does not stop the operation;
+//! - from 17 on, another tool's failover slot on an adopted standby does not stop the operation, but blocks the
+//!   switchover because it has no consumer;
 //! - from 19 on, `wal_level = replica` is sufficient.
 
 use anyhow::{Context, Result, ensure};
@@ -51,7 +52,8 @@ async fn run_whole_operation((old, new): (&str, &str)) -> Result<()> {
     }
     let mut scenario = Scenario::begin(options).await?;
     spread_access_rules(&scenario).await?;
-    if scenario.fleet.file.old_version >= 17 && old != new {
+    let has_foreign_slot = scenario.fleet.file.old_version >= 17 && old != new;
+    if has_foreign_slot {
         standby_with_foreign_slot(&scenario).await?;
     }
     scenario.load(ledger::Options::light(40.0)).await?;
@@ -69,6 +71,11 @@ async fn run_whole_operation((old, new): (&str, &str)) -> Result<()> {
         scenario.as_found(&before).await.context("after cancelling a ready operation")?;
     }
     scenario.prepare_for_switchover().await?;
+    if has_foreign_slot {
+        let refused = scenario.try_switch(Side::Old).await?;
+        ensure!(refused.code == 1 && refused.text().contains("consumers"), "{}", refused.text());
+        scenario.leader(Side::Old).execute("shop", "SELECT pg_drop_replication_slot('cdc')").await?;
+    }
     if sorted {
         collations::check_collation_refreshed(&scenario).await?;
     }
