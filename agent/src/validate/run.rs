@@ -169,7 +169,7 @@ impl Comparison {
                     tally.demote_to_note(database, &name, "but the table was dropped in both clusters");
                     tally.note(format!("{database}: {name}: dropped in both clusters during the comparison"));
                 }
-                Some(error) if there.contains(&name) => {
+                Some(error) if there.contains(&name) || listed.pending.contains(&name) => {
                     let notice = Code::TablesNotCompared.annotate(format!("could not be compared: {error}"));
                     tally.differs(database, &name, 0, Some(notice));
                 }
