@@ -1,9 +1,20 @@
 //! Generates the Rust of the `.proto` files with protox, so that no protoc is needed on the machine.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let files =
-        ["diagnostic", "node", "handover", "traffic", "step", "agent", "raft", "many", "fleet", "web"]
-            .map(|name| format!("proto/pgleap/{name}.proto"));
+    let files = [
+        "diagnostic",
+        "node",
+        "handover",
+        "traffic",
+        "step",
+        "agent",
+        "databases",
+        "raft",
+        "many",
+        "fleet",
+        "web",
+    ]
+    .map(|name| format!("proto/pgleap/{name}.proto"));
     println!("cargo::rerun-if-changed=proto");
     let descriptors = protox::compile(&files, ["proto"])?;
     tonic_prost_build::configure()

@@ -10,6 +10,7 @@ mod check;
 mod client;
 mod completions;
 mod context;
+mod database;
 mod diff;
 mod events;
 mod evidence;
@@ -296,6 +297,9 @@ enum Command {
     /// Recreates the tables with the publisher's schema and rows, then compares them. Replication and clients
     /// keep running.
     Resync(resync::Resync),
+    /// Start, suspend or end the replication of one database
+    #[command(subcommand)]
+    Database(database::Database),
     /// Show the row data that messages omit
     ///
     /// Prints the keys of rows that differ, and rows that could not be applied. Operators only; recorded in the
@@ -374,6 +378,7 @@ async fn run(command: Command, connection: &Connection, version: &str, out: &mut
         Command::Evidence(args) => args.run(connection, out).await,
         Command::Diff(args) => args.run(connection, out).await,
         Command::Validate(args) => args.run(connection, out).await,
+        Command::Database(args) => args.run(connection, out).await,
         Command::Resync(args) => args.run(connection, out).await,
         Command::Statements(args) => args.run(connection, out).await,
         Command::Audit(args) => args.run(connection, out).await,

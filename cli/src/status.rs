@@ -7,7 +7,7 @@ use pgleap_common::units::bytes;
 use pgleap_proto::Code;
 use pgleap_proto::fleet::fleet_client::FleetClient;
 use pgleap_proto::fleet::{CoordinatorStatus, OperationStatus, StatusReply, StatusRequest, StepStatus};
-use pgleap_proto::states::{OperationState, StepState};
+use pgleap_proto::states::{DatabaseState, OperationState, StepState};
 
 use super::format;
 use super::output::{Out, Tone};
@@ -181,6 +181,10 @@ fn render_operation(out: &Out, operation: &OperationStatus, all_steps: bool, lin
     }
     if let Some(traffic) = &operation.traffic {
         traffic::render(out, traffic, lines);
+    }
+    for one in operation.databases.iter().filter(|one| !one.is(DatabaseState::Replicated)) {
+        let text = format!("{:?}: {}", one.name, one.description);
+        lines.push(format!("  {} {}", label(out, "database"), out.paint(Tone::Warn, &text)));
     }
     if !operation.held.is_empty() && !operation.reason.contains(&operation.held) {
         lines.push(format!("  {} {}", label(out, "hold"), out.paint(Tone::Warn, &operation.held)));

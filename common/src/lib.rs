@@ -4,6 +4,7 @@
 pub mod connection_limit;
 pub mod extensions;
 pub mod failpoint;
+pub mod glob;
 pub mod http;
 pub mod http_server;
 pub mod metrics;

@@ -299,6 +299,8 @@ codes! {
     RewritesNotCompared = 4017,
     OnlyRehearsal = 4018,
     ConsumersDown = 4019,
+    DatabaseSuspended = 4020,
+    HandoverDelayed = 4021,
     // Switchover attempts that are repeated
     PauseTimeout = 4101,
     LongTransactions = 4102,
@@ -474,4 +476,5 @@ codes! {
     ResyncFailed = 8020,
     ResyncContinues = 8021,
     DependentsRemain = 8022,
+    DatabaseNotChanged = 8023,
 }

@@ -6,8 +6,8 @@ use std::str::FromStr;
 
 use crate::Diagnostic;
 use crate::fleet::{
-    LastSwitchover, OperationEvent, OperationStatus, RolloutStatus, StateCount, StepStatus, SwitchoverStatus,
-    TrySwitchoverReply, WaveStatus,
+    DatabaseStatus, LastSwitchover, OperationEvent, OperationStatus, RolloutStatus, StateCount, StepStatus,
+    SwitchoverStatus, TrySwitchoverReply, WaveStatus,
 };
 
 /// A text that is not the name of a state.
@@ -25,7 +25,8 @@ impl std::error::Error for UnknownState {}
 macro_rules! states {
     ($(#[$doc:meta])* $name:ident { $($(#[$variant_doc:meta])* $variant:ident = $text:literal,)* }) => {
         $(#[$doc])*
-        #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
+        #[serde(rename_all = "kebab-case")]
         pub enum $name {
             $($(#[$variant_doc])* $variant,)*
         }
@@ -149,6 +150,37 @@ states! {
     }
 }
 
+states! {
+    /// How far a database is replicated.
+    DatabaseState {
+        /// Its schema is being copied.
+        Creating = "creating",
+        /// Its rows are being copied.
+        Copying = "copying",
+        /// It takes part in switchovers.
+        Replicated = "replicated",
+        /// pgleap is disconnecting from it.
+        Suspending = "suspending",
+        /// It can be dropped, renamed or used as a template.
+        Suspended = "suspended",
+        /// pgleap is connecting to it again.
+        Resuming = "resuming",
+        /// Its slots and its copy are being dropped.
+        Removing = "removing",
+        /// It could not be copied.
+        Failed = "failed",
+        /// It is not meant to be replicated, or is gone.
+        Excluded = "excluded",
+    }
+}
+
+impl DatabaseState {
+    /// Whether the agents have work to do.
+    pub fn is_changing(self) -> bool {
+        !matches!(self, Self::Replicated | Self::Suspended | Self::Failed | Self::Excluded)
+    }
+}
+
 macro_rules! accessors {
     ($($message:ident.$field:ident: $state:ident,)*) => {$(
         impl $message {
@@ -168,6 +200,7 @@ macro_rules! accessors {
 accessors! {
     OperationStatus.state: OperationState,
     StateCount.state: OperationState,
+    DatabaseStatus.state: DatabaseState,
     StepStatus.state: StepState,
     RolloutStatus.state: RolloutState,
     WaveStatus.state: WaveState,

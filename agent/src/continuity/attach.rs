@@ -11,7 +11,7 @@ use pgleap_proto::step::{DatabaseSlot, Failover, Subscribe};
 
 use super::decide::{Gap, Positions, SlotAction, Subscriber, decide};
 use super::publisher::{Publisher, Slots};
-use super::{Attachment, permit};
+use super::{Attachment, permit, skips};
 use crate::context::Context;
 use crate::error::{Code, Result, StepError, WithCode, WithContext, required};
 use crate::fence;
@@ -40,6 +40,25 @@ pub async fn begin(cx: &Context, request: &Subscribe) -> Result<()> {
     let node = required(&request.node, "node")?;
     let timeline = timeline(node).await?.ok_or_else(|| standby(node))?;
     grant(&cx.config.state_dir, &cx.operation, &Attachment { request: request.clone(), timeline })
+}
+
+/// Grants the permit of a new database's subscription.
+pub fn begin_one(cx: &Context, node: &Node, slot: &str) -> Result<()> {
+    let (state_dir, operation) = (&cx.config.state_dir, &cx.operation);
+    let Some(record) = records::load::<Attachment>(state_dir, operation, &node.name)? else { return Ok(()) };
+    skips::update(state_dir, operation, (&record, &record), Some(slot))?;
+    permit::grant(node, slot, required(&record.request.publisher, "publisher")?)
+}
+
+/// Starts or ends looking after one subscription.
+pub async fn set_attached(cx: &Context, node: &Node, slot: &DatabaseSlot, is_attached: bool) -> Result<()> {
+    let (state_dir, operation) = (&cx.config.state_dir, &cx.operation);
+    let _held = fence::hold_subscriptions(node).await;
+    let Some(before) = records::load::<Attachment>(state_dir, operation, &node.name)? else { return Ok(()) };
+    let mut after = before.clone();
+    after.request.slots.retain(|one| one.slot != slot.slot);
+    after.request.slots.extend(is_attached.then(|| slot.clone()));
+    skips::update(state_dir, operation, (&before, &after), None)
 }
 
 fn grant(state_dir: &Path, operation: &str, record: &Attachment) -> Result<()> {

@@ -34,7 +34,7 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-pub use attach::{after_failover, begin, is_attached};
+pub use attach::{after_failover, begin, begin_one, is_attached, set_attached};
 
 use crate::error::{Result, required};
 use crate::state::records::{self, Record};

@@ -63,6 +63,24 @@ pub fn forget(state_dir: &Path, operation: &str, node: &Node) -> Result<()> {
     records::remove::<Checked>(state_dir, operation, &node.name)
 }
 
+/// Saves a record with other databases, and keeps the positions except that of a `recreated` slot.
+pub(super) fn update(
+    state_dir: &Path,
+    operation: &str,
+    (before, after): (&Attachment, &Attachment),
+    recreated: Option<&str>,
+) -> Result<()> {
+    let node = &required(&after.request.node, "node")?.name;
+    let _saving = SAVING.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some(Checked { mut by_slot, .. }) =
+        records::load::<Checked>(state_dir, operation, node)?.filter(|it| it.of == *before)
+    {
+        by_slot.retain(|slot, _| Some(slot.as_str()) != recreated);
+        records::save(state_dir, operation, node, &Checked { of: after.clone(), by_slot })?;
+    }
+    records::save(state_dir, operation, node, after)
+}
+
 /// Records a gap, and fails, if a transaction was skipped since the last check. Otherwise returns the worker of each
 /// subscription: the result holds for as long as they run.
 pub async fn check(state_dir: &Path, operation: &str, node: &Node) -> Result<Vec<Option<i32>>> {
@@ -102,7 +120,7 @@ pub async fn check(state_dir: &Path, operation: &str, node: &Node) -> Result<Vec
     let after = Checked { of, by_slot };
     let is_changed = !after.by_slot.is_empty() && before.as_ref() != Some(&after);
     let _saving = SAVING.lock().unwrap_or_else(PoisonError::into_inner);
-    if is_changed && stored()? == before && attachment()?.is_some() {
+    if is_changed && stored()? == before && attachment()?.as_ref() == Some(&after.of) {
         records::save(state_dir, operation, &node.name, &after)?;
     }
     outcome.map(|()| pids)

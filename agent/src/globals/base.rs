@@ -128,6 +128,15 @@ pub fn forget_base(state_dir: &Path, operation: &str, node: &Node) -> Result<()>
     records::remove::<Progress>(state_dir, operation, &node.name)
 }
 
+/// Makes the next merge treat a database as new. The caller holds the node's lock.
+pub fn forget_database(state_dir: &Path, operation: &str, node: &Node, database: &str) -> Result<()> {
+    let Some(mut progress) = records::load::<Progress>(state_dir, operation, &node.name)? else {
+        return Ok(());
+    };
+    progress.base.remove(&Key::DatabaseOwner(database.to_owned()));
+    records::save_compact(state_dir, operation, &node.name, &progress)
+}
+
 /// Removes the records of a node that leaves the operation.
 pub fn forget_node(state_dir: &Path, operation: &str, node: &Node) -> Result<()> {
     forget_base(state_dir, operation, node).and(records::remove::<Initial>(state_dir, operation, &node.name))

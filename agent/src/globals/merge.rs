@@ -35,6 +35,10 @@ pub fn merge(
     let new: BTreeSet<&String> = theirs.roles().map(|(role, _)| role).filter(is_new).collect();
     base.copy_all(ours, |key| key.roles().any(|role| new.contains(role)));
 
+    // The same holds for a database.
+    let owners = theirs.keys().filter(|key| matches!(key, Key::DatabaseOwner(_)) && !base.contains_key(key));
+    let new: BTreeSet<&String> = owners.filter_map(Key::database).collect();
+    base.copy_all(ours, |key| key.database().is_some_and(|database| new.contains(database)));
     let keys = base.keys().chain(theirs.keys());
     let changed: BTreeSet<Key> = keys.filter(|key| base.get(key) != theirs.get(key)).cloned().collect();
     let (mut actions, mut settled) = (Vec::new(), Vec::new());
@@ -83,7 +87,7 @@ fn needs_nothing(key: &Key, was: Option<&Value>, theirs: &State, ours: &State) -
             true
         }
         Key::System(_) => false,
-        // Databases themselves are not replicated.
+        // Only `crate::databases` creates and drops databases.
         _ if key.database().is_some_and(|database| lacks(theirs, database) || lacks(ours, database)) => true,
         _ => ours.get(key) == theirs.get(key),
     }

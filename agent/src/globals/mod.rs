@@ -27,7 +27,9 @@ pub mod user_mappings;
 mod versions;
 
 pub use base::record_initial_state;
-pub(crate) use base::{forget, forget_base, forget_node, record_copied_state, record_first_state};
+pub(crate) use base::{
+    forget, forget_base, forget_database, forget_node, record_copied_state, record_first_state,
+};
 pub(crate) use link::Link;
 pub use link::peer_is_current;
 pub use problem::Problem;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use pgleap_common::tls::TlsIdentity;
 use pgleap_proto::agent::Counters;
 
+use super::handover::Notice;
 use super::nodes::MonitoredNode;
 use crate::error::{Result, required};
 use crate::fence::pause_window;
@@ -15,13 +16,9 @@ use crate::pg::{counters, sql};
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(super) async fn watch(monitored: Arc<MonitoredNode>, tls: TlsIdentity) {
-    let mut last = None;
+    let (mut last, mut notice) = (None, Notice::new("transaction IDs and OIDs are not kept ahead"));
     loop {
-        last = advance(&monitored, &tls, last).await.unwrap_or_else(|error| {
-            // A switchover advances them itself, or fails.
-            tracing::debug!(node = monitored.name(), reason = %error, "could not advance the counters");
-            None
-        });
+        last = notice.record(&monitored, advance(&monitored, &tls, last).await).flatten();
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
@@ -42,7 +39,11 @@ async fn advance(
     }
     let (link, previous) = match last {
         Some((link, previous)) => (link, Some(previous)),
-        None => (Link::connect(cluster, monitored.side, tls).await?, None),
+        None => match Link::connect(cluster, monitored.side, tls).await {
+            Ok(link) => (link, None),
+            // The status already shows an unreachable agent.
+            Err(_) => return Ok(None),
+        },
     };
     let Some((publisher, mut own)) = link.counters().await?.zip(counters::read(&session).await?) else {
         return Ok(None);

@@ -4,25 +4,45 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pgleap_common::tls::TlsIdentity;
-use pgleap_proto::traffic::Side;
 use tokio::time::{Instant, sleep};
 
 use super::nodes::MonitoredNode;
-use crate::error::{Result, required};
+use crate::error::redact::redacted;
+use crate::error::{Result, StepError, required};
 use crate::fence::pause_window;
 use crate::globals;
 use crate::switchover::handover::{self, Background};
 
 const RECOVERY_INTERVAL: Duration = Duration::from_secs(5);
 const CONSUMER_INTERVAL: Duration = Duration::from_secs(10);
-/// Each round connects to every database of both primaries, and scans their large objects.
-const LARGE_OBJECT_INTERVAL: Duration = Duration::from_secs(60);
+/// Each round connects to every database of both primaries, and scans their large objects and unlogged tables.
+const COPY_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Shows the problem of a task in the status once it has lasted two rounds. A single one may have met a restart or DDL.
+pub(super) struct Notice {
+    task: &'static str,
+    has_failed: bool,
+}
+
+impl Notice {
+    pub(super) fn new(task: &'static str) -> Notice {
+        Notice { task, has_failed: false }
+    }
+
+    pub(super) fn record<T>(&mut self, monitored: &MonitoredNode, result: Result<T>) -> Option<T> {
+        let lasts = std::mem::replace(&mut self.has_failed, result.is_err());
+        monitored.handover_problem(
+            self.task,
+            result.as_ref().err().filter(|_| lasts).map(|error| redacted(&error.message)),
+        );
+        result.ok()
+    }
+}
 
 pub(super) async fn recover(monitored: Arc<MonitoredNode>) {
+    let mut notice = Notice::new("subscriptions or jobs have not resumed");
     loop {
-        if let Err(error) = recover_once(&monitored).await {
-            tracing::warn!(node = monitored.name(), reason = %error, "could not complete the handover; will retry");
-        }
+        notice.record(&monitored, recover_once(&monitored).await);
         sleep(RECOVERY_INTERVAL).await;
     }
 }
@@ -40,38 +60,58 @@ fn home(monitored: &MonitoredNode) -> Option<&str> {
 }
 
 pub(super) async fn prepare(monitored: Arc<MonitoredNode>, tls: TlsIdentity) {
-    let (mut next_copy, mut reported) = (Instant::now(), String::new());
+    let mut consumers = Notice::new("logical consumers cannot be taken over");
+    let mut copies = Notice::new("large objects or unlogged tables are outdated");
+    let (mut next_copy, mut previous_lsn) = (Instant::now(), 0);
     loop {
         sleep(CONSUMER_INTERVAL).await;
-        // A switchover does the same work itself, or fails with the reason.
-        if let Err(error) = prepare_once(&monitored, &tls, &mut next_copy).await
-            && reported != error.message
-        {
-            tracing::warn!(node = monitored.name(), reason = %error, "could not prepare the handover; will retry");
-            reported = error.message.clone();
+        // The sampler reports a server or an agent that is down.
+        let Ok(Some(background)) = as_subscriber(&monitored, &tls).await else {
+            consumers.record(&monitored, Ok(()));
+            copies.record(&monitored, Ok(()));
+            (next_copy, previous_lsn) = (Instant::now(), 0);
+            continue;
+        };
+        let followed = background.follow_consumers().await.and_then(|publisher| {
+            let due = std::mem::replace(&mut previous_lsn, publisher.lsn);
+            let late =
+                publisher.consumers.iter().find(|consumer| consumer.pid != 0 && consumer.confirmed_lsn < due);
+            late.map_or(Ok(()), |consumer| {
+                Err(StepError::unspecified(format!(
+                    "slot \"{}\" lags by more than {} s",
+                    consumer.slot,
+                    CONSUMER_INTERVAL.as_secs()
+                )))
+            })
+        });
+        consumers.record(&monitored, followed);
+        if next_copy <= Instant::now() {
+            copies.record(&monitored, copy(&monitored, &background).await);
+            next_copy = Instant::now() + COPY_INTERVAL;
         }
     }
 }
 
-async fn prepare_once(monitored: &MonitoredNode, tls: &TlsIdentity, next_copy: &mut Instant) -> Result<()> {
+/// `None` on the publisher, and during a switchover.
+async fn as_subscriber(monitored: &MonitoredNode, tls: &TlsIdentity) -> Result<Option<Background>> {
     let (node, cluster) =
         (required(&monitored.record.node, "node")?, required(&monitored.record.cluster, "cluster")?);
-    let Some(home) = home(monitored).filter(|_| !pause_window::is_active(node)) else { return Ok(()) };
-    let session = monitored.session(node, home).await?;
-    if !globals::subscribes(&session, cluster, monitored.side).await? {
-        *next_copy = Instant::now();
-        return Ok(());
+    let Some(home) = home(monitored).filter(|_| !pause_window::is_active(node)) else { return Ok(None) };
+    if !globals::subscribes(&*monitored.session(node, home).await?, cluster, monitored.side).await? {
+        return Ok(None);
     }
-    let side = Side::try_from(monitored.side.message()).unwrap_or_default();
-    let background = Background::connect(cluster, side, tls).await?;
-    let mut result = background.follow_consumers().await;
-    if *next_copy <= Instant::now() {
-        for database in &cluster.databases {
-            if !pause_window::is_active(node) {
-                result = result.and(background.copy_large_objects(database).await);
-            }
+    Background::connect(cluster, monitored.record.side(), tls).await.map(Some)
+}
+
+async fn copy(monitored: &MonitoredNode, background: &Background) -> Result<()> {
+    let (node, mut result) = (required(&monitored.record.node, "node")?, Ok(()));
+    for database in &required(&monitored.record.cluster, "cluster")?.databases {
+        if !pause_window::is_active(node) {
+            result = result.and(background.copy_large_objects(database).await);
         }
-        *next_copy = Instant::now() + LARGE_OBJECT_INTERVAL;
+        if !pause_window::is_active(node) {
+            result = result.and(background.copy_unlogged_tables(database).await);
+        }
     }
     result
 }

@@ -43,6 +43,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
+use pgleap_common::statements::ddl::HANDOVER;
 use pgleap_common::tls::TlsIdentity;
 use pgleap_proto::node::Node;
 use pgleap_proto::side::Side;
@@ -118,6 +119,13 @@ impl Monitor {
             .await
     }
 
+    /// Whether the database with this forward slot is being monitored on a node.
+    pub(crate) fn has_database(&self, operation: &str, node: &str, slot: &str) -> bool {
+        let cluster =
+            self.monitors.node(operation, node).and_then(|monitored| monitored.record.cluster.clone());
+        cluster.is_some_and(|cluster| cluster.databases.iter().any(|one| one.forward_slot == slot))
+    }
+
     pub(crate) async fn observe(&self, request: ObserveRequest) -> Result<ObserveReply> {
         let node = crate::error::required(&request.node, "node")?;
         let monitored = self.monitors.node(&request.operation, &node.name);
@@ -153,6 +161,9 @@ impl Monitor {
                 reply
             }
         };
+        reply.ddl.extend(
+            monitored.iter().flat_map(|monitored| monitored.left_ddl()).filter(|left| left.tag == HANDOVER),
+        );
         // A primary that accepts writes has no such rows, whatever was known before.
         if let Some(monitored) = monitored.filter(|_| reply.fenced) {
             reply.strays = monitored.local_rows(&reply.confirmed);

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
-use pgleap_common::statements::ddl::{HAZARD, REPAIRED, SLOT};
+use pgleap_common::statements::ddl::{HANDOVER, HAZARD, REPAIRED, SLOT};
 use pgleap_common::tls::TlsIdentity;
 use pgleap_proto::node::Node;
 use pgleap_proto::side::Side;
@@ -136,6 +136,24 @@ impl MonitoredNode {
         }));
     }
 
+    /// Remembers the problem of one task that prepares or completes handovers, or that it has none.
+    pub(super) fn handover_problem(&self, task: &str, reason: Option<String>) {
+        let object = format!("{task} on {}", self.name());
+        let mut known = self.hazards.lock().unwrap_or_else(PoisonError::into_inner);
+        let before = known.extract_if(.., |notice| notice.tag == HANDOVER && notice.object == object).last();
+        let Some(reason) = reason else { return };
+        if before.is_none_or(|before| before.reason != reason) {
+            tracing::warn!(reason, "{object}");
+        }
+        known.push(LeftDdl {
+            tag: HANDOVER.to_owned(),
+            object,
+            reason,
+            only_told: true,
+            ..LeftDdl::default()
+        });
+    }
+
     /// Remembers that an idle slot was missing or invalid.
     pub(super) fn recreated_slot(&self, DatabaseSlot { database, slot, .. }: DatabaseSlot) {
         let notice =
@@ -251,17 +269,25 @@ impl NodeMonitors {
         }
         *unreadable = problem;
         let mut nodes = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
-        nodes.retain(|key, (monitored, _)| {
-            wanted.get(key).is_some_and(|(_, record)| *record == monitored.record)
-        });
+        // The outdated ones end after their successors have started, which share what they know of the primaries.
+        let (current, outdated) =
+            std::mem::take(&mut *nodes).into_iter().partition(|(key, (monitored, _))| {
+                wanted.get(key).is_some_and(|(_, record)| *record == monitored.record)
+            });
+        *nodes = current;
         for (key, (side, record)) in wanted {
-            let operation = key.0.clone();
+            let (operation, earlier) = (key.0.clone(), outdated.get(&key).map(|(monitored, _)| monitored));
             nodes.entry(key).or_insert_with(|| {
+                // A change of the databases must not fail the health checks.
+                let earlier = earlier
+                    .filter(|earlier| without_databases(&earlier.record) == without_databases(&record));
                 let monitored = Arc::new(MonitoredNode {
                     record,
                     side,
-                    sample: Mutex::default(),
-                    local_rows: Mutex::default(),
+                    sample: Mutex::new(earlier.and_then(|earlier| earlier.sample())),
+                    local_rows: Mutex::new(
+                        earlier.map(|earlier| earlier.last_local_rows()).unwrap_or_default(),
+                    ),
                     ddl: Mutex::default(),
                     globals: Mutex::default(),
                     hazards: Mutex::default(),
@@ -279,7 +305,7 @@ impl NodeMonitors {
     fn primaries(&self, operation: &str, monitored: &MonitoredNode) -> Arc<Primaries> {
         let mut all = self.primaries.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|_, (_, primaries)| primaries.strong_count() > 0);
-        let cluster = monitored.record.cluster.clone().unwrap_or_default();
+        let cluster = without_databases(&monitored.record);
         let same = all.get(operation).filter(|(of, _)| *of == cluster);
         if let Some(primaries) = same.and_then(|(_, primaries)| primaries.upgrade()) {
             return primaries;
@@ -310,6 +336,10 @@ impl NodeMonitors {
             spawn(token, schema_copies::watch(node(), config(), tls()));
         }
     }
+}
+
+fn without_databases(record: &KeepTraffic) -> Cluster {
+    Cluster { databases: Vec::new(), ..record.cluster.clone().unwrap_or_default() }
 }
 
 fn spawn(until: &CancellationToken, task: impl Future<Output = ()> + Send + 'static) {

@@ -98,12 +98,14 @@ pub struct Sampler {
     /// For the state of the server. It reads only catalogs.
     session: Option<Session>,
     markers: Markers,
+    /// A database that has the subscription, but is not in the record.
+    pending: Option<String>,
 }
 
 impl Sampler {
     /// Starts without open sessions.
     pub fn new(record: KeepTraffic, side: Side) -> Sampler {
-        Sampler { record, side, session: None, markers: Markers::default() }
+        Sampler { record, side, session: None, markers: Markers::default(), pending: None }
     }
 
     fn node(&self) -> Node {
@@ -118,7 +120,9 @@ impl Sampler {
         let writer = primaries.writer(now_us());
         sample.writer = writer.as_ref().ok().map(|writer| writer.side);
         let Ok(server) = &sample.server else { return sample };
-        let (mut databases, mut problem) = (Vec::new(), None);
+        let pending = self.pending.as_ref().filter(|_| sample.writer != Some(self.side));
+        let mut problem = pending.map(|name| format!("database \"{name}\" is being copied or is suspended"));
+        let mut databases = Vec::new();
         for SideDatabase { database, .. } in cluster.databases {
             problem = problem.or_else(|| self.markers.problem(&node, &database));
             let mark_us = self.markers.mark_us(&database, primaries);
@@ -167,7 +171,9 @@ impl Sampler {
         let (node, cluster) = (self.node(), self.record.cluster.clone().unwrap_or_default());
         let name = if self.side == Side::Old { &cluster.reverse_tag } else { &cluster.tag };
         let session = session(&mut self.session, &node, &self.record).await?;
-        watch.observe(session, name, Path::new(&node.data_dir), now_us()).await
+        let mut states = watch.observe(session, name, Path::new(&node.data_dir), now_us()).await?;
+        states.retain(|state| cluster.databases.iter().any(|one| one.database == state.database));
+        Ok(states)
     }
 
     async fn server(&mut self) -> Result<Server> {
@@ -180,8 +186,16 @@ impl Sampler {
         let rows = session.fetch(SUBSCRIPTIONS, &[&names.as_slice()]).await.with_context(context)?;
         let own_name = &names[usize::from(self.side == Side::Old)];
         let (mut following, mut origins, mut receiving) = (Vec::new(), HashMap::new(), Vec::new());
+        self.pending = None;
         for row in &rows {
             let (database, name): (String, String) = (row.get("database"), row.get("name"));
+            if cluster.databases.iter().all(|one| one.database != database) {
+                // The subscription of a restored dump has no position.
+                if sql::lsn(row, "remote")?.is_valid() {
+                    self.pending = Some(database);
+                }
+                continue;
+            }
             if name == *own_name {
                 receiving.extend(row.get::<_, bool>("receiving").then(|| database.clone()));
                 origins.insert(database.clone(), sql::lsn(row, "remote")?);

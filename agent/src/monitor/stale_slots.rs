@@ -8,7 +8,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use pgleap_common::statements::trailing_slot;
+use pgleap_common::statements::trailed_slot;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::KeepTraffic;
 
@@ -36,16 +36,15 @@ pub(super) async fn watch(monitored: std::sync::Arc<MonitoredNode>) {
     let node = monitored.record.node.clone().unwrap_or_default();
     let mut last_logged = String::new();
     loop {
-        // A sample does not show trailing slots, and something else may have dropped the others.
-        let directory = Path::new(&node.data_dir).join("pg_replslot");
-        let has_trailing = own_slots::of(&monitored.record)
-            .iter()
-            .any(|own| directory.join(trailing_slot(&own.slot)).exists());
+        // A sample shows neither trailing slots nor those of pending databases.
+        let present = names(Path::new(&node.data_dir), &monitored.record);
         let has_stale = monitored.sample().and_then(|sample| sample.server.ok()).is_some_and(|server| {
-            server.in_recovery && (has_trailing || server.slots.iter().any(|slot| !slot.synced))
+            let is_copy = |name: &String| server.slots.iter().any(|slot| slot.slot == *name && slot.synced);
+            server.in_recovery && !present.iter().all(is_copy)
         });
         if has_stale {
             let problem = match drop_stale(&node, &monitored.record, false).await {
+                Ok(dropped) if dropped.is_empty() => String::new(),
                 Ok(dropped) => {
                     tracing::warn!(
                         node = node.name,
@@ -76,7 +75,7 @@ pub(crate) async fn drop_stale(node: &Node, record: &KeepTraffic, ended: bool) -
     let session = sql::connect_any(node).await?;
     let in_recovery = sql::in_recovery(&session).await?;
     let mut dropped = Vec::new();
-    for name in &names(record) {
+    for name in &names(Path::new(&node.data_dir), record) {
         let found = slots::find(&session, name).await?;
         if found.is_some_and(|slot| is_stale(&slot, in_recovery, ended)) {
             slots::drop(&session, name).await?;
@@ -89,12 +88,26 @@ pub(crate) async fn drop_stale(node: &Node, record: &KeepTraffic, ended: bool) -
 /// Whether the data directory of a stopped server contains one of the slots. The directory does not
 /// show whether a slot is a copy.
 pub(crate) fn lie_in(data_dir: &Path, record: &KeepTraffic) -> bool {
-    let directory = data_dir.join("pg_replslot");
-    names(record).iter().any(|name| directory.join(name).exists())
+    !names(data_dir, record).is_empty()
 }
 
-fn names(record: &KeepTraffic) -> Vec<String> {
-    own_slots::of(record).into_iter().flat_map(|own| [trailing_slot(&own.slot), own.slot]).collect()
+/// The operation's logical slots in a data directory, except those that the steps of a primary drop.
+fn names(data_dir: &Path, record: &KeepTraffic) -> Vec<String> {
+    let Some(cluster) = &record.cluster else { return Vec::new() };
+    let listed = own_slots::of(record);
+    let is_wanted = |name: &String| {
+        let name = trailed_slot(name).unwrap_or(name);
+        let is_pending = |(tag, oid): (&str, &str)| {
+            (tag == cluster.tag || tag == cluster.reverse_tag) && oid.parse::<u32>().is_ok()
+        };
+        if listed.iter().any(|own| own.slot == name) {
+            !record.leader
+        } else {
+            name.rsplit_once('_').is_some_and(is_pending)
+        }
+    };
+    let entries = std::fs::read_dir(data_dir.join("pg_replslot")).into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().into_string().ok()).filter(is_wanted).collect()
 }
 
 #[cfg(test)]

@@ -31,7 +31,8 @@ pub async fn is_there(session: &Session, publication: &str) -> Result<bool> {
 
 async fn has_schema(session: &Session, publication: &str) -> Result<bool> {
     let schema = identity::schema(publication);
-    let sql = "SELECT EXISTS (SELECT FROM pg_namespace WHERE nspname::text = $1 AND obj_description(oid, 'pg_namespace') = $2)";
+    let sql = "SELECT EXISTS (SELECT FROM pg_namespace WHERE nspname::text = $1 AND obj_description(oid, 'pg_namespace') = $2 \
+               AND pg_has_role(nspowner, 10, 'USAGE'))";
     let row = session.query_one(sql, &[&schema, &identity::COMMENT]).await;
     Ok(row.with_context(|| format!("could not look up schema \"{schema}\""))?.get(0))
 }

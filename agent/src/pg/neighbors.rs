@@ -1,10 +1,10 @@
 //! Lists what depends on a server, apart from its clients and pgleap.
 
-use pgleap_proto::Lsn;
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{
     Consumer, ForeignServer, IncomingSubscription, Neighbors, SubscriptionDefinition, WalReceiver,
 };
+use pgleap_proto::{Lsn, handover};
 use tokio_postgres::Row;
 use tokio_postgres::types::Json;
 
@@ -35,6 +35,17 @@ pub async fn consumers(session: &Session) -> Result<Vec<Consumer>> {
         })
     };
     rows.iter().map(consumer).collect()
+}
+
+/// The kind, database and name of all [`consumers`] and [`subscriptions`], in one quick statement.
+pub async fn names(session: &Session) -> Result<Vec<(&'static str, String, String)>> {
+    let sql = "SELECT true, database::text, slot_name::text FROM pg_replication_slots \
+               WHERE slot_type = 'logical' AND NOT temporary AND slot_name !~ '^(pgleap_|pg_[0-9]+_sync_)' \
+               UNION ALL SELECT false, datname::text, subname::text FROM pg_subscription JOIN pg_database d ON d.oid = subdbid \
+               WHERE subname !~ '^pgleap_' AND subslotname IS NOT NULL";
+    let rows = session.fetch(sql, &[]).await.with_context(|| "could not list the slots and subscriptions")?;
+    let kind = |is_slot| if is_slot { handover::CONSUMERS } else { handover::SUBSCRIPTIONS };
+    Ok(rows.iter().map(|row| (kind(row.get(0)), row.get(1), row.get(2))).collect())
 }
 
 /// The position up to which a primary has written WAL.

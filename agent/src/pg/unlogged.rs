@@ -27,6 +27,15 @@ pub async fn list(session: &Session) -> Result<(Vec<UnloggedTable>, u64)> {
     Ok((rows.iter().map(table).collect(), rows.iter().map(|row| row.get::<_, i64>(3).unsigned_abs()).sum()))
 }
 
+/// The tables, if they are small enough to be copied.
+pub async fn within_limit(session: &Session) -> Result<Vec<UnloggedTable>> {
+    let (tables, bytes) = list(session).await?;
+    if bytes > MAX_UNLOGGED_BYTES {
+        return Err(StepError::new(Code::HandoverFailed, "the unlogged tables are too large to copy"));
+    }
+    Ok(tables)
+}
+
 /// The contents of a table.
 pub struct Contents {
     /// The first has the columns, and the others have the rows.

@@ -118,6 +118,34 @@ impl Resync<'_> {
         outcome.map(|()| true).map_err(|error| error.context("could not repair a gap in replication"))
     }
 
+    /// Copies and compares until no task is left, in databases that no monitor looks after.
+    pub async fn complete_tasks(&self) -> Result<()> {
+        let (node, subscription) = (required(&self.params.node, "node")?, &self.params.subscription);
+        let done = async {
+            let (session, mut watch) = (sql::connect_any(node).await?, ApplyWatch::default());
+            for tasks in self.connect().await? {
+                while tasks.any().await? {
+                    let workers =
+                        watch.observe(&session, subscription, Path::new(&node.data_dir), now_us()).await?;
+                    let is_stalled = |state: &&ApplyState| {
+                        state.database == tasks.database
+                            && (state.disabled || Duration::from_millis(state.failing_ms) > STALL_TIMEOUT)
+                    };
+                    if let Some(state) = workers.iter().find(is_stalled) {
+                        return Err(stalled(state, &node.name));
+                    }
+                    sleep(POLL_INTERVAL).await;
+                }
+            }
+            Ok(())
+        };
+        tokio::select! {
+            done = done => done,
+            failed = self.keep_copying() => failed,
+            failed = self.keep_comparing() => failed,
+        }
+    }
+
     /// Waits until a database has an open gap.
     pub async fn until_gap(&self) -> Result<()> {
         loop {

@@ -17,14 +17,7 @@ pub async fn answer(node: &Node, request: &ResyncRequest) -> Result<ResyncReply>
     let ResyncRequest { database, schema, call, .. } = request;
     let context =
         || format!("could not resynchronize tables in database \"{database}\" from node {}", node.name);
-    let session = sql::connect(node, database).await?;
-    let is_ours: bool = session.query_one(IS_OURS, &[schema]).await.with_context(context)?.get(0);
-    if !is_ours || fence::state_by(&session).await?.keeps_writes_out() {
-        return Err(StepError::unspecified(format!(
-            "{}: the node is not the publisher of this operation",
-            context()
-        )));
-    }
+    let session = connect(node, database, schema).await?;
     let (function, argument) = match required(call, "call")? {
         Call::FindTables(pattern) => ("find_tables($1)", pattern),
         Call::SendDefinition(request) => ("send_definition($1::text::jsonb)", request),
@@ -33,4 +26,18 @@ pub async fn answer(node: &Node, request: &ResyncRequest) -> Result<ResyncReply>
     };
     let row = session.query_one(&format!("SELECT {}.{function}::text", ident(schema)), &[argument]).await;
     Ok(ResyncReply { outlines: row.with_context(context)?.get::<_, Option<String>>(0).unwrap_or_default() })
+}
+
+/// Connects to a database in which this node publishes, and the schema is pgleap's.
+pub async fn connect(node: &Node, database: &str, schema: &str) -> Result<sql::Session> {
+    let context = || format!("could not copy from database \"{database}\" on node {}", node.name);
+    let session = sql::connect(node, database).await?;
+    let is_ours: bool = session.query_one(IS_OURS, &[&schema]).await.with_context(context)?.get(0);
+    if !is_ours || fence::state_by(&session).await?.keeps_writes_out() {
+        return Err(StepError::unspecified(format!(
+            "{}: the node is not the publisher of this operation",
+            context()
+        )));
+    }
+    Ok(session)
 }

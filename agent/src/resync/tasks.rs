@@ -89,6 +89,11 @@ impl Tasks {
         self.session.execute(&sql, &[&task.token, &differs]).await.map(drop).with_context(|| self.context())
     }
 
+    pub async fn any(&self) -> Result<bool> {
+        let sql = format!("SELECT FROM {}.tasks() LIMIT 1", self.schema);
+        Ok(self.session.execute(&sql, &[]).await.with_context(|| self.context())? > 0)
+    }
+
     pub async fn has_gap(&self) -> Result<bool> {
         let sql = format!("SELECT FROM {}.ddl WHERE outcome <> 'done' AND tag = '{GAP}'", self.schema);
         Ok(self.session.execute(&sql, &[]).await.with_context(|| self.context())? > 0)

@@ -254,7 +254,7 @@ impl Runner {
         Ok(accepted)
     }
 
-    fn context(&self, key: &Key, token: FencingToken, finishing: bool) -> Context {
+    pub(crate) fn context(&self, key: &Key, token: FencingToken, finishing: bool) -> Context {
         let (operation, step) = key.clone();
         let report = Reporter::default();
         let directory = self.config.state_dir.join("jobs").join(&operation).join(&step);

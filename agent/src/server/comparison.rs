@@ -5,15 +5,17 @@ use std::sync::Arc;
 use pgleap_common::tls::TlsIdentity;
 use pgleap_proto::agent::compare_request::What;
 use pgleap_proto::agent::{CompareRequest, Done, Finished, finished};
-use pgleap_proto::step::{Output, ValidatedOutput, output};
+use pgleap_proto::step::{KeepTraffic, Output, ValidatedOutput, output};
 use tokio::sync::watch;
 
 use super::Host;
 use crate::error::redact::redacted;
-use crate::error::{Code, Result, StepError};
+use crate::error::{Code, Result, StepError, required};
 use crate::report::Reporter;
 use crate::resync::Resync;
 use crate::run::Watch;
+use crate::state::records;
+use crate::switchover::handover::Background;
 use crate::validate::indexes;
 use crate::validate::request::{Compare, until_switchover};
 
@@ -49,7 +51,23 @@ async fn compare(
     let compare = Compare { config: &host.config, tls, operation, report };
     let work = async {
         match what {
-            Some(What::Rows(params)) => compare.rows(params, compare.progress(params)?).await.map(rows),
+            Some(What::Rows(params)) => {
+                let progress = compare.progress(params)?;
+                let has_all_tables = progress.scope().tables.is_empty();
+                let mut output = compare.rows(params, progress).await?;
+                let record = records::load::<KeepTraffic>(
+                    &host.config.state_dir,
+                    operation,
+                    &required(&params.node, "node")?.name,
+                )?;
+                if let Some(record) = record.filter(|_| has_all_tables) {
+                    Background::connect(required(&record.cluster, "cluster")?, record.side(), tls)
+                        .await?
+                        .compare(&mut output)
+                        .await?;
+                }
+                Ok(rows(output))
+            }
             Some(What::Resync(params)) => Resync { compare, params }.run().await.map(rows),
             Some(What::Indexes(params)) => {
                 indexes::check(params, report).await.map(output::Kind::CheckedIndexes)

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use pgleap_common::tls::Peer;
 use pgleap_proto::traffic::handover_source_server::HandoverSource;
 use pgleap_proto::traffic::{
-    ConsumersReply, LargeObjectPart, LargeObjectVersionsReply, LargeObjectsRequest, RowBatch, SourceRequest,
-    SubscriptionsReply, UnloggedRowsRequest,
+    ConsumersReply, LargeObjectPart, LargeObjectVersionsReply, LargeObjectsRequest, RowBatch, SchemaReply,
+    SchemaRequest, SourceRequest, SubscriptionsReply, UnloggedRowsRequest,
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -45,6 +45,17 @@ impl HandoverSource for HandoverService {
         Ok(Response::new(ConsumersReply { consumers, lsn }))
     }
 
+    async fn schema(&self, request: Request<SchemaRequest>) -> Result<Response<SchemaReply>, Status> {
+        let peer = agent(&request, "dump a schema")?;
+        let SchemaRequest { source, tag, major } = request.into_inner();
+        let SourceRequest { node, database } = source.unwrap_or_default();
+        let node = offered_secrets(&self.host, &peer, node.as_ref(), |offered| *offered == database)?;
+        let dumped =
+            crate::databases::schema::dump(&node, &database, (&tag, major), &self.host.config.state_dir)
+                .await;
+        dumped.map(Response::new).map_err(failed)
+    }
+
     async fn subscriptions(
         &self,
         request: Request<SourceRequest>,
@@ -70,11 +81,11 @@ impl HandoverSource for HandoverService {
         request: Request<LargeObjectsRequest>,
     ) -> Result<Response<Self::LargeObjectsStream>, Status> {
         let peer = agent(&request, "read large objects")?;
-        let LargeObjectsRequest { source, digests } = request.into_inner();
+        let LargeObjectsRequest { source, digests, without_pages } = request.into_inner();
         let session = self.session(peer, source.unwrap_or_default()).await?;
         let (sender, parts) = mpsc::channel(4);
         tokio::spawn(async move {
-            if let Err(error) = send_large_objects(session, &digests, &sender).await {
+            if let Err(error) = send_large_objects(session, &digests, without_pages, &sender).await {
                 // This fails only if the caller is gone.
                 let _ = sender.send(Err(failed(error))).await;
             }
@@ -87,10 +98,14 @@ impl HandoverSource for HandoverService {
         request: Request<UnloggedRowsRequest>,
     ) -> Result<Response<Self::UnloggedRowsStream>, Status> {
         let peer = agent(&request, "read unlogged tables")?;
-        let UnloggedRowsRequest { node, table, digest } = request.into_inner();
+        let UnloggedRowsRequest { node, table, digest, without_rows } = request.into_inner();
         let table = table.unwrap_or_default();
         let session = self.session(peer, SourceRequest { node, database: table.database.clone() }).await?;
-        let contents = unlogged::read(&session, &table).await.map_err(failed)?;
+        unlogged::within_limit(&session).await.map_err(failed)?;
+        let mut contents = unlogged::read(&session, &table).await.map_err(failed)?;
+        if without_rows {
+            contents.batches.truncate(1);
+        }
         session.release();
         let batches = if contents.digest == digest { Vec::new() } else { contents.batches };
         Ok(Response::new(Box::pin(futures::stream::iter(batches.into_iter().map(Ok)))))
@@ -100,13 +115,14 @@ impl HandoverSource for HandoverService {
 async fn send_large_objects(
     session: Lease,
     digests: &HashMap<u32, Vec<u8>>,
+    without_pages: bool,
     sender: &mpsc::Sender<Result<LargeObjectPart, Status>>,
 ) -> Result<(), StepError> {
     let context = || "could not send large objects";
     session.batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ").await.with_context(context)?;
     for object in large_objects::describe(&session, &Vec::from_iter(digests.keys().copied())).await? {
         let oid = object.oid;
-        let mut last_page = (digests.get(&oid) != Some(&object.digest)).then_some(-1);
+        let mut last_page = (!without_pages && digests.get(&oid) != Some(&object.digest)).then_some(-1);
         let header = LargeObjectPart { object: Some(object), ..LargeObjectPart::default() };
         sender.send(Ok(header)).await.with_context(context)?;
         while let Some(after) = last_page {

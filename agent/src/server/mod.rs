@@ -4,6 +4,7 @@
 //! | --- | --- | --- |
 //! | `Agent` | coordinators | `agent.rs`: `Hello` and `Offer`; `RunStep` and `Rehearse` go to [`crate::run`], `Inspect` and `Lag` to `facts.rs`, `Compare` to `comparison.rs` |
 //! | `Traffic` | coordinators | `traffic.rs`: to [`crate::pooler`], [`crate::switchover`] and [`crate::monitor`] |
+//! | `Databases` | coordinators | `databases.rs`: to [`crate::databases`] |
 //! | `Peer` | other agents | `peer.rs`: reads only; `files.rs` for relinking, `rows.rs` for the content of databases |
 //!
 //! `refusals.rs` logs callers that were refused for their certificate. `callers.rs` decides whose calls the
@@ -12,6 +13,7 @@
 mod agent;
 mod callers;
 mod comparison;
+mod databases;
 mod events;
 mod facts;
 mod files;
@@ -31,6 +33,7 @@ use std::time::Duration;
 use futures::Stream;
 use pgleap_common::tls::TlsIdentity;
 use pgleap_proto::agent::agent_server::AgentServer;
+use pgleap_proto::agent::databases_server::DatabasesServer;
 use pgleap_proto::agent::peer_server::PeerServer;
 use pgleap_proto::bounds::{self, MAX_MESSAGE_BYTES};
 use pgleap_proto::traffic::handover_source_server::HandoverSourceServer;
@@ -117,13 +120,22 @@ impl Server {
         let callers = callers::Callers::new(journal.clone(), &config.host);
         crate::fence::resume(&config);
         let memory = Memory::of_machine(&journal.identity().journal, &config.state_dir);
+        let tokens = FencingTokens::new(journal.clone());
+        let monitor = Monitor::new(config.clone(), identity.clone())
+            .map_err(|NoPort { address, source }| StartError::Listen { address, source })?;
+        let databases = DatabasesServer::new(databases::DatabaseService {
+            callers: callers.clone(),
+            tokens: tokens.clone(),
+            runner: runner.clone(),
+            monitor: monitor.clone(),
+            calls: Default::default(),
+        });
         let traffic = TrafficServer::new(traffic::TrafficService {
             callers: callers.clone(),
-            tokens: FencingTokens::new(journal.clone()),
+            tokens,
             poolers: Poolers::new(config.clone(), identity.clone()),
             sides: SwitchoverService::new(config.clone(), identity.clone(), memory),
-            reads: Monitor::new(config.clone(), identity.clone())
-                .map_err(|NoPort { address, source }| StartError::Listen { address, source })?,
+            reads: monitor,
         })
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES);
@@ -152,6 +164,7 @@ impl Server {
             .add_service(agent)
             .add_service(traffic)
             .add_service(handover)
+            .add_service(databases)
             .add_service(peer);
         Ok(Server { router, listener, identity: identity.clone(), address, runner })
     }

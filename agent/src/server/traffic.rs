@@ -48,7 +48,7 @@ impl TrafficService {
 
 /// The codes are the same as for steps. `aborted`: the caller is out of date. `internal`: the journal cannot
 /// be used.
-fn refused(error: TokenError) -> Status {
+pub(super) fn refused(error: TokenError) -> Status {
     let code = match error {
         TokenError::Missing => Code::InvalidArgument,
         TokenError::Journal(JournalError::Refused(_)) => Code::Aborted,

@@ -82,7 +82,7 @@ use handover::Primary;
 use lockout_record::Records;
 use prepare::{Source, Target};
 use sessions::Sessions;
-use view::View;
+pub(crate) use view::View;
 
 use crate::config::AgentConfig;
 use crate::error::{Code, Result, StepError};

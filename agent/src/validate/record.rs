@@ -266,6 +266,17 @@ pub fn interrupt(state_dir: &Path, operation: &str) -> Result<()> {
     records::remove::<Unfinished>(state_dir, operation, UNFINISHED)
 }
 
+/// Forgets the differing tables of a database whose copy is dropped.
+pub fn forget_database(state_dir: &Path, operation: &str, database: &str) -> Result<()> {
+    for name in RESULTS {
+        if let Some(mut result) = records::load::<Completed>(state_dir, operation, name)? {
+            result.unresolved.iter_mut().for_each(|tables| tables.retain(|(of, _)| of != database));
+            records::save(state_dir, operation, name, &result)?;
+        }
+    }
+    Ok(())
+}
+
 /// Removes all records of an operation.
 pub fn forget(state_dir: &Path, operation: &str) -> Result<()> {
     RESULTS.iter().try_for_each(|name| records::remove::<Completed>(state_dir, operation, name))?;

@@ -1,5 +1,6 @@
 //! Which tables a comparison covers, and which share of their rows.
 
+use pgleap_common::glob::matches;
 use pgleap_proto::agent::TableFacts;
 use serde::{Deserialize, Serialize};
 
@@ -54,14 +55,6 @@ fn names(pattern: &str, facts: &TableFacts) -> bool {
         || matches(pattern, &facts.table)
         || parents.clone().any(|parent| matches(pattern, parent))
         || parents.filter_map(|parent| bare(parent)).any(|parent| matches(pattern, &parent))
-}
-
-/// Whether the text matches the pattern, in which `*` stands for any text.
-fn matches(pattern: &str, text: &str) -> bool {
-    let Some((start, rest)) = pattern.split_once('*') else { return pattern == text };
-    let Some(text) = text.strip_prefix(start) else { return false };
-    let ends = text.char_indices().map(|(at, _)| at).chain([text.len()]);
-    ends.filter_map(|at| text.get(at..)).any(|text| matches(rest, text))
 }
 
 #[cfg(test)]

@@ -118,6 +118,8 @@ pub fn remember(cx: &Context, node: &Node, slots: &[OwnSlot]) -> Result<()> {
         (record.node, record.guard) = (node.clone(), *guard);
         for slot in slots {
             if !record.slots.contains(slot) {
+                // Its database may have been renamed.
+                record.slots.retain(|known| known.name != slot.name);
                 record.slots.push(slot.clone());
             }
         }
@@ -153,9 +155,14 @@ pub fn remembers(cx: &Context, node: &Node, slots: &[OwnSlot]) -> Result<bool> {
 
 /// Removes slots that have been dropped from the record. The record is removed with the last one.
 pub fn forget(cx: &Context, node: &Node, slots: &[OwnSlot]) -> Result<()> {
+    retain(cx, node, |known| slots.iter().all(|slot| slot.name != known.name))
+}
+
+/// As [`forget`], for all slots except some.
+pub fn retain(cx: &Context, node: &Node, keep: impl Fn(&OwnSlot) -> bool) -> Result<()> {
     change(&cx.config.state_dir, (&cx.operation, &node.name), |record| {
         let mut record = record?;
-        record.slots.retain(|slot| !slots.contains(slot));
+        record.slots.retain(keep);
         Some(record).filter(|record| !record.slots.is_empty())
     })
 }

@@ -127,8 +127,10 @@ pub async fn maintain(state_dir: &Path, operation: &str, name: &str) -> Result<(
 pub(crate) async fn subscribes(session: &sql::Session, record: &KeepTraffic) -> Result<bool> {
     let cluster = required(&record.cluster, "cluster")?;
     let subscription = if record.side() == Side::Old { &cluster.reverse_tag } else { &cluster.tag };
-    let sql = "SELECT bool_and(subenabled) IS TRUE AND NOT pg_is_in_recovery() FROM pg_subscription WHERE subname::text = $1";
-    let row = session.query_one(sql, &[subscription]).await;
+    let sql = "SELECT bool_and(subenabled) IS TRUE AND NOT pg_is_in_recovery() FROM pg_subscription \
+               JOIN pg_database d ON d.oid = subdbid WHERE subname::text = $1 AND datname::text = ANY ($2)";
+    let databases = Vec::from_iter(cluster.databases.iter().map(|one| &one.database));
+    let row = session.query_one(sql, &[subscription, &databases]).await;
     Ok(row.with_context(|| "could not read the subscriptions")?.get(0))
 }
 

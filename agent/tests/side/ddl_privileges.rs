@@ -147,3 +147,27 @@ fn passwords_in_statements_are_not_recorded() {
         assert!(stored.contains("CREATE USER MAPPING") && !stored.contains("hunter2"), "{stored}");
     });
 }
+
+/// Each cluster has only one of the operation's two publications, so a user can take the other name.
+#[test]
+fn schema_of_a_user_is_not_mistaken_for_pgleaps() {
+    scenario("ddl_privileges::schema_of_a_user_is_not_mistaken_for_pgleaps", async || {
+        let pair = crate::handover::pair_with("GRANT CREATE ON DATABASE app TO client").await;
+        pair.switch(Side::Old).await;
+        let functions = ["give_identity_back", "replace_identity"].map(|name| format!("CREATE FUNCTION {TAG}_identity.{name}(oid) RETURNS void LANGUAGE sql AS 'CREATE ROLE escaped_{name}';"));
+        let plant = format!(
+            "SET ROLE client; SET pgleap.local = on; CREATE SCHEMA {TAG}_identity; \
+             COMMENT ON SCHEMA {TAG}_identity IS '{}'; {}",
+            pgleap_common::statements::identity::COMMENT,
+            functions.concat()
+        );
+        pair.new.sql("app", &plant);
+        pair.new.sql(
+            "app",
+            &format!("CREATE TABLE keyless (n int); SELECT {TAG}.renew_identity('keyless'::regclass)"),
+        );
+        let session = pgleap_agent::pg::sql::connect(&pair.new.node, "app").await.unwrap();
+        pgleap_agent::pg::identities::let_go(&session, TAG, "app", &Default::default()).await.unwrap();
+        assert_eq!(pair.new.sql("app", "SELECT rolname FROM pg_roles WHERE rolname ~ '^escaped'"), "");
+    });
+}

@@ -290,3 +290,27 @@ fn owner_can_dump_and_a_restored_copy_is_inert() {
         assert_eq!(third.sql("postgres", &traces), "d|1\n");
     });
 }
+
+#[test]
+fn slot_or_subscription_that_is_newer_than_the_preparation_aborts_the_attempt() {
+    scenario(
+        "handover::slot_or_subscription_that_is_newer_than_the_preparation_aborts_the_attempt",
+        async || {
+            let pair = pair_with(SCHEMA).await;
+            for create in [
+                "SELECT pg_create_logical_replication_slot('late', 'pgoutput')",
+                "CREATE SUBSCRIPTION late CONNECTION '' PUBLICATION feed WITH (connect = false)",
+            ] {
+                let token = pair.token();
+                pair.arm(&token, Side::Old).await.unwrap();
+                pair.old.sql("app", create);
+                let error = pair.fence(&token, 60_000).await.unwrap_err();
+                assert!(
+                    error.is(Code::HandoverFailed) && error.timed_out && error.message.contains("\"late\""),
+                    "{error}"
+                );
+                pair.old.sql("app", "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = 'late'");
+            }
+        },
+    );
+}

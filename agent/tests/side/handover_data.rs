@@ -128,3 +128,46 @@ fn data_that_was_left_behind_is_not_overwritten() {
         assert_eq!(pair.old.sql("app", counts), "2|1\n");
     });
 }
+
+#[test]
+fn comparison_reports_what_the_background_has_not_copied() {
+    scenario("handover_data::comparison_reports_what_the_background_has_not_copied", async || {
+        let mut pair = pair_with("CREATE UNLOGGED TABLE cache (id oid)").await;
+        let compare = async |pair: &Pair, side| {
+            let mut output = Default::default();
+            Background::connect(&pair.cluster, side, &pair.place.tls)
+                .await
+                .unwrap()
+                .compare(&mut output)
+                .await
+                .unwrap();
+            let differing = output.differing.iter().map(|one| format!("{} differ", one.table));
+            Vec::from_iter(
+                differing.chain(output.notes.iter().map(|note| note.split(';').next().unwrap().to_owned())),
+            )
+        };
+        pair.old.sql("app", "INSERT INTO cache VALUES (lo_from_bytea(7, 'text'))");
+        let pending = [
+            "app: large objects: 1 of 1 differ, including 7",
+            "app: unlogged tables: 1 of 1 differ, including public.cache",
+        ];
+        assert_eq!(compare(&pair, Side::New).await, pending);
+        let (background, app) = (
+            Background::connect(&pair.cluster, Side::New, &pair.place.tls).await.unwrap(),
+            pair.cluster.databases[0].clone(),
+        );
+        background.copy_large_objects(&app).await.unwrap();
+        background.copy_unlogged_tables(&app).await.unwrap();
+        assert_eq!(
+            compare(&pair, Side::New).await,
+            ["app: large objects: 1 of 1 identical", "app: unlogged tables: 1 of 1 identical"]
+        );
+
+        accept(&mut pair, &["large-objects", "unlogged-tables"], 5_000);
+        pair.switch(Side::Old).await;
+        pair.new.sql("app", "SELECT lo_put(7, 0, 'T'); INSERT INTO cache VALUES (8)");
+        assert!(background.copy_unlogged_tables(&app).await.is_err());
+        assert_eq!(pair.new.sql("app", "TABLE cache"), "7\n8\n");
+        assert_eq!(compare(&pair, Side::Old).await, ["large objects differ", "unlogged tables differ"]);
+    });
+}

@@ -26,6 +26,8 @@ pub const LOST: &str = "failed: the publisher lost it in a failover";
 pub const SLOT: &str = "SLOT";
 /// The tag with which an agent reports an object that endangers replication.
 pub const HAZARD: &str = "HAZARD";
+/// The tag with which an agent reports a handover that it cannot prepare or complete.
+pub const HANDOVER: &str = "HANDOVER";
 
 const BASE: &str = include_str!("ddl/base.sql");
 const MIGRATE: &str = include_str!("ddl/migrate.sql");

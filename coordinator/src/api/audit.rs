@@ -84,6 +84,7 @@ audited! {
     CompareStatementsRequest: |_| "statements", |r: &Self| r.name.clone(), |r: &Self| if r.sql.is_empty() { String::new() } else { "with SQL to run".to_owned() };
     DiffRequest: |_| "diff", |r: &Self| r.name.clone();
     ValidateRequest: |_| "validate", |r: &Self| r.name.clone(), |r: &Self| r.tables.join(", ");
+    SetDatabaseRequest: |_| "database", |r: &Self| r.name.clone(), |r: &Self| format!("{:?} {}", r.goal(), r.database);
     ResyncRequest: |_| "resync", |r: &Self| r.name.clone(), |r: &Self| r.tables.join(", ");
     CancelRequest: |_| "cancel", |r: &Self| r.name.clone(), @request_id;
     RetryRequest: |_| "retry", |r: &Self| r.name.clone(), @request_id;

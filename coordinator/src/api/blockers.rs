@@ -66,6 +66,9 @@ impl Api {
         topology: &TrafficTopology,
         source: Source<'_>,
     ) -> Vec<Blocker> {
+        if let Some(suspension) = operation.traffic.databases.suspension() {
+            return vec![blocker(suspension, None, Vec::new())];
+        }
         let (results, accepted) = match source {
             Source::Cached(inspection) => (self.cached_results(operation, topology, inspection), &[][..]),
             Source::Agents(accepted) => (self.run_checks(operation, topology, accepted).await, accepted),

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use pgleap_proto::agent::DefinitionsRequest;
 use pgleap_proto::agent::definitions_request::State as Time;
+use pgleap_proto::agent::{DefinitionsRequest, ObjectName};
 use pgleap_proto::fleet::{DiffReply, DiffRequest};
 use pgleap_proto::node::Node;
 use pgleap_proto::step::action::Kind;
@@ -64,6 +64,8 @@ struct Source<'a> {
     time: Time,
     /// Is asked if `at` has no record of that time.
     fallback: Option<&'a OnHost<Node>>,
+    /// The name of each database now, and at that time.
+    names: Vec<[String; 2]>,
 }
 
 impl Api {
@@ -113,17 +115,23 @@ impl Api {
         let (writer, old_major) = (operation.traffic.writer, operation.plan.old_major);
         // Both records of the conversion were made on the seed's host. The standbys of a primary copy its records.
         let seed = seed_of(operation).filter(|seed| seed.host != topology.new.host);
+        let source = |at, time, fallback, switchovers| {
+            let names = |one| {
+                [u64::MAX, switchovers]
+                    .map(|since| operation.traffic.databases.former_name(one, since).to_owned())
+            };
+            Source { at, time, fallback, names: topology.cluster.databases.iter().map(names).collect() }
+        };
         let mut sources = vec![
-            Source { at: &topology.old, time: Time::Now, fallback: None },
-            Source { at: &topology.new, time: Time::Now, fallback: None },
-            Source { at: &topology.new, time: Time::OldAtConversion, fallback: seed.as_ref() },
-            Source { at: &topology.new, time: Time::NewAtConversion, fallback: seed.as_ref() },
+            source(&topology.old, Time::Now, None, u64::MAX),
+            source(&topology.new, Time::Now, None, u64::MAX),
+            source(&topology.new, Time::OldAtConversion, seed.as_ref(), 0),
+            source(&topology.new, Time::NewAtConversion, seed.as_ref(), 0),
         ];
         if operation.traffic.count > 0 {
-            sources.push(Source { at: topology.leader(writer), time: Time::AtTakeover, fallback: None });
+            sources.push(source(topology.leader(writer), Time::AtTakeover, None, operation.traffic.count));
         }
-        let databases: Vec<String> =
-            topology.cluster.databases.iter().map(|database| database.database.clone()).collect();
+        let databases = topology.cluster.databases.iter().map(|database| database.database.clone()).collect();
         let request = DefinitionsRequest {
             operation: operation.id.clone(),
             databases,
@@ -166,23 +174,37 @@ impl Api {
     async fn read_any(
         &self,
         source: &Source<'_>,
-        request: DefinitionsRequest,
+        mut request: DefinitionsRequest,
     ) -> Result<Option<Objects>, NotCompared> {
-        match (self.read_one(source, request.clone()).await?, source.fallback) {
-            (None, Some(at)) => {
-                self.read_one(&Source { at, time: source.time, fallback: None }, request).await
+        let renamed = || source.names.iter().filter(|[now, former]| now != former);
+        for name in
+            request.databases.iter_mut().chain(request.objects.iter_mut().map(|object| &mut object.database))
+        {
+            if let Some([_, former]) = renamed().find(|[now, _]| now == name) {
+                name.clone_from(former);
             }
-            (found, _) => Ok(found),
         }
+        let found = match (self.read_one(source.at, source.time, request.clone()).await?, source.fallback) {
+            (None, Some(at)) => self.read_one(at, source.time, request).await?,
+            (found, _) => found,
+        };
+        let with_present_name = |(mut object, definition): (ObjectName, _)| {
+            if let Some([now, _]) = renamed().find(|[_, former]| *former == object.database) {
+                object.database.clone_from(now);
+            }
+            (object, definition)
+        };
+        Ok(found.map(|objects| objects.into_iter().map(with_present_name).collect()))
     }
 
     async fn read_one(
         &self,
-        source: &Source<'_>,
+        at: &OnHost<Node>,
+        time: Time,
         request: DefinitionsRequest,
     ) -> Result<Option<Objects>, NotCompared> {
-        let OnHost { host, agent, what: node } = source.at;
-        let is_now = source.time == Time::Now;
+        let OnHost { host, agent, what: node } = at;
+        let is_now = time == Time::Now;
         let call = async {
             let client = self
                 .agents
@@ -194,8 +216,7 @@ impl Api {
                 Err(_) if !is_now => return Ok(None),
                 client => client?.max_encoding_message_size(pgleap_proto::MAX_MESSAGE_BYTES),
             };
-            let request =
-                DefinitionsRequest { node: Some(node.clone()), state: source.time.into(), ..request };
+            let request = DefinitionsRequest { node: Some(node.clone()), state: time.into(), ..request };
             let explain = |status: Status| match status.code() {
                 tonic::Code::Unimplemented => NotCompared { error: agent_too_old(host), agent_too_old: true },
                 _ => NotCompared::failed(

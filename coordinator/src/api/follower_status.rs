@@ -5,7 +5,7 @@ use pgleap_proto::fleet::OperationStatus;
 
 use super::unknown_status::is_monitored;
 use crate::driver::TrafficNow;
-use pgleap_core::apply_health::{CONFLICTS, DDL, Follower, Kind, Problem, problems, time_to_apply};
+use pgleap_core::apply_health::{CONFLICTS, DDL, Follower, Kind, Problem, left_ddl, problems, time_to_apply};
 use pgleap_core::plan::{Side, TrafficTopology};
 use pgleap_core::state::{Operation, Status as Lifecycle};
 
@@ -42,6 +42,9 @@ pub(super) fn certain_problems(
     let mut found = problems(follower, subscriber, time_to_apply(&operation.plan.traffic));
     // The publisher's agent writes the heartbeat. Without it, the age of the newest applied change is unknown.
     let has_heartbeat = observation(side.other()).is_some();
+    let of_publisher =
+        observation(side.other()).into_iter().filter(|reply| !reply.fenced).flat_map(|reply| &reply.ddl);
+    found.extend(of_publisher.map(|report| left_ddl(follower, report)));
     found.retain(|problem| problem.certain && (has_heartbeat || problem.kind != Kind::Slow));
     found
 }

@@ -7,6 +7,7 @@ mod check;
 mod comparisons;
 mod consents;
 mod control;
+mod databases;
 mod dependents;
 mod diff;
 mod error;
@@ -62,10 +63,10 @@ use pgleap_proto::fleet::{
     CancelReply, CancelRequest, CheckEvent, CheckRequest, CompareStatementsReply, CompareStatementsRequest,
     DiffReply, DiffRequest, EventsRequest, EvidenceReply, EvidenceRequest, FinishReply, FinishRequest,
     HeldClients, HoldReply, HoldRequest, LagStatus, OperationEvent, PlanReply, PlanRequest, ProceedReply,
-    ProceedRequest, ResyncRequest, RetryReply, RetryRequest, ShowFleetReply, ShowFleetRequest, StartReply,
-    StartRequest, StartRolloutReply, StartRolloutRequest, StatusReply, StatusRequest, SwitchReadsReply,
-    SwitchReadsRequest, SwitchoverReply, SwitchoverRequest, TrySwitchoverReply, TrySwitchoverRequest,
-    ValidateEvent, ValidateRequest,
+    ProceedRequest, ResyncRequest, RetryReply, RetryRequest, SetDatabaseReply, SetDatabaseRequest,
+    ShowFleetReply, ShowFleetRequest, StartReply, StartRequest, StartRolloutReply, StartRolloutRequest,
+    StatusReply, StatusRequest, SwitchReadsReply, SwitchReadsRequest, SwitchoverReply, SwitchoverRequest,
+    TrySwitchoverReply, TrySwitchoverRequest, ValidateEvent, ValidateRequest,
 };
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
@@ -234,6 +235,15 @@ impl Fleet for Api {
     async fn resync(&self, request: Request<ResyncRequest>) -> Result<Response<Self::ResyncStream>, Status> {
         let (caller, request) = self.audit.admit(request, CHANGE, "resynchronize tables").await?;
         let result = self.run_resync(&caller, request).await;
+        caller.answer(result).await
+    }
+
+    async fn set_database(
+        &self,
+        request: Request<SetDatabaseRequest>,
+    ) -> Result<Response<SetDatabaseReply>, Status> {
+        let (caller, request) = self.audit.admit(request, CHANGE, "change the replicated databases").await?;
+        let result = self.change_database(&caller, request).await;
         caller.answer(result).await
     }
 

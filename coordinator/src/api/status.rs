@@ -110,6 +110,7 @@ impl Api {
             };
             follower_status::add(&mut status, operation, &traffic);
             wal_status::add(&mut status, operation, &traffic);
+            status.databases = super::databases::present(operation);
             failover_status::add(&mut status, operation, &traffic);
             let is_pending = unknown_status::add(&mut status, operation, &traffic.freshness, times);
             let about = (self.live.status(&operation.id, ""), now);

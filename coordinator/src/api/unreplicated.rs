@@ -3,6 +3,7 @@
 use pgleap_common::units::count;
 use pgleap_core::check;
 use pgleap_core::plan::TrafficTopology;
+use pgleap_core::state::databases::NEW_DATABASES;
 use pgleap_proto::agent::{DatabaseFacts, ServerFacts};
 use pgleap_proto::fleet::Blocker;
 use pgleap_proto::handover::{CONSUMERS, LARGE_OBJECTS, SUBSCRIPTIONS, UNLOGGED_TABLES};
@@ -11,8 +12,6 @@ use pgleap_proto::{Code, Diagnostic};
 use super::blockers::{blocker, first_items};
 
 const MATERIALIZED_VIEWS: &str = "materialized-views";
-/// Databases created after the plan have no publication, slot and subscription.
-const NEW_DATABASES: &str = "new-databases";
 /// The values of `--accept` for this module's blockers.
 pub(super) const NAMES: [&str; 6] =
     [LARGE_OBJECTS, UNLOGGED_TABLES, MATERIALIZED_VIEWS, NEW_DATABASES, CONSUMERS, SUBSCRIPTIONS];
@@ -52,11 +51,11 @@ pub(super) fn blockers(
 
     let created = check::replicated(source).filter(|database| !is_replicated(database));
     let created = created.map(|database| format!("database \"{}\"", database.name)).collect();
-    let message = "databases created after the operation started are not replicated";
+    let message = "some databases are not replicated";
     let created = to_blocker(message, Some(NEW_DATABASES), created, &|error| {
         error
             .with_detail("Their data will be missing on the other cluster.")
-            .with_hint("Drop them, or cancel the operation and start it again to have them replicated.")
+            .with_hint("Run \"pgleap database replicate\" for each, or drop them.")
     });
 
     let large = counted(|database| database.large_objects, "large object", "large objects");

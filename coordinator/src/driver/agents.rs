@@ -9,6 +9,7 @@ use pgleap_common::tls::{KeepAlive, Role, TlsIdentity};
 use pgleap_proto::Diagnostic;
 use pgleap_proto::MAX_MESSAGE_BYTES;
 use pgleap_proto::agent::agent_client::AgentClient;
+use pgleap_proto::agent::databases_client::DatabasesClient;
 use pgleap_proto::caller::{Caller, Meant};
 use pgleap_proto::traffic::traffic_client::TrafficClient;
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -56,6 +57,8 @@ pub type Link = BoxCloneSyncService<Request<Body>, Response<Body>, Status>;
 
 /// Calls to one agent. Each call names the group that asks.
 pub type AgentCalls = AgentClient<InterceptedService<Link, Caller>>;
+/// The calls that change the replicated databases.
+pub type DatabaseCalls = DatabasesClient<InterceptedService<Link, Caller>>;
 /// The calls that move traffic.
 pub type TrafficCalls = TrafficClient<InterceptedService<Link, Caller>>;
 
@@ -147,6 +150,12 @@ impl Agents {
         Ok(TrafficClient::with_interceptor(link, self.caller(meant))
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES))
+    }
+
+    /// As [`Agents::traffic`].
+    pub(super) async fn databases(&self, host: &str, address: &str) -> Result<DatabaseCalls, Unreachable> {
+        let meant = self.raft.latest().state.agents.get(host).map(Meant::from);
+        Ok(DatabasesClient::with_interceptor(self.link(host, address).await?, self.caller(meant)))
     }
 
     fn caller(&self, meant: Option<Meant>) -> Caller {

@@ -1,6 +1,7 @@
 //! Which tasks the driver should run for an operation, according to the replicated state.
 
 use jiff::Timestamp;
+use pgleap_proto::states::DatabaseState;
 
 use super::wal_watch::guarded_nodes;
 use pgleap_core::state::{Operation, Readiness, State, Status, StepState, StepToRun, Verb, runnable};
@@ -21,6 +22,15 @@ pub(super) enum TaskKind {
     EarlyWatch,
     /// Monitor the disk space that the operation's slots use.
     Wal,
+    /// Notice new, renamed and dropped databases.
+    WatchDatabases,
+    /// Take a pending database to its next state. A change of any field restarts the task.
+    Database {
+        slot: String,
+        name: String,
+        state: &'static str,
+        has_subscriber: bool,
+    },
 }
 
 /// The tasks an operation should have now.
@@ -46,10 +56,21 @@ pub(super) fn desired_tasks(
             Some(opening) => desired_tasks.opens = Some(opening.at.unwrap_or(Timestamp::MAX)),
         }
     }
+    let (databases, has_subscriber) =
+        (&operation.traffic.databases, super::databases::has_subscriber(operation));
+    for one in databases.pending.iter().filter(|one| one.state.is_changing() && operation.is_upgrading()) {
+        if has_subscriber || one.state == DatabaseState::Removing {
+            let (slot, name, state) =
+                (one.database.forward_slot.clone(), one.name().to_owned(), one.state.as_str());
+            desired_tasks.jobs.push(TaskKind::Database { slot, name, state, has_subscriber });
+        }
+    }
     match operation.status {
         Status::Queued if turn => desired_tasks.jobs.push(TaskKind::Admit),
+        Status::Switching if databases.in_progress().next().is_some() => {}
         Status::Switching => desired_tasks.jobs.push(TaskKind::Switchover),
         Status::Ready => {
+            desired_tasks.jobs.extend(operation.plan.changes_databases().then_some(TaskKind::WatchDatabases));
             let topology = operation.plan.traffic_topology();
             desired_tasks.jobs.extend(topology.as_ref().map(|_| TaskKind::Watch));
             desired_tasks

@@ -17,6 +17,7 @@ mod agents;
 mod apply_check;
 mod backoff;
 mod copy_rows;
+mod databases;
 mod desired_tasks;
 mod early_watch;
 mod errors;
@@ -330,6 +331,8 @@ impl Driver {
                 let topology = known.plan.traffic_topology()?;
                 Box::pin(WatchTask { context, topology }.run())
             }
+            TaskKind::WatchDatabases => Box::pin(databases::watch(context)),
+            TaskKind::Database { slot, .. } => Box::pin(databases::advance(context, slot.clone())),
             TaskKind::Wal => Box::pin(WalTask { context }.run()),
         })
     }

@@ -13,7 +13,8 @@ use tonic::Code;
 
 use super::agent_handshake::{Handshake, RecordWhen};
 use crate::explain::{explain_status, no_response};
-use pgleap_core::plan::{OnHost, PlannedStep, Side, TrafficTopology};
+use pgleap_core::plan::{OnHost, PlannedStep, Side};
+use pgleap_core::state::Operation;
 
 const RPC_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -33,24 +34,28 @@ pub(super) fn of_step(step: &PlannedStep, action: &Action) -> Option<OnHost<Vec<
 /// The offers needed while a switchover is possible. Each primary's agent may read the databases of the other
 /// primary. Agents of all hosts may ask each primary whether it accepts writes, and those of its
 /// standbys may copy its schema snapshots.
-pub(super) fn of_traffic(topology: &TrafficTopology) -> [OnHost<Vec<NodeOffer>>; 2] {
+pub(super) fn of_traffic(operation: &Operation) -> Vec<OnHost<Vec<NodeOffer>>> {
+    let Some(topology) = operation.plan.traffic_topology() else { return Vec::new() };
+    let pending = operation.traffic.databases.in_progress().map(|one| &one.database);
     let nodes = topology.nodes.iter().map(|(_, at)| at.host.clone());
     let poolers = topology.poolers.iter().map(|at| at.host.clone());
     let balancers = topology.balancers.iter().map(|at| at.host.clone());
     let all: BTreeSet<String> = nodes.chain(poolers).chain(balancers).collect();
     let databases: Vec<String> =
-        topology.cluster.databases.iter().map(|database| database.database.clone()).collect();
-    [Side::Old, Side::New].map(|side| {
-        let (leader, other) = (topology.leader(side), &topology.leader(side.other()).host);
-        let node = topology.party(side).and_then(|party| party.node);
-        let offers = all.iter().map(|reader| NodeOffer {
-            reader: reader.clone(),
-            node: node.clone(),
-            databases: if reader == other { databases.clone() } else { Vec::new() },
-            schemas: topology.nodes.iter().any(|(of, at)| *of == side && at.host == *reader),
-        });
-        OnHost { host: leader.host.clone(), agent: leader.agent.clone(), what: offers.collect() }
-    })
+        topology.cluster.databases.iter().chain(pending).map(|database| database.database.clone()).collect();
+    [Side::Old, Side::New]
+        .map(|side| {
+            let (leader, other) = (topology.leader(side), &topology.leader(side.other()).host);
+            let node = topology.party(side).and_then(|party| party.node);
+            let offers = all.iter().map(|reader| NodeOffer {
+                reader: reader.clone(),
+                node: node.clone(),
+                databases: if reader == other { databases.clone() } else { Vec::new() },
+                schemas: topology.nodes.iter().any(|(of, at)| *of == side && at.host == *reader),
+            });
+            OnHost { host: leader.host.clone(), agent: leader.agent.clone(), what: offers.collect() }
+        })
+        .into()
 }
 
 /// The offers that each agent has accepted, by operation and host.

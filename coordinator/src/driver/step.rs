@@ -203,8 +203,7 @@ impl StepTask {
         if let Some(Kind::KeepTraffic(_)) = &action.kind {
             // From this step on its agent asks both primaries which one accepts writes. One attempt is enough:
             // once every step is done, the coordinator repeats these offers continuously.
-            let topology = self.context.known().and_then(|operation| operation.plan.traffic_topology());
-            for offered in topology.iter().flat_map(offers::of_traffic) {
+            for offered in self.context.known().as_deref().map(offers::of_traffic).unwrap_or_default() {
                 if let Err(why) = handshake.offer(&self.context.operation, &offered).await {
                     tracing::info!(host = offered.host, why, "could not grant other agents read access yet");
                 }

@@ -106,8 +106,8 @@ impl WatchTask {
     /// Sends offers to both primaries' agents, so that the agents of other hosts may ask them what they need to
     /// know.
     async fn keep_offering(&self) {
-        let offered = offers::of_traffic(&self.topology);
         loop {
+            let offered = self.context.known().as_deref().map(offers::of_traffic).unwrap_or_default();
             let all = offered
                 .iter()
                 .map(|offered| self.context.handshake().offer(&self.context.operation, offered));

@@ -109,11 +109,15 @@ struct Sources<'a> {
 }
 
 impl Sources<'_> {
-    /// The slots with the positions at which they became consistent.
-    fn slots(&self) -> Result<Vec<DatabaseSlot>, BindError> {
+    fn slots_step(&self) -> Result<String, BindError> {
         // Reverse replication has its own slots, on the new primary.
         let phase = if self.step.phase == Phase::Route { Phase::Route } else { Phase::Convert };
-        let source = self.id(phase, "create_slots", Each::Leader)?;
+        self.id(phase, "create_slots", Each::Leader)
+    }
+
+    /// The slots with the positions at which they became consistent.
+    fn slots(&self) -> Result<Vec<DatabaseSlot>, BindError> {
+        let source = self.slots_step()?;
         let Some(OutputKind::Slots(output)) = self.output(&source)? else {
             return Err(self.error(&source, "the output has no slots"));
         };
@@ -141,7 +145,12 @@ impl Sources<'_> {
     /// The highest position of all slots. A server recovered to it has everything that the slots will not
     /// send.
     fn target_lsn(&self) -> Result<u64, BindError> {
-        Ok(self.slots()?.iter().map(|slot| slot.lsn).max().unwrap_or_default())
+        let mut slots = self.slots()?;
+        // It must not change when a database is excluded.
+        if let Some(OutputKind::Slots(output)) = self.output(&self.slots_step()?)? {
+            slots.clone_from(&output.slots);
+        }
+        Ok(slots.iter().map(|slot| slot.lsn).max().unwrap_or_default())
     }
 
     /// Fingerprint of the rehearsed schema. Empty: the rehearsal reported none.

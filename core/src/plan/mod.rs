@@ -1,5 +1,5 @@
-//! Builds a plan from the fleet file and the facts, without I/O, clock or randomness. A plan never changes,
-//! with one exception: `redirect` gives it another primary after a failover. `survival` decides about that
+//! Builds a plan from the fleet file and the facts, without I/O, clock or randomness. Afterwards only
+//! `databases` changes its list of databases, and `redirect` gives it another primary after a failover. `survival` decides about that
 //! until the operation is ready for switchover, and `adoption` from then on.
 //!
 //! [`table`] alone defines the steps and their order. The other modules fill it in: `action` for agents,
@@ -10,6 +10,7 @@ mod adoption;
 mod bind;
 mod build;
 mod commands;
+mod databases;
 mod draft;
 mod guarded;
 mod present;
@@ -25,6 +26,7 @@ pub mod types;
 pub use adoption::{Adoption, Primary, only_primary, primary};
 pub use bind::{BindError, bind, for_finish};
 pub use build::{PlanError, build};
+pub(crate) use databases::slot_of;
 pub use present::present;
 pub use redirect::redirect;
 pub use survival::{NodeReport, Survival, survival};

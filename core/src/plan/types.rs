@@ -11,8 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::traffic::Side;
 use crate::fleet::{GuardSpec, TrafficSpec};
 
-/// One cluster's upgrade, decided completely. Once it is proposed, nothing in it changes except the old
-/// primary ([`super::redirect`]).
+/// One cluster's upgrade, decided completely. Once it is proposed, only its primaries and databases change.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Plan {
     /// Name of the cluster in the fleet file.

@@ -74,7 +74,9 @@ impl Operation {
     /// Whether a step restores what a failover has interrupted, so that no hold or window delays it.
     pub(super) fn is_urgent(&self, step: &PlannedStep) -> bool {
         let is_touched = || self.steps.get(&step.id).is_some_and(|record| record.touched_at.is_some());
-        self.has_adopted() || self.traffic.adopted.is_some() && is_touched()
+        self.has_adopted()
+            || self.traffic.adopted.is_some() && is_touched()
+            || self.traffic.databases.has_changed && self.may_be_late(step)
     }
 }
 
@@ -88,6 +90,7 @@ pub(super) fn adopted(
     let sides = [Side::Old, Side::New];
     let is_stale = |(side, now)| now < operation.timeline(side).max(operation.may_fail_over(side).into());
     if writer != operation.traffic.writer
+        || plan.databases() != operation.plan.databases()
         || readiness.unwrap_or(Readiness::Reached) != operation.readiness()
         || timelines == sides.map(|side| operation.timeline(side))
         || sides.into_iter().zip(timelines).any(is_stale)
@@ -124,6 +127,7 @@ pub(super) fn adopted(
     }
     operation.traffic.adopted = readiness;
     operation.plan = plan.clone();
+    super::databases::transitions::after_failover(operation);
     [operation.traffic.timeline, operation.traffic.new_timeline] = timelines;
     new_token(operation, entry);
     operation.place.gate_since = None;

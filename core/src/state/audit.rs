@@ -216,6 +216,8 @@ impl State {
             | Command::StepFinished { .. }
             | Command::StepBlocked { .. }
             | Command::SlotsReleased { .. }
+            | Command::ChangeDatabase { .. }
+            | Command::ExcludeDatabases { .. }
             | Command::TakeToken { .. }
             | Command::SwitchoverStarted { .. }
             | Command::Decide { .. }

@@ -9,6 +9,8 @@ use pgleap_proto::step::{Output, action};
 use pgleap_proto::traffic::{SlotAt, Timing, pooler};
 use serde::{Deserialize, Serialize};
 
+use super::Operation;
+use super::databases::Change;
 use super::queue::{NewOperation, NewRollout};
 use super::reason::{Reason, as_message, as_reason};
 use crate::fleet::Policy;
@@ -273,6 +275,24 @@ pub enum Command {
         /// What happened, in one sentence.
         reason: String,
     },
+    /// A database joins or leaves the operation, or makes progress with that.
+    ChangeDatabase {
+        /// Operation id.
+        operation: String,
+        /// The change.
+        change: Box<Change>,
+        /// The number of switchovers for which it was decided.
+        switchovers: u64,
+    },
+    /// Whether new databases with matching names are replicated automatically.
+    ExcludeDatabases {
+        /// Operation id.
+        operation: String,
+        /// A name, in which `*` stands for any text.
+        pattern: String,
+        /// False removes the pattern.
+        is_excluded: bool,
+    },
     /// Queue these operations. Each is planned when its turn comes.
     Queue {
         /// In the order in which they are to begin.
@@ -392,6 +412,15 @@ pub enum Outcome {
 }
 
 impl Command {
+    /// The command for a change that was decided for this state of an operation.
+    pub fn change_database(known: &Operation, change: Change) -> Command {
+        Command::ChangeDatabase {
+            operation: known.id.clone(),
+            change: Box::new(change),
+            switchovers: known.traffic.count,
+        }
+    }
+
     /// The version of pgleap's commands that introduced this one. Entries carry it, so that members of an
     /// older version keep working until they meet a command that they do not know.
     pub fn version(&self) -> u32 {
@@ -421,6 +450,7 @@ impl Command {
             {
                 5
             }
+            Command::ChangeDatabase { .. } | Command::ExcludeDatabases { .. } => 10,
             Command::FailoverAdopted { readiness: Some(_), .. } => 9,
             Command::FailoverAdopted { .. } => 8,
             Command::Web { .. } | Command::Notified { .. } => 6,

@@ -58,6 +58,8 @@ impl State {
             | Command::SwitchoverServed { operation, .. }
             | Command::SwitchoverDone { operation, .. }
             | Command::SlotsReleased { operation, .. }
+            | Command::ChangeDatabase { operation, .. }
+            | Command::ExcludeDatabases { operation, .. }
             | Command::Finish { operation, .. }
             | Command::Disturbed { operation, .. }
             | Command::FailoverAdopted { operation, .. }

@@ -7,6 +7,7 @@ mod admission;
 mod adopted;
 pub mod audit;
 pub mod command;
+pub mod databases;
 mod dispatch;
 pub mod envelope;
 pub mod events;

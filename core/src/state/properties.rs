@@ -14,6 +14,7 @@
 //! | after any history, retry and correct agents make the operation ready for switchover | `operation_can_always_become_ready` |
 
 mod checks;
+mod databases;
 mod examples;
 mod failovers;
 mod format_5;

@@ -28,13 +28,14 @@ fn must_run_again(step: &PlannedStep) -> bool {
 
 impl Operation {
     /// Whether the operation does not wait for a step that runs again. This applies to standbys: they only
-    /// have to learn the new primary. The host of such a node may be the one whose loss caused the failover.
+    /// have to learn the new primary or databases. The host of such a node may be the one whose loss caused the failover.
     pub fn may_be_late(&self, step: &PlannedStep) -> bool {
-        let has_adopted = self.has_adopted() || self.traffic.adopted.is_some();
-        let follows = matches!(&step.action.kind, Some(Kind::KeepTraffic(keep)) if !keep.leader && (has_adopted || keep.side == Side::Old.message()));
+        let has_changed =
+            self.has_adopted() || self.traffic.adopted.is_some() || self.traffic.databases.has_changed;
+        let follows = matches!(&step.action.kind, Some(Kind::KeepTraffic(keep)) if !keep.leader && (has_changed || keep.side == Side::Old.message()));
         let again = |record: &StepRecord| match record.state {
             StepState::Pending => record.touched_at.is_some(),
-            StepState::Started(_) => has_adopted,
+            StepState::Started(_) => has_changed,
             _ => false,
         };
         follows && self.steps.get(&step.id).is_some_and(again) || self.skips(step)
@@ -59,6 +60,7 @@ pub(super) fn redirected(
     let known = &operation.plan;
     let is_same = known.cluster == plan.cluster
         && known.tag == plan.tag
+        && known.databases() == plan.databases()
         && known.steps.len() == plan.steps.len()
         && known.steps.iter().zip(&plan.steps).all(same);
     if !is_same {
@@ -78,6 +80,7 @@ pub(super) fn redirected(
         ));
     }
     operation.plan = plan.clone();
+    super::databases::transitions::after_failover(operation);
     for step in plan.steps.iter().filter(|step| must_run_again(step)) {
         if let Some(record) = operation.steps.get_mut(&step.id)
             && record.state == StepState::Done

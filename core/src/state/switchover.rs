@@ -75,6 +75,8 @@ pub(super) fn begin(
         });
         return Err(rejected(operation, why));
     }
+    super::databases::transitions::before_switchover(operation, accepted)
+        .map_err(|why| rejected(operation, why))?;
     let reads_before = operation.traffic.reads;
     if !topology.balancers.is_empty() {
         operation.traffic.reads = if to == Side::New { 100 } else { 0 };

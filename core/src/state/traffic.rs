@@ -7,6 +7,7 @@ use pgleap_proto::states::SwitchoverStage;
 use pgleap_proto::traffic::{SlotAt, Timing};
 use serde::{Deserialize, Serialize};
 
+use super::databases::Databases;
 use super::reason::{Reason, as_reason};
 use super::switchover::READS;
 pub use crate::plan::Side;
@@ -42,6 +43,9 @@ pub struct Traffic {
     /// How far the operation has come, once it has adopted a failover. Format 6 does not record that.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub adopted: Option<Readiness>,
+    /// The databases that are joining or leaving the operation.
+    #[serde(skip_serializing_if = "Databases::is_empty")]
+    pub databases: Databases,
 }
 
 /// Whether an operation has ever been ready for switchover. That decides how it continues after a failover.

@@ -145,6 +145,16 @@ pub(super) fn apply(
         {
             switchover::finish(operation, entry, *decommission)?
         }
+        (_, C::ChangeDatabase { change, switchovers, .. }) if operation.is_upgrading() => {
+            super::databases::transitions::change(operation, entry, change, *switchovers)
+                .map_err(|why| rejected(operation, why))?;
+            Reply::Accepted
+        }
+        (_, C::ExcludeDatabases { pattern, is_excluded, .. }) if operation.is_upgrading() => {
+            operation.traffic.databases.excluded.remove(pattern);
+            operation.traffic.databases.excluded.extend(is_excluded.then(|| pattern.clone()));
+            Reply::Accepted
+        }
         (Status::Switching, C::Cancel { .. }) => switchover::abort(operation, entry)?,
         (Status::Switching, C::SwitchoverStarted { .. }) => switchover::started(operation, entry)?,
         (Status::Switching, C::Decide { attempt, positions, .. }) => {

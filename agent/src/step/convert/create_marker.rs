@@ -108,6 +108,39 @@ impl CreateMarkerStep {
                 > 0)
     }
 
+    /// Undoes the step in one database.
+    pub(crate) async fn remove_from(&self, cx: &Context, database: &str) -> Result<()> {
+        let session = self.connect(database).await?;
+        let context = || format!("could not drop schema \"{}\" in database \"{database}\"", self.0.tag);
+        session.batch_execute(&ddl::drop_event_triggers(&self.0.tag)).await.with_context(context)?;
+        match self.schema_state(&session, database).await? {
+            SchemaState::Missing | SchemaState::Foreign => return Ok(()),
+            SchemaState::Ours { ddl: false, .. } => {}
+            SchemaState::Ours { ddl: true, .. } => {
+                if installed(&session, &self.0.tag).await? == Installed::Current {
+                    session.batch_execute(&ddl::clean_up(&self.0.tag)).await.with_context(context)?;
+                }
+                session.batch_execute(&ddl::restore_timeouts(&self.0.tag)).await.with_context(context)?;
+            }
+        }
+        let sql = "SELECT c.relname::text FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
+                       WHERE n.nspname::text = $1 AND c.relkind NOT IN ('i', 'c') AND c.relname::text <> ALL ($2)";
+        let foreign =
+            session.query(sql, &[&self.0.tag, &ddl::TABLES.as_slice()]).await.with_context(context)?;
+        if let Some(row) = foreign.first() {
+            return Err(StepError::new(
+                Code::CleanupForeignDirectory,
+                format!("cannot drop schema \"{}\" in database \"{database}\"", self.0.tag),
+            )
+            .with_detail(format!("It contains \"{}\", which pgleap did not create.", row.get::<_, &str>(0)))
+            .with_hint("Move that object to another schema, then retry."));
+        }
+        let drop = format!("SET client_min_messages = error; DROP SCHEMA {} CASCADE", ident(&self.0.tag));
+        session.batch_execute(&drop).await.with_context(context)?;
+        cx.report.log("pgleap", format!("dropped the marker table in database \"{database}\""));
+        Ok(())
+    }
+
     async fn missing(&self) -> Result<Vec<&String>> {
         let mut missing = Vec::new();
         for database in &self.0.databases {
@@ -192,6 +225,10 @@ impl Step for CreateMarkerStep {
             let session = self.connect(database).await?;
             let mut statements = statements::create_marker(&self.0.tag).join("; ");
             let schema_state = self.schema_state(&session, database).await?;
+            if schema_state == SchemaState::Missing {
+                // A user who knows the name could create the schema at this moment.
+                statements = format!("CREATE SCHEMA {}; {statements}", ident(&self.0.tag));
+            }
             if let Some(policy) = self.policy()
                 && !matches!(schema_state, SchemaState::Ours { ddl: true, .. })
             {
@@ -237,38 +274,8 @@ impl Step for CreateMarkerStep {
         }
         self.check_server(true).await?;
         crate::pg::labels::remove(&sql::connect_any(node).await?, "").await?;
-        for database in sql::existing(node, &self.0.databases).await? {
-            let session = self.connect(&database).await?;
-            let context = || format!("could not drop schema \"{}\" in database \"{database}\"", self.0.tag);
-            session.batch_execute(&ddl::drop_event_triggers(&self.0.tag)).await.with_context(context)?;
-            match self.schema_state(&session, &database).await? {
-                SchemaState::Missing | SchemaState::Foreign => continue,
-                SchemaState::Ours { ddl: false, .. } => {}
-                SchemaState::Ours { ddl: true, .. } => {
-                    if installed(&session, &self.0.tag).await? == Installed::Current {
-                        session.batch_execute(&ddl::clean_up(&self.0.tag)).await.with_context(context)?;
-                    }
-                    session.batch_execute(&ddl::restore_timeouts(&self.0.tag)).await.with_context(context)?;
-                }
-            }
-            let sql = "SELECT c.relname::text FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
-                       WHERE n.nspname::text = $1 AND c.relkind NOT IN ('i', 'c') AND c.relname::text <> ALL ($2)";
-            let foreign =
-                session.query(sql, &[&self.0.tag, &ddl::TABLES.as_slice()]).await.with_context(context)?;
-            if let Some(row) = foreign.first() {
-                return Err(StepError::new(
-                    Code::CleanupForeignDirectory,
-                    format!("cannot drop schema \"{}\" in database \"{database}\"", self.0.tag),
-                )
-                .with_detail(format!(
-                    "It contains \"{}\", which pgleap did not create.",
-                    row.get::<_, &str>(0)
-                ))
-                .with_hint("Move that object to another schema, then retry."));
-            }
-            let drop = format!("SET client_min_messages = error; DROP SCHEMA {} CASCADE", ident(&self.0.tag));
-            session.batch_execute(&drop).await.with_context(context)?;
-            cx.report.log("pgleap", format!("dropped the marker table in database \"{database}\""));
+        for database in sql::with_copies(node, &self.0.databases, &self.0.tag).await? {
+            self.remove_from(cx, &database).await?;
         }
         Ok(())
     }

@@ -112,6 +112,22 @@ impl PublishStep {
         }
     }
 
+    /// Undoes the step in one database.
+    pub(crate) async fn remove_from(&self, cx: &Context, database: &str) -> Result<()> {
+        let session = self.connect(database).await?;
+        // A publication that does not belong to pgleap was refused by the probe, and pgleap must not drop
+        // it.
+        if self.publication_state(&session, database).await? == PublicationState::Ours {
+            let drop = statements::drop_publication(&self.0.publication);
+            session.batch_execute(&drop).await.with_context(|| {
+                format!("could not drop publication \"{}\" in database \"{database}\"", self.0.publication)
+            })?;
+            cx.report.log("pgleap", format!("dropped the publication in database \"{database}\""));
+        }
+        identities::let_go(&session, &self.0.publication, database, &cx.report).await?;
+        Ok(())
+    }
+
     async fn missing(&self) -> Result<Vec<&String>> {
         let mut missing = Vec::new();
         for database in &self.0.databases {
@@ -192,21 +208,8 @@ impl Step for PublishStep {
             return Ok(());
         }
         self.check_server(true).await?;
-        for database in sql::existing(self.node()?, &self.0.databases).await? {
-            let session = self.connect(&database).await?;
-            // A publication that does not belong to pgleap was refused by the probe, and pgleap must not drop
-            // it.
-            if self.publication_state(&session, &database).await? == PublicationState::Ours {
-                let drop = statements::drop_publication(&self.0.publication);
-                session.batch_execute(&drop).await.with_context(|| {
-                    format!(
-                        "could not drop publication \"{}\" in database \"{database}\"",
-                        self.0.publication
-                    )
-                })?;
-                cx.report.log("pgleap", format!("dropped the publication in database \"{database}\""));
-            }
-            identities::let_go(&session, &self.0.publication, &database, &cx.report).await?;
+        for database in sql::with_copies(self.node()?, &self.0.databases, &self.0.publication).await? {
+            self.remove_from(cx, &database).await?;
         }
         Ok(())
     }

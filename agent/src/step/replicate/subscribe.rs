@@ -171,7 +171,12 @@ impl SubscribeStep {
         Ok(())
     }
 
-    async fn subscribe(&self, cx: &Context, slot: &DatabaseSlot, publisher_major: u32) -> Result<()> {
+    pub(crate) async fn subscribe(
+        &self,
+        cx: &Context,
+        slot: &DatabaseSlot,
+        publisher_major: u32,
+    ) -> Result<()> {
         let node = self.node()?;
         let session = sql::connect(node, &slot.database).await?;
         // Waits for no standby, since a standby of the new cluster may lag. The step verifies the
@@ -301,16 +306,17 @@ impl Step for SubscribeStep {
             return Ok(());
         }
         let databases: Vec<String> = self.0.slots.iter().map(|slot| slot.database.clone()).collect();
-        let existing = sql::existing(node, &databases).await?;
-        for slot in self.0.slots.iter().filter(|slot| existing.contains(&slot.database)) {
-            let session = sql::connect(node, &slot.database).await?;
+        let existing =
+            sql::with_copies(node, &databases, statements::schema_of(&self.0.subscription)).await?;
+        for database in &existing {
+            let session = sql::connect(node, database).await?;
+            let slot = self.0.slots.iter().find(|slot| slot.database == *database);
             // A subscription that does not belong to pgleap was refused by the probe, and pgleap must not
             // drop it.
             match subscriptions::find(&session, &self.0.subscription).await? {
-                Some(found) if is_ours(&found, slot, &self.0.publication) => {
+                Some(found) if slot.is_none_or(|slot| is_ours(&found, slot, &self.0.publication)) => {
                     subscriptions::drop_without_slot(&session, &self.0.subscription).await?;
-                    cx.report
-                        .log("pgleap", format!("dropped the subscription in database \"{}\"", slot.database));
+                    cx.report.log("pgleap", format!("dropped the subscription in database \"{database}\""));
                 }
                 _ => {}
             }

@@ -40,9 +40,9 @@ impl KeepTrafficStep {
         required(&self.0.node, "node")
     }
 
-    /// Drops slots that a failover has left. The undo of another step drops the primary's slots.
+    /// Drops the slots that a failover or a pending database has left. The undo of another step drops the rest.
     async fn drop_stale_slots(&self, cx: &Context, node: &Node) -> Result<()> {
-        if self.0.leader {
+        if self.0.leader && !stale_slots::lie_in(Path::new(&node.data_dir), &self.0) {
             return Ok(());
         }
         if ctl::manager(node).state().await? == ServerState::Stopped {
@@ -58,13 +58,7 @@ impl KeepTrafficStep {
             return crate::step::is_gone(cx, node).await.map(drop);
         }
         for slot in stale_slots::drop_stale(node, &self.0, true).await? {
-            cx.report.log(
-                "pgleap",
-                format!(
-                    "dropped replication slot \"{slot}\", which a failover had left on node {}",
-                    node.name
-                ),
-            );
+            cx.report.log("pgleap", format!("dropped replication slot \"{slot}\" on node {}", node.name));
         }
         Ok(())
     }
@@ -165,7 +159,10 @@ impl Step for KeepTrafficStep {
         // Locks out the guard, which may be about to fence the node.
         let _held = hold(node).await;
         self.drop_stale_slots(cx, node).await?;
-        wal_guard::forget(cx, node, &self.inherited())?;
+        let own = own_slots::of(&self.0);
+        wal_guard::retain(cx, node, |slot| {
+            slot.database.is_empty() || self.0.leader && own.iter().any(|own| own.slot == slot.name)
+        })?;
         records::remove::<KeepTraffic>(&cx.config.state_dir, &cx.operation, &node.name)?;
         // Other hosts check until the end whether the primary accepts writes, so they keep their access.
         if !self.0.leader {

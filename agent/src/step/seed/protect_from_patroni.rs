@@ -57,9 +57,27 @@ impl ProtectFromPatroniStep {
             if slot.database.is_empty() {
                 return json!({"name": slot.slot, "type": "physical"});
             }
-            json!({"name": slot.slot, "type": "logical", "database": slot.database, "plugin": "pgoutput"})
+            // Without the database, which may be renamed.
+            json!({"name": slot.slot, "type": "logical", "plugin": "pgoutput"})
         };
         self.0.slots.iter().map(one).collect()
+    }
+
+    /// Adds the slots to `ignore_slots`, and waits until every member has read that.
+    pub(crate) async fn spare_slots(&self, cx: &Context) -> Result<()> {
+        let rest = self.rest(cx)?;
+        self.spare(cx, &rest).await?;
+        let limit = propagation_timeout(&config(&rest).await?);
+        for name in cycles(&cx.config, &self.patroni()?.scope, &rest, limit).await? {
+            cx.report.log(
+                "pgleap",
+                Code::PatroniMemberDown.annotate(format!(
+                    "Patroni on member {name} is unreachable; it applies the configuration when it is \
+                     running again"
+                )),
+            );
+        }
+        Ok(())
     }
 
     async fn spare(&self, cx: &Context, rest: &Rest) -> Result<()> {
@@ -173,18 +191,7 @@ impl Step for ProtectFromPatroniStep {
         let rest = self.rest(cx)?;
         // Comes first: if the rules cannot be removed, nothing else was changed.
         self.release(cx, &rest).await?;
-        self.spare(cx, &rest).await?;
-        let limit = propagation_timeout(&config(&rest).await?);
-        for name in cycles(&cx.config, &self.patroni()?.scope, &rest, limit).await? {
-            cx.report.log(
-                "pgleap",
-                Code::PatroniMemberDown.annotate(format!(
-                    "Patroni on member {name} is unreachable; it applies the configuration when it is \
-                     running again"
-                )),
-            );
-        }
-        Ok(())
+        self.spare_slots(cx).await
     }
 
     async fn verify(&self, cx: &Context) -> Result<Output> {

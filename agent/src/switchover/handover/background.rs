@@ -4,21 +4,27 @@ use std::time::Duration;
 
 use pgleap_common::tls::TlsIdentity;
 use pgleap_proto::Lsn;
-use pgleap_proto::traffic::{Cluster, Side, SideDatabase};
+use pgleap_proto::handover::{LARGE_OBJECTS, UNLOGGED_TABLES};
+use pgleap_proto::step::{TableDifference, ValidatedOutput};
+use pgleap_proto::traffic::{Cluster, ConsumersReply, Side, SideDatabase};
 
 use super::super::view::View;
 use super::primary::Link;
-use super::{consumers, large_objects};
+use super::{consumers, large_objects, overwrite, unlogged};
 use crate::error::{Result, WithContext};
 use crate::fence;
 use crate::globals;
-use crate::pg::{neighbors, slots, sql, subscriptions};
+use crate::pg::ddl::{self, Installed};
+use crate::pg::{self, neighbors, slots, sql, subscriptions};
 use crate::wait::Wait;
 
 /// The most that one round advances the WAL position, so that standbys and the archive keep up.
 const MAX_WAL_STEP: u64 = 1 << 30;
 /// The longest that it takes for that, or holds the node's lock.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The most differing objects that a comparison names.
+const MAX_NAMED: usize = 5;
 
 /// The work of one primary while it is the subscriber.
 pub struct Background {
@@ -34,13 +40,17 @@ impl Background {
     }
 
     /// If the publisher has logical consumers: passes its WAL position, and keeps their placeholders from retaining WAL.
-    pub async fn follow_consumers(&self) -> Result<()> {
+    pub async fn follow_consumers(&self) -> Result<ConsumersReply> {
         let Background { view, link } = self;
         let home =
             globals::home(view.cluster.databases.iter().map(|one| one.database.as_str())).unwrap_or_default();
-        let publisher = link.reply(link.client().consumers(link.request(home)).await)?.into_inner();
+        let publisher = match link.client().consumers(link.request(home)).await {
+            // An agent of an earlier release hands nothing over.
+            Err(status) if status.code() == tonic::Code::Unimplemented => ConsumersReply::default(),
+            reply => link.reply(reply)?.into_inner(),
+        };
         if publisher.consumers.iter().all(|consumer| consumer.pid == 0) {
-            return Ok(());
+            return Ok(publisher);
         }
         let session = sql::connect_any(view.node()).await?;
         for own in neighbors::consumers(&session).await? {
@@ -50,7 +60,7 @@ impl Background {
         }
         let own = neighbors::wal_position(&session).await?.0;
         let goal = Lsn((publisher.lsn + consumers::WAL_LEAD).min(own + MAX_WAL_STEP));
-        consumers::pass_wal_position(&session, goal, Wait::of(STEP_TIMEOUT)).await
+        consumers::pass_wal_position(&session, goal, Wait::of(STEP_TIMEOUT)).await.map(|()| publisher)
     }
 
     async fn advance(&self, database: &str, slot: &str) -> Result<()> {
@@ -70,6 +80,75 @@ impl Background {
             .batch_execute(&sql)
             .await
             .with_context(|| format!("could not advance replication slot \"{slot}\""))
+    }
+
+    async fn session(&self, database: &SideDatabase) -> Result<sql::Session> {
+        let session = sql::connect(self.view.node(), &database.database).await?;
+        let settings = format!("{}; SET lock_timeout = {}", sql::PRINTED_ALIKE, STEP_TIMEOUT.as_millis());
+        session
+            .batch_execute(&settings)
+            .await
+            .with_context(|| "could not prepare a session")
+            .map(|()| session)
+    }
+
+    /// Copies the unlogged tables of a database that have changed.
+    pub async fn copy_unlogged_tables(&self, database: &SideDatabase) -> Result<()> {
+        let session = self.session(database).await?;
+        let tables = pg::unlogged::within_limit(&session).await?;
+        if tables.is_empty() || ddl::installed(&session, &self.view.cluster.tag).await? != Installed::Current
+        {
+            return Ok(());
+        }
+        unlogged::copy_all(&self.view, &self.link, &session, database, tables.iter().collect()).await
+    }
+
+    /// Adds large objects and unlogged tables to a comparison. They are copied with a delay, so a difference is only a note
+    /// if the next copy removes it.
+    pub async fn compare(&self, output: &mut ValidatedOutput) -> Result<()> {
+        for database in &self.view.cluster.databases {
+            let (session, name) = (self.session(database).await?, &database.database);
+            let results = [
+                (
+                    LARGE_OBJECTS,
+                    large_objects::compare(&self.link, &session, name).await,
+                    !pg::large_objects::exist(&session).await?,
+                ),
+                (
+                    UNLOGGED_TABLES,
+                    unlogged::compare(&self.link, &session).await,
+                    pg::unlogged::list(&session).await?.1 == 0,
+                ),
+            ];
+            for (kind, result, is_empty) in results {
+                let table = kind.replace('-', " ");
+                let verdict = match result {
+                    Err(error) => format!("not compared: {}", error.message),
+                    Ok((0, _)) => continue,
+                    Ok((all, differing)) if differing.is_empty() => format!("{all} of {all} identical"),
+                    Ok((all, differing)) => {
+                        let named = differing.get(..MAX_NAMED).unwrap_or(&differing).join(", ");
+                        let found = format!("{} of {all} differ, including {named}", differing.len());
+                        if let Err(error) =
+                            overwrite::check(&self.view, &session, (kind, database), is_empty).await
+                        {
+                            let examples = vec![found, error.message.clone()];
+                            output.differing.push(TableDifference {
+                                database: name.clone(),
+                                table,
+                                rows: 0,
+                                examples,
+                            });
+                            output.tables += 1;
+                            continue;
+                        }
+                        format!("{found}; they are copied in the background, or by the next switchover")
+                    }
+                };
+                output.notes.push(format!("{name}: {table}: {verdict}"));
+            }
+        }
+        Ok(())
     }
 
     /// Copies the large objects of a database that have changed.

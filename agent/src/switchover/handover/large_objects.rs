@@ -1,7 +1,7 @@
 //! Large objects: the subscriber compares them with the publisher's and copies those that differ, in the background and
 //! once more in the pause.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use async_trait::async_trait;
@@ -139,7 +139,7 @@ async fn copy_batch(link: &Link, session: &Session, database: &str, oids: &[u32]
     let mut own: HashMap<u32, LargeObject> = by_oid(large_objects::describe(session, oids).await?).collect();
     let digest = |oid: &u32| own.get(oid).map(|object| object.digest.clone()).unwrap_or_default();
     let digests = oids.iter().map(|oid| (*oid, digest(oid))).collect();
-    let request = LargeObjectsRequest { source: Some(link.request(database)), digests };
+    let request = LargeObjectsRequest { source: Some(link.request(database)), digests, without_pages: false };
     let mut parts = link.reply(link.client().large_objects(request).await)?.into_inner();
     let (mut published, mut replaced) = (HashMap::new(), Vec::new());
     while let Some(part) = link.reply(parts.message().await)? {
@@ -161,4 +161,26 @@ async fn copy_batch(link: &Link, session: &Session, database: &str, oids: &[u32]
         _ => Err(StepError::new(Code::HandoverFailed, format!("the copy of large object {oid} differs"))),
     };
     published.into_iter().map(verify).collect()
+}
+
+/// Compares the contents and attributes of all objects. Returns their number, and those that differ.
+pub(super) async fn compare(link: &Link, session: &Session, database: &str) -> Result<(usize, Vec<String>)> {
+    let mut all =
+        link.reply(link.client().large_object_versions(link.request(database)).await)?.into_inner().versions;
+    all.extend(large_objects::versions(session).await?);
+    let mut differing = BTreeSet::new();
+    for oids in Vec::from_iter(all.keys().copied()).chunks(BATCH_OBJECTS) {
+        let digests = oids.iter().map(|oid| (*oid, Vec::new())).collect();
+        let request =
+            LargeObjectsRequest { source: Some(link.request(database)), digests, without_pages: true };
+        let (mut parts, mut published) =
+            (link.reply(link.client().large_objects(request).await)?.into_inner(), BTreeSet::new());
+        let key = |object: LargeObject| (object.oid, object.digest);
+        while let Some(part) = link.reply(parts.message().await)? {
+            published.extend(part.object.map(key));
+        }
+        let own = large_objects::describe(session, oids).await?.into_iter().map(key).collect();
+        differing.extend(published.symmetric_difference(&own).map(|(oid, _)| *oid));
+    }
+    Ok((all.len(), differing.iter().map(u32::to_string).collect()))
 }

@@ -13,17 +13,21 @@ mod subscriptions;
 mod types;
 mod unlogged;
 
+use std::collections::BTreeSet;
+
 use async_trait::async_trait;
+use pgleap_proto::handover::CONSUMERS;
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::Handover;
 
 pub use background::Background;
-pub(super) use primary::{Link, Primary};
+pub(crate) use primary::Link;
+pub(super) use primary::Primary;
 
 use crate::error::{Code, Result, StepError};
 use crate::fence;
-use crate::pg::labels;
 use crate::pg::sql::{self, Session};
+use crate::pg::{labels, neighbors};
 
 /// The key of the record.
 const PENDING: &str = "handover";
@@ -99,6 +103,8 @@ fn failed(participant: &dyn Participant, error: StepError) -> StepError {
 
 pub(super) async fn prepare_source(source: &Primary<'_>) -> Result<(Handover, Notes)> {
     let (mut handover, mut notes) = (Handover::default(), Notes::new());
+    // Prepares the statement for the pause.
+    neighbors::names(source.session()?).await?;
     for one in PARTICIPANTS {
         notes.extend(one.prepare_source(source, &mut handover).await.map_err(|error| failed(one, error))?);
     }
@@ -129,7 +135,25 @@ pub(super) async fn drain(source: &Primary<'_>, handover: &mut Handover) -> Resu
     for one in PARTICIPANTS {
         source.in_time(one.drain(source, handover)).await.map_err(|error| failed(one, error))?;
     }
-    Ok(())
+    check_complete(source, handover).await
+}
+
+/// Fails if a slot or a subscription was created or dropped since the preparation. The next attempt knows about it.
+async fn check_complete(source: &Primary<'_>, handover: &Handover) -> Result<()> {
+    let now = neighbors::names(source.session()?).await?;
+    // The subscriptions that move have no slot name any more, so they are not listed.
+    let moved =
+        BTreeSet::from_iter(handover.consumers.iter().map(|one| (CONSUMERS, &one.database, &one.slot)));
+    let now = now.iter().map(|(kind, database, name)| (*kind, database, name));
+    let now =
+        now.filter(|one| moved.contains(one) || !source.accepts(one.0) && source.replicates(one.1)).collect();
+    match moved.symmetric_difference(&now).next() {
+        Some((kind, _, name)) => Err(StepError::timeout(
+            Code::HandoverFailed,
+            format!("the {kind} have changed during the switchover: \"{name}\""),
+        )),
+        None => Ok(()),
+    }
 }
 
 pub(super) async fn receive(target: &Primary<'_>, link: &Link, handover: &Handover) -> Result<()> {

@@ -69,7 +69,7 @@ impl Primary<'_> {
 }
 
 /// The connection from the subscriber's agent to the publisher's.
-pub(in crate::switchover) struct Link {
+pub(crate) struct Link {
     client: HandoverSourceClient<Channel>,
     pub(super) node: Node,
 }
@@ -83,16 +83,16 @@ impl Link {
         Ok(Link { client, node })
     }
 
-    pub(super) fn client(&self) -> HandoverSourceClient<Channel> {
+    pub fn client(&self) -> HandoverSourceClient<Channel> {
         self.client.clone()
     }
 
-    pub(super) fn request(&self, database: &str) -> SourceRequest {
+    pub fn request(&self, database: &str) -> SourceRequest {
         SourceRequest { node: Some(self.node.clone()), database: database.to_owned() }
     }
 
     /// Converts the result of a call.
-    pub(super) fn reply<T>(&self, result: Result<T, Status>) -> Result<T> {
+    pub fn reply<T>(&self, result: Result<T, Status>) -> Result<T> {
         result.map_err(|status| {
             peer_client::refused(&self.node.host, "could not read from the publisher", &status)
         })

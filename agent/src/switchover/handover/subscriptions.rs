@@ -48,6 +48,23 @@ impl Participant for Subscriptions {
         link: &Link,
         handover: &mut Handover,
     ) -> Result<Notes> {
+        let sql =
+            "SELECT FROM pg_settings WHERE name = 'max_logical_replication_workers' AND setting::bigint < $1";
+        let needed = handover.subscriptions.iter().filter(|one| one.enabled).count() as i64;
+        if needed > 0
+            && target
+                .session()?
+                .execute(sql, &[&needed])
+                .await
+                .with_context(|| "could not read the settings")?
+                > 0
+        {
+            let message = format!(
+                "max_logical_replication_workers is below {needed} on node {}",
+                target.view.node().name
+            );
+            return Err(StepError::new(Code::HandoverFailed, message));
+        }
         for one in &handover.subscriptions {
             let mut definition = definition(link, one).await?;
             // The real ones may have tables that the subscription has never been refreshed for.

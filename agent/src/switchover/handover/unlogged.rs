@@ -1,17 +1,19 @@
-//! Unlogged tables: each is compared before the pause and within it, and copied if it differs.
+//! Unlogged tables: each is compared in the background, before the pause and within it, and copied if it differs.
 
 use async_trait::async_trait;
 use pgleap_proto::handover::{MAX_UNLOGGED_BYTES, UNLOGGED_TABLES};
-use pgleap_proto::traffic::{Handover, UnloggedRowsRequest, UnloggedTable};
+use pgleap_proto::traffic::{Handover, RowBatch, SideDatabase, UnloggedRowsRequest, UnloggedTable};
 use tokio_postgres::types::Type;
+use tonic::Streaming;
 
 use super::super::sessions::Database;
+use super::super::view::View;
 use super::primary::{Link, Primary};
 use super::{Notes, Participant, overwrite};
-use crate::error::{Result, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::ddl::{self, Installed};
-use crate::pg::sql::{Session, ident};
-use crate::pg::unlogged;
+use crate::pg::sql::{Session, ident, literal};
+use crate::pg::{subscriptions, unlogged};
 
 pub(super) struct UnloggedTables;
 
@@ -62,32 +64,77 @@ impl Participant for UnloggedTables {
     }
 
     async fn receive(&self, target: &Primary<'_>, link: &Link, handover: &Handover) -> Result<()> {
-        for Database { facts, session } in &target.sessions.0 {
+        for Database { facts, .. } in &target.sessions.0 {
             let tables =
                 Vec::from_iter(handover.unlogged_tables.iter().filter(|one| one.database == facts.database));
-            if tables.is_empty() {
-                continue;
-            }
-            let is_empty = unlogged::list(session).await?.1 == 0;
-            overwrite::check(target.view, session, (UNLOGGED_TABLES, facts), is_empty).await?;
-            let session = target.connect(&facts.database).await?;
-            for table in tables {
-                copy(target, link, &session, table).await?;
+            if !tables.is_empty() {
+                copy_all(target.view, link, &target.connect(&facts.database).await?, facts, tables).await?;
             }
         }
         Ok(())
     }
 }
 
-/// The rows go through the trigger of table `copied`, which inserts them as the table's owner (`rows.sql`).
-async fn copy(target: &Primary<'_>, link: &Link, session: &Session, table: &UnloggedTable) -> Result<()> {
+/// Makes these tables of the subscriber equal to the publisher's. The session has to be closed afterwards.
+pub(super) async fn copy_all(
+    view: &View,
+    link: &Link,
+    session: &Session,
+    database: &SideDatabase,
+    tables: Vec<&UnloggedTable>,
+) -> Result<()> {
+    // An earlier copy must not overwrite a later one.
+    let lock = session
+        .batch_execute(&format!(
+            "SELECT pg_advisory_lock(hashtextextended({}, 0))",
+            literal(&view.cluster.tag)
+        ))
+        .await;
+    lock.with_context(|| "could not wait for an earlier copy")?;
+    overwrite::check(view, session, (UNLOGGED_TABLES, database), unlogged::list(session).await?.1 == 0)
+        .await?;
+    for table in tables {
+        copy(view, link, session, table).await?;
+        session.forget_prepared();
+    }
+    Ok(())
+}
+
+/// Returns the number of tables, and those that differ.
+pub(super) async fn compare(link: &Link, session: &Session) -> Result<(usize, Vec<String>)> {
+    let (tables, mut differing) = (unlogged::within_limit(session).await?, Vec::new());
+    for table in &tables {
+        if link.reply(difference(link, session, table, true).await?.message().await)?.is_some() {
+            differing.push(format!("{}.{}", table.schema, table.name));
+        }
+    }
+    Ok((tables.len(), differing))
+}
+
+/// The publisher's contents of a table. Empty if the subscriber has the same.
+async fn difference(
+    link: &Link,
+    session: &Session,
+    table: &UnloggedTable,
+    without_rows: bool,
+) -> Result<Streaming<RowBatch>> {
     let digest = unlogged::read(session, table).await?.digest;
-    let request = UnloggedRowsRequest { node: Some(link.node.clone()), table: Some(table.clone()), digest };
-    let mut batches = link.reply(link.client().unlogged_rows(request).await)?.into_inner();
+    let request = UnloggedRowsRequest {
+        node: Some(link.node.clone()),
+        table: Some(table.clone()),
+        digest,
+        without_rows,
+    };
+    Ok(link.reply(link.client().unlogged_rows(request).await)?.into_inner())
+}
+
+/// The rows go through the trigger of table `copied`, which inserts them as the table's owner (`rows.sql`).
+async fn copy(view: &View, link: &Link, session: &Session, table: &UnloggedTable) -> Result<()> {
+    let mut batches = difference(link, session, table, false).await?;
     let Some(first) = link.reply(batches.message().await)? else { return Ok(()) };
     let context =
         || format!("could not copy table {}.{} in database \"{}\"", table.schema, table.name, table.database);
-    let copied = format!("{}.copied", ident(&target.view.cluster.tag));
+    let copied = format!("{}.copied", ident(&view.cluster.tag));
     let insert =
         &format!("INSERT INTO {copied} (of_schema, of_table, columns, present) VALUES ($1, $2, $3, $4)");
     let send = |columns: Option<Vec<String>>, rows: Option<Vec<String>>| async move {
@@ -105,6 +152,13 @@ async fn copy(target: &Primary<'_>, link: &Link, session: &Session, table: &Unlo
         .await
         .with_context(context)?;
     send(Some(first.columns), None).await?;
+    // The table is locked now. Clients can write here only after the subscription was disabled.
+    if !unlogged::list(session).await?.0.contains(table)
+        || !subscriptions::find(session, view.subscription()).await?.is_some_and(|found| found.enabled)
+    {
+        return Err(StepError::new(Code::HandoverFailed, "the table or the subscription has changed")
+            .context(context()));
+    }
     while let Some(batch) = link.reply(batches.message().await)? {
         send(None, Some(batch.rows)).await?;
     }

@@ -6,7 +6,7 @@
 
 CREATE FUNCTION {schema}.publication() RETURNS oid LANGUAGE plpgsql STABLE AS $$
 BEGIN
-  RETURN (SELECT oid FROM pg_publication WHERE pubname IN ({subscriptions}) LIMIT 1);
+  RETURN (SELECT oid FROM pg_publication WHERE pubname IN ({subscriptions}) AND pg_has_role(pubowner, 10, 'USAGE') LIMIT 1);
 END $$;
 
 CREATE FUNCTION {schema}.is_subscriber() RETURNS boolean LANGUAGE plpgsql STABLE AS $$
@@ -118,7 +118,8 @@ END $$;
 -- Gives a table the replica identity that it needs in its present state, where the event trigger of identity.rs has not
 -- seen that state.
 CREATE FUNCTION {schema}.renew_identity(of_table oid) RETURNS void LANGUAGE plpgsql AS $$
-DECLARE functions name := (SELECT nspname FROM unnest(ARRAY[{subscriptions}]) AS publication JOIN pg_namespace ON nspname = publication || '_identity' LIMIT 1);
+DECLARE functions name := (SELECT nspname FROM unnest(ARRAY[{subscriptions}]) AS publication JOIN pg_namespace ON nspname = publication || '_identity'
+    WHERE pg_has_role(nspowner, 10, 'USAGE') LIMIT 1);
 BEGIN
   IF functions IS NULL OR {schema}.unpublishable(ARRAY[of_table]) <> '{}' THEN RETURN; END IF;
   EXECUTE format('SELECT %I.give_identity_back($1)', functions) USING of_table;

@@ -138,7 +138,7 @@ impl Attempt<'_> {
 
     /// Lets the agents of all hosts ask both primaries' agents what they need to know.
     async fn offer(&self) -> Result<(), Failure> {
-        let offered = offers::of_traffic(&self.topology);
+        let offered = offers::of_traffic(&self.operation);
         let all = offered.iter().map(|offered| async {
             let taken = self.handshake().offer(&self.token.operation, offered).await;
             taken.map_err(|why| {

@@ -4,7 +4,7 @@ use maud::{Markup, html};
 use pgleap_common::tls::Role;
 use pgleap_common::units::{bytes, count};
 use pgleap_proto::fleet::{NodeStatus, OperationStatus, PageReply, StepStatus};
-use pgleap_proto::states::{OperationState, StepState};
+use pgleap_proto::states::{DatabaseState, OperationState, StepState};
 
 use super::pauses::pauses;
 use super::{Refresh, badge, lines, needs_attention, page, path, prose, time};
@@ -71,6 +71,9 @@ fn next(visitor: &Visitor, status: &OperationStatus) -> Markup {
                 }
                 @for problem in status.problems.iter().filter(|one| !status.reason.starts_with(&one.message) && !is_blocker(&one.message)) {
                     p { strong { "Also: " } (with_code(&problem.message, &problem.code)) " " span class="dim" { (prose(&problem.cure)) } }
+                }
+                @for one in status.databases.iter().filter(|one| !one.is(DatabaseState::Replicated)) {
+                    p { strong { "Database " (one.name) ": " } (one.description) }
                 }
                 @if !status.blockers.is_empty() {
                     p { strong { @if has_moved(status) { "Rollback" } @else { "Switchover" } " blockers:" } }

@@ -20,8 +20,8 @@ fn run(view: &View<'_>) -> Verdict {
         ),
         Problem::note(
             &subject,
-            "existing databases cannot be dropped, renamed or used as templates, and new ones are not replicated",
-            "Run these statements before \"pgleap start\" or after \"pgleap finish\".",
+            "a replicated database can be dropped, renamed or used as a template only while its replication is suspended",
+            "Run \"pgleap database suspend\" first or, until the operation is ready for switchover, \"pgleap database exclude\". Each new database needs a free replication slot, WAL sender and logical replication worker. All of this requires ddl = \"carry\".",
         ),
     ])
 }

@@ -15,9 +15,8 @@ pub(in crate::plan) fn protect_from_patroni(draft: &Draft<'_>, node: &NewNodeSpe
 
 pub(super) fn protect(rest: &str, physical: Vec<String>, logical: &[DatabaseSlot]) -> Vec<String> {
     let physical = physical.into_iter().map(|slot| serde_json::json!({"name": slot, "type": "physical"}));
-    let logical = with_trailing_slots(logical).map(|slot| {
-        serde_json::json!({"name": slot.slot, "type": "logical", "database": slot.database, "plugin": "pgoutput"})
-    });
+    let logical = with_trailing_slots(logical)
+        .map(|slot| serde_json::json!({"name": slot.slot, "type": "logical", "plugin": "pgoutput"}));
     let ignored: Vec<serde_json::Value> = physical.chain(logical).collect();
     let merged = serde_json::json!({ "ignore_slots": ignored });
     vec![

@@ -5,7 +5,7 @@ use crate::plan::tests::move_plan_on_17;
 use crate::plan::{Adoption, Primary};
 use crate::state::Readiness;
 
-fn ready(writer: Side) -> Gate {
+pub(super) fn ready(writer: Side) -> Gate {
     let mut gate = Gate(started(move_plan_on_17().steps));
     run_to_rest(&mut gate.0, "c-1");
     if writer == Side::New {
@@ -18,7 +18,7 @@ fn ready(writer: Side) -> Gate {
 }
 
 /// The command for a failover of the new cluster.
-fn failover(gate: &Gate, to: &str, timeline: u32) -> Command {
+pub(super) fn failover(gate: &Gate, to: &str, timeline: u32) -> Command {
     let (before, writer) = (&gate.operation().plan, gate.operation().traffic.writer);
     let old = Primary { node: "old-0".into(), timeline: 1, fork: None };
     let new = Primary { node: to.into(), timeline, fork: Some(200) };
@@ -45,11 +45,11 @@ fn run(gate: &mut Gate, id: &str, outcome: Outcome) {
     gate.end_step(id, attempt, outcome);
 }
 
-fn next_steps(gate: &Gate) -> Vec<String> {
+pub(super) fn next_steps(gate: &Gate) -> Vec<String> {
     runnable(gate.operation()).into_iter().map(|step| step.id).collect()
 }
 
-fn assert_rejected(gate: &mut Gate, command: Command) {
+pub(super) fn assert_rejected(gate: &mut Gate, command: Command) {
     let before = gate.operation().clone();
     gate.apply(5, command).unwrap_err();
     assert_eq!(*gate.operation(), before);

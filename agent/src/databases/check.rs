@@ -1,0 +1,81 @@
+//! Tests that a primary can replicate one more database.
+
+use super::{Database, refusal, subscriber};
+use crate::error::{Result, WithContext, required};
+use crate::pg::sql::{self, Session};
+use crate::pg::upstream;
+use crate::wal_guard;
+
+/// A setting that is too low for one more database in either direction, and for copying a table. Users' subscriptions
+/// count too.
+const TOO_LOW: &str = "SELECT name, needed FROM (SELECT count(*) FROM pg_subscription) AS s(subscriptions), LATERAL (VALUES \
+    ('max_logical_replication_workers', subscriptions + 1 + $1::int), \
+    ('max_worker_processes', subscriptions + 2 + $1), \
+    ('max_replication_slots', (SELECT count(*) + 3 FROM pg_replication_slots)), \
+    ('max_wal_senders', (SELECT count(*) + 3 FROM pg_stat_replication) + subscriptions * $1), \
+    (CASE WHEN current_setting('server_version_num')::int < 180000 THEN 'max_replication_slots' \
+      ELSE 'max_active_replication_origins' END, (SELECT count(*) + 3 FROM pg_replication_origin))) AS v(name, needed) \
+    WHERE current_setting(name)::int < needed ORDER BY needed DESC LIMIT 1";
+
+/// Why creating pgleap's objects could disturb somebody. A restore creates event triggers last.
+const OBSTACLE: &str = "SELECT CASE WHEN EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'pg_restore') \
+      OR to_regnamespace($1) IS NOT NULL AND NOT EXISTS (SELECT FROM pg_event_trigger WHERE evtname::text = '!' || $1) \
+    THEN 'it appears to be in the middle of a restore' \
+    WHEN EXISTS (SELECT FROM pg_publication WHERE puballtables AND pubname !~ '^pgleap_') \
+    THEN 'it has a publication FOR ALL TABLES, whose subscribers would stop at the tables of pgleap' END";
+
+/// The subscriber's temporary names have the prefix.
+pub(super) fn name(database: &Database<'_>) -> Result<()> {
+    if database.name().starts_with(&database.view.cluster.tag) || database.name().contains(char::is_control) {
+        return Err(
+            refusal("its name has pgleap's prefix or a control character".to_owned()).with_hint("Rename it.")
+        );
+    }
+    Ok(())
+}
+
+pub(super) async fn publisher(database: &Database<'_>, server: &Session) -> Result<()> {
+    capacity(database, server, false).await?;
+    let session = sql::connect(database.node(), database.name()).await?;
+    let row = session
+        .query_one(OBSTACLE, &[&database.view.cluster.tag])
+        .await
+        .with_context(|| database.context())?;
+    match row.get::<_, Option<String>>(0).filter(|_| database.request.is_automatic) {
+        Some(obstacle) => {
+            Err(refusal(obstacle).with_hint("To copy it anyway, run \"pgleap database replicate\"."))
+        }
+        None => Ok(()),
+    }
+}
+
+pub(super) async fn subscriber(database: &Database<'_>, server: &Session) -> Result<()> {
+    capacity(database, server, true).await?;
+    let (node, name) = (database.node(), database.name());
+    let exists = server.execute("SELECT FROM pg_database WHERE datname::text = $1", &[&name]).await;
+    if exists.with_context(|| database.context())? > 0
+        && subscriber::find(database, server).await?.as_deref() != Some(name)
+    {
+        return Err(refusal(format!("node {} has another database with this name", node.name))
+            .with_detail("It may be the only copy of its data, so it is not replaced.")
+            .with_hint("Rename or drop it there."));
+    }
+    let login =
+        upstream::query::<u8>(node, required(&database.request.upstream, "upstream")?, name, "SELECT 1")
+            .await;
+    login.map(drop).map_err(|error| {
+        error.with_hint("The replication role needs the CONNECT privilege, and an entry in pg_hba.conf.")
+    })
+}
+
+async fn capacity(database: &Database<'_>, server: &Session, subscribes: bool) -> Result<()> {
+    if let Some(row) =
+        server.query_opt(TOO_LOW, &[&i32::from(subscribes)]).await.with_context(|| database.context())?
+    {
+        let (setting, needed): (&str, i64) = (row.get(0), row.get(1));
+        return Err(refusal(format!("{setting} is too low on node {}", database.node().name)).with_hint(
+            format!("Increase it to at least {needed} on the nodes of its cluster. This requires a restart."),
+        ));
+    }
+    wal_guard::holds_back(&database.cx, database.node()).await.map_or(Ok(()), Err)
+}

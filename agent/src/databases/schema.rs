@@ -1,0 +1,172 @@
+//! Copies the schema of a new database, as of one position in the publisher's WAL.
+
+use std::path::Path;
+use std::time::Duration;
+
+use pgleap_common::statements::identity;
+use pgleap_proto::node::Node;
+use pgleap_proto::traffic::SchemaReply;
+
+use super::refusal;
+use crate::error::{Result, WithContext};
+use crate::globals;
+use crate::pg::program;
+use crate::pg::sql::{self, Session, ident};
+use crate::resync::publisher;
+use crate::wait::Wait;
+
+/// How long to wait for a dump during which no DDL commits.
+const QUIET_TIMEOUT: Duration = Duration::from_secs(60);
+/// The reply has to fit into one message.
+const MAX_BYTES: usize = 15 << 20;
+
+/// The options of `CREATE DATABASE` on version `$1`, and the comment.
+const OPTIONS: &str = "SELECT concat_ws(' ', format('ENCODING %L LC_COLLATE %L LC_CTYPE %L TABLESPACE %I IS_TEMPLATE %s', \
+      pg_encoding_to_char(encoding), datcollate, datctype, spcname, datistemplate::text), \
+    CASE WHEN provider = 'i' THEN 'LOCALE_PROVIDER icu ICU_LOCALE ' || locale \
+      WHEN provider = 'b' THEN 'LOCALE_PROVIDER builtin BUILTIN_LOCALE ' || locale WHEN $1 >= 15 THEN 'LOCALE_PROVIDER libc' END, \
+    'ICU_RULES ' || quote_literal(j ->> 'daticurules')), coalesce(shobj_description(d.oid, 'pg_database'), '') \
+    FROM pg_database d JOIN pg_tablespace t ON t.oid = dattablespace, to_jsonb(d) AS j, jsonb_extract_path_text(j, 'datlocprovider') AS provider, \
+      quote_literal(coalesce(j ->> 'datlocale', j ->> 'daticulocale')) AS locale WHERE datname = current_database()";
+
+/// Dumps a database that has pgleap's schema `tag` and a slot, for a subscriber of version `major`.
+pub async fn dump(
+    node: &Node,
+    database: &str,
+    (tag, major): (&str, u32),
+    state_dir: &Path,
+) -> Result<SchemaReply> {
+    let context = || format!("could not dump the schema of database \"{database}\" on node {}", node.name);
+    let (session, schema) = (publisher::connect(node, database, tag).await?, ident(tag));
+    let beats = format!("SELECT FROM {schema}.marker WHERE mark <> 0");
+    if session.execute(&beats, &[]).await.with_context(context)? > 0 {
+        return Err(refusal("it is already replicated".to_owned()).context(context()));
+    }
+    let wait = Wait::of(QUIET_TIMEOUT);
+    loop {
+        // The dump contains these statements, so the repair of a later gap must not replay them.
+        let forget = format!(
+            "SELECT {schema}.maintain(true); DELETE FROM {schema}.ddl; DELETE FROM {schema}.local_changes"
+        );
+        session.batch_execute(&forget).await.with_context(context)?;
+        let reply = attempt(node, &session, (database, tag, major), state_dir).await;
+        if session.execute(&format!("SELECT FROM {schema}.ddl"), &[]).await.with_context(context)? == 0 {
+            let reply = reply.map_err(|error| error.context(context()))?;
+            let views = format!(
+                "{}; SET pgleap.local = 'internal'; SET lock_timeout = '10s'; \
+                 SELECT {schema}.lock_against_ddl(oid), {schema}.send_rows(oid) FROM pg_class WHERE relkind = 'm' AND relispopulated",
+                sql::PRINTED_ALIKE
+            );
+            return session.batch_execute(&views).await.with_context(context).map(|()| reply);
+        }
+        if !wait.again().await {
+            return Err(refusal("the schema keeps changing".to_owned()).context(context()));
+        }
+    }
+}
+
+/// The result is valid only if no DDL has committed meanwhile.
+async fn attempt(
+    node: &Node,
+    session: &Session,
+    (database, tag, major): (&str, &str, u32),
+    state_dir: &Path,
+) -> Result<SchemaReply> {
+    let (schema, context) = (ident(tag), || "could not read the catalogs");
+    let position =
+        session.query_one("SELECT pg_logical_emit_message(true, 'pgleap', 'schema')::text AS lsn", &[]).await;
+    let lsn = sql::lsn(&position.with_context(context)?, "lsn")?.0;
+    // pg_dump omits the comments of row types, which record the original replica identities.
+    let sql = format!(
+        "SELECT coalesce({schema}.outlines(ARRAY(SELECT c.oid FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
+           WHERE CASE WHEN {schema}.logged(ARRAY[c.oid]) <> '{{}}' AND {schema}.is_replicated(nspname) THEN pg_relation_size(c.oid) > 0 END)), '[]')::text, \
+         (SELECT coalesce(string_agg(format('COMMENT ON TYPE %s IS %L;', reltype::regtype, obj_description(reltype, 'pg_type')), ''), '') \
+           FROM ({}) AS replaced JOIN pg_class USING (oid))",
+        identity::REPLACED
+    );
+    let tables = session.query_one(&sql, &[]).await.with_context(context)?;
+    let options = session.query_one(OPTIONS, &[&major.cast_signed()]).await.with_context(context)?;
+    let script = pg_dump(node, database, tag, state_dir).await?;
+    let statements = [public_schema(node.major, major), &portable(&script), tables.get(1)].concat();
+    let reply = SchemaReply {
+        statements,
+        lsn,
+        outlines: tables.get(0),
+        options: options.get(0),
+        comment: options.get(1),
+    };
+    if reply.statements.len() + reply.outlines.len() > MAX_BYTES {
+        return Err(refusal(format!("its definitions exceed {} MB", MAX_BYTES >> 20)));
+    }
+    Ok(reply)
+}
+
+/// Everything except subscriptions, which a switchover hands over, and pgleap's objects.
+async fn pg_dump(node: &Node, database: &str, tag: &str, state_dir: &Path) -> Result<String> {
+    let context = || format!("could not write a temporary file in \"{}\"", state_dir.display());
+    let file = || tempfile::NamedTempFile::new_in(state_dir).with_context(context);
+    let files = [file()?, file()?];
+    let [archive, list] = files.each_ref().map(|file| file.path().display().to_string());
+    program(node, "pg_dump")
+        .args([
+            "--schema-only",
+            "--format=custom",
+            "--no-subscriptions",
+            "--quote-all-identifiers",
+            "--encoding=UTF8",
+            "--no-sync",
+        ])
+        .args([
+            "--lock-wait-timeout=10s",
+            "-h",
+            &node.socket_dir,
+            "-p",
+            &node.port.to_string(),
+            "-U",
+            &node.superuser,
+            "-f",
+            &archive,
+        ])
+        // As an argument, a name could be a connection string. The owner controls the database's settings.
+        .env("PGDATABASE", database)
+        .env("PGOPTIONS", "-c standard_conforming_strings=on -c role=none")
+        .run()
+        .await?;
+    let entries = program(node, "pg_restore").args(["--list", &archive]).run().await?.stdout;
+    let wanted: String = entries.split_inclusive('\n').filter(|entry| !entry.contains(tag)).collect();
+    std::fs::write(&list, wanted).with_context(context)?;
+    Ok(program(node, "pg_restore").args(["--use-list", &list, "-f", "-", &archive]).run().await?.stdout)
+}
+
+/// Removes the commands for psql, and a setting that older versions lack. Only the header is free of users' text.
+fn portable(script: &str) -> String {
+    let Some((header, body)) = script.split_once("SET client_encoding") else { return script.to_owned() };
+    let key = header.lines().find_map(|line| line.strip_prefix("\\restrict "));
+    let body = key.map_or_else(|| body.to_owned(), |key| body.replace(&format!("\\unrestrict {key}"), ""));
+    format!("SET client_encoding{body}")
+}
+
+/// A dump describes schema `public` relative to the defaults of its version, which changed in 15.
+fn public_schema(publisher: u32, subscriber: u32) -> &'static str {
+    match (publisher, subscriber) {
+        (..15, 15..) => "ALTER SCHEMA public OWNER TO CURRENT_USER; GRANT CREATE ON SCHEMA public TO PUBLIC;",
+        (15.., 14) => {
+            "ALTER SCHEMA public OWNER TO pg_database_owner; REVOKE CREATE ON SCHEMA public FROM PUBLIC;"
+        }
+        (15.., ..14) => "REVOKE CREATE ON SCHEMA public FROM PUBLIC;",
+        _ => "",
+    }
+}
+
+/// Restores a schema into an empty database, in one transaction.
+pub async fn restore(node: &Node, database: &str, statements: &str) -> Result<()> {
+    let session = globals::for_changes(sql::connect(node, database).await?).await?;
+    let end = "DROP EVENT TRIGGER pgleap_disable_code; CALL pg_temp.enable_code(); DISCARD TEMP; COMMIT";
+    for sql in [include_str!("disable_code.sql"), statements, end] {
+        session
+            .batch_execute(sql)
+            .await
+            .with_context(|| format!("could not restore the schema on node {}", node.name))?;
+    }
+    Ok(())
+}

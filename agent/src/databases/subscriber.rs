@@ -1,0 +1,165 @@
+//! The subscriber's part. Its copy has the subscription, or else a temporary name, so no other database is mistaken for it.
+
+use pgleap_common::statements;
+use pgleap_proto::step::Validate;
+use pgleap_proto::traffic::SchemaRequest;
+
+use super::{Database, refusal, schema};
+use crate::error::{Result, WithContext, required};
+use crate::monitor::{self, resync};
+use crate::pg::sql::{self, Session, ident, literal};
+use crate::pg::{ddl, slots, subscriptions};
+use crate::resync::Resync;
+use crate::switchover::handover::Link;
+use crate::validate::record;
+use crate::validate::request::Compare;
+use crate::{continuity, fence, globals};
+
+fn temporary_name<'a>(database: &'a Database<'_>) -> &'a str {
+    &database.slots.forward_slot
+}
+
+/// The present name of the copy. The subscription of a restored dump has no position.
+pub(super) async fn find(database: &Database<'_>, server: &Session) -> Result<Option<String>> {
+    let sql = "SELECT datname::text FROM pg_database d LEFT JOIN pg_subscription s ON subdbid = d.oid AND subname::text = $1 \
+               LEFT JOIN pg_replication_origin_status ON external_id = 'pg_' || s.oid \
+               WHERE subslotname::text = $2 AND remote_lsn > '0/0' OR datname::text = $3 OR d.oid = $4 AND datname::text = $5";
+    let Database { view, upstream, request, .. } = database;
+    let clone = request.is_clone.then_some(request.oid);
+    let row = server
+        .query_opt(
+            sql,
+            &[&view.subscription(), &upstream.slot, &temporary_name(database), &clone, &database.name()],
+        )
+        .await;
+    Ok(row.with_context(|| database.context())?.map(|row| row.get(0)))
+}
+
+pub(super) async fn create(database: &Database<'_>, server: &Session) -> Result<()> {
+    let (Database { cx, view, .. }, name, schema) = (database, temporary_name(database), database.schema());
+    database.protect_slots().await?;
+    let link = Link::connect(view, &cx.tls).await?;
+    let request = SchemaRequest {
+        source: Some(link.request(database.name())),
+        tag: view.cluster.tag.clone(),
+        major: view.node().major,
+    };
+    let dump = link.reply(link.client().schema(request).await)?.into_inner();
+    merge_roles(database).await?;
+    {
+        // The fence is complete only while every database is read-only.
+        let _held = fence::hold(view.node()).await;
+        database
+            .execute(server, &format!("CREATE DATABASE {} TEMPLATE template0 {}", ident(name), dump.options))
+            .await?;
+        fence::close_databases(view.node(), &cx.operation).await?;
+    }
+    database
+        .execute(server, &format!("COMMENT ON DATABASE {} IS {}", ident(name), literal(&dump.comment)))
+        .await?;
+    schema::restore(view.node(), name, &dump.statements).await?;
+    database.install(name).await?;
+    database.subscribe(server, name, dump.lsn).await?;
+    let session = sql::connect(view.node(), name).await?;
+    let tasks = format!("SELECT {schema}.resync($1::text::jsonb, true), {schema}.compare_all()");
+    session.execute(&tasks, &[&dump.outlines]).await.with_context(|| database.context())?;
+    ddl::mute_triggers(&session, &view.cluster.tag, true).await?;
+    ddl::maintain(&session, &view.cluster.tag, false).await?;
+    continuity::begin_one(cx, view.node(), &database.upstream.slot)
+}
+
+/// Also gives the copy its owner, privileges and settings, once it has the publisher's name.
+async fn merge_roles(Database { cx, view, request, .. }: &Database<'_>) -> Result<()> {
+    let home =
+        globals::home(view.cluster.databases.iter().map(|one| one.database.as_str())).unwrap_or_default();
+    let subscriber =
+        globals::Subscriber::connect(&cx.config, &view.cluster, monitor::side(request.side)?, &cx.tls)
+            .await?;
+    subscriber.replicate(&sql::connect(view.node(), home).await?).await.map(drop)
+}
+
+pub(super) async fn enable(database: &Database<'_>, server: &Session) -> Result<()> {
+    let (Database { cx, view, upstream, request, .. }, name) = (database, database.name());
+    let missing = || {
+        refusal(format!("node {} has no copy of it", view.node().name))
+            .with_hint("Run \"pgleap database exclude\" and \"pgleap database replicate\" to copy it again.")
+    };
+    if find(database, server).await?.ok_or_else(missing)? != name {
+        // In two steps, so that databases can swap names.
+        set_aside(database, server).await?;
+        database.disconnect(server, temporary_name(database), &["%"]).await?;
+        let _held = fence::hold(view.node()).await;
+        globals::forget_database(&cx.config.state_dir, &cx.operation, view.node(), name)?;
+        database.execute(server, &rename(temporary_name(database), name)).await?;
+    }
+    merge_roles(database).await?;
+    let conninfo = statements::subscription_conninfo(
+        required(&request.upstream, "upstream")?,
+        upstream,
+        view.subscription(),
+    );
+    let sql = format!(
+        "ALTER SUBSCRIPTION {0} CONNECTION {1}; ALTER SUBSCRIPTION {0} ENABLE",
+        ident(view.subscription()),
+        literal(&conninfo)
+    );
+    database.execute(&sql::connect(view.node(), name).await?, &sql).await?;
+    // If the server has restarted, the worker gets its permit only after its position has been checked.
+    database.set_attached(true).await
+}
+
+pub(super) async fn copy(database: &Database<'_>, server: &Session) -> Result<()> {
+    let Database { cx, view, upstream, request, .. } = database;
+    let (node, slots) = (Some(view.node().clone()), vec![upstream.clone()]);
+    let params = Validate { node, slots, ..resync::replication(&view.cluster, monitor::side(request.side)?) };
+    let compare = Compare { config: &cx.config, tls: &cx.tls, operation: &cx.operation, report: &cx.report };
+    Resync { compare, params: &params }.complete_tasks().await?;
+    if slots::find(server, &database.own.slot).await?.is_none_or(|slot| !slot.confirmed.is_valid()) {
+        database.create_slot().await?;
+    }
+    Ok(())
+}
+
+pub(super) async fn suspend(database: &Database<'_>, server: &Session) -> Result<()> {
+    database.protect_slots().await?;
+    disable(database, server).await.map(drop)
+}
+
+/// Stops the subscription, and ends the sessions of the copy. Returns its name.
+async fn disable(database: &Database<'_>, server: &Session) -> Result<Option<String>> {
+    let Some(name) = find(database, server).await? else { return Ok(None) };
+    let sql = "UPDATE pg_subscription SET subenabled = false FROM pg_database d \
+               WHERE d.oid = subdbid AND datname::text = $1 AND subname::text = $2";
+    // The monitor wakes the launcher by enabling a subscription, under this lock.
+    let held = fence::hold(database.node()).await;
+    server.execute(sql, &[&name, &database.view.subscription()]).await.with_context(|| database.context())?;
+    drop(held);
+    database.disconnect(server, &name, &["%"]).await.map(|()| Some(name))
+}
+
+/// Gives the copy its temporary name.
+async fn set_aside(database: &Database<'_>, server: &Session) -> Result<()> {
+    match disable(database, server).await?.filter(|name| name != temporary_name(database)) {
+        Some(name) => database.execute(server, &rename(&name, temporary_name(database))).await,
+        None => Ok(()),
+    }
+}
+
+fn rename(from: &str, to: &str) -> String {
+    format!("ALTER DATABASE {} RENAME TO {}", ident(from), ident(to))
+}
+
+pub(super) async fn remove(database: &Database<'_>, server: &Session) -> Result<()> {
+    let (Database { cx, view, .. }, name) = (database, temporary_name(database));
+    if let Some(copy) = find(database, server).await? {
+        record::forget_database(&cx.config.state_dir, &cx.operation, &copy)?;
+    }
+    set_aside(database, server).await?;
+    database.drop_slots(server).await?;
+    for name in sql::existing(view.node(), &[name.to_owned()]).await? {
+        subscriptions::drop_without_slot(&sql::connect(view.node(), &name).await?, view.subscription())
+            .await?;
+        database.execute(server, &format!("ALTER DATABASE {} IS_TEMPLATE false", ident(&name))).await?;
+    }
+    database.execute(server, &format!("DROP DATABASE IF EXISTS {} WITH (FORCE)", ident(name))).await
+}
