@@ -148,11 +148,12 @@ BEGIN
   SELECT c.relname, c.relreplident, c.reltype, n.nspname INTO t FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace WHERE c.oid = of_table;
   noted := regexp_match(obj_description(t.reltype, 'pg_type'), {note});
   IF noted IS NULL THEN RETURN; END IF;
+  -- First, because the event trigger may replace the identity again, and record that.
+  EXECUTE format('COMMENT ON TYPE %I.%I IS %L', t.nspname, t.relname, nullif(noted[3], ''));
   IF t.relreplident::text = noted[2] THEN
     EXECUTE format('ALTER TABLE %I.%I REPLICA IDENTITY %s', t.nspname, t.relname,
       CASE noted[1] WHEN 'f' THEN 'FULL' WHEN 'n' THEN 'NOTHING' ELSE 'DEFAULT' END);
   END IF;
-  EXECUTE format('COMMENT ON TYPE %I.%I IS %L', t.nspname, t.relname, nullif(noted[3], ''));
 END $$"
         ),
         after_ddl(publication),
