@@ -58,7 +58,7 @@ impl Database {
             Database::Exclude { target, yes } => {
                 if !yes {
                     let effect = "Its copy on the subscriber is dropped, so a switchover or rollback leaves it behind.";
-                    out.confirm(&format!("exclude database \"{}\"", target.database), effect, false)?;
+                    out.confirm(&format!("exclude database \"{}\"", target.database), effect, true)?;
                 }
                 (target, Goal::Exclude, DatabaseState::Excluded, Duration::ZERO)
             }

@@ -290,7 +290,7 @@ pub fn left_ddl(follower: Follower<'_>, left: &LeftDdl) -> Problem {
         certain: tag != RESYNC,
         database: database.clone(),
         table: String::new(),
-        message: format!("database \"{database}\": {message}"),
+        message: if database.is_empty() { message } else { format!("database \"{database}\": {message}") },
         evidence: Vec::new(),
         hint,
     }

@@ -15,3 +15,6 @@ pub const MAX_LARGE_OBJECTS: u64 = 100_000;
 pub const MAX_LARGE_OBJECT_BYTES: u64 = 1 << 30;
 /// The most bytes of unlogged tables that are copied in one database. Those that change are copied during the pause.
 pub const MAX_UNLOGGED_BYTES: u64 = 64 << 20;
+
+/// The value of `--accept` that leaves the databases behind that are not replicated.
+pub const NEW_DATABASES: &str = "new-databases";

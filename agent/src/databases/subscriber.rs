@@ -113,7 +113,10 @@ pub(super) async fn copy(database: &Database<'_>, server: &Session) -> Result<()
     let (node, slots) = (Some(view.node().clone()), vec![upstream.clone()]);
     let params = Validate { node, slots, ..resync::replication(&view.cluster, monitor::side(request.side)?) };
     let compare = Compare { config: &cx.config, tls: &cx.tls, operation: &cx.operation, report: &cx.report };
-    Resync { compare, params: &params }.complete_tasks().await?;
+    Resync { compare, params: &params }.complete_tasks().await.map_err(|mut error| {
+        error.diagnostic.hint = "Remove the cause, then run \"pgleap database replicate\".".to_owned();
+        error
+    })?;
     if slots::find(server, &database.own.slot).await?.is_none_or(|slot| !slot.confirmed.is_valid()) {
         database.create_slot().await?;
     }

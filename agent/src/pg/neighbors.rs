@@ -37,15 +37,18 @@ pub async fn consumers(session: &Session) -> Result<Vec<Consumer>> {
     rows.iter().map(consumer).collect()
 }
 
-/// The kind, database and name of all [`consumers`] and [`subscriptions`], in one quick statement.
-pub async fn names(session: &Session) -> Result<Vec<(&'static str, String, String)>> {
-    let sql = "SELECT true, database::text, slot_name::text FROM pg_replication_slots \
+/// The kind, database and name of all [`consumers`], [`subscriptions`] and ordinary databases, in one quick statement.
+pub async fn names(session: &Session) -> Result<Vec<(String, String, String)>> {
+    let sql = "SELECT $1::text, database::text, slot_name::text FROM pg_replication_slots \
                WHERE slot_type = 'logical' AND NOT temporary AND slot_name !~ '^(pgleap_|pg_[0-9]+_sync_)' \
-               UNION ALL SELECT false, datname::text, subname::text FROM pg_subscription JOIN pg_database d ON d.oid = subdbid \
-               WHERE subname !~ '^pgleap_' AND subslotname IS NOT NULL";
-    let rows = session.fetch(sql, &[]).await.with_context(|| "could not list the slots and subscriptions")?;
-    let kind = |is_slot| if is_slot { handover::CONSUMERS } else { handover::SUBSCRIPTIONS };
-    Ok(rows.iter().map(|row| (kind(row.get(0)), row.get(1), row.get(2))).collect())
+               UNION ALL SELECT $2::text, datname::text, subname::text FROM pg_subscription JOIN pg_database d ON d.oid = subdbid \
+               WHERE subname !~ '^pgleap_' AND subslotname IS NOT NULL \
+               UNION ALL SELECT $3::text, datname::text, datname::text FROM pg_database \
+               WHERE oid >= 16384 AND datallowconn AND NOT datistemplate AND datconnlimit <> -2";
+    let rows =
+        session.fetch(sql, &[&handover::CONSUMERS, &handover::SUBSCRIPTIONS, &handover::NEW_DATABASES]).await;
+    let rows = rows.with_context(|| "could not list the slots, subscriptions and databases")?;
+    Ok(rows.iter().map(|row| (row.get(0), row.get(1), row.get(2))).collect())
 }
 
 /// The position up to which a primary has written WAL.

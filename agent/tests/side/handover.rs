@@ -26,7 +26,7 @@ pub async fn pair_with(schema: &str) -> Pair {
 }
 
 pub fn accept(pair: &mut Pair, accepted: &[&str], limit_ms: u64) {
-    let accepted = accepted.iter().map(|&value| value.into()).collect();
+    let accepted = accepted.iter().chain(&["new-databases"]).map(|&value| value.into()).collect();
     pair.handover_options = Some(HandoverOptions { accepted, limit_ms });
 }
 
@@ -292,25 +292,22 @@ fn owner_can_dump_and_a_restored_copy_is_inert() {
 }
 
 #[test]
-fn slot_or_subscription_that_is_newer_than_the_preparation_aborts_the_attempt() {
-    scenario(
-        "handover::slot_or_subscription_that_is_newer_than_the_preparation_aborts_the_attempt",
-        async || {
-            let pair = pair_with(SCHEMA).await;
-            for create in [
-                "SELECT pg_create_logical_replication_slot('late', 'pgoutput')",
-                "CREATE SUBSCRIPTION late CONNECTION '' PUBLICATION feed WITH (connect = false)",
-            ] {
-                let token = pair.token();
-                pair.arm(&token, Side::Old).await.unwrap();
-                pair.old.sql("app", create);
-                let error = pair.fence(&token, 60_000).await.unwrap_err();
-                assert!(
-                    error.is(Code::HandoverFailed) && error.timed_out && error.message.contains("\"late\""),
-                    "{error}"
-                );
-                pair.old.sql("app", "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = 'late'");
-            }
-        },
-    );
+fn anything_newer_than_the_preparation_aborts_the_attempt() {
+    scenario("handover::anything_newer_than_the_preparation_aborts_the_attempt", async || {
+        let mut pair = pair_with(SCHEMA).await;
+        pair.old.sql("app", &format!("DROP DATABASE {}", sql::ident(crate::pair::DATABASES[1])));
+        pair.handover_options.as_mut().unwrap().accepted.clear();
+        for create in [
+            "SELECT pg_create_logical_replication_slot('late', 'pgoutput')",
+            "CREATE SUBSCRIPTION late CONNECTION '' PUBLICATION feed WITH (connect = false)",
+            "CREATE DATABASE late",
+        ] {
+            let token = pair.token();
+            pair.arm(&token, Side::Old).await.unwrap();
+            pair.old.sql("app", create);
+            let error = pair.fence(&token, 60_000).await.unwrap_err();
+            assert!(error.is(Code::HandoverFailed) && error.message.contains("\"late\""), "{error}");
+            pair.old.sql("app", "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = 'late'");
+        }
+    });
 }

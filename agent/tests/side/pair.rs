@@ -260,7 +260,9 @@ impl Pair {
             new_login: "follower".into(),
         };
         let sides = place.sides();
-        let handover_options = Some(HandoverOptions { accepted: Vec::new(), limit_ms: 30_000 });
+        // Most tests replicate only some of the databases.
+        let handover_options =
+            Some(HandoverOptions { accepted: vec!["new-databases".into()], limit_ms: 30_000 });
         Pair {
             place,
             old,

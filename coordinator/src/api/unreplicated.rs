@@ -3,10 +3,9 @@
 use pgleap_common::units::count;
 use pgleap_core::check;
 use pgleap_core::plan::TrafficTopology;
-use pgleap_core::state::databases::NEW_DATABASES;
 use pgleap_proto::agent::{DatabaseFacts, ServerFacts};
 use pgleap_proto::fleet::Blocker;
-use pgleap_proto::handover::{CONSUMERS, LARGE_OBJECTS, SUBSCRIPTIONS, UNLOGGED_TABLES};
+use pgleap_proto::handover::{CONSUMERS, LARGE_OBJECTS, NEW_DATABASES, SUBSCRIPTIONS, UNLOGGED_TABLES};
 use pgleap_proto::{Code, Diagnostic};
 
 use super::blockers::{blocker, first_items};

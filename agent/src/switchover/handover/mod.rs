@@ -16,7 +16,7 @@ mod unlogged;
 use std::collections::BTreeSet;
 
 use async_trait::async_trait;
-use pgleap_proto::handover::CONSUMERS;
+use pgleap_proto::handover::{CONSUMERS, NEW_DATABASES};
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::Handover;
 
@@ -103,8 +103,7 @@ fn failed(participant: &dyn Participant, error: StepError) -> StepError {
 
 pub(super) async fn prepare_source(source: &Primary<'_>) -> Result<(Handover, Notes)> {
     let (mut handover, mut notes) = (Handover::default(), Notes::new());
-    // Prepares the statement for the pause.
-    neighbors::names(source.session()?).await?;
+    slots_and_subscriptions(source).await?;
     for one in PARTICIPANTS {
         notes.extend(one.prepare_source(source, &mut handover).await.map_err(|error| failed(one, error))?);
     }
@@ -138,13 +137,26 @@ pub(super) async fn drain(source: &Primary<'_>, handover: &mut Handover) -> Resu
     check_complete(source, handover).await
 }
 
+/// Fails if a database is not replicated. It may have been created after the coordinator's checks.
+async fn slots_and_subscriptions(source: &Primary<'_>) -> Result<Vec<(String, String, String)>> {
+    let all = neighbors::names(source.session()?).await?;
+    let (databases, others): (Vec<_>, _) = all.into_iter().partition(|(kind, ..)| kind == NEW_DATABASES);
+    match databases.iter().find(|(kind, name, _)| !source.replicates(name) && !source.accepts(kind)) {
+        Some((_, name, _)) => {
+            Err(StepError::new(Code::HandoverFailed, format!("database \"{name}\" is not replicated"))
+                .with_hint(format!("Wait until it has been copied, or use \"--accept {NEW_DATABASES}\".")))
+        }
+        None => Ok(others),
+    }
+}
+
 /// Fails if a slot or a subscription was created or dropped since the preparation. The next attempt knows about it.
 async fn check_complete(source: &Primary<'_>, handover: &Handover) -> Result<()> {
-    let now = neighbors::names(source.session()?).await?;
+    let now = slots_and_subscriptions(source).await?;
     // The subscriptions that move have no slot name any more, so they are not listed.
     let moved =
         BTreeSet::from_iter(handover.consumers.iter().map(|one| (CONSUMERS, &one.database, &one.slot)));
-    let now = now.iter().map(|(kind, database, name)| (*kind, database, name));
+    let now = now.iter().map(|(kind, database, name)| (kind.as_str(), database, name));
     let now =
         now.filter(|one| moved.contains(one) || !source.accepts(one.0) && source.replicates(one.1)).collect();
     match moved.symmetric_difference(&now).next() {

@@ -14,9 +14,6 @@ use serde::{Deserialize, Serialize};
 
 pub use decide::{Request, candidates, observed_change, requested_change};
 
-/// The value of `--accept` that switches over without the databases that are not replicated.
-pub const NEW_DATABASES: &str = "new-databases";
-
 /// How an operation's databases have changed since its start.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(default)]

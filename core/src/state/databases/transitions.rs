@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use pgleap_proto::Diagnostic;
+use pgleap_proto::handover::NEW_DATABASES;
 use pgleap_proto::states::DatabaseState::{
     Copying, Creating, Excluded, Failed, Removing, Replicated, Suspending,
 };
@@ -10,7 +11,7 @@ use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::{DatabaseSlot, output};
 use pgleap_proto::traffic::SideDatabase;
 
-use super::{Change, NEW_DATABASES, Pending, Rename, refusal};
+use super::{Change, Pending, Rename, refusal};
 use crate::plan::slot_of;
 use crate::state::switchover::new_token;
 use crate::state::transition::{EntryContext, note};

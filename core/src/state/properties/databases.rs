@@ -2,13 +2,12 @@
 
 use jiff::Timestamp;
 use pgleap_proto::agent::ListedDatabase;
+use pgleap_proto::handover::NEW_DATABASES;
 use pgleap_proto::states::DatabaseState::{self, *};
 
 use super::failovers::{assert_rejected, failover, next_steps, ready};
 use super::*;
-use crate::state::databases::{
-    Change, NEW_DATABASES, Request, candidates, observed_change, requested_change,
-};
+use crate::state::databases::{Change, Request, candidates, observed_change, requested_change};
 
 const EARLY: Timestamp = Timestamp::UNIX_EPOCH;
 const LATE: Timestamp = Timestamp::MAX;
