@@ -2,7 +2,7 @@ CARGO ?= cargo
 export CARGO
 
 # The profiles of .config/nextest.toml. Each has a target test-NAME.
-GROUPS := quick ci upgrades clients faults crashes switchovers partitions patroni failovers seeds versions releases harness
+GROUPS := quick ci upgrades clients neighbors faults crashes switchovers partitions patroni failovers seeds versions releases harness
 
 help:
 	@echo 'make setup             install what the demo and `make test` need (Debian 12, as root or with sudo)'
@@ -43,6 +43,9 @@ setup-browser:
 
 setup-addresses:
 	tests/setup/packages.sh curl dnsmasq-base keepalived
+
+setup-neighbors:
+	tests/setup/packages.sh default-jre-headless libpostgresql-jdbc-java postgresql-15-pgq3
 
 setup-backups:
 	tests/setup/packages.sh barman curl pgbackrest
@@ -87,11 +90,12 @@ $(GROUPS:%=test-%): test-%: build-tests
 
 test-ci: setup-browser setup-hosts setup-newest-release
 test-clients: setup-addresses
+test-neighbors: setup-neighbors
 test-seeds: setup-backups
 test-versions: setup-versions
 test-releases: setup-hosts setup-releases
 
-test-all: lint doc-examples setup-browser setup-addresses setup-backups setup-versions setup-hosts setup-releases
+test-all: lint doc-examples setup-browser setup-addresses setup-neighbors setup-backups setup-versions setup-hosts setup-releases
 	tests/nextest.sh default
 
 simulate: export SEEDS ?= 500
@@ -129,5 +133,5 @@ clean:
 	$(CARGO) clean
 
 .PHONY: help build build-tests demo playground playground-stop lint test doc-examples $(GROUPS:%=test-%) test-all
-.PHONY: setup setup-compiler setup-servers setup-versions setup-browser setup-addresses setup-backups setup-hosts
+.PHONY: setup setup-compiler setup-servers setup-versions setup-browser setup-addresses setup-neighbors setup-backups setup-hosts
 .PHONY: setup-newest-release setup-releases simulate bench bench-group deb rpm audit lint-ansible clean

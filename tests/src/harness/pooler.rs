@@ -105,7 +105,8 @@ impl PoolerHost {
                  listen_port = {}\nso_reuseport = 1\nunix_socket_dir = {}\npidfile = {}\n\
                  auth_type = scram-sha-256\nauth_file = {}\nadmin_users = {CONSOLE}\n\
                  pool_mode = transaction\nmax_client_conn = 200\ndefault_pool_size = 8\nmin_pool_size = 5\n\
-                 log_connections = 0\nlog_disconnections = 0\nlog_stats = 0\nlogfile = {}\n{more}",
+                 log_connections = 0\nlog_disconnections = 0\nlog_stats = 0\n\
+                 ignore_startup_parameters = extra_float_digits\nlogfile = {}\n{more}",
                 host.address,
                 host.port.number,
                 own.display(),

@@ -22,9 +22,9 @@ use pgleap_tests::scenario::{LIMIT, Scenario};
 use pgleap_tests::switching::{self, Side};
 use serde_json::json;
 
-const HUB: &str = "postgres";
+pub(crate) const HUB: &str = "postgres";
 const FEED: &str = "CREATE TABLE feed (event text PRIMARY KEY); CREATE PUBLICATION everything FOR ALL TABLES";
-const WRITE: &str = "DO $$ BEGIN FOR n IN 1..1000000 LOOP EXIT WHEN to_regrole('enough') IS NOT NULL; \
+pub(crate) const WRITE: &str = "DO $$ BEGIN FOR n IN 1..1000000 LOOP EXIT WHEN to_regrole('enough') IS NOT NULL; \
     INSERT INTO feed VALUES (format('<event %s>', n)); COMMIT; PERFORM pg_sleep(0.02); END LOOP; END $$";
 const RECEIVE: &str =
     "--start --no-loop -S cdc -F 1 -s 1 -f changes -o proto_version=1 -o publication_names=everything";
