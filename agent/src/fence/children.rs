@@ -128,7 +128,8 @@ impl Activity {
     }
 }
 
-const ACTIVITY: &str = "SELECT pid, coalesce(backend_type, ''), coalesce(usename::text, ''), coalesce(datname::text, ''), \
+/// The type is read as bytes, because pg_partman 4 leaves that of its workers uninitialized.
+const ACTIVITY: &str = "SELECT pid, textsend(coalesce(backend_type, '')), coalesce(usename::text, ''), coalesce(datname::text, ''), \
     coalesce(application_name, ''), client_addr IS NULL AND coalesce(client_port, -1) = -1, leader_pid, \
     backend_xid IS NOT NULL, coalesce(host(client_addr), '') FROM pg_stat_activity WHERE pid IS NOT NULL";
 
@@ -143,7 +144,7 @@ pub(crate) async fn activity(session: &Session) -> Result<BTreeMap<i32, Activity
     let rows = session.fetch(ACTIVITY, &[]).await.with_context(|| "could not read pg_stat_activity")?;
     let read = |row: &tokio_postgres::Row| Activity {
         pid: row.get(0),
-        kind: row.get(1),
+        kind: String::from_utf8_lossy(row.get(1)).into_owned(),
         user: row.get(2),
         database: row.get(3),
         application: row.get(4),

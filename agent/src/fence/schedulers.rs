@@ -136,7 +136,12 @@ pub(crate) async fn configured_in(node: &Node) -> Result<Option<Scheduler>> {
 
 /// Whether this process runs a job.
 pub(crate) fn is_job(kind: &str, application: &str) -> bool {
-    kind == JOB || kind.starts_with("pg_partman dynamic") || (kind == "client backend" && application == JOB)
+    kind == JOB
+        || if kind == "client backend" {
+            application == JOB
+        } else {
+            [kind, application].iter().any(|name| name.starts_with("pg_partman dynamic"))
+        }
 }
 
 #[cfg(test)]

@@ -156,7 +156,7 @@ fn pg_partman_worker_runs_only_on_the_write_owner() {
         let more = "shared_preload_libraries = 'pg_partman_bgw'\npg_partman_bgw.interval = 1\npg_partman_bgw.role = 'postgres'";
         let server = |name: &str| server_with(name, 15, more);
         let schema = "CREATE EXTENSION pg_partman";
-        let pair = crate::resync::with_subscription_owner(
+        let mut pair = crate::resync::with_subscription_owner(
             Pair::over(server("old"), server("new"), &["app"], schema).await,
         );
         pair.old.sql(
@@ -174,5 +174,12 @@ fn pg_partman_worker_runs_only_on_the_write_owner() {
                 pair.switch(writer).await;
             }
         }
+
+        let holder = pgleap_agent::pg::sql::connect(&pair.old.node, "app").await.unwrap();
+        holder.batch_execute("BEGIN; LOCK public.part_config").await.unwrap();
+        pair.old.until("app", "SELECT count(*) > 0 FROM pg_stat_activity WHERE application_name ~ 'partman' AND wait_event_type = 'Lock'");
+        crate::handover::accept(&mut pair, &[], 200);
+        let error = pair.arm(&pair.token(), Side::Old).await.unwrap_err();
+        assert!(error.message.contains("a job is still running"), "{error}");
     });
 }
