@@ -17,7 +17,7 @@ const TOO_LOW: &str = "SELECT name, needed FROM (SELECT count(*) FROM pg_subscri
       ELSE 'max_active_replication_origins' END, (SELECT count(*) + 3 FROM pg_replication_origin))) AS v(name, needed) \
     WHERE current_setting(name)::int < needed ORDER BY needed DESC LIMIT 1";
 
-/// Why creating pgleap's objects could disturb somebody. A restore creates event triggers last.
+/// Why creating pgleap's objects could break a restore or a subscription. A restore creates event triggers last.
 const OBSTACLE: &str = "SELECT CASE WHEN EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'pg_restore') \
       OR to_regnamespace($1) IS NOT NULL AND NOT EXISTS (SELECT FROM pg_event_trigger WHERE evtname::text = '!' || $1) \
     THEN 'it appears to be in the middle of a restore' \
