@@ -75,6 +75,10 @@ pub fn refused(host: &str, context: &str, status: &Status) -> StepError {
                 .with_detail("The connection was lost.")
                 .with_hint("Retry when that agent is running again.")
         }
+        None if status.code() == tonic::Code::Unimplemented => {
+            StepError::new(Code::AgentTooOld, "its agent is of an earlier release")
+                .with_hint(format!("Update the agent on host {host}."))
+        }
         None => StepError::unspecified(status.message()),
     };
     error.context(format_args!("{context} on host {host}"))

@@ -14,7 +14,7 @@ use pgleap_proto::traffic::Cluster;
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
-use crate::error::{Code, Result, StepError, WithContext, required};
+use crate::error::{Result, WithContext, required};
 use crate::peer_client;
 
 /// Longest wait for a reply. The subscriber's node is locked meanwhile.
@@ -99,11 +99,6 @@ impl Link {
             .with_context(|| format!("{context} on host {host}"))?
         {
             Ok(reply) => Ok(reply.into_inner()),
-            Err(status) if status.code() == tonic::Code::Unimplemented => Err(StepError::new(
-                Code::AgentTooOld,
-                format!("{context} on host {host}: its agent is too old for this operation"),
-            )
-            .with_hint(format!("Update the agent on host {host}."))),
             Err(status) => Err(peer_client::refused(host, context, &status)),
         }
     }

@@ -65,6 +65,11 @@ async fn compare(
                         .await?
                         .compare(&mut output)
                         .await?;
+                } else if has_all_tables {
+                    output.notes.push(
+                        "large objects and unlogged tables: not compared before the operation is ready"
+                            .to_owned(),
+                    );
                 }
                 Ok(rows(output))
             }

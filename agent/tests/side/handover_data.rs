@@ -163,11 +163,50 @@ fn comparison_reports_what_the_background_has_not_copied() {
             ["app: large objects: 1 of 1 identical", "app: unlogged tables: 1 of 1 identical"]
         );
 
+        run_locally(&pair, Side::New, "SELECT lo_put(7, 0, 'damage')");
+        assert_eq!(compare(&pair, Side::New).await[0], "large objects differ");
+        background.copy_large_objects(&app).await.unwrap();
+
+        run_locally(&pair, Side::Old, "ALTER TABLE cache RENAME TO hidden");
+        let error = background.compare(&mut Default::default()).await.unwrap_err();
+        assert!(error.message.starts_with("could not compare the unlogged tables"), "{error}");
+        run_locally(&pair, Side::Old, "ALTER TABLE hidden RENAME TO cache");
+
         accept(&mut pair, &["large-objects", "unlogged-tables"], 5_000);
         pair.switch(Side::Old).await;
         pair.new.sql("app", "SELECT lo_put(7, 0, 'T'); INSERT INTO cache VALUES (8)");
         assert!(background.copy_unlogged_tables(&app).await.is_err());
         assert_eq!(pair.new.sql("app", "TABLE cache"), "7\n8\n");
         assert_eq!(compare(&pair, Side::Old).await, ["large objects differ", "unlogged tables differ"]);
+    });
+}
+
+#[test]
+fn data_past_the_limits_needs_consent() {
+    scenario("handover_data::data_past_the_limits_needs_consent", async || {
+        let mut pair = pair_with("CREATE UNLOGGED TABLE cache (v text) WITH (fillfactor = 10)").await;
+        pair.old.sql(
+            "app",
+            "INSERT INTO cache SELECT repeat('x', 900) FROM generate_series(1, 8200); \
+            SELECT count(lo_create(g)) FROM generate_series(1, 100001) g",
+        );
+        let mut output = Default::default();
+        Background::connect(&pair.cluster, Side::New, &pair.place.tls)
+            .await
+            .unwrap()
+            .compare(&mut output)
+            .await
+            .unwrap();
+        assert_eq!(output.notes.iter().filter(|note| note.contains("not compared")).count(), 2, "{output:?}");
+        let error = pair.arm(&pair.token(), Side::Old).await.unwrap_err();
+        assert!(error.hint.contains("--accept large-objects"), "{error}");
+
+        accept(&mut pair, &["large-objects"], 30_000);
+        let token = pair.token();
+        pair.arm(&token, Side::Old).await.unwrap();
+        let fenced = pair.fence(&token, 60_000).await.unwrap();
+        pair.settle(&token, &fenced).await.unwrap();
+        let error = pair.seal_with(&token, fenced.lsn, true).await.unwrap_err();
+        assert!(error.to_string().contains("cache"), "{error}");
     });
 }

@@ -11,7 +11,7 @@ use pgleap_proto::traffic::{Cluster, ConsumersReply, Side, SideDatabase};
 use super::super::view::View;
 use super::primary::Link;
 use super::{consumers, large_objects, overwrite, unlogged};
-use crate::error::{Result, WithContext};
+use crate::error::{Code, Result, WithContext};
 use crate::fence;
 use crate::globals;
 use crate::pg::ddl::{self, Installed};
@@ -103,36 +103,49 @@ impl Background {
         unlogged::copy_all(&self.view, &self.link, &session, database, tables.iter().collect()).await
     }
 
-    /// Adds large objects and unlogged tables to a comparison. They are copied with a delay, so a difference is only a note
-    /// if the next copy removes it.
+    /// Adds large objects and unlogged tables to a comparison. They are copied with a delay, so a change on the publisher is
+    /// only a note if the next copy brings it here.
     pub async fn compare(&self, output: &mut ValidatedOutput) -> Result<()> {
         for database in &self.view.cluster.databases {
             let (session, name) = (self.session(database).await?, &database.database);
+            // Each also returns whether the subscriber's copy has changed since it was verified.
             let results = [
                 (
                     LARGE_OBJECTS,
-                    large_objects::compare(&self.link, &session, name).await,
+                    large_objects::compare(&self.view, &self.link, &session, name).await,
                     !pg::large_objects::exist(&session).await?,
                 ),
                 (
                     UNLOGGED_TABLES,
-                    unlogged::compare(&self.link, &session).await,
+                    unlogged::compare(&self.link, &session)
+                        .await
+                        .map(|(all, differing)| (all, differing, false)),
                     pg::unlogged::list(&session).await?.1 == 0,
                 ),
             ];
             for (kind, result, is_empty) in results {
                 let table = kind.replace('-', " ");
                 let verdict = match result {
-                    Err(error) => format!("not compared: {}", error.message),
-                    Ok((0, _)) => continue,
-                    Ok((all, differing)) if differing.is_empty() => format!("{all} of {all} identical"),
-                    Ok((all, differing)) => {
+                    // These are not copied either, so a switchover asks for consent.
+                    Err(error) if error.is(Code::HandoverFailed) || error.is(Code::AgentTooOld) => {
+                        format!("not compared: {}", error.message)
+                    }
+                    Err(error) => {
+                        return Err(
+                            error.context(format!("could not compare the {table} of database \"{name}\""))
+                        );
+                    }
+                    Ok((0, ..)) => continue,
+                    Ok((all, differing, _)) if differing.is_empty() => format!("{all} of {all} identical"),
+                    Ok((all, differing, is_damaged)) => {
                         let named = differing.get(..MAX_NAMED).unwrap_or(&differing).join(", ");
                         let found = format!("{} of {all} differ, including {named}", differing.len());
-                        if let Err(error) =
-                            overwrite::check(&self.view, &session, (kind, database), is_empty).await
-                        {
-                            let examples = vec![found, error.message.clone()];
+                        let kept =
+                            overwrite::check(&self.view, &session, (kind, database), is_empty).await.err();
+                        let damage = is_damaged
+                            .then(|| "the subscriber's copy has changed, and will be replaced".to_owned());
+                        if let Some(reason) = kept.map(|error| error.message.clone()).or(damage) {
+                            let examples = vec![found, reason];
                             output.differing.push(TableDifference {
                                 database: name.clone(),
                                 table,

@@ -48,6 +48,9 @@ impl Participant for LargeObjects {
             lock(source.view, &database.database).await.clear();
         }
         handover.copies_large_objects = !source.accepts(LARGE_OBJECTS);
+        for database in source.view.cluster.databases.iter().filter(|_| handover.copies_large_objects) {
+            overwrite::allow(source.session()?, LARGE_OBJECTS, database, source.mark).await?;
+        }
         add_databases(source, handover).await.map(|()| Notes::new())
     }
 
@@ -63,11 +66,7 @@ impl Participant for LargeObjects {
     }
 
     async fn drain(&self, source: &Primary<'_>, handover: &mut Handover) -> Result<()> {
-        add_databases(source, handover).await?;
-        for database in databases(source, handover) {
-            overwrite::allow(source.session()?, LARGE_OBJECTS, database, source.mark).await?;
-        }
-        Ok(())
+        add_databases(source, handover).await
     }
 
     async fn receive(&self, target: &Primary<'_>, link: &Link, handover: &Handover) -> Result<()> {
@@ -163,24 +162,39 @@ async fn copy_batch(link: &Link, session: &Session, database: &str, oids: &[u32]
     published.into_iter().map(verify).collect()
 }
 
-/// Compares the contents and attributes of all objects. Returns their number, and those that differ.
-pub(super) async fn compare(link: &Link, session: &Session, database: &str) -> Result<(usize, Vec<String>)> {
+/// Compares the contents and attributes of all objects. Returns their number, those that differ, and whether one of
+/// them was equal at the publisher's present version. The next copy reads those again, even if no version has changed.
+pub(super) async fn compare(
+    view: &View,
+    link: &Link,
+    session: &Session,
+    database: &str,
+) -> Result<(usize, Vec<String>, bool)> {
     let mut all =
         link.reply(link.client().large_object_versions(link.request(database)).await)?.into_inner().versions;
     all.extend(large_objects::versions(session).await?);
-    let mut differing = BTreeSet::new();
+    let (mut differing, mut is_damaged) = (BTreeSet::new(), false);
     for oids in Vec::from_iter(all.keys().copied()).chunks(BATCH_OBJECTS) {
         let digests = oids.iter().map(|oid| (*oid, Vec::new())).collect();
         let request =
             LargeObjectsRequest { source: Some(link.request(database)), digests, without_pages: true };
+        let mut verified = lock(view, database).await;
         let (mut parts, mut published) =
-            (link.reply(link.client().large_objects(request).await)?.into_inner(), BTreeSet::new());
-        let key = |object: LargeObject| (object.oid, object.digest);
+            (link.reply(link.client().large_objects(request).await)?.into_inner(), HashMap::new());
         while let Some(part) = link.reply(parts.message().await)? {
-            published.extend(part.object.map(key));
+            published.extend(part.object.map(|object| (object.oid, object)));
         }
-        let own = large_objects::describe(session, oids).await?.into_iter().map(key).collect();
-        differing.extend(published.symmetric_difference(&own).map(|(oid, _)| *oid));
+        let own = large_objects::describe(session, oids).await?;
+        for oid in oids {
+            let (there, here) = (published.get(oid), own.iter().find(|object| object.oid == *oid));
+            if there.map(|object| &object.digest) != here.map(|object| &object.digest) {
+                differing.insert(*oid);
+                is_damaged |= verified
+                    .remove(oid)
+                    .zip(there)
+                    .is_some_and(|((version, _), there)| version == there.version);
+            }
+        }
     }
-    Ok((all.len(), differing.iter().map(u32::to_string).collect()))
+    Ok((all.len(), differing.iter().map(u32::to_string).collect(), is_damaged))
 }
