@@ -62,6 +62,8 @@ pub struct Report {
     pub waiting: bool,
     /// Identifies the publisher's state.
     pub digest: String,
+    /// Whether the merge was skipped, because that state is the known one.
+    pub is_unchanged: bool,
 }
 
 /// The primary that subscribes, with a connection to the publisher's agent. Methods that take `home` need a
@@ -153,7 +155,7 @@ impl Subscriber {
         let reply = self.link.globals(digest, known.as_ref().map_or("", |known| &known.initial_id)).await?;
         let Some(snapshot) = reply.snapshot else {
             let unfinished = known.is_some_and(|known| known.unfinished);
-            return Ok(Report { unfinished, digest: reply.digest, ..Report::default() });
+            return Ok(Report { unfinished, digest: reply.digest, is_unchanged: true, ..Report::default() });
         };
         let mut publisher: Snapshot = decode(&snapshot)?;
         let mut initial: Option<Initial> = reply.initial.as_deref().map(decode).transpose()?;
@@ -190,7 +192,13 @@ impl Subscriber {
         if known.as_ref() != Some(&progress) {
             self.save(&progress)?;
         }
-        Ok(Report { problems, unfinished: progress.unfinished, waiting, digest: progress.digest })
+        Ok(Report {
+            problems,
+            unfinished: progress.unfinished,
+            waiting,
+            digest: progress.digest,
+            is_unchanged: false,
+        })
     }
 
     fn save(&self, progress: &Progress) -> Result<()> {

@@ -29,34 +29,40 @@ pub(super) async fn run(call: &Call, target: &Target, request: SettleRequest) ->
     let held = crate::fence::hold(target.view.node()).await;
     // Sets the timeout first in each session, so that the server cancels every later wait in time.
     let set_timeout = target.sessions.limit(Duration::from_millis(request.timeout_ms.max(1)));
-    // The merge runs to completion, so that it records what it has applied.
-    let (followed, merged) = tokio::select! {
-        both = join(try_join(set_timeout, follow_to_mark(target, &request, limit)), globals::before_mark(target)) => both,
-        never = keep_nudging(target) => match never {},
-    };
-    followed?;
-    globals::after_mark(target, merged?, request.refuse_left_ddl).await?;
-    watch.lap("mark");
-    // Before the position is read, so that a standby that has reached the position has all of it.
-    if let Some(handover) = &request.handover {
-        handover::receive(
-            &call.primary(&target.view, &target.sessions, &target.options),
-            &target.link,
-            handover,
+    let (view, sessions, session) = (&target.view, &target.sessions, target.sessions.any()?);
+    let follow = async {
+        try_join(set_timeout, follow_to_mark(target, &request, limit)).await?;
+        // A worker confirms applied changes only after they are on the disk, and apply workers commit
+        // asynchronously.
+        let (applied, running, server) = try_join3(
+            make_durable(session, "settled"),
+            workers::running(view, session),
+            ctl::state(view.node()),
         )
         .await?;
+        let woken = matches!(server, ServerState::Running { pid } if workers::wake(pid, &running));
+        Ok::<_, StepError>((applied, running, woken))
+    };
+    // The merge runs to completion, so that it records what it has applied.
+    let (followed, merged) = tokio::select! {
+        both = join(follow, globals::before_mark(target)) => both,
+        never = keep_nudging(target) => match never {},
+    };
+    let (mut applied, running, woken) = followed?;
+    let has_merged = globals::after_mark(target, merged?, request.refuse_left_ddl).await?;
+    watch.lap("mark");
+    let handover = request.handover.as_ref().filter(|handover| !handover::is_empty(handover));
+    if let Some(handover) = handover {
+        handover::receive(&call.primary(view, sessions, &target.options), &target.link, handover).await?;
         watch.lap("handover");
     }
-    // A worker confirms applied changes only after they are on the disk, and apply workers commit
-    // asynchronously.
-    let (view, sessions, session) = (&target.view, &target.sessions, target.sessions.any()?);
-    let (applied, running, server) =
-        try_join3(make_durable(session, "settled"), workers::running(view, session), ctl::state(view.node()))
-            .await?;
+    if has_merged || handover.is_some() {
+        // A standby that has reached the position must have these changes too.
+        applied = make_durable(session, "settled").await?;
+    }
     if !target.checked_workers.iter().all(|worker| worker.is_some_and(|pid| running.contains(&pid))) {
         refuse_skips(&call.config.state_dir, target, limit).await?;
     }
-    let woken = matches!(server, ServerState::Running { pid } if workers::wake(pid, &running));
     let stop = async {
         let source = wait_for_confirmation(target, Lsn(request.lsn), woken, limit.restarted()).await?;
         if let Some(source) = source.counters {

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use futures::future::{try_join_all, try_join4};
+use futures::future::{try_join_all, try_join5};
 use pgleap_proto::Lsn;
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{FenceReply, FenceRequest, SequencePositions};
@@ -78,20 +78,25 @@ async fn fenced(
     let consumers: Vec<i32> = handover.consumers.iter().map(|consumer| consumer.pid).collect();
     let applied = source.fence.apply_sparing(session, limit, &consumers).await?;
     watch.lap("fence");
-    handover::drain(&primary, &mut handover).await?;
+    let is_empty = handover::is_empty(&handover);
+    if !is_empty {
+        handover::drain(&primary, &mut handover).await?;
+    }
     if !consumers.is_empty() {
         source.fence.apply(session, limit).await?;
     }
     watch.lap("handover");
     pgleap_common::failpoint::reach("side.fenced").await.with_context(|| "could not fence the node")?;
     let mark = i64::try_from(source.token.attempt).with_context(|| "invalid attempt number")?;
-    // No client can write, call `nextval` or run DDL here, so the order of these four does not matter.
+    // No client can write, call `nextval` or run DDL here, so the order of these five does not matter.
     let node = &source.view.node().name;
     let same = tables::check_same(node, &source.sessions, &source.tables, &source.readers);
     let read = source.sessions.0.iter().zip(&source.readers).map(|(database, reader)| reader.read(database));
     let prepared = check_none_prepared(&source.view, session);
-    let ((), lsn, positions, ()) =
-        try_join4(prepared, marked(source, mark), try_join_all(read), same).await?;
+    let still_empty =
+        async { if is_empty { handover::drain(&primary, &mut handover).await } else { Ok(()) } };
+    let ((), lsn, positions, (), ()) =
+        try_join5(prepared, marked(source, mark), try_join_all(read), same, still_empty).await?;
     watch.lap("mark");
     pgleap_common::failpoint::reach("side.marked").await.with_context(|| "could not fence the node")?;
     for note in applied.notes {

@@ -36,6 +36,7 @@ pub(super) async fn source(source: &Source) -> Result<()> {
     legacy::share(session, &view.cluster.tag, view.row()).await?;
     fence::warm_up(session).await?;
     check_none_prepared(view, session).await?;
+    super::handover::warm_up(sessions).await?;
     slots::find_all(view, sessions).await?;
     running_transactions::note(view.node(), session).await?;
     make_durable(session, "position").await.map(drop)

@@ -16,6 +16,7 @@ mod unlogged;
 use std::collections::BTreeSet;
 
 use async_trait::async_trait;
+use futures::future::try_join_all;
 use pgleap_proto::handover::{CONSUMERS, NEW_DATABASES};
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::Handover;
@@ -24,6 +25,7 @@ pub use background::Background;
 pub(crate) use primary::Link;
 pub(super) use primary::Primary;
 
+use super::sessions::Sessions;
 use crate::error::{Code, Result, StepError};
 use crate::fence;
 use crate::pg::sql::{self, Session};
@@ -58,7 +60,7 @@ trait Participant: Sync {
         Ok(())
     }
 
-    /// On the fenced source, before its marker.
+    /// On the fenced source. It may write only if the handover is not [empty](is_empty), and then runs before the marker.
     async fn drain(&self, source: &Primary<'_>, handover: &mut Handover) -> Result<()> {
         Ok(())
     }
@@ -88,6 +90,19 @@ const PARTICIPANTS: [&dyn Participant; 6] = [
     &unlogged::UnloggedTables,
     &consumers::Consumers,
 ];
+
+/// Whether no participant has anything to do in the pause, except to check that this is still so.
+pub(super) fn is_empty(handover: &Handover) -> bool {
+    let Handover { consumers, subscriptions, schedulers, large_objects, unlogged_tables, .. } = handover;
+    consumers.len() + subscriptions.len() + schedulers.len() + large_objects.len() + unlogged_tables.len()
+        == 0
+}
+
+/// Runs the statements that every [`drain`] needs.
+pub(super) async fn warm_up(sessions: &Sessions) -> Result<()> {
+    try_join_all(sessions.0.iter().map(|one| crate::pg::large_objects::exist(&one.session))).await?;
+    neighbors::names(sessions.any()?).await.map(drop)
+}
 
 /// Names the participant in its error, and the way around it.
 fn failed(participant: &dyn Participant, error: StepError) -> StepError {
