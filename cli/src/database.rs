@@ -5,10 +5,12 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use pgleap_common::units::parse_duration;
 use pgleap_proto::fleet::set_database_request::Goal;
-use pgleap_proto::fleet::{DatabaseStatus, SetDatabaseRequest, StatusRequest};
+use pgleap_proto::fleet::{DatabaseStatus, HoldRequest, ProceedRequest, SetDatabaseRequest, StatusRequest};
 use pgleap_proto::states::{DatabaseState, OperationState};
 use pgleap_proto::{Code, Diagnostic};
+use tonic::Status;
 
+use super::client::request_id;
 use super::output::Out;
 use super::{Connection, Outcome};
 
@@ -67,7 +69,32 @@ impl Database {
             (connection.open().await?, duration.as_secs().try_into().unwrap_or(u32::MAX));
         let request =
             SetDatabaseRequest { name, database: database.clone(), goal: goal.into(), suspend_seconds };
-        let reply = client.set_database(request).await?.into_inner();
+        let waits_for_step = |status: &Status| {
+            Diagnostic::from_status(status).is_some_and(|error| error.is(Code::DatabaseInUseByStep))
+        };
+        let (mut reply, name) = (client.set_database(request.clone()).await, request.name.clone());
+        if reply.as_ref().is_err_and(waits_for_step) {
+            let status = client.status(StatusRequest { name: name.clone(), brief: true }).await?.into_inner();
+            // An operator's own hold is neither replaced nor released.
+            let holds = status.operations.iter().all(|operation| operation.held.is_empty());
+            if holds {
+                client
+                    .hold(HoldRequest { name: name.clone(), at: String::new(), request_id: request_id() })
+                    .await?;
+                out.notice(&format!(
+                    "holding the operation; if you interrupt this command, run: pgleap proceed {name}"
+                ));
+            }
+            out.notice("waiting for the steps in progress");
+            while reply.as_ref().is_err_and(waits_for_step) {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                reply = client.set_database(request.clone()).await;
+            }
+            if holds {
+                client.proceed(ProceedRequest { name, request_id: request_id() }).await?;
+            }
+        }
+        let reply = reply?.into_inner();
         if !reply.is_pending {
             out.notice(&format!("\"{database}\" is neither suspended nor excluded"));
             return if out.json { Ok(out.value(&reply)?) } else { Ok(()) };

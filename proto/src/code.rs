@@ -477,4 +477,5 @@ codes! {
     ResyncContinues = 8021,
     DependentsRemain = 8022,
     DatabaseNotChanged = 8023,
+    DatabaseInUseByStep = 8024,
 }

@@ -18,11 +18,17 @@ const TOO_LOW: &str = "SELECT name, needed FROM (SELECT count(*) FROM pg_subscri
     WHERE current_setting(name)::int < needed ORDER BY needed DESC LIMIT 1";
 
 /// Why creating pgleap's objects could break a restore or a subscription. A restore creates event triggers last.
+///
+/// Before version 16 (`$2`), apply workers run a table owner's functions as superuser. `CREATEDB` alone must not get a role
+/// that far.
 const OBSTACLE: &str = "SELECT CASE WHEN EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'pg_restore') \
       OR to_regnamespace($1) IS NOT NULL AND NOT EXISTS (SELECT FROM pg_event_trigger WHERE evtname::text = '!' || $1) \
     THEN 'it appears to be in the middle of a restore' \
     WHEN EXISTS (SELECT FROM pg_publication WHERE puballtables AND pubname !~ '^pgleap_') \
-    THEN 'it has a publication FOR ALL TABLES, whose subscribers would stop at the tables of pgleap' END";
+    THEN 'it has a publication FOR ALL TABLES, whose subscribers would stop at the tables of pgleap' \
+    WHEN $2 AND NOT EXISTS (SELECT FROM pg_database d, pg_database replicated WHERE d.datname = current_database() \
+        AND replicated.datname::text = ANY ($3) AND has_database_privilege(d.datdba, replicated.oid, 'CREATE')) \
+    THEN 'its owner cannot create schemas in any replicated database, and could run code as superuser on PostgreSQL 15 or older' END";
 
 /// The subscriber's temporary names have the prefix.
 pub(super) fn name(database: &Database<'_>) -> Result<()> {
@@ -37,8 +43,14 @@ pub(super) fn name(database: &Database<'_>) -> Result<()> {
 pub(super) async fn publisher(database: &Database<'_>, server: &Session) -> Result<()> {
     capacity(database, server, false).await?;
     let session = sql::connect(database.node(), database.name()).await?;
+    let cluster = &database.view.cluster;
+    let applies_as_superuser =
+        required(&required(&cluster.old_leader, "old_leader")?.node, "node")?.major < 16;
+    let replicated = Vec::from_iter(
+        cluster.databases.iter().map(|one| &one.database).filter(|name| *name != database.name()),
+    );
     let row = session
-        .query_one(OBSTACLE, &[&database.view.cluster.tag])
+        .query_one(OBSTACLE, &[&cluster.tag, &applies_as_superuser, &replicated])
         .await
         .with_context(|| database.context())?;
     match row.get::<_, Option<String>>(0).filter(|_| database.request.is_automatic) {

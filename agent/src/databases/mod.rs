@@ -303,7 +303,15 @@ impl<'a> Database<'a> {
         let (lsn, wait) = (neighbors::wal_position(server).await?.to_string(), Wait::of(WAIT_TIMEOUT));
         let sql = "SELECT FROM pg_stat_replication JOIN pg_stat_activity USING (pid) \
                    WHERE datid IS NULL AND replay_lsn IS NOT NULL AND flush_lsn < $1::text::pg_lsn";
-        while server.execute(sql, &[&lsn]).await.with_context(|| self.context())? > 0 && wait.again().await {}
+        while server.execute(sql, &[&lsn]).await.with_context(|| self.context())? > 0 {
+            if !wait.again().await {
+                tracing::warn!(
+                    database = self.name(),
+                    "a lagging standby has not received the subscription yet"
+                );
+                break;
+            }
+        }
         self.set_monitored(true).await
     }
 

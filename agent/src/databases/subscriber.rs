@@ -6,6 +6,7 @@ use pgleap_proto::traffic::SchemaRequest;
 
 use super::{Database, refusal, schema};
 use crate::error::{Result, WithContext, required};
+use crate::globals::Problem;
 use crate::monitor::{self, resync};
 use crate::pg::sql::{self, Session, ident, literal};
 use crate::pg::{ddl, slots, subscriptions};
@@ -13,6 +14,7 @@ use crate::resync::Resync;
 use crate::switchover::handover::Link;
 use crate::validate::record;
 use crate::validate::request::Compare;
+use crate::wait::Wait;
 use crate::{continuity, fence, globals};
 
 fn temporary_name<'a>(database: &'a Database<'_>) -> &'a str {
@@ -69,13 +71,22 @@ pub(super) async fn create(database: &Database<'_>, server: &Session) -> Result<
 }
 
 /// Also gives the copy its owner, privileges and settings, once it has the publisher's name.
-async fn merge_roles(Database { cx, view, request, .. }: &Database<'_>) -> Result<()> {
+async fn merge_roles(Database { cx, view, request, .. }: &Database<'_>) -> Result<Vec<Problem>> {
     let home =
         globals::home(view.cluster.databases.iter().map(|one| one.database.as_str())).unwrap_or_default();
     let subscriber =
         globals::Subscriber::connect(&cx.config, &view.cluster, monitor::side(request.side)?, &cx.tls)
             .await?;
-    subscriber.replicate(&sql::connect(view.node(), home).await?).await.map(drop)
+    let (home, wait) = (sql::connect(view.node(), home).await?, Wait::of(super::WAIT_TIMEOUT));
+    loop {
+        let report = subscriber.replicate(&home).await?;
+        if !report.waiting && !report.digest.is_empty() {
+            return Ok(report.problems);
+        }
+        if !wait.again().await {
+            return Err(refusal("the latest changes of roles have not been replicated".to_owned()));
+        }
+    }
 }
 
 pub(super) async fn enable(database: &Database<'_>, server: &Session) -> Result<()> {
@@ -92,7 +103,13 @@ pub(super) async fn enable(database: &Database<'_>, server: &Session) -> Result<
         globals::forget_database(&cx.config.state_dir, &cx.operation, view.node(), name)?;
         database.execute(server, &rename(temporary_name(database), name)).await?;
     }
-    merge_roles(database).await?;
+    // Its rows must not reach a copy that more roles can connect to.
+    let concerns_copy = |problem: &Problem| problem.blocks && problem.database.as_deref() == Some(name);
+    if let Some(Problem { tag, object, reason, .. }) =
+        merge_roles(database).await?.into_iter().find(concerns_copy)
+    {
+        return Err(refusal(format!("{tag} of {object} was not replicated: {reason}")));
+    }
     let conninfo = statements::subscription_conninfo(
         required(&request.upstream, "upstream")?,
         upstream,

@@ -18,6 +18,8 @@ pub struct Problem {
     pub reason: String,
     /// Whether a switchover needs `--accept ddl`.
     pub blocks: bool,
+    /// The database whose owner or privileges it concerns.
+    pub database: Option<String>,
 }
 
 impl Problem {
@@ -43,7 +45,11 @@ impl Problem {
             }
             Key::System(name) => ("ALTER SYSTEM", name.clone()),
         };
-        Problem { tag, object, reason: redacted(reason), blocks: true }
+        let database = match key {
+            Key::DatabaseOwner(database) | Key::DatabasePrivilege { database, .. } => Some(database.clone()),
+            _ => None,
+        };
+        Problem { tag, object, reason: redacted(reason), blocks: true, database }
     }
 
     /// A problem that needs no decision.
@@ -53,7 +59,13 @@ impl Problem {
 
     /// No merge is possible, so any change may be missing.
     pub(crate) fn unknown(reason: String) -> Problem {
-        Problem { tag: "any recent change", object: "roles and settings".to_owned(), reason, blocks: true }
+        Problem {
+            tag: "any recent change",
+            object: "roles and settings".to_owned(),
+            reason,
+            blocks: true,
+            database: None,
+        }
     }
 
     /// As the monitor reports it. It has no id, because it has no row in the table `ddl`.

@@ -14,7 +14,7 @@ use pgleap_proto::step::KeepTraffic;
 
 use super::nodes::MonitoredNode;
 use crate::continuity::own_slots;
-use crate::error::{Code, Result};
+use crate::error::{Code, Result, WithContext};
 use crate::pg::slots::{self, Slot};
 use crate::pg::sql;
 
@@ -40,7 +40,7 @@ pub(super) async fn watch(monitored: std::sync::Arc<MonitoredNode>) {
         let present = names(Path::new(&node.data_dir), &monitored.record);
         let has_stale = monitored.sample().and_then(|sample| sample.server.ok()).is_some_and(|server| {
             let is_copy = |name: &String| server.slots.iter().any(|slot| slot.slot == *name && slot.synced);
-            server.in_recovery && !present.iter().all(is_copy)
+            server.in_recovery && !present.is_ok_and(|names| names.iter().all(is_copy))
         });
         if has_stale {
             let problem = match drop_stale(&node, &monitored.record, false).await {
@@ -75,7 +75,7 @@ pub(crate) async fn drop_stale(node: &Node, record: &KeepTraffic, ended: bool) -
     let session = sql::connect_any(node).await?;
     let in_recovery = sql::in_recovery(&session).await?;
     let mut dropped = Vec::new();
-    for name in &names(Path::new(&node.data_dir), record) {
+    for name in &names(Path::new(&node.data_dir), record)? {
         let found = slots::find(&session, name).await?;
         if found.is_some_and(|slot| is_stale(&slot, in_recovery, ended)) {
             slots::drop(&session, name).await?;
@@ -85,15 +85,15 @@ pub(crate) async fn drop_stale(node: &Node, record: &KeepTraffic, ended: bool) -
     Ok(dropped)
 }
 
-/// Whether the data directory of a stopped server contains one of the slots. The directory does not
+/// Whether the data directory of a stopped server may contain one of the slots. The directory does not
 /// show whether a slot is a copy.
 pub(crate) fn lie_in(data_dir: &Path, record: &KeepTraffic) -> bool {
-    !names(data_dir, record).is_empty()
+    !names(data_dir, record).is_ok_and(|names| names.is_empty())
 }
 
 /// The operation's logical slots in a data directory, except those that the steps of a primary drop.
-fn names(data_dir: &Path, record: &KeepTraffic) -> Vec<String> {
-    let Some(cluster) = &record.cluster else { return Vec::new() };
+fn names(data_dir: &Path, record: &KeepTraffic) -> Result<Vec<String>> {
+    let Some(cluster) = &record.cluster else { return Ok(Vec::new()) };
     let listed = own_slots::of(record);
     let is_wanted = |name: &String| {
         let name = trailed_slot(name).unwrap_or(name);
@@ -106,8 +106,14 @@ fn names(data_dir: &Path, record: &KeepTraffic) -> Vec<String> {
             name.rsplit_once('_').is_some_and(is_pending)
         }
     };
-    let entries = std::fs::read_dir(data_dir.join("pg_replslot")).into_iter().flatten().flatten();
-    entries.filter_map(|entry| entry.file_name().into_string().ok()).filter(is_wanted).collect()
+    let directory = data_dir.join("pg_replslot");
+    let entries: Vec<_> = match std::fs::read_dir(&directory).and_then(Iterator::collect) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
+        entries => {
+            entries.with_context(|| format!("could not read directory \"{}\"", directory.display()))?
+        }
+    };
+    Ok(entries.iter().filter_map(|entry| entry.file_name().into_string().ok()).filter(is_wanted).collect())
 }
 
 #[cfg(test)]

@@ -219,10 +219,17 @@ pub async fn existing(node: &Node, databases: &[String]) -> Result<Vec<String>> 
 /// As [`existing`], and the other databases that have a schema with this prefix: pending ones, copies and restored dumps.
 pub async fn with_copies(node: &Node, databases: &[String], prefix: &str) -> Result<Vec<String>> {
     let (mut found, context) = (existing(node, databases).await?, || "could not list databases");
-    let others = "SELECT datname::text FROM pg_database WHERE datallowconn AND datname::text <> ALL ($1)";
+    let others = "SELECT datname::text FROM pg_database WHERE datallowconn AND datconnlimit <> -2 AND datname::text <> ALL ($1)";
     for row in connect_any(node).await?.query(others, &[&databases]).await.with_context(context)? {
-        // A database that the operation does not replicate must not keep it from ending.
-        let Ok(session) = connect(node, row.get(0)).await else { continue };
+        let session = match connect(node, row.get(0)).await {
+            Err(_) if existing(node, &[row.get(0)]).await?.is_empty() => continue,
+            // pg_hba.conf rejects the agent, and the operation could not end because of a database that it does not replicate.
+            Err(error) if error.sqlstate.starts_with("28") => {
+                tracing::warn!(reason = %error, "a database may still contain pgleap's objects");
+                continue;
+            }
+            session => session?,
+        };
         let schemas =
             session.execute("SELECT FROM pg_namespace WHERE starts_with(nspname, $1)", &[&prefix]).await;
         found.extend((schemas.with_context(context)? > 0).then(|| row.get(0)));

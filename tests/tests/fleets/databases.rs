@@ -188,11 +188,14 @@ async fn copy_survives_crashes_and_yields_to_a_switchover() -> Result<()> {
     is_clean(s, Side::Old, "behind").await?;
 
     let new = s.leader(Side::New);
-    for name in ["behind", "modern"] {
+    new.execute("postgres", "CREATE ROLE guest CREATEDB").await?;
+    for name in ["behind", "modern", "guest OWNER guest"] {
         new.execute("postgres", &format!("CREATE DATABASE {name}")).await?;
     }
     new.execute("modern", "CREATE TABLE t (id uuid DEFAULT uuidv7())").await?;
-    for (name, reason) in [("behind", "another database with this name"), ("modern", "uuidv7")] {
+    for (name, reason) in
+        [("behind", "another database with this name"), ("modern", "uuidv7"), ("guest", "as superuser")]
+    {
         let description = settled(s, name, Failed).await?;
         ensure!(description.contains(reason), "{description}");
         command(s, "exclude", &[name, "--yes"]).await?;
@@ -222,10 +225,13 @@ async fn changes_from_the_start_under_patroni() -> Result<()> {
     let mut scenario = Scenario::begin(options).await?;
     scenario.omit_balancer().await?;
     let (s, name, old) = (&scenario, &scenario.fleet.name, scenario.leader(Side::Old));
-    for database in ["doomed", "first"] {
+    for database in ["doomed", "early", "first"] {
         old.execute("postgres", &format!("CREATE DATABASE {database}")).await?;
     }
     s.start().await?;
+    s.fleet.wait_for("the seed", TIMEOUT, |status| status.phase == "seed").await?;
+    command(s, "exclude", &["early", "--yes"]).await?;
+    old.execute("postgres", "DROP DATABASE early").await?;
     s.fleet.pgleap_ok(&["hold", name, "--at", "replicate"]).await?;
     // The new cluster gets a clone of it, which is outdated after the conversion.
     old.execute("postgres", "CREATE DATABASE tenant OWNER app").await?;

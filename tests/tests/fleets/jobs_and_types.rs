@@ -90,7 +90,9 @@ async fn they_work_on_the_cluster_that_accepts_writes() -> Result<()> {
         if round < 3 {
             let ran = scenario.try_switch(writer).await?;
             ensure!(
-                ran.code == 0 && ran.text().contains("change for shop.new; connected now"),
+                ran.code == 0
+                    && ran.text().lines().any(|line| line.contains("change for shop.new; connected now")
+                        && line.contains("role app")),
                 "{}",
                 ran.text()
             );

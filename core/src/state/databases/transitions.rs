@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use pgleap_proto::Diagnostic;
 use pgleap_proto::handover::NEW_DATABASES;
 use pgleap_proto::states::DatabaseState::{
     Copying, Creating, Excluded, Failed, Removing, Replicated, Suspending,
@@ -10,6 +9,7 @@ use pgleap_proto::states::DatabaseState::{
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::{DatabaseSlot, output};
 use pgleap_proto::traffic::SideDatabase;
+use pgleap_proto::{Code, Diagnostic};
 
 use super::{Change, Pending, Rename, refusal};
 use crate::plan::slot_of;
@@ -76,12 +76,17 @@ fn check(
             before.as_ref().is_some_and(|before| before.state == Removing)
                 && matches!(after.state, Removing | Failed | Excluded)
         }
-        _ => after.state == Removing && !(is_listed && operation.plan.steps.iter().any(is_running)),
+        _ if after.state == Removing && is_listed && operation.plan.steps.iter().any(is_running) => {
+            let message = format!("cannot exclude database \"{name}\" while a step is in progress");
+            return Err(
+                Diagnostic::new(Code::DatabaseInUseByStep, message).with_hint("Run \"pgleap hold\" first.")
+            );
+        }
+        _ => after.state == Removing,
     };
     if !is_allowed {
         return Err(refusal(format!("cannot change the replication of database \"{name}\" now")).with_hint(
-            "Wait until the operation is ready for switchover. A database can also be excluded while the operation \
-             is held or stopped, and no step is in progress.",
+            "Wait until the operation is ready for switchover. Until then, a database can only be excluded.",
         ));
     }
     if is_listed && listed.len() == 1 {
