@@ -150,6 +150,7 @@ fn drop_reverse_subscription(pair: &Pair) -> Kind {
         slots: vec![DatabaseSlot { database: "app".into(), slot: slot.clone(), lsn: 0 }],
         target_lsn: pair.new.sql("app", &position).trim().parse().unwrap(),
         failover: None,
+        streams: None,
     })
 }
 
