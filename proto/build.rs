@@ -5,7 +5,6 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "diagnostic",
         "node",
         "handover",
-        "throughput",
         "traffic",
         "step",
         "agent",

@@ -12,7 +12,6 @@ pub mod patroni;
 pub mod quote;
 pub mod service;
 pub mod statements;
-pub mod stream;
 pub mod synchronous;
 pub mod tls;
 pub mod units;

@@ -150,7 +150,6 @@ fn drop_reverse_subscription(pair: &Pair) -> Kind {
         slots: vec![DatabaseSlot { database: "app".into(), slot: slot.clone(), lsn: 0 }],
         target_lsn: pair.new.sql("app", &position).trim().parse().unwrap(),
         failover: None,
-        streams: None,
     })
 }
 

@@ -32,7 +32,6 @@ mod rollout;
 mod start;
 mod statements;
 mod status;
-mod throughput;
 mod traffic;
 mod traffic_status;
 mod unknown_status;

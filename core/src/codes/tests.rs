@@ -129,11 +129,10 @@ fn each_check_has_a_code() {
 }
 
 /// No step fails because of what these checks find.
-const INFORMATIONAL_CHECKS: [&str; 21] = [
+const INFORMATIONAL_CHECKS: [&str; 19] = [
     "archiving",
     "certificates",
     "collations",
-    "connections",
     "dependents",
     "direct-clients",
     "event-triggers",
@@ -149,7 +148,6 @@ const INFORMATIONAL_CHECKS: [&str; 21] = [
     "restrictions",
     "sequences",
     "synchronous",
-    "throughput",
     "unlogged-tables",
 ];
 

@@ -16,7 +16,6 @@ mod certificates;
 mod checksums;
 mod collations;
 mod column_types;
-mod connections;
 mod databases;
 mod dependents;
 mod direct_clients;
@@ -70,7 +69,6 @@ mod standby_minor;
 mod subscriptions;
 mod synchronous;
 mod tablespaces;
-mod throughput;
 mod unlogged_references;
 mod unlogged_tables;
 mod versions;
@@ -115,8 +113,6 @@ pub static TABLE: &[Check] = &[
     slots::CHECK,
     failover_slots::CHECK,
     senders::CHECK,
-    connections::CHECK,
-    throughput::CHECK,
     way_back::CHECK,
     wal_retention::CHECK,
     synchronous::CHECK,
